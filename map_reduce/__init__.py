@@ -77,7 +77,7 @@ __all__ = [
 _PUBLIC = [*__all__, "Pool"]
 """All public names. ``import *`` omits ``Pool``, which would shadow ``multiprocessing.Pool``."""
 
-_HOMES = {
+_NAMES_BY_MODULE = {
     "calls": ("Retry",),
     "client.jobs.handle": ("JobHandle",),
     "client.pool": ("Pool",),
@@ -105,7 +105,7 @@ def __getattr__(name: str) -> Any:
 
     if name in _MODULES:
         return importlib.import_module(f"map_reduce.{_MODULES[name]}")
-    home = next((home for home, names in _HOMES.items() if name in names), "files")
+    home = next((home for home, names in _NAMES_BY_MODULE.items() if name in names), "files")
     return getattr(importlib.import_module(f"map_reduce.{home}"), name)
 
 

@@ -84,9 +84,9 @@ class Retry(msgspec.Struct, frozen=True):
         on: Any = self.on
         if on is None:
             # Imported lazily, because that module imports ``email``.
-            from map_reduce.util.retry_after import is_lasting
+            from map_reduce.util.retry_after import is_permanent_error
 
-            return isinstance(error, Exception) and not is_lasting(error)
+            return isinstance(error, Exception) and not is_permanent_error(error)
         return isinstance(error, on) if _are_error_types(on) else bool(on(error))
 
 

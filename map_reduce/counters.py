@@ -200,7 +200,7 @@ def providing_origins(source: OriginSource) -> AbstractContextManager[OriginSour
     return _origin_sources.bind(source)
 
 
-def serve_call(counts: dict[str, int], source: OriginSource) -> None:
+def bind_call_context(counts: dict[str, int], source: OriginSource) -> None:
     """Give a concurrent call its own counters and origin by binding them to the current context."""
     _counts.of_call.set(counts)
     _origin_sources.of_call.set(source)

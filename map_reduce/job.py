@@ -328,8 +328,7 @@ def check_options(options: object) -> Options:
     """Return ``options`` unchanged, or raise ConfigError if it is not an :class:`Options`."""
     if not isinstance(options, Options):
         raise ConfigError(
-            f"options must be a map_reduce.Options, got {shown(options)}; "
-            f"{_options_advice(options)}"
+            f"options must be a map_reduce.Options, got {shown(options)}; {_options_hint(options)}"
         )
     return options
 
@@ -349,7 +348,7 @@ def check_combiner(reduce: object, combine: object) -> None:
         )
 
 
-def _options_advice(options: object) -> str:
+def _options_hint(options: object) -> str:
     """Return a hint on how to turn an invalid ``options`` argument into an :class:`Options`."""
     names = Options.__struct_fields__
     if isinstance(options, dict) and options.keys() <= set(names):

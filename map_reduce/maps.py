@@ -33,7 +33,7 @@ from map_reduce.errors import FunctionError, did_you_mean, shortened, shown
 from map_reduce.util.column_names import find_name
 from map_reduce.util.nested import MISSING, find_nested
 from map_reduce.util.written_numbers import (
-    NULL_TEXTS,
+    NULL_STRINGS,
     UNKNOWN,
     DecimalMarkError,
     parse_number,
@@ -43,11 +43,11 @@ from map_reduce.util.written_numbers import (
 __all__ = ["fields", "groups", "lines", "lower_words", "matches", "words"]
 
 MappedPairs = list[tuple[Any, Any]]
-CountedTexts = list[tuple[str, int]]
+CountedStrings = list[tuple[str, int]]
 Field = int | str
 
 
-def words(key: Any, line: str) -> CountedTexts:
+def words(key: Any, line: str) -> CountedStrings:
     """Return ``(word, 1)`` for each word of a line, as split by :meth:`str.split`.
 
     >>> maps.words(0, "to be")
@@ -61,7 +61,7 @@ def words(key: Any, line: str) -> CountedTexts:
     return [(word, 1) for word in line.split()]
 
 
-def lower_words(key: Any, line: str) -> CountedTexts:
+def lower_words(key: Any, line: str) -> CountedStrings:
     """Return ``(word, 1)`` for each word in lower case, so ``The`` and ``the`` count as one.
 
     >>> maps.lower_words(0, "The end")
@@ -81,7 +81,7 @@ def lines(key: Any, line: Any) -> MappedPairs:
     return [(line, 1)]
 
 
-def matches(pattern: str | re.Pattern[str]) -> Callable[[Any, str], CountedTexts]:
+def matches(pattern: str | re.Pattern[str]) -> Callable[[Any, str], CountedStrings]:
     """Return a map function that gives ``(line, 1)`` for each line that contains a match.
 
     >>> maps.matches("error")(0, "disk error")
@@ -427,7 +427,7 @@ class Fields(_ConfiguredMap):
 
 
 def _is_null(value: Any) -> bool:
-    return value is None or (isinstance(value, str) and value.strip() in NULL_TEXTS)
+    return value is None or (isinstance(value, str) and value.strip() in NULL_STRINGS)
 
 
 def _tuple_getter(places: list[Any]) -> Callable[[Any], Any]:
@@ -441,7 +441,7 @@ def column_names(function: Any) -> tuple[str, ...]:
     return tuple(field for field in named if isinstance(field, str))
 
 
-def is_ready_made(function: Any) -> bool:
+def is_builtin_map(function: Any) -> bool:
     """Return whether ``function`` is one of the built-in map functions in this module."""
     is_plain = any(function is known for known in (words, lower_words, lines))
     return is_plain or isinstance(function, _ConfiguredMap)

@@ -69,7 +69,7 @@ from simulation.blocks.world import BlockWorld
 from simulation.command import Case
 from simulation.jobs.checks import CheckedCluster
 from simulation.jobs.work import SyntheticWork
-from simulation.records.world import RepairedReplica, refuse_effect
+from simulation.records.world import RepairedReplica, reject_effect
 from simulation.ring.plan import RingActKind
 from simulation.verdict import Verdict
 
@@ -132,9 +132,9 @@ class WholeNode(BlockProcess):
         self.replica = Replica(me.address, self.disk.identity)
         self._acceptor = Acceptor(self.replica, self.disk.records.values())
         self.driver = VirtualDriver(self, Proposer(me), self, draws)
-        self._record_answers = record_handlers(self._keep_record, self.repair.deletions)
-        self._care = RecordRepair(
-            carry_out=refuse_effect,
+        self._record_handlers = record_handlers(self._handle_record_request, self.repair.deletions)
+        self._record_repair = RecordRepair(
+            carry_out=reject_effect,
             own=RepairedReplica(self._acceptor),
             ring=lambda: self.ring.members() or (),
             clock=world,
@@ -163,14 +163,14 @@ class WholeNode(BlockProcess):
             return self.jobs.handle(message)
         if (reply := super().handle(message, sender) or self.jobs.handle(message)) is not None:
             return reply
-        handler = self._record_answers.get(type(message))
+        handler = self._record_handlers.get(type(message))
         return None if handler is None else handler(message)
 
-    def _keep_record(self, message: Message) -> Message | VirtualProcess[Message] | None:
+    def _handle_record_request(self, message: Message) -> Message | VirtualProcess[Message] | None:
         if isinstance(message, GetReplica):
             return ReplicaIs(self.replica)
         effects = self._acceptor.handle(message)
-        return None if effects is None else self._answer(effects)
+        return None if effects is None else self._persist_and_reply(effects)
 
     def remains_of_job(self, job_id: str) -> list[str]:
         """Describe the job's blocks, records and other state that this node still has."""
@@ -182,7 +182,7 @@ class WholeNode(BlockProcess):
         lines = (*self.jobs.masters.lines(), *self.jobs.masters.watcher.lines())
         return remains + [f"the job in phase {line.progress.phase}" for line in lines]
 
-    def _answer(self, effects: tuple[ReplicaEffect, ...]) -> VirtualProcess[Message]:
+    def _persist_and_reply(self, effects: tuple[ReplicaEffect, ...]) -> VirtualProcess[Message]:
         *written, reply = effects
         yield from self.on_disk(partial(self._write, written))
         return cast("Any", reply).message  # type: ignore[no-any-return]
@@ -194,8 +194,8 @@ class WholeNode(BlockProcess):
 
     def _repair_records(self) -> VirtualProcess[None]:
         while not self.leaving:
-            yield Sleep(self._care.interval_s)
-            yield from self.driver.carry_out(self._care.steps())
+            yield Sleep(self._record_repair.interval_s)
+            yield from self.driver.carry_out(self._record_repair.steps())
 
     def nodes(self) -> tuple[NodeSlots, ...]:
         return tuple(NodeSlots(member, SLOTS) for member in self.ring.members() or ())

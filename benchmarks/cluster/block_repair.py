@@ -26,7 +26,7 @@ import subprocess
 import time
 
 from map_reduce.client.cluster.status import cluster_status
-from map_reduce.dht.blocks.anti_entropy import answer_comparison, compare_arc
+from map_reduce.dht.blocks.anti_entropy import compare_arc, handle_compare_arc
 from map_reduce.dht.blocks.inventory import Arc, Inventory
 from map_reduce.dht.transport import Ask
 from map_reduce.dht.transport.peers import perform
@@ -139,7 +139,7 @@ def measure_comparison(count: int) -> None:
 
         def ask(question: Ask, other: Inventory = other, answers: list[int] = answers) -> Message:
             assert isinstance(question.message, CompareArc)
-            reply = answer_comparison(other, question.message)
+            reply = handle_compare_arc(other, question.message)
             answers.append(len(encode_reply(reply)))
             return reply
 

@@ -41,14 +41,14 @@ def table(seconds: Seconds, contenders: Sequence[str], reference: str) -> Iterat
 
 def tables(seconds: Seconds, contenders: Sequence[str]) -> Iterator[str]:
     """Yield the lines of both tables. If a reference is missing, the first contender is used."""
-    for title, is_ready_made, reference in (
+    for title, is_builtin_map, reference in (
         ("Your own functions", False, BY_HAND),
         ("Ready-made functions", True, DUCKDB),
     ):
         rows = {
             name: times
             for name, times in seconds.items()
-            if bool(WORKLOADS[name].ready_made or WORKLOADS[name].figures) == is_ready_made
+            if bool(WORKLOADS[name].ready_made or WORKLOADS[name].figures) == is_builtin_map
         }
         if rows:
             yield from ("", f"## {title}", "")

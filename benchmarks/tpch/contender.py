@@ -34,7 +34,7 @@ def run(contender: str, number: int, tables: Path) -> Answer:
     from tpch import with_pipelines
 
     with ServerInterface(quiet=True, progress=False) as server:
-        table = with_pipelines.open_tables(server, tables, names_columns=contender == "named")
+        table = with_pipelines.open_tables(server, tables, uses_column_names=contender == "named")
         return with_pipelines.answer(number, table)
 
 

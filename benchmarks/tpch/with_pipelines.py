@@ -21,9 +21,9 @@ if TYPE_CHECKING:  # workers import this module, but would not import a script
     """Returns a table. It gets the table's name, and those of the columns that a query needs."""
 
 
-def open_tables(server: ServerInterface, folder: Path, *, names_columns: bool) -> Tables:
+def open_tables(server: ServerInterface, folder: Path, *, uses_column_names: bool) -> Tables:
     def read(name: str, columns: str) -> Rows:
-        wanted = columns.split() if names_columns else None
+        wanted = columns.split() if uses_column_names else None
         return server.read(Parquet(folder / f"{name}.parquet", columns=wanted))
 
     return read

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import BinaryIO
 
 from map_reduce.cache.store import LABEL_BYTES_MAX, short_label
-from map_reduce.messages.identifiers import DIGEST_BYTES, PIECE_BYTES, new_digest
+from map_reduce.messages.identifiers import CHUNK_BYTES, DIGEST_BYTES, new_digest
 
 HEADER_BYTES = DIGEST_BYTES + LABEL_BYTES_MAX
 
@@ -40,7 +40,7 @@ def read_label(file: BinaryIO) -> str:
 def _copy(key: str, name: str, label: bytes, source: BinaryIO, target: BinaryIO) -> bytes:
     digest = new_digest()
     digest.update(f"{key}/{name}/".encode() + label)
-    while chunk := source.read(PIECE_BYTES):
+    while chunk := source.read(CHUNK_BYTES):
         digest.update(chunk)
         target.write(chunk)
     return digest.digest()

@@ -15,7 +15,7 @@ from map_reduce.messages.entry_names import EntryKind
 IN_USE_S = 600.0
 """Time for which a key's call results count as in use after the last write or lookup."""
 
-NOTES_SHARE_MAX = 0.1
+NOTES_FRACTION_MAX = 0.1
 
 Target = TypeVar("Target")
 
@@ -39,14 +39,14 @@ class EvictionOrder(Generic[Target]):
         """Add a unit of eviction.
 
         Each file of call results is a separate unit. For such a file, pass the time at which its
-        key was last used, and its ``answer_age``.
+        key was last used, and its ``call_results_age``.
         """
         self._units.append((_Usage(kind, used_at_s, age, size_bytes), target))
 
     def sort(self, now_s: float, used_bytes: int) -> Iterable[tuple[Target, EntryKind, int]]:
         """Return ``(target, kind, size)`` for each unit, starting with the first to evict."""
         has_answers = any(usage.kind == "answers" for usage, _ in self._units)
-        notes_quota = NOTES_SHARE_MAX * used_bytes if has_answers else 0.0
+        notes_quota = NOTES_FRACTION_MAX * used_bytes if has_answers else 0.0
         others = []
         answers_in_use = []
         notes = []

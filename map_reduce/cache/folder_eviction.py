@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from map_reduce.cache.eviction_order import EvictionOrder
-from map_reduce.cache.store import SHARE_AFTER_EVICTION
-from map_reduce.dht.blocks.disk_space import KEEP_SHARE_MAX, DiskSpace
-from map_reduce.messages.entry_names import EntryKind, answer_age, entry_kind
+from map_reduce.cache.store import FRACTION_AFTER_EVICTION
+from map_reduce.dht.blocks.disk_space import RESERVE_FRACTION_MAX, DiskSpace
+from map_reduce.messages.entry_names import EntryKind, call_results_age, entry_kind
 from map_reduce.system.files import allocated_bytes, discard_file, lock_file, open_descriptor
 
 UNIT_BYTES = 4096
@@ -38,7 +38,7 @@ The estimate can drift after a power failure, if files are deleted manually, or 
 append to it concurrently.
 """
 
-GONE_ERRORS = (errno.ENOENT, errno.ENOTDIR, errno.ESTALE)
+MISSING_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ESTALE)
 """Error numbers that indicate a deleted file. NFS reports ESTALE if another host deleted it."""
 
 
@@ -54,12 +54,12 @@ class StoredKey(NamedTuple):
 
 
 @contextmanager
-def unless_gone() -> Iterator[None]:
+def suppress_missing() -> Iterator[None]:
     """Suppress the errors that indicate a deleted file or folder."""
     try:
         yield
     except OSError as error:
-        if error.errno not in GONE_ERRORS:
+        if error.errno not in MISSING_ERRNOS:
             raise
 
 
@@ -67,11 +67,11 @@ def stored_keys(keys: Path) -> Iterator[StoredKey]:
     """Yield the folder of each cache key, skipping folders that are deleted during the scan."""
     for key in os.listdir(keys):
         path = os.path.join(keys, key)
-        with unless_gone():
+        with suppress_missing():
             status = os.stat(path)
             files = {}
             for name in os.listdir(path):
-                with unless_gone():
+                with suppress_missing():
                     files[name] = _disk_bytes(os.lstat(os.path.join(path, name)))
             if files:
                 files[next(iter(files))] += _disk_bytes(status)
@@ -122,9 +122,9 @@ class FolderSpace:
                 self._evict(usage.fileno(), self._limit_bytes)
             used = os.fstat(usage.fileno()).st_size * UNIT_BYTES
             if used + needed > self._limit_bytes:
-                target = int(SHARE_AFTER_EVICTION * (self._limit_bytes - needed))
+                target = int(FRACTION_AFTER_EVICTION * (self._limit_bytes - needed))
                 has_evicted = self._evict(usage.fileno(), target)
-                if not has_evicted and used * SHARE_AFTER_EVICTION > self._limit_bytes:
+                if not has_evicted and used * FRACTION_AFTER_EVICTION > self._limit_bytes:
                     raise OSError(errno.EBUSY, "it is full, and another process is making room")
             if not self.fits_on_disk(needed):
                 raise OSError(errno.ENOSPC, "its disk is nearly full")
@@ -136,16 +136,16 @@ class FolderSpace:
         The default is the size of the smallest entry under a new key.
         """
         disk = self._measure(self._keys)
-        kept_bytes = min(FREE_BYTES_MIN, KEEP_SHARE_MAX * disk.total_bytes)
+        kept_bytes = min(FREE_BYTES_MIN, RESERVE_FRACTION_MAX * disk.total_bytes)
         return disk.free_bytes - size_bytes >= kept_bytes
 
-    def note_merge(self, part_sizes: Iterable[int], size_bytes: int) -> None:
+    def record_merge(self, part_sizes: Iterable[int], size_bytes: int) -> None:
         """Update the size estimate after several files were merged into one. Raises OSError."""
         change = _units(size_bytes) - sum(map(_units, part_sizes))
         with self._lock, open(self._usage, "ab", opener=open_descriptor) as usage:
             os.truncate(self._usage, max(0, os.fstat(usage.fileno()).st_size + change))
 
-    def count_answer_evictions(self) -> int:
+    def count_result_evictions(self) -> int:
         """Return the number of call result files evicted since the cache was last cleared."""
         try:
             # Open the file, because that makes NFS refresh its size.
@@ -210,7 +210,9 @@ def _list_units(keys: Iterable[StoredKey]) -> EvictionOrder[tuple[StoredKey, str
         kinds = {name: entry_kind(name) for name in key.files}
         if answers := [name for name, kind in kinds.items() if kind == "answers"]:
             for name in answers:
-                order.add((key, name), "answers", key.used_at_s, key.files[name], answer_age(name))
+                order.add(
+                    (key, name), "answers", key.used_at_s, key.files[name], call_results_age(name)
+                )
         elif kinds:
             # Empty folders are skipped, because they are about to receive their first entry.
             kind: EntryKind = "note" if {*kinds.values()} == {"note"} else "other"

@@ -24,11 +24,11 @@ from typing import BinaryIO, TypeVar
 from map_reduce.cache.delayed_sync import DelayedSync
 from map_reduce.cache.entry_file import HEADER_BYTES, read_entry, read_label, write_entry
 from map_reduce.cache.folder_eviction import (
-    GONE_ERRORS,
+    MISSING_ERRNOS,
     FolderSpace,
     StoredKey,
     stored_keys,
-    unless_gone,
+    suppress_missing,
 )
 from map_reduce.cache.store import (
     CacheListing,
@@ -70,7 +70,7 @@ MEMO_FOLDER, MEMO_FILES = "files", "memo.sqlite*"
 nothing else from this subfolder.
 """
 
-LEFTOVER_S = 3600.0
+ABANDONED_AFTER_S = 3600.0
 """Time since its last write after which an unfinished entry counts as abandoned.
 
 A lock could not detect this, because on some network file systems locks are local to one host.
@@ -107,7 +107,7 @@ class FolderStore:
                 os.scandir(folder).close()
             self._check_private()
             for key in filter(is_key, keys):
-                with unless_gone():
+                with suppress_missing():
                     if entries := self._entries_of(key):
                         found[key] = entries
         except FileNotFoundError:
@@ -126,7 +126,7 @@ class FolderStore:
             os.utime(folder, (time.time(),) * 2)
         sizes = {}
         for name in names:
-            with unless_gone():
+            with suppress_missing():
                 sizes[name] = os.stat(os.path.join(folder, name)).st_size - HEADER_BYTES
         if len(sizes) < len(names) and listings_left:
             # A merged file has replaced some of the listed entries, so list the folder again.
@@ -141,7 +141,7 @@ class FolderStore:
                 if self._copy(entry, target):
                     return path
         except OSError as error:
-            self._report_unread(entry, error)
+            self._report_read_error(entry, error)
         with suppress(OSError):
             discard_file(path)
         return None
@@ -151,7 +151,7 @@ class FolderStore:
         try:
             return target.getvalue() if self._copy(entry, target) else None
         except OSError as error:
-            self._report_unread(entry, error)
+            self._report_read_error(entry, error)
             return None
 
     def _copy(self, entry: CacheEntry, target: BinaryIO) -> bool:
@@ -196,11 +196,11 @@ class FolderStore:
                 with open(self._path_of(entry), "rb", buffering=0, opener=DELETABLE) as file:
                     results[entry] = read(entry, file)
             except OSError as error:
-                self._report_unread(entry, error)
+                self._report_read_error(entry, error)
         return results
 
-    def _report_unread(self, entry: CacheEntry, error: OSError) -> None:
-        if error.errno in GONE_ERRORS:
+    def _report_read_error(self, entry: CacheEntry, error: OSError) -> None:
+        if error.errno in MISSING_ERRNOS:
             log.debug("the cache entry %s/%s is gone", entry.key, entry.name)
         else:
             self._warn("read", error)
@@ -273,13 +273,13 @@ class FolderStore:
         sync_path(target.parent)
         for part in paths:
             discard_file(part)
-        self._space.note_merge(sizes, HEADER_BYTES + path.stat().st_size)
+        self._space.record_merge(sizes, HEADER_BYTES + path.stat().st_size)
 
     def limit_bytes(self) -> int:
         return self._limit_bytes
 
-    def count_answer_evictions(self) -> int:
-        return self._space.count_answer_evictions()
+    def count_result_evictions(self) -> int:
+        return self._space.count_result_evictions()
 
     def list_full_disks(self) -> list[str]:
         try:
@@ -305,7 +305,7 @@ class FolderStore:
         """Delete the unfinished entries that killed processes have left behind."""
         for path in self._new.iterdir():
             with suppress(OSError):
-                if time.time() - path.stat().st_mtime > LEFTOVER_S:
+                if time.time() - path.stat().st_mtime > ABANDONED_AFTER_S:
                     discard_file(path)
 
     def _check_private(self) -> None:
@@ -325,7 +325,7 @@ class FolderStore:
     def listing(self) -> CacheListing:
         """Return the cache's usage by job. Raises ConfigError if the folder cannot be read."""
         jobs: list[JobUsage] = []
-        with self._reporting("read"):
+        with self._wrap_os_errors("read"):
             jobs += (usage for _, _, usage in self._labelled_entries())
         return CacheListing(sum_by_label(jobs), self._limit_bytes, str(self._root))
 
@@ -335,7 +335,7 @@ class FolderStore:
         Raises:
             ConfigError: the entries cannot be deleted.
         """
-        with self._reporting("clear"):
+        with self._wrap_os_errors("clear"):
             if label is None:
                 _check_private(self._root)
                 for folder in [*self._root.glob("entries-[0-9]")]:
@@ -359,13 +359,13 @@ class FolderStore:
         for key in stored_keys(self._keys):
             for name, disk_bytes in key.files.items():
                 with (
-                    unless_gone(),
+                    suppress_missing(),
                     open(os.path.join(key.path, name), "rb", opener=DELETABLE) as file,
                 ):
                     yield key, name, JobUsage(read_label(file), 1, disk_bytes, key.used_at_s)
 
     @contextmanager
-    def _reporting(self, verb: str) -> Iterator[None]:
+    def _wrap_os_errors(self, verb: str) -> Iterator[None]:
         try:
             # The folder is missing if nothing has been stored yet.
             with suppress(FileNotFoundError):

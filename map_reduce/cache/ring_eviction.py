@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 
 from map_reduce.cache.eviction_order import EvictionOrder
 from map_reduce.messages import BlockRef, CacheGroup, names
-from map_reduce.messages.entry_names import EntryKind, answer_age, entry_kind
+from map_reduce.messages.entry_names import EntryKind, call_results_age, entry_kind
 
 
 def list_units(
@@ -41,7 +41,7 @@ def list_units(
         kinds[id].add(kind)
         if kind == "answers":
             with_answers.add(id)
-            age = answer_age(entry.name)
+            age = call_results_age(entry.name)
             order.add(ref.name, kind, key_used_at_s[entry.key], ref.size_bytes, age)
         elif id in with_answers:
             # Earlier releases mixed different kinds of entries in one group.

@@ -20,7 +20,7 @@ from map_reduce.messages import (
     FindCached,
     names,
 )
-from map_reduce.messages.entry_names import holds_answers
+from map_reduce.messages.entry_names import holds_call_results
 
 DISK_BLOCK_BYTES = 4096
 
@@ -64,7 +64,7 @@ class CacheIndex:
 
     def find(self, message: FindCached, now_s: float) -> CachedBlocks:
         """Return the latest block of each entry under the requested keys, and record their use."""
-        with self._current():
+        with self._up_to_date():
             latest = (ref for key in message.keys for ref in self._latest(key))
             refs = tuple(islice(latest, message.skip, message.skip + CACHE_ROWS_MAX + 1))
             for ref in refs:
@@ -74,7 +74,7 @@ class CacheIndex:
 
     def groups(self) -> list[CacheGroup]:
         """Return a summary of this node's part of each group."""
-        with self._current():
+        with self._up_to_date():
             return [
                 CacheGroup(
                     id,
@@ -89,13 +89,13 @@ class CacheIndex:
 
     def entries(self) -> list[tuple[BlockRef, names.CacheEntryName]]:
         """Return the block and the parsed name of each entry that this node stores."""
-        with self._current():
+        with self._up_to_date():
             blocks = (pair for of_key in self._keys.values() for pair in of_key.items())
             return [(self._refs[block], entry) for block, entry in blocks]
 
     def size_bytes(self) -> int:
         """Return the disk space that the cache blocks occupy on this node."""
-        with self._current():
+        with self._up_to_date():
             return self._size_bytes
 
     def _latest(self, key: str) -> Iterator[BlockRef]:
@@ -104,7 +104,7 @@ class CacheIndex:
         return (self._refs[block] for block in latest.values())
 
     @contextmanager
-    def _current(self) -> Iterator[None]:
+    def _up_to_date(self) -> Iterator[None]:
         with self._lock:
             while self._changed:
                 name = self._changed.popleft()
@@ -124,7 +124,7 @@ class CacheIndex:
         if entry := names.parse_cache_entry(ref.name):
             self._keys.setdefault(entry.key, {})[ref.name] = entry
             group.entries += 1
-            group.answer_files += holds_answers(entry.name)
+            group.answer_files += holds_call_results(entry.name)
             group.used_at_s = max(group.used_at_s, entry.stored_at_us / 1e6)
         else:
             group.label = self._read_label(ref.name)
@@ -136,7 +136,7 @@ class CacheIndex:
         self._count(group, ref, -1)
         if entry := names.parse_cache_entry(ref.name):
             group.entries -= 1
-            group.answer_files -= holds_answers(entry.name)
+            group.answer_files -= holds_call_results(entry.name)
             del self._keys[entry.key][ref.name]
             if not self._keys[entry.key]:
                 del self._keys[entry.key]

@@ -40,7 +40,7 @@ def _read_from(
     requests: CacheRequests, assigned: Mapping[Member, BlockRanges]
 ) -> dict[str, list[bytes]]:
     chunks: dict[str, list[bytes | None]] = {name: [] for own in assigned.values() for name in own}
-    waiting = {member: _make_requests(own) for member, own in assigned.items()}
+    waiting = {member: _build_requests(own) for member, own in assigned.items()}
     while messages := {peer: sent for peer, own in waiting.items() if (sent := next(own, None))}:
         replies = requests.ask(messages)
         for member, message in messages.items():
@@ -53,21 +53,21 @@ def _read_from(
                 for name in assigned[member]:
                     chunks[name].append(None)
     return {
-        name: _join_pieces(ranges, [chunk or b"" for chunk in chunks[name]])
+        name: _join_chunks(ranges, [chunk or b"" for chunk in chunks[name]])
         for own in assigned.values()
         for name, ranges in own.items()
         if None not in chunks[name]
     }
 
 
-def _make_requests(ranges: BlockRanges) -> Iterator[ReadCached]:
+def _build_requests(ranges: BlockRanges) -> Iterator[ReadCached]:
     """Yield read requests within the message limits, splitting long ranges into chunks."""
     indexes: dict[str, int] = {}
     rows: list[tuple[int, int, int]] = []
     size_bytes = 0
     for name, own in ranges.items():
         for offset, length_bytes in own:
-            for start in _piece_starts(length_bytes):
+            for start in _chunk_starts(length_bytes):
                 chunk_bytes = min(PIECE_BYTES_MAX, length_bytes - start)
                 is_full = len(rows) >= CACHE_ROWS_MAX or len(indexes) >= NAMES_MAX
                 if is_full or size_bytes + chunk_bytes > PIECE_BYTES_MAX:
@@ -81,12 +81,12 @@ def _make_requests(ranges: BlockRanges) -> Iterator[ReadCached]:
         yield ReadCached(tuple(indexes), tuple(rows))
 
 
-def _piece_starts(length_bytes: int) -> range:
+def _chunk_starts(length_bytes: int) -> range:
     return range(0, max(1, length_bytes), PIECE_BYTES_MAX)
 
 
-def _join_pieces(ranges: Sequence[tuple[int, int]], chunks: list[bytes]) -> list[bytes]:
+def _join_chunks(ranges: Sequence[tuple[int, int]], chunks: list[bytes]) -> list[bytes]:
     if len(chunks) == len(ranges):
         return chunks
     following = iter(chunks)
-    return [b"".join(next(following) for _ in _piece_starts(length)) for _, length in ranges]
+    return [b"".join(next(following) for _ in _chunk_starts(length)) for _, length in ranges]

@@ -28,7 +28,7 @@ from map_reduce.messages.identifiers import Member
 
 Page = TypeVar("Page", CachedBlocks, CacheGroups)
 
-ANSWER_S_MAX = 4.0
+RESPONSE_S_MAX = 4.0
 """Timeout for cache requests. It is shorter than the time a closing node waits for a thread."""
 
 
@@ -72,13 +72,13 @@ class CacheRequests:
         members.
         """
         starts = range(0, len(ids), CACHE_GROUPS_MAX)
-        return self._tell_all(
+        return self._broadcast(
             DeleteCacheGroups(tuple(ids[start : start + CACHE_GROUPS_MAX])) for start in starts
         )
 
     def delete_entries(self, blocks: Sequence[str], answer_evictions: int = 0) -> None:
         """Delete the blocks of individual entries on all members that respond."""
-        self._tell_all(
+        self._broadcast(
             DeleteCached(tuple(blocks[start : start + CACHE_KEYS_MAX]), answer_evictions)
             for start in range(0, len(blocks), CACHE_KEYS_MAX)
         )
@@ -93,7 +93,7 @@ class CacheRequests:
         peers = self._peers
         return sorted(members, key=lambda peer: (peer != peers.me, peers.is_silent(peer.address)))
 
-    def _tell_all(self, requests: Iterable[Message]) -> list[Member]:
+    def _broadcast(self, requests: Iterable[Message]) -> list[Member]:
         """Send each request to all members, and return the members that failed to confirm one."""
         members = responsive = list(self._members())
         for request in requests:
@@ -128,5 +128,5 @@ class CacheRequests:
         awaited = {member for member in requests if not self._peers.is_silent(member.address)}
         awaited = awaited or {*requests}
         return self._parallel.ask(
-            requests, ANSWER_S_MAX, lambda replies: replies.keys() >= awaited, for_all=True
+            requests, RESPONSE_S_MAX, lambda replies: replies.keys() >= awaited, for_all=True
         )

@@ -13,7 +13,7 @@ import msgspec
 from map_reduce.cache.ring_eviction import list_units
 from map_reduce.cache.ring_index import CacheIndex
 from map_reduce.cache.ring_requests import CacheRequests
-from map_reduce.cache.store import SHARE_AFTER_EVICTION
+from map_reduce.cache.store import FRACTION_AFTER_EVICTION
 from map_reduce.dht.blocks.store import BlockStore, list_blocks
 from map_reduce.errors import BlockMissingError
 from map_reduce.messages import (
@@ -142,7 +142,7 @@ class CacheService:
         groups = []
         blocks = []
         for name, kind, _ in units.sort(now_s, self._index.size_bytes()):
-            if self._index.size_bytes() <= SHARE_AFTER_EVICTION * (self._limit_mb << 20):
+            if self._index.size_bytes() <= FRACTION_AFTER_EVICTION * (self._limit_mb << 20):
                 break
             if names.is_cache_group(name):
                 self._delete(EndedJob(name, blocks=True))

@@ -84,7 +84,7 @@ class RingStore:
         self._reader = reader
         self._writer = writer
         self._replicas = replicas
-        self._place = place
+        self._location = place
         self._group_bytes_max = group_bytes_max
         self._lock = threading.Lock()
         self._groups: dict[tuple[str, EntryKind], _OpenGroup] = {}  # (job id, kind) -> group
@@ -179,20 +179,20 @@ class RingStore:
         return True
 
     def limit_bytes(self) -> int:
-        if self._limit_bytes is None and (states := self._ask_for_states().values()):
+        if self._limit_bytes is None and (states := self._request_states().values()):
             self._limit_bytes = min(state.limit_mb for state in states) << 20
         return self._group_bytes_max if self._limit_bytes is None else self._limit_bytes
 
-    def count_answer_evictions(self) -> int:
-        counts = [state.answer_evictions for state in self._ask_for_states().values()]
+    def count_result_evictions(self) -> int:
+        counts = [state.answer_evictions for state in self._request_states().values()]
         self._answer_evictions = max(counts, default=self._answer_evictions)
         return self._answer_evictions
 
     def list_full_disks(self) -> list[str]:
-        states = self._ask_for_states().items()
+        states = self._request_states().items()
         return sorted(str(member.address) for member, state in states if state.is_disk_short)
 
-    def _ask_for_states(self) -> dict[Member, CacheState]:
+    def _request_states(self) -> dict[Member, CacheState]:
         try:
             return self._requests.states()
         except ClusterError as error:
@@ -267,18 +267,18 @@ class RingStore:
 
         The numbers are too low while lost replicas are being restored.
         """
-        groups, limits_mb = self._survey()
+        groups, limits_mb = self._collect_usage()
         copies = min(self._replicas, len(limits_mb))
         jobs = [
             job._replace(entries=-(-job.entries // copies), size_bytes=job.size_bytes // copies)
             for job in sum_by_label(part for _, part in groups)
             if job.entries
         ]
-        return CacheListing(jobs, (min(limits_mb) << 20) * len(limits_mb) // copies, self._place)
+        return CacheListing(jobs, (min(limits_mb) << 20) * len(limits_mb) // copies, self._location)
 
     def clear(self, label: str | None = None) -> None:
         """Delete the entries of the jobs with this label, or all entries. Raises ClusterError."""
-        groups, _ = self._survey()
+        groups, _ = self._collect_usage()
         ids = {id for id, part in groups if label is None or part.label == short_label(label)}
         if silent := self._requests.delete(sorted(ids)):
             raise Unreachable(
@@ -286,7 +286,7 @@ class RingStore:
                 "answer; run the command again when `map-reduce ring` finds no problem"
             )
 
-    def _survey(self) -> tuple[list[tuple[str, JobUsage]], list[int]]:
+    def _collect_usage(self) -> tuple[list[tuple[str, JobUsage]], list[int]]:
         """Return the usage of each group on each node, and each node's size limit in MiB."""
         replies = self._requests.groups().values()
         if not replies:

@@ -11,7 +11,7 @@ from map_reduce.messages.cache import CacheEntry
 
 LABEL_BYTES_MAX = 112
 
-SHARE_AFTER_EVICTION = 0.9
+FRACTION_AFTER_EVICTION = 0.9
 """Fraction of the size limit to which eviction shrinks the cache.
 
 The margin lets many new entries fit before the next eviction.
@@ -90,7 +90,7 @@ class CacheStore(Protocol):
     def limit_bytes(self) -> int:
         """Return the cache size at which eviction starts."""
 
-    def count_answer_evictions(self) -> int:
+    def count_result_evictions(self) -> int:
         """Return a counter that increases whenever any process evicts call results."""
 
     def list_full_disks(self) -> list[str]:

@@ -21,7 +21,7 @@ def init_authority(options: argparse.Namespace) -> int:
     from map_reduce.dht.transport import authority
 
     folder = _certs_folder(options)
-    authority.make_authority(folder)
+    authority.create_authority(folder)
     print(
         f"created an authority in {folder}; everyone who can read "
         f"{authority.AUTHORITY_KEY_NAME} there can add nodes"
@@ -63,7 +63,7 @@ def renew_certs(options: argparse.Namespace) -> int:
 
     if options.days < 1:
         raise ConfigError(f"--days must be at least 1, got {options.days}")
-    for target in authority.renew_due(_certs_folder(options), options.within, options.days):
+    for target in authority.renew_expiring(_certs_folder(options), options.within, options.days):
         print(f"renewed; copy it to the machine that uses it: {target}")
     return 0
 

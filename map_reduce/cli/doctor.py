@@ -38,7 +38,7 @@ from map_reduce.messages import NodeStatus
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.configs import ENVIRONMENT_PREFIX, ClusterConfig, NodeConfig, crowding
 from map_reduce.server.discovery import certs_in_use, find_cluster, find_origin
-from map_reduce.server.health import ADVICE
+from map_reduce.server.health import HINTS
 from map_reduce.server.hostnames import own_host
 from map_reduce.server.tokens import credentials
 from map_reduce.system import IS_WINDOWS, LIMITATIONS
@@ -186,7 +186,7 @@ def _check_expiry(identity: Credentials) -> CheckResult:
         f"and are valid for {days:.0f} days"
     )
     if days < WARN_DAYS:
-        return CheckResult(text, EXIT_STATUSES["certificates"], ADVICE["certificates"])
+        return CheckResult(text, EXIT_STATUSES["certificates"], HINTS["certificates"])
     return CheckResult(text)
 
 

@@ -119,7 +119,7 @@ class Inline:
             self._converted = numbers.visit(_parse(text, flag))
             if numbers.converts_indirect_fields:
                 self.corrected_in = "0.4.0"
-            body = ast.unparse(_NamesInAnySpelling().visit(_with_checks(self._converted, flag)))
+            body = ast.unparse(_MatchColumnNames().visit(_with_checks(self._converted, flag)))
             containers = {"f", "row"}.difference(_names_used_as_cells(whole))
             values = ", ".join(RECORD_NAMES[name] for name in given)
             checks = "".join(f"_warn_of_column(_record, {n!r}) or " for n in {*given} - containers)
@@ -139,12 +139,12 @@ class Inline:
             return self._function(*arguments)
         except KeyError as error:
             name: Any = error.args[0] if error.args else None
-            if self.parameters or name not in _names_of_members(self.tree):
+            if self.parameters or name not in _string_subscripts(self.tree):
                 raise
             hint = did_you_mean(name, map(str, arguments[0]))
             raise ValueError(
                 f'the row has no "{name}"{hint or "."} If some rows do not have it, write '
-                f'{_names_of_members(self.tree)[name]}.get("{name}"), which is then a missing value'
+                f'{_string_subscripts(self.tree)[name]}.get("{name}"), which is then a missing value'
             ) from None
 
     def __reduce__(self) -> Any:
@@ -156,7 +156,7 @@ class Inline:
         return self.__name__
 
     @property
-    def names_columns(self) -> bool:
+    def uses_column_names(self) -> bool:
         """Whether the function needs table rows as records, as ``row["city"]`` does."""
         if not self.parameters:
             return "row" in self.names
@@ -166,15 +166,15 @@ class Inline:
         )
 
     @property
-    def asks_for_text(self) -> bool:
+    def returns_string(self) -> bool:
         """Whether the result is explicitly converted to a string, as in ``str(f[1])``."""
-        return _called(self._result) == "str"
+        return _callee_name(self._result) == "str"
 
-    def name_results(self) -> tuple[str, ...]:
+    def result_column_names(self) -> tuple[str, ...]:
         """Return a column name for each result cell, such as ``city`` for ``row["city"]``."""
         return _name_cells(self._result)
 
-    def list_numbers(self, *, with_value: bool) -> list[int | str]:
+    def list_numeric_fields(self, *, with_value: bool) -> list[int | str]:
         """Return the names or positions of the fields that the function reads as numbers.
 
         Args:
@@ -358,7 +358,7 @@ class _WithTextChecks(ast.NodeTransformer):
         is_clear = (
             isinstance(op, ast.Is | ast.IsNot)
             or len(sides) == 1
-            or all(_is_number(side) or _called(side) in _CONVERSIONS for side in sides)
+            or all(_is_number(side) or _callee_name(side) in _CONVERSIONS for side in sides)
             or any(_is_text(side) for side in sides if side not in quoted)
             or not all(re.search(r"\d", str(side.value)) for side in quoted)
         )
@@ -387,28 +387,28 @@ def _check(method: str, *arguments: ast.expr, keywords: Iterable[ast.keyword] = 
     return ast.Call(function, [*arguments], [*keywords])
 
 
-class _NamesInAnySpelling(ast.NodeTransformer):
+class _MatchColumnNames(ast.NodeTransformer):
     """Lets ``row["city"]``, ``row.get("city")`` and ``"city" in row`` match the column ``City``."""
 
     def visit_Subscript(self, node: ast.Subscript) -> ast.AST:
         self.generic_visit(node)
-        node.slice = _in_spelling_of(node.value, node.slice)
+        node.slice = _with_name_matching(node.value, node.slice)
         return node
 
     def visit_Call(self, node: ast.Call) -> ast.AST:
         self.generic_visit(node)
         if isinstance(node.func, ast.Attribute) and node.func.attr == "get" and node.args:
-            node.args[0] = _in_spelling_of(node.func.value, node.args[0])
+            node.args[0] = _with_name_matching(node.func.value, node.args[0])
         return node
 
     def visit_Compare(self, node: ast.Compare) -> ast.AST:
         self.generic_visit(node)
         if isinstance(node.ops[0], ast.In | ast.NotIn):
-            node.left = _in_spelling_of(node.comparators[0], node.left)
+            node.left = _with_name_matching(node.comparators[0], node.left)
         return node
 
 
-def _in_spelling_of(row: ast.expr, name: ast.expr) -> ast.expr:
+def _with_name_matching(row: ast.expr, name: ast.expr) -> ast.expr:
     is_name = isinstance(name, ast.Constant) and isinstance(name.value, str)
     if is_name and ast.unparse(row) == "row":
         return ast.Call(ast.Name("_spelled", ast.Load()), [row, name], [])
@@ -455,7 +455,7 @@ def _is_text(node: ast.expr) -> bool:
         return _is_text(node.left) or _is_text(node.right)
     if isinstance(node, ast.Constant):
         return isinstance(node.value, str)
-    return isinstance(node, ast.JoinedStr) or _called(node) in _TEXT_FUNCTIONS
+    return isinstance(node, ast.JoinedStr) or _callee_name(node) in _TEXT_FUNCTIONS
 
 
 def _is_field(node: ast.expr) -> bool:
@@ -473,7 +473,7 @@ def _is_slice(node: ast.expr) -> bool:
     return isinstance(node, ast.Subscript) and isinstance(node.slice, ast.Slice)
 
 
-def _called(node: ast.AST) -> str:
+def _callee_name(node: ast.AST) -> str:
     """Return the name of the called function or method, or "" if the node is not a call."""
     return ast.unparse(node.func).rpartition(".")[2] if isinstance(node, ast.Call) else ""
 
@@ -513,7 +513,7 @@ def _subscript_of(node: ast.AST, name: str) -> Any:
     return None
 
 
-def _names_of_members(tree: ast.expr) -> dict[Any, str]:
+def _string_subscripts(tree: ast.expr) -> dict[Any, str]:
     """Map each string key in an expression like ``row["user"]["id"]`` to its container's code."""
     return {
         node.slice.value: owner

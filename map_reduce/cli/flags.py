@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from map_reduce.errors import did_you_mean
-from map_reduce.system import refuse_on_windows, require_module
+from map_reduce.system import reject_on_windows, require_module
 from map_reduce.util.arguments import StoreOnce
 from map_reduce.util.redaction import redact_links
 from map_reduce.writers.formats import FORMATS
@@ -162,7 +162,7 @@ def add_certs_flag(command: argparse._ActionsContainer, whose: str) -> None:
     )
 
 
-def command_in(
+def lazy_command(
     module: str, function: str, *, needs_posix: str = ""
 ) -> Callable[[argparse.Namespace], int]:
     """Return a command function that imports its module from ``cli`` only when it is called.
@@ -173,7 +173,7 @@ def command_in(
 
     def run(options: argparse.Namespace) -> int:
         if needs_posix:
-            refuse_on_windows(f"map-reduce {needs_posix}")
+            reject_on_windows(f"map-reduce {needs_posix}")
             require_module("ssl", f"map-reduce {needs_posix}")
         status: int = getattr(import_module(f"map_reduce.cli.{module}"), function)(options)
         return status

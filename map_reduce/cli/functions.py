@@ -18,7 +18,7 @@ from map_reduce import maps, reducers
 from map_reduce.cli.expressions import RECORD_NAMES, Inline, Notation, is_lambda, uses_names
 from map_reduce.errors import FunctionError, did_you_mean
 
-READY_MADE: dict[str, tuple[ModuleType, tuple[str, ...]]] = {
+BUILT_IN_FUNCTIONS: dict[str, tuple[ModuleType, tuple[str, ...]]] = {
     "map": (
         maps,
         ("words", "lower_words", "lines", "fields(7)", "matches('error')", "groups('(.)=(.)')"),
@@ -92,7 +92,10 @@ def load_function(text: str, role: str, notation: Notation = PLAIN) -> Callable[
         several: Mapping[str, Any] = {part: load_function(part, role) for part in parts}
         combined: Callable[..., Any] = reducers.as_reducer(several)
         return combined
-    if role in READY_MADE and (built_in := _ready_made(text, role, notation)) is not None:
+    if (
+        role in BUILT_IN_FUNCTIONS
+        and (built_in := _load_built_in(text, role, notation)) is not None
+    ):
         return built_in
     if REFERENCE.fullmatch(text):
         return _load_reference(text, role)
@@ -100,8 +103,8 @@ def load_function(text: str, role: str, notation: Notation = PLAIN) -> Callable[
         return _load_inline(text, role, notation)
     problem = f"--{role} {text!r}: write FILE.py:NAME or MODULE:NAME"
     problem += f", an expression of {', '.join(PARAMETERS.get(role, ('line', 'f', 'row')))}"
-    if role in READY_MADE:
-        names = READY_MADE[role][1]
+    if role in BUILT_IN_FUNCTIONS:
+        names = BUILT_IN_FUNCTIONS[role][1]
         problem += f", or use a ready-made function{did_you_mean(text, names)}: {', '.join(names)}"
     raise FunctionError(problem)
 
@@ -184,9 +187,9 @@ def load_exception(text: str) -> type[BaseException]:
     return found
 
 
-def _ready_made(text: str, role: str, notation: Notation) -> Callable[..., Any] | None:
+def _load_built_in(text: str, role: str, notation: Notation) -> Callable[..., Any] | None:
     """Return the built-in function that ``text`` specifies, or None if there is no match."""
-    module, names = READY_MADE[role]
+    module, names = BUILT_IN_FUNCTIONS[role]
     if role == "reduce" and (percentile := PERCENTILE.fullmatch(text)):
         return reducers.quantile(float(f"{percentile[1]}e-2"))
     if text in names and text.isidentifier():

@@ -129,7 +129,7 @@ def ping(
             raise ConfigError("specify the node with --address, or with MR_HOST and MR_PORT")
         address = str(Address(own_host(config.host), config.port))
     try:
-        text, findings = _ask_node(address, certs, alive=alive)
+        text, findings = _query_node(address, certs, alive=alive)
     except ClusterError as error:
         if not as_json:
             raise
@@ -141,7 +141,7 @@ def ping(
     return "\n".join([text, *format_findings(findings)]), health.status
 
 
-def _ask_node(address: str, certs: Path | None, *, alive: bool) -> tuple[str, list[Finding]]:
+def _query_node(address: str, certs: Path | None, *, alive: bool) -> tuple[str, list[Finding]]:
     session = open_cluster(address, certs, PING_S_MAX)
     try:
         if alive:

@@ -16,7 +16,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
-from map_reduce.cli.tables import TABLE_STYLES, Layout, format_table, in_one_line
+from map_reduce.cli.tables import TABLE_STYLES, Layout, escape_newlines, format_table
 from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.client.jobs.job_control import JobControl
 from map_reduce.client.reporting.formatting import short_id
@@ -33,9 +33,9 @@ from map_reduce.writers.values import json_encoder
 if TYPE_CHECKING:
     from map_reduce.client.pipeline.handle import PipelineHandle
 
-SKIP_ADVICE = "To skip up to ten such records and keys: --on-bad-record skip:10"
-RESULTS_AT_A_TIME = 1 << 14
-_BEYOND_ASCII = re.compile(r"[^\0-\x7f]+")
+SKIP_HINT = "To skip up to ten such records and keys: --on-bad-record skip:10"
+RESULTS_PER_BATCH = 1 << 14
+_NON_ASCII = re.compile(r"[^\0-\x7f]+")
 
 
 def prepare_output(options: argparse.Namespace) -> None:
@@ -232,7 +232,7 @@ def write_next_steps(job: JobControl, flags: str, out: TextIO) -> None:
     """Write hints on how to debug or skip a record or key on which a function failed."""
     out.write(
         f"To call the function again in a debugger: map-reduce replay {short_id(job.id)}{flags} "
-        f"--pdb\n{SKIP_ADVICE}\n"
+        f"--pdb\n{SKIP_HINT}\n"
     )
 
 
@@ -247,7 +247,7 @@ def largest(results: Iterable[tuple[Any, Any]], count: int) -> ResultPairs:
     """
     best: ResultPairs = []
     results = iter(results)
-    while batch := list(islice(results, max(count, RESULTS_AT_A_TIME))):
+    while batch := list(islice(results, max(count, RESULTS_PER_BATCH))):
         if len(best) == count and {int}.issuperset(type(value) for _, value in (best[-1], *batch)):
             least = best[-1][1]
             batch = [pair for pair in batch if pair[1] >= least]
@@ -267,12 +267,12 @@ def largest(results: Iterable[tuple[Any, Any]], count: int) -> ResultPairs:
             advice = (
                 "Convert the values to numbers, for example with fields(1, number=2) or float(…)"
             )
-            warn_of_numerals([value for _, value in ordered], "--top", advice)
+            warn_about_numeric_strings([value for _, value in ordered], "--top", advice)
         best = (ordered + nans + nones)[:count]
     return best
 
 
-def warn_of_numerals(texts: list[str], flag: str, advice: str) -> None:
+def warn_about_numeric_strings(texts: list[str], flag: str, advice: str) -> None:
     """Warn if all strings are numeric, and would sort differently as numbers."""
     # This is imported lazily, because most results are numbers.
     from map_reduce.cli.text_checks import TextChecks
@@ -289,7 +289,7 @@ def write_results(results: Iterable[tuple[Any, Any]], out: TextIO, *, as_json: b
     encode = json_encoder(repr)
     for key, value in results:
         try:
-            text = encode([key, value]) if as_json else f"{in_one_line(f'{key}')}\t{value}"
+            text = encode([key, value]) if as_json else f"{escape_newlines(f'{key}')}\t{value}"
         except ValueError as error:
             raise unwritable_error("JSON" if as_json else "text", key, value, str(error)) from error
         _write_line(text, out, as_json=as_json)
@@ -304,7 +304,7 @@ def write_items(items: Iterable[Any], out: TextIO, *, as_json: bool) -> None:
     for item in items:
         cells = item if isinstance(item, tuple) else (item,)
         if len(cells) > 1 and not as_json:
-            cells = (in_one_line(str(cells[0])), *cells[1:])
+            cells = (escape_newlines(str(cells[0])), *cells[1:])
         try:
             text = encode(item) if as_json else "\t".join(map(str, cells))
         except ValueError as error:
@@ -327,7 +327,7 @@ def _write_line(text: str, out: TextIO, *, as_json: bool) -> None:
 
 def _escape(text: str, encoding: str, *, as_json: bool) -> str:
     if as_json:
-        return _BEYOND_ASCII.sub(lambda match: json.dumps(match[0])[1:-1], text)
+        return _NON_ASCII.sub(lambda match: json.dumps(match[0])[1:-1], text)
     return text.encode(encoding, "backslashreplace").decode(encoding)
 
 

@@ -20,12 +20,12 @@ from map_reduce.cli.flags import (
     add_job_argument,
     add_output_flags,
     add_ssh_flags,
-    command_in,
+    lazy_command,
 )
 from map_reduce.cli.init_process import fork_if_init_process
 from map_reduce.cli.run_flags import add_run_command
 from map_reduce.cli.up_parser import add_up_and_down
-from map_reduce.system import refuse_on_windows, require_module
+from map_reduce.system import reject_on_windows, require_module
 from map_reduce.util.arguments import StoreOnce
 
 NODE_DAYS = 365
@@ -62,7 +62,7 @@ def build_parser() -> Parser:
         help="print the version and the digest of its code",
     )
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
-    add_run_command(commands).set_defaults(command=command_in("run", "run_job"))
+    add_run_command(commands).set_defaults(command=lazy_command("run", "run_job"))
     _add_job_commands(commands)
     _add_cache(commands)
     add_up_and_down(commands)
@@ -78,7 +78,7 @@ def _add_cache(commands: Any) -> None:
     """Add the commands that list and clear the cache."""
     cache = commands.add_parser("cache", help="list or clear the cache")
     cache.add_argument("--json", action="store_true", help="print JSON for programs")
-    cache.set_defaults(command=command_in("cache", "list_cache"))
+    cache.set_defaults(command=lazy_command("cache", "list_cache"))
     # Suppress the subcommand's defaults, which would overwrite flags given before `clear`.
     clear = cache.add_subparsers(metavar="ACTION").add_parser(
         "clear", help="delete entries", argument_default=argparse.SUPPRESS
@@ -86,7 +86,7 @@ def _add_cache(commands: Any) -> None:
     clear.add_argument(
         "name", nargs="?", default=None, metavar="NAME", help="only those of jobs with this name"
     )
-    clear.set_defaults(command=command_in("cache", "clear_cache"))
+    clear.set_defaults(command=lazy_command("cache", "clear_cache"))
     for command in (cache, clear):
         add_cluster_flags(command)
         command.add_argument(
@@ -103,17 +103,17 @@ def _add_job_commands(commands: Any) -> None:
     jobs.add_argument("--scripts", action="store_true", help="list jobs that ran inside scripts")
     add_cluster_flags(jobs)
     jobs.add_argument("--json", action="store_true", help="print JSON for programs")
-    jobs.set_defaults(command=command_in("history", "list_jobs"))
+    jobs.set_defaults(command=lazy_command("history", "list_jobs"))
 
     show = commands.add_parser("show", help="show everything that is known about a job")
     add_job_argument(show)
     show.add_argument("--json", action="store_true", help="print JSON for programs")
-    show.set_defaults(command=command_in("history", "show_job"))
+    show.set_defaults(command=lazy_command("history", "show_job"))
 
     logs = commands.add_parser("logs", help="show what a job printed")
     logs.add_argument("--follow", action="store_true", help="keep printing until the job ends")
     add_job_argument(logs)
-    logs.set_defaults(command=command_in("history", "show_logs"))
+    logs.set_defaults(command=lazy_command("history", "show_logs"))
 
     replay = commands.add_parser(
         "replay", help="call a function again with the record on which it failed"
@@ -130,7 +130,7 @@ def _add_job_commands(commands: Any) -> None:
         help="choose another record that failed",
     )
     add_job_argument(replay)
-    replay.set_defaults(command=command_in("history", "replay_failure"))
+    replay.set_defaults(command=lazy_command("history", "replay_failure"))
 
     cancel = commands.add_parser("cancel", help="stop a job")
     release = commands.add_parser("release", help="stop a job, and delete its data and results")
@@ -138,9 +138,9 @@ def _add_job_commands(commands: Any) -> None:
     for command in (cancel, release, fetch):
         add_job_argument(command)
     add_output_flags(fetch)
-    cancel.set_defaults(command=command_in("jobs", "cancel_job"))
-    release.set_defaults(command=command_in("jobs", "release_job"))
-    fetch.set_defaults(command=command_in("jobs", "fetch_results"))
+    cancel.set_defaults(command=lazy_command("jobs", "cancel_job"))
+    release.set_defaults(command=lazy_command("jobs", "release_job"))
+    fetch.set_defaults(command=lazy_command("jobs", "fetch_results"))
 
 
 def _add_cluster_commands(commands: Any) -> None:
@@ -150,12 +150,12 @@ def _add_cluster_commands(commands: Any) -> None:
     cluster.add_argument("--port", type=int, default=0, help="first port (default: free ones)")
     cluster.add_argument("--slots", type=int, help="number of worker processes per node")
     cluster.add_argument("--detach", action="store_true", help="run the cluster in the background")
-    cluster.set_defaults(command=command_in("cluster", "start_cluster", needs_posix="cluster"))
+    cluster.set_defaults(command=lazy_command("cluster", "start_cluster", needs_posix="cluster"))
 
     status = commands.add_parser("status", help="show the nodes of a cluster and their jobs")
     add_cluster_flags(status)
     status.add_argument("--json", action="store_true", help="print JSON for programs")
-    status.set_defaults(command=command_in("status", "show_status"))
+    status.set_defaults(command=lazy_command("status", "show_status"))
 
     ring = commands.add_parser("ring", help="check whether a cluster is healthy")
     add_cluster_flags(ring)
@@ -171,7 +171,7 @@ def _add_cluster_commands(commands: Any) -> None:
     ring.add_argument(
         "--accept", action="store_true", help="stop expecting the nodes that are gone"
     )
-    ring.set_defaults(command=command_in("health", "check_ring", needs_posix="ring"))
+    ring.set_defaults(command=lazy_command("health", "check_ring", needs_posix="ring"))
 
     ping = commands.add_parser("ping", help="check one node")
     ping.add_argument(
@@ -180,7 +180,7 @@ def _add_cluster_commands(commands: Any) -> None:
     add_certs_flag(ping, "node or client")
     ping.add_argument("--json", action="store_true", help="print JSON for programs")
     ping.add_argument("--alive", action="store_true", help="only check whether the node answers")
-    ping.set_defaults(command=command_in("health", "check_node", needs_posix="ping"))
+    ping.set_defaults(command=lazy_command("health", "check_node", needs_posix="ping"))
 
     doctor = commands.add_parser(
         "doctor", help="find problems with this machine and its cluster, and suggest fixes"
@@ -206,14 +206,14 @@ def _add_cluster_commands(commands: Any) -> None:
     add_ssh_flags(use)
     use.add_argument("--forget", action="store_true", help="forget the cluster")
     use.add_argument("--source", default="", help=argparse.SUPPRESS)
-    use.set_defaults(command=command_in("use", "choose_cluster", needs_posix="use"))
+    use.set_defaults(command=lazy_command("use", "choose_cluster", needs_posix="use"))
 
     stop = commands.add_parser("stop", help="stop all nodes of a cluster")
     add_cluster_flags(stop, "node")
-    stop.set_defaults(command=command_in("cluster", "stop_nodes", needs_posix="stop"))
+    stop.set_defaults(command=lazy_command("cluster", "stop_nodes", needs_posix="stop"))
 
     slurm = commands.add_parser("slurm-script", help="print the batch script for Slurm")
-    slurm.set_defaults(command=command_in("slurm", "print_script"))
+    slurm.set_defaults(command=lazy_command("slurm", "print_script"))
 
 
 def _add_node(commands: Any) -> None:
@@ -263,11 +263,11 @@ def _add_node(commands: Any) -> None:
 
 def _run_doctor(options: argparse.Namespace) -> int:
     require_module("ssl", "map-reduce doctor")
-    return command_in("doctor", "diagnose")(options)
+    return lazy_command("doctor", "diagnose")(options)
 
 
 def _run_node(options: argparse.Namespace) -> int:
-    refuse_on_windows("map-reduce node")
+    reject_on_windows("map-reduce node")
     require_module("ssl", "map-reduce node")
     # Fork before importing the node's modules, so that only one process pays for their memory.
     fork_if_init_process()
@@ -291,7 +291,7 @@ def _add_dashboard(commands: Any) -> None:
         help="host name or full address of the page behind a proxy",
     )
     command.add_argument("--no-browser", action="store_true", help="only print the link")
-    command.set_defaults(command=command_in("dashboard", "open_dashboard"))
+    command.set_defaults(command=lazy_command("dashboard", "open_dashboard"))
 
 
 def _add_certs(commands: Any) -> None:
@@ -300,7 +300,7 @@ def _add_certs(commands: Any) -> None:
     actions = certs.add_subparsers(metavar="ACTION", required=True)
 
     init = actions.add_parser("init", help="create a cluster's certificate authority")
-    init.set_defaults(command=command_in("certs", "init_authority", needs_posix="certs"))
+    init.set_defaults(command=lazy_command("certs", "init_authority", needs_posix="certs"))
 
     issue = actions.add_parser("issue", help="issue certificates for a node or a client")
     issue.add_argument("name", nargs="?", metavar="NODE", help="name of the node")
@@ -321,7 +321,7 @@ def _add_certs(commands: Any) -> None:
         help=f"all addresses of a network (at most {NETWORK_HOSTS_MAX})",
     )
     issue.add_argument("--renew", action="store_true", help="replace the existing ones")
-    issue.set_defaults(command=command_in("certs", "issue_certs", needs_posix="certs"))
+    issue.set_defaults(command=lazy_command("certs", "issue_certs", needs_posix="certs"))
 
     renew = actions.add_parser(
         "renew", help="renew all certificates that expire soon or have expired"
@@ -333,7 +333,7 @@ def _add_certs(commands: Any) -> None:
         metavar="DAYS",
         help=f"renew all that expire within this number of days (default {DUE_DAYS})",
     )
-    renew.set_defaults(command=command_in("certs", "renew_certs", needs_posix="certs"))
+    renew.set_defaults(command=lazy_command("certs", "renew_certs", needs_posix="certs"))
     for action in (issue, renew):
         action.add_argument(
             "--days",
@@ -344,12 +344,12 @@ def _add_certs(commands: Any) -> None:
 
     roll = actions.add_parser("roll-over", help="replace the authority in two steps")
     roll.add_argument("--finish", action="store_true", help="stop trusting the old authority")
-    roll.set_defaults(command=command_in("certs", "roll_over_authority", needs_posix="certs"))
+    roll.set_defaults(command=lazy_command("certs", "roll_over_authority", needs_posix="certs"))
 
     show = actions.add_parser(
         "show", help="show the certificates in a folder, and when they expire"
     )
-    show.set_defaults(command=command_in("certs", "show_certs", needs_posix="certs"))
+    show.set_defaults(command=lazy_command("certs", "show_certs", needs_posix="certs"))
 
     for action in (init, issue, renew, roll, show):
         action.add_argument(

@@ -34,11 +34,11 @@ _COLUMNS = re.compile(f"{_COLUMN}(?:,{_COLUMN})*")
 _CODE = re.compile(r"""\b(?:row|f|line)[\[.)]|\$\w|"|\(\)|\*\s*\d|^\s*lambda\b|(?:^|,)\s*(?:,|$)""")
 """Pattern that identifies an invalid flag value as an expression rather than a column name."""
 
-_CALCULATING = (reducers.sum, reducers.mean, reducers.stdev)
+_ARITHMETIC_REDUCERS = (reducers.sum, reducers.mean, reducers.stdev)
 _COMPARING = ("min", "max", "top", "bottom", "sorted", "sum", "statistics", "math")
 """Reducer and function names whose use causes values to be converted to numbers if possible."""
 
-_TABLES = ("csv", "excel", "parquet")
+_TABLE_FORMATS = ("csv", "excel", "parquet")
 """Input formats whose records are always rows with named columns."""
 
 _COUNTING = (reducers.count, reducers.count_distinct)
@@ -87,7 +87,7 @@ class Query:
         ]
         self._key = self._load_columns(options.key, "key")
         self._value = self._load_columns(options.value, "value")
-        if self.names_columns or options.input_format in _TABLES:
+        if self.uses_column_names or options.input_format in _TABLE_FORMATS:
             self._key = self._load_columns(options.key, "key", has_rows=True)
             self._value = self._load_columns(options.value, "value", has_rows=True)
         self._is_total = options.total or (self._map is None and self._key is None)
@@ -96,10 +96,10 @@ class Query:
     @property
     def is_plain_job(self) -> bool:
         """Whether the query needs only ``map`` and ``reduce``, and therefore no pipeline."""
-        return self.has_results_of_job and not self._filters
+        return self.has_job_style_results and not self._filters
 
     @property
-    def has_results_of_job(self) -> bool:
+    def has_job_style_results(self) -> bool:
         """Whether the query is a plain job apart from ``--where``, and saves files like one."""
         has_functions = self._map is not None and self._reduce is not None
         return has_functions and not (self._options.total or self._has_values_as_text)
@@ -120,10 +120,10 @@ class Query:
         return not self._record_functions
 
     @property
-    def names_columns(self) -> bool:
+    def uses_column_names(self) -> bool:
         """Whether the query refers to columns by name, so that the records must be table rows."""
         return bool(self.column_names) or any(
-            isinstance(function, Inline) and function.names_columns
+            isinstance(function, Inline) and function.uses_column_names
             for function in self._record_functions
         )
 
@@ -135,13 +135,15 @@ class Query:
     @property
     def number_fields(self) -> list[maps.Fields]:
         """A ``fields`` map for each field that the query converts to a number."""
-        gives_value = self._map if self._gives_items else self._value
+        gives_value = self._map if self._map_takes_only_record else self._value
         is_converted = self._convert is not None
         columns: list[Any] = [
             column
             for function in self._record_functions
             if isinstance(function, Inline)
-            for column in function.list_numbers(with_value=is_converted and function is gives_value)
+            for column in function.list_numeric_fields(
+                with_value=is_converted and function is gives_value
+            )
         ]
         columns += [
             function.value
@@ -162,7 +164,7 @@ class Query:
             for function in self._record_functions
         )
 
-    def results_of_no_records(self) -> list[Any]:
+    def results_for_empty_input(self) -> list[Any]:
         """Return the results for an empty input. As in SQL, a total still produces one row."""
         if self._reduce is None or not self._is_total:
             return []
@@ -202,8 +204,8 @@ class Query:
         """
         of_pairs = self.layout.value_names is not None
         function = self._map or self._key or self._value
-        has_fields = self._gives_items if self._map else function is not None
-        if not has_fields or (isinstance(function, Inline) and function.asks_for_text):
+        has_fields = self._map_takes_only_record if self._map else function is not None
+        if not has_fields or (isinstance(function, Inline) and function.returns_string):
             return items.sort(0 if of_pairs else None)
         mark = self._notation.decimal or self._notation.recognised
         return items.sort(steps.NumeralsInOrder("," if mark == "," else ".", of_pairs))
@@ -213,14 +215,14 @@ class Query:
         return [*self._filters, *filter(None, (self._map, self._key, self._value))]
 
     @property
-    def _gives_items(self) -> bool:
+    def _map_takes_only_record(self) -> bool:
         """Whether ``--map`` takes only the record, rather than being a ``map(key, record)``."""
         return isinstance(self._map, Inline) and len(self._map.parameters) < 2
 
     @property
     def _has_values_as_text(self) -> bool:
         if self._map is not None:
-            return self._gives_items or isinstance(self._map, maps.MatchedGroups)
+            return self._map_takes_only_record or isinstance(self._map, maps.MatchedGroups)
         if isinstance(self._value, maps.Fields):
             return not self._value.is_number
         return isinstance(self._value, Inline) or (self._key is None and self._value is None)
@@ -229,7 +231,7 @@ class Query:
     def _text_reducer(self) -> str:
         """Name of the first reducer that depends on the values' original text, such as ``last``."""
         for name, part in self._reducers.items():
-            if part not in (None, *_COUNTING) and not (_calculates(part) or _compares(part)):
+            if part not in (None, *_COUNTING) and not (_is_arithmetic(part) or _compares(part)):
                 return name or self._options.reduce
         return ""
 
@@ -237,16 +239,16 @@ class Query:
     def _map_has_values(self) -> bool:
         if isinstance(self._map, maps.Fields | maps.MatchedGroups):
             return self._map.value is not None
-        return not maps.is_ready_made(self._map)
+        return not maps.is_builtin_map(self._map)
 
     def _apply_map(self, records: Pipeline[Any], limits: Mapping[str, Any]) -> Pipeline[Any]:
         function: Any = self._map
-        if maps.is_ready_made(function):
+        if maps.is_builtin_map(function):
             pairs = records.flat_map(function, **limits)
             return (
                 pairs if self.needs_all_input or self._map_has_values else pairs.map(steps.key_of)
             )
-        if not self._gives_items:
+        if not self._map_takes_only_record:
             call = steps.AwaitedWithRecordKey if is_async(function) else steps.WithRecordKey
             key_is_path = self._options.input_format in ("text", "bytes")
             return records.flat_map(call(function, key_is_path), **limits)
@@ -294,7 +296,7 @@ class Query:
         wrapped = {
             name: steps.RankingOfTexts(part, checks)
             for name, part in self._reducers.items()
-            if isinstance(part, reducers.Reducer) and _compares(part) and not _calculates(part)
+            if isinstance(part, reducers.Reducer) and _compares(part) and not _is_arithmetic(part)
         }
         if wrapped:
             checked: Any = wrapped.get("") or reducers.as_reducer({**self._reducers, **wrapped})
@@ -312,16 +314,20 @@ class Query:
             is_count = self._reduce is reducers.count
             return records.map(steps.counted_in_total if is_count else steps.in_total)
         if key is None:
-            values = _take_half(records, value, 1)
+            values = _take_pair_element(records, value, 1)
             return values if self._reduce is None else values.map(steps.in_total)
         if value is None and not self.needs_all_input:
-            return _take_half(records, key, 0)
+            return _take_pair_element(records, key, 0)
         if isinstance(key, maps.Fields) and value is None:
             return records.flat_map(key)
         if isinstance(key, maps.Fields) and isinstance(value, maps.Fields):
             columns = key.fields[0] if key.is_single else key.fields
             return records.flat_map(self._pick(columns, value.fields[0]))
-        return records.flat_map(steps.KeyAndValue(_half(key, 0), value and _half(value, 1)))
+        return records.flat_map(
+            steps.KeyAndValue(
+                _pair_element_getter(key, 0), value and _pair_element_getter(value, 1)
+            )
+        )
 
     def _load_columns(self, text: str | None, flag: str, has_rows: bool = False) -> Function | None:
         """Return the function for a flag that contains column names, positions or an expression.
@@ -344,7 +350,7 @@ class Query:
         first_words = {re.split(r"[ .-]", name)[0] for name in names}
         is_column = has_rows and "line" in first_words
         named_format = format_of_name(self._options.files[0])
-        if "row" in first_words and (self._options.input_format or named_format) in _TABLES:
+        if "row" in first_words and (self._options.input_format or named_format) in _TABLE_FORMATS:
             is_column |= self.needs_all_input if flag == "key" else bool(self._convert)
         if not (is_column or first_words.isdisjoint(RECORD_NAMES)):
             # Values such as "line,station" or "row number" fail to load, and are column names.
@@ -369,7 +375,7 @@ class Query:
     def _choose_conversion(self) -> Function | None:
         """Return the function that converts values to numbers, if a reducer or --top needs it."""
         parts = [*self._reducers.values()]
-        if any(map(_calculates, parts)):
+        if any(map(_is_arithmetic, parts)):
             return self._notation.to_number
         gives_a_value = parts[0] in (None, reducers.first, reducers.last)
         is_ranked = self._options.top is not None and gives_a_value
@@ -379,7 +385,7 @@ class Query:
         function = self._map or self._key
         names: tuple[str, ...] = () if function is None else _name_keys(function)
         value_name = None
-        if self._gives_items:
+        if self._map_takes_only_record:
             if len(names) > 1 and self.needs_all_input:
                 names, value_name = names[:-1], names[-1]
         elif self._value is not None:
@@ -389,7 +395,7 @@ class Query:
         elif self._map is not None and self._map_has_values:
             value_name = "value"
         if self._reduce is not None:
-            is_flat = self.has_several_reducers or self._map is None or self._gives_items
+            is_flat = self.has_several_reducers or self._map is None or self._map_takes_only_record
             reducer_names = tuple(map(_name_reducer, self._reducer_names))
             return Layout(() if self._is_total else names, reducer_names, is_flat or self._is_total)
         if function is None:
@@ -418,8 +424,8 @@ def _check_flags(options: argparse.Namespace) -> None:
         raise ConfigError("--top ranks keys by their values; for the first records use --head")
 
 
-def _calculates(reducer: Any) -> bool:
-    return reducer in _CALCULATING or isinstance(reducer, Quantile)
+def _is_arithmetic(reducer: Any) -> bool:
+    return reducer in _ARITHMETIC_REDUCERS or isinstance(reducer, Quantile)
 
 
 def _compares(reducer: Any) -> bool:
@@ -428,14 +434,14 @@ def _compares(reducer: Any) -> bool:
     return isinstance(reducer, Inline) and not reducer.names.isdisjoint(_COMPARING)
 
 
-def _half(function: Any, half: int) -> Function:
+def _pair_element_getter(function: Any, half: int) -> Function:
     """Return a function that extracts a record's keys (``half`` is 0) or values (``half`` is 1)."""
     if isinstance(function, maps.Fields):
         return steps.HalfOfPairs(function, half)
     return steps.ItemsOf(function, keeps_none=half == 0)
 
 
-def _take_half(records: Pipeline[Any], function: Any, half: int) -> Pipeline[Any]:
+def _take_pair_element(records: Pipeline[Any], function: Any, half: int) -> Pipeline[Any]:
     if isinstance(function, maps.Fields):
         return records.flat_map(function).map(steps.value_of if half else steps.key_of)
     return records.flat_map(steps.ItemsOf(function))
@@ -445,10 +451,10 @@ def _name_keys(function: Function) -> tuple[str, ...]:
     if isinstance(function, maps.Fields | maps.MatchedGroups):
         return tuple(_name_field(field, function) for field in function.fields)
     if isinstance(function, Inline) and len(function.parameters) < 2:
-        return function.name_results()
+        return function.result_column_names()
     if function in (maps.words, maps.lower_words):
         return ("word",)
-    return ("line",) if maps.is_ready_made(function) else ("key",)
+    return ("line",) if maps.is_builtin_map(function) else ("key",)
 
 
 def _name_field(field: int | str, function: Function) -> str:

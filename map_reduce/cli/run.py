@@ -12,7 +12,7 @@ from map_reduce.calls import Retry
 from map_reduce.cli.exit_status import EXIT_FAILED
 from map_reduce.cli.functions import load_exception
 from map_reduce.cli.output import (
-    SKIP_ADVICE,
+    SKIP_HINT,
     Printer,
     check_bad_records_file,
     choose_save_options,
@@ -20,7 +20,7 @@ from map_reduce.cli.output import (
     plain_warnings,
     prepare_output,
     save_output,
-    warn_of_numerals,
+    warn_about_numeric_strings,
     write_job_started,
     write_next_steps,
     write_summary,
@@ -33,7 +33,7 @@ from map_reduce.errors import ConfigError, MapError, ReduceError
 from map_reduce.job import Cache, Options
 from map_reduce.session.cluster import flags_for
 from map_reduce.util.schema import UNKNOWN, Column, Schema
-from map_reduce.writers.formats import format_by_ending, look_up_format
+from map_reduce.writers.formats import format_by_extension, look_up_format
 
 if TYPE_CHECKING:
     from map_reduce.client.pipeline.handle import PipelineHandle
@@ -79,7 +79,7 @@ def run_job(options: argparse.Namespace) -> int:
     query = load_query(options)
     _check_query_flags(options, query)
     if options.output is not None:
-        options.format = options.format or format_by_ending(options.output) or None
+        options.format = options.format or format_by_extension(options.output) or None
     if options.write_header:
         options.format = options.format or "csv"
     prepare_output(options)
@@ -139,9 +139,9 @@ def _check_query_flags(options: argparse.Namespace, query: Query) -> None:
         raise ConfigError(
             "--head prints results; to write them to a file, use > FILE, not --output"
         )
-    if options.partition_by and query.has_results_of_job:
+    if options.partition_by and query.has_job_style_results:
         raise ConfigError("--partition-by needs named columns; use --key instead of --map")
-    if (options.rows_per_file or options.bytes_per_file) and query.has_results_of_job:
+    if (options.rows_per_file or options.bytes_per_file) and query.has_job_style_results:
         raise ConfigError(
             "--rows-per-file and --bytes-per-file need named columns; use --key instead of --map"
         )
@@ -192,7 +192,7 @@ def _start_pipeline(
     if options.output is None:
         return nullcontext(results.start())
     format = options.format or "jsonl"
-    if query.has_results_of_job:
+    if query.has_job_style_results:
         return nullcontext(results._start_as_job(format))
     convert = query.layout.to_row if options.partition_by else query.layout.converter(format)
     saving = choose_save_options(options)
@@ -219,7 +219,7 @@ def _preview(
     except (MapError, ReduceError) as error:
         print(f"map-reduce: {error}", *query.doubts.values(), sep="\n", file=sys.stderr)
         if options.on_bad_record == "fail":
-            print(SKIP_ADVICE, file=sys.stderr)
+            print(SKIP_HINT, file=sys.stderr)
         return EXIT_FAILED
     printer.print(first)
     return 0
@@ -244,12 +244,12 @@ def _follow(
             job.save_bad_records(options.bad_records)
         if options.output is None:
             results = iter(job.stream())
-            checks_order = options.sort and query.has_results_of_job
+            checks_order = options.sort and query.has_job_style_results
             first = list(islice(results, KEYS_CHECKED if checks_order else 1))
             if checks_order and all(type(key) is str for key, _ in first):
                 advice = "To sort numerically, use --key instead of --map"
-                warn_of_numerals([key for key, _ in first], "--sort", advice)
-            printer.print(chain(first or query.results_of_no_records(), results))
+                warn_about_numeric_strings([key for key, _ in first], "--sort", advice)
+            printer.print(chain(first or query.results_for_empty_input(), results))
         else:
             save_output(job, options, query.functions.get("by"))
     except (MapError, ReduceError) as error:

@@ -49,7 +49,7 @@ def choose_input(options: argparse.Namespace, query: Query) -> Any:
     paths = ["/dev/stdin" if path == "-" else path for path in options.files]
     flags = {name: getattr(options, name) for name in INPUT_FLAGS}
     format = options.input_format or ("lines" if options.types is None else "csv")
-    if options.input_format is None and (query.names_columns or _shows_table(options, query)):
+    if options.input_format is None and (query.uses_column_names or _needs_rows(options, query)):
         # This is imported lazily, because reading lines does not need it.
         from map_reduce.client.inputs.inference.tables import as_table
 
@@ -70,7 +70,7 @@ def choose_input(options: argparse.Namespace, query: Query) -> Any:
     return files_from_flags(format, paths, options.encoding, flags)
 
 
-def _shows_table(options: argparse.Namespace, query: Query) -> bool:
+def _needs_rows(options: argparse.Namespace, query: Query) -> bool:
     """Return whether a query that only prints or counts records must read rows instead of lines."""
     if not query.passes_records:
         return False

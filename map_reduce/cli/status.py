@@ -16,8 +16,8 @@ from map_reduce.client.progress import (
     WORKING,
     JobProgress,
     format_calls,
+    format_percent_done,
     format_position,
-    format_share_done,
     list_stages,
 )
 from map_reduce.client.reporting.formatting import (
@@ -114,7 +114,7 @@ def status_text(status: ClusterStatus, health: ClusterHealth | None = None) -> s
         busy = f"{node.slots_busy}/{node.slots}"
         lines.append(
             f"{node.member.address!s:<{width}}{f'{node.member.identifier:040x}'[:8]}  "
-            f"{node.pid:>8}{_up_text(node.up_s):>9}{busy:>8}{node.blocks:>8}"
+            f"{node.pid:>8}{_format_uptime(node.up_s):>9}{busy:>8}{node.blocks:>8}"
             f"{node.block_bytes / 1e6:>8.1f}"
         )
     lines += [f"{member!s:<{width}}does not answer" for member in status.silent]
@@ -146,7 +146,7 @@ def status_text(status: ClusterStatus, health: ClusterHealth | None = None) -> s
         counted = []
         if progress.phase in WORKING:
             counted.append(
-                format_share_done(progress.fraction, progress.remaining_s, progress.stages)
+                format_percent_done(progress.fraction, progress.remaining_s, progress.stages)
             )
         counted += [format_position(progress.stages)] if progress.stages else []
         counted += [format_calls(job.progress.calls)] if job.progress.calls else []
@@ -171,7 +171,7 @@ def _usage_text(node: NodeStatus) -> str:
     return f"{cpu:<14}{memory:<21}{disk}"
 
 
-def _up_text(seconds: float) -> str:
+def _format_uptime(seconds: float) -> str:
     for unit, length_s in (("days", 86400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * length_s:
             return f"{seconds // length_s:.0f} {unit}"

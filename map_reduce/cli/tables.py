@@ -27,7 +27,7 @@ from map_reduce.writers.csv_cells import protect_formula
 from map_reduce.writers.formats import look_up_format
 
 TABLE_STYLES = ("table", "tsv", "csv", "csv-raw")
-ROWS_AT_A_TIME = 1 << 12
+ROWS_PER_BATCH = 1 << 12
 MEMORY_BYTES_MAX = 1 << 24
 
 _TSV_ESCAPES = str.maketrans({"\t": "\\t", "\n": "\\n", "\r": "\\r", "\\": "\\\\"})
@@ -62,7 +62,7 @@ class Layout:
         """Format a result as a line: a record unchanged, a row as JSON, or else cells with tabs."""
         if self.value_names is None and not isinstance(item, tuple):
             return cell_text(item)
-        return "\t".join(in_one_line(cell_text(cell)) for cell in self.to_row(item).values())
+        return "\t".join(escape_newlines(cell_text(cell)) for cell in self.to_row(item).values())
 
     def without_empty_key(self, item: Any) -> Any:
         """Return only the value if the result is a total, and otherwise the unchanged result."""
@@ -114,7 +114,7 @@ def _flatten(value: Any) -> list[Any]:
     return [value]
 
 
-def in_one_line(text: str) -> str:
+def escape_newlines(text: str) -> str:
     """Escape the line breaks in a string."""
     return text.replace("\n", "\\n").replace("\r", "\\r")
 
@@ -126,18 +126,18 @@ def format_table(items: Iterable[Any], layout: Layout, style: str) -> Iterator[s
     """
     formulas = _FormulaGuard()
     to_text = {"table": readable_text, "csv": formulas.protect}.get(style, cell_text)
-    cells = map(layout.to_row, _in_one_spelling(items))
+    cells = map(layout.to_row, _unify_column_names(items))
     rows = ({name: to_text(cell) for name, cell in row.items()} for row in cells)
     columns: dict[str, TableColumn] = {}
     with tempfile.SpooledTemporaryFile(MEMORY_BYTES_MAX) as waiting:
-        while batch := list(islice(rows, ROWS_AT_A_TIME)):
+        while batch := list(islice(rows, ROWS_PER_BATCH)):
             pickle.dump(batch, waiting)
             for name in dict.fromkeys(name for row in batch for name in row):
                 column = columns.setdefault(name, TableColumn(name))
                 if style == "table":
                     column.fit([row.get(name, "") for row in batch])
         columns = columns or {name: TableColumn(name) for name in layout.header()}
-        header, join = _begin_table(columns, style)
+        header, join = _start_table(columns, style)
         if style == "csv":
             formulas.report(columns)
         if columns:
@@ -149,7 +149,7 @@ def format_table(items: Iterable[Any], layout: Layout, style: str) -> Iterator[s
                 yield join([row.get(name, "") for name in columns])
 
 
-def _in_one_spelling(items: Iterable[Any]) -> Iterator[Any]:
+def _unify_column_names(items: Iterable[Any]) -> Iterator[Any]:
     """Rename columns that differ only in spelling between files to the first spelling seen."""
     known: dict[str, None] = {}
     for item in items:
@@ -161,15 +161,15 @@ def _in_one_spelling(items: Iterable[Any]) -> Iterator[Any]:
         yield item
 
 
-def _begin_table(
+def _start_table(
     columns: dict[str, TableColumn], style: str
 ) -> tuple[str, Callable[[list[str]], str]]:
     """Return the header, and the function that joins the cells of a row."""
     if style.startswith("csv"):
         # This is imported lazily, because few runs print CSV.
-        from map_reduce.execution.reduce.csv_files import begin_csv
+        from map_reduce.execution.reduce.csv_files import prepare_csv
 
-        header, format_row = begin_csv([*columns], style)
+        header, format_row = prepare_csv([*columns], style)
         return header[:-1], lambda texts: format_row(texts or [""])[:-1]
 
     def join(texts: Iterable[str]) -> str:

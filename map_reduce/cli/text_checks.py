@@ -14,9 +14,9 @@ from typing import Any
 
 from map_reduce.errors import shown
 from map_reduce.util.user_warnings import warn
-from map_reduce.util.written_numbers import NULL_TEXTS, read_both_ways
+from map_reduce.util.written_numbers import NULL_STRINGS, parse_with_each_mark
 
-MISSING = NULL_TEXTS | {"-"}
+MISSING = NULL_STRINGS | {"-"}
 """Strings that tables and logs use for a missing number."""
 
 ZERO_PADDED = re.compile(r"\s*0\d")
@@ -104,7 +104,7 @@ class TextChecks:
         for value in values:
             if type(value) is str and _MAY_BE_NUMBER.fullmatch(value):
                 is_plain = value.isdecimal() and len(value) < 20
-                readings.append(int(value) if is_plain else read_both_ways(value))
+                readings.append(int(value) if is_plain else parse_with_each_mark(value))
             elif isinstance(value, int | float):
                 readings.append(value)
             else:

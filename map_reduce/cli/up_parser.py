@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from map_reduce.cli.flags import add_ssh_flags, command_in
+from map_reduce.cli.flags import add_ssh_flags, lazy_command
 from map_reduce.util.arguments import StoreOnce
 
 WAIT_S = 180.0
@@ -57,14 +57,14 @@ def add_up_and_down(commands: Any) -> None:
         help="a variable for the nodes and your functions, such as MR_SLOTS=4; without a value, "
         "this machine's is used; can be repeated",
     )
-    up.set_defaults(command=command_in("up", "run_up", needs_posix="up"))
+    up.set_defaults(command=lazy_command("up", "run_up", needs_posix="up"))
 
     down = commands.add_parser("down", help="stop the cluster that map-reduce up started")
     down.add_argument("names", nargs="*", metavar="HOST", help="remove only these hosts")
     down.add_argument(
         "--delete-data", action="store_true", help="also delete data, programs and certificates"
     )
-    down.set_defaults(command=command_in("up", "run_down", needs_posix="down"))
+    down.set_defaults(command=lazy_command("up", "run_down", needs_posix="down"))
 
     for command in (up, down):
         add_ssh_flags(command)

@@ -43,7 +43,7 @@ def choose_cluster(options: argparse.Namespace) -> int:
     else:
         route = _read_route(options)
         certs = options.certs_folder
-        print(_remember(options.addresses, certs, route, options.nodes, options.source))
+        print(_save_cluster(options.addresses, certs, route, options.nodes, options.source))
     return 0
 
 
@@ -58,7 +58,7 @@ def _read_route(options: argparse.Namespace) -> SshRoute | None:
     )
 
 
-def _remember(
+def _save_cluster(
     addresses: Sequence[str],
     certs: Path | None,
     route: SshRoute | None,
@@ -79,10 +79,10 @@ def _remember(
     if route is not None and not isinstance(identity, Certificates):
         raise ConfigError("--through needs a client's certificates; add --certs FOLDER")
     if nodes:
-        query = partial(_ask_ring, entries, identity, route, nodes)
+        query = partial(_query_ring, entries, identity, route, nodes)
         cluster_id, members = _await_ring(query)
     else:
-        cluster_id, members = _ask_ring(entries, identity, route, None, None)
+        cluster_id, members = _query_ring(entries, identity, route, None, None)
     path = cluster_file_path()
     folder = "" if certs is None else str(certs.resolve())
     node_addresses = tuple(str(member.address) for member in members)
@@ -96,7 +96,7 @@ def _remember(
 def _await_ring(query: Callable[[float], _Ring]) -> _Ring:
     """Call ``query`` with the deadline repeatedly, until it returns a ring.
 
-    Raises the same errors as :func:`_remember`.
+    Raises the same errors as :func:`_save_cluster`.
     """
     until_s = time.monotonic() + COMPLETE_S_MAX
     problem = ClusterError("its nodes are too slow to answer")
@@ -115,7 +115,7 @@ def _await_ring(query: Callable[[float], _Ring]) -> _Ring:
     raise ClusterError(f"the ring is not complete after {COMPLETE_S_MAX:g} s: {problem}")
 
 
-def _ask_ring(
+def _query_ring(
     entries: Sequence[Address],
     identity: Credentials,
     route: SshRoute | None,

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from map_reduce._version import PYTHON
 from map_reduce.session import embedded
-from map_reduce.system import refuse_frozen_program, refuse_on_windows
-from map_reduce.util.user_folders import ADDRESS_VARIABLE, EMBEDDED, INLINE, may_know_a_cluster
+from map_reduce.system import reject_frozen_program, reject_on_windows
+from map_reduce.util.user_folders import ADDRESS_VARIABLE, EMBEDDED, INLINE, may_have_cluster_config
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from map_reduce.session.cluster import Session
 
 
-def asks_for(word: str, address: Any) -> bool:
+def address_equals(word: str, address: Any) -> bool:
     """Return whether ``address``, or the environment variable if it is None, equals ``word``."""
     given = os.environ.get(ADDRESS_VARIABLE) if address is None else address
     return isinstance(given, str) and given == word
@@ -37,12 +37,12 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
         The session, and a human-readable description of where the work will run.
     """
     if address is not None and (not isinstance(address, str) or is_of_an_engine(address)):
-        refuse_on_windows("running on Dask, Ray, Spark or another engine")
+        reject_on_windows("running on Dask, Ray, Spark or another engine")
         # Imported lazily, because few scripts use an engine.
         from map_reduce.engines.connect import open_engine
 
         return open_engine(address)
-    if asks_for(INLINE, address):
+    if address_equals(INLINE, address):
         return _start_inline(), "inline: this process calls the functions itself, one at a time"
     found = _discover(address)
     ignored = ""
@@ -63,12 +63,12 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
                 ignored = f"; {found.source} names a cluster, but none of its nodes answers"
                 if error.untrusted or error.ssh_problems:
                     ignored += f" ({error.ssh_problems or error})"
-                _warn_of_unreached_cluster(found)
+                _warn_of_unreachable_cluster(found)
         else:
             if session.python == PYTHON:
                 return session, f"using the cluster at {found.addresses[0]} ({found.source})"
             session.close()
-            mismatch = _describe_other_python(found, session.python)
+            mismatch = _describe_python_mismatch(found, session.python)
             if found.binding:
                 raise ConfigError(mismatch)
             ignored = f"; {found.source} names a cluster that runs Python {session.python}"
@@ -98,15 +98,15 @@ def can_open_later(address: Any) -> bool:
     """
     from map_reduce.pickling.process_state import PROCESS
 
-    if asks_for(EMBEDDED, address):
+    if address_equals(EMBEDDED, address):
         return True
     # If this job is running on a cluster, the script has evidently been able to reach it.
     if address is None:
         return not (PROCESS.is_private and os.environ.get(ADDRESS_VARIABLE))
-    return asks_for(INLINE, address)
+    return address_equals(INLINE, address)
 
 
-def _describe_other_python(found: ClusterLocation, python: str) -> str:
+def _describe_python_mismatch(found: ClusterLocation, python: str) -> str:
     from map_reduce.server.discovery import find_origin
     from map_reduce.util.hints import upgrade_nodes
 
@@ -127,7 +127,7 @@ def _warn_of_unused_cluster(reason: str) -> None:
     warnings.warn(text, RuntimeWarning, stacklevel=4)
 
 
-def _warn_of_unreached_cluster(found: ClusterLocation) -> None:
+def _warn_of_unreachable_cluster(found: ClusterLocation) -> None:
     from map_reduce.util.user_warnings import raise_warning
 
     address = found.addresses[0]
@@ -140,7 +140,7 @@ def _warn_of_unreached_cluster(found: ClusterLocation) -> None:
 
 def _start_embedded(slots: int | None) -> tuple[Session, int]:
     """Start an embedded node, and return its session and its number of workers."""
-    refuse_frozen_program()
+    reject_frozen_program()
     interpreter = embedded.prestart_interpreter()
     try:
         from map_reduce.util.gc_pause import gc_paused
@@ -189,9 +189,9 @@ def is_of_an_engine(address: str) -> bool:
 
 
 def _discover(address: str | None) -> ClusterLocation | None:
-    if asks_for(EMBEDDED, address) or (address is None and not may_know_a_cluster()):
+    if address_equals(EMBEDDED, address) or (address is None and not may_have_cluster_config()):
         return None
-    if address is None and _is_a_task():
+    if address is None and _is_worker_without_address():
         # Inside a task, a nested job would wait for a cluster slot, while the task itself may be
         # holding the last one.
         return None
@@ -201,7 +201,7 @@ def _discover(address: str | None) -> ClusterLocation | None:
     return find_cluster(address)
 
 
-def _is_a_task() -> bool:
+def _is_worker_without_address() -> bool:
     """Return whether this is a worker process whose environment has no cluster address."""
     from map_reduce.pickling.process_state import PROCESS
 

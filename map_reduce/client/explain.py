@@ -30,10 +30,10 @@ from map_reduce.scheduling.jobs.stats import count_copied
 from map_reduce.scheduling.jobs.tally import NO_TALLY
 from map_reduce.util.plurals import format_count
 
-TIME_SHARE_HIGH = 0.6
+TIME_FRACTION_HIGH = 0.6
 """Fraction of the workers' time above which an activity gets a performance hint."""
 
-ADVISED_CPU_S_MIN = 5.0
+HINT_CPU_S_MIN = 5.0
 """Minimum CPU time of a job for hints about where its time goes."""
 
 PARTITION_SKEW_HIGH = 4.0
@@ -140,9 +140,9 @@ class JobReport(msgspec.Struct, frozen=True):
             attempts=figures.attempts,
             repeated=figures.repeated,
             masters=job.epoch,
-            reading_share=_library_share(figures, figures.reading_s),
-            grouping_share=_library_share(figures, figures.grouping_s),
-            writing_share=_library_share(figures, figures.writing_s),
+            reading_share=_library_time_fraction(figures, figures.reading_s),
+            grouping_share=_library_time_fraction(figures, figures.grouping_s),
+            writing_share=_library_time_fraction(figures, figures.writing_s),
             cache=describe_cache(figures),
             records_reused=figures.records_reused,
             calls=figures.calls_started,
@@ -153,7 +153,9 @@ class JobReport(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         """Return the metrics as one line."""
-        share_text = _format_shares(self) or "too short to measure the share of your functions"
+        share_text = (
+            _format_time_breakdown(self) or "too short to measure the share of your functions"
+        )
         sizes = ", ".join(
             f"{what} {format_size(size)}"
             for what, size in (
@@ -201,7 +203,7 @@ def user_code_share(figures: Figures) -> float | None:
     return figures.in_user_code_s / figures.watched_s
 
 
-def _library_share(figures: Figures, seconds: float) -> float | None:
+def _library_time_fraction(figures: Figures, seconds: float) -> float | None:
     """Return ``seconds`` as a fraction of the workers' sampled time.
 
     Return None if the breakdown of that time is unknown, as for jobs of earlier releases.
@@ -214,18 +216,18 @@ def _library_share(figures: Figures, seconds: float) -> float | None:
     return seconds / figures.watched_s
 
 
-def _share_without_writing(job: JobReport | Explanation) -> float | None:
+def _grouping_fraction(job: JobReport | Explanation) -> float | None:
     if job.grouping_share is None:
         return None
     return max(0.0, job.grouping_share - (job.writing_share or 0.0))
 
 
-def _format_shares(job: JobReport | Explanation) -> str:
+def _format_time_breakdown(job: JobReport | Explanation) -> str:
     """Format the breakdown of the workers' time, or return "" if it is unknown."""
     shares = (
         (job.reading_share, "reading"),
         (job.user_code_share, "in your functions"),
-        (_share_without_writing(job), "grouping"),
+        (_grouping_fraction(job), "grouping"),
         (job.writing_share or None, "writing"),
     )
     return ", ".join(f"{share:.0%} {name}" for share, name in shares if share is not None)
@@ -423,7 +425,7 @@ class Explanation:
     def _time_rows(self) -> list[tuple[str, str, str]]:
         estimated = self.kind == "estimated"
         roughly = "about " if estimated else ""
-        share_text = _format_shares(self)
+        share_text = _format_time_breakdown(self)
         rows = [("time", f"{roughly}{format_duration(self.cpu_s)} of processor time", share_text)]
         if estimated and self.slots:
             slots = format_count(self.slots, "slot")
@@ -505,15 +507,15 @@ def build_explanation(
         stages=stages,
         steps=steps,
         records_reused=figures.records_reused,
-        reading_share=_library_share(figures, figures.reading_s),
-        grouping_share=_library_share(figures, figures.grouping_s),
-        writing_share=_library_share(figures, figures.writing_s),
+        reading_share=_library_time_fraction(figures, figures.reading_s),
+        grouping_share=_library_time_fraction(figures, figures.grouping_s),
+        writing_share=_library_time_fraction(figures, figures.writing_s),
         cache=describe_cache(figures),
     )
-    return dataclasses.replace(explanation, advice=tuple(_advice(explanation, combines)))
+    return dataclasses.replace(explanation, advice=tuple(_list_hints(explanation, combines)))
 
 
-def _advice(explanation: Explanation, combines: bool | None) -> list[str]:
+def _list_hints(explanation: Explanation, combines: bool | None) -> list[str]:
     """Return performance hints for a job.
 
     Stages differ in size, so skew is reported only if the tasks or partitions being compared all
@@ -554,14 +556,14 @@ def _advice(explanation: Explanation, combines: bool | None) -> list[str]:
             f"one map task took {format_duration(explanation.map_tasks.largest)}, the median one "
             f"{format_duration(explanation.map_tasks.median)}"
         )
-    return advice + _advice_on_time(explanation, combines)
+    return advice + _list_time_hints(explanation, combines)
 
 
-def _advice_on_time(explanation: Explanation, combines: bool | None) -> list[str]:
+def _list_time_hints(explanation: Explanation, combines: bool | None) -> list[str]:
     """Return a hint about the activity that dominates the job's time, unless the job is short."""
-    if explanation.cpu_s < ADVISED_CPU_S_MIN:
+    if explanation.cpu_s < HINT_CPU_S_MIN:
         return []
-    if explanation.steps and (explanation.reading_share or 0.0) <= TIME_SHARE_HIGH:
+    if explanation.steps and (explanation.reading_share or 0.0) <= TIME_FRACTION_HIGH:
         # The table of steps is more informative than a hint.
         return []
     remedies = (
@@ -581,7 +583,7 @@ def _advice_on_time(explanation: Explanation, combines: bool | None) -> list[str
             "drop the columns that you do not need before the results are written",
         ),
         (
-            _share_without_writing(explanation),
+            _grouping_fraction(explanation),
             "grouping takes",
             "have map return fewer or smaller pairs"
             + (", or pass combine=" if combines is False else ""),
@@ -590,7 +592,7 @@ def _advice_on_time(explanation: Explanation, combines: bool | None) -> list[str
     return [
         f"{subject} {share:.0%} of the workers' time: {remedy}"
         for share, subject, remedy in remedies
-        if share is not None and share > TIME_SHARE_HIGH
+        if share is not None and share > TIME_FRACTION_HIGH
     ]
 
 

@@ -11,7 +11,7 @@ from map_reduce.messages import ENDED, CallProgress, Progress, TimeLeft
 from map_reduce.messages.jobs import ItemProgress
 from map_reduce.util.plurals import format_count
 
-GAP_S_MAX = 0.5
+POLL_GAP_S_MAX = 0.5
 """Maximum gap between two status requests for the client's own timing of a job to be trusted.
 
 After a longer gap, the client does not know precisely when the job finished.
@@ -90,14 +90,14 @@ def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
     )
 
 
-def list_shown(stages: Sequence[StageInfo]) -> list[StageInfo]:
+def list_visible_stages(stages: Sequence[StageInfo]) -> list[StageInfo]:
     """Return the stages to display, omitting unlabelled ones such as unused join strategies."""
     return [stage for stage in stages if stage.label]
 
 
 def current_stage(stages: Sequence[StageInfo]) -> StageInfo | None:
     """Return the stage that is running or in which the job stopped, or None without stages."""
-    stages = list_shown(stages)
+    stages = list_visible_stages(stages)
     unfinished = (stage for stage in stages if stage.state not in ("done", "skipped"))
     return next(unfinished, stages[-1] if stages else None)
 
@@ -108,7 +108,7 @@ def format_position(stages: Sequence[StageInfo]) -> str:
     Return "4 stages" if no stage has started or all are done, and "" if there are no stages.
     """
     stage = current_stage(stages)
-    stages = list_shown(stages)
+    stages = list_visible_stages(stages)
     if stage is None:
         return ""
     if stage.state in ("done", "skipped") or stages[0].state == "waiting":
@@ -135,7 +135,7 @@ def is_open(stages: Sequence[StageInfo]) -> bool:
     return any(stage.is_open for stage in stages)
 
 
-def format_share_done(
+def format_percent_done(
     fraction: float, remaining_s: float | None, stages: Sequence[StageInfo] = ()
 ) -> str:
     """Format progress as in "42 % done, about 3 min left"."""
@@ -160,7 +160,9 @@ def format_roughly(number: float) -> str:
     return f"{number:.2g}" if number < 10 else f"{number:,.0f}"
 
 
-def at_even_pace(items: ItemProgress, elapsed_s: float, item_s: float | None = None) -> Progress:
+def extrapolate_progress(
+    items: ItemProgress, elapsed_s: float, item_s: float | None = None
+) -> Progress:
     """Return a loop's progress, estimating the remaining time from a constant time per item.
 
     That time is ``item_s`` if it is given, or else the mean time of the finished items.
@@ -176,7 +178,7 @@ def _remaining_s(progress: Progress) -> float | None:
     return None if progress.left is None else progress.left.likely_s
 
 
-def keep_counts(earlier: Progress, latest: Progress) -> Progress:
+def commit_counts(earlier: Progress, latest: Progress) -> Progress:
     """Merge two progress snapshots so that the counts do not decrease during a master takeover.
 
     While a job is getting a new master, no node knows its counts. Afterwards, the new master knows
@@ -340,4 +342,4 @@ class JobTimer:
         if self._ended_s is None:
             return self._running_s - self._began_s
         observed_s = self._ended_s - self._began_s
-        return observed_s if self._gap_s <= GAP_S_MAX else progress.elapsed_s
+        return observed_s if self._gap_s <= POLL_GAP_S_MAX else progress.elapsed_s

@@ -15,13 +15,18 @@ from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, 
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, NoReturn, TextIO, TypeVar, cast, overload
 
-from map_reduce.client.bootstrap import asks_for, can_open_later, is_import_in_worker, open_session
+from map_reduce.client.bootstrap import (
+    address_equals,
+    can_open_later,
+    is_import_in_worker,
+    open_session,
+)
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
-from map_reduce.client.reporting.iteration_errors import while_open
+from map_reduce.client.reporting.iteration_errors import iterate_while_open
 from map_reduce.client.reporting.tracebacks import with_short_tracebacks
 from map_reduce.errors import ClusterError, ConfigError, JobError
 from map_reduce.util.user_folders import EMBEDDED as EMBEDDED
-from map_reduce.util.user_warnings import one_run, warn
+from map_reduce.util.user_warnings import warn, warning_scope
 
 if TYPE_CHECKING:
     from multiprocessing.context import BaseContext
@@ -69,7 +74,7 @@ DATASET_TTL_S = 86_400.0
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 
 
-def _advising_on_keywords(method: _Method) -> _Method:
+def _with_keyword_hints(method: _Method) -> _Method:
     """Decorate a method so that the TypeError for an unknown keyword includes a hint.
 
     Accepting ``**keywords`` in the method itself would obscure its signature.
@@ -78,9 +83,9 @@ def _advising_on_keywords(method: _Method) -> _Method:
     @wraps(method)
     def call(*arguments: Any, **keywords: Any) -> Any:
         for name in sorted(keywords.keys() - (method.__kwdefaults__ or {}).keys()):
-            from map_reduce.client.pipeline.method_hints import advise_on_keyword
+            from map_reduce.client.pipeline.method_hints import find_keyword_hint
 
-            if advice := advise_on_keyword(name, keywords[name]):
+            if advice := find_keyword_hint(name, keywords[name]):
                 raise TypeError(f"{method.__qualname__}() has no argument {name!r}; {advice}")
         return method(*arguments, **keywords)
 
@@ -167,7 +172,7 @@ class ServerInterface:
             self._open_later = partial(open_session, address, certs, slots)
             return
         self._adopt(*open_session(address, certs, slots))
-        if not quiet and not is_imported and not asks_for(EMBEDDED, address):
+        if not quiet and not is_imported and not address_equals(EMBEDDED, address):
             self._announce()
 
     def _announce(self) -> None:
@@ -179,7 +184,7 @@ class ServerInterface:
         if not self._session.is_embedded:
             from map_reduce.client.cluster import health_notice
 
-            health_notice.tell_first_problems(self._session)
+            health_notice.report_initial_problems(self._session)
 
     def _adopt(self, session: Session, where: str) -> None:
         """Take ownership of a session, and arrange for it to be closed eventually."""
@@ -206,9 +211,9 @@ class ServerInterface:
                     if self._open_later is not None:
                         self._adopt(*self._open_later())
                 return vars(self)[name]
-            from map_reduce.client.pipeline.method_hints import SERVER_ADVICE
+            from map_reduce.client.pipeline.method_hints import SERVER_METHOD_HINTS
 
-            advice = f"; write {SERVER_ADVICE[name]}" if name in SERVER_ADVICE else ""
+            advice = f"; write {SERVER_METHOD_HINTS[name]}" if name in SERVER_METHOD_HINTS else ""
             raise AttributeError(f"'ServerInterface' object has no attribute {name!r}{advice}")
 
     @property
@@ -322,7 +327,7 @@ class ServerInterface:
         options = options or job_api.Options()
         job = job_api.Job(map, reduce, combine, name, options, sort, sort_values, save_as)
         self._session.check_usable()
-        with one_run(), self._reporting_interrupt("the job was not started"):
+        with warning_scope(), self._reporting_interrupt("the job was not started"):
             started = launch.start_job(
                 self._session,
                 job,
@@ -332,7 +337,7 @@ class ServerInterface:
                 keeper=self,
             )
         self._last = started
-        self._note_start(started)
+        self._record_started_job(started)
         return started
 
     @overload
@@ -402,7 +407,7 @@ class ServerInterface:
         **keywords: Unpack[MapKeywords],
     ) -> Generator[Result, None, None]: ...
 
-    @_advising_on_keywords
+    @_with_keyword_hints
     def map(
         self,
         function: Callable[..., Any],
@@ -466,7 +471,9 @@ class ServerInterface:
             read_in_thread=read_in_thread,
         )
         can_skip = options is not None and options.skip is not None and default is ...
-        return present_results(while_open(self._session, results), iterables, can_skip=can_skip)
+        return present_results(
+            iterate_while_open(self._session, results), iterables, can_skip=can_skip
+        )
 
     def executor(
         self,
@@ -587,7 +594,7 @@ class ServerInterface:
         from map_reduce.client.jobs import launch
 
         self._session.check_usable()
-        with one_run(), self._reporting_interrupt("the dataset was not stored"):
+        with warning_scope(), self._reporting_interrupt("the dataset was not stored"):
             return launch.store_dataset(self._session, job, data, keeper=self)
 
     def explain(
@@ -633,7 +640,7 @@ class ServerInterface:
             )
         job = job_api.Job(map, reduce, combine, "", options or job_api.Options(), sort, sort_values)
         self._session.check_usable()
-        with one_run(), self._reporting_interrupt("nothing is left running"):
+        with warning_scope(), self._reporting_interrupt("nothing is left running"):
             return launch.estimate_job(
                 self._session, job, data, sample, _choose_submit(job), keeper=self
             )
@@ -853,7 +860,7 @@ class ServerInterface:
             show_progress=self._progress,
             keeper=self,
             store=self._store_pipeline_input,
-            on_start=self._note_start,
+            on_start=self._record_started_job,
             release_at_end=self._release_at_end,
         )
 
@@ -869,7 +876,7 @@ class ServerInterface:
         with self._lock:
             self._pipeline_inputs.add(data)
 
-    def _note_start(self, job: JobControl) -> None:
+    def _record_started_job(self, job: JobControl) -> None:
         with self._lock:
             self._started.add(job)
 

@@ -27,8 +27,8 @@ VERSION_CHECK_S_MAX = 120.0
 FIRST_WORKER_S_MAX = 600.0
 """Timeout for an engine's first worker. The engine may have to start machines first."""
 
-FIRST_WORKER_QUIET_S = 10.0
-INSTALL_ADVICE = f"install map-reduce {VERSION} for Python {PYTHON} on the engine's workers"
+FIRST_WORKER_WARNING_S = 10.0
+INSTALL_HINT = f"install map-reduce {VERSION} for Python {PYTHON} on the engine's workers"
 DASK_SCHEMES = {"dask": "tcp", "tcp": "tcp", "tls": "tls"}
 _log = logging.getLogger("map_reduce.engines.opening")
 
@@ -116,7 +116,7 @@ def open_engine(target: Any) -> tuple[Session, str]:
     engine = resolve_engine(target)
     with ExitStack() as undo:
         undo.callback(engine.close)
-        worker = _greet_worker(engine)
+        worker = _query_worker_versions(engine)
         _check_versions(worker)
         cluster = ClusterConfig.from_environment()
         config = NodeConfig.from_environment()
@@ -125,7 +125,7 @@ def open_engine(target: Any) -> tuple[Session, str]:
         pool = EnginePool(engine, hash_seed=cluster.hash_seed, scratch=scratch.folder("workers"))
         # From here on, the pool and its node are responsible for closing the engine and the folder.
         undo.pop_all()
-    remote = RemoteWorkers(lambda: pool.size.slots, pool.sees, pool.follow_size, pool.has)
+    remote = RemoteWorkers(lambda: pool.size.slots, pool.sees, pool.watch_size, pool.has)
     workers = NodeWorkers(scratch, pool, remote)
     where = target if isinstance(target, str) else type(engine).__name__
     config = dataclasses.replace(config, slots=min(pool.slots, host.SLOTS_MAX))
@@ -136,11 +136,11 @@ def open_engine(target: Any) -> tuple[Session, str]:
     return session, f"using {where}, {slots}"
 
 
-def _greet_worker(engine: Engine) -> host.WorkerVersions:
+def _query_worker_versions(engine: Engine) -> host.WorkerVersions:
     """Query a worker's versions. The call also prompts an autoscaling engine to start a worker."""
     try:
         [future] = engine.submit([EngineCall(host.greet, b"")])
-        if not wait([future], FIRST_WORKER_QUIET_S).done and not engine.slots:
+        if not wait([future], FIRST_WORKER_WARNING_S).done and not engine.slots:
             _log.warning("the engine has no workers; waiting %d s for one", FIRST_WORKER_S_MAX)
             wait([future], FIRST_WORKER_S_MAX)
         if future.done() or engine.slots:
@@ -149,7 +149,7 @@ def _greet_worker(engine: Engine) -> host.WorkerVersions:
         future.cancel()
     except Exception as error:  # engines can raise anything
         raise ClusterError(
-            f"the engine's workers do not answer: {type(error).__name__}: {error}; {INSTALL_ADVICE}"
+            f"the engine's workers do not answer: {type(error).__name__}: {error}; {INSTALL_HINT}"
         ) from error
     raise NoNodeError(
         f"the engine has had no workers for {FIRST_WORKER_S_MAX:.0f} s; start one, or let the "
@@ -162,5 +162,5 @@ def _check_versions(worker: host.WorkerVersions) -> None:
     if (worker.version, worker.python) != (VERSION, PYTHON):
         raise ConfigError(
             f"the engine's workers run map-reduce {worker.version} and Python {worker.python}, "
-            f"but this process runs {VERSION} and {PYTHON}; {INSTALL_ADVICE}"
+            f"but this process runs {VERSION} and {PYTHON}; {INSTALL_HINT}"
         )

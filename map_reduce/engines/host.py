@@ -149,9 +149,9 @@ class AttemptHost:
     """Manages the worker pools that run attempts here, one per hash seed and slot count."""
 
     def __init__(self) -> None:
-        self.begin_anew()
+        self.reset_state()
 
-    def begin_anew(self) -> None:
+    def reset_state(self) -> None:
         """Forget all worker processes. A forked child must call this, as they are its parent's."""
         self._changed = threading.Condition()
         self._workers: dict[tuple[int, int], NodeWorkers] = {}
@@ -182,8 +182,8 @@ class AttemptHost:
             except BaseException:  # The attempt was cancelled by stop() or by the engine.
                 workers.pool.stop(*msgspec.structs.astuple(order.attempt))
                 raise
-            output = _take(produced)
-            bad_records = _take(files.get(BAD_RECORDS_FILE))
+            output = _consume_output(produced)
+            bad_records = _consume_output(files.get(BAD_RECORDS_FILE))
         reply = HostedOutcome(outcome, tuple(lines), None, site(), bad_records)
         if isinstance(outcome, MapOutput) and outcome.kept is None:
             return replace(reply, checksums=running_checksums(output, outcome.sizes)), output
@@ -230,7 +230,7 @@ class AttemptHost:
         if key not in self._workers:
             if not self._workers:
                 threading.Thread(
-                    target=self._end_when_idle, name="map-reduce-host", daemon=True
+                    target=self._terminate_when_idle, name="map-reduce-host", daemon=True
                 ).start()
             self._idle_since_s = time.monotonic()
             config = NodeConfig.from_environment()
@@ -248,7 +248,7 @@ class AttemptHost:
             self._workers[key] = open_pool(starting, config, sees_jobs_end=False)
         return self._workers[key]
 
-    def _end_when_idle(self) -> None:
+    def _terminate_when_idle(self) -> None:
         """Terminate the worker processes once they have been idle for ``IDLE_S``."""
         with self._changed:
             while self._workers:
@@ -278,7 +278,7 @@ def _keep_bad_records(files: dict[str, Path], name: str, path: Path) -> None:
         path.unlink()
 
 
-def _take(data: OutputData) -> bytes:
+def _consume_output(data: OutputData) -> bytes:
     """Return the contents of an output. If it is stored in a file, delete the file."""
     if not isinstance(data, Path):
         return data or b""
@@ -289,7 +289,7 @@ def _take(data: OutputData) -> bytes:
 
 HOST = AttemptHost()
 atexit.register(HOST.leave)
-os.register_at_fork(after_in_child=HOST.begin_anew)
+os.register_at_fork(after_in_child=HOST.reset_state)
 
 
 def attempt(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:

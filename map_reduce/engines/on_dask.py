@@ -35,7 +35,7 @@ COPY_S_MAX = 600.0
 
 Results = tuple[bytes, bytes]
 # The keys of identical copies of a result, and a byte range within that result.
-Cut = tuple[tuple[str, ...], int, int]
+ResultRange = tuple[tuple[str, ...], int, int]
 _log = logging.getLogger(__name__)
 
 
@@ -157,7 +157,7 @@ class DaskEngine:
         future: Any = distributed.Future(f"map-reduce-part-{uuid.uuid4().hex}", self._client)
         whole = kept.keys, 0, kept.size_bytes
         self._client.run(
-            _take_copy,
+            _store_copy,
             whole,
             kept.checksum,
             future.key,
@@ -181,9 +181,9 @@ class DaskFuture(Future[Returned]):
         self._call = call
         self._results = results
         self._reply = client.submit(_summarize, results, pure=False)
-        self._reply.add_done_callback(self._ended)
+        self._reply.add_done_callback(self._on_reply)
 
-    def _ended(self, reply: Any) -> None:
+    def _on_reply(self, reply: Any) -> None:
         results = self._results
         self._results = None
         if not self.set_running_or_notify_cancel():
@@ -221,21 +221,23 @@ def _call(function: EngineFunction, argument: bytes, plan: bytes, *needed: Resul
     return function(argument, [chunks[span] for span in ranges])
 
 
-async def _fetch(worker: Any, ranges: Sequence[Cut]) -> dict[Cut, bytes]:
+async def _fetch(worker: Any, ranges: Sequence[ResultRange]) -> dict[ResultRange, bytes]:
     """Fetch byte ranges of results directly from the workers that hold them."""
     holders = await worker.scheduler.who_has(keys=[key for keys, _, _ in ranges for key in keys])
-    wanted: dict[str, list[Cut]] = {}
+    wanted: dict[str, list[ResultRange]] = {}
     for span in ranges:
         if not (addresses := [address for key in span[0] for address in holders.get(key, ())]):
             raise ClusterError("no Dask worker has the output of an earlier task")
         address = worker.address if worker.address in addresses else random.choice(addresses)
         wanted.setdefault(address, []).append(span)
     local = wanted.pop(worker.address, [])
-    chunks = dict(zip(local, _cut(local, worker), strict=True))
+    chunks = dict(zip(local, _read_ranges(local, worker), strict=True))
     for address, remote in wanted.items():
         # Make the same request as Client.run, which would route the data through the scheduler.
         response = await worker.rpc(address).run(
-            function=pickle.dumps(_cut), args=pickle.dumps((remote,)), kwargs=pickle.dumps({})
+            function=pickle.dumps(_read_ranges),
+            args=pickle.dumps((remote,)),
+            kwargs=pickle.dumps({}),
         )
         if response["status"] != "OK":
             raise ClusterError(f"{address} no longer has the output of an earlier task")
@@ -243,13 +245,13 @@ async def _fetch(worker: Any, ranges: Sequence[Cut]) -> dict[Cut, bytes]:
     return chunks
 
 
-def _cut(ranges: Sequence[Cut], dask_worker: Any) -> list[bytes]:
+def _read_ranges(ranges: Sequence[ResultRange], dask_worker: Any) -> list[bytes]:
     data = dask_worker.data
     return [data[max(keys, key=data.__contains__)][1][first:last] for keys, first, last in ranges]
 
 
-async def _take_copy(
-    whole: Cut, checksum: int | None, key: str, client: str, dask_worker: Any
+async def _store_copy(
+    whole: ResultRange, checksum: int | None, key: str, client: str, dask_worker: Any
 ) -> None:
     """Fetch data and store it on this worker, using the same two requests as ``Client.scatter``."""
     if checksum is not None and zlib.crc32(dask_worker.data[whole[0][0]][0]) != checksum:

@@ -44,7 +44,7 @@ class RayEngine:
         self._owned = owned
         self._call = ray.remote(num_returns=2)(_call)
         self._call_once = ray.remote(num_returns=2, max_retries=0)(_call)
-        self._cut = ray.remote(_cut)
+        self._read_ranges = ray.remote(_read_ranges)
         # A copy task requests no CPU, so that it does not wait for the calls on its node.
         self._copy = ray.remote(num_returns=2, max_retries=0, num_cpus=0)(_copy)
 
@@ -81,7 +81,7 @@ class RayEngine:
         return cls(owned=True)
 
     def submit(self, calls: Sequence[EngineCall]) -> Sequence[Future[Returned]]:
-        inputs = self._pieces(calls)
+        inputs = self._slice_inputs(calls)
         futures = []
         for call, data in zip(calls, inputs, strict=True):
             task = self._call_once if call.is_replicated else self._call
@@ -89,7 +89,7 @@ class RayEngine:
             futures.append(RayFuture(reply, kept))
         return futures
 
-    def _pieces(self, calls: Sequence[EngineCall]) -> list[list[Any]]:
+    def _slice_inputs(self, calls: Sequence[EngineCall]) -> list[list[Any]]:
         """Slice the calls' inputs remotely, with one Ray task per stored object for all readers."""
         wanted: dict[RayKept, list[tuple[int, int, int, int]]] = {}
         for number, call in enumerate(calls):
@@ -100,7 +100,9 @@ class RayEngine:
         for kept, requests in wanted.items():
             copy = random.choice([each for each in kept if each.node in alive] or kept)
             ranges = [(first, last) for _, _, first, last in requests]
-            references = self._cut.options(num_returns=len(requests)).remote(copy.reference, ranges)
+            references = self._read_ranges.options(num_returns=len(requests)).remote(
+                copy.reference, ranges
+            )
             for (number, position, _, _), chunk in zip(requests, _as_list(references), strict=True):
                 inputs[number][position] = chunk
         return inputs
@@ -132,9 +134,9 @@ class RayFuture(Future[Returned]):
         super().__init__()
         self._reply = reply
         self._kept = kept
-        reply.future().add_done_callback(self._ended)
+        reply.future().add_done_callback(self._on_reply)
 
-    def _ended(self, reply: Future[tuple[bytes, str]]) -> None:
+    def _on_reply(self, reply: Future[tuple[bytes, str]]) -> None:
         kept = self._kept
         self._kept = None
         if not self.set_running_or_notify_cancel():
@@ -174,6 +176,6 @@ def _copy(kept: bytes) -> tuple[None, bytes]:
     return None, kept
 
 
-def _cut(kept: bytes, ranges: Sequence[tuple[int, int]]) -> Any:
+def _read_ranges(kept: bytes, ranges: Sequence[tuple[int, int]]) -> Any:
     chunks = [kept[first:last] for first, last in ranges]
     return chunks if len(chunks) > 1 else chunks[0]

@@ -33,7 +33,7 @@ from pyspark.sql import SparkSession
 from map_reduce.engines import SPARK_CONNECT, EngineCall, EngineFunction, Returned
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 
-PER_SLOT = 8
+QUEUED_CALLS_PER_SLOT = 8
 """Number of calls to submit per slot.
 
 Fewer, larger Spark jobs are faster, because each job reads all of the data that it takes slices of.
@@ -42,7 +42,7 @@ Fewer, larger Spark jobs are faster, because each job reads all of the data that
 RESULT_BYTES_MAX = 128 << 20
 """Maximum result size of one Spark job. Results pass through the heap of Spark's driver."""
 
-ON_THIS_MACHINE = {
+LOCAL_MODE_SETTINGS = {
     "spark.driver.host": "127.0.0.1",
     "spark.driver.bindAddress": "127.0.0.1",
     "spark.ui.enabled": "false",
@@ -101,7 +101,7 @@ class SparkEngine:
 
     @property
     def at_once(self) -> int:
-        return PER_SLOT * max(1, self.slots)
+        return QUEUED_CALLS_PER_SLOT * max(1, self.slots)
 
     @classmethod
     def at(cls, address: str) -> SparkEngine:
@@ -121,7 +121,7 @@ class SparkEngine:
         if address.startswith("local"):
             # The JVM reads this variable at startup.
             os.environ.setdefault("SPARK_LOCAL_IP", "127.0.0.1")
-            for name, value in ON_THIS_MACHINE.items():
+            for name, value in LOCAL_MODE_SETTINGS.items():
                 builder = builder.config(name, value)
         if address:
             is_host_port = ":" in address and "://" not in address and "[" not in address
@@ -180,7 +180,7 @@ class SparkKept(NamedTuple):
     number: int
 
 
-class SparkCut(NamedTuple):
+class SparkSlice(NamedTuple):
     """A byte range of stored output that becomes input number ``place`` of call ``reader``."""
 
     reader: int
@@ -252,19 +252,21 @@ class SparkBatch:
             for number, call in enumerate(calls)
             for first in range(step, len(call.argument), step)
         ]
-        wanted: dict[CachedRows, dict[int, list[SparkCut]]] = {}
+        wanted: dict[CachedRows, dict[int, list[SparkSlice]]] = {}
         for reader, call in enumerate(calls):
             for position, ((cached, number), first, last) in enumerate(call.slices):
                 ranges = wanted.setdefault(cached, {}).setdefault(number, [])
-                ranges.append(SparkCut(reader, position, first, last))
+                ranges.append(SparkSlice(reader, position, first, last))
         call_rdd = context.parallelize(numbered, len(numbered))
         if not wanted and not overflow:
             return call_rdd.map(_call)
-        chunks = [cached.rows.flatMap(partial(_cut, spans)) for cached, spans in wanted.items()]
+        chunks = [
+            cached.rows.flatMap(partial(_read_slices, spans)) for cached, spans in wanted.items()
+        ]
         if overflow:
             chunks.append(context.parallelize(overflow, len(overflow)))
-        sent = context.union([call_rdd.map(_as_piece), *chunks])
-        return sent.partitionBy(len(calls), int).mapPartitions(_call_with_pieces)
+        sent = context.union([call_rdd.map(_as_shuffle_record), *chunks])
+        return sent.partitionBy(len(calls), int).mapPartitions(_call_with_chunks)
 
     def cancel(self) -> None:
         """Cancel the Spark job if none of its calls is needed any more."""
@@ -315,18 +317,20 @@ def _part_of_reply(first: int, last: int, rows: Iterable[Row]) -> list[bytes]:
     return [row[2][first:last] for row in rows]
 
 
-def _cut(wanted: dict[int, list[SparkCut]], row: Row) -> Iterator[tuple[int, tuple[int, bytes]]]:
+def _read_slices(
+    wanted: dict[int, list[SparkSlice]], row: Row
+) -> Iterator[tuple[int, tuple[int, bytes]]]:
     """Yield the slices of a row's stored output that later calls read, keyed by reader."""
     for reader, position, first, last in wanted.get(row[0], ()):
         yield reader, (position, row[3][first:last])
 
 
-def _as_piece(call: tuple[int, SparkCall]) -> tuple[int, tuple[int, SparkCall]]:
+def _as_shuffle_record(call: tuple[int, SparkCall]) -> tuple[int, tuple[int, SparkCall]]:
     """Wrap a call as a shuffle record at position -1, which precedes the call's input."""
     return call[0], (-1, call[1])
 
 
-def _call_with_pieces(sent: Iterable[tuple[int, tuple[int, Any]]]) -> Iterator[Row]:
+def _call_with_chunks(sent: Iterable[tuple[int, tuple[int, Any]]]) -> Iterator[Row]:
     """Reassemble calls from their shuffled chunks, and run them.
 
     Spark does not preserve order, so each chunk has a position. The call itself is at -1, the

@@ -39,7 +39,7 @@ from map_reduce.engines.stage_parts import (
     StagePart,
     drop_traceback,
     part_lost,
-    with_part_named,
+    with_part_name,
 )
 from map_reduce.engines.stored_objects import KeptBytes, probe
 from map_reduce.engines.worker_retries import Sites, SiteSearch
@@ -119,12 +119,12 @@ class EnginePool:
         self._thread = threading.Thread(target=self._run, name="map-reduce-engine", daemon=True)
         self._thread.start()
 
-    def follow_size(self, resized: Callable[[int], None]) -> None:
+    def watch_size(self, resized: Callable[[int], None]) -> None:
         """Call ``resized`` with the number of slots, now and whenever the engine's size changes."""
 
         def changed() -> None:
             self.slots = self.size.at_once
-            self._sites.note_change()
+            self._sites.record_worker_change()
             self._events.put(self._repair_parts)
             resized(self.slots)
 
@@ -266,7 +266,7 @@ class EnginePool:
             except UploadNeeded as needed:
                 self._upload(needed, task)
             except Exception as error:  # noqa: BLE001  the attempt needs an outcome
-                self._failed(task, error)
+                self._report_engine_error(task, error)
         if not tasks:
             return
         try:
@@ -287,15 +287,15 @@ class EnginePool:
             if wanted:
                 self._tasks[task] = future
         if wanted:
-            future.add_done_callback(partial(self._note_end, task, call, is_search))
+            future.add_done_callback(partial(self._queue_finished_call, task, call, is_search))
         else:
             _cancel(task, future)
 
-    def _note_end(
+    def _queue_finished_call(
         self, task: Assignment, call: EngineCall, is_search: bool, future: Future[Returned]
     ) -> None:
         """Queue a finished call for the pool's thread. Runs in one of the engine's threads."""
-        self._events.put(partial(self._ended, task, call, is_search, future))
+        self._events.put(partial(self._on_call_finished, task, call, is_search, future))
 
     def _build_call(self, task: Assignment) -> EngineCall:
         """Build the engine call for a task. Raise UploadNeeded if shared input is missing."""
@@ -345,7 +345,7 @@ class EnginePool:
             slots=self.size.slots_per_process,
             checksums=tuple(checksums),
             gaps=tuple(gaps),
-            keeps_part=order.is_intermediate and self._copier.is_able,
+            keeps_part=order.is_intermediate and self._copier.can_replicate,
         )
         stop = partial(host.stop, order.attempt)
         is_shuffled = isinstance(work, MapWork) and work.partitions > 1
@@ -402,7 +402,7 @@ class EnginePool:
             if task.local.gaps:
                 self._report(task, part_lost(task.order), None)
             else:
-                self._failed(task, error)
+                self._report_engine_error(task, error)
             return
         _log.info("%s is sent to the engine again: %r", task.order.shown_attempt, error)
         read = {id(span.kept) for span in slices}
@@ -419,7 +419,7 @@ class EnginePool:
         try:
             probe(self._engine, suspects.values())
         except Exception as probe_error:  # noqa: BLE001  an engine can raise anything
-            self._failed(task, probe_error)
+            self._report_engine_error(task, probe_error)
         else:
             self._await_probes(task, [*suspects.items(), *parts])
 
@@ -456,7 +456,7 @@ class EnginePool:
     def _queue_event(self, event: Callable[[], None], future: Future[Any]) -> None:
         self._events.put(event)
 
-    def _ended(
+    def _on_call_finished(
         self, task: Assignment, call: EngineCall, is_search: bool, future: Future[Returned]
     ) -> None:
         if task.stopped:
@@ -477,7 +477,7 @@ class EnginePool:
         if hosted.part_bytes:
             name = names.result(task.order.attempt)
             self._kept[name] = part = StagePart(returned.kept, hosted.part_bytes, hosted.checksums)
-            secured = partial(self._secured, task, hosted, name)
+            secured = partial(self._on_replicated, task, hosted, name)
             self._copier.secure(part).add_done_callback(
                 lambda done: self._events.put(partial(secured, done))
             )
@@ -488,7 +488,7 @@ class EnginePool:
             hosted = replace(hosted, outcome=replace(outcome, name=name))
         self._deliver(task, hosted)
 
-    def _secured(
+    def _on_replicated(
         self, task: Assignment, hosted: host.HostedOutcome, name: str, future: Future[None]
     ) -> None:
         """Report an attempt once its output is replicated, or resubmit it if replication failed."""
@@ -499,7 +499,7 @@ class EnginePool:
             self._resend(task, (), error)
             return
         if not task.stopped:
-            self._deliver(task, replace(hosted, outcome=with_part_named(hosted.outcome, name)))
+            self._deliver(task, replace(hosted, outcome=with_part_name(hosted.outcome, name)))
 
     def _deliver(self, task: Assignment, hosted: host.HostedOutcome) -> None:
         """Pass an attempt's output, skipped records, printed lines and outcome to the node."""
@@ -515,7 +515,7 @@ class EnginePool:
             task.wrote(hosted.lines)
         self._report(task, hosted.outcome, output)
 
-    def _failed(self, task: Assignment, error: BaseException) -> None:
+    def _report_engine_error(self, task: Assignment, error: BaseException) -> None:
         reason = str(error) or "it was cancelled or lost"
         attempt = task.order.shown_attempt
         message = f"the engine could not run {attempt}: {type(error).__name__}: {reason}"

@@ -32,7 +32,7 @@ from map_reduce.messages import (
     StartAttempt,
 )
 
-COPIES_AT_ONCE = 32
+CONCURRENT_COPIES_MAX = 32
 
 REPLICATIONS_MAX = 3
 """Maximum number of tries to replicate a part. The destination worker can die too."""
@@ -52,13 +52,13 @@ class PartCopier:
     """Replicates the parts of stage outputs, using background threads to wait for the engine.
 
     Attributes:
-        is_able: whether the engine supports replication.
+        can_replicate: whether the engine supports replication.
     """
 
     def __init__(self, engine: Engine) -> None:
-        self.is_able = hasattr(engine, "replicate")
+        self.can_replicate = hasattr(engine, "replicate")
         self._engine: Any = engine
-        self._threads = ThreadPoolExecutor(COPIES_AT_ONCE, "map-reduce-engine-copy")
+        self._threads = ThreadPoolExecutor(CONCURRENT_COPIES_MAX, "map-reduce-engine-copy")
 
     def secure(self, part: StagePart) -> Future[None]:
         """Start replicating a part, and return the future, which is also stored as ``part.probe``.
@@ -66,14 +66,14 @@ class PartCopier:
         The future fails with BlockMissingError if the part is already lost.
         """
         if part.probe is None or part.probe.running() or part.probe.done():
-            part.probe = self._threads.submit(self._secure, weakref.ref(part))
+            part.probe = self._threads.submit(self._replicate, weakref.ref(part))
             part.probe.add_done_callback(drop_traceback)
         return part.probe
 
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    def _secure(self, reference: weakref.ref[StagePart]) -> None:
+    def _replicate(self, reference: weakref.ref[StagePart]) -> None:
         # The part has been garbage collected, so no stage needs it any more.
         if (part := reference()) is None:
             return
@@ -95,7 +95,7 @@ def drop_traceback(future: Future[Any]) -> None:
         error.__traceback__ = None
 
 
-def with_part_named(outcome: Outcome, name: str) -> Outcome:
+def with_part_name(outcome: Outcome, name: str) -> Outcome:
     """Return a copy of an attempt's outcome that refers to its output part by this name."""
     if isinstance(outcome, MapOutput) and outcome.kept is not None:
         return replace(outcome, kept=replace(outcome.kept, part=_named(outcome.kept.part, name)))

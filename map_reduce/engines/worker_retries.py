@@ -41,7 +41,7 @@ class Sites:
         self._surveyed_s = -math.inf
         self._changed_s = -math.inf
 
-    def note_change(self) -> None:
+    def record_worker_change(self) -> None:
         """Record that workers have joined or left, which invalidates the known sites."""
         self._changed_s = time.monotonic()
 

@@ -50,9 +50,9 @@ from map_reduce.errors import (
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import Batch, record_origin
 from map_reduce.execution.error_causes import Fault, SetUpAborted
-from map_reduce.execution.error_text import format_attempt, memory_advice
+from map_reduce.execution.error_text import format_attempt, memory_hint_for
 from map_reduce.execution.failures import (
-    ItemsEscaped,
+    ItemsAlreadyEmitted,
     UserCodeFailure,
     classify_library_error,
     describe_set_up_failure,
@@ -77,7 +77,10 @@ from map_reduce.execution.shuffle.sources import ShuffleReader, UnusableSources,
 from map_reduce.execution.shuffle.spill import Spiller
 from map_reduce.execution.skipping.policy import BadRecordFilter, Caution
 from map_reduce.execution.skipping.record_file import BadRecordFile
-from map_reduce.execution.skipping.unconfirmed_failures import DoubtfulRecords, UnconfirmedRecords
+from map_reduce.execution.skipping.unconfirmed_failures import (
+    UnconfirmedFailureTracker,
+    UnconfirmedRecords,
+)
 from map_reduce.execution.stages import select_functions
 from map_reduce.execution.task_view import TaskView
 from map_reduce.execution.work_stealing import RecordWindow
@@ -170,7 +173,7 @@ def run_attempt(
         tracker.has_idle_slots = True
     if order.search is not None:
         tracker.window.rest = order.search.rest
-    memory_hint = memory_advice(order.rules.memory_mb_max)
+    memory_hint = memory_hint_for(order.rules.memory_mb_max)
     run_next = partial(run_attempt, tracker=tracker, functions=functions, node=node)
     try:
         if isinstance(order.work, CountWork):
@@ -179,9 +182,9 @@ def run_attempt(
             keep_alive = TaskView(order, local, tracker).keep_alive
             return Counted(tuple(count_lines(order.work.parts, keep_alive))), None
         with (
-            _rare_garbage_collection(),
+            _reduced_garbage_collection(),
             counting() as counters,
-            providing_origins(tracker.tell_origin),
+            providing_origins(tracker.query_origin),
             using_clock_pause(lambda: tracker.window.paused()),
             running(TaskView(order, local, tracker)),
             _providing_converters(functions),
@@ -200,7 +203,7 @@ def run_attempt(
             arguments = order, local, output, tracker, functions, counters, gauge, small
             return _Attempt(*arguments).run(attempt, node, run_next)
     except UserCodeFailure as failure:
-        failure.name_step(functions.step)
+        failure.attribute_to_step(functions.step)
         is_out_of_memory = failure.is_out_of_memory
         if is_out_of_memory:
             release_frames(failure)
@@ -223,7 +226,7 @@ def run_attempt(
         kind = ReduceError if isinstance(order.work, ReduceWork) else MapError
         headline = "MemoryError: the task's data does not fit in memory"
         too_large = UserCodeFailure(kind, "", headline, error)
-        too_large.name_step(functions.step)
+        too_large.attribute_to_step(functions.step)
         failed = too_large.failed(attempt, node, memory_hint)
     except OSError as error:
         text = (
@@ -274,7 +277,9 @@ class _Attempt:
         self._caution = Caution.ALL if is_traced and not keeps_batches else Caution.NONE
         self._bad_records: BadRecordFilter | None = None
         self._bad_file = BadRecordFile(output)
-        self._doubts = None if order.skipping is None else DoubtfulRecords(order.skipping)
+        self._unconfirmed_failures = (
+            None if order.skipping is None else UnconfirmedFailureTracker(order.skipping)
+        )
         # Only an attempt that produces partial outputs needs a reader that can resume.
         self._reader: cached_reader.ResumingReader | None = None
         self._calls: call_attempt.AttemptCalls | None = None
@@ -305,17 +310,21 @@ class _Attempt:
                 result = self._run_cached()
             else:
                 result = self._run_with_skipping()
-            unconfirmed = None if self._doubts is None else self._doubts.conclude(attempt, node)
+            unconfirmed = (
+                None
+                if self._unconfirmed_failures is None
+                else self._unconfirmed_failures.conclude(attempt, node)
+            )
             self._bad_file.hand_over(self._tracker.on_entry)
         outcome, path = result
         if isinstance(outcome, MapOutput):
             return self._finish(replace(outcome, unconfirmed=unconfirmed), path, small), path
         if isinstance(outcome, ReduceOutput):
-            outcome = self._with_steps(replace(outcome, unconfirmed=unconfirmed))
+            outcome = self._with_step_counts(replace(outcome, unconfirmed=unconfirmed))
             if path and self._saving_input:
                 from map_reduce.execution.pipeline.early_save import save_part
 
-                self._tracker.begin_piece(self._tracker.records, self._tracker.bytes_in)
+                self._tracker.start_partial_output(self._tracker.records, self._tracker.bytes_in)
                 saving = self._saving_input, self._order, self._local, run_next
                 outcome, path = save_part(outcome, path, *saving)
             return self._compressed(outcome, path), path
@@ -325,7 +334,7 @@ class _Attempt:
         self, output: OutputT, path: Path | None, small: bytearray | None = None
     ) -> OutputT:
         """Prepare an output for the node: compress it, and add the statistics of the steps."""
-        return self._with_steps(self._compressed(output, path, small))
+        return self._with_step_counts(self._compressed(output, path, small))
 
     def _compressed(
         self, output: OutputT, path: Path | None, small: bytearray | None = None
@@ -336,7 +345,7 @@ class _Attempt:
             output = compress_output(output, path, small, self._tracker)
         return output
 
-    def _with_steps(self, output: OutputT) -> OutputT:
+    def _with_step_counts(self, output: OutputT) -> OutputT:
         if not (steps := self._tracker.steps):
             return output
         return replace(output, tally=replace(output.tally, steps=steps.finish(output.counts)))
@@ -347,7 +356,9 @@ class _Attempt:
         assert isinstance(work, MapWork)
         assert work.calls is not None
         with calls.running():
-            output, path = self._map_pieces(calls) if work.calls.pieces_max else self._map_once()
+            output, path = (
+                self._map_partial_outputs(calls) if work.calls.pieces_max else self._map_once()
+            )
         return calls.add_to(output), path
 
     def _map_once(self) -> tuple[MapOutput, Path | None]:
@@ -357,25 +368,27 @@ class _Attempt:
         assert isinstance(output, MapOutput)
         return output, path
 
-    def _map_pieces(self, calls: call_attempt.AttemptCalls) -> tuple[MapOutput, Path | None]:
+    def _map_partial_outputs(
+        self, calls: call_attempt.AttemptCalls
+    ) -> tuple[MapOutput, Path | None]:
         """Map the records, and pass each partial output to the node as soon as it is complete.
 
         The last partial output is returned instead. See ``calls/partial_outputs.py``.
         """
         from map_reduce.execution.cache import reader as cached_reader
-        from map_reduce.execution.calls.partial_outputs import hand_over_piece
+        from map_reduce.execution.calls.partial_outputs import submit_partial_output
 
         assert isinstance(self._work, MapWork)
         tracker = self._tracker
-        unconfirmed = self._doubts
+        unconfirmed = self._unconfirmed_failures
         bytes_in = 0
         start = first = self._work.first
         self._reader = cached_reader.ResumingReader()
-        calls.can_end_piece = lambda: unconfirmed is None or unconfirmed.are_confirmed
+        calls.can_end_partial_output = lambda: unconfirmed is None or unconfirmed.are_confirmed
         while True:
             output, path = self._map_once()
             assert output.kept is not None
-            end = 0 if output.rest is not None else calls.piece_end
+            end = 0 if output.rest is not None else calls.partial_output_end
             part = replace(output.kept.part, span=PartSpan(self._split_number, first, end))
             output = replace(output, kept=replace(output.kept, part=part))
             if not end:
@@ -386,14 +399,14 @@ class _Attempt:
             counts = replace(output.counts, user_s=0.0, memory_bytes_max=0)
             partial_output = self._finish(calls.add_to(replace(output, counts=counts)), path)
             self._bad_file.hand_over(tracker.on_entry, f"-{first}")
-            hand_over_piece(partial_output, self._output, path is not None, tracker.on_entry)
+            submit_partial_output(partial_output, self._output, path is not None, tracker.on_entry)
             first = end
             bytes_in = bytes_in + counts.bytes_in
             self._work = replace(self._work, first=first)
             self._counters.clear()
-            tracker.on_piece(first)
-            tracker.begin_piece(first - start, bytes_in)
-            calls.begin_next_piece()
+            tracker.on_partial_output(first)
+            tracker.start_partial_output(first - start, bytes_in)
+            calls.start_next_partial_output()
 
     def _run_cached(self) -> tuple[Outcome, Path | None]:
         from map_reduce.execution.cache import attempt as cached_attempt
@@ -403,14 +416,19 @@ class _Attempt:
         self._buffer = None
         files = self._local, self._output, small
         output, path = cached_attempt.CachedAttempt(
-            self._work, *files, self._tracker, self._functions, self._map_piece, self._bad_file
+            self._work,
+            *files,
+            self._tracker,
+            self._functions,
+            self._map_partial_output,
+            self._bad_file,
         ).run()
         counts = replace(output.counts, memory_bytes_max=self._gauge.bound_bytes)
         return replace(output, counts=counts), path
 
-    def _map_piece(
+    def _map_partial_output(
         self, work: MapWork, block: Path | None, functions: LoadedFunctions, output: Path
-    ) -> cached_attempt.MappedPiece:
+    ) -> cached_attempt.MappedPartialOutput:
         from map_reduce.execution.cache import attempt as cached_attempt
         from map_reduce.execution.cache import reader as cached_reader
 
@@ -423,13 +441,13 @@ class _Attempt:
         self._output = output
         self._counters.clear()
         if self._tracker.steps is not None:
-            self._tracker.steps.keep_counts()
+            self._tracker.steps.commit_counts()
         mapped, _ = self._run_with_skipping()
         assert isinstance(mapped, MapOutput)
         if (bad_records := self._bad_records) is None:
-            return cached_attempt.MappedPiece(mapped)
+            return cached_attempt.MappedPartialOutput(mapped)
         is_storable = bad_records.is_storable and not bad_records.doubts.has_bad_file
-        return cached_attempt.MappedPiece(mapped, bad_records.settled, is_storable)
+        return cached_attempt.MappedPartialOutput(mapped, bad_records.settled, is_storable)
 
     def _run_with_skipping(self) -> tuple[Outcome, Path | None]:
         """Run the work, and restart it with more caution if a bad record is detected too late."""
@@ -441,7 +459,7 @@ class _Attempt:
             is_last = self._caution is Caution.ALL
             try:
                 return self._run_filtered(skipping, pickling=pickling)
-            except ItemsEscaped as escaped:
+            except ItemsAlreadyEmitted as escaped:
                 # The record passed its trial run and failed afterwards, so no higher level of
                 # caution can isolate it.
                 if is_last:
@@ -449,7 +467,7 @@ class _Attempt:
                 self._caution = Caution(self._caution + 1)
             except UserCodeFailure as failure:
                 needs_pickling = failure.unpicklable and not pickling
-                if (is_last and not needs_pickling) or _is_hopeless(failure):
+                if (is_last and not needs_pickling) or _is_unrecoverable(failure):
                     raise
                 self._caution, pickling = Caution.ALL, failure.unpicklable
             except InputError as error:
@@ -472,10 +490,10 @@ class _Attempt:
             singly_from=self._singly_from,
             can_repeat=self._calls is None,
             pickling=pickling,
-            doubts=self._doubts,
-            on_unsettled=self._tracker.window.end_piece if is_cached else return_none,
-            on_failure=None if self._calls is None else self._calls.note_failure,
-            on_skip=self._tracker.note_skipped,
+            doubts=self._unconfirmed_failures,
+            on_unsettled=self._tracker.window.end_partial_output if is_cached else return_none,
+            on_failure=None if self._calls is None else self._calls.record_failure,
+            on_skip=self._tracker.record_skipped,
         )
         return self._run()
 
@@ -503,12 +521,12 @@ class _Attempt:
             paths = [source.path for source in self._local.sources] or [Path()] * len(work.splits)
             inputs = [*map(read_batches, work.splits, paths)]
             return sample_bounds(
-                inputs, self._functions, work.ranges, self._begin_sampled_record
+                inputs, self._functions, work.ranges, self._track_sampled_record
             ), None
         assert isinstance(work, CheckWork)
         return Checked(), None
 
-    def _begin_sampled_record(self, number: int, batch: Batch, index: int) -> None:
+    def _track_sampled_record(self, number: int, batch: Batch, index: int) -> None:
         """Point the tracker's origin at the sampled record that is about to be mapped."""
         assert isinstance(self._work, SampleWork)
         split = self._work.splits[number]
@@ -577,7 +595,7 @@ class _Attempt:
         if self._bad_records is not None:
             self._bad_records.forget()
         if self._tracker.steps is not None:
-            self._tracker.steps.forget_counts()
+            self._tracker.steps.discard_counts()
         self._tracker.on_restart()
 
     def _reduce(self, work: ReduceWork) -> tuple[ReduceOutput, Path | None]:
@@ -647,7 +665,7 @@ class _Attempt:
 
     def _tally(self) -> Tally:
         PROCESS.write_memmaps()
-        for watch in PROCESS.draw_watches:
+        for watch in PROCESS.rng_checks:
             watch()
         counters = tuple(sorted(self._counters.items()))
         tally = Tally(counters) if self._bad_records is None else self._bad_records.tally(counters)
@@ -668,7 +686,7 @@ class _Attempt:
         )
 
 
-def _is_hopeless(failure: UserCodeFailure) -> bool:
+def _is_unrecoverable(failure: UserCodeFailure) -> bool:
     """Return whether rerunning the task with more caution cannot get past this failure."""
     if failure.is_out_of_memory or failure.kind is BadRecordsError:
         return True
@@ -692,7 +710,7 @@ def _providing_converters(functions: LoadedFunctions) -> AbstractContextManager[
 
 
 @contextmanager
-def _rare_garbage_collection() -> Iterator[None]:
+def _reduced_garbage_collection() -> Iterator[None]:
     """Run the garbage collector less often, and only on objects that the attempt creates.
 
     Collection stays enabled, because reference cycles in user code could exhaust the memory. The

@@ -105,7 +105,7 @@ def describe_record(
         if type(batch.values) is list and type(batch.values[index]) is UnreadableInput:
             return f"{path}, from {batch.unit} {first + key} on" if key else path
         if without_reading or is_numbered(split) or _lines_before(split) is None:
-            return f"{batch.unit} {first + key} of {describe_line_base(split, path)}"
+            return f"{batch.unit} {first + key} of {describe_line_reference(split, path)}"
         return f"{batch.unit} {first + record_key(split, batch, index)} of {path}"
     if batch.unit == KEY_UNIT:
         return f"key {format_value(without_place(batch.values[index]).key)}"
@@ -127,7 +127,7 @@ def _lines_before(split: Split) -> int | None:
     return lines_before(split)
 
 
-def describe_line_base(split: Split, path: str) -> str:
+def describe_line_reference(split: Split, path: str) -> str:
     """Return the file's path, plus the byte offset from which lines are counted if it applies."""
     if isinstance(split, FileText) and not split.is_numbered:
         return f"{path} after byte {split.start:,}"

@@ -137,7 +137,7 @@ def is_rejection(error: BaseException | None) -> bool:
     return code.co_filename.startswith(PACKAGE_FOLDER) and is_raise(code, last.tb_lasti)
 
 
-def can_report_failure(result: object) -> bool:
+def may_signal_failure(result: object) -> bool:
     """Return whether functions commonly return this kind of value to report a temporary failure."""
     is_empty = result is None or result is False or (type(result) is list and not result)
     return is_empty or isinstance(result, str | bytes | BaseException)
@@ -239,7 +239,7 @@ def _related_errors(error: BaseException | None) -> Iterator[tuple[BaseException
             pending.append((current.__cause__, is_cause))
         elif (context := current.__context__) is not None:
             if not current.__suppress_context__:
-                pending.append((context, is_cause and _replaces(current, context)))
+                pending.append((context, is_cause and _is_reraised_as(current, context)))
             elif _classify_one(context) in (Fault.RESOURCE, Fault.NODE):
                 # `raise … from None` must not hide that the node is missing something.
                 pending.append((context, is_cause))
@@ -247,7 +247,7 @@ def _related_errors(error: BaseException | None) -> Iterator[tuple[BaseException
             pending += [(member, is_cause) for member in getattr(current, "exceptions", ())]
 
 
-def _replaces(error: BaseException, handled: BaseException) -> bool:
+def _is_reraised_as(error: BaseException, handled: BaseException) -> bool:
     """Return whether ``error`` was raised deliberately in place of ``handled``.
 
     That is the case if the ``except`` block that caught ``handled`` raised the error with its own

@@ -36,7 +36,7 @@ _GROUP_MEMBERS_MAX = 5
 _EXECUTION_FOLDER = os.path.join(os.path.dirname(__file__), "")
 _FUSION_FILE = os.path.join(_EXECUTION_FOLDER, "pipeline", "fusion.py")
 _FOLDING_FILE = os.path.join(_EXECUTION_FOLDER, "pipeline", "folding.py")
-_HELPING_MODULES = (
+_RELAY_MODULES = (
     "pickle",
     "cloudpickle.cloudpickle",
     "contextlib",
@@ -56,7 +56,7 @@ _SIGNATURE_HINTS: dict[type[MapReduceError], str] = {
 }
 
 
-def names_two_values(code: CodeType) -> bool:
+def has_binary_parameter_names(code: CodeType) -> bool:
     """Return whether a function's parameter names suggest two like values, such as ``a, b``."""
     return re.fullmatch(_TWO_VALUES, " ".join(code.co_varnames[: code.co_argcount])) is not None
 
@@ -80,7 +80,7 @@ def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]
     if kind not in _SIGNATURE_HINTS or not files or is_step:
         return
     called = [code for code in codes if not code.co_filename.startswith(_EXECUTION_FOLDER)]
-    if kind is not MapError and called and names_two_values(called[0]):
+    if kind is not MapError and called and has_binary_parameter_names(called[0]):
         yield (
             f"  {_SIGNATURE_HINTS[kind]}. For a function of two values, write lambda key, values: "
             "functools.reduce(function, values)"
@@ -100,7 +100,7 @@ def exception_chain(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__ or (None if error.__suppress_context__ else error.__context__)
 
 
-def memory_advice(memory_mb_max: int) -> str:
+def memory_hint_for(memory_mb_max: int) -> str:
     """Return a hint about what to do after a worker has run out of memory."""
     if memory_mb_max:
         return (
@@ -115,7 +115,7 @@ def explain_limit(error: BaseException | None) -> str:
     """Describe the worker's resource limit that may have caused the error, or return ""."""
     for cause in exception_chain(error):
         if isinstance(cause, MemoryError):
-            return memory_advice(PROCESS.memory_mb_max)
+            return memory_hint_for(PROCESS.memory_mb_max)
         if isinstance(cause, OSError) and type(number := getattr(cause, "errno", None)) is int:
             return PROCESS.file_limits.get(number, "")
     return ""
@@ -163,7 +163,7 @@ def user_frames(traceback: TracebackType | None) -> list[TracebackType]:
         entry
         for entry in _walk_traceback(traceback)
         if not entry.tb_frame.f_code.co_filename.startswith(PACKAGE_FOLDER)
-        and entry.tb_frame.f_globals.get("__name__") not in _HELPING_MODULES
+        and entry.tb_frame.f_globals.get("__name__") not in _RELAY_MODULES
     ]
 
 

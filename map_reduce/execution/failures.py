@@ -39,10 +39,10 @@ from map_reduce.errors import (
 from map_reduce.execution.error_causes import (
     Fault,
     SetUpAborted,
-    can_report_failure,
     classify,
     interrupts_script,
     is_rejection,
+    may_signal_failure,
 )
 from map_reduce.execution.error_text import (
     call_hint,
@@ -98,7 +98,7 @@ class UserCodeFailure(Exception):
         step: the pipeline step that failed, if ``where`` names a step.
         items: a tuple with the item that this step received, or () if the item is unknown.
         items_lost: a lower bound for the number of other items that the record had produced.
-        is_further_item: whether another item of the same record or key was skipped earlier.
+        is_additional_item: whether another item of the same record or key was skipped earlier.
         is_separated: whether the good items of the same record or key were kept.
         is_final: whether the record has used up the retries that the job allows.
     """
@@ -123,11 +123,11 @@ class UserCodeFailure(Exception):
         self.step: StepLabel | None = None
         self.items: tuple[Any, ...] = ()
         self.items_lost = 0
-        self.is_further_item = False
+        self.is_additional_item = False
         self.is_separated = False
         self.is_final = False
 
-    def name_step(self, step: StepLabel | None) -> None:
+    def attribute_to_step(self, step: StepLabel | None) -> None:
         """Attribute the failure to a pipeline step, unless it already has a step."""
         if step is not None and self.step is None and self.kind is not BadRecordsError:
             detail = self.where.removeprefix("in reduce, ").removeprefix("from map, ")
@@ -145,7 +145,7 @@ class UserCodeFailure(Exception):
         return any(isinstance(error, MemoryError) for error in exception_chain(self.original))
 
     @property
-    def is_certain(self) -> bool:
+    def is_deterministic_failure(self) -> bool:
         """Whether a retry would certainly fail in the same way.
 
         This is true for results that the library rejects, for undefined names, and for exceptions
@@ -153,7 +153,7 @@ class UserCodeFailure(Exception):
         """
         error = self.original
         # An earlier step may have returned the rejected item to report a temporary failure.
-        can_be_temporary = any(map(can_report_failure, self.items))
+        can_be_temporary = any(map(may_signal_failure, self.items))
         return (
             bool(self.headline)
             or (is_rejection(error) and not can_be_temporary)
@@ -203,7 +203,9 @@ class UserCodeFailure(Exception):
             position = -1 if fault is Fault.NODE else self.location.position
             suspect = Suspect(self.location.phase, position, self.bad_record(), cause)
         failure = self.failure(attempt, node, advice)
-        retry = not self.is_final and (fault is not Fault.RECORD or not self.is_certain)
+        retry = not self.is_final and (
+            fault is not Fault.RECORD or not self.is_deterministic_failure
+        )
         return Failed(failure, retry=retry, suspect=suspect, is_local=fault.is_local)
 
     def failure(self, attempt: AttemptId, node: str, advice: str = "") -> Failure:
@@ -232,7 +234,7 @@ class UserCodeFailure(Exception):
         )
 
 
-class ItemsEscaped(Exception):
+class ItemsAlreadyEmitted(Exception):
     """Raised when a skippable record fails after some of its items have already been emitted."""
 
     def __init__(self, failure: UserCodeFailure) -> None:

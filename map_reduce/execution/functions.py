@@ -15,7 +15,7 @@ from map_reduce import reducers
 from map_reduce.counters import PlainSum
 from map_reduce.errors import FunctionError
 from map_reduce.execution import script_imports
-from map_reduce.execution.error_text import memory_advice
+from map_reduce.execution.error_text import memory_hint_for
 from map_reduce.execution.failures import release_frames
 from map_reduce.execution.map.counting import CountingMap
 from map_reduce.execution.reduce.formatting import FormattingReduce, unwrap_reduce
@@ -25,7 +25,7 @@ from map_reduce.execution.shuffle.serialization import load
 from map_reduce.execution.step_failures import BorderLabel, StepLabel
 from map_reduce.messages.work import StartAttempt
 from map_reduce.pickling import PROCESS, arrival, buffers
-from map_reduce.pickling.cloudpickle_internals import find_lasting_classes
+from map_reduce.pickling.cloudpickle_internals import find_module_level_classes
 from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.pickling.module_loader import find_endless_import
 from map_reduce.util.environment import known_secrets, receive_secrets
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     from map_reduce.execution.batches import Batch
     from map_reduce.execution.calls.function import ManagedFunction
     from map_reduce.execution.skipping.record_steps import ItemSkipper
-    from map_reduce.readers.columns.cells import FigureFields
+    from map_reduce.readers.columns.cells import AggregateFields
     from map_reduce.util.key_type_warnings import GroupKeys
 
-SEARCHED_BYTES_MAX = 16 << 20
+DIAGNOSED_PICKLE_BYTES_MAX = 16 << 20
 """Maximum pickle size for which we search for the variable that made unpickling fail."""
 
 
@@ -66,7 +66,8 @@ class LoadedFunctions(NamedTuple):
         has_batches: whether ``map`` calls a user function with batches.
         shows_borders: whether results can depend on the boundaries between map tasks, as the parts
             of a job's output do.
-        combiner_shows_borders: whether the combiner can make results depend on these boundaries.
+        combiner_depends_on_boundaries: whether the combiner can make results depend on these
+            boundaries.
         recut: regroups the input into the records that ``map`` receives and that a task counts.
         saving_input: the stage and input numbers of a later stage that would do nothing but save
             the results of this reduce task.
@@ -82,7 +83,7 @@ class LoadedFunctions(NamedTuple):
     limit: int | None = None
     flattens: bool = False
     growth_bytes_max: int | None = None
-    ready_made: Callable[[Any, Any], Any] | FigureFields | None = None
+    ready_made: Callable[[Any, Any], Any] | AggregateFields | None = None
     managed: ManagedFunction | None = None
     converters: Mapping[int, Callable[[str], Any]] | None = None
     group_keys: GroupKeys | None = None
@@ -93,7 +94,7 @@ class LoadedFunctions(NamedTuple):
     batch_records: int = 1
     has_batches: bool = False
     shows_borders: bool = True
-    combiner_shows_borders: bool = True
+    combiner_depends_on_boundaries: bool = True
     recut: Callable[[Iterator[Batch]], Iterator[Batch]] | None = None
     saving_input: tuple[int, int] | None = None
 
@@ -120,8 +121,8 @@ def load_functions(
             raise
         if not isinstance(pickled, bytes):
             pickled.seek(0)
-            pickled = pickled.read(SEARCHED_BYTES_MAX)
-        is_small = len(pickled) < SEARCHED_BYTES_MAX
+            pickled = pickled.read(DIAGNOSED_PICKLE_BYTES_MAX)
+        is_small = len(pickled) < DIAGNOSED_PICKLE_BYTES_MAX
         name = arrival.find_unloadable_variable(pickled, own_buffers) if is_small else ""
         if not name:
             raise
@@ -140,12 +141,12 @@ def load_functions(
         release_frames(error)
         raise FunctionError(
             "the functions of the job, the modules that they import and the objects that they use "
-            f"do not fit in memory: {memory_advice(memory_mb_max)}"
+            f"do not fit in memory: {memory_hint_for(memory_mb_max)}"
         ) from None
     if not isinstance(loaded, tuple) or not 3 <= len(loaded) <= len(JobFunctions._fields):
         raise FunctionError("the functions of the job are not (map, reduce, combine, …)")
     if PROCESS.is_worker:
-        PROCESS.script_classes |= find_lasting_classes().intersection(PROCESS.filled)
+        PROCESS.script_classes |= find_module_level_classes().intersection(PROCESS.filled)
     if PROCESS.generator_notes:
         from map_reduce.execution import random_warnings
 
@@ -203,14 +204,14 @@ def assemble_functions(given: JobFunctions) -> LoadedFunctions:
     """
     functions = _add_combiner(given)._replace(
         converters=given.converters,
-        combiner_shows_borders=reducers_show_borders(given.reduce, given.combine),
+        combiner_depends_on_boundaries=reducers_depend_on_boundaries(given.reduce, given.combine),
     )
     if given.save_as:
         return functions._replace(reduce=FormattingReduce(functions.reduce, given.save_as))
     return functions
 
 
-def reducers_show_borders(reduce: Any, combine: Any) -> bool:
+def reducers_depend_on_boundaries(reduce: Any, combine: Any) -> bool:
     """Return whether results can depend on how values are grouped for combining, as float sums do.
 
     The combiners that built-in reducers add are exact.
@@ -238,7 +239,7 @@ def _add_combiner(given: JobFunctions) -> LoadedFunctions:
     return LoadedFunctions(map, reduce, combine, sorts)
 
 
-def adds_up(functions: LoadedFunctions) -> bool:
+def sums_values(functions: LoadedFunctions) -> bool:
     """Return whether the job sums its values, so that they can be added as they are produced."""
     reduce = unwrap_reduce(functions.reduce)
     function = reduce if functions.combine is None else functions.combine

@@ -46,7 +46,7 @@ def _compress_part(part: OutputPart, path: Path | None, tracker: ProgressTracker
     with open(path, "rb") as file:
         if not may_shrink(file):
             return part
-        compressed = _write_beside(path, map(digested, compress_file(file)), tracker)
+        compressed = _write_sibling_file(path, map(digested, compress_file(file)), tracker)
     replace_file(compressed, path)
     return replace(part, ref=BlockRef("", path.stat().st_size, digest.digest(), part.size_bytes))
 
@@ -67,14 +67,14 @@ def _compress_segments(
         with open(path, "rb") as file:
             if not may_shrink(file):
                 return output
-            compressed = _write_beside(path, segments(file), tracker)
+            compressed = _write_sibling_file(path, segments(file), tracker)
         replace_file(compressed, path)
     elif small:
         small[:] = b"".join(segments(io.BytesIO(small)))
     return replace(output, stored_sizes=tuple(sizes))
 
 
-def _write_beside(path: Path, chunks: Iterable[bytes], tracker: ProgressTracker) -> Path:
+def _write_sibling_file(path: Path, chunks: Iterable[bytes], tracker: ProgressTracker) -> Path:
     beside = path.with_name(f"{path.name}-compressed")
     try:
         with open_for_writing(beside) as file:

@@ -32,17 +32,17 @@ class InputPlaces(msgspec.Struct, frozen=True):
         return f"{number} 0 {path.removeprefix(self.folder)}"
 
 
-def digest_text(text: str, size_bytes: int = 16) -> bytes:
+def digest_string(text: str, size_bytes: int = 16) -> bytes:
     """Return the BLAKE2b digest of a string, such as a seed path."""
     return blake2b(text.encode(errors="surrogatepass"), digest_size=size_bytes).digest()
 
 
-def place_of_key(key: Any) -> str:
+def seed_path_of_key(key: Any) -> str:
     """Return a seed path that is the same for equal keys, on any cluster (unlike a hash)."""
-    return digest_text(_spell(key)).hex()
+    return digest_string(_canonical_string(key)).hex()
 
 
-def _spell(key: Any) -> str:
+def _canonical_string(key: Any) -> str:
     if isinstance(key, str):
         return str.__repr__(key)
     if key is None or isinstance(key, bytes):
@@ -57,14 +57,14 @@ def _spell(key: Any) -> str:
             return "{:x}/{:x}".format(*ratio)
         return repr(float(key))
     if isinstance(key, tuple | list):
-        return f"({','.join(map(_spell, key))})"
+        return f"({','.join(map(_canonical_string, key))})"
     if isinstance(key, Set | Mapping):
         parts = key.items() if isinstance(key, Mapping) else key
-        return f"{{{','.join(sorted(map(_spell, parts)))}}}"
+        return f"{{{','.join(sorted(map(_canonical_string, parts)))}}}"
     # Classes and functions are identified by their names.
     if hasattr(key, "__qualname__"):
         return str(key.__qualname__)
-    return f"{type(key).__qualname__}{_spell(_list_contents(key))}"
+    return f"{type(key).__qualname__}{_canonical_string(_list_contents(key))}"
 
 
 def _list_contents(key: Any) -> Any:

@@ -31,7 +31,7 @@ SPLIT_GAIN_MIN = 2
 """Minimum ratio of remaining time to elapsed time for restarting a reduce as several tasks."""
 
 
-RecordPlace = tuple[str, str, int]
+RecordSource = tuple[str, str, int]
 """A record's location: its file path or "", a unit such as "line", and its number in that unit."""
 
 CALL_NUMBER: ContextVar[int | None] = ContextVar("the number of a call", default=None)
@@ -94,21 +94,21 @@ class ProgressTracker:
         origin: returns the origin of the record that is being mapped, or None.
         locate: returns the location of the record that is being mapped.
         on_restart: called before the attempt repeats calls of the user's functions.
-        on_piece: called after a partial output was passed to the node, with the next record's
-            number.
+        on_partial_output: called after a partial output was passed to the node, with the next
+            record's number.
         on_entry: receives the name and the file of each finished cache entry.
         open_journal: the file from which the node recovers the latest outcomes of calls if it kills
             the process.
         allowance: the latest quota that the master has sent since the attempt's order, and the time
             at which it was received.
         call_status: returns the status of the attempt's calls, or None until they have started.
-        ask_for_answers: sends the node a request for cached call results.
+        request_cached_results: sends the node a request for cached call results.
         inbox: receives a call stream's items with their files, and in inline mode also its calls.
         reply_parts: receives the chunks of the node's reply to a request for cached call results.
         is_stopped: whether the process is cleaning up before it exits, so that no call may start.
         has_idle_slots: whether other slots could take over part of the attempt's work.
         is_preempted: whether another job needs the slot, so that records should be released.
-        has_told_origin: whether the job's functions have queried the origin of a record.
+        was_origin_queried: whether the job's functions have queried the origin of a record.
         partitions: the partitions of a reduce task. The watcher can release some of them.
         is_alive: whether the job's functions have shown any activity since the last report.
         failures: the records and keys that the attempt has skipped.
@@ -123,20 +123,20 @@ class ProgressTracker:
     def __init__(self, note: TraceRecord | None = None) -> None:
         self.note = note
         self.origin: OriginSource = return_none
-        self.locate: Callable[[], RecordPlace] = lambda: ("", "", 0)
+        self.locate: Callable[[], RecordSource] = lambda: ("", "", 0)
         self.on_restart: Callable[[], None] = return_none
-        self.on_piece: Callable[[int], None] = lambda first: None
+        self.on_partial_output: Callable[[int], None] = lambda first: None
         self.on_entry: Callable[[str, Path], None] = lambda name, path: delete_file(path)
         self.open_journal: Path | None = None
         self.allowance: tuple[Allowance, float] | None = None
         self.call_status: Callable[[], CallStatus | None] = return_none
-        self.ask_for_answers: Callable[[bytes], None] = lambda request: None
+        self.request_cached_results: Callable[[bytes], None] = lambda request: None
         self.inbox: SimpleQueue[Any] = SimpleQueue()
         self.reply_parts: SimpleQueue[bytes] = SimpleQueue()
         self.is_stopped = False
         self.has_idle_slots = False
         self.is_preempted = False
-        self.has_told_origin = False
+        self.was_origin_queried = False
         self.partitions = PartitionWindow([], 0)
         self.is_alive = False
         self.failures = Failures()
@@ -154,11 +154,11 @@ class ProgressTracker:
         """Make ``batch`` the current batch."""
         self._batch = batch
 
-    def note_skipped(self, count: int, bad: BadRecord) -> None:
+    def record_skipped(self, count: int, bad: BadRecord) -> None:
         """Update the current partial output's skip count after skipping the record ``bad``."""
         self.failures = self._earlier_failures + Failures(count, self.failures.first or bad.line)
 
-    def begin_piece(self, records: int, bytes_in: int) -> None:
+    def start_partial_output(self, records: int, bytes_in: int) -> None:
         """Start a new partial output, whose progress is added to ``records`` and ``bytes_in``."""
         self._earlier_failures = self.failures
         self._batch = _NO_BATCH
@@ -169,9 +169,9 @@ class ProgressTracker:
         if self.allowance is None or allowance.version >= self.allowance[0].version:
             self.allowance = allowance, time.monotonic()
 
-    def tell_origin(self) -> Origin | None:
+    def query_origin(self) -> Origin | None:
         """Return the current record's origin, and record that user code has queried it."""
-        self.has_told_origin = True
+        self.was_origin_queried = True
         return self.origin()
 
     def find_item_number(self) -> int | None:
@@ -185,9 +185,9 @@ class ProgressTracker:
             return self.window.record_number()
         return number
 
-    def tell_place(self) -> RecordPlace:
+    def query_location(self) -> RecordSource:
         """Return the current record's location, and record that user code has queried it."""
-        self.has_told_origin = True
+        self.was_origin_queried = True
         return self.locate()
 
     def share(self, now_s: float) -> Rest | None:

@@ -15,7 +15,7 @@ from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util.user_warnings import warn
 
-_ADVICE = (
+_HINT = (
     "Use Options(seed=42) or --seed 42 to give each item its own random numbers, which are the "
     "same in every run"
 )
@@ -53,8 +53,8 @@ class DrawWatch:
 
 
 def _watch(watched: Iterable[Any], problem: str) -> None:
-    text = f"a function draws from {problem}. {_ADVICE}"
-    PROCESS.draw_watches.append(DrawWatch(watched, text, allows_seeding=True))
+    text = f"a function draws from {problem}. {_HINT}"
+    PROCESS.rng_checks.append(DrawWatch(watched, text, allows_seeding=True))
 
 
 def watch_unseeded_job(functions: Any, notes: Collection[str]) -> None:

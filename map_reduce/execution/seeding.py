@@ -23,7 +23,7 @@ from typing import Any
 import msgspec
 
 from map_reduce.counters import origin
-from map_reduce.execution.places import InputPlaces, digest_text, place_of_key
+from map_reduce.execution.places import InputPlaces, digest_string, seed_path_of_key
 from map_reduce.execution.random_warnings import DrawWatch
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.pickling import generators
@@ -62,10 +62,10 @@ class _JobGenerators:
             self._called_once.add(id(function))
         elif id(function) in self._called_once:
             self._called_once.remove(id(function))
-            self._watch_kept(function)
+            self._watch_stored_generators(function)
         return self._of_functions[id(function)][1]
 
-    def _watch_kept(self, function: Any) -> None:
+    def _watch_stored_generators(self, function: Any) -> None:
         """Watch the unseeded generators that a function created and stored in its first call."""
         known = [*self._of_functions[id(function)][1].values(), *self.common.values()]
         kept = {*_find_named("", function).values()}.difference(known)
@@ -74,7 +74,7 @@ class _JobGenerators:
             "Options(seed=) does not reach it, so workers can draw the same numbers. Create it in "
             "the script, or in a function with @per_worker"
         )
-        PROCESS.draw_watches.append(DrawWatch(kept, text, allows_seeding=True))
+        PROCESS.rng_checks.append(DrawWatch(kept, text, allows_seeding=True))
 
     def begin_call(self, seed: int, call: str, carried: NamedGenerators) -> None:
         is_first = self.seed is None
@@ -84,11 +84,11 @@ class _JobGenerators:
         self.set_seeds(carried | self.common)
         if is_first:
             if self._script_job is not None:
-                self._script_job.after_attempt.callback(self._give_back)
+                self._script_job.after_attempt.callback(self._restore_script_states)
             # Register an import hook, because a function can import NumPy in the middle of a call.
             when_imported(dict.fromkeys(("random", "numpy.random"), self._add_global))
 
-    def _give_back(self) -> None:
+    def _restore_script_states(self) -> None:
         """Restore the script's random generators to their states from before the attempt."""
         self.seed = None
         while self._borrowed:
@@ -107,7 +107,7 @@ class _JobGenerators:
         for name, generator in named.items():
             if self._script_job is not None and generator not in self._borrowed:
                 self._borrowed[generator] = generators.get_state(generator)
-            digest = digest_text(f"{self.seed} {name} {self.call}")
+            digest = digest_string(f"{self.seed} {name} {self.call}")
             generators.set_seed(generator, int.from_bytes(digest, "big"))
 
 
@@ -160,11 +160,11 @@ def watching_concurrent_calls(seeder: Seeder, function: Any) -> Iterator[None]:
         "generators, so Options(seed=) cannot make the numbers reproducible. Draw them in an "
         "earlier step and pass them in the item, or set concurrency=1",
     )
-    PROCESS.draw_watches.append(watch)
+    PROCESS.rng_checks.append(watch)
     try:
         yield
     finally:
-        PROCESS.draw_watches.remove(watch)
+        PROCESS.rng_checks.remove(watch)
         own.concurrent_watch = None
 
 
@@ -183,7 +183,7 @@ def seeded_set_up(name: str) -> Iterator[list[Any]]:
         return
     # Reseeding would disturb the generator states of calls that are running concurrently.
     is_serial = own.concurrent_watch is None
-    with _own_numbers(f"the set-up {name}") if is_serial else nullcontext():
+    with _separately_seeded(f"the set-up {name}") if is_serial else nullcontext():
         yield values
     used = (own.carried | own.common).values()
     created = _find_named(name, values).items()
@@ -191,7 +191,7 @@ def seeded_set_up(name: str) -> Iterator[list[Any]]:
 
 
 @contextmanager
-def _own_numbers(other_call: str) -> Iterator[None]:
+def _separately_seeded(other_call: str) -> Iterator[None]:
     own = _job_generators.get()
     call = own.call
     used = own.carried | own.common
@@ -222,7 +222,7 @@ class SeededMap(msgspec.Struct, frozen=True):
         """Return the seed path of the record that is being mapped."""
         number = running_task().input
         places = self.inputs[number]
-        return f"{number} {place_of_key(key) if places.by_key else places.of_record(*origin())}"
+        return f"{number} {seed_path_of_key(key) if places.by_key else places.of_record(*origin())}"
 
 
 class SeededReduce(msgspec.Struct, frozen=True):
@@ -232,7 +232,7 @@ class SeededReduce(msgspec.Struct, frozen=True):
     seeder: Seeder
 
     def __call__(self, key: Any, values: Any) -> Any:
-        self.seeder.prepare(self.function, place_of_key(key))
+        self.seeder.prepare(self.function, seed_path_of_key(key))
         # Consume a lazy result now, before the generators are reseeded for the next key.
         return read_iterator(self.function(key, values))
 

@@ -19,7 +19,7 @@ from map_reduce.execution.placed import without_place
 from map_reduce.execution.progress import (
     BATCH_PHASE,
     ProgressTracker,
-    RecordPlace,
+    RecordSource,
     TraceRecord,
     return_none,
 )
@@ -41,8 +41,8 @@ class StageTask(NamedTuple):
         is_keyed: whether the records have their own keys, like the items of a mapping.
         outputs, samples: the files with the task's side inputs, by the stage that produced them.
         locate: returns the location of the record that is being mapped.
-        note_step: receives the step and the item of each call, if the attempt traces crashes.
-        note_life: restarts the timeout of the current record or key.
+        trace_step: receives the step and the item of each call, if the attempt traces crashes.
+        signal_activity: restarts the timeout of the current record or key.
         meter: measures the task's steps.
         side_ends: the names of the blocks that describe the finished stages behind the side inputs.
             The names change if these stages run again.
@@ -55,9 +55,9 @@ class StageTask(NamedTuple):
     partitions: int
     outputs: Mapping[int, Path]
     samples: Mapping[int, Path]
-    locate: Callable[[], RecordPlace]
-    note_step: Callable[[StepLabel, Any], None] | None = None
-    note_life: Callable[[], None] = return_none
+    locate: Callable[[], RecordSource]
+    trace_step: Callable[[StepLabel, Any], None] | None = None
+    signal_activity: Callable[[], None] = return_none
     meter: StepMeter | None = None
     side_ends: tuple[str, ...] = ()
     has_idle_slots: Callable[[], bool] = lambda: False
@@ -88,7 +88,7 @@ class StepTracer:
             where = f"{where}, in {self.reducing_step.text}"
         self._note(phase, position, where, record)
 
-    def note_step(self, step: StepLabel, item: Any) -> None:
+    def trace_step(self, step: StepLabel, item: Any) -> None:
         """Record in the crash trace that ``step`` is about to be called with ``item``."""
         # After a crash in a batch, the search for the bad record identifies the step.
         if self._is_in_batch:
@@ -105,7 +105,7 @@ class StepTracer:
 class StagedFunctions:
     """The functions of all stages of a job."""
 
-    def make_meter(self, task: StageTask) -> StepMeter | None:
+    def create_meter(self, task: StageTask) -> StepMeter | None:
         """Return a meter for an attempt's steps, or None if the job has no user-visible steps."""
         return None
 
@@ -130,7 +130,7 @@ def select_functions(
         return select_for_batch(functions.map, order, tracker)
     if not isinstance(functions.map, StagedFunctions) or isinstance(work, CheckWork):
         if order.rules.divide_by_time:
-            return functions._replace(shows_borders=functions.combiner_shows_borders)
+            return functions._replace(shows_borders=functions.combiner_depends_on_boundaries)
         return functions
     if not order.attempt.stage:
         raise ProtocolError(
@@ -145,16 +145,16 @@ def select_functions(
         partitions=getattr(work, "partitions", 1),
         outputs={side.stage: path for side, path in sides if not side.is_sample},
         samples={side.stage: path for side, path in sides if side.is_sample},
-        locate=tracker.tell_place,
-        note_life=lambda: setattr(tracker, "is_alive", True),
+        locate=tracker.query_location,
+        signal_activity=lambda: setattr(tracker, "is_alive", True),
         has_idle_slots=lambda: tracker.has_idle_slots,
         side_ends=tuple(side.end.name for side in order.side_inputs),
     )
-    tracker.steps = functions.map.make_meter(task)
+    tracker.steps = functions.map.create_meter(task)
     task = task._replace(meter=tracker.steps)
     if not order.careful or tracker.note is None:
         return functions.map.for_task(task)
     tracker.note = tracer = StepTracer(tracker.note, "reduce" if task.input is None else "map")
-    selected = functions.map.for_task(task._replace(note_step=tracer.note_step))
+    selected = functions.map.for_task(task._replace(trace_step=tracer.trace_step))
     tracer.reducing_step = selected.step
     return selected

@@ -27,7 +27,7 @@ class StepLabel(NamedTuple):
     follows_batch: bool = False
 
 
-BorderRule = Literal["open", "checked", "closed"]
+BoundaryRule = Literal["open", "checked", "closed"]
 """What happens to the other items of a record or key when one of its items is bad.
 
 - open: they are kept.
@@ -46,11 +46,11 @@ class BorderLabel(StepLabel):
         is_requested: whether the user chose the rule explicitly, with ``separate_items``.
     """
 
-    rule: BorderRule = "open"
+    rule: BoundaryRule = "open"
     is_requested = False
 
     @classmethod
-    def with_rule(cls, label: StepLabel, rule: BorderRule, is_requested: bool) -> BorderLabel:
+    def with_rule(cls, label: StepLabel, rule: BoundaryRule, is_requested: bool) -> BorderLabel:
         boundary = cls(*label)
         boundary.rule = rule
         boundary.is_requested = is_requested

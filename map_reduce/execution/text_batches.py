@@ -14,7 +14,7 @@ from map_reduce.execution.batches import (
     BadFileTest,
     Batch,
     UnreadableInput,
-    describe_line_base,
+    describe_line_reference,
     require_block,
 )
 from map_reduce.messages.splits import (
@@ -29,7 +29,7 @@ from map_reduce.readers.columns import read_columns
 from map_reduce.readers.columns.cells import WantedCells
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.split_reader import files_in_split, read_text_streams
-from map_reduce.readers.text.lines import Lines, PieceAt
+from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 from map_reduce.system.files import DELETABLE
 from map_reduce.util.native import compiled, count_line_ends, lines_of
 from map_reduce.util.user_warnings import warn
@@ -76,7 +76,7 @@ def read_text_chunks(split: Split, block: Path | None) -> Iterator[TextChunk | N
     if isinstance(split, BlockText):
         with open(require_block(block), "rb", buffering=0, opener=DELETABLE) as file:
             lines = Lines(split.path, split.format, split.start)
-            yield from _chunk_text(lines, _read_pieces(file), split.path, split.first_line, 0)
+            yield from _chunk_text(lines, _read_chunks(file), split.path, split.first_line, 0)
         return
     if not isinstance(split, FileText | FileTexts):
         yield None
@@ -84,13 +84,13 @@ def read_text_chunks(split: Split, block: Path | None) -> Iterator[TextChunk | N
     bytes_before = 0
     for part in files_in_split(split):
         for text in read_text_streams(part):
-            source = describe_line_base(part, text.path)
+            source = describe_line_reference(part, text.path)
             yield from _chunk_text(text.lines(), text.pieces, source, text.first_line, bytes_before)
         bytes_before += part.end - part.start
 
 
 def _chunk_text(
-    lines: Lines, pieces: Iterable[PieceAt], place: str, number: int, bytes_before: int
+    lines: Lines, pieces: Iterable[ChunkWithProgress], place: str, number: int, bytes_before: int
 ) -> Iterator[TextChunk | None]:
     if not lines.is_plain or lines.format.rows.kind:
         yield None
@@ -101,7 +101,7 @@ def _chunk_text(
         number += count
 
 
-class LinesOnDemand(Sequence[str]):
+class LazyLines(Sequence[str]):
     """A lazy sequence of the lines in ASCII text. Requires the C extension.
 
     The first iteration is faster than building a list. A list is built only for indexing or for a
@@ -131,15 +131,15 @@ class LinesOnDemand(Sequence[str]):
         return self._lines[index]
 
 
-def _on_demand(data: bytes) -> LinesOnDemand | None:
+def _try_lazy_lines(data: bytes) -> LazyLines | None:
     try:
-        return LinesOnDemand(data)
+        return LazyLines(data)
     except ValueError:
         return None
 
 
 def _read_records(
-    lines: Lines, pieces: Iterable[PieceAt], number: int, wanted: WantedCells | None
+    lines: Lines, pieces: Iterable[ChunkWithProgress], number: int, wanted: WantedCells | None
 ) -> Iterator[tuple[Sequence[int], Sequence[Any], int]]:
     """Yield ``(record numbers, records, bytes read so far)`` for each batch of a text stream."""
     if wanted is not None and (columns := read_columns(lines, pieces, number, wanted)):
@@ -150,7 +150,7 @@ def _read_records(
         return
     for data, bytes_in in lines.whole(pieces):
         records: Sequence[Any]
-        if (on_demand := _on_demand(data)) is None:
+        if (on_demand := _try_lazy_lines(data)) is None:
             records = lines.decoded(data)
         else:
             records = on_demand
@@ -169,7 +169,7 @@ def _read_files(
     """Read several files in turn. Record numbers restart in each file, but positions continue."""
     bytes_before = 0
     for split in splits:
-        texts = _open_texts(split, wanted)
+        texts = _open_text_streams(split, wanted)
         path = split.path
         next_line = split.first_line
         has_started = False
@@ -222,11 +222,11 @@ def _read_files(
         bytes_before = end
 
 
-def _open_texts(split: FileText, wanted: WantedCells | None) -> Iterator[split_reader.Text]:
+def _open_text_streams(split: FileText, wanted: WantedCells | None) -> Iterator[split_reader.Text]:
     if wanted is None:
         return read_text_streams(split)
     if get_record_kind(split.format).is_table:
-        return read_text_streams(split, needed=wanted.sole_names if wanted.names else None)
+        return read_text_streams(split, needed=wanted.exclusive_names if wanted.names else None)
     return read_text_streams(split, split_reader.PIECE_BYTES * (SCAN_FACTOR if wanted.scans else 1))
 
 
@@ -255,13 +255,13 @@ def _read_block(
     position = split.first_line
     lines = Lines(split.path, split.format, split.start, keep_bad=keep_bad)
     with open(block, "rb", buffering=0, opener=DELETABLE) as file:
-        pieces = _read_pieces(file)
+        pieces = _read_chunks(file)
         for numbers, records, bytes_in in _read_records(lines, pieces, position, wanted):
             positions = range(position, position + len(records))
             yield _new_batch(positions, numbers, records, bytes_in, split.path, split.format)
             position = positions.stop
 
 
-def _read_pieces(file: io.FileIO) -> Iterator[PieceAt]:
+def _read_chunks(file: io.FileIO) -> Iterator[ChunkWithProgress]:
     while data := file.read(split_reader.PIECE_BYTES):
         yield data, file.tell()

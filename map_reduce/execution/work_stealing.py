@@ -32,7 +32,7 @@ from map_reduce.messages.work import SHARED_S_MIN, Rest
 FIRST_CHECK_S = 0.02
 """Minimum time that an attempt must have spent mapping before its speed is evaluated."""
 
-PACE_KNOWN_S = 0.1
+RATE_KNOWN_S = 0.1
 """Mapping time after which the rate of fast records is reliable enough to predict the rest."""
 
 STUCK_S = 0.1
@@ -121,7 +121,7 @@ class RemainingRecords:
 NOTHING_LEFT = RemainingRecords(iter([]))
 
 
-def should_give_back(
+def should_release(
     spent_s: float, started: int, left: float, patience_s: float, current_record_s: float = 0.0
 ) -> bool:
     """Return whether an attempt's records are so slow that it should release the remaining ones.
@@ -146,9 +146,9 @@ def is_worth_sharing(spent_s: float, started: int, left: float, reading_s: float
 
     Each slot has to repeat the reading so far, which took ``reading_s``. So work that is mostly
     reading gains nothing, and half of the remaining work must take longer than the reading.
-    :func:`should_give_back` describes the other arguments.
+    :func:`should_release` describes the other arguments.
     """
-    if not started or spent_s < max(PACE_KNOWN_S, reading_s):
+    if not started or spent_s < max(RATE_KNOWN_S, reading_s):
         return False
     return left * spent_s / started >= SHARED_S_MIN + 2 * reading_s
 
@@ -163,8 +163,8 @@ class RecordWindow:
 
     The range is ``first`` … ``last - 1``, or up to the end of the split if ``last`` is None.
 
-    The watcher thread calls :meth:`end_piece_if_due`, and the mapping thread calls all other
-    methods. Both can call :meth:`give_back`.
+    The watcher thread calls :meth:`end_partial_output_if_due`, and the mapping thread calls all
+    other methods. Both can call :meth:`give_back`.
 
     Args:
         patience_s: the average time per record above which the remaining records are released.
@@ -197,7 +197,7 @@ class RecordWindow:
         self._kept_before: float = 0
         self._first = first
         self._last = last
-        self._patience_s = patience_s
+        self._slow_record_s = patience_s
         self._size_bytes = size_bytes
         self.paused_until_s = -math.inf
         self._lock = threading.Lock()
@@ -217,28 +217,28 @@ class RecordWindow:
         self._reading_s = 0.0
         # The number of started records at the last check, and when that number was first seen.
         self._last_check = 0, 0.0
-        self._piece_s = math.inf
+        self._partial_output_s = math.inf
         # The input bytes that the attempt's earlier partial outputs have consumed.
         self._bytes_before = 0
         # Whether the current pass ends after the current range.
-        self._is_cut = False
+        self._is_truncated = False
 
     @property
     def last(self) -> int | None:
         """The window's current exclusive end, or None if it extends to the end of the split."""
         return self._last
 
-    def make_piece(self, piece_s: float, rest: Rest | None, bytes_before: int) -> None:
+    def limit_to_partial_output(self, piece_s: float, rest: Rest | None, bytes_before: int) -> None:
         """Limit this window to one partial output, which ends after ``piece_s`` seconds.
 
         ``rest`` and ``bytes_before`` are the released records and the input bytes of the attempt's
         earlier partial outputs. See ``cache/attempt.py``.
         """
-        self._piece_s = piece_s
+        self._partial_output_s = piece_s
         self.rest = rest
         self._bytes_before = bytes_before
 
-    def begin_next_piece(self, last: int | None) -> None:
+    def start_next_partial_output(self, last: int | None) -> None:
         """Move the window to the records after the finished partial output, up to ``last``."""
         with self._lock:
             assert self._last is not None
@@ -254,7 +254,7 @@ class RecordWindow:
             sizer: provides the maximum length of each range, at the time when the range starts.
         """
         self.close()
-        self.has_ended_early = self._is_cut = False
+        self.has_ended_early = self._is_truncated = False
         number = bytes_in = buffered = 0
         for batch in self._timed(batches):
             if self._last is not None and number >= self._last:
@@ -273,7 +273,7 @@ class RecordWindow:
             while start < end:
                 stop = end if sizer is None else min(end, start + sizer.size)
                 yield RecordRange(self._cut(batch, read, start, stop), start, end, read)
-                if self._is_cut:
+                if self._is_truncated:
                     # The next partial output resumes within this batch.
                     return
                 start = stop - self._left.given_back
@@ -305,7 +305,7 @@ class RecordWindow:
             if self._last is not None and part.number >= self._last:
                 return False
             now_s = time.monotonic()
-            if self._part is not None and now_s - self._start_s >= self._piece_s:
+            if self._part is not None and now_s - self._start_s >= self._partial_output_s:
                 self._last = part.number
                 return False
             self._since_s = now_s
@@ -380,17 +380,17 @@ class RecordWindow:
             self.has_ended_early = True
             self._left.drain()
 
-    def end_piece(self) -> None:
+    def end_partial_output(self) -> None:
         """End the partial output after the current record. The next one gets the other records."""
         with self._lock:
             if self._part is not None and self._since_s is not None:
-                self._take_unbegun(self._part)
-                self._is_cut = True
+                self._take_unstarted(self._part)
+                self._is_truncated = True
 
-    def end_piece_if_due(self, now_s: float) -> None:
+    def end_partial_output_if_due(self, now_s: float) -> None:
         """End the current partial output if its time limit has passed."""
-        if now_s - self._start_s >= self._piece_s:
-            self.end_piece()
+        if now_s - self._start_s >= self._partial_output_s:
+            self.end_partial_output()
 
     def ends_before(self, number: int) -> bool:
         """Return whether the partial output ends before record ``number``.
@@ -399,11 +399,11 @@ class RecordWindow:
         output is ended at that record.
         """
         with self._lock:
-            if time.monotonic() - self._created_s >= self._piece_s:
+            if time.monotonic() - self._created_s >= self._partial_output_s:
                 self._last = number
             return self._last == number
 
-    def _take_unbegun(self, part: RecordRange) -> int:
+    def _take_unstarted(self, part: RecordRange) -> int:
         """End the window at the first unstarted record. Return its index in the input batch.
 
         The caller must hold the lock.
@@ -452,7 +452,7 @@ class RecordWindow:
                 self._last_check = started, now_s
             spent_s = self._spent_s + now_s - self._since_s
             current_record_s = now_s - self._last_check[1]
-            patience_s = self._patience_s
+            patience_s = self._slow_record_s
             if self.has_frames or _is_record_batch(part.batch):
                 patience_s = max(patience_s, HEAVY_RECORD_BATCH_S)
             is_cheap = self._reading_s <= max(CHEAP_READING_S, spent_s)
@@ -469,9 +469,7 @@ class RecordWindow:
                 granularity = 1
             left = max(0, left - filling)
             is_due = is_full and started and left and math.isfinite(patience_s)
-            is_due = is_due or should_give_back(
-                spent_s, started, left, patience_s, current_record_s
-            )
+            is_due = is_due or should_release(spent_s, started, left, patience_s, current_record_s)
             preserves_results = granularity == self.batch_records and not self.shows_borders
             may_share = has_idle_slots and math.isfinite(patience_s) and preserves_results
             if not (
@@ -479,7 +477,7 @@ class RecordWindow:
             ):
                 return None
             last = self._last
-            taken = self._take_unbegun(part)
+            taken = self._take_unstarted(part)
             taken += (self._first - read.number - taken) % granularity
             self._last = first = read.number + taken
             # The last batch has started since the check above, so there is nothing to release.

@@ -22,11 +22,11 @@ from map_reduce.fingerprints.values import digest_builtin
 from map_reduce.fingerprints.walk import UNKNOWN_PART, UNNAMED_MARKER_PART, ContentWalk, Walk
 from map_reduce.pickling import markers
 
-REMEMBERED_OBJECTS_MAX = 100_000
+MEMOIZED_OBJECTS_MAX = 100_000
 """Maximum number of objects that an item digester keeps alive before it clears its memo."""
 
 
-class _OtherParts(NamedTuple):
+class _CodeParts(NamedTuple):
     """The precomputed text that ``combine_parts`` hashes around the digest of an item's
     contents."""
 
@@ -34,7 +34,7 @@ class _OtherParts(NamedTuple):
     after: str
 
     @classmethod
-    def of(cls, parts: dict[str, bytes]) -> _OtherParts:
+    def of(cls, parts: dict[str, bytes]) -> _CodeParts:
         entries = sorted(parts.items())
         before = "".join(f"{entry!a}, " for entry in entries if entry[0] < ITEMS_PART)
         after = "".join(f", {entry!a}" for entry in entries if entry[0] > ITEMS_PART)
@@ -44,7 +44,7 @@ class _OtherParts(NamedTuple):
         return digest_short(f"{self.before}{contents!r}{self.after}".encode())
 
 
-_NO_OTHER_PARTS = _OtherParts.of({})
+_NO_CODE_PARTS = _CodeParts.of({})
 
 
 def digest_builtin_item(values: Sequence[Any]) -> bytes | None:
@@ -53,10 +53,10 @@ def digest_builtin_item(values: Sequence[Any]) -> bytes | None:
     Copies of the values have the same digest in every process.
     """
     contents = digest_builtin(list(values))
-    return contents and _NO_OTHER_PARTS.digest(digest_short(b"part:" + contents))
+    return contents and _NO_CODE_PARTS.digest(digest_short(b"part:" + contents))
 
 
-class Remembered(NamedTuple):
+class MemoizedParts(NamedTuple):
     """The memoized code parts that are shared by items that refer to the same definitions.
 
     Attributes:
@@ -66,7 +66,7 @@ class Remembered(NamedTuple):
     """
 
     reached: dict[int, Any]
-    variants: dict[Hashable, _OtherParts]
+    variants: dict[Hashable, _CodeParts]
 
 
 class ItemDigester:
@@ -88,7 +88,7 @@ class ItemDigester:
         self.has_generated_classes = False
         self.with_code = with_code
         self._with_all_tokens = with_all_tokens
-        self._remembered: dict[Hashable, Remembered] = {}
+        self._remembered: dict[Hashable, MemoizedParts] = {}
         self._objects_count = 0
         self._has_unnamed_markers = False
         self._lookups: Walk | None = None
@@ -100,7 +100,7 @@ class ItemDigester:
             return digest
         if self._lookups is not None:
             walk = self._make_walk()
-            walk.borrow_lookups(self._lookups)
+            walk.reuse_lookups(self._lookups)
             parts = walk.digest_first_part(ITEMS_PART, values)
             for remembered in self._recall(walk.summarize()):
                 others = remembered and remembered.variants.get(walk.list_known(remembered.reached))
@@ -131,7 +131,7 @@ class ItemDigester:
     def _make_walk(self) -> Walk:
         return (Walk if self.with_code else ContentWalk)(is_input=True)
 
-    def _recall(self, summary: Hashable) -> list[Remembered | None]:
+    def _recall(self, summary: Hashable) -> list[MemoizedParts | None]:
         return [self._remembered.get(summary)]
 
     def _forget(self) -> None:
@@ -150,12 +150,12 @@ class ItemDigester:
         self.has_generated_classes |= walk.has_generated_classes
         self.tokens.update(walk.list_tokens())
         self._lookups = self._make_walk()
-        self._lookups.borrow_lookups(walk)
+        self._lookups.reuse_lookups(walk)
         if self._with_all_tokens and not self.with_code:
             self.tokens.update(fingerprint_items(values).tokens)
         if any(UNKNOWN_PART in name for name in parts):
-            return _OtherParts.of(parts).digest(parts.get(ITEMS_PART, b""))
-        others = _OtherParts.of(parts)
+            return _CodeParts.of(parts).digest(parts.get(ITEMS_PART, b""))
+        others = _CodeParts.of(parts)
         has_closures = any(
             type(definition) is types.FunctionType and definition.__closure__
             for definition in definitions
@@ -167,10 +167,10 @@ class ItemDigester:
             remembered.variants[shared] = others
         return others.digest(parts[ITEMS_PART])
 
-    def _add_objects(self, summary: Hashable, reached: dict[int, Any]) -> Remembered:
-        if self._objects_count > REMEMBERED_OBJECTS_MAX:
+    def _add_objects(self, summary: Hashable, reached: dict[int, Any]) -> MemoizedParts:
+        if self._objects_count > MEMOIZED_OBJECTS_MAX:
             self._forget()
-        remembered = self._remembered.setdefault(summary, Remembered({}, {}))
+        remembered = self._remembered.setdefault(summary, MemoizedParts({}, {}))
         self._objects_count += 1 + len(reached.keys() - remembered.reached.keys())
         remembered.reached.update(reached)
         return remembered

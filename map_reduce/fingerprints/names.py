@@ -71,7 +71,7 @@ def name_functions(
     titles = []
     family = [common]
     for role in sorted(functions):
-        definition, bound = _find_users_function(functions[role])
+        definition, bound = _find_user_function(functions[role])
         module = str(getattr(definition, "__module__", "builtins"))
         title = definition.__qualname__
         if folder is None and module.partition(".")[0] in (THIS_LIBRARY, *sys.stdlib_module_names):
@@ -101,39 +101,40 @@ def _digest_value(value: Any) -> bytes:
     return digest_literal(sorted(walk.finish().items()))
 
 
-def _find_users_function(value: Any, depth: int = 0) -> tuple[Any, dict[str, Any]]:
-    """Like :func:`_take_apart`, but unwrap this library's wrappers to find the user's function."""
-    definition, values = _take_apart(value)
-    if _is_of_library(definition) and depth < WRAPPERS_MAX:
+def _find_user_function(value: Any, depth: int = 0) -> tuple[Any, dict[str, Any]]:
+    """Like :func:`_split_callable`, but unwrap this library's wrappers to find the user's
+    function."""
+    definition, values = _split_callable(value)
+    if _is_library_code(definition) and depth < WRAPPERS_MAX:
         for inner in filter(callable, values.values()):
-            found = _find_users_function(inner, depth + 1)
-            if not _is_of_library(found[0]):
+            found = _find_user_function(inner, depth + 1)
+            if not _is_library_code(found[0]):
                 return found
     return definition, values
 
 
 def _list_seeds(value: Any) -> list[int]:
     """Return the seeds in one of this library's wrappers. Cached results depend on the seed."""
-    definition, values = _take_apart(value)
-    if not _is_of_library(definition):
+    definition, values = _split_callable(value)
+    if not _is_library_code(definition):
         return []
-    library_objects = (bound for bound in values.values() if _is_of_library(type(bound)))
+    library_objects = (bound for bound in values.values() if _is_library_code(type(bound)))
     return [bound.seed for bound in library_objects if hasattr(bound, "seed")]
 
 
-def _is_of_library(definition: Any) -> bool:
+def _is_library_code(definition: Any) -> bool:
     return str(getattr(definition, "__module__", "")).partition(".")[0] == THIS_LIBRARY
 
 
-def _take_apart(value: Any) -> tuple[Any, dict[str, Any]]:
+def _split_callable(value: Any) -> tuple[Any, dict[str, Any]]:
     """Split a callable into its underlying function or class, and the values bound to it."""
     kind: Any = type(value)
     if issubclass(kind, functools.partial):
-        definition, values = _take_apart(value.func)
+        definition, values = _split_callable(value.func)
         values |= {f"argument {number}": arg for number, arg in enumerate(value.args, 1)}
         return definition, values | _label("argument", value.keywords)
     if kind is types.MethodType:
-        return _take_apart(value.__func__)[0], _list_attributes(value.__self__)
+        return _split_callable(value.__func__)[0], _list_attributes(value.__self__)
     if kind is types.FunctionType:
         return value, _label("variable", read_cells(value))
     if issubclass(kind, type | types.BuiltinFunctionType | functools._lru_cache_wrapper):

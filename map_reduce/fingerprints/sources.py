@@ -130,10 +130,10 @@ def _parse(text: bytes, code: bytes, with_docstrings: bool) -> tuple[_Statement,
     for node in () if with_docstrings else ast.walk(tree):
         if isinstance(node, _SCOPES) and ast.get_docstring(node, clean=False) is not None:
             del node.body[0]
-    return tuple(_read_statement(node) for node in tree.body if not _is_for_scripts(node))
+    return tuple(_read_statement(node) for node in tree.body if not _is_main_guard(node))
 
 
-def _is_for_scripts(node: ast.stmt) -> bool:
+def _is_main_guard(node: ast.stmt) -> bool:
     return isinstance(node, ast.If) and not node.orelse and ast.dump(node.test) == _MAIN_TEST
 
 

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from map_reduce.fingerprints.items import REMEMBERED_OBJECTS_MAX, ItemDigester, Remembered
+from map_reduce.fingerprints.items import MEMOIZED_OBJECTS_MAX, ItemDigester, MemoizedParts
 from map_reduce.fingerprints.walk import Walk, read_attributes
 from map_reduce.pickling.lazy_imports import read_global
 
@@ -39,7 +39,7 @@ class StageDigester(ItemDigester):
     def __init__(self) -> None:
         super().__init__(with_code=True)
         self._first_values: _FirstValues = {}
-        self._oldest: dict[Hashable, Remembered] = {}
+        self._oldest: dict[Hashable, MemoizedParts] = {}
         self._after_attempt: list[Any] = []
 
     @contextmanager
@@ -77,7 +77,7 @@ class StageDigester(ItemDigester):
     def _make_walk(self) -> Walk:
         return _FirstValueWalk(self._first_values)
 
-    def _recall(self, summary: Hashable) -> list[Remembered | None]:
+    def _recall(self, summary: Hashable) -> list[MemoizedParts | None]:
         return [self._oldest.get(summary), *super()._recall(summary)]
 
     def _forget(self) -> None:
@@ -111,7 +111,7 @@ class _FirstValueWalk(Walk):
             name: copy.copy(value) if type(value) in _CONTAINERS and not value else value
             for name, value in read().items()
         }
-        if len(self._first_values) < REMEMBERED_OBJECTS_MAX:
+        if len(self._first_values) < MEMOIZED_OBJECTS_MAX:
             self._first_values[key] = values, read
         return values
 

@@ -33,7 +33,7 @@ class TokenList:
         found = self._names.get(id(value)) if _can_have_name(value) else None
         return None if found is None else found[0]
 
-    def borrow_names(self, other: TokenList) -> None:
+    def reuse_names(self, other: TokenList) -> None:
         """Reuse another list's name index, to avoid searching all modules again."""
         self._names = other._names
 

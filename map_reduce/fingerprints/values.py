@@ -30,14 +30,14 @@ from map_reduce.pickling.special_types import is_manager_proxy, reduce_marker
 from map_reduce.shipping.process_objects import process_object_reducers, reduce_thread_local
 from map_reduce.util.bytecode import read_code
 from map_reduce.util.environment import Secrets
-from map_reduce.util.redaction import redact, redact_address, split_address
+from map_reduce.util.redaction import redact, redact_url, split_url
 from map_reduce.util.secret_values import find_secrets, hide
 from map_reduce.util.user_warnings import warn
 
 BATCH_ENTRIES = 1000
 """Number of container entries that are pickled together in one batch."""
 
-FEW_ENTRIES = 16
+BATCHED_ENTRIES_MIN = 16
 """Minimum container size for batching. Below it, shared entries are digested only once."""
 
 SORTED_LEVELS = 2
@@ -126,7 +126,7 @@ class ValueDigester:
         yield visited
         visited.update({key: watched[key][0] for key in watched.requested if key in watched})
 
-    def begin_part(self, name: str) -> None:
+    def start_part(self, name: str) -> None:
         self.part = name
         self._numbers = itertools.count()
 
@@ -141,7 +141,7 @@ class ValueDigester:
             return digest_short(encode(self.without_secrets(value) if self._secrets else value))
         if (known := self._known.get(id(value))) is not None:
             if known[2] is not None:
-                self.note_shared(value, known[2])
+                self.record_shared(value, known[2])
             return known[1]
         if issubclass(kind, _DEFINITIONS):
             self.definitions.append(value)
@@ -170,7 +170,7 @@ class ValueDigester:
             return value
         if not found:
             return value
-        names = sorted((name, _describe_address(name, secret)) for name, secret in found)
+        names = sorted((name, _describe_connection_url(name, secret)) for name, secret in found)
         text = value if type(value) is str else value.decode("utf-8", "surrogateescape")
         hidden = ascii((hide(text, found), names))
         return hidden if type(value) is str else hidden.encode()
@@ -191,10 +191,10 @@ class ValueDigester:
         """Return a string that distinguishes a possible marker from others with equal contents."""
         return ""
 
-    def note_shared(self, value: Any, place: FirstSeen) -> None:
+    def record_shared(self, value: Any, place: FirstSeen) -> None:
         """Handle a repeated reference to an object whose identity can matter."""
 
-    def note_name(self, module: str, name: str) -> None:
+    def record_name(self, module: str, name: str) -> None:
         """Handle an object that is digested by its module and name."""
 
     def sort(self, members: Iterable[Any]) -> list[Any]:
@@ -225,7 +225,7 @@ class ValueDigester:
         return self.digest_all("object", self._describe_object(value, place))
 
     def _digest_sequence(self, tag: str, values: Any) -> bytes:
-        if len(values) < FEW_ENTRIES:
+        if len(values) < BATCHED_ENTRIES_MIN:
             return self.digest_all(tag, values)
         batches = (values[at : at + BATCH_ENTRIES] for at in range(0, len(values), BATCH_ENTRIES))
         refuses = functools.partial(find_secrets, secrets=self._secrets)
@@ -289,7 +289,7 @@ class ValueDigester:
             return kind, self._order(value), attributes
         for module, name in ((os, "environ"), (sys, "stdout"), (sys, "stderr")):
             if value is getattr(module, name):
-                self.note_name(module.__name__, name)
+                self.record_name(module.__name__, name)
                 return module, name
         return self._describe_reduced(value)
 
@@ -315,7 +315,7 @@ class ValueDigester:
             reduced = value.__reduce_ex__(PROTOCOL) if reducer is None else reducer(value)
         if isinstance(reduced, str):
             module = pickle.whichmodule(value, reduced)  # type: ignore[attr-defined]
-            self.note_name(module, reduced)
+            self.record_name(module, reduced)
             attributes = getattr(value, "__dict__", {})
             is_own = is_user_class(kind) or "__wrapped__" in attributes
             return kind, module, reduced, without_docstring(attributes) if is_own else None
@@ -358,7 +358,7 @@ def digest_builtin(value: Any, levels: int = BUILTIN_LEVELS) -> bytes | None:
         return _digest_builtins(b"tuple", value, levels)
     if kind is not dict:
         return None
-    if len(value) < FEW_ENTRIES and {*map(type, value)} == {str}:
+    if len(value) < BATCHED_ENTRIES_MIN and {*map(type, value)} == {str}:
         keys = _digest_field_names(*value)
     else:
         keys = _digest_builtins(b"keys", [*value], levels)
@@ -372,7 +372,7 @@ def _digest_field_names(*names: str) -> bytes | None:
 
 
 def _digest_builtins(tag: bytes, values: Any, levels: int) -> bytes | None:
-    if len(values) >= FEW_ENTRIES:
+    if len(values) >= BATCHED_ENTRIES_MIN:
         digests = [tag, b" in batches:"]
         for at in range(0, len(values), BATCH_ENTRIES):
             if (digest := digest_plain(values[at : at + BATCH_ENTRIES])) is None:
@@ -390,17 +390,17 @@ def _digest_builtins(tag: bytes, values: Any, levels: int) -> bytes | None:
     return digest_short(b"".join(digests))
 
 
-def _describe_address(variable: str, secret: bytes) -> tuple[str, ...]:
+def _describe_connection_url(variable: str, secret: bytes) -> tuple[str, ...]:
     """Return the non-password components of a secret connection URL, or () for other secrets.
 
     They belong in the digest because a different database, user or schema gives different results.
     """
     text = secret.decode(errors="replace")
     if "://" in text:
-        _, credentials, _, query = split_address(text)
+        _, credentials, _, query = split_url(text)
         # A user name without a password can be an access token.
         user, has_password, _ = credentials.partition(":")
-        return redact_address(text), user if has_password else "", redact(query)
+        return redact_url(text), user if has_password else "", redact(query)
     # The value can also be a connection string, such as "host=live user=me password=…".
     if variable.upper() == "DATABASE_URL":
         return (re.sub(r"(?i)(password|pwd)=[^\s;]*", "", text),)

@@ -138,7 +138,7 @@ class Walk(ValueDigester):
         """Add a module that is imported at run time, assuming that any of its names can be used."""
         module = sys.modules.get(name)
         if module is not None and is_user_module(module):
-            self._add_whole(vars(module))
+            self._add_all_globals(vars(module))
         elif module is None:
             # The module is not imported yet. Its source will show whether it is user code or an
             # installed package.
@@ -148,9 +148,9 @@ class Walk(ValueDigester):
         else:
             self.packages.add(name)
 
-    def borrow_lookups(self, other: Walk) -> None:
+    def reuse_lookups(self, other: Walk) -> None:
         """Reuse another walk's process-wide lookup tables instead of rebuilding them."""
-        self.tokens.borrow_names(other.tokens)
+        self.tokens.reuse_names(other.tokens)
         self._pickler, self._process_reducers = other._pickler, other._process_reducers
 
     def digest_first_part(self, name: str, value: Any) -> Mapping[str, bytes]:
@@ -164,7 +164,7 @@ class Walk(ValueDigester):
         return (*map(id, self.definitions), *self._shared, frozenset(self.words), *self.packages)
 
     def _digest_part(self, name: str, describe: Callable[[], Iterable[Any]]) -> None:
-        self.begin_part(name)
+        self.start_part(name)
         try:
             self._parts[name] = self.digest_all("part", describe())
         except MemoryError:
@@ -202,13 +202,13 @@ class Walk(ValueDigester):
     def list_tokens(self) -> ObjectTokens:
         return self.tokens.as_tuple()
 
-    def note_shared(self, value: Any, place: FirstSeen) -> None:
+    def record_shared(self, value: Any, place: FirstSeen) -> None:
         kind: Any = type(value)
         has_identity = kind is object or (is_user_class(kind) and kind.__hash__ is not None)
         if has_identity or (not self._is_input and kind in (list, dict, set)):
             self._shared.append((self.part, place))
 
-    def note_name(self, module: str, name: str) -> None:
+    def record_name(self, module: str, name: str) -> None:
         self.words.add(name)
         if not is_user_module(sys.modules.get(module)):
             self.packages.add(module)
@@ -233,17 +233,17 @@ class Walk(ValueDigester):
     def describe_definition(self, value: Any) -> tuple[Any, ...]:
         if issubclass(type(value), types.ModuleType):
             if is_user_module(value):
-                self._add_whole(vars(value))
+                self._add_all_globals(vars(value))
             else:
                 self.packages.add(value.__name__)
             return (value.__name__,)
         module = str(value.__module__)
         if is_installed(value):
-            self.note_name(module, value.__name__)
+            self.record_name(module, value.__name__)
             return original_name_of(module), value.__qualname__
         is_own = module in MAIN_NAMES or is_user_module(sys.modules.get(module))
         if is_own or type(value) is types.FunctionType:
-            self._note_module(module)
+            self._record_module(module)
         else:
             self._note_generated_class(module)
         name = self._make_name(_qualify(module, value.__qualname__))
@@ -259,14 +259,14 @@ class Walk(ValueDigester):
         count = self._name_counts[name] = self._name_counts.get(name, 0) + 1
         return f"`{name}`" if count == 1 else f"`{name}` (number {count})"
 
-    def _note_module(self, name: str) -> None:
+    def _record_module(self, name: str) -> None:
         module = sys.modules.get(name)
         if module is not None and name not in MAIN_NAMES:
             (self.modules if is_user_module(module) else self.packages).add(name)
 
     def _note_generated_class(self, module: str) -> None:
         self.has_generated_classes = True
-        self._note_module(module)
+        self._record_module(module)
 
     def _read_global(self, namespace: dict[str, Any], name: str) -> Any:
         return read_global(namespace, name)
@@ -304,7 +304,7 @@ class Walk(ValueDigester):
         yield without_docstring(vars(function))
         owner = owning_module(namespace)
         if owner is not None:
-            self._note_module(owner.__name__)
+            self._record_module(owner.__name__)
             if not is_user_module(owner):
                 self.installed_words |= names_and_strings_in(code)
                 return
@@ -312,7 +312,7 @@ class Walk(ValueDigester):
         yield from self._describe_annotations(function, namespace)
         defaults = *(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()
         for value in (*cells.values(), *defaults):
-            self._note_use(value, code)
+            self._record_use(value, code)
         for part in inner_code(code):
             yield from self._describe_uses(part, namespace)
 
@@ -327,13 +327,13 @@ class Walk(ValueDigester):
             if path[0] in namespace:
                 yield self._follow(namespace, path, code)
             elif path[0] in ANY_GLOBAL:
-                self._add_whole(namespace)
+                self._add_all_globals(namespace)
             elif path[0] in (added := monkeypatches.added_builtins()):
                 self.add_patch(("builtins", path[0]), added[path[0]])
         for statement in find_imports(code):
             for name in statement.modules(namespace.get("__package__") or ""):
                 self.add_import(name)
-                self._note_use(sys.modules.get(name), code)
+                self._record_use(sys.modules.get(name), code)
         for imported in facts.imported:
             if imported is None:
                 self.add_unknown(f"a module that {self.part} imports", "its name is computed")
@@ -341,10 +341,10 @@ class Walk(ValueDigester):
                 for name in ImportStatement(0, imported, ()).modules(""):
                     self.add_import(name)
         if not _NAMESPACE_ATTRIBUTES.isdisjoint(code.co_names):
-            self._add_whole(namespace)
-            self._add_whole(_namespace_of("__main__"))
+            self._add_all_globals(namespace)
+            self._add_all_globals(_namespace_of("__main__"))
         if {"sys", "modules"} <= {*code.co_names}:
-            self._add_whole(namespace)
+            self._add_all_globals(namespace)
             if ("__name__",) not in facts.paths:
                 for name in sorted(sys.modules):
                     if is_user_module(sys.modules.get(name)):
@@ -355,10 +355,10 @@ class Walk(ValueDigester):
     ) -> Any:
         """Return the reference for a dotted name. In a user module, only that attribute is used."""
         value = self._read_global(namespace, path[0])
-        self._note_use(value, code)
+        self._record_use(value, code)
         if type(value) is types.ModuleType and len(path) > 1 and path[1] in vars(value):
             if is_user_module(value):
-                self._note_module(value.__name__)
+                self._record_module(value.__name__)
                 return self._follow(vars(value), path[1:], code)
             inner = value
             # The submodules of an installed package can be monkeypatched too.
@@ -366,10 +366,10 @@ class Walk(ValueDigester):
                 inner = vars(inner).get(name)  # type: ignore[assignment]
                 if type(inner) is not types.ModuleType:
                     break
-                self._note_use(inner, code)
+                self._record_use(inner, code)
         return self._refer_to_variable(namespace, path[0])
 
-    def _note_use(self, value: Any, code: types.CodeType) -> None:
+    def _record_use(self, value: Any, code: types.CodeType) -> None:
         if type(value) is str:
             # The string could be the name of an environment variable.
             self.words.add(value)
@@ -391,13 +391,13 @@ class Walk(ValueDigester):
             self.add_part(part, reseed_generator(value) or value)
         return self._variables[key]
 
-    def _add_whole(self, namespace: dict[str, Any]) -> None:
+    def _add_all_globals(self, namespace: dict[str, Any]) -> None:
         """Add all of a module's globals to the walk, because code could look up any of them."""
         if (id(namespace), "") in self._variables:
             return
         module = str(namespace.get("__name__"))
         self._variables[id(namespace), ""] = module
-        self._note_module(module)
+        self._record_module(module)
         self.whole_modules.add(module)
         names = sorted(name for name in namespace if name not in _NOT_STATE)
         self._todo.append(

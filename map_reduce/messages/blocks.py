@@ -11,7 +11,7 @@ from map_reduce.messages.base import Bytes20, ClientRequest, Count, NodeRequest,
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.splits import BlockRef
 
-PIECE_BYTES_MAX = 4_000_000
+REQUEST_DATA_BYTES_MAX = 4_000_000
 """Maximum number of bytes per request, so that the response fits into a transport message."""
 
 LARGE_BYTES_MIN = 1 << 20
@@ -87,7 +87,7 @@ class GetPiece(ClientRequest, frozen=True):
 
     name: str
     offset: Count
-    length_bytes: Annotated[int, msgspec.Meta(ge=0, le=PIECE_BYTES_MAX)]
+    length_bytes: Annotated[int, msgspec.Meta(ge=0, le=REQUEST_DATA_BYTES_MAX)]
 
 
 class Piece(Response, frozen=True):
@@ -110,8 +110,8 @@ class GetRanges(NodeRequest, frozen=True):
     rows: Annotated[tuple[tuple[str, Count, Count], ...], msgspec.Meta(max_length=RANGES_MAX)]
 
     def __post_init__(self) -> None:
-        if sum(length_bytes for _, _, length_bytes in self.rows) > PIECE_BYTES_MAX:
-            raise ValueError(f"more than {PIECE_BYTES_MAX} bytes in one request")
+        if sum(length_bytes for _, _, length_bytes in self.rows) > REQUEST_DATA_BYTES_MAX:
+            raise ValueError(f"more than {REQUEST_DATA_BYTES_MAX} bytes in one request")
 
 
 class Ranges(Response, frozen=True):

@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 
 from map_reduce.messages.base import ClientRequest, Count, NodeRequest, Response
-from map_reduce.messages.blocks import PIECE_BYTES_MAX
+from map_reduce.messages.blocks import REQUEST_DATA_BYTES_MAX
 from map_reduce.messages.splits import BlockRef
 
 CACHE_KEYS_MAX = 4096
@@ -97,8 +97,8 @@ class ReadCached(ClientRequest, frozen=True):
     rows: Annotated[tuple[tuple[Count, Count, Count], ...], msgspec.Meta(max_length=CACHE_ROWS_MAX)]
 
     def __post_init__(self) -> None:
-        if sum(length_bytes for _, _, length_bytes in self.rows) > PIECE_BYTES_MAX:
-            raise ValueError(f"more than {PIECE_BYTES_MAX} bytes in one request")
+        if sum(length_bytes for _, _, length_bytes in self.rows) > REQUEST_DATA_BYTES_MAX:
+            raise ValueError(f"more than {REQUEST_DATA_BYTES_MAX} bytes in one request")
         if any(index >= len(self.names) for index, _, _ in self.rows):
             raise ValueError("a range refers to a block that the request does not name")
 

@@ -57,7 +57,7 @@ class StoredAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     tokens: ObjectTokens
 
 
-FindAnswers = Callable[[Sequence[AnswerKey]], list[StoredAnswer | None]]
+FindCallResults = Callable[[Sequence[AnswerKey]], list[StoredAnswer | None]]
 """Callback that returns the cached call result for each key, or None where there is none.
 
 To limit its memory use, it can return results for only the first keys, but for at least one.

@@ -12,11 +12,11 @@ from __future__ import annotations
 import re
 from typing import Literal, NamedTuple
 
-ADDED_UP = "sums"
+SUMMED = "sums"
 """Stands in for a combiner's digest if ints were summed because reduce is a plain sum."""
 
 _NAME = re.compile(r"(\d+)-(\d+|end)\.(\d+)(?:\.(sums|[0-9a-f]{8,}))?(\.s)?(?:\.at-([0-9a-f]*))?")
-_ANSWER_FILE = re.compile(r"a([0-9a-f]+)\.(\d+)\.(\d+)\.([0-9a-f]{16})(\.v3)?")
+_RESULT_FILE = re.compile(r"a([0-9a-f]+)\.(\d+)\.(\d+)\.([0-9a-f]{16})(\.v3)?")
 _JOURNAL = re.compile(r"\d+-\d+-[0-9a-f]+")
 _MEMBER = re.compile(r"[0-9a-f]{32,}")
 
@@ -32,7 +32,7 @@ class OutputName(NamedTuple):
     Attributes:
         first, last: the output covers the records first … last - 1 of its split. If ``last`` is
             None, it extends to the end of the split.
-        combiner: a digest of the combiner that was applied, ``ADDED_UP``, or "" if no values were
+        combiner: a digest of the combiner that was applied, ``SUMMED``, or "" if no values were
             combined.
         has_skipped: whether bad records were skipped.
         place: the split's location digest, if the output depends on where the records come from.
@@ -75,12 +75,12 @@ def journal_records(name: str) -> tuple[int, int]:
     return int(first), int(last)
 
 
-class AnswerFileName(NamedTuple):
+class ResultFileName(NamedTuple):
     """The components of the name of a file with call results (``cache/call_results/``).
 
     Attributes:
-        stored_at_us: when the file's oldest result was stored, or the :func:`answer_age` of the
-            journal that this result came from.
+        stored_at_us: when the file's oldest result was stored, or the :func:`call_results_age` of
+            the journal that this result came from.
         index_bytes: the size of the index at the start of the file.
         unique: 16 hexadecimal digits.
         is_of_0_3: whether some of the results were stored by version 0.3.
@@ -97,37 +97,37 @@ class AnswerFileName(NamedTuple):
         return f"a{self.stored_at_us:x}.{self.rows}.{self.index_bytes}.{self.unique}{mark}"
 
     @classmethod
-    def parse(cls, text: str) -> AnswerFileName | None:
+    def parse(cls, text: str) -> ResultFileName | None:
         """Parse an entry name, or return None if the entry is not a file of call results."""
-        if (match := _ANSWER_FILE.fullmatch(text)) is None:
+        if (match := _RESULT_FILE.fullmatch(text)) is None:
             return None
         stored_at, rows, index_bytes, unique, mark = match.groups()
         return cls(int(stored_at, 16), int(rows), int(index_bytes), unique, bool(mark))
 
 
-def holds_answers(name: str) -> bool:
+def holds_call_results(name: str) -> bool:
     """Return whether an entry is a file of call results, or a journal of an older release."""
-    return bool(_ANSWER_FILE.fullmatch(name) or _JOURNAL.fullmatch(name))
+    return bool(_RESULT_FILE.fullmatch(name) or _JOURNAL.fullmatch(name))
 
 
-def answer_age(name: str) -> int:
+def call_results_age(name: str) -> int:
     """Return a sort key that orders entries with call results from oldest to newest.
 
     Journals have no timestamp, so they sort before all result files, in the order of their records.
     """
-    if parsed := AnswerFileName.parse(name):
+    if parsed := ResultFileName.parse(name):
         return parsed.stored_at_us
     return journal_records(name)[0]
 
 
-def has_answers_of_0_3(name: str) -> bool:
+def has_results_from_0_3(name: str) -> bool:
     """Return whether an entry contains call results that version 0.3 stored.
 
     The names of that version's journals end in 12 digits, and those of later versions in 16.
     """
-    if parsed := AnswerFileName.parse(name):
+    if parsed := ResultFileName.parse(name):
         return parsed.is_of_0_3
-    return holds_answers(name) and len(name.rpartition("-")[2]) == 12
+    return holds_call_results(name) and len(name.rpartition("-")[2]) == 12
 
 
 def entry_kind(name: str) -> EntryKind:
@@ -136,6 +136,6 @@ def entry_kind(name: str) -> EntryKind:
     A note is metadata that points to stored results. The notes of a function family are named by a
     digest (``client/cache/renamed_functions.py``).
     """
-    if holds_answers(name):
+    if holds_call_results(name):
         return "answers"
     return "note" if name in (LAST_RUN_NOTE, MADE_BY_NOTE) or _MEMBER.fullmatch(name) else "other"

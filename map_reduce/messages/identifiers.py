@@ -33,8 +33,8 @@ else:
         from hashlib import blake2b, sha1, sha256
 
 __all__ = [
+    "CHUNK_BYTES",
     "DIGEST_BYTES",
-    "PIECE_BYTES",
     "RING_BITS",
     "RING_SIZE",
     "UNCHECKED",
@@ -53,7 +53,7 @@ __all__ = [
 ]
 
 DIGEST_BYTES = 16
-PIECE_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 """Size of the chunks in which blocks are sent and hashed."""
 
 UNCHECKED = bytes(DIGEST_BYTES)

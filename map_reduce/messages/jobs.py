@@ -35,16 +35,16 @@ CUT_OFF = -2
 ENDED = ("done", "failed", "cancelled")
 """The phases in which a job is finished."""
 
-MAP_SHARE = 0.75
+MAP_WEIGHT = 0.75
 """Fraction of a job's progress that the map phase accounts for."""
 
-SOURCES_SHARE = 0.5
+SOURCES_WEIGHT = 0.5
 """Fraction of a pipeline's progress that reading its sources accounts for.
 
 The size of later stages is not known in advance, so the rest is divided equally among the stages.
 """
 
-CALLS_SHARE = 0.95
+CALLS_WEIGHT = 0.95
 """Fraction of a pipeline's progress that its stages with call limits account for, if any."""
 
 
@@ -332,7 +332,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
         if self.stages:
             return self._pipeline_fraction
         reduced = self.reduce_tasks_done / max(1, self.reduce_tasks_total)
-        return self.mapped_fraction * MAP_SHARE + reduced * (1 - MAP_SHARE)
+        return self.mapped_fraction * MAP_WEIGHT + reduced * (1 - MAP_WEIGHT)
 
     @property
     def mapped_fraction(self) -> float:
@@ -347,8 +347,8 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
         call_fractions = [stage.fraction for stage in self.stages if stage.has_calls]
         if not call_fractions:
             return self._stages_fraction
-        weighted_calls = CALLS_SHARE * sum(call_fractions) / len(call_fractions)
-        return weighted_calls + (1 - CALLS_SHARE) * self._stages_fraction
+        weighted_calls = CALLS_WEIGHT * sum(call_fractions) / len(call_fractions)
+        return weighted_calls + (1 - CALLS_WEIGHT) * self._stages_fraction
 
     @property
     def _stages_fraction(self) -> float:
@@ -356,7 +356,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
         by_stages = sum(fractions) / max(1, len(fractions))
         if len(self.stages) == 1 or not self.input_bytes_total:
             return by_stages
-        return self.mapped_fraction * SOURCES_SHARE + by_stages * (1 - SOURCES_SHARE)
+        return self.mapped_fraction * SOURCES_WEIGHT + by_stages * (1 - SOURCES_WEIGHT)
 
 
 class JobStatus(Response, frozen=True):

@@ -70,7 +70,7 @@ OPEN_JOURNAL_FILE = "open-journal"
 BAD_RECORDS_FILE = "bad-records"
 """Name under which an attempt passes its skipped records to its node, like a cache entry."""
 
-PIECE_FILE, PIECE_RESULTS_FILE = "piece", "results"
+PARTIAL_OUTPUT_FILE, PARTIAL_RESULTS_FILE = "piece", "results"
 """Name prefixes for a partial output's description, and for its results if they are large.
 
 The name of each file of a partial output continues with the number of its first record

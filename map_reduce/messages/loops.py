@@ -165,7 +165,7 @@ class AttendLoop(ClientRequest, frozen=True):
     hold_s: Seconds = 0.0
 
 
-def name_attendance(job_id: str, link: int) -> str:
+def keep_alive_name(job_id: str, link: int) -> str:
     """Return the name under which a node holds a link's :class:`AttendLoop` request."""
     return f"{job_id}/{link}"
 

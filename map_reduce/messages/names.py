@@ -111,7 +111,7 @@ def input_block(job_id: str, number: int, choice: int = 0) -> str:
 
     ``choice`` selects one of several candidate names (``dht/ring/placement.py``).
     """
-    return _chosen(f"{job_id}/input/{number}", choice)
+    return _with_choice(f"{job_id}/input/{number}", choice)
 
 
 def loop_data(job_id: str, name: str) -> str:
@@ -137,7 +137,7 @@ def last_part(name: str) -> str:
 
 def dataset_block(job_id: str, number: int, choice: int = 0) -> str:
     """Return the name of a dataset block, which outlives its job so that others can read it."""
-    return _chosen(f"{job_id}/data/{number}", choice)
+    return _with_choice(f"{job_id}/data/{number}", choice)
 
 
 def map_outputs(job_id: str) -> str:
@@ -163,13 +163,13 @@ def result(
         intermediate: whether the attempt's stage is not the job's last stage.
         piece: for a partial output, the exclusive end of its records.
     """
-    mark = _piece_suffix(piece) + (_INTERMEDIATE if intermediate else "")
-    return _chosen(f"{attempt.job_id}/result/{attempt_suffix(attempt)}{mark}", choice)
+    mark = _partial_output_suffix(piece) + (_INTERMEDIATE if intermediate else "")
+    return _with_choice(f"{attempt.job_id}/result/{attempt_suffix(attempt)}{mark}", choice)
 
 
 def saved_result(attempt: AttemptId, choice: int = 0) -> str:
     """Return the block name for files written before the last stage, which outlive their stage."""
-    return _chosen(f"{attempt.job_id}/result/saved.{attempt_suffix(attempt)}", choice)
+    return _with_choice(f"{attempt.job_id}/result/saved.{attempt_suffix(attempt)}", choice)
 
 
 def result_parts(job_id: str, epoch: int) -> str:
@@ -187,11 +187,11 @@ def bad_records(attempt: AttemptId, piece: int = 0) -> str:
 
     Unlike the stage's output, this block lasts as long as the job.
     """
-    suffix = attempt_suffix(attempt) + _piece_suffix(piece)
+    suffix = attempt_suffix(attempt) + _partial_output_suffix(piece)
     return f"{attempt.job_id}/result/bad.{attempt.phase}.{suffix}"
 
 
-def _piece_suffix(end: int) -> str:
+def _partial_output_suffix(end: int) -> str:
     return f".to{end}" if end else ""
 
 
@@ -213,7 +213,7 @@ def stage_prefixes(job_id: str, shuffles: Iterable[int], outputs: Iterable[int])
     ]
 
 
-def _chosen(name: str, choice: int) -> str:
+def _with_choice(name: str, choice: int) -> str:
     return f"{name}~{choice}" if choice else name
 
 
@@ -286,7 +286,7 @@ class NamesByJob:
     def of_job(self, job_id: str) -> list[str]:
         return list(self._jobs.get(job_id, ()))
 
-    def beginning_with(self, prefix: str) -> list[str]:
+    def starting_with(self, prefix: str) -> list[str]:
         """Return the names with this prefix. This is fast if the prefix has a complete job id."""
         job_id = job_of(prefix)
         if job_id != prefix or is_job_id(prefix):

@@ -258,7 +258,7 @@ class FileText(msgspec.Struct, frozen=True, tag=True, array_like=True):
     fingerprint: int = 0
 
     @property
-    def is_of_packed(self) -> bool:
+    def is_part_of_compressed(self) -> bool:
         """Whether this split is one of several parts of a compressed file."""
         return self.text_start > 0 or self.text_end > 0
 
@@ -406,7 +406,7 @@ def get_split_block(split: Split) -> BlockRef | None:
     return split.ref if isinstance(split, BlockItems | BlockText | PartItems) else None
 
 
-def get_split_pieces(split: Split) -> tuple[bytes | BlockRef, ...]:
+def get_split_chunks(split: Split) -> tuple[bytes | BlockRef, ...]:
     """Return the chunks that a node must concatenate for a split, or () if it is contiguous."""
     if isinstance(split, SplitGroup):
         return tuple(filter(None, map(get_split_block, split.splits)))
@@ -415,7 +415,7 @@ def get_split_pieces(split: Split) -> tuple[bytes | BlockRef, ...]:
 
 def name_largest_block(split: Split) -> str:
     """Return the name of the largest block that a split needs, or "" if it needs none."""
-    chunks = get_split_block(split), *get_split_pieces(split)
+    chunks = get_split_block(split), *get_split_chunks(split)
     blocks = [chunk for chunk in chunks if isinstance(chunk, BlockRef)]
     return max(blocks, key=lambda block: block.size_bytes).name if blocks else ""
 
@@ -453,7 +453,7 @@ def get_split_bytes(split: Split) -> int:
         return sum(file.size for file in split.files)
     if isinstance(split, UnreadFiles):
         return 0
-    if chunks := get_split_pieces(split):
+    if chunks := get_split_chunks(split):
         return sum(
             len(chunk) if isinstance(chunk, bytes) else chunk.content_bytes for chunk in chunks
         )

@@ -24,7 +24,7 @@ STEPS_MAX = 100
 BAD_RECORDS_KEPT_MAX = 100
 """Maximum number of skipped records that are kept for inspection. All of them are counted."""
 
-BAD_NAMED_MAX = 5
+BAD_RECORDS_SHOWN_MAX = 5
 """Maximum number of bad records that an error message draws on."""
 
 LINE_CHARACTERS_MAX = 160
@@ -33,7 +33,7 @@ LINE_CHARACTERS_MAX = 160
 ERROR_KINDS_MAX = 10
 """Maximum number of exception classes that a tally counts separately."""
 
-DOUBTFUL_MAX = 200_000
+UNCONFIRMED_FAILURES_MAX = 200_000
 """Maximum number of unconfirmed failures per task, so that their ids fit into a message."""
 
 
@@ -72,7 +72,7 @@ class BadRecord(msgspec.Struct, frozen=True, array_like=True):
 def format_bad_records(skipped: Sequence[BadRecord], has_frames: bool = True) -> str:
     """Format the first bad records for a message: one per error, with the first's traceback."""
     lines: dict[str, str] = {}
-    for bad in skipped[:BAD_NAMED_MAX]:
+    for bad in skipped[:BAD_RECORDS_SHOWN_MAX]:
         line = ": ".join(filter(None, (bad.where, bad.record, " ".join(bad.error.split()))))
         frames = bad.frames if has_frames and not lines else ""
         lines.setdefault(bad.error, f"\n  {line}{frames}")

@@ -8,13 +8,13 @@ from map_reduce.messages.identifiers import Address
 SPANS_MAX = 4_000
 """Maximum number of bars in a timeline. More would be too small to tell apart."""
 
-LANES_MAX = 200
+TIMELINE_ROWS_MAX = 200
 """Maximum number of slots that get their own row in a timeline."""
 
 MARKS_MAX = 200
 """Maximum number of progress samples in a timeline."""
 
-BRIEF_SPANS_MAX, BRIEF_LANES_MAX, BRIEF_MARKS_MAX = 100, 20, 24
+BRIEF_SPANS_MAX, BRIEF_ROWS_MAX, BRIEF_MARKS_MAX = 100, 20, 24
 """Timeline limits for a finished job. Every node stores that timeline, at about 3 kB."""
 
 SLOW_TASKS_MAX = 20

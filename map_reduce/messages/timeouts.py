@@ -22,7 +22,7 @@ positive costs, the longer the timeout is, and different nodes can reach differe
                           (the nodes are slow)    SLOW_S_MAX                helps
     a loop's script       nodes with its tasks    SCRIPT_ABSENT_S (closed)  its running calls are
                                                   CUT_OFF_S_MAX (silent)    repeated
-    a waiting client      the node it polls       SIGN_OF_LIFE_S            it polls again
+    a waiting client      the node it polls       HOLD_HEARTBEAT_S            it polls again
 
 These timeouts apply to nodes that are not overloaded. A false positive adds work, which could cause
 the next one, so leases and the timeouts for unresponsive nodes grow when they have proved too
@@ -76,7 +76,7 @@ ISOLATED_FACTOR = 2.0
 The other members take at least this long to replace it.
 """
 
-ILL_HEALTH_MAX = 8
+HEALTH_MULTIPLIER_MAX = 8
 """Maximum of Lifeguard's local health multiplier.
 
 A member that is lagging waits up to nine times as long before it declares others dead.
@@ -98,16 +98,16 @@ from the ring.
 TASKS_SILENT_TIMES_MAX = 16
 """Maximum factor by which a master extends ``TASKS_SILENT_S`` after a node was only slow."""
 
-ALLOWANCE_LEASE_S = TASKS_SILENT_S / 2
+QUOTA_LEASE_S = TASKS_SILENT_S / 2
 """Duration of a call quota's lease. An attempt starts no calls after its lease has expired.
 
 The lease is longer than a takeover, but expires before the master abandons the attempt.
 """
 
-ALLOWANCE_RENEWAL_S = 1.0
+QUOTA_RENEWAL_S = 1.0
 """Interval at which a master renews an attempt's call quota."""
 
-ALLOWANCE_TRANSIT_S = 1.0
+QUOTA_TRANSIT_S = 1.0
 """Time that a master allows for a quota change to reach an attempt, before reusing the quota."""
 
 TASK_UNLISTED_S = 600.0
@@ -116,7 +116,7 @@ TASK_UNLISTED_S = 600.0
 This happens if the node has other work, and starts the attempt later.
 """
 
-ITSELF_S_MAX = 4.0
+SELF_REQUEST_TIMEOUT_S = 4.0
 """Timeout for a node's request to itself. A busy node responds late, a frozen one never."""
 
 NO_NODE_S_MAX = 30.0
@@ -167,7 +167,7 @@ TAKEOVER_STAGGER_S = 0.3
 It is longer than the first write of a takeover usually takes.
 """
 
-INQUIRE_S = 2.0
+MASTER_LOOKUP_INTERVAL_S = 2.0
 """Interval at which a node asks for a job's current master while the known one is unresponsive.
 
 A takeover is complete within this time.
@@ -197,7 +197,7 @@ SLOW_S_MAX = 600.0
 Such nodes still have their jobs, and an overload can last for minutes.
 """
 
-GREETING_S_MAX = 10.0
+HANDSHAKE_TIMEOUT_S = 10.0
 """Timeout for the handshake of a new connection.
 
 On an overloaded machine a handshake takes seconds, and an aborted one has to be repeated from the
@@ -218,7 +218,7 @@ SCRIPT_ABSENT_S = 15.0
 It is longer than both the hold time of a long poll and the lease of a call quota.
 """
 
-SIGN_OF_LIFE_S = 1.0
+HOLD_HEARTBEAT_S = 1.0
 """Interval at which a node sends heartbeats to a client whose request it is holding.
 
 The node also checks each time whether the client is still connected. The client tolerates silence
@@ -228,7 +228,7 @@ for this interval plus its own timeout. By default, the sum equals a master's le
 ACCEPT_S_MAX = 60.0
 """Time that a client waits for a new job's master while the job's record has a majority."""
 
-SHOWN_S_MAX = 10.0
+STATUS_STALE_S = 10.0
 """Age at which a script's published job status is considered stale.
 
 A script publishes its status every second while a page that shows it is open. An older status means

@@ -95,7 +95,7 @@ class PartSpan(msgspec.Struct, frozen=True, array_like=True):
         return self.split, self.first
 
     @property
-    def next_place(self) -> tuple[int, int]:
+    def next_position(self) -> tuple[int, int]:
         """The position (split, first record) of the next part in the result."""
         return (self.split, self.end) if self.end else (self.split + 1, 0)
 
@@ -644,7 +644,7 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
     stored_sizes: tuple[Count, ...] = ()
 
 
-def get_piece_span(output: MapOutput) -> PartSpan:
+def get_partial_output_span(output: MapOutput) -> PartSpan:
     """Return the record range of a partial output, or of the final output that follows one."""
     assert output.kept is not None
     assert output.kept.part.span is not None

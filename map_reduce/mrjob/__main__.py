@@ -25,12 +25,14 @@ def main(arguments: list[str]) -> int:
             print(USAGE)
         case ["-m", module, *rest]:
             if not _is_module(module):
-                return _refuse(f"map-reduce: there is no module {module!r}")
+                return _usage_error(f"map-reduce: there is no module {module!r}")
             sys.argv = [module, *rest]
             runpy.run_module(module, run_name="__main__", alter_sys=True)
         case [script, *_] if not script.startswith("-"):
             if not os.path.exists(script):
-                return _refuse(f"map-reduce: there is no program {script!r} in {os.getcwd()!r}")
+                return _usage_error(
+                    f"map-reduce: there is no program {script!r} in {os.getcwd()!r}"
+                )
             if not (sys.flags.isolated or getattr(sys.flags, "safe_path", False)):
                 # Remove the current directory, which Python adds to the path for -m.
                 del sys.path[0]
@@ -38,7 +40,7 @@ def main(arguments: list[str]) -> int:
             sys.argv = arguments
             runpy.run_path(os.path.abspath(script), run_name="__main__")
         case _:
-            return _refuse(USAGE)
+            return _usage_error(USAGE)
     return 0
 
 
@@ -46,7 +48,7 @@ def _is_module(name: str) -> bool:
     return bool(top := name.partition(".")[0]) and importlib.util.find_spec(top) is not None
 
 
-def _refuse(text: str) -> int:
+def _usage_error(text: str) -> int:
     print(text, file=sys.stderr)
     return EXIT_USAGE
 

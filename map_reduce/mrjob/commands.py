@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from typing import IO
 
 from map_reduce.counters import counter
-from map_reduce.system import refuse_on_windows
+from map_reduce.system import reject_on_windows
 from map_reduce.util.running_task import running_task
 
 ERROR_LINES = 10
@@ -49,7 +49,7 @@ class ShellCommand:
         self._reads = True
 
     def start(self) -> Iterable[bytes]:
-        refuse_on_windows("a step with a shell command")
+        reject_on_windows("a step with a shell command")
         self._process = subprocess.Popen(
             ["/bin/sh", "-c", self._text],
             stdin=subprocess.PIPE,

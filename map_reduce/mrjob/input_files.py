@@ -20,7 +20,7 @@ from map_reduce.readers.storage.pipes import STANDARD_INPUT
 from map_reduce.system.files import is_pipe_empty
 from map_reduce.util.user_warnings import warn
 
-PACKED_NOTHING_BYTES_MAX = 320
+EMPTY_COMPRESSED_BYTES_MAX = 320
 """Maximum size of a compressed empty file, including the file name in its header."""
 
 
@@ -40,7 +40,7 @@ def find_input_files(argument: str) -> list[NamedFile]:
     if argument == STANDARD_INPUT:
         return [NamedFile(argument, _is_standard_input_empty())]
     path = os.path.expandvars(local_path(argument))
-    sizes = _stored_sizes(path) if is_address(path) else _local_sizes(os.path.expanduser(path))
+    sizes = _remote_sizes(path) if is_address(path) else _local_sizes(os.path.expanduser(path))
     return [NamedFile(file, _is_empty(file, size)) for file, size in sizes.items()]
 
 
@@ -72,7 +72,7 @@ def _local_size(path: str) -> int | None:
     return status.st_size if stat.S_ISREG(status.st_mode) and path[:6] != "/proc/" else None
 
 
-def _stored_sizes(address: str) -> dict[str, int | None]:
+def _remote_sizes(address: str) -> dict[str, int | None]:
     # Imported lazily because few programs read remote files.
     from map_reduce.client.inputs.discovery.urls import find_files
     from map_reduce.readers.storage.store_errors import FolderError
@@ -100,7 +100,7 @@ def _stored_sizes(address: str) -> dict[str, int | None]:
 
 
 def _is_empty(path: str, size: int | None) -> bool:
-    if size and size <= PACKED_NOTHING_BYTES_MAX and is_compressed(path):
+    if size and size <= EMPTY_COMPRESSED_BYTES_MAX and is_compressed(path):
         try:
             return Filesystem().exists(path) and not any(Filesystem().cat(path))
         except (OSError, EOFError, zlib.error):  # The job reports the error when it reads the file.

@@ -16,7 +16,7 @@ import msgspec
 
 TAB = b"\t"
 
-_quickly_loaded = msgspec.json.Decoder().decode
+_fast_json_loads = msgspec.json.Decoder().decode
 
 
 class LineProtocol(Protocol):
@@ -60,7 +60,7 @@ class _Json:
 
     def _loaded(self, data: bytes) -> Any:
         try:
-            return _quickly_loaded(data)
+            return _fast_json_loads(data)
         except (msgspec.MsgspecError, UnicodeDecodeError):
             # msgspec rejects NaN and lone surrogates. Invalid JSON gets the standard error.
             return json.loads(data)
@@ -94,7 +94,7 @@ class _Written:
         return repr(value).encode("utf-8")
 
 
-class _ValueAlone:
+class _ValueOnly:
     """Base class for protocols that write only the value. The key is read as None."""
 
     def read(self, line: bytes) -> tuple[None, Any]:
@@ -117,7 +117,7 @@ class JSONProtocol(_Json, _KeyAndValue):
     """
 
 
-class JSONValueProtocol(_Json, _ValueAlone):
+class JSONValueProtocol(_Json, _ValueOnly):
     """Encodes only the value, as JSON."""
 
 
@@ -125,7 +125,7 @@ class PickleProtocol(_Pickled, _KeyAndValue):
     """Encodes the key and value as escaped pickles."""
 
 
-class PickleValueProtocol(_Pickled, _ValueAlone):
+class PickleValueProtocol(_Pickled, _ValueOnly):
     """Encodes only the value, as an escaped pickle."""
 
 
@@ -133,7 +133,7 @@ class ReprProtocol(_Written, _KeyAndValue):
     """Encodes the key and value with ``repr``."""
 
 
-class ReprValueProtocol(_Written, _ValueAlone):
+class ReprValueProtocol(_Written, _ValueOnly):
     """Encodes only the value, with ``repr``."""
 
 
@@ -189,7 +189,7 @@ def text_of(line: bytes) -> str:
 
 def has_keys(protocol: object) -> bool:
     """Return whether a protocol reads keys as well as values."""
-    return not isinstance(protocol, _ValueAlone | TextValueProtocol | BytesValueProtocol)
+    return not isinstance(protocol, _ValueOnly | TextValueProtocol | BytesValueProtocol)
 
 
 RawProtocol = TextProtocol

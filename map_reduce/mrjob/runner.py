@@ -54,7 +54,7 @@ from map_reduce.readers.detection.names import is_system_file
 from map_reduce.readers.storage.local import is_address
 from map_reduce.readers.storage.pipes import STANDARD_INPUT
 from map_reduce.system.files import open_for_writing
-from map_reduce.util.redaction import public_name, redact_address, redact_argument
+from map_reduce.util.redaction import public_name, redact_argument, redact_url
 
 if TYPE_CHECKING:
     from map_reduce.client.jobs.handle import JobHandle
@@ -323,7 +323,7 @@ class MRJobRunner:
             setup,
             in_place=server.runs_here,
         )
-        output = redact_address(self._output) if is_address(self._output) else self._output
+        output = redact_url(self._output) if is_address(self._output) else self._output
         named = {
             "mapreduce.job.name": self._job_name(0, 1),
             "mapreduce.job.id": self._key,

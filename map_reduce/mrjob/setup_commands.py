@@ -25,7 +25,7 @@ from pathlib import Path
 
 from map_reduce.errors import ConfigError
 from map_reduce.mrjob.util import expand_path
-from map_reduce.system import processes, refuse_on_windows
+from map_reduce.system import processes, reject_on_windows
 from map_reduce.system.files import lock_file
 
 SHELL = "/bin/sh -e"
@@ -110,7 +110,7 @@ class SetupCommands:
         Raises:
             ConfigError: a command failed. The message contains its output.
         """
-        refuse_on_windows("--setup, which needs a shell,")
+        reject_on_windows("--setup, which needs a shell,")
         dump_file = folder / ".environment-after-setup"
         dump_command = shlex.join([sys.executable, "-ISc", _DUMP_ENVIRONMENT, str(dump_file)])
         script = "\n".join([*self._lines, f"cd {shlex.quote(str(folder))}", dump_command])

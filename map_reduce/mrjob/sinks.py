@@ -16,11 +16,11 @@ from map_reduce.mrjob.stages import (
     split_line,
 )
 
-PAIRS_COMBINED = 1 << 17
+COMBINER_PAIRS_MAX = 1 << 17
 """Number of buffered pairs at which the combiner runs. It also runs once at the end."""
 
 
-BYTES_COMBINED = 1 << 24
+COMBINER_BYTES_MAX = 1 << 24
 """Size of the buffered pairs, in bytes, at which the combiner runs."""
 
 
@@ -90,9 +90,9 @@ class CombinerSink:
     def take(self, lines: Iterable[bytes], position: InputPosition) -> Iterator[BytesPair]:
         for line in lines:
             self._add(line)
-            if self._pairs >= PAIRS_COMBINED or self._bytes >= BYTES_COMBINED:
+            if self._pairs >= COMBINER_PAIRS_MAX or self._bytes >= COMBINER_BYTES_MAX:
                 self._combine()
-                if self._pairs > PAIRS_COMBINED // 2 or self._bytes > BYTES_COMBINED // 2:
+                if self._pairs > COMBINER_PAIRS_MAX // 2 or self._bytes > COMBINER_BYTES_MAX // 2:
                     # Combining barely shrank the buffer, so most keys are distinct and there is no
                     # point in holding on to them.
                     yield from self._flush()

@@ -17,7 +17,7 @@ from map_reduce.client.inputs.discovery.listing import local_path
 from map_reduce.errors import ConfigError, InputMissingError
 from map_reduce.mrjob.setup_commands import SetupCommands
 from map_reduce.readers.storage.local import is_address
-from map_reduce.util.redaction import redact_address
+from map_reduce.util.redaction import redact_url
 
 ARCHIVE_FORMATS = {".zip": "zip", ".tar": "tar", ".tar.gz": "gztar", ".tgz": "gztar", ".jar": "zip"}
 ARCHIVE_FORMATS |= {".tar.bz2": "bztar", ".tar.xz": "xztar"}
@@ -148,8 +148,7 @@ class UploadedFiles:
         for kind, unpacks in ("files", False), ("archives", True):
             files = [f for f in self._files.values() if f.unpacks == unpacks and "/" not in f.name]
             sources = (
-                f"{redact_address(f.path) if is_address(f.path) else f.path}#{f.name}"
-                for f in files
+                f"{redact_url(f.path) if is_address(f.path) else f.path}#{f.name}" for f in files
             )
             places = (str(folder / file.name) for file in files)
             settings[f"mapreduce.job.cache.{kind}"] = ",".join(sources)
@@ -162,7 +161,7 @@ class UploadedFiles:
             target.parent.mkdir(parents=True, exist_ok=True)
             if file.unpacks:
                 self._unpack(file, target)
-            elif file.data is None and _lacks_permission_to_run(file.path):
+            elif file.data is None and _needs_execute_permission(file.path):
                 shutil.copyfile(file.path, target)
                 target.chmod(file.mode)
             elif file.data is None:
@@ -192,7 +191,7 @@ class UploadedFiles:
             packed.unlink()
 
 
-def _lacks_permission_to_run(path: str) -> bool:
+def _needs_execute_permission(path: str) -> bool:
     """Return whether a file might be a program but is not executable, so a link would not run."""
     if not os.path.isfile(path) or os.access(path, os.X_OK):
         return False

@@ -115,12 +115,12 @@ def _prepare_process(bundle: CodeBundle) -> None:
     environment.set_variables(bundle.variables, whole=bundle.is_private)
     process_settings.apply_early_settings(bundle.settings)
     PROCESS.lines = {}
-    _serve_sources(bundle)
+    _install_sources(bundle)
 
 
-def _prepare_addition(bundle: CodeBundle, kept: set[str]) -> CodeBundle:
+def _prepare_additional_bundle(bundle: CodeBundle, kept: set[str]) -> CodeBundle:
     """Prepare for an additional bundle, and return it without the parts that are already loaded."""
-    from map_reduce.pickling.log_settings import without_changed
+    from map_reduce.pickling.log_settings import omit_changed_loggers
 
     for source in bundle.sources:
         # For a module without a file, earlier bundles sent only the values that they needed.
@@ -132,19 +132,21 @@ def _prepare_addition(bundle: CodeBundle, kept: set[str]) -> CodeBundle:
     PROCESS.files = {**PROCESS.files, **{source.name: source.file for source in sources}}
     # The imports must not undo the initializer's settings or add the script's log handlers again.
     settings = {**bundle.settings, **process_settings.capture_settings()}
-    settings["logging"] = bundle.settings["logging"] and without_changed(bundle.settings["logging"])
+    settings["logging"] = bundle.settings["logging"] and omit_changed_loggers(
+        bundle.settings["logging"]
+    )
     installed = dict(
         entry for entry in bundle.installed.items() if entry not in PROCESS.installed_changes
     )
     bundle = bundle._replace(sources=sources, settings=settings, installed=installed)
-    _serve_sources(bundle)
+    _install_sources(bundle)
     return bundle
 
 
-def _serve_sources(bundle: CodeBundle) -> None:
+def _install_sources(bundle: CodeBundle) -> None:
     for file, pieces in bundle.lines.items():
         PROCESS.lines.setdefault(file, set()).update(pieces)
-        cache_source_lines(file, _place_lines(sorted(PROCESS.lines[file])))
+        cache_source_lines(file, _assemble_lines(sorted(PROCESS.lines[file])))
     if bundle.sources:
         sys.meta_path.insert(0, BundleFinder(bundle.sources))
 
@@ -155,7 +157,7 @@ def _load_bundle(bundle: CodeBundle) -> None:
     try:
         if PROCESS.adds_bundles:
             kept = PROCESS.files.keys() & sys.modules.keys()
-            bundle = _prepare_addition(bundle, kept)
+            bundle = _prepare_additional_bundle(bundle, kept)
         else:
             _prepare_process(bundle)
     except MemoryError:
@@ -174,7 +176,7 @@ def _load_bundle(bundle: CodeBundle) -> None:
         PROCESS.is_importing = True
         with (
             process_settings.preserve_randomness(has_run_user_code=PROCESS.holds_values),
-            process_settings.keeping_shared_files(bundle.settings),
+            process_settings.protect_shared_files(bundle.settings),
         ):
             if bundle.state and (earlier := [n for n in names if n in PROCESS.earlier_modules]):
                 from map_reduce.pickling import restoring
@@ -275,7 +277,7 @@ def imported_packages(count: int) -> tuple[tuple[str, ...], dict[str, str | None
     return tuple(names), dict(PROCESS.variables)
 
 
-def _place_lines(pieces: Sequence[tuple[int, str]]) -> list[str]:
+def _assemble_lines(pieces: Sequence[tuple[int, str]]) -> list[str]:
     """Return a file's lines, with each source fragment at its original line number."""
     lines: list[str] = []
     for first, text in pieces:

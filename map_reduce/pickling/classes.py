@@ -79,7 +79,7 @@ def reduce_class(value: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any], dict
     extra = {"installed": installed}
     if issubclass(value, enum.Enum):
         return _reduce_enum(value, origin, extra)
-    arguments, attributes = cloudpickle_internals.take_class_apart(value)
+    arguments, attributes = cloudpickle_internals.decompose_class(value)
     if "_fields_" in attributes and type(value).__module__ in ("_ctypes", "ctypes._endian"):
         from map_reduce.pickling.ctypes_objects import order_structure_attributes
 
@@ -232,7 +232,7 @@ def _reduce_enum(
     attributes = cloudpickle_internals.get_class_attributes(value)
     for name in (*_ENUM_INTERNALS, *value.__members__):
         attributes.pop(name, None)
-    layout = _layout(value._member_type_)
+    layout = _find_layout_type(value._member_type_)
     members = {
         name: (layout, _member_arguments(member, layout), member._value_)
         for name, member in value.__members__.items()
@@ -246,7 +246,7 @@ def _reduce_enum(
     return make_enum, arguments, attributes, extra
 
 
-def _layout(kind: type) -> Any:
+def _find_layout_type(kind: type) -> Any:
     """Return the first class in the MRO that defines ``__new__`` and is not user code."""
     return next(
         base for base in kind.__mro__ if "__new__" in vars(base) and not is_user_class(base)

@@ -58,7 +58,7 @@ def list_tracked() -> list[Any]:
         return [*load_cloudpickle()._DYNAMIC_CLASS_TRACKER_BY_CLASS]
 
 
-def find_lasting_classes() -> set[type]:
+def find_module_level_classes() -> set[type]:
     """Return the tracked classes that were not defined inside a function."""
     return {
         cls
@@ -72,12 +72,12 @@ def is_builtin_type(cls: type) -> bool:
     return cls in load_cloudpickle()._BUILTIN_TYPE_NAMES or cls.__module__ == "builtins"
 
 
-def reduce_class_plainly(cls: type) -> Any:
+def reduce_class_with_cloudpickle(cls: type) -> Any:
     """Reduce a class exactly as cloudpickle would, without this library's extensions."""
     return load_cloudpickle()._class_reduce(cls)
 
 
-def take_class_apart(cls: type) -> tuple[tuple[Any, ...], dict[str, Any]]:
+def decompose_class(cls: type) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Return the arguments that create a skeleton of the class, and the class attributes.
 
     The arguments are the metaclass, name, bases, body and identifier, plus an unused one.
@@ -92,7 +92,7 @@ def get_class_attributes(cls: type) -> dict[str, Any]:
     return attributes
 
 
-def get_written_bases(cls: type) -> tuple[Any, ...]:
+def get_original_bases(cls: type) -> tuple[Any, ...]:
     """Return a class's bases as written in its class statement, such as ``Generic[T]``."""
     return tuple(load_cloudpickle()._get_bases(cls))
 

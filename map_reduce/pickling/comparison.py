@@ -111,10 +111,10 @@ def _compare(variables: Mapping[tuple[str, ...], int], module: types.ModuleType)
         for name in path:
             value = inspect.getattr_static(value, name, NotImplemented)
         if digest_variable(value, package) != digest:
-            warn_of_difference((module.__name__, *path))
+            warn_about_difference((module.__name__, *path))
 
 
-def warn_of_difference(path: tuple[str, ...]) -> None:
+def warn_about_difference(path: tuple[str, ...]) -> None:
     """Warn that a variable, given as (module, *attributes), has a different value in workers."""
     warn(
         f"{'.'.join(path)} has a different value in the workers than in your program, because "

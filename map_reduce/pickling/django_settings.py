@@ -32,7 +32,7 @@ _TIME_ZONES = "django.utils.timezone"
 _TRANSLATIONS = "django.utils.translation.trans_real"
 _CONNECTIONS = "django.db.backends.base.base"
 
-_ADDRESS_KEYS = ("ENGINE", "NAME", "HOST", "PORT", "USER")
+_CONNECTION_KEYS = ("ENGINE", "NAME", "HOST", "PORT", "USER")
 
 
 class Changes(NamedTuple):
@@ -80,7 +80,7 @@ def capture_changes(dumps: Dumps, *, private: bool) -> Changes:
         values = {name: value for name, value in values.items() if not _has_secret(name, value)}
     databases = settings.DATABASES if _is_testing() else {}
     addresses = {
-        alias: {key: str(database[key] or "") for key in _ADDRESS_KEYS if key in database}
+        alias: {key: str(database[key] or "") for key in _CONNECTION_KEYS if key in database}
         for alias, database in databases.items()
     }
     reasons = {alias: _explain_unreachable(alias, address) for alias, address in addresses.items()}

@@ -36,11 +36,11 @@ _SEED_WORDS_MAX = 32
 _TWISTS_MAX = 400
 """Maximum number of Mersenne Twister rounds (312 floats each) to undo when detecting a seed."""
 
-_verdicts: dict[tuple[int, ...], bool] = {}
+_seed_check_cache: dict[tuple[int, ...], bool] = {}
 """Cached result for the most recently examined state, at which the next search can stop."""
 
 
-class Carried(NamedTuple):
+class FoundGenerator(NamedTuple):
     """A random generator that :func:`find_generators` has found.
 
     ``is_one_of_many`` is true if it is in a list or table of generators, such as one per item.
@@ -64,12 +64,12 @@ def _list_types() -> tuple[type, ...]:
     return random.Random, module.Generator, module.RandomState, module.BitGenerator
 
 
-def find_generators(root: Any) -> list[Carried]:
+def find_generators(root: Any) -> list[FoundGenerator]:
     """Return the random generators reachable from an object, in the same order in every process.
 
     The search follows the user's code, and data of any type.
     """
-    found: list[Carried] = []
+    found: list[FoundGenerator] = []
     seen: dict[int, Any] = {id(value): value for value in list_global_generators().values()}
     todo = [(root, False)]
     kinds = _list_types()
@@ -79,7 +79,7 @@ def find_generators(root: Any) -> list[Carried]:
             continue
         seen[id(value)] = value
         if not issubclass(type(value), kinds):
-            parts = [*filter(_can_lead_on, _list_parts(value))]
+            parts = [*filter(_can_contain_generators, _list_parts(value))]
             # The search can import a user module, which can in turn import NumPy.
             kinds = _list_types()
             is_table = type(value) is list or (
@@ -88,11 +88,11 @@ def find_generators(root: Any) -> list[Carried]:
             has_many = is_table and sum(issubclass(type(part), kinds) for part in parts) > 1
             todo += ((part, has_many) for part in reversed(parts))
         elif not isinstance(value, random.SystemRandom):
-            found.append(Carried(value, is_one_of_many))
+            found.append(FoundGenerator(value, is_one_of_many))
     return found
 
 
-def _can_lead_on(value: Any) -> bool:
+def _can_contain_generators(value: Any) -> bool:
     """Return whether a value could refer to a random generator.
 
     This rules out numbers, strings and flat rows of them, which make up most of a large table.
@@ -138,12 +138,12 @@ def _list_used_globals(function: types.FunctionType) -> list[Any]:
     used = [namespace[name] for name in global_names(code) if name in namespace]
     for name in code.co_names:
         for module in (name, f"{namespace.get('__package__')}.{name}"):
-            if name not in namespace and _comes_with_job(module):
+            if name not in namespace and _is_job_module(module):
                 used.append(_import_if_possible(module))
     return used
 
 
-def _comes_with_job(module: str) -> bool:
+def _is_job_module(module: str) -> bool:
     if is_in_script() and module not in MAIN_NAMES:
         return is_user_module(sys.modules.get(module))
     return module in PROCESS.files
@@ -211,7 +211,7 @@ def _has_short_seed(words: Sequence[int]) -> bool:
     state = [*words]
     verdict = False
     for _ in range(_TWISTS_MAX):
-        if (known := _verdicts.get(tuple(state[1:4]))) is not None:
+        if (known := _seed_check_cache.get(tuple(state[1:4]))) is not None:
             verdict = known
             break
         if verdict := _repeats(_recover_seed(state)):
@@ -220,8 +220,8 @@ def _has_short_seed(words: Sequence[int]) -> bool:
         if state[0] == 1 << 31:
             break
         _untwist(state)
-    _verdicts.clear()
-    _verdicts[tuple(words[1:4])] = verdict
+    _seed_check_cache.clear()
+    _seed_check_cache[tuple(words[1:4])] = verdict
     return verdict
 
 

@@ -49,7 +49,7 @@ class _PackedValue(NamedTuple):
     text: str
 
 
-class PackedRecord(NamedTuple):
+class SerializedLogRecord(NamedTuple):
     """A log record in the form in which a worker sends it to the script.
 
     Attributes:
@@ -70,7 +70,7 @@ class PackedRecord(NamedTuple):
         return pickle.dumps((tuple(self.receivers), *self[1:]))
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> PackedRecord:
+    def from_bytes(cls, data: bytes) -> SerializedLogRecord:
         receivers, *rest = pickle.loads(data)
         return cls(Receivers(*receivers), *rest)
 
@@ -129,7 +129,7 @@ class ForwardingHandler(logging.Handler):
                 if type(text) is str:
                     texts[handler] = text
         try:
-            packed = _pack_record(record, self._receivers, texts).to_bytes()
+            packed = _serialize_record(record, self._receivers, texts).to_bytes()
             self._send(packed, self._format_line(record))
         except Exception:  # noqa: BLE001  the standard library's handlers do the same
             self.handleError(record)
@@ -144,9 +144,9 @@ class ForwardingHandler(logging.Handler):
             return record.getMessage()
 
 
-def _pack_record(
+def _serialize_record(
     record: logging.LogRecord, receivers: Receivers, texts: dict[int, str]
-) -> PackedRecord:
+) -> SerializedLogRecord:
     message = record.getMessage()
     error = None
     fields = {**vars(record), "exc_info": None, "msg": message, "args": None}
@@ -161,7 +161,7 @@ def _pack_record(
         fields["msg"] = _pack_values(record.msg)
     elif is_plain and type(record.msg) is str:
         fields["msg"], fields["args"] = record.msg, record.args
-    return PackedRecord(receivers, PROCESS.find_item_number(), texts, message, fields, error)
+    return SerializedLogRecord(receivers, PROCESS.find_item_number(), texts, message, fields, error)
 
 
 def _pack_values(values: dict[Any, Any]) -> dict[Any, Any]:

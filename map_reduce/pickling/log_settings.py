@@ -43,7 +43,7 @@ _STREAMS = ("stdout", "stderr")
 
 _FORMATTER = "a log formatter"
 
-_USUAL_LOGGER: tuple[Any, ...] = (0, True, False, [], {})
+_DEFAULT_LOGGER: tuple[Any, ...] = (0, True, False, [], {})
 
 
 class _ScriptHandler(NamedTuple):
@@ -85,7 +85,7 @@ def get_logging(dumps: Callable[[Any], bytes], *, forwards: bool = False) -> dic
     for name, logger in [*manager.loggerDict.items()]:
         if (
             isinstance(logger, logging.Logger)
-            and (description := _describe_logger(logger, dumps, forwards)) != _USUAL_LOGGER
+            and (description := _describe_logger(logger, dumps, forwards)) != _DEFAULT_LOGGER
         ):
             loggers[name] = (*description, _creating_package(logger))
     return {"disabled": manager.disable, "loggers": loggers, "forwards": forwards}
@@ -158,7 +158,7 @@ def _describe_handler(
         kind=_describe_kind(handler),
         format_kind=format_kind,
         formatter=encode_options({_FORMATTER: formatter}, dumps) if is_sent else {},
-        record_factory=_name_record_factory(),
+        record_factory=_get_record_factory_name(),
     )
 
 
@@ -189,7 +189,7 @@ def _describe_format(handler: logging.Handler) -> str:
     return repr((type(formatter), settings))
 
 
-def _name_record_factory() -> str:
+def _get_record_factory_name() -> str:
     import logging
 
     return getattr(logging.getLogRecordFactory(), "__qualname__", "")
@@ -220,7 +220,7 @@ def set_logging(settings: Mapping[str, Any]) -> None:
             when_imported({package: partial(set_logger, name, *description)})
 
 
-def without_changed(settings: Mapping[str, Any]) -> dict[str, Any]:
+def omit_changed_loggers(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return the script's logging settings, minus those that a pool's initializer or calls
     changed."""
     import logging
@@ -267,7 +267,7 @@ def _set_logger(
     if forwards and wanted:
         added = _make_stand_ins(name, wanted, [*removed])
         if name == "root" and not any(handler.stream or handler.has_file for handler in wanted):
-            _yield_to_basic_config([handler for handler in added if handler not in removed])
+            _patch_basic_config([handler for handler in added if handler not in removed])
     else:
         added = [_copy_handler(handler) for handler in wanted if handler.stream in _STREAMS]
     for handler in added:
@@ -277,7 +277,7 @@ def _set_logger(
     return added
 
 
-def _yield_to_basic_config(stand_ins: list[logging.Handler]) -> None:
+def _patch_basic_config(stand_ins: list[logging.Handler]) -> None:
     """Patch ``logging.basicConfig`` so that it replaces the root logger's forwarding handlers.
 
     It normally does nothing if the root logger has handlers. But these only represent handlers in
@@ -334,7 +334,7 @@ def _find_format(
     from map_reduce.pickling.log_state import WorkerFormatter
 
     # A different record factory would add different fields to the records.
-    if not handler.format_kind or handler.record_factory != _name_record_factory():
+    if not handler.format_kind or handler.record_factory != _get_record_factory_name():
         return None
     imported = None
     if twin is not None and twin.formatter and _describe_format(twin) == handler.format_kind:

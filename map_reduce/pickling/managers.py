@@ -17,7 +17,7 @@ from typing import Any
 
 from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.process_state import PROCESS
-from map_reduce.pickling.script_files import FileIdentity, stamp_file
+from map_reduce.pickling.script_files import FileIdentity, get_file_identity
 
 _key_files: dict[bytes, FileIdentity] = {}
 _kept_objects: set[tuple[Any, str]] = set()
@@ -70,11 +70,11 @@ def load_proxy(
 def _write_key(key: bytes) -> FileIdentity:
     with tempfile.NamedTemporaryFile(prefix="key-", dir=util.get_temp_dir(), delete=False) as file:
         file.write(key)
-    return stamp_file(file.name)
+    return get_file_identity(file.name)
 
 
 def _read_key(file: FileIdentity) -> bytes | None:
     try:
-        return Path(file[0]).read_bytes() if stamp_file(file[0]) == file else None
+        return Path(file[0]).read_bytes() if get_file_identity(file[0]) == file else None
     except OSError:
         return None

@@ -14,7 +14,7 @@ from typing import Any
 import numpy
 
 from map_reduce.pickling.memmaps import find_root, locate_in_file
-from map_reduce.pickling.script_files import FileIdentity, stamp_file
+from map_reduce.pickling.script_files import FileIdentity, get_file_identity
 
 READ_ONLY_BYTES_MIN = 1 << 20
 """Minimum size at which a read-only memmap is sent by reference.
@@ -77,6 +77,6 @@ def _map_file(file: FileIdentity, is_shared: bool) -> mmap.mmap:
 
 def _is_present(file: FileIdentity) -> bool:
     try:
-        return stamp_file(file[0]) == file
+        return get_file_identity(file[0]) == file
     except OSError:
         return False

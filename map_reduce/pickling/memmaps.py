@@ -34,7 +34,7 @@ from map_reduce.util.user_warnings import warn
 BLOCK_BYTES = 256 << 10
 """Minimum size of the row blocks in which arrays are compared. At least as large as any page."""
 
-REFRESH_SHARE = 0.02
+REFRESH_TIME_FRACTION = 0.02
 """Fraction of the running time that can be spent on optional refreshes from a memmap's file.
 
 A refresh is optional for calls that were submitted before the previous one. It lets them notice the
@@ -42,7 +42,7 @@ script's later writes, such as a stop flag.
 """
 
 
-class ArrayPlace(NamedTuple):
+class ArrayLocation(NamedTuple):
     """The location of an array's elements in a file. ``file`` is None if workers cannot write."""
 
     name: str
@@ -54,7 +54,7 @@ class ArrayPlace(NamedTuple):
 class _CopyOwner:
     """The root ``base`` of a memmap copy and its views, which lives as long as any of them."""
 
-    def __init__(self, data: Any, place: ArrayPlace) -> None:
+    def __init__(self, data: Any, place: ArrayLocation) -> None:
         self.data = data
         self.place = place
         self.__array_interface__ = data.ravel("A").view("u1").__array_interface__
@@ -86,7 +86,7 @@ class _WatchedCopy:
         ]
         if not changed:
             return
-        stored = self._map_place()
+        stored = self._map_file_rows()
         name = self.place.name or "a file without a name"
         has_conflict = False
         for block in changed:
@@ -120,7 +120,7 @@ class _WatchedCopy:
         """Update this copy from the file. Its own changes must have been written first."""
         start_s = time.time()
         self._modified_ns = self._read_modified_ns()
-        if (stored := self._map_place()) is not None:
+        if (stored := self._map_file_rows()) is not None:
             data = self._as_rows(self._data)
             unchanged = self._as_rows(self._unchanged)
             for block in self._blocks:
@@ -128,7 +128,7 @@ class _WatchedCopy:
                     unchanged[block] = stored[block]
                     data[block] = unchanged[block]
         self._refreshed_s = start_s
-        self._expires_s = start_s + (time.time() - start_s) / REFRESH_SHARE
+        self._expires_s = start_s + (time.time() - start_s) / REFRESH_TIME_FRACTION
 
     def _list_written(self) -> list[slice]:
         """Return the row blocks that might have been modified."""
@@ -149,11 +149,11 @@ class _WatchedCopy:
         except OSError:
             return None
 
-    def _map_place(self) -> Any:
+    def _map_file_rows(self) -> Any:
         """Map the array's rows from the file. Return None if this process cannot write to it."""
         _, stamp, offset, strides = self.place
         try:
-            if stamp is None or script_files.stamp_file(stamp[0]) != stamp:
+            if stamp is None or script_files.get_file_identity(stamp[0]) != stamp:
                 return None
             with open(stamp[0], "r+b") as file:
                 pages = mmap.mmap(file.fileno(), 0)
@@ -188,22 +188,24 @@ def find_root(array: Any) -> Any:
     return root
 
 
-def locate_in_file(array: Any, root: Any) -> ArrayPlace:
+def locate_in_file(array: Any, root: Any) -> ArrayLocation:
     """Return the file location of an array that is backed by the memmap ``root``."""
     name = os.fspath(root.filename or "")
-    file = script_files.stamp_mapping(root.base, root.ctypes.data, name)
-    return ArrayPlace(name, file, root.offset + array.ctypes.data - root.ctypes.data, array.strides)
+    file = script_files.get_mapping_identity(root.base, root.ctypes.data, name)
+    return ArrayLocation(
+        name, file, root.offset + array.ctypes.data - root.ctypes.data, array.strides
+    )
 
 
-def find_place(array: Any) -> ArrayPlace | None:
+def find_place(array: Any) -> ArrayLocation | None:
     """Return the file location of a writable memmap or a view of one, or None for other arrays."""
     if not array.flags.writeable or (root := find_root(array)) is None:
         return None
     if not isinstance(root, _CopyOwner):
         return locate_in_file(array, root) if root.mode in ("r+", "w+") else None
     distance = array.ctypes.data - root.data.ctypes.data
-    file_strides = _get_steps(root.data.shape, root.place.strides)
-    copy_strides = _get_steps(root.data.shape, root.data.strides)
+    file_strides = _get_effective_strides(root.data.shape, root.place.strides)
+    copy_strides = _get_effective_strides(root.data.shape, root.data.strides)
     if file_strides == copy_strides:
         return root.place._replace(offset=root.place.offset + distance, strides=array.strides)
     layouts = [(view.shape, view.strides, view.dtype) for view in (array, root.data)]
@@ -211,7 +213,7 @@ def find_place(array: Any) -> ArrayPlace | None:
     return root.place if is_whole else root.place._replace(file=None)
 
 
-def _get_steps(shape: tuple[int, ...], strides: tuple[int, ...]) -> list[int]:
+def _get_effective_strides(shape: tuple[int, ...], strides: tuple[int, ...]) -> list[int]:
     return [stride for length, stride in zip(shape, strides, strict=True) if length > 1]
 
 
@@ -224,7 +226,7 @@ def reduce_array(array: Any) -> Any:
 
 def load_copy(kind: Any, data: Any, place: tuple[Any, ...]) -> Any:
     """Return a copy of a memmap that remembers its file location. Called during unpickling."""
-    owner = _CopyOwner(data, ArrayPlace(*place))
+    owner = _CopyOwner(data, ArrayLocation(*place))
     if PROCESS.is_worker:
         with _lock:
             _watched.append(_WatchedCopy(owner))

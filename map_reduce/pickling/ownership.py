@@ -89,7 +89,7 @@ def is_user_file(name: str, file: str) -> bool:
     if not _is_pip_installed(folder, top):
         return True
     in_project = os.path.join(folder, "").startswith(project)
-    return in_project and not _has_compiled_parts(os.path.join(folder, top))
+    return in_project and not _has_extension_modules(os.path.join(folder, top))
 
 
 def _import_root(name: str, path: str) -> str:
@@ -155,7 +155,7 @@ def _dist_info_folders(folder: str) -> Iterator[str]:
         return
 
 
-def _has_compiled_parts(package: str) -> bool:
+def _has_extension_modules(package: str) -> bool:
     return any(
         name.endswith(EXTENSION_SUFFIXES) for _, _, names in os.walk(package) for name in names
     )

@@ -214,7 +214,7 @@ class Pickler(pickle.Pickler):
             reduced = self.reduce_own_object(value, *location)
             return self.class_by_value(value) if reduced is BY_VALUE else reduced
         if location[0] is types or is_sent_by_value(location[0]):
-            return cloudpickle_internals.reduce_class_plainly(value)
+            return cloudpickle_internals.reduce_class_with_cloudpickle(value)
         return NotImplemented
 
     def function_by_value(self, function: types.FunctionType) -> Any:
@@ -265,7 +265,7 @@ class Pickler(pickle.Pickler):
     def class_by_value(self, value: type) -> Any:
         """Reduce a class to its definition and the globals that its annotations refer to."""
         if cloudpickle_internals.is_builtin_type(value):
-            return cloudpickle_internals.reduce_class_plainly(value)
+            return cloudpickle_internals.reduce_class_with_cloudpickle(value)
         reduction = classes.reduce_derived_class(value) or _reduce_misplaced_class(value)
         if reduction is not None:
             return reduction

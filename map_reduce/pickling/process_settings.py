@@ -29,12 +29,12 @@ from map_reduce.util import hints
 from map_reduce.util.environment import import_path
 from map_reduce.util.user_warnings import warn
 
-OWN_FRAMES = 100
+LIBRARY_FRAMES_MAX = 100
 """Maximum number of stack frames that this library adds below a user function in a worker."""
 
 _RECURSION_LIMIT = 1000
 _CSV_FIELD_MAX = 131072
-_USUAL_WARNINGS = (
+_DEFAULT_WARNINGS = (
     ("default", "", "builtins", "DeprecationWarning", "__main__", 0),
     ("ignore", "", "builtins", "DeprecationWarning", "", 0),
     ("ignore", "", "builtins", "PendingDeprecationWarning", "", 0),
@@ -42,12 +42,12 @@ _USUAL_WARNINGS = (
     ("ignore", "", "builtins", "ResourceWarning", "", 0),
 )
 
-_USUAL_DECIMAL = (
+_DEFAULT_DECIMAL = (
     *(28, "ROUND_HALF_EVEN", -999999, 999999, 1, 0),
     ("DivisionByZero", "InvalidOperation", "Overflow"),
 )
 
-_USUAL_DIALECTS = ("excel", "excel-tab", "unix")
+_DEFAULT_DIALECTS = ("excel", "excel-tab", "unix")
 
 _DIALECT_OPTIONS = (
     *("delimiter", "doublequote", "escapechar", "lineterminator"),
@@ -55,7 +55,7 @@ _DIALECT_OPTIONS = (
 )
 
 
-_USUAL_NUMPY = (
+_DEFAULT_NUMPY = (
     {"divide": "warn", "over": "warn", "under": "ignore", "invalid": "warn"},
     {
         "edgeitems": 3,
@@ -79,14 +79,14 @@ _SLOW_MODULES = ("numpy", "pandas", "matplotlib")
 """Modules that are slow to import, so their settings are applied only if they get imported."""
 
 
-def _pickle_alone(value: Any) -> bytes:
+def _pickle_standalone(value: Any) -> bytes:
     from map_reduce.pickling import pickler
 
     return pickler.dump_bytes(value, pickler.Pickler)
 
 
 def capture_settings(
-    dumps: Callable[[Any], bytes] = _pickle_alone, *, private: bool = False
+    dumps: Callable[[Any], bytes] = _pickle_standalone, *, private: bool = False
 ) -> dict[str, Any]:
     """Return this process's settings as plain data, omitting those that have their default value.
 
@@ -142,14 +142,14 @@ def share_files() -> dict[str, str]:
     return script_files.share_files(handlers)
 
 
-def keeping_shared_files(settings: Mapping[str, Any]) -> contextlib.AbstractContextManager[None]:
+def protect_shared_files(settings: Mapping[str, Any]) -> contextlib.AbstractContextManager[None]:
     """Return a context manager that stops imports from truncating the script's logs and memmaps."""
     # In jobs stored by releases 0.2 and 0.3, this key holds the open file limit instead.
     if not isinstance(files := settings.get("files"), Mapping):
         return contextlib.nullcontext()
     from map_reduce.pickling import script_files
 
-    return script_files.keeping_contents(files)
+    return script_files.prevent_truncation(files)
 
 
 def apply_early_settings(settings: Mapping[str, Any]) -> None:
@@ -221,7 +221,7 @@ def _get_decimal() -> tuple[Any, ...] | None:
 
     contexts = decimal.getcontext(), decimal.DefaultContext
     setting = tuple(_describe_context(context) for context in contexts)
-    return None if setting == (_USUAL_DECIMAL, _USUAL_DECIMAL) else setting
+    return None if setting == (_DEFAULT_DECIMAL, _DEFAULT_DECIMAL) else setting
 
 
 def _describe_context(context: Any) -> tuple[Any, ...]:
@@ -236,7 +236,7 @@ def _set_decimal(setting: tuple[Any, ...] | None) -> None:
     make: Callable[..., decimal.Context] = decimal.Context
     current, default = (
         make(*plain, flags=[], traps=[getattr(decimal, name) for name in traps])
-        for *plain, traps in setting or (_USUAL_DECIMAL, _USUAL_DECIMAL)
+        for *plain, traps in setting or (_DEFAULT_DECIMAL, _DEFAULT_DECIMAL)
     )
     decimal.setcontext(current)
     for name in ("prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps"):
@@ -261,7 +261,7 @@ def _get_dialects() -> dict[str, dict[str, Any]]:
     return {
         name: {part: getattr(csv.get_dialect(name), part) for part in _DIALECT_OPTIONS}
         for name in names
-        if name not in _USUAL_DIALECTS
+        if name not in _DEFAULT_DIALECTS
     }
 
 
@@ -300,7 +300,7 @@ def _set_locale(setting: str) -> None:
         )
 
 
-def _get_numpy(dumps: Callable[[Any], bytes] = _pickle_alone) -> tuple[Any, Any] | None:
+def _get_numpy(dumps: Callable[[Any], bytes] = _pickle_standalone) -> tuple[Any, Any] | None:
     """Return NumPy's floating-point error handling and print options, or None for the defaults."""
     numpy = sys.modules.get("numpy")
     # The attribute is missing while NumPy is still being imported.
@@ -310,19 +310,19 @@ def _get_numpy(dumps: Callable[[Any], bytes] = _pickle_alone) -> tuple[Any, Any]
 
     options = {k: v for k, v in numpy.get_printoptions().items() if v is not None}
     setting = numpy.geterr(), encode_options(options, dumps)
-    return None if setting == _USUAL_NUMPY else setting
+    return None if setting == _DEFAULT_NUMPY else setting
 
 
 def _set_numpy(setting: tuple[Any, Any] | None) -> None:
     from map_reduce.pickling.option_values import decode_options
 
     numpy: Any = sys.modules["numpy"]
-    errors, options = setting or _USUAL_NUMPY
+    errors, options = setting or _DEFAULT_NUMPY
     numpy.seterr(**errors)
     numpy.set_printoptions(**decode_options(options))
 
 
-def _get_matplotlib(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, Any]:
+def _get_matplotlib(dumps: Callable[[Any], bytes] = _pickle_standalone) -> dict[str, Any]:
     """Return the matplotlib ``rcParams`` that differ from their defaults."""
     matplotlib: Any = sys.modules.get("matplotlib")
     # The attribute is missing unless matplotlib has been fully imported.
@@ -353,7 +353,7 @@ def _set_matplotlib(setting: dict[str, Any]) -> None:
         matplotlib.rcParams[name] = value
 
 
-def _get_pandas(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, Any]:
+def _get_pandas(dumps: Callable[[Any], bytes] = _pickle_standalone) -> dict[str, Any]:
     """Return the pandas options that differ from their defaults."""
     config = sys.modules.get("pandas._config.config")
     known = getattr(config, "_registered_options", {})
@@ -418,7 +418,7 @@ _SETTINGS: Mapping[str, Setting] = {
         "sys",
         sys.getrecursionlimit,
         _RECURSION_LIMIT,
-        lambda limit: sys.setrecursionlimit(limit + OWN_FRAMES),
+        lambda limit: sys.setrecursionlimit(limit + LIBRARY_FRAMES_MAX),
     ),
     "digits": ("sys", _get_digits, 4300, lambda digits: sys.set_int_max_str_digits(digits)),
     "decimal": ("decimal", _get_decimal, None, _set_decimal),
@@ -428,6 +428,6 @@ _SETTINGS: Mapping[str, Setting] = {
     "numpy": ("numpy", _get_numpy, None, _set_numpy),
     "pandas": ("pandas", _get_pandas, {}, _set_pandas),
     "matplotlib": ("matplotlib", _get_matplotlib, {}, _set_matplotlib),
-    "warnings": ("warnings", _get_warnings, _USUAL_WARNINGS, set_warnings),
+    "warnings": ("warnings", _get_warnings, _DEFAULT_WARNINGS, set_warnings),
 }
 """Maps the name of each setting to its module, getter, default value and setter."""

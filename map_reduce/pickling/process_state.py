@@ -58,7 +58,7 @@ class ProcessState:
         self.is_worker = False
         self.node = ""
         """Address of the node that started this process, or ""."""
-        self.tell_node: Callable[[Any], None] = lambda message: None
+        self.notify_node: Callable[[Any], None] = lambda message: None
         """Callback that sends a message to the node. It does nothing outside a worker."""
         self.restart_timeout: Callable[[float], None] = lambda delay_s: None
         """Callback that restarts the current attempt's timeout after a delay in seconds."""
@@ -101,7 +101,7 @@ class ProcessState:
         """Freshly seeded random generators that replace the script's global variables."""
         self.lost_seeds: list[Any] = []
         """The freshly seeded random generators whose originals the script had seeded explicitly."""
-        self._draw_watches: JobLocal[list[Callable[[], None]]] = JobLocal(list)
+        self._rng_checks: JobLocal[list[Callable[[], None]]] = JobLocal(list)
         self.write_memmaps: Callable[[], None] = lambda: None
         """Callback that writes the changes in memmap copies to their files (``memmaps.py``)."""
         self.with_current_memmaps: Callable[[float], contextlib.AbstractContextManager[None]] | None
@@ -148,9 +148,9 @@ class ProcessState:
         """Classes whose definition from an earlier run is currently being unpickled."""
 
     @property
-    def draw_watches(self) -> list[Callable[[], None]]:
+    def rng_checks(self) -> list[Callable[[], None]]:
         """Callbacks that warn if a function has used a random generator that it should not."""
-        return self._draw_watches.get()
+        return self._rng_checks.get()
 
     def become_worker(self) -> None:
         """Mark this process as a worker, which from now on only runs user code."""

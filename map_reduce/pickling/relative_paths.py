@@ -29,10 +29,10 @@ from map_reduce.pickling.process_state import PROCESS
 from map_reduce.pickling.working_folder import as_relative_path, current_folder
 from map_reduce.util.user_warnings import warn
 
-_ASKING = ("stat", "lstat", "access", "getcwd")
+_QUERY_FUNCTIONS = ("stat", "lstat", "access", "getcwd")
 
 _PATH_PARAMETERS: Mapping[str, tuple[str, ...]] = {
-    **dict.fromkeys((*_ASKING, "open", "listdir", "scandir", "chdir", "mkdir"), ("path",)),
+    **dict.fromkeys((*_QUERY_FUNCTIONS, "open", "listdir", "scandir", "chdir", "mkdir"), ("path",)),
     **dict.fromkeys(("rmdir", "remove", "unlink", "chmod", "utime", "truncate"), ("path",)),
     **dict.fromkeys(("rename", "replace", "link"), ("src", "dst")),
     "symlink": ("", "dst"),
@@ -95,14 +95,14 @@ class _Watched:
 
     def __call__(self, /, *arguments: Any, **keywords: Any) -> Any:
         path = "" if PROCESS.relative_path else self._find_path(arguments, keywords)
-        if not path or not self._matters(path, sys._getframe().f_back):
+        if not path or not self._affects_result(path, sys._getframe().f_back):
             return self.__wrapped__(*arguments, **keywords)
         if not PROCESS.is_importing:
-            _warn_of(path)
+            _warn_about_path(path)
         result = self.__wrapped__(*arguments, **keywords)
         # During imports, warn only if the call succeeded, which means that the module found a file.
         if PROCESS.is_importing:
-            _warn_of(path)
+            _warn_about_path(path)
         return result
 
     def __reduce__(self) -> str:
@@ -117,24 +117,24 @@ class _Watched:
                 return path
         return ""
 
-    def _matters(self, path: str, caller: FrameType | None) -> bool:
+    def _affects_result(self, path: str, caller: FrameType | None) -> bool:
         name = self.__name__
         if name == "connect":
             return not path.startswith(_DATABASES_WITHOUT_FOLDER) and "mode=memory" not in path
         if PROCESS.is_importing and name != "open":
             return False
-        return _asks_for_user(caller) if name in _ASKING else not _reads_source(caller)
+        return _is_user_query(caller) if name in _QUERY_FUNCTIONS else not _reads_source(caller)
 
 
 def _module_of(frame: FrameType | None) -> str:
     return "" if frame is None else str(frame.f_globals.get("__name__", ""))
 
 
-def _is_users(module: str) -> bool:
+def _is_user_code(module: str) -> bool:
     return module == "__main__" or module in PROCESS.files or module not in sys.modules
 
 
-def _asks_for_user(frame: FrameType | None) -> bool:
+def _is_user_query(frame: FrameType | None) -> bool:
     """Return whether a path query is from user code, or from a job function like ``os.stat``."""
     while frame is not None and _module_of(frame).partition(".")[0] in _PATH_MODULES:
         # In relpath, the working folder cancels out of the result.
@@ -142,19 +142,19 @@ def _asks_for_user(frame: FrameType | None) -> bool:
             return False
         frame = frame.f_back
     module = _module_of(frame)
-    return _is_users(module) or module.startswith(_CALLERS_OF_FUNCTIONS)
+    return _is_user_code(module) or module.startswith(_CALLERS_OF_FUNCTIONS)
 
 
 def _reads_source(frame: FrameType | None) -> bool:
     """Return whether a file access is part of importing an installed package, or of a traceback."""
-    while frame is not None and not _is_users(module := _module_of(frame)):
+    while frame is not None and not _is_user_code(module := _module_of(frame)):
         if module.startswith(_SOURCE_READERS):
             return True
         frame = frame.f_back
     return False
 
 
-def _warn_of(path: str) -> None:
+def _warn_about_path(path: str) -> None:
     if current_folder() == PROCESS.node_folder:
         PROCESS.relative_path = path
         used = "its working directory" if path == os.curdir else f"the relative path {path!r}"

@@ -38,7 +38,7 @@ from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.lazy_imports import LAZY_IMPORT
 from map_reduce.pickling.markers import ATOMS
 from map_reduce.pickling.process_state import PROCESS
-from map_reduce.pickling.state import KEEP, ArrayPiece, ModulesState, ObjectNode, PieceReference
+from map_reduce.pickling.state import KEEP, ArrayPiece, ChunkReference, ModulesState, ObjectNode
 
 _ABSENT: Any = object()
 _NESTING_MAX = 20
@@ -57,10 +57,10 @@ class Restorer:
         self._objects: dict[int, Any] = {}
         self._paired: dict[int, Any] = {}
         # object id -> node number, or location in a pickled chunk
-        self._known: dict[int, int | PieceReference] = {}
+        self._known: dict[int, int | ChunkReference] = {}
         self._unfilled: dict[int, None] = {}
         self._loaded: dict[int, dict[int, Any]] = {}
-        self._piece_nodes = {node.piece: number for number, node in enumerate(modules_state.nodes)}
+        self._chunk_nodes = {node.piece: number for number, node in enumerate(modules_state.nodes)}
         self._installed: dict[int, Any] = {}
 
     def restore(self, kept: Collection[str] = ()) -> None:
@@ -120,7 +120,7 @@ class Restorer:
                 if type(namespace.get(name)) is unsent.UnsentValue:
                     namespace[name] = self._get_value(part)
 
-    def shared(self, reference: int | PieceReference) -> Any:
+    def shared(self, reference: int | ChunkReference) -> Any:
         """Return a fully restored object that the job's functions share with the user's modules."""
         value = self.resolve(reference)
         self._fill_all()
@@ -321,7 +321,7 @@ class Restorer:
         if (
             is_free
             and node.detail
-            and _can_take_over(current, value)
+            and _can_update_in_place(current, value)
             and 0 in self._loaded[node.piece]
         ):
             # Share the dict instead of copying it, because its values can refer to the unpickled
@@ -334,7 +334,7 @@ class Restorer:
     def _is_unchanged(self, number: int, current: Any, *, is_contents: bool) -> bool:
         """Return whether ``current`` pickles to the same bytes as a chunk, and reuse it if so."""
         piece = self._pieces[number]
-        file = state.PieceFile(0, piece.size)
+        file = state.ChunkDigestFile(0, piece.size)
         references = state.ReferenceTracker(self._known)
         writer: pickle.Pickler
         out_of_band: list[memoryview] = []
@@ -371,7 +371,7 @@ class Restorer:
                 "gives a different value"
             )
         numbers = piece.buffers if isinstance(piece, ArrayPiece) else ()
-        reader = _PieceUnpickler(piece.data, buffers.get_buffers(numbers), self)
+        reader = _ChunkUnpickler(piece.data, buffers.get_buffers(numbers), self)
         value = reader.load()
         self._keep(number, reader.load())
         return value
@@ -380,13 +380,13 @@ class Restorer:
         self._loaded[number] = contained
         self._known.update((id(value), (number, index)) for index, value in contained.items())
 
-    def resolve(self, reference: int | PieceReference) -> Any:
+    def resolve(self, reference: int | ChunkReference) -> Any:
         if isinstance(reference, int):
             value = self._filled_value((reference,))
         else:
             piece, index = reference
             if piece not in self._loaded:
-                self._filled_value((self._piece_nodes[piece],))
+                self._filled_value((self._chunk_nodes[piece],))
             if piece not in self._loaded:
                 self._load(piece)
             value = self._loaded[piece][index]
@@ -421,13 +421,13 @@ class Restorer:
         entries = []
         for key, part in node.parts:
             value = _ABSENT if part == KEEP else self._filled_value(part, levels)
-            if value is _ABSENT or self._is_left_to_worker(part, value):
+            if value is _ABSENT or self._keeps_imported_value(part, value):
                 value = present.get(key, _ABSENT)
             if value is not _ABSENT:
                 entries.append((self._filled_value(key), value))
         return entries
 
-    def _is_left_to_worker(self, part: Any, value: Any) -> bool:
+    def _keeps_imported_value(self, part: Any, value: Any) -> bool:
         """Return whether to keep the imported value instead of an ``UnsentValue`` placeholder."""
         if type(value) is not unsent.UnsentValue:
             return False
@@ -445,7 +445,7 @@ class Restorer:
                     self._unfilled[holder] = None
 
 
-class _PieceUnpickler(pickle.Unpickler):
+class _ChunkUnpickler(pickle.Unpickler):
     def __init__(self, data: bytes, own_buffers: list[memoryview], restorer: Restorer) -> None:
         super().__init__(io.BytesIO(data), buffers=own_buffers)
         self._restorer = restorer
@@ -515,7 +515,7 @@ def _is_same(first: Any, second: Any) -> bool:
     return repr(first) == repr(second) if kind in (float, complex) else bool(first == second)
 
 
-def _can_take_over(current: Any, value: Any) -> bool:
+def _can_update_in_place(current: Any, value: Any) -> bool:
     kind = type(current)
     has_setter = any("__setattr__" in vars(base) for base in kind.__mro__[:-1])
     return (

@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.pickling.working_folder import name_device
+from map_reduce.pickling.working_folder import get_device_name
 from map_reduce.system.machine import find_mapped_file
 from map_reduce.system.processes import make_appending
 
@@ -26,13 +26,13 @@ _outer_logs: dict[str, str] = {}
 """In a worker, the script's log files. Nested workers must not truncate them either."""
 
 
-def stamp_file(path: str) -> FileIdentity:
+def get_file_identity(path: str) -> FileIdentity:
     """Return a file's path, inode and device name. Raises OSError."""
     status = os.stat(path)
-    return path, status.st_ino, name_device(status.st_dev)
+    return path, status.st_ino, get_device_name(status.st_dev)
 
 
-def stamp_mapping(mapping: Any, address: int, path: str) -> FileIdentity | None:
+def get_mapping_identity(mapping: Any, address: int, path: str) -> FileIdentity | None:
     """Return the identity of the file behind an ``mmap``, or None if the file was deleted.
 
     Args:
@@ -42,7 +42,7 @@ def stamp_mapping(mapping: Any, address: int, path: str) -> FileIdentity | None:
     if mapping not in _mappings:
         path = find_mapped_file(address) or path
         try:
-            _mappings[mapping] = stamp_file(os.path.realpath(path)) if path else None
+            _mappings[mapping] = get_file_identity(os.path.realpath(path)) if path else None
         except OSError:
             _mappings[mapping] = None
     return _mappings[mapping]
@@ -66,7 +66,7 @@ def find_log_file(handler: logging.Handler) -> str:
 
 
 def share_files(handlers: list[logging.Handler]) -> dict[str, str]:
-    """Switch log handlers to append mode, and return the argument for :func:`keeping_contents`.
+    """Switch log handlers to append mode, and return the argument for :func:`prevent_truncation`.
 
     Otherwise the handlers would overwrite the lines that workers write to the same files, for
     example on import.
@@ -95,7 +95,7 @@ def _make_appending(handler: Any) -> None:
 
 
 @contextlib.contextmanager
-def keeping_contents(files: Mapping[str, str]) -> Iterator[None]:
+def prevent_truncation(files: Mapping[str, str]) -> Iterator[None]:
     """Prevent the user's modules from truncating ``files`` when a worker imports them.
 
     A log file is opened in append mode instead. A memory map gets a temporary file, which is used

@@ -12,7 +12,7 @@ import traceback
 import types
 from typing import Any
 
-ADVICE = (
+SHARING_HINT = (
     "Workers share no objects with your script or with each other, except those of a Manager on "
     "the script's machine. Pass plain values, and return the results from the function. To count, "
     "use map_reduce.counter; to limit the calls that run at a time, pass concurrency= to map"
@@ -20,7 +20,7 @@ ADVICE = (
 
 MANAGER_OBJECT = (
     "an object of a multiprocessing.Manager, which workers can reach only while the manager runs, "
-    f"on the script's machine, and as the script's user. {ADVICE}"
+    f"on the script's machine, and as the script's user. {SHARING_HINT}"
 )
 
 
@@ -56,4 +56,4 @@ def reduce_connection(connection: Any) -> Any:
     from map_reduce.pickling.unsent import UnsentValue
 
     reason = "it works only in the process that opened it"
-    return UnsentValue, ("a multiprocessing connection", reason, ADVICE)
+    return UnsentValue, ("a multiprocessing connection", reason, SHARING_HINT)

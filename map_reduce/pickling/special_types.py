@@ -234,7 +234,7 @@ def struct_arguments(
     return (
         value.__name__,
         value.__module__,
-        cloudpickle_internals.get_written_bases(value),
+        cloudpickle_internals.get_original_bases(value),
         fields,
         settings,
         None if after_init is None else [after_init],

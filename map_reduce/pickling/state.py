@@ -45,7 +45,7 @@ _FUNCTION_ATTRIBUTES = (
     *("__doc__", "__module__", "__name__", "__qualname__"),
 )
 
-PieceReference = tuple[int, int]
+ChunkReference = tuple[int, int]
 """The index of a pickled chunk, and the index of an object inside that chunk."""
 
 _DISPATCHER_ATTRIBUTES = ("register", "dispatch", "registry", "_clear_cache")
@@ -179,7 +179,7 @@ class TooLarge(Exception):
     """Raised when a pickle exceeds its size limit."""
 
 
-class PieceFile:
+class ChunkDigestFile:
     """A file that measures and hashes a pickle, and stores it if it fits in ``kept_max`` bytes."""
 
     def __init__(self, kept_max: int, size_max: int | None = None) -> None:
@@ -212,7 +212,7 @@ class TreePickler(pickle.Pickler):
     """A much faster pickler for built-in data only. It has no memo, so it repeats shared
     objects."""
 
-    def __init__(self, file: PieceFile) -> None:
+    def __init__(self, file: ChunkDigestFile) -> None:
         super().__init__(file, PROTOCOL)
         self.fast = True
 
@@ -224,7 +224,7 @@ class ReferenceTracker:
     """Replaces known objects with references while a chunk is pickled, and records the others.
 
     Args:
-        known: maps an object's ``id`` to its node number or :data:`PieceReference`.
+        known: maps an object's ``id`` to its node number or :data:`ChunkReference`.
     """
 
     def __init__(self, known: Mapping[int, Any]) -> None:

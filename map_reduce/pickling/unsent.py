@@ -16,9 +16,9 @@ from typing import Any, NoReturn
 from map_reduce.errors import FunctionError
 from map_reduce.pickling.markers import ATOMS
 
-_ADDRESS_ATTRIBUTES = ("dsn", "host", "port", "database")
+_CONNECTION_ATTRIBUTES = ("dsn", "host", "port", "database")
 
-_ADVICE = "Create it inside the function, or when its module is imported"
+_HINT = "Create it inside the function, or when its module is imported"
 
 
 class UnsentValueError(FunctionError, NameError):
@@ -32,12 +32,12 @@ class UnsentValue:
     """A placeholder for a value that could not be sent. Any use raises
     :class:`UnsentValueError`."""
 
-    def __init__(self, name: str, reason: str, advice: str = _ADVICE) -> None:
+    def __init__(self, name: str, reason: str, advice: str = _HINT) -> None:
         message = f"{name} could not be sent to the workers: {reason}. {advice}"
         object.__setattr__(self, "message", message)
 
 
-def _refuse(placeholder: UnsentValue, *arguments: Any, **keywords: Any) -> NoReturn:
+def _raise_unsent_error(placeholder: UnsentValue, *arguments: Any, **keywords: Any) -> NoReturn:
     raise UnsentValueError(object.__getattribute__(placeholder, "message"))
 
 
@@ -49,7 +49,7 @@ for _name in (
     *_OPERATORS,
     *(f"r{operator}" for operator in _OPERATORS),
 ):
-    setattr(UnsentValue, f"__{_name}__", _refuse)
+    setattr(UnsentValue, f"__{_name}__", _raise_unsent_error)
 
 
 def fingerprint(value: Any) -> tuple[Any, ...]:
@@ -82,5 +82,5 @@ def _identifying_details(value: Any) -> tuple[Any, ...]:
         files = [file for _, name, file in cursor.execute("pragma database_list") if name != "temp"]
         # An in-memory database has no file and is not shared, so compare its number of changes.
         return files, 0 if all(files) else value.total_changes
-    named = [name for name in _ADDRESS_ATTRIBUTES if inspect.getattr_static(value, name, None)]
+    named = [name for name in _CONNECTION_ATTRIBUTES if inspect.getattr_static(value, name, None)]
     return tuple(part for name in named if type(part := getattr(value, name)) in (str, int))

@@ -41,7 +41,7 @@ def stamp_folder() -> FolderStamp:
     return (
         current_folder(),
         status.st_ino,
-        name_device(status.st_dev),
+        get_device_name(status.st_dev),
         machine.find_file_server(status.st_dev),
     )
 
@@ -53,11 +53,11 @@ def enter_folder(stamp: FolderStamp) -> str:
     try:
         # If this process is already in the folder, it does not matter whether the folder was
         # deleted or has an inaccessible parent.
-        if _is_stamped(os.curdir, stamp):
+        if _matches_stamp(os.curdir, stamp):
             return ""
         if not path:
             return "the script's working folder was deleted"
-        if _is_stamped(path, stamp):
+        if _matches_stamp(path, stamp):
             os.chdir(path)
             os.environ["PWD"] = path
             return ""
@@ -71,19 +71,19 @@ def enter_folder(stamp: FolderStamp) -> str:
     return f"its folder {path} is not the script's folder of that name"
 
 
-def _is_stamped(path: str, stamp: FolderStamp) -> bool:
+def _matches_stamp(path: str, stamp: FolderStamp) -> bool:
     try:
         status = os.stat(path)
     except OSError:
         return False
     _, inode, device, server = stamp
     return status.st_ino == inode and (
-        name_device(status.st_dev) == device
+        get_device_name(status.st_dev) == device
         or (machine.find_file_server(status.st_dev) == server != "")
     )
 
 
-def name_device(device: int) -> str:
+def get_device_name(device: int) -> str:
     """Return a name for a device that is unique across machines."""
     return f"{machine.identity()} {device}"
 

@@ -21,7 +21,7 @@ from map_reduce.readers.detection.names import (
     is_readme,
     is_system_file,
 )
-from map_reduce.readers.storage.compressed_files import detect_packing, open_members
+from map_reduce.readers.storage.compressed_files import detect_compression, open_members
 from map_reduce.readers.storage.streams import PushbackStream, Stream
 from map_reduce.readers.text.encoding import DETECTION_BYTES, detect_encoding
 
@@ -33,7 +33,7 @@ _TOOL_FOLDERS = (".git", ".hg", ".svn", ".ipynb_checkpoints")
 
 _LINK = "links or devices, which have no content"
 
-_ADVICE = "To choose the files yourself, pass members='PATTERN' or --members"
+_HINT = "To choose the files yourself, pass members='PATTERN' or --members"
 
 _Members = Iterable[tuple[str, Stream | None]]
 
@@ -51,13 +51,13 @@ def choose_members(
     members = open_members(source, packing, path)
     choice = FileChoice(format.rows.kind)
     if pattern:
-        yield from _matching(members, pattern, path, choice)
+        yield from _matching_members(members, pattern, path, choice)
     else:
-        yield from _with_data(members, format, path, choice)
-    choice.warn(repr(path), _ADVICE)
+        yield from _members_with_data(members, format, path, choice)
+    choice.warn(repr(path), _HINT)
 
 
-def _with_data(
+def _members_with_data(
     members: _Members, format: TextFormat, path: str, choice: FileChoice
 ) -> Iterator[tuple[str, Stream]]:
     """Yield the members that can contain records, and record the others in ``choice``."""
@@ -69,28 +69,28 @@ def _with_data(
         if _MACOS_FOLDER in parts or is_system_file(own_name):
             continue
         if stream is None:
-            choice.leave_out(name, _LINK)
+            choice.record_skipped(name, _LINK)
         elif any(part in _TOOL_FOLDERS for part in parts):
-            choice.leave_out(name, "in a tool's folder")
+            choice.record_skipped(name, "in a tool's folder")
         elif (head := _read_head(stream)) == b"":
             yield name, stream
         elif is_hidden and (own_name.startswith("~$") or not _is_text(head, format, name)):
-            choice.leave_out(name, "hidden and not text")
+            choice.record_skipped(name, "hidden and not text")
         elif choice.accepts(name, is_hidden=is_hidden):
             has_data = True
             yield name, PushbackStream(head, stream) if isinstance(head, bytes) else head
-    if not has_data and (left_out := choice.describe_left_out()):
-        raise InputUnreadableError(f"all files in {path!r} are skipped: {left_out}. {_ADVICE}")
+    if not has_data and (left_out := choice.describe_skipped()):
+        raise InputUnreadableError(f"all files in {path!r} are skipped: {left_out}. {_HINT}")
 
 
-def _read_head(stream: Stream) -> bytes | _Damaged:
+def _read_head(stream: Stream) -> bytes | _CorruptMember:
     try:
         return stream.read(DETECTION_BYTES)
     except InputUnreadableError as error:
-        return _Damaged(error)
+        return _CorruptMember(error)
 
 
-class _Damaged:
+class _CorruptMember:
     """A stand-in for a corrupt archive member, which raises the error when it is read.
 
     Deferring the error allows the archive's other members to be read.
@@ -103,12 +103,12 @@ class _Damaged:
         raise self._error
 
 
-def _is_text(head: bytes | _Damaged, format: TextFormat, name: str) -> bool:
+def _is_text(head: bytes | _CorruptMember, format: TextFormat, name: str) -> bool:
     """Return whether a file that starts with the bytes ``head`` can be decoded as text."""
     if not isinstance(head, bytes):
         return False
     try:
-        if packing := detect_packing(head, name):
+        if packing := detect_compression(head, name):
             return packing != "zip"
         found, start = detect_encoding(head, format, name)
         text = codecs.getincrementaldecoder(found.encoding)(found.errors).decode(head[start:])
@@ -119,7 +119,7 @@ def _is_text(head: bytes | _Damaged, format: TextFormat, name: str) -> bool:
     return "\0" not in text or format.rows.separator == "\0"
 
 
-def _matching(
+def _matching_members(
     members: _Members, pattern: str, path: str, choice: FileChoice
 ) -> Iterator[tuple[str, Stream]]:
     """Yield the members whose names match a glob pattern.
@@ -140,14 +140,14 @@ def _matching(
         is_match = _matches(parts, ["**", *wanted])
         is_match = is_match and not is_accidental_match(parts[-1], wanted[-1])
         if is_match and hidden and all(map(_is_visible_system_file, hidden)):
-            choice.leave_out(name, "a system file, which is read only by its full name")
+            choice.record_skipped(name, "a system file, which is read only by its full name")
         if is_match and not hidden:
             has_match = True
             if stream is None:
-                choice.leave_out(name, _LINK)
+                choice.record_skipped(name, _LINK)
             else:
                 if pattern != "*" and not is_readme(pattern):
-                    choice.note_read(name)
+                    choice.record_read(name)
                 yield name, stream
         elif len(others) < NAMES_SHOWN and not name.startswith(f"{_MACOS_FOLDER}/"):
             others.append(name)

@@ -146,7 +146,7 @@ class DataFrameRows(Sequence[Any]):
         try:
             pa = import_pyarrow("to map the rows of a data frame")
         except InputUnreadableError as error:
-            raise InputTypeError(f"{error}, or pass {_rows_advice(frame)}") from error
+            raise InputTypeError(f"{error}, or pass {_rows_hint(frame)}") from error
         from map_reduce.readers.tables.arrow_values import simplify
 
         _check_columns(frame)
@@ -268,14 +268,14 @@ def _arrow_table(pa: Any, frame: Any) -> Any:
                 raise _unsupported_error(frame, name, str(column_error)) from error
         raise InputTypeError(
             f"the data frame cannot be converted to Arrow: {shortened(str(error))}. Pass "
-            f"{_rows_advice(frame)}"
+            f"{_rows_hint(frame)}"
         ) from error
 
 
 def _unsupported_error(frame: Any, name: Any, reason: str) -> InputTypeError:
     return InputTypeError(
         f"column {name!r} of the data frame cannot be sent to workers: {shortened(reason)}. "
-        f"Convert it to text or numbers, or pass {_rows_advice(frame)}"
+        f"Convert it to text or numbers, or pass {_rows_hint(frame)}"
     )
 
 
@@ -283,7 +283,7 @@ def _library(frame: object) -> str:
     return type(frame).__module__.partition(".")[0]
 
 
-def _rows_advice(frame: object) -> str:
+def _rows_hint(frame: object) -> str:
     """Return a hint on how to convert the frame to rows with its own library."""
     if is_pandas(frame):
         return 'frame.to_dict("records")'

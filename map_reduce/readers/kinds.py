@@ -17,7 +17,7 @@ from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.json.rows import ArrayItems, JsonItem, JsonLine
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 from map_reduce.readers.text.encoding import detect_encoding
-from map_reduce.readers.text.lines import Lines, PieceAt, Undecodable
+from map_reduce.readers.text.lines import ChunkWithProgress, Lines, Undecodable
 from map_reduce.util import hints
 
 
@@ -50,12 +50,14 @@ class WholeText(RecordKind):
     is_cut = False
     follows_lines = False
 
-    def whole(self, lines: Lines, chunks: Iterable[PieceAt]) -> Iterator[PieceAt]:
+    def whole(
+        self, lines: Lines, chunks: Iterable[ChunkWithProgress]
+    ) -> Iterator[ChunkWithProgress]:
         all_chunks = list(chunks)
         yield b"".join(data for data, _ in all_chunks), all_chunks[-1][1] if all_chunks else 0
 
     def read(
-        self, lines: Lines, chunks: Iterable[PieceAt], first_line: int
+        self, lines: Lines, chunks: Iterable[ChunkWithProgress], first_line: int
     ) -> Iterator[NumberedRecords]:
         for data, bytes_in in self.whole(lines, chunks):
             yield range(1), [self._value(lines, data)], bytes_in

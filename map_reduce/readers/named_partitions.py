@@ -10,7 +10,7 @@ from typing import Any
 
 from map_reduce.errors import InputUnreadableError, did_you_mean, shown
 from map_reduce.messages.splits import ColumnType, Rows
-from map_reduce.readers.csv.cell_types import CellReader, Misfit
+from map_reduce.readers.csv.cell_types import CellReader, TypeMismatch
 from map_reduce.readers.record_kind import NumberedRecords
 from map_reduce.readers.tables.partition_columns import find_partition_texts
 from map_reduce.readers.tables.pyarrow_import import import_pyarrow
@@ -43,7 +43,7 @@ def read_partitions(path: str, rows: Rows) -> dict[str, Any]:
         value = text = texts[name]
         if text is not None and kind != "str":
             value = CellReader(ColumnType(name, kind, ".")).read_cell(text)
-        if isinstance(value, Misfit):
+        if isinstance(value, TypeMismatch):
             raise InputUnreadableError(
                 f"the folder of {path!r} has {shown(text)} for {name!r}, "
                 f"{value.reason.partition(';')[0]}. To read it as text, pass "

@@ -58,12 +58,12 @@ class CellPlaceholder:
         raise NotImplementedError
 
 
-def _refuse(placeholder: CellPlaceholder, *operands: Any) -> NoReturn:
+def _raise_unreadable(placeholder: CellPlaceholder, *operands: Any) -> NoReturn:
     raise placeholder._error()
 
 
 for _operation in _OPERATIONS.split():
-    setattr(CellPlaceholder, f"__{_operation}__", _refuse)
+    setattr(CellPlaceholder, f"__{_operation}__", _raise_unreadable)
 
 
 class InvalidTime(CellPlaceholder):
@@ -111,7 +111,7 @@ def pandas_value(column: Any, kind: type, name: str, *arguments: Any) -> Any:
     """Return an instance of the pandas class ``name``, or a placeholder if pandas is missing."""
     if (pandas := _import_pandas()) is None:
         return PandasValue(column, kind, name, *arguments)
-    return _MAKERS[name](pandas, *arguments)
+    return _FACTORIES[name](pandas, *arguments)
 
 
 @cache
@@ -135,7 +135,7 @@ def _interval(pandas: Any, left: Any, right: Any, closed: str) -> Any:
     return pandas.Interval(left, right, closed=closed)
 
 
-_MAKERS: dict[str, Callable[..., Any]] = {
+_FACTORIES: dict[str, Callable[..., Any]] = {
     "Timestamp": _timestamp,
     "Timedelta": lambda pandas, nanoseconds, coarse: pandas.Timedelta(nanoseconds, "ns"),
     "Period": lambda pandas, ordinal, frequency: pandas.Period(ordinal=ordinal, freq=frequency),

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from map_reduce.messages.splits import Rows, TextFormat
-from map_reduce.readers.text.lines import Lines, PieceAt
+from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 
 NumberedRecords = tuple[Sequence[int], list[Any], int]
 """A batch of records: the line number on which each record starts, the records themselves, and the
@@ -27,7 +27,7 @@ class ConvertedText(ABC):
         self.findings: list[str] = []
 
     @abstractmethod
-    def __iter__(self) -> Iterator[PieceAt]: ...
+    def __iter__(self) -> Iterator[ChunkWithProgress]: ...
 
 
 class RecordKind:
@@ -79,12 +79,14 @@ class RecordKind:
         return format, start, 0
 
     def unwrapped(
-        self, lines: Lines, chunks: Iterable[PieceAt]
-    ) -> tuple[TextFormat, Iterable[PieceAt]]:
+        self, lines: Lines, chunks: Iterable[ChunkWithProgress]
+    ) -> tuple[TextFormat, Iterable[ChunkWithProgress]]:
         """Strip any container around the records, and return the inner text's format and chunks."""
         return lines.format, chunks
 
-    def whole(self, lines: Lines, chunks: Iterable[PieceAt]) -> Iterator[PieceAt]:
+    def whole(
+        self, lines: Lines, chunks: Iterable[ChunkWithProgress]
+    ) -> Iterator[ChunkWithProgress]:
         """Yield the same bytes in chunks that end at record boundaries.
 
         Raises:
@@ -93,7 +95,7 @@ class RecordKind:
         return lines.whole(chunks)
 
     def read(
-        self, lines: Lines, chunks: Iterable[PieceAt], first_line: int
+        self, lines: Lines, chunks: Iterable[ChunkWithProgress], first_line: int
     ) -> Iterator[NumberedRecords]:
         """Yield batches of records from chunks whose first line has the number ``first_line``.
 

@@ -21,22 +21,22 @@ from map_reduce.readers.kinds import detect_format, get_record_kind
 from map_reduce.readers.storage.archives import ARCHIVE_READERS
 from map_reduce.readers.storage.compressed_files import (
     decompress,
-    detect_archive_packing,
-    detect_packing,
+    detect_archive_format,
+    detect_compression,
 )
 from map_reduce.readers.storage.local import OpenFile, is_address, open_file, unreadable_error
 from map_reduce.readers.storage.pipes import open_pipe, peek_pipe
 from map_reduce.readers.storage.streams import PipeStream, PushbackStream, Stream
 from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.line_endings import LineEnds, line_ends
-from map_reduce.readers.text.lines import Lines, PieceAt
+from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 from map_reduce.util.user_warnings import warn
 
 if TYPE_CHECKING:
     from map_reduce.readers.storage.range_reader import RemoteFile
 
 
-NESTED_MAX = 8
+NESTING_DEPTH_MAX = 8
 """Maximum nesting depth of compression and archives. Some archives contain themselves."""
 
 
@@ -56,7 +56,7 @@ class Text(NamedTuple):
     """Offset of the first byte in the file, after any decompression."""
 
     first_line: int
-    pieces: Iterable[PieceAt]
+    pieces: Iterable[ChunkWithProgress]
     packed: bool
 
     def lines(self, *, keep_bad: bool = False) -> Lines:
@@ -82,7 +82,7 @@ def read_text_streams(
         file.check_unchanged(split)
         size = chunk_bytes or PIECE_BYTES
         if not isinstance(file, OpenFile) and file.is_encoded:
-            if split.end - split.start < split.file_size or split.is_of_packed:
+            if split.end - split.start < split.file_size or split.is_part_of_compressed:
                 raise InputUnreadableError(
                     f"{split.path!r} has a Content-Encoding, so it cannot be read in parts; pass "
                     "its exact address instead of a pattern"
@@ -95,13 +95,13 @@ def read_text_streams(
             file.check_unchanged(split)
             return
         whole = msgspec.structs.replace(split, start=0, end=split.file_size)
-        source = SplitStream(file, whole if split.is_of_packed else split)
-        if split.is_of_packed:
+        source = SplitStream(file, whole if split.is_part_of_compressed else split)
+        if split.is_part_of_compressed:
             for text in _unpack_texts(source, split.path, split.format, source, size):
-                yield _cut_to_split(text, split)
+                yield _restrict_to_split(text, split)
         elif split.start:
             # The format was already detected when the file was split.
-            chunks = _read_pieces(source, source, size)
+            chunks = _read_chunks(source, source, size)
             yield Text(split.path, split.format, split.start, split.first_line, chunks, False)
         else:
             for text in _unpack_texts(source, split.path, split.format, source, size):
@@ -198,9 +198,9 @@ def _unpack_texts(
     first = stream.read(max(DETECTION_BYTES, chunk_bytes))
     kind = get_record_kind(format)
     if kind.is_in_archive and not is_member:
-        packing = detect_archive_packing(first, path)
+        packing = detect_archive_format(first, path)
     else:
-        packing = detect_packing(first, path) if kind.is_text else ""
+        packing = detect_compression(first, path) if kind.is_text else ""
     if not packing:
         format, start, line = detect_format(first[:DETECTION_BYTES], format, path)
         if format.rows.title_lines and (is_member or isinstance(source, PipeStream)):
@@ -211,14 +211,14 @@ def _unpack_texts(
                 f"that, pass Csv(…, skip_lines={names - 1}) or --skip-lines {names - 1}",
                 subject="title or names",
             )
-        raw_chunks = _read_pieces(stream, source, chunk_bytes, first[start:])
+        raw_chunks = _read_chunks(stream, source, chunk_bytes, first[start:])
         lines = Lines(path, format, start, packed=depth > 0)
         kind = get_record_kind(format)
         format, chunks = kind.unwrapped(lines, raw_chunks)
         yield Text(path, format, start, line, chunks, depth > 0 or kind.is_packed)
-    elif depth == NESTED_MAX:
+    elif depth == NESTING_DEPTH_MAX:
         raise InputUnreadableError(
-            f"{path!r} is compressed or archived more than {NESTED_MAX} times"
+            f"{path!r} is compressed or archived more than {NESTING_DEPTH_MAX} times"
         )
     else:
         if isinstance(stream, SplitStream):
@@ -251,17 +251,17 @@ def _member_texts(texts: Iterator[Text], path: str, format: TextFormat) -> Itera
     except InputUnreadableError as error:
         if "members=" not in str(error) and not blames_no_file(error):
             error.args = (f"{error}. To skip it, choose files with members= or --members",)
-        yield Text(path, format, 0, 0, _failing(error), True)
+        yield Text(path, format, 0, 0, _raise_on_read(error), True)
 
 
-def _failing(error: InputUnreadableError) -> Iterator[PieceAt]:
+def _raise_on_read(error: InputUnreadableError) -> Iterator[ChunkWithProgress]:
     yield from ()
     raise error
 
 
-def _read_pieces(
+def _read_chunks(
     stream: Stream, source: SplitStream | PipeStream, chunk_bytes: int, first: bytes = b""
-) -> Iterator[PieceAt]:
+) -> Iterator[ChunkWithProgress]:
     read = source.tell()
     for at in range(0, len(first), chunk_bytes):
         left = max(0, len(first) - at - chunk_bytes) if stream is source else 0
@@ -271,7 +271,7 @@ def _read_pieces(
         yield data, source.tell()
 
 
-def _cut_to_split(text: Text, split: FileText) -> Text:
+def _restrict_to_split(text: Text, split: FileText) -> Text:
     """Restrict a decompressed stream to the lines that belong to a split.
 
     All preceding text has to be decompressed too, and is discarded.
@@ -285,14 +285,16 @@ def _cut_to_split(text: Text, split: FileText) -> Text:
         position += cut
         number += lines.ends.count(data[:cut])
         if cut < len(data):
-            rest = _before_end(chain(((data[cut:], read),), chunks), position, split, lines.ends)
+            rest = _chunks_until_split_end(
+                chain(((data[cut:], read),), chunks), position, split, lines.ends
+            )
             return text._replace(start=position, first_line=number, pieces=rest)
     return text._replace(pieces=iter(()))
 
 
-def _before_end(
-    chunks: Iterator[PieceAt], position: int, split: FileText, ends: LineEnds
-) -> Iterator[PieceAt]:
+def _chunks_until_split_end(
+    chunks: Iterator[ChunkWithProgress], position: int, split: FileText, ends: LineEnds
+) -> Iterator[ChunkWithProgress]:
     size = split.end - split.start
     for data, read in chunks:
         cut = _next_line(data, split.text_end - position, ends) if split.text_end else len(data)
@@ -392,6 +394,6 @@ def open_split(split: FileText) -> OpenFile | RemoteFile:
     from map_reduce.readers.storage.range_reader import open_remote_file
 
     # A compressed file must be read from its start, wherever the split begins.
-    if split.is_of_packed:
+    if split.is_part_of_compressed:
         split = msgspec.structs.replace(split, start=0, end=split.file_size)
     return open_remote_file(split)

@@ -42,7 +42,7 @@ def condense(reducer: Reducer, keys: list[Any], groups: CompiledGroups) -> list[
     return groups.values()
 
 
-def condense_figures(
+def condense_aggregates(
     reducer: figures.FiguresReducer, keys: list[Any], groups: CompiledGroups
 ) -> list[Any]:
     """Return one partial result per key for several aggregates, which must all have combiners."""

@@ -77,10 +77,10 @@ class _DictReducer(Reducer):
         """Return each reducer's values, replacing a ``_DictPart`` with that reducer's entry."""
         if not self.combines or _DictPart not in map(type, values):
             return [values] * len(self.parts)
-        return [_shares(values, index) for index in range(len(self.parts))]
+        return [_values_for_reducer(values, index) for index in range(len(self.parts))]
 
 
-def _shares(values: Sequence[Any], index: int) -> Iterable[Any]:
+def _values_for_reducer(values: Sequence[Any], index: int) -> Iterable[Any]:
     def read() -> Iterator[Any]:
         return (value.content[index] if type(value) is _DictPart else value for value in values)
 

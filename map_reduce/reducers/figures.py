@@ -52,7 +52,7 @@ merged.
 CHECKED_VALUES_MAX = 1024
 """Approximate number of values that a worker checks for numeric strings per ranking aggregate."""
 
-ROWS_AT_ONCE_MAX = 1 << 18
+BULK_ROWS_MAX = 1 << 18
 """Maximum total number of rows to reduce in bulk.
 
 Beyond this, groups are reduced one at a time, so that the task can report its progress.
@@ -86,7 +86,7 @@ class Figure(NamedTuple):
         return isinstance(self.reducer, Reducer) and self.reducer.combines
 
     @property
-    def of_nothing(self) -> int | None:
+    def empty_result(self) -> int | None:
         """The aggregate's result for an empty list of values."""
         return 0 if self.reducer is COUNT or self.reducer is COUNT_DISTINCT else None
 
@@ -161,12 +161,12 @@ class FiguresReducer(Reducer):
                     if (value := row[position]) is not None or not skips_none:
                         own.append(value)
             try:
-                results[name] = compute(key, own) if own else self.figures[number].of_nothing
+                results[name] = compute(key, own) if own else self.figures[number].empty_result
             except TypeError as error:
                 figure = self.figures[number]
                 if not isinstance(figure.reducer, Reducer):
                     raise
-                message = f"the aggregate {name!r}: {error}{_advise(figure, str(error))}"
+                message = f"the aggregate {name!r}: {error}{_type_error_hint(figure, str(error))}"
                 raise TypeError(message) from error.__cause__
         return results
 
@@ -183,7 +183,7 @@ class FiguresReducer(Reducer):
         if kinds_of(groups) != {list}:
             return None
         ends = [*accumulate(map(len, groups))]
-        if ends[-1] > ROWS_AT_ONCE_MAX or kinds_of(rows := [*chain(*groups)]) != _ROWS:
+        if ends[-1] > BULK_ROWS_MAX or kinds_of(rows := [*chain(*groups)]) != _ROWS:
             return None
         spans = [*map(slice, [0, *ends], ends)]
         results: list[dict[str, Any]] = [{} for _ in keys]
@@ -275,12 +275,12 @@ def _compute(
     if figure.skips_none and NoneType in kinds:
         lists = [[cell for cell in own if cell is not None] for own in lists]
     compute = figure.reducer.__call__
-    of_nothing = figure.of_nothing
+    empty_result = figure.empty_result
     try:
         if figure.reducer is SUM and kinds in ({int}, {Decimal}):
             return [*map(sum, lists)] if int in kinds else add_each(lists)
         pairs = zip(keys, lists, strict=True)
-        return [compute(key, own) if own else of_nothing for key, own in pairs]
+        return [compute(key, own) if own else empty_result for key, own in pairs]
     except (TypeError, ValueError, ArithmeticError):
         return None
 
@@ -304,7 +304,7 @@ def _as_function(reducer: Any) -> Callable[[Any, list[Any]], Any]:
     return compute
 
 
-def _advise(figure: Figure, problem: str) -> str:
+def _type_error_hint(figure: Figure, problem: str) -> str:
     """Return a hint to append to a reducer's TypeError message, or "" if none applies."""
     if "of type str" in problem and "to a number first" in problem:
         column = f'"{figure.column}"' if figure.column else "…"

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from fractions import Fraction
 
 
-WHOLE_FLOATS = 1 << 53
+EXACT_INT_MAX = 1 << 53
 """The magnitude up to which a float can represent every int exactly."""
 
 
@@ -39,7 +39,7 @@ def round_sum(exact: int | Fraction, floats: tuple[float, ...]) -> float:
     """Round an exact sum to the nearest float, or to an infinity if it is out of range."""
     if floats and not math.isfinite(floats[0]):
         return floats[0]
-    if isinstance(exact, int) and -WHOLE_FLOATS <= exact <= WHOLE_FLOATS:
+    if isinstance(exact, int) and -EXACT_INT_MAX <= exact <= EXACT_INT_MAX:
         try:
             return math.fsum([float(exact), *floats]) + 0.0
         except OverflowError:

@@ -23,7 +23,7 @@ from map_reduce.util.ordering import is_missing, is_nan, less
 
 _NUMBERS = frozenset((int, bool, float))
 
-_ADVICE = "is not a number; filter it out, or convert it to a number first"
+_HINT = "is not a number; filter it out, or convert it to a number first"
 
 
 class Quantile(Reducer):
@@ -59,7 +59,7 @@ class Quantile(Reducer):
             examples = list(dict(zip(map(type, values), values, strict=True)).values())
         for value in examples:
             if is_missing(value) or isinstance(value, NOT_ADDABLE):
-                raise self.wrong(key, value, _ADVICE)
+                raise self.wrong(key, value, _HINT)
         if examples or (float in kinds and any(map(ne, values, values))):
             for value in filter(is_nan, values):
                 return [value]

@@ -51,9 +51,9 @@ _FLOATS = frozenset((float,))
 
 _DECIMALS = frozenset((decimal.Decimal,))
 
-_ADVICE = "cannot be added up; filter it out, or convert it to a number first"
+_HINT = "cannot be added up; filter it out, or convert it to a number first"
 
-_COLLECTION_ADVICE = (
+_COLLECTION_HINT = (
     "cannot be added up; write your own reduce function for such values, and pass combine= to add "
     "them before the shuffle"
 )
@@ -272,7 +272,7 @@ def _add_up(values: Sequence[Any]) -> _Total:
     return _Total(count, exact + overflow, expansion, tuple(others))
 
 
-def _add_up_early(values: Sequence[Any]) -> _Total:
+def _add_up_for_combiner(values: Sequence[Any]) -> _Total:
     """Like :func:`_add_up`, but for combiners: compact consecutive Decimals into runs."""
     total = _add_up(_flatten(values))
     if len(total.others) < RUN_LENGTH_MIN:
@@ -322,7 +322,7 @@ def _widen_floats(total: _Total) -> _Total:
     return _add_up_all(LazyValues(widened, 1 + len(total.others)))
 
 
-def _enough_digits(total: _Total) -> AbstractContextManager[object]:
+def _exact_decimal_context(total: _Total) -> AbstractContextManager[object]:
     """Return a decimal context that is precise enough to add a total's Decimals exactly.
 
     The context changes only if a value has more digits than the current precision. A Parquet column
@@ -361,10 +361,10 @@ class _Adding(Reducer):
         for value in total.others:
             if value is None or isinstance(value, (*NOT_ADDABLE, Part)):
                 is_collection = isinstance(value, tuple | list | dict | set | frozenset)
-                raise self.wrong(key, value, _COLLECTION_ADVICE if is_collection else _ADVICE)
+                raise self.wrong(key, value, _COLLECTION_HINT if is_collection else _HINT)
         if not total.others:
             return self._result(key, total)
-        with _enough_digits(total):
+        with _exact_decimal_context(total):
             return self._result(key, total)
 
     def _result(self, key: Any, total: _Total) -> Any:
@@ -387,7 +387,7 @@ class _Adding(Reducer):
         return added
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
-        return _TotalPart(tuple(_add_up_early(values)))
+        return _TotalPart(tuple(_add_up_for_combiner(values)))
 
 
 class _Sum(_Adding):
@@ -414,7 +414,7 @@ class _Sum(_Adding):
         return added
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
-        total = _add_up_early(values)
+        total = _add_up_for_combiner(values)
         if total.floats is None and not total.others:
             return total.exact
         return _TotalPart(tuple(total))
@@ -659,9 +659,9 @@ class _Distinct(Reducer):
     has_small_parts = False
 
     def __call__(self, key: object, values: Iterable[Any]) -> Any:
-        return self._different(key, values)
+        return self._unique_values(key, values)
 
-    def _different(self, key: Any, values: Iterable[Any]) -> list[Any]:
+    def _unique_values(self, key: Any, values: Iterable[Any]) -> list[Any]:
         if (plain := _plain_items(values)) is not None:
             return list(dict.fromkeys(plain))
         return list(self._by_identity(key, values).values())
@@ -679,7 +679,7 @@ class _Distinct(Reducer):
         return distinct
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
-        return _DistinctPart(self._different(key, values))
+        return _DistinctPart(self._unique_values(key, values))
 
 
 class _CountDistinct(_Distinct):

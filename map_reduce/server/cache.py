@@ -134,8 +134,8 @@ class LazyCache:
     def limit_bytes(self) -> int:
         return self._opened().limit_bytes()
 
-    def count_answer_evictions(self) -> int:
-        return self._opened().count_answer_evictions()
+    def count_result_evictions(self) -> int:
+        return self._opened().count_result_evictions()
 
     def list_full_disks(self) -> list[str]:
         return self._opened().list_full_disks()

@@ -15,7 +15,7 @@ from functools import partial
 
 from map_reduce.dht.blocks.assembly import BlockBuilder
 from map_reduce.dht.blocks.client_transfer import BULK_TIMEOUT_S
-from map_reduce.dht.blocks.deletion_log import DiskEndedJobs
+from map_reduce.dht.blocks.deletion_log import DiskDeletionLog
 from map_reduce.dht.blocks.disk_space import DiskSpaceMonitor
 from map_reduce.dht.blocks.effects import UseDisk
 from map_reduce.dht.blocks.repair import BlockRepair, RepairPace
@@ -44,7 +44,7 @@ SETTLE_ROUNDS = 3
 
 BUILDERS_MAX = 8
 
-FROZEN_S = 1.0
+PROBE_TIMEOUT_S = 1.0
 """Timeout for probing a missing node, after which a connected node counts as frozen."""
 
 
@@ -90,7 +90,7 @@ def start_builder(
 def probe(peers: Peers, address: Address) -> Probe:
     """Ping a missing node's address, to find out whether a process is still running there."""
     try:
-        peers.send(address, Ping(), FROZEN_S)
+        peers.send(address, Ping(), PROBE_TIMEOUT_S)
     except NotTrusted as error:
         return Probe(distrust=str(error).removeprefix(f"{address}: "))
     except Unreachable as error:
@@ -146,7 +146,7 @@ class ClusterServices:
             ),
             end_job=end_job,
             deleted_jobs_max=config.deleted_jobs_max,
-            ended_jobs=None if config.data_folder is None else DiskEndedJobs(config.data_folder),
+            ended_jobs=None if config.data_folder is None else DiskDeletionLog(config.data_folder),
             changed=changed,
             # An embedded node accepts blocks until its disk is full, because there is no other node
             # that could store the script's input.

@@ -23,7 +23,7 @@ from map_reduce.dht.records.service import Records
 from map_reduce.dht.transport import Handler, Transport
 from map_reduce.dht.transport.batching import BatchSender
 from map_reduce.dht.transport.clock import MonotonicClock
-from map_reduce.dht.transport.deadlines import LoadAllowance
+from map_reduce.dht.transport.deadlines import LoadExtension
 from map_reduce.dht.transport.peers import Peers
 from map_reduce.dht.transport.threads import PeriodicThread
 from map_reduce.messages import (
@@ -35,8 +35,8 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import (
-    ALLOWANCE_LEASE_S,
     JOB_UNKNOWN_S,
+    QUOTA_LEASE_S,
 )
 from map_reduce.scheduling.jobs.events import NodeSlots
 from map_reduce.scheduling.jobs.scheduler import SchedulerLimits
@@ -51,7 +51,7 @@ from map_reduce.scheduling.runner.fetch import NodeInputFetcher
 from map_reduce.scheduling.runner.output_store import OutputStore
 from map_reduce.scheduling.runner.peer_limits import ShuffleLinks
 from map_reduce.scheduling.runner.reporter import MasterContact
-from map_reduce.scheduling.runner.runner import Executor, ExecutorObservers, ExecutorSettings
+from map_reduce.scheduling.runner.runner import Executor, ExecutorObservers, TaskRunnerSettings
 from map_reduce.scheduling.runner.task_output import PrintedLines
 from map_reduce.scheduling.runner.work_totals import WorkCounter
 from map_reduce.server.cache import (
@@ -64,7 +64,7 @@ from map_reduce.server.cache import (
 from map_reduce.server.configs import ClusterConfig, DefaultSeconds, NodeConfig
 from map_reduce.server.driver import ThreadDriver
 from map_reduce.server.job_handlers import JobHandlers
-from map_reduce.server.job_outcomes import final_value, record_unreported_end
+from map_reduce.server.job_outcomes import final_value, record_unreported_outcome
 from map_reduce.server.lending import LendingParts, RingHooks, open_lending
 from map_reduce.server.stores import (
     open_blocks,
@@ -82,7 +82,7 @@ if TYPE_CHECKING:
     from map_reduce.cache.ring_service import CacheService
     from map_reduce.cache.store import CacheStore
     from map_reduce.dht.blocks.repair import BlockRepair
-    from map_reduce.dht.blocks.upload_cache import KeptParts
+    from map_reduce.dht.blocks.upload_cache import UploadCache
     from map_reduce.dht.ring.service import RingService
     from map_reduce.scheduling.runner.call_journals import CallJournals
     from map_reduce.server.clustered import ClusterServices
@@ -111,7 +111,7 @@ class NodeBase(NamedTuple):
     cluster: ClusterConfig
     is_embedded: bool
     clock: MonotonicClock
-    lateness: LoadAllowance
+    lateness: LoadExtension
     changes: ChangeListeners
     links: ShuffleLinks
     closers: ExitStack
@@ -138,7 +138,7 @@ class NodeResources(NamedTuple):
     lending: LendingParts
     replica: LocalReplica
     room: DiskSpaceMonitor
-    kept: KeptParts | None
+    kept: UploadCache | None
 
 
 class RingParts(NamedTuple):
@@ -171,13 +171,13 @@ class ExecutorParts(NamedTuple):
 class RepairParts(NamedTuple):
     """The components that repair or delete stored data, and that detect health problems.
 
-    A standalone node has ``lone_records``, and all other nodes have ``services``.
+    A standalone node has ``standalone_records``, and all other nodes have ``services``.
     """
 
     blocks: BlockRepair | StandaloneRepair
     problems: Callable[[], tuple[HealthProblem, ...]]
     services: ClusterServices | None = None
-    lone_records: StandaloneRecords | None = None
+    standalone_records: StandaloneRecords | None = None
 
 
 class NodeParts(NamedTuple):
@@ -213,7 +213,7 @@ def build_parts(
         local.lending.lender.end(job_id)
         if blocks:
             if not base.is_embedded:
-                record_unreported_end(local.lending.history, local.replica, job_id)
+                record_unreported_outcome(local.lending.history, local.replica, job_id)
             ring.records.bury_job(job_id)
 
     def block_changed(name: str) -> None:
@@ -418,7 +418,7 @@ def _build_executor(
             find_master=partial(find_master, base.cluster.replicas),
             is_over=is_over,
         ),
-        settings=ExecutorSettings(
+        settings=TaskRunnerSettings(
             attempts_max=REMOTE_ATTEMPTS_MAX
             if local.remote_workers
             else ATTEMPTS_PER_SLOT_MAX * config.slots,
@@ -449,8 +449,8 @@ def _build_repair(
         repair = StandaloneRepair(
             local.peers.member, local.store, base.clock, config, forget_job, changed, local.room
         )
-        lone_records = StandaloneRecords(local.replica, config)
-        return RepairParts(repair, repair.problems, lone_records=lone_records)
+        standalone_records = StandaloneRecords(local.replica, config)
+        return RepairParts(repair, repair.problems, standalone_records=standalone_records)
     from map_reduce.server.clustered import ClusterServices
 
     services = ClusterServices(
@@ -493,7 +493,7 @@ def _build_masters(
             attempts_max=cluster.attempts_max,
             timeout_s=cluster.task_timeout_s_max,
             backups=bool(cluster.backups),
-            allowance_lease_s=math.inf if base.is_embedded else ALLOWANCE_LEASE_S,
+            allowance_lease_s=math.inf if base.is_embedded else QUOTA_LEASE_S,
             reaches_attempts=local.remote_workers is None,
             replicas=cluster.replicas,
         ),

@@ -62,9 +62,9 @@ def block_handlers(
         note_past: adds entries for finished jobs to the history.
     """
 
-    def put_piece(message: PutPiece) -> DiskSteps:
+    def put_chunk(message: PutPiece) -> DiskSteps:
         try:
-            is_complete = yield from writer.put_piece(message.ref, message.offset, message.data)
+            is_complete = yield from writer.put_chunk(message.ref, message.offset, message.data)
         except Refused as error:
             return No(str(error))
         if is_complete and message.begins and repair.deletions.of(message.ref.name) is None:
@@ -87,7 +87,7 @@ def block_handlers(
         return Done()
 
     return {
-        PutPiece: lambda m: carry_out(put_piece(m)),
+        PutPiece: lambda m: carry_out(put_chunk(m)),
         GetPiece: lambda m: carry_out(get_piece(m)),
         EndJob: end_job,
         **dict.fromkeys((CompareArc, GetArcs, WhichMissing, DamagedBlock), repair.handle),

@@ -40,7 +40,7 @@ A step takes only seconds, even if the node is busy and its peers are unresponsi
 LOG_AGAIN_S = 24 * 3600.0
 DAY_S = 86400.0
 
-ADVICE = {
+HINTS = {
     "records": "free space on full disks, and start the nodes that are missing; if they are lost "
     "permanently, delete the jobs that wait for them with map-reduce release ID",
     "copies": "free space on full disks, and start the nodes that are missing",
@@ -52,15 +52,15 @@ ADVICE = {
 }
 """The suggested fix for each problem category. Ring problems include a fix in their own text."""
 
-SLURM_ADVICE = (
+SLURM_HINT = (
     "a Slurm job cannot replace a host, so it continues with the others; if it fails, resubmit it"
 )
 
 
 def advise(word: str) -> str:
-    """Return the suggested fix for a problem category, which must be a key of :data:`ADVICE`."""
+    """Return the suggested fix for a problem category, which must be a key of :data:`HINTS`."""
     is_about_lost_hosts = word in ("nodes", "records", "copies")
-    return SLURM_ADVICE if is_about_lost_hosts and own_origin() == "slurm" else ADVICE[word]
+    return SLURM_HINT if is_about_lost_hosts and own_origin() == "slurm" else HINTS[word]
 
 
 class Probe(NamedTuple):
@@ -98,7 +98,7 @@ class NodeHealth:
         self._own = own
         self._repair = repair
         self._room = room
-        self._headcount = node_counter
+        self._node_counter = node_counter
         self._why_cut_off = why_cut_off
         self._expires_at_s = expires_at_s
         self._now_s = now_s
@@ -107,12 +107,12 @@ class NodeHealth:
         self._probes: dict[Address, Probe] = {}
         self._probe_index = 0
         self._next_s: dict[str, float] = {}  # problem category -> time of its next log message
-        self._have_ended = False
+        self._certificates_expired = False
         self._logged: set[str] = set()
 
     def problems(self) -> tuple[HealthProblem, ...]:
         """Return the node's current problems."""
-        count = self._headcount.count()
+        count = self._node_counter.count()
         missing = self._list_missing(count)
         texts = {
             "ring": self._check_loops() or self._why_cut_off(),
@@ -138,15 +138,15 @@ class NodeHealth:
         self._probe_missing_nodes()
         now_s = self._now_s()
         problems = self.problems()
-        if (expired := have_expired(self._expires_at_s())) and not self._have_ended:
+        if (expired := have_expired(self._expires_at_s())) and not self._certificates_expired:
             # So far, only the upcoming expiry was logged. Treat the expiry as a new problem.
             self._next_s.pop("certificates", None)
-        self._have_ended = expired
+        self._certificates_expired = expired
         for problem in problems:
             if now_s >= self._next_s.setdefault(problem.word, now_s + LOG_AFTER_S):
                 self._next_s[problem.word] = now_s + LOG_AGAIN_S
                 self._logged.add(problem.word)
-                hint = f". To do: {advise(problem.word)}" if problem.word in ADVICE else ""
+                hint = f". To do: {advise(problem.word)}" if problem.word in HINTS else ""
                 log.warning("problem with %s: %s%s", problem.word, problem.text, hint)
         for word in self._next_s.keys() - {problem.word for problem in problems}:
             del self._next_s[word]
@@ -166,7 +166,7 @@ class NodeHealth:
 
     def _probe_missing_nodes(self) -> None:
         """Probe a few missing nodes, because one that is still running needs a different fix."""
-        count = self._headcount.count()
+        count = self._node_counter.count()
         missing = [address for address in count.missing if address not in count.addresses]
         probes = {address: self._probes.get(address, Probe()) for address in missing}
         for _ in missing[:PROBES_MAX]:

@@ -19,7 +19,7 @@ from map_reduce.messages.identifiers import Address
 
 log = logging.getLogger(__name__)
 
-NAME_S_MAX = 60.0
+NAME_WAIT_S_MAX = 60.0
 """How long to wait for a host name to become resolvable.
 
 A new container's name can take seconds to appear, and failed lookups are cached for 30 seconds.
@@ -92,10 +92,10 @@ def await_name(
     """Wait until at least one of the host names can be resolved.
 
     Raises:
-        ConfigError: none of the names could be resolved within ``NAME_S_MAX``.
+        ConfigError: none of the names could be resolved within ``NAME_WAIT_S_MAX``.
     """
     names = list(hosts)
-    until_s = now_s() + NAME_S_MAX
+    until_s = now_s() + NAME_WAIT_S_MAX
     for tries in itertools.count(1):
         problems = []
         for name in names:
@@ -108,10 +108,10 @@ def await_name(
         summary = "; ".join(problems)
         if now_s() >= until_s:
             raise ConfigError(
-                f"{summary}, even after {NAME_S_MAX:g} s; correct the name, or use an address"
+                f"{summary}, even after {NAME_WAIT_S_MAX:g} s; correct the name, or use an address"
             )
         if tries == 1:
-            log.warning("%s; trying again for up to %g s", summary, NAME_S_MAX)
+            log.warning("%s; trying again for up to %g s", summary, NAME_WAIT_S_MAX)
         wait_s(NAME_RETRY_S)
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
-from map_reduce.dht.transport.batching import answer_each
+from map_reduce.dht.transport.batching import handle_each
 from map_reduce.messages import (
     AdoptJob,
     Answer,
@@ -30,7 +30,7 @@ from map_reduce.messages import (
     SubmitJob,
     WatchJobs,
 )
-from map_reduce.messages.timeouts import INQUIRE_S
+from map_reduce.messages.timeouts import MASTER_LOOKUP_INTERVAL_S
 from map_reduce.scheduling.effects import Steps, as_steps
 from map_reduce.scheduling.master.master import reported_job_id
 from map_reduce.scheduling.master.registry import MasterRegistry
@@ -44,7 +44,7 @@ In the simulators, a handler that uses the disk instead returns a procedure, whi
 time.
 """
 
-SIGNS_OF_LIFE_INTERVAL_S = 0.25
+HEARTBEAT_INTERVAL_S = 0.25
 
 
 class PeriodicWork(NamedTuple):
@@ -79,7 +79,7 @@ class JobHandlers(NamedTuple):
             CancelJob: lambda m: masters.cancel(m.job_id, m.by or user_name()),
             ReleaseJob: masters.release,
             MarkFetched: masters.watcher.mark_fetched,
-            ReportAttempts: lambda m: answer_each(m.reports, receive),
+            ReportAttempts: lambda m: handle_each(m.reports, receive),
             AttemptsRunning: receive,
             OrderAttempts: attempts.handle_orders,
             WatchJobs: masters.watched,
@@ -98,12 +98,14 @@ class JobHandlers(NamedTuple):
         """Return the periodic work for jobs, by name."""
         masters, watcher = self.masters, self.masters.watcher
         rounds = {
-            "signs": PeriodicWork(self._housekeeping, lambda: SIGNS_OF_LIFE_INTERVAL_S),
+            "signs": PeriodicWork(self._housekeeping, lambda: HEARTBEAT_INTERVAL_S),
             "watch": PeriodicWork(partial(as_steps, watcher.step), lambda: watcher.pause_s),
             "ticks": PeriodicWork(partial(as_steps, masters.tick), lambda: masters.tick_s),
         }
         if self.attempts.has_restored_jobs:
-            rounds["restored"] = PeriodicWork(self.attempts.look_after_restored, lambda: INQUIRE_S)
+            rounds["restored"] = PeriodicWork(
+                self.attempts.verify_restored_jobs, lambda: MASTER_LOOKUP_INTERVAL_S
+            )
         return rounds
 
     def _housekeeping(self) -> Steps[None]:

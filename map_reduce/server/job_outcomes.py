@@ -12,7 +12,7 @@ from map_reduce.scheduling.history.store import History
 log = logging.getLogger(__name__)
 
 
-def record_unreported_end(history: History, own: LocalReplica, job_id: str) -> None:
+def record_unreported_outcome(history: History, own: LocalReplica, job_id: str) -> None:
     """Copy a job's outcome from its record to the history, before the record is deleted.
 
     This is needed because the master may have died before it reported the outcome.

@@ -24,7 +24,7 @@ from map_reduce.util import hints
 
 log = logging.getLogger(__name__)
 
-OTHERS_ASKED_MAX = 3
+REJOIN_PEERS_MAX = 3
 """Maximum number of former peers that a restarted node tries to rejoin, for one second each."""
 
 START_S_MAX = 3.0
@@ -35,7 +35,7 @@ class RingJoiner:
     """Joins, rejoins or creates a ring, and sets the node's cluster id.
 
     Args:
-        answer_requests: starts serving the node's port. It is called once the cluster id is known.
+        start_serving: starts serving the node's port. It is called once the cluster id is known.
     """
 
     def __init__(
@@ -44,13 +44,13 @@ class RingJoiner:
         peers: Peers,
         cluster: ClusterConfig,
         config: NodeConfig,
-        answer_requests: Callable[[], None],
+        start_serving: Callable[[], None],
     ) -> None:
         self._ring = ring
         self._peers = peers
         self._cluster = cluster
         self._config = config
-        self._answer_requests = answer_requests
+        self._start_serving = start_serving
         self._address = peers.member.address
 
     def enter(self, seeds: Sequence[Address], last: LastRing, *, found: bool) -> None:
@@ -77,7 +77,7 @@ class RingJoiner:
 
     def _rejoin(self, last: LastRing) -> bool:
         """Try to rejoin the node's previous ring, and return whether that succeeded."""
-        for address in last.others(self._address, self._config.cluster_id)[:OTHERS_ASKED_MAX]:
+        for address in last.others(self._address, self._config.cluster_id)[:REJOIN_PEERS_MAX]:
             try:
                 remote = self._peers.request(address, GetCluster(), Cluster, timeout_s=1.0)
                 if remote.cluster_id == last.cluster_id:
@@ -91,7 +91,7 @@ class RingJoiner:
         """Create a ring. If one of the ``seeds`` also creates one, the two rings merge."""
         self._peers.cluster_id = self._config.cluster_id or cluster_id or uuid.uuid4().hex
         self._ring.create(seeds)
-        self._answer_requests()
+        self._start_serving()
 
     def _join(self, seeds: Sequence[Address], start_s_max: float = 0.0) -> None:
         self._peers.cluster_id = self._fetch_cluster_id(seeds, start_s_max)
@@ -100,7 +100,7 @@ class RingJoiner:
                 f"the cluster of {' and '.join(map(str, seeds))} is {self._peers.cluster_id}, "
                 f"but MR_CLUSTER_ID of this node is {self._config.cluster_id}"
             )
-        self._answer_requests()
+        self._start_serving()
         self._ring.join(seeds)
 
     def _fetch_cluster_id(self, seeds: Sequence[Address], start_s_max: float) -> str:

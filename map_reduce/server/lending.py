@@ -21,8 +21,8 @@ from map_reduce.util.scratch import ScratchFolder
 from map_reduce.util.user_folders import history_folder
 
 if TYPE_CHECKING:
-    from map_reduce.cache.call_results.reader import AnswerReader
-    from map_reduce.cache.call_results.writer import AnswerWriter
+    from map_reduce.cache.call_results.reader import CallResultReader
+    from map_reduce.cache.call_results.writer import CallResultWriter
     from map_reduce.cache.store import CacheStore
 
 
@@ -65,24 +65,24 @@ def open_lending(
     printed = PrintedLines()
     done = WorkCounter()
 
-    def note_end(job: PastJob, notifies_others: bool) -> None:
+    def record_end(job: PastJob, notifies_others: bool) -> None:
         line = history.note(job)
         done.job_ended(job.progress.phase)
         if ring is not None and notifies_others:
             ring.announce(job.job_id, line)
 
-    def open_writer(job_id: str, calls: CallWork) -> AnswerWriter:
+    def open_writer(job_id: str, calls: CallWork) -> CallResultWriter:
         # Import the cache modules lazily, because few loops use the cache.
-        from map_reduce.cache.call_results.writer import AnswerWriter
+        from map_reduce.cache.call_results.writer import CallResultWriter
         from map_reduce.cache.store import EntryOwner
 
         owner = EntryOwner(job_id, calls.label)
-        return AnswerWriter(get_cache(), calls.limits.cache_key, owner, workers.scratch.path)
+        return CallResultWriter(get_cache(), calls.limits.cache_key, owner, workers.scratch.path)
 
-    def open_reader(key: str) -> AnswerReader:
-        from map_reduce.cache.call_results.reader import AnswerReader
+    def open_reader(key: str) -> CallResultReader:
+        from map_reduce.cache.call_results.reader import CallResultReader
 
-        return AnswerReader(get_cache(), key)
+        return CallResultReader(get_cache(), key)
 
     # Calling str() returns "", so an embedded node never rejects data.
     refusal = str if ring is None else ring.refusal
@@ -91,7 +91,7 @@ def open_lending(
         refusal,
         printed.add,
         done.attempt_ended,
-        note_end,
+        record_end,
         open_writer,
         open_reader,
         None if ring is None else ring.take_kept,

@@ -40,7 +40,7 @@ FRESH_S = 1.0
 REFRESH_S_MAX = 5.0
 """How long a client waits for a new snapshot.
 
-This must exceed the timeout of the node's request to itself (``timeouts.ITSELF_S_MAX``).
+This must exceed the timeout of the node's request to itself (``timeouts.SELF_REQUEST_TIMEOUT_S``).
 """
 
 REQUESTS_MAX = 16

@@ -40,7 +40,7 @@ from map_reduce.dht.blocks.writer import BlockWriter
 from map_reduce.dht.records.paxos import FORGET_INTERVAL_S
 from map_reduce.dht.transport import Transport
 from map_reduce.dht.transport.clock import MonotonicClock
-from map_reduce.dht.transport.deadlines import LoadAllowance
+from map_reduce.dht.transport.deadlines import LoadExtension
 from map_reduce.dht.transport.peers import perform
 from map_reduce.dht.transport.threads import LoopTask, PeriodicThread
 from map_reduce.errors import ClusterError
@@ -74,7 +74,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.nodes import Usage
-from map_reduce.messages.timeouts import ITSELF_S_MAX
+from map_reduce.messages.timeouts import SELF_REQUEST_TIMEOUT_S
 from map_reduce.scheduling.effects import Steps
 from map_reduce.scheduling.master.change_notifier import ChangeListeners
 from map_reduce.scheduling.runner.peer_limits import ShuffleLinks
@@ -82,7 +82,7 @@ from map_reduce.scheduling.runner.shuffle_service import shuffle_handlers
 from map_reduce.server.components import NodeBase, build_parts
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.handlers import block_handlers, record_handlers
-from map_reduce.server.job_handlers import SIGNS_OF_LIFE_INTERVAL_S, RequestTable
+from map_reduce.server.job_handlers import HEARTBEAT_INTERVAL_S, RequestTable
 from map_reduce.server.lending import LendingParts
 from map_reduce.server.loop_handlers import with_loops
 from map_reduce.server.stores import resolve_data_folder
@@ -149,7 +149,7 @@ class Node:
         self.changes = ChangeListeners() if lending is None else lending.changes
         self._clock = MonotonicClock()
         self._started_s = self._clock.now_s()
-        self._lateness = LoadAllowance(self._clock)
+        self._lateness = LoadExtension(self._clock)
         self._load = LoadMeter()
         self._transport = transport
         # Cleanup callbacks run in reverse order, and all of them run even if one fails.
@@ -163,7 +163,7 @@ class Node:
         self._loops: list[PeriodicThread] = []
         # These threads sleep while the node has no jobs.
         self._job_loops: Sequence[PeriodicThread] = ()
-        self._answers_requests = False
+        self._is_serving = False
         # Only clients in other processes use long polls.
         self._holds: LongPolls | None = None
         links = ShuffleLinks()
@@ -197,7 +197,7 @@ class Node:
             self._writer = BlockWriter(
                 parts.local.store, self.repair.refuses, self.repair.deletions, parts.local.kept
             )
-            self._answers = self._answer_table()
+            self._answers = self._build_handlers()
             self._start(join, found)
             # On shutdown, stop the calls first, while their results can still be stored.
             self._closers.callback(self.stop_calls)
@@ -237,7 +237,7 @@ class Node:
         )
         services = self._parts.repair.services
         joiner = RingJoiner(
-            services.ring, self.peers, self.cluster, self.config, self._answer_requests
+            services.ring, self.peers, self.cluster, self.config, self._start_serving
         )
         joiner.enter(join, services.node_counter.last, found=found)
         self._closers.callback(services.ring.leave)
@@ -301,14 +301,14 @@ class Node:
 
     def _start_standalone(self) -> None:
         self.peers.cluster_id = self.config.cluster_id or uuid.uuid4().hex
-        self._answer_requests()
-        records = self._parts.repair.lone_records
+        self._start_serving()
+        records = self._parts.repair.standalone_records
         assert records is not None
         forget = records.step, lambda: FORGET_INTERVAL_S
         tasks = *self._job_tasks().values(), forget
         # Without other nodes, none of these tasks can block, so one thread runs them all. It starts
         # after a delay, because a busy thread would slow down the script.
-        rounds = PeriodicThread("map-reduce-rounds", *tasks, after_s=SIGNS_OF_LIFE_INTERVAL_S)
+        rounds = PeriodicThread("map-reduce-rounds", *tasks, after_s=HEARTBEAT_INTERVAL_S)
         rounds.start()
         self._closers.callback(rounds.close)
 
@@ -319,12 +319,12 @@ class Node:
         rounds = self._parts.jobs.rounds().items()
         return {name: (partial(step, steps), pause_s) for name, (steps, pause_s) in rounds}
 
-    def _answer_requests(self) -> None:
+    def _start_serving(self) -> None:
         # This can be called twice, if a node fails to join a ring and then creates its own.
-        if not self._answers_requests:
+        if not self._is_serving:
             to_hold = None if self._holds is None else self._holds.to_hold
             self._transport.serve(self.handle, to_hold)
-            self._answers_requests = True
+            self._is_serving = True
 
     def close(self) -> None:
         """Leave the ring, and shut down all components in the reverse order of their startup."""
@@ -358,7 +358,7 @@ class Node:
             self._wake_job_loops()
         return reply if reply is not None else No(f"{type(body).__name__} is not a request")
 
-    def _answer_table(self) -> RequestTable:
+    def _build_handlers(self) -> RequestTable:
         return {
             **with_loops(self._parts.jobs.answers(), self._lender, self.peers.member),
             **block_handlers(
@@ -459,7 +459,7 @@ class Node:
         me = identifier_bytes(self.peers.member.identifier)
         request = Request(self.peers.cluster_id, None, FindSuccessor(me))
         try:
-            route = self._transport.call(self.address, request, ITSELF_S_MAX)
+            route = self._transport.call(self.address, request, SELF_REQUEST_TIMEOUT_S)
             owns_position = isinstance(route, Route) and route.owns
         except ClusterError:
             if not have_expired(self._expires_at_s()):

@@ -60,7 +60,7 @@ class ScriptNode:
             )
             closers.callback(self.lending.history.close)
             closers.callback(self._close_node)
-            self._loop_answers = self.lending.lender.answers()
+            self._loop_handlers = self.lending.lender.answers()
             # With a data folder, create the full node now, because there may be jobs to resume.
             self.cluster_id = (
                 self.whole.peers.cluster_id if config.data_folder else config.cluster_id
@@ -87,7 +87,7 @@ class ScriptNode:
 
     def handle(self, request: Request) -> Message:
         """Handle a request like :meth:`Node.handle`. Loop requests do not create the full node."""
-        if (handler := self._loop_answers.get(type(request.body))) is not None:
+        if (handler := self._loop_handlers.get(type(request.body))) is not None:
             return handler(request.body)
         return (self._node or self.whole).handle(request)
 

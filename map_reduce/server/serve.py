@@ -40,7 +40,7 @@ log = logging.getLogger(__name__)
 
 END_S_MAX = 6.0
 
-LOGGERS_OF_LOSSES = (
+LOSS_LOGGERS = (
     *("workers.pool", "jobs.master", "jobs.executor.reporter"),
     *("records.repair", "blocks.repair", "server.health", "server.job_outcomes"),
 )
@@ -155,7 +155,7 @@ def serve(
         while not stop.wait(SIGNAL_CHECK_S):
             allocator.trim_if_due(time.monotonic())
         if own_origin() == "slurm":
-            for name in LOGGERS_OF_LOSSES:
+            for name in LOSS_LOGGERS:
                 logging.getLogger(f"map_reduce.{name}").setLevel(logging.ERROR)
         exit_within(stop_s_max(config))
 

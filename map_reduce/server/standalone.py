@@ -124,13 +124,13 @@ class StandaloneRecords:
     def __init__(self, own: LocalReplica, config: NodeConfig) -> None:
         self._own = own
         self._names_max = config.deleted_jobs_max
-        self._has_begun = False
+        self._has_started = False
 
     def step(self) -> None:
         """Purge expired records. The first call does nothing, because none can have expired yet."""
-        if self._has_begun:
+        if self._has_started:
             # Import this lazily, because short scripts exit before they need it.
             from map_reduce.dht.records.repair import forget_expired_names
 
             forget_expired_names(self._own, self._names_max)
-        self._has_begun = True
+        self._has_started = True

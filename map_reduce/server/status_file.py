@@ -36,7 +36,7 @@ from map_reduce.messages import (
     WrittenLine,
 )
 from map_reduce.messages.base import NOT_DECODABLE, msgpack_decoder
-from map_reduce.messages.timeouts import SHOWN_S_MAX
+from map_reduce.messages.timeouts import STATUS_STALE_S
 from map_reduce.scheduling.runner.task_output import PrintedLines
 from map_reduce.system.files import replace_file
 from map_reduce.system.names import host_name
@@ -187,12 +187,12 @@ class StatusFileWriter:
         return now_s - self._seen_s < VIEWER_VALID_S
 
     def _collect(self, *, ended: bool) -> ScriptJobs:
-        node = self._ask(GetNode())
+        node = self._request(GetNode())
         assert isinstance(node, NodeStatus)
         jobs = []
         for line in node.jobs[-JOBS_MAX:]:
-            status = self._ask(GetJob(line.job_id, tally=True))
-            tasks = self._ask(GetTasks(line.job_id))
+            status = self._request(GetJob(line.job_id, tally=True))
+            tasks = self._request(GetTasks(line.job_id))
             if isinstance(status, JobStatus):
                 status = msgspec.structs.replace(status, parts=())
                 jobs.append(ReportedJob(status, tasks if isinstance(tasks, JobTasks) else None))
@@ -212,7 +212,7 @@ class StatusFileWriter:
                 lines.append(msgspec.structs.replace(line, text=text))
             yield JobPrints(job_id, tuple(reversed(lines)), count - len(lines))
 
-    def _ask(self, message: Message) -> Message:
+    def _request(self, message: Message) -> Message:
         return self._handle(Request("", None, message))
 
 
@@ -270,7 +270,7 @@ def read_status_files(folder: Path) -> Iterator[ScriptJobs]:
         if path.name == VIEWER_FILE or path.name.startswith("."):
             continue
         try:
-            if now_s - path.stat().st_mtime > SHOWN_S_MAX:
+            if now_s - path.stat().st_mtime > STATUS_STALE_S:
                 # Delete the stale file. If its script is still running, it will write a new one.
                 path.unlink(missing_ok=True)
                 continue

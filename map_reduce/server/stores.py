@@ -22,7 +22,7 @@ from map_reduce.util.data_folder import choose_data_folder, make_private
 from map_reduce.util.scratch import ScratchFolder
 
 if TYPE_CHECKING:
-    from map_reduce.dht.blocks.upload_cache import KeptParts
+    from map_reduce.dht.blocks.upload_cache import UploadCache
     from map_reduce.scheduling.runner.restart_state import RestoredJobs
 
 
@@ -53,11 +53,13 @@ def open_blocks(config: NodeConfig, scratch: ScratchFolder, *, alone: bool) -> B
     return TieredBlockStore(disk, memory_bytes_max=config.memory_blocks_mb_max << 20)
 
 
-def open_kept_parts(folder: Path, room: DiskSpaceMonitor, now_s: Callable[[], float]) -> KeptParts:
+def open_kept_parts(
+    folder: Path, room: DiskSpaceMonitor, now_s: Callable[[], float]
+) -> UploadCache:
     """Open the cache for scripts' uploads. ``folder`` is on the same disk as the node's blocks."""
-    from map_reduce.dht.blocks.upload_cache import KeptParts
+    from map_reduce.dht.blocks.upload_cache import UploadCache
 
-    kept = KeptParts(DiskBlockStore(folder / KEPT, temporary=True), room.spare_bytes, now_s)
+    kept = UploadCache(DiskBlockStore(folder / KEPT, temporary=True), room.spare_bytes, now_s)
     room.make_room = kept.make_room
     return kept
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.shipping.installed_imports import list_packages_of_script
-from map_reduce.system import refuse_on_windows
+from map_reduce.system import reject_on_windows
 from map_reduce.system.machine import find_gpus
 from map_reduce.util.data_folder import make_private
 from map_reduce.util.scratch import ScratchFolder
@@ -149,9 +149,9 @@ def _launch_settings(
         scratch.on_restore = partial(user.share, (scratch.path, workers), readable)
         scratch.on_restore()
     if config.worker_file_mb_max != DEFAULT_LIMITS.file_mb_max:
-        refuse_on_windows("worker_file_mb_max (MR_WORKER_FILE_MB_MAX)")
+        reject_on_windows("worker_file_mb_max (MR_WORKER_FILE_MB_MAX)")
     if config.worker_open_files_max != DEFAULT_LIMITS.open_files_max:
-        refuse_on_windows("worker_open_files_max (MR_WORKER_OPEN_FILES_MAX)")
+        reject_on_windows("worker_open_files_max (MR_WORKER_OPEN_FILES_MAX)")
     open_files_max = config.worker_open_files_max
     if alone and open_files_max == DEFAULT_LIMITS.open_files_max:
         open_files_max = 0

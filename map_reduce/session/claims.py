@@ -16,7 +16,7 @@ from map_reduce.errors import ClusterError
 from map_reduce.messages import CLAIM_PREFIX, AttendParts, Ping
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX
-from map_reduce.session.heartbeat import ATTEND_S, SEND_S_MAX
+from map_reduce.session.heartbeat import LIVENESS_RENEW_S, SEND_S_MAX
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ class Claim:
         """Send the claim request, unless a recent one is still open on a responsive node."""
         self.is_active = True
         address = min((member.address for member in members), key=self._peers.is_silent)
-        is_recent = time.monotonic() - self._posted_s < ATTEND_S
+        is_recent = time.monotonic() - self._posted_s < LIVENESS_RENEW_S
         if (posted := self._posted) is not None and posted.peer == address and is_recent:
             return
         try:

@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from map_reduce._version import PYTHON
 from map_reduce.dht.transport import Ask, Posted, Transport
 from map_reduce.dht.transport.clock import MonotonicClock
-from map_reduce.dht.transport.deadlines import ResponseTimeAllowance
+from map_reduce.dht.transport.deadlines import ResponseTimeExtension
 from map_reduce.dht.transport.peers import Peers, perform
-from map_reduce.dht.transport.threads import map_at_once
+from map_reduce.dht.transport.threads import map_concurrently
 from map_reduce.errors import (
     ClusterError,
     ConfigError,
@@ -47,7 +47,7 @@ from map_reduce.messages.identifiers import Address, Identifier, Member, distanc
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S, SLOW_S_MAX
 from map_reduce.server.configs import ClusterConfig
 from map_reduce.session.waiter import ChangeWaiter
-from map_reduce.system import refuse_on_windows, require_module
+from map_reduce.system import reject_on_windows, require_module
 
 # Importing these modules at run time would double what a cluster's client has to import.
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ CAPACITY_VALID_S = 1.0
 Small jobs often run back to back, and querying every node takes longer than submitting a job.
 """
 
-FOLLOW_S_MIN, FOLLOW_S_MAX = 1.0, 60.0
+MEMBERS_REFRESH_S_MIN, MEMBERS_REFRESH_S_MAX = 1.0, 60.0
 """Maximum age of the member list while a client waits for a job.
 
 The first limit applies if the list has fewer than ``FEW_MEMBERS`` members, and the second
@@ -88,7 +88,7 @@ otherwise.
 FEW_MEMBERS = 3
 """Ring size below which the member list is refreshed often, since all known members could leave."""
 
-PATIENCE_S = 5.0
+UNRESPONSIVE_AFTER_S = 5.0
 """How long a node can take to respond before it is reported to the user as unresponsive."""
 
 LATE_READ_S = 0.05
@@ -156,22 +156,22 @@ class Session:
         """False for the command line and mrjob, whose users cannot pass ``Options``."""
         # Findings about input files that have not been reported yet. They are added to the next
         # notice.
-        self.untold_findings: dict[str, str] = {}
+        self.unreported_findings: dict[str, str] = {}
         self.notices: set[str] = set()
         """The notices about files and problems shown so far. None are shown if ``is_quiet``."""
         self.plain_loops: set[str] = set()
         """The ids of the loops whose printed lines are treated as the script's own output."""
-        self._has_told_of_slow_nodes = False
+        self._has_warned_of_slow_nodes = False
         self.certificate_name = ""
         """The name in this client's certificate, if it has one."""
         self.cluster_id = cluster_id
         self.cluster = cluster
         self._entries = tuple(entries)
         self.last_members: tuple[Member, ...] = ()
-        self._walked_s = self._walk_holds_until_s = self._walk_failed_s = -math.inf
-        self._walk_problem = ""
-        self._walking = threading.Lock()
-        self.ill_nodes: dict[Member, NodeStatus] = {}
+        self._surveyed_s = self._survey_expires_s = self._survey_failed_s = -math.inf
+        self._survey_error = ""
+        self._survey_lock = threading.Lock()
+        self.unhealthy_nodes: dict[Member, NodeStatus] = {}
         """The nodes that reported problems in the most recent capacity query."""
         self.dead_nodes: dict[Member, ClusterError] = {}
         """The members that refused the connection in the latest capacity query, with the error.
@@ -179,7 +179,7 @@ class Session:
         Slow members are not included, because they might just be busy.
         """
         self._capacity: tuple[int, dict[Member, float]] = 0, {}
-        self._capacity_holds_until_s = -math.inf
+        self._capacity_expires_s = -math.inf
         # The ExitStack runs each closer exactly once, even if another closer fails.
         self._closers = ExitStack()
         for closer in closers:
@@ -231,15 +231,15 @@ class Session:
 
     @property
     def has_recent_members(self) -> bool:
-        return time.monotonic() < self._walked_s + RECENT_S
+        return time.monotonic() < self._surveyed_s + RECENT_S
 
     @property
-    def patient_peers(self) -> Peers:
+    def long_timeout_peers(self) -> Peers:
         """Peers with a longer timeout, so that reports do not show a busy node as unresponsive.
 
         A node of another cluster at a former member's address does count as unresponsive.
         """
-        timeout_s = max(PATIENCE_S, self.peers.timeout_s)
+        timeout_s = max(UNRESPONSIVE_AFTER_S, self.peers.timeout_s)
         return self.peers.for_cluster(self.cluster_id).with_timeout(timeout_s)
 
     @property
@@ -348,19 +348,19 @@ class Session:
         warned.
         """
         now_s = time.monotonic()
-        seen_s = max(self.peers.overdue_at_s, self.peers.slow_answer_at_s)
+        seen_s = max(self.peers.overdue_at_s, self.peers.slow_reply_at_s)
         are_slow = seen_s > max(start_s, now_s - CLUSTER_SILENT_S)
         if not are_slow or now_s - start_s >= SLOW_S_MAX:
             return False
-        if now_s - start_s > PATIENCE_S:
-            self.tell_of_slow_nodes()
+        if now_s - start_s > UNRESPONSIVE_AFTER_S:
+            self.warn_of_slow_nodes()
         return True
 
-    def tell_of_slow_nodes(self, warn: Callable[[str], None] = log.warning) -> None:
+    def warn_of_slow_nodes(self, warn: Callable[[str], None] = log.warning) -> None:
         """Warn the user, once per session, that the script is waiting for slow nodes."""
         with self._lock:
-            already_warned = self._has_told_of_slow_nodes
-            self._has_told_of_slow_nodes = True
+            already_warned = self._has_warned_of_slow_nodes
+            self._has_warned_of_slow_nodes = True
         if not already_warned:
             # The local end of an ssh tunnel accepts connections even if the remote host is down.
             off = " Through ssh, a machine that is off looks the same." if self.is_tunnelled else ""
@@ -397,7 +397,7 @@ class Session:
 
     def listed_members(self) -> tuple[Member, ...]:
         """Return the members from a cached list, which can be a second old. Raises Unreachable."""
-        is_valid = time.monotonic() < self._walked_s + CAPACITY_VALID_S
+        is_valid = time.monotonic() < self._surveyed_s + CAPACITY_VALID_S
         return self.last_members if is_valid else self.recent_members()
 
     def members(self) -> tuple[Member, ...]:
@@ -422,12 +422,12 @@ class Session:
         # Surveying a small ring queries its first and last members, so query both concurrently.
         entries = self._entries
         ends = (entries[0], entries[-1]) if 1 < len(entries) <= self.cluster.successors else ()
-        replies = dict(zip(ends, map_at_once(try_request, ends), strict=True))
+        replies = dict(zip(ends, map_concurrently(try_request, ends), strict=True))
         members = perform(survey(entries), execute)
         self._entries = tuple(member.address for member in members)
         self.last_members = members
-        self._walked_s = time.monotonic()
-        self._walk_holds_until_s = self._walked_s + MEMBERS_VALID_S * len(members)
+        self._surveyed_s = time.monotonic()
+        self._survey_expires_s = self._surveyed_s + MEMBERS_VALID_S * len(members)
         return members
 
     def recent_members(self) -> tuple[Member, ...]:
@@ -437,16 +437,16 @@ class Session:
         """
         asked_s = time.monotonic()
         # Concurrent callers wait here, and share the result or error of one survey.
-        with self._walking:
-            if time.monotonic() < self._walk_holds_until_s:
+        with self._survey_lock:
+            if time.monotonic() < self._survey_expires_s:
                 return self.last_members
-            if asked_s < self._walk_failed_s:
-                raise Unreachable(self._walk_problem)
+            if asked_s < self._survey_failed_s:
+                raise Unreachable(self._survey_error)
             try:
                 return self.members()
             except Unreachable as error:
-                self._walk_failed_s = time.monotonic()
-                self._walk_problem = str(error)
+                self._survey_failed_s = time.monotonic()
+                self._survey_error = str(error)
                 raise
 
     def hold_s_max(self, waited_s: float) -> float:
@@ -455,7 +455,7 @@ class Session:
         After the poll, the client should call :meth:`follow_members`, as a new ring grows within
         seconds.
         """
-        return max(FOLLOW_S_MIN, waited_s) if self._knows_few_members() else math.inf
+        return max(MEMBERS_REFRESH_S_MIN, waited_s) if self._knows_few_members() else math.inf
 
     def follow_members(self) -> None:
         """Refresh the member list if it is stale.
@@ -463,15 +463,17 @@ class Session:
         Otherwise, all nodes that a waiting client knows could leave, while its job continues on
         other nodes.
         """
-        age_s = time.monotonic() - self._walked_s
-        is_old = age_s > (FOLLOW_S_MIN if self._knows_few_members() else FOLLOW_S_MAX)
-        if self._node is None and is_old and self._walking.acquire(blocking=False):
+        age_s = time.monotonic() - self._surveyed_s
+        is_old = age_s > (
+            MEMBERS_REFRESH_S_MIN if self._knows_few_members() else MEMBERS_REFRESH_S_MAX
+        )
+        if self._node is None and is_old and self._survey_lock.acquire(blocking=False):
             try:
                 # If the cluster really is unreachable, the caller's next request will report that.
                 with suppress(Unreachable):
                     self.members()
             finally:
-                self._walking.release()
+                self._survey_lock.release()
 
     def _knows_few_members(self) -> bool:
         return len(self.last_members) < FEW_MEMBERS
@@ -485,7 +487,7 @@ class Session:
 
         Both values can be a second old.
         """
-        if time.monotonic() >= self._capacity_holds_until_s:
+        if time.monotonic() >= self._capacity_expires_s:
             self._renew_capacity()
         return self._capacity
 
@@ -494,28 +496,28 @@ class Session:
         known = self.last_members
         renew = partial(self.with_retries, self.members)
         if self.is_embedded or not known:
-            self.ask_nodes(renew())
+            self.query_capacities(renew())
             return
         # Reading the outstanding responses frees their connections for reuse.
         self._read_posted()
-        calls: list[Callable[[], object]] = [renew, partial(self.ask_nodes, known)]
+        calls: list[Callable[[], object]] = [renew, partial(self.query_capacities, known)]
         try:
-            map_at_once(lambda call: call(), calls)
+            map_concurrently(lambda call: call(), calls)
         except BaseException:
-            self._capacity_holds_until_s = -math.inf
+            self._capacity_expires_s = -math.inf
             raise
         # During an outage, no node has responded, because only the survey retries until it is over.
         _, answered = self._capacity
         if not answered or {*self.last_members} != {*known}:
-            self.ask_nodes(self.last_members)
+            self.query_capacities(self.last_members)
 
-    def ask_nodes(self, members: Sequence[Member]) -> None:
+    def query_capacities(self, members: Sequence[Member]) -> None:
         """Query the members for their capacity and problems, and cache the results."""
         slots = 0
         stored_bytes: dict[Member, float] = {}
         unhealthy: dict[Member, NodeStatus] = {}
         dead: dict[Member, ClusterError] = {}
-        for member, node in zip(members, map_at_once(self.ask_status, members), strict=True):
+        for member, node in zip(members, map_concurrently(self.query_status, members), strict=True):
             if isinstance(node, ClusterError):
                 log.info("node %s did not report its slots: %s", member, node)
                 if isinstance(node, NotListening | NotTrusted):
@@ -531,11 +533,11 @@ class Session:
             max(1, slots),
             {member: size / copies for member, size in stored_bytes.items()},
         )
-        self._capacity_holds_until_s = time.monotonic() + CAPACITY_VALID_S
-        self.ill_nodes = unhealthy
+        self._capacity_expires_s = time.monotonic() + CAPACITY_VALID_S
+        self.unhealthy_nodes = unhealthy
         self.dead_nodes = dead
 
-    def ask_status(self, member: Member) -> NodeStatus | ClusterError:
+    def query_status(self, member: Member) -> NodeStatus | ClusterError:
         """Return a node's status, or the error if the request fails."""
         try:
             return self.peers.request(member.address, GetNode(), NodeStatus)
@@ -711,7 +713,7 @@ def connect_to_location(
         NoNodeError: see :func:`connect`.
         ConfigError: the certificates cannot be used.
     """
-    refuse_on_windows(f"the cluster at {location.addresses[0]} ({location.source})")
+    reject_on_windows(f"the cluster at {location.addresses[0]} ({location.source})")
     require_module("ssl", "a cluster")
     from map_reduce.dht.transport.credentials import Certificates
     from map_reduce.dht.transport.pyro import PyroTransport
@@ -752,7 +754,7 @@ def connect_to_location(
     return session
 
 
-def _advise_upgrade(protocol: int, addresses: Sequence[Address]) -> str:
+def _upgrade_hint(protocol: int, addresses: Sequence[Address]) -> str:
     """Return a hint on upgrading the client or the nodes, whichever has the older protocol."""
     from map_reduce.dht.transport.protocol_version import PROTOCOL_NUMBER
     from map_reduce.server.discovery import find_origin
@@ -777,14 +779,14 @@ def connect(
     """
     defaults = ClusterConfig()
     timeout_s = defaults.request_timeout_s
-    peers = Peers(transport, timeout_s=timeout_s, deadlines=ResponseTimeAllowance(timeout_s))
+    peers = Peers(transport, timeout_s=timeout_s, deadlines=ResponseTimeExtension(timeout_s))
     try:
         from map_reduce.server.contact import contact_cluster
 
         address, reply = contact_cluster(peers, addresses, silent_s_max=silent_s_max)
     except NoNodeError as error:
         if error.other_protocol:
-            error.args = (f"{error}. {_advise_upgrade(error.other_protocol, addresses)}",)
+            error.args = (f"{error}. {_upgrade_hint(error.other_protocol, addresses)}",)
         # The message already explains the fix, and a hint to start the node would be misleading.
         if error.untrusted:
             raise

@@ -40,7 +40,7 @@ def run_in_foreground(nodes: int, first_port: int, slots: int | None) -> int:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda *_: stop.set())
     path = cluster_file_path()
-    refuse_second_cluster(path)
+    check_no_cluster_running(path)
     make_cluster_folder(path)
     with LocalCluster(nodes, first_port=first_port, slots=slots) as cluster:
         content = cluster.cluster_file()
@@ -72,7 +72,7 @@ def run_detached(nodes: int, first_port: int, slots: int | None) -> int:
         NoNodeError: the ring did not start. The message includes the path of the log.
     """
     path = cluster_file_path()
-    refuse_second_cluster(path)
+    check_no_cluster_running(path)
     make_cluster_folder(path)
     log_path = path.with_suffix(".log")
     command = [*program_command(), "cluster", "--nodes", str(nodes)]
@@ -101,7 +101,7 @@ def run_detached(nodes: int, first_port: int, slots: int | None) -> int:
     return 0
 
 
-def refuse_second_cluster(path: Path) -> None:
+def check_no_cluster_running(path: Path) -> None:
     """Check that the cluster file, which is about to be overwritten, lists no running cluster.
 
     Raises:

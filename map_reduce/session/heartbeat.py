@@ -12,10 +12,10 @@ from map_reduce.errors import ClusterError
 from map_reduce.messages.base import Message
 from map_reduce.messages.identifiers import Member
 
-ATTEND_S = 60.0
+LIVENESS_RENEW_S = 60.0
 """Interval for resending the liveness request, since a network can silently drop a connection."""
 
-ATTEND_END_S_MAX = 0.5
+FINAL_RESPONSE_S_MAX = 0.5
 
 SEND_S_MAX = 5.0
 
@@ -36,18 +36,18 @@ class Attendance:
 
     def renew(self) -> bool:
         """Resend the request over an idle connection if it is due. Return whether one is open."""
-        if time.monotonic() - self._posted_s > ATTEND_S and (
+        if time.monotonic() - self._posted_s > LIVENESS_RENEW_S and (
             posted := self._peers.post(self._address, self._message, SEND_S_MAX)
         ):
             self.drop()
             self._posted, self._posted_s = posted, time.monotonic()
         return self._posted is not None
 
-    def await_answer(self) -> None:
+    def await_response(self) -> None:
         """Read the response after a loop, so that the next loop can reuse the connection."""
         if (posted := self._posted) is not None:
             self._posted = None
-            posted.deadline = time.monotonic() + ATTEND_END_S_MAX
+            posted.deadline = time.monotonic() + FINAL_RESPONSE_S_MAX
             # If the read fails, the connection is closed instead of being reused.
             with suppress(ClusterError):
                 posted.read()

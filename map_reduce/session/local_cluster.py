@@ -28,7 +28,7 @@ from map_reduce.util.hints import ORIGIN_VARIABLE
 from map_reduce.util.scratch import remove_abandoned
 from map_reduce.util.user_folders import CERTS_VARIABLE
 
-WHOLE_POLL_S = 0.05
+READY_POLL_S = 0.05
 
 
 class LocalCluster:
@@ -104,18 +104,18 @@ class LocalCluster:
                 ring = perform(census([self.nodes[0].address]), session.peers.ask).ring()
                 successors = session.cluster.successors
                 is_ring = len(ring) == len(self.nodes) and is_ideal(ring, successors)
-                if is_ring and self._know_all(session):
+                if is_ring and self._all_nodes_know_each_other(session):
                     return session.cluster_id
                 if time.monotonic() > deadline_s:
                     raise NoNodeError(
                         f"the ring was not ready within {START_S_MAX:g} s; {len(ring)} of "
                         f"{len(self.nodes)} nodes joined it"
                     )
-                time.sleep(WHOLE_POLL_S)
+                time.sleep(READY_POLL_S)
         finally:
             session.close()
 
-    def _know_all(self, session: Session) -> bool:
+    def _all_nodes_know_each_other(self, session: Session) -> bool:
         try:
             statuses = [session.peers.request(n.address, GetNode(), NodeStatus) for n in self.nodes]
         except Unreachable:

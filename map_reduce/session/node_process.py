@@ -16,7 +16,7 @@ from typing import IO
 
 from map_reduce.errors import NoNodeError
 from map_reduce.messages.identifiers import Address
-from map_reduce.system import refuse_on_windows
+from map_reduce.system import reject_on_windows
 
 log = logging.getLogger(__name__)
 START_S_MAX = 60.0
@@ -69,7 +69,7 @@ class NodeLaunch:
         output: Output = None,
         settings: Mapping[str, str] | None = None,
     ) -> None:
-        refuse_on_windows("a node")
+        reject_on_windows("a node")
         self._ready, ready_child = os.pipe()
         command = [*program_command(), "node", "--port", str(port)]
         command += ["--slots", str(slots), "--ready-fd", str(ready_child), "--lifeline"]

@@ -33,13 +33,13 @@ from collections.abc import Sequence
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.discovery import SshRoute
 from map_reduce.util.ssh import (
+    CONNECT_TIMEOUT_HINT,
     FORBIDDEN,
-    RAISE_TIMEOUT,
-    begin_ssh_command,
-    explain_refusal,
+    explain_login_failure,
     explain_timeout,
     find_cause,
     make_printable,
+    ssh_command_prefix,
 )
 from map_reduce.util.ssh_config import HostConfig
 
@@ -68,7 +68,7 @@ LOG_BYTES_MAX = 1 << 16
 
 REFUSED = "Connection refused"
 
-_GUARD = (
+_WATCHDOG_SCRIPT = (
     'folder=$1; shift; exec 3<&0; (read -r _ <&3; rm -rf "$folder"; kill 0) & '
     'exec "$@" </dev/null 3<&-'
 )
@@ -123,11 +123,11 @@ class SshMaster:
             self._control = f"{self._folder}/ssh"
             self._log = f"{self._folder}/log"
             options = (*OPTIONS, f"ConnectTimeout={self._timeout_s}")
-            command = begin_ssh_command(route.ssh, route.ssh_config, options)
+            command = ssh_command_prefix(route.ssh, route.ssh_config, options)
             command += ["-S", self._control, "-N", "--", self.name]
             with open(self._log, "ab") as log:
                 self._process = subprocess.Popen(
-                    ["/bin/sh", "-c", _GUARD, "sh", self._folder, *command],
+                    ["/bin/sh", "-c", _WATCHDOG_SCRIPT, "sh", self._folder, *command],
                     bufsize=0,
                     stdin=subprocess.PIPE,
                     stdout=subprocess.DEVNULL,
@@ -149,9 +149,9 @@ class SshMaster:
         until_s = time.monotonic() + limit_s
         while not os.path.exists(self._control):
             if not self.is_running:
-                raise self._explain_end()
+                raise self._exit_error()
             if time.monotonic() > until_s:
-                raise self._explain_delay(f"no login within {limit_s:g} s")
+                raise self._timeout_error(f"no login within {limit_s:g} s")
             # Poll for the control socket, because ssh gives no other sign of a successful login.
             time.sleep(LOGIN_POLL_S)
         self._probe(nodes, PROBE_S_MAX)
@@ -159,7 +159,7 @@ class SshMaster:
 
     def accepts(self, address: Address, timeout_s: float) -> bool:
         """Return whether a node accepts connections at ``address``. Not thread-safe."""
-        mark = self.mark_log()
+        mark = self.log_offset()
         try:
             has_ended = self._probe([address], timeout_s)
         except TunnelError:
@@ -189,7 +189,7 @@ class SshMaster:
             sock.connect(path)
         except OSError as error:
             sock.close()
-            raise self._explain_end() from error
+            raise self._exit_error() from error
         return sock
 
     def _forward(self, address: Address) -> str:
@@ -209,13 +209,13 @@ class SshMaster:
                         start_new_session=True,
                     )
                 except subprocess.CalledProcessError as error:
-                    raise self._explain_end(error.stderr.decode(errors="replace")) from error
+                    raise self._exit_error(error.stderr.decode(errors="replace")) from error
                 except (OSError, subprocess.TimeoutExpired) as error:
-                    raise self._explain_end() from error
+                    raise self._exit_error() from error
                 self._sockets[address] = path
             return self._sockets[address]
 
-    def mark_log(self) -> int:
+    def log_offset(self) -> int:
         """Return the current offset in ssh's log, for :meth:`failures_since`."""
         try:
             return os.path.getsize(self._log)
@@ -245,19 +245,19 @@ class SshMaster:
             # The log is deleted when the master is closed.
             return ""
 
-    def _explain_end(self, cause: str = "no answer") -> TunnelError:
+    def _exit_error(self, cause: str = "no answer") -> TunnelError:
         status = self._process.poll()
         output = self._read_log(0)
         cause = make_printable(find_cause(cause if status is None else output, status))
-        if refusal := explain_refusal(self.name, output, cause):
+        if refusal := explain_login_failure(self.name, output, cause):
             return LoginDeniedError(refusal)
         if timeout := explain_timeout(output, self._timeout_s):
-            return self._explain_delay(timeout)
+            return self._timeout_error(timeout)
         return TunnelError(f"ssh failed ({cause}); check that ssh {self.name} works")
 
-    def _explain_delay(self, cause: str) -> TunnelError:
-        hint = self._host.advise_on_masters()
-        return TunnelError(f"ssh failed ({cause}); {RAISE_TIMEOUT}{hint}")
+    def _timeout_error(self, cause: str) -> TunnelError:
+        hint = self._host.stale_master_hint()
+        return TunnelError(f"ssh failed ({cause}); {CONNECT_TIMEOUT_HINT}{hint}")
 
     def release(self) -> None:
         """Close this process's end of the watchdog shell's pipe."""

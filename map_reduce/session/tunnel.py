@@ -50,7 +50,7 @@ from map_reduce.util.ssh_config import HostConfig
 log = logging.getLogger(__name__)
 
 Login: TypeAlias = SshMaster | UserMaster
-Way: TypeAlias = DirectDialer | Login
+NetworkPath: TypeAlias = DirectDialer | Login
 L = TypeVar("L", bound=Login)
 
 CONNECT_S_MAX = 3.0
@@ -84,13 +84,13 @@ class Tunnel:
         self._direct = DirectDialer()
         self._owner_pid = os.getpid()
         self._changed = threading.Condition()
-        self._way: Way | None = None
+        self._path: NetworkPath | None = None
         # All logins that have not been closed yet.
         self._masters: set[Login] = set()
         # The latest error for each host.
         self._problems: dict[str, OSError] = {}
         # The problems that have been reported since the last path was lost.
-        self._told: set[str] = set()
+        self._reported: set[str] = set()
         # The number of completed searches.
         self._searches = 0
         self._denied_until_s: dict[str, float] = {}
@@ -106,10 +106,10 @@ class Tunnel:
             NoNodeError: the nodes cannot be reached directly or through any host.
         """
         with self._changed:
-            self._begin_search()
+            self._start_search()
             self._changed.wait_for(lambda: not self._is_searching)
-            if self._way is not None:
-                return self._way if isinstance(self._way, Login) else None
+            if self._path is not None:
+                return self._path if isinstance(self._path, Login) else None
             nodes = " or ".join(map(str, self._nodes))
             problems = self._describe_problems()
             error = NoNodeError(f"no node can be reached at {nodes}; through ssh: {problems}")
@@ -132,21 +132,21 @@ class Tunnel:
         try:
             yield sock
         except (ConnectionLost, NotTrusted) as error:
-            if isinstance(way, Login) and _is_an_end(error):
-                raise self._explain_end(way, mark) from error
+            if isinstance(way, Login) and _is_connection_closed(error):
+                raise self._closed_connection_error(way, mark) from error
             raise
         with self._changed:
             if all(node.host != address.host for node in self._nodes):
                 self._nodes.append(address)
 
-    def _connect(self, address: Address, deadline: float) -> tuple[Way, int, socket.socket]:
+    def _connect(self, address: Address, deadline: float) -> tuple[NetworkPath, int, socket.socket]:
         """Connect to a node, and return the path used, its prior ssh log offset, and the socket."""
         valid_since_s = time.monotonic() - DIRECT_VALID_S
         while True:
-            way = self._await_way(deadline)
+            way = self._await_path(deadline)
             try:
                 if isinstance(way, SshMaster):
-                    return way, way.mark_log(), way.connect(address)
+                    return way, way.log_offset(), way.connect(address)
                 if isinstance(way, UserMaster):
                     return way, 0, way.connect(address)
                 return way, 0, way.connect(address, deadline)
@@ -157,7 +157,7 @@ class Tunnel:
                 if time.monotonic() >= deadline:
                     raise NotConnected(str(error)) from error
 
-    def _explain_end(self, master: Login, mark: int) -> OSError:
+    def _closed_connection_error(self, master: Login, mark: int) -> OSError:
         """Return the error for a forwarded connection that was closed before the handshake."""
         ended = ConnectionLost(f"the connection through {master.name} was closed", midway=False)
         if isinstance(master, UserMaster):
@@ -174,33 +174,33 @@ class Tunnel:
             return TunnelError(f"{master.name} cannot reach it ({make_printable(failures[-1])})")
         return ended
 
-    def _await_way(self, deadline: float) -> Way:
+    def _await_path(self, deadline: float) -> NetworkPath:
         if os.getpid() != self._owner_pid:
             raise TunnelError("the tunnel belongs to the parent of this process")
-        if isinstance(way := self._way, Login) and not way.is_running:
+        if isinstance(way := self._path, Login) and not way.is_running:
             self._lose(way, TunnelError("ssh exited"))
         with self._changed:
-            while self._way is None:
+            while self._path is None:
                 if self._is_closed:
                     raise TunnelError("the tunnel was closed")
-                self._begin_search()
+                self._start_search()
                 if (left_s := deadline - time.monotonic()) <= 0:
                     raise NotConnected(self._describe_problems() or "ssh has not logged in yet")
                 self._changed.wait(left_s)
-            return self._way
+            return self._path
 
-    def _lose(self, way: Way, error: OSError) -> None:
+    def _lose(self, way: NetworkPath, error: OSError) -> None:
         with self._changed:
-            if self._way is not way:
+            if self._path is not way:
                 return
-            self._way = None
+            self._path = None
             if isinstance(way, Login):
                 log.info("the tunnel through %s was lost: %s", way.name, error)
-                self._note_problem(way.name, error)
+                self._record_problem(way.name, error)
                 self._pause_if_denied(way.name, error)
-            self._begin_search()
+            self._start_search()
 
-    def _note_problem(self, name: str, error: OSError) -> None:
+    def _record_problem(self, name: str, error: OSError) -> None:
         with self._changed:
             self._problems[name] = error
             self._hosts.remove(name)
@@ -210,7 +210,7 @@ class Tunnel:
         if isinstance(error, TunnelDeniedError):
             self._denied_until_s[name] = time.monotonic() + DENIED_PAUSE_S
 
-    def _begin_search(self) -> None:
+    def _start_search(self) -> None:
         if not self._is_searching and not self._is_closed:
             threading.Thread(target=self._search, name="map_reduce tunnel", daemon=True).start()
             self._is_searching = True
@@ -230,31 +230,31 @@ class Tunnel:
             log.info("ssh cannot be started: %s", error)
         finally:
             with self._changed:
-                self._way = None if self._is_closed else way
+                self._path = None if self._is_closed else way
                 self._is_searching = False
                 if way is None:
                     self._failed_s = time.monotonic()
                 else:
                     self._found_s = time.monotonic()
                     self._problems.clear()
-                    self._told.clear()
+                    self._reported.clear()
                 self._changed.notify_all()
         if isinstance(way, Login):
             log.info("the nodes are reached through ssh to %s", way.name)
         elif way is None and self._found_s > -math.inf and not self._is_closed:
-            self._tell_problems()
+            self._warn_of_problems()
 
-    def _tell_problems(self) -> None:
+    def _warn_of_problems(self) -> None:
         """Warn the user why no new path to the nodes was found, since they can often fix it."""
-        if (problems := self._describe_problems()) and problems not in self._told:
-            self._told.add(problems)
+        if (problems := self._describe_problems()) and problems not in self._reported:
+            self._reported.add(problems)
             log.warning("the cluster cannot be reached through ssh: %s", problems)
 
-    def _race(self) -> Way | None:
+    def _race(self) -> NetworkPath | None:
         """Try direct connections and ssh hosts concurrently, and return the first working path."""
-        outcomes: queue.SimpleQueue[Way | None] = queue.SimpleQueue()
+        outcomes: queue.SimpleQueue[NetworkPath | None] = queue.SimpleQueue()
 
-        def attempt(find: Callable[[], Way]) -> None:
+        def attempt(find: Callable[[], NetworkPath]) -> None:
             way = None
             try:
                 way = find()
@@ -263,7 +263,7 @@ class Tunnel:
             finally:
                 outcomes.put(way)
 
-        def start_attempt(find: Callable[[], Way]) -> None:
+        def start_attempt(find: Callable[[], NetworkPath]) -> None:
             threading.Thread(
                 target=attempt, args=[find], name="map_reduce way", daemon=True
             ).start()
@@ -291,11 +291,11 @@ class Tunnel:
                 running -= 1
         return None
 
-    def _try_directly(self, address: Address) -> Way:
+    def _try_directly(self, address: Address) -> NetworkPath:
         self._direct.connect(address, time.monotonic() + CONNECT_S_MAX).close()
         return self._direct
 
-    def _try_host(self, name: str, nodes: Sequence[Address], search: int) -> Way:
+    def _try_host(self, name: str, nodes: Sequence[Address], search: int) -> NetworkPath:
         host = HostConfig(self._route.ssh, self._route.ssh_config, name)
         problem: OSError | None = None
         if path := host.find_master():
@@ -318,7 +318,7 @@ class Tunnel:
         problem = problem or self._problems.get(name) or TunnelError("it denied a login")
         # If the search is already over, this host was merely slower than another one.
         if search == self._searches:
-            self._note_problem(name, problem)
+            self._record_problem(name, problem)
         raise problem.with_traceback(None)
 
     def _add(self, make: Callable[[], L], search: int) -> L:
@@ -329,7 +329,7 @@ class Tunnel:
             self._masters.add(master := make())
         return master
 
-    def _close_masters(self, but: Way | None) -> None:
+    def _close_masters(self, but: NetworkPath | None) -> None:
         with self._changed:
             needless = {master for master in self._masters if master is not but or self._is_closed}
             self._masters -= needless
@@ -341,12 +341,12 @@ class Tunnel:
         if os.getpid() == self._owner_pid:
             with self._changed:
                 self._is_closed = True
-                self._way = None
+                self._path = None
                 self._changed.notify_all()
             self._close_masters(but=None)
 
 
-def _is_an_end(error: BaseException) -> bool:
+def _is_connection_closed(error: BaseException) -> bool:
     """Return whether a handshake failed due to a closed connection, not a bad certificate."""
     ends = ssl.SSLEOFError | ssl.SSLZeroReturnError | ssl.SSLSyscallError
     return isinstance(error, ConnectionLost) or isinstance(error.__cause__, ends)

@@ -12,16 +12,16 @@ from functools import cache, partial
 
 from map_reduce.dht.blocks.client_transfer import BULK_TIMEOUT_S, OutgoingBlock, Upload
 from map_reduce.dht.blocks.service import RingBlocks
-from map_reduce.dht.blocks.upload_plan import SendParts, Spreader, SpreadResult
+from map_reduce.dht.blocks.upload_plan import BlockUploader, SendParts, SpreadResult
 from map_reduce.dht.transport.effects import AskAll
 from map_reduce.dht.transport.peers import Peers, perform
-from map_reduce.dht.transport.threads import map_at_once, try_start_thread
+from map_reduce.dht.transport.threads import map_concurrently, try_start_thread
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import LARGE_BYTES_MIN, AttendParts, BlockRef, Message, Ping, names
 from map_reduce.messages.identifiers import DIGEST_BYTES, Member, digest_of
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX
 from map_reduce.pickling.buffers import locate_buffers
-from map_reduce.session.heartbeat import ATTEND_S, Attendance
+from map_reduce.session.heartbeat import LIVENESS_RENEW_S, Attendance
 
 log = logging.getLogger(__name__)
 
@@ -35,9 +35,9 @@ class Uploads:
         self._peers = peers
         self._blocks = blocks
         self._script_id = os.urandom(32).hex()
-        self._spreader = Spreader(self._script_id)
+        self._spreader = BlockUploader(self._script_id)
         self._lock = threading.Lock()
-        self._attendances: dict[Member, Attendance] = {}
+        self._liveness_requests: dict[Member, Attendance] = {}
         self._closed = threading.Event()
 
     def store(self, blocks: Mapping[BlockRef, bytes], *, are_functions: bool) -> int:
@@ -57,8 +57,8 @@ class Uploads:
     def offer(self, data: bytes, *, are_functions: bool) -> Callable[[Member], str | None]:
         """Return a thread-safe function that delivers a loop's data to a given node.
 
-        The function returns a name for ``KeptParts.take``, or None if the node did not receive the
-        data.
+        The function returns a name for ``UploadCache.take``, or None if the node did not receive
+        the data.
         """
         first_upload_lock = threading.Lock()
         has_holder = threading.Event()
@@ -89,11 +89,11 @@ class Uploads:
         """Close the liveness requests, so that the nodes can free all uploaded parts."""
         with self._lock:
             self._closed.set()
-            for attendance in self._attendances.values():
+            for attendance in self._liveness_requests.values():
                 attendance.drop()
 
     def _cut(self, data: bytes, digest: bytes, are_functions: bool) -> _Parts:
-        boundaries = _cut_at_arrays(data) if are_functions else []
+        boundaries = _find_array_boundaries(data) if are_functions else []
         parts = []
         for start, end in itertools.pairwise([0, *boundaries, len(data)]):
             content = memoryview(data)[start:end]
@@ -107,7 +107,7 @@ class Uploads:
         parts = {ref: [part for part, _ in own] for ref, own in blocks.items()}
         contents = dict(itertools.chain(*blocks.values()))
         members = [*{member for group in groups.values() for member in group}]
-        present = {*itertools.compress(members, map_at_once(self._attend, members))}
+        present = {*itertools.compress(members, map_concurrently(self._signal_liveness, members))}
         reachable = {ref: [at for at in group if at in present] for ref, group in groups.items()}
         return perform(self._spreader.spread(parts, reachable), partial(self._execute, contents))
 
@@ -116,7 +116,9 @@ class Uploads:
     ) -> object:
         if isinstance(effect, AskAll):
             asked = effect.messages
-            replies = map_at_once(lambda at: self._ask(at, asked[at], BULK_TIMEOUT_S), [*asked])
+            replies = map_concurrently(
+                lambda at: self._try_request(at, asked[at], BULK_TIMEOUT_S), [*asked]
+            )
             return dict(zip(asked, replies, strict=True))
 
         def load(part: BlockRef, offset: int, length_bytes: int) -> bytes:
@@ -126,7 +128,7 @@ class Uploads:
         blocks = [OutgoingBlock(part, partial(load, part), [at]) for part, at in receivers.items()]
         return Upload(self._peers, blocks, is_retry=False).finish()
 
-    def _ask(
+    def _try_request(
         self, node: Member, message: Message, timeout_s: float | None = None
     ) -> Message | None:
         try:
@@ -135,32 +137,39 @@ class Uploads:
             log.info("%s takes no part in an upload: %s", node, error)
             return None
 
-    def _attend(self, member: Member) -> bool:
+    def _signal_liveness(self, member: Member) -> bool:
         """Signal to a node that this script is alive. Return whether the node seems responsive."""
         is_silent = self._peers.is_silent(member.address)
         if not is_silent and self._renew(member):
             return True
         # The ping opens an idle connection, which the liveness request needs.
-        responded = self._ask(member, Ping(), None if is_silent else BULK_TIMEOUT_S) is not None
+        responded = (
+            self._try_request(member, Ping(), None if is_silent else BULK_TIMEOUT_S) is not None
+        )
         self._renew(member)
         return responded
 
     def _renew(self, member: Member) -> bool:
         with self._lock:
-            if not self._attendances:
+            if not self._liveness_requests:
                 name = "map-reduce-uploads"
-                try_start_thread(threading.Thread(target=self._stay, name=name, daemon=True))
+                try_start_thread(
+                    threading.Thread(target=self._renew_periodically, name=name, daemon=True)
+                )
             new = Attendance(self._peers, member, AttendParts(self._script_id, CUT_OFF_S_MAX))
-            return not self._closed.is_set() and self._attendances.setdefault(member, new).renew()
+            return (
+                not self._closed.is_set()
+                and self._liveness_requests.setdefault(member, new).renew()
+            )
 
-    def _stay(self) -> None:
-        while not self._closed.wait(ATTEND_S):
-            for member in [*self._attendances]:
-                self._ask(member, Ping(), BULK_TIMEOUT_S)
+    def _renew_periodically(self) -> None:
+        while not self._closed.wait(LIVENESS_RENEW_S):
+            for member in [*self._liveness_requests]:
+                self._try_request(member, Ping(), BULK_TIMEOUT_S)
                 self._renew(member)
 
 
-def _cut_at_arrays(functions: bytes) -> list[int]:
+def _find_array_boundaries(functions: bytes) -> list[int]:
     """Return offsets that put each large array in its own part, so other bundles can reuse it."""
     spans = locate_buffers(functions)
     large = [span for span in spans if span[1] - span[0] >= LARGE_BYTES_MIN]

@@ -68,7 +68,7 @@ class UserMaster:
                 "your ControlMaster reaches no node; start the nodes, or check that the ssh server "
                 "allows forwarding"
             )
-        raise TunnelError(f"no answer within {ANSWER_S_MAX:g} s{self._host.advise_on_masters()}")
+        raise TunnelError(f"no answer within {ANSWER_S_MAX:g} s{self._host.stale_master_hint()}")
 
     def accepts(self, address: Address, timeout_s: float) -> bool:
         """Return whether a node accepts connections at ``address``."""

@@ -144,7 +144,7 @@ def pickle_with_bundle(
     shared: frozenset[str] | None
     try:
         pickled = _build_pickle(value, builder, private, has_seed)
-        shared = builder.shared_after_all
+        shared = builder.modules_to_share
     except (FunctionError, MemoryError, MapReduceWarning):
         raise
     except Exception:  # noqa: BLE001  a user's __reduce__ can raise anything
@@ -250,7 +250,7 @@ class BundleBuilder:
         self._large_globals: list[tuple[Any, bytes]] = []  # (value, pickle) pairs
         self._chained = chained
         self.shared = shared
-        self.shared_after_all: frozenset[str] = frozenset()
+        self.modules_to_share: frozenset[str] = frozenset()
         """Modules whose objects were copied although nodes import these modules anyway."""
         self.named_modules: set[str] = set()
         """Names of the modules that define the pickled objects."""
@@ -455,7 +455,7 @@ class BundleBuilder:
         # Workers cannot search the compressed code for these paths, so list them here.
         if paths := self._sources.stream_paths():
             settings["stream_paths"] = paths
-        self.shared_after_all = frozenset(filter(self._sources.has, self._copied))
+        self.modules_to_share = frozenset(filter(self._sources.has, self._copied))
         return arrival.CodeBundle(
             {name: main[name] for name in _MAIN_ATTRIBUTES if name in main},
             {file: sorted(snippets.items()) for file, snippets in self._lines.items()},
@@ -504,7 +504,7 @@ class BundleBuilder:
                 issubclass(type(value), type) and value.__module__ == module.__name__
                 for value in [*vars(module).values()]
             ):
-                self._add_if_it_has_source(module)
+                self._add_if_source_available(module)
         script_classes = {
             kind.__name__: kind
             for kind in tracked
@@ -516,7 +516,7 @@ class BundleBuilder:
             for part in self._pickle_in_parts({name: kind})
         ]
 
-    def _add_if_it_has_source(self, module: types.ModuleType) -> None:
+    def _add_if_source_available(self, module: types.ModuleType) -> None:
         """Add a module to the bundle only if its source is available.
 
         A module without source is sent by value, which could fail a job that never uses it.
@@ -708,7 +708,7 @@ class BundleBuilder:
         seeded = {name for name in names & found.keys() if generators.is_seeded(found[name])}
         return sorted(self.generator_notes | seeded)
 
-    def keep_lines(self, code: types.CodeType, namespace: Mapping[str, Any]) -> None:
+    def store_source_lines(self, code: types.CodeType, namespace: Mapping[str, Any]) -> None:
         """Store the source lines of code that is sent by value, for use in tracebacks."""
         snippets = self._lines.setdefault(code.co_filename, {})
         if code.co_firstlineno not in snippets:
@@ -837,7 +837,7 @@ def _is_module(value: Any) -> bool:
     return issubclass(type(value), types.ModuleType)
 
 
-def _name_module_of(value: Any) -> str:
+def _get_module_name(value: Any) -> str:
     """Return a module's name, or the name of the module that defines a function, class or type."""
     kind = type(value)
     if issubclass(kind, types.ModuleType):
@@ -890,7 +890,7 @@ class _TrackingPickler(ArrayPickler):
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
         self._builder.markers.consider(value)
-        self._builder.named_modules.add(_name_module_of(value))
+        self._builder.named_modules.add(_get_module_name(value))
         if issubclass(kind, self._generator_types):
             self._builder.generator_notes.add("copied")
         if (reducer := self._process_reducers.get(kind)) is not None:
@@ -967,7 +967,7 @@ class _TrackingPickler(ArrayPickler):
         code = function.__code__
         namespace = function.__globals__
         self._builder.add_code_by_value(code, namespace)
-        self._builder.keep_lines(code, namespace)
+        self._builder.store_source_lines(code, namespace)
         for cell in function.__closure__ or ():
             # Reading an empty cell raises ValueError.
             with contextlib.suppress(ValueError):

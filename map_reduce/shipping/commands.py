@@ -36,13 +36,13 @@ from map_reduce.pickling.comparison import (
     ENTRIES_MAX,
     digest_state,
     digest_variable,
-    warn_of_difference,
+    warn_about_difference,
 )
 from map_reduce.pickling.ownership import THIS_LIBRARY
 from map_reduce.pickling.pickler import Pickler
 from map_reduce.shipping.fresh_import import call_in_new_process
 from map_reduce.shipping.used_names import AttributePath, names_and_strings_in
-from map_reduce.util.bytecode import find_filled_on_demand, find_rebound_names
+from map_reduce.util.bytecode import find_lazily_initialised, find_rebound_names
 
 _Variables = dict[AttributePath, Any]
 _Digests = dict[AttributePath, tuple[int, int | None]]
@@ -70,7 +70,7 @@ class Command:
 
     def find_changes(self, names: Iterable[str]) -> _Variables:
         """Return the changed variables to send to workers for code that uses these names."""
-        reached, codes = self._reach(names)
+        reached, codes = self._find_reachable(names)
         on_demand = {name for code in codes for name in _filled_on_demand(code)}
         assigned = {name for code in self._list_own_code() for name in _rebound_names(code)}
         assigned -= on_demand
@@ -81,7 +81,9 @@ class Command:
         }
         if not constants:
             return {}
-        rest = self._select_changed(_select_data(reached, constants), _list_homes(reached))
+        rest = self._select_changed(
+            _select_data(reached, constants), _list_defining_modules(reached)
+        )
         all_changes = constants | rest
         unpicklable = {path for path, value in all_changes.items() if _digest_pickle(value) is None}
         if not unpicklable and any(path[-1] not in on_demand for path in rest):
@@ -93,14 +95,14 @@ class Command:
             name
             for code in codes
             if code.co_name in called and _rebound_names(code)
-            if self._reach(code.co_names)[0].keys() & {*rest, *unpicklable}
+            if self._find_reachable(code.co_names)[0].keys() & {*rest, *unpicklable}
             for name in _rebound_names(code)
         }
         return {path: value for path, value in constants.items() if path[-1] not in flags}
 
     def _select_changed(self, data: _Variables, modules: tuple[str, ...]) -> _Variables:
         """Return the variables in ``data`` that the program has changed since importing them."""
-        codes = self._reach(self._variables)[1] if data else ()
+        codes = self._find_reachable(self._variables)[1] if data else ()
         assigned = {name for code in codes for name in _rebound_names(code)}
         changed = {
             path: value
@@ -111,7 +113,7 @@ class Command:
             or path[-1] in assigned
             or _differs_from_source(path, value)
         }
-        first = _import_afresh(self._package, modules) if changed else {}
+        first = _digest_fresh_import(self._package, modules) if changed else {}
         changed = {
             path: value
             for path, value in changed.items()
@@ -119,14 +121,14 @@ class Command:
         }
         # A value that differs between two fresh imports, such as a random generator, is
         # process-specific and does not count as a change.
-        second = _import_afresh(self._package, modules, number=2) if changed else {}
+        second = _digest_fresh_import(self._package, modules, number=2) if changed else {}
         return {path: changed[path] for path in changed if first.get(path) == second.get(path)}
 
     def digest_variables(self, names: Iterable[str]) -> dict[AttributePath, int]:
         """Return digests of the variables that are reachable from code that uses these names."""
         return {
             path: digest_variable(value, self._package)
-            for path, value in self._reach(names)[0].items()
+            for path, value in self._find_reachable(names)[0].items()
             if not issubclass(type(value), types.ModuleType)
         }
 
@@ -138,10 +140,14 @@ class Command:
         """
         names = {*names}
         sent = self.find_changes(names)
-        reached = self._reach(names)[0]
+        reached = self._find_reachable(names)[0]
         data = _select_data(reached, sent)
         candidates = {path: value for path, value in data.items() if not callable(value)}
-        imported = _import_afresh(self._package, _list_homes(reached)) if candidates else {}
+        imported = (
+            _digest_fresh_import(self._package, _list_defining_modules(reached))
+            if candidates
+            else {}
+        )
         if not imported:
             return candidates
         unsent = {
@@ -150,10 +156,10 @@ class Command:
             if path not in imported or imported[path][0] != digest_state(value, self._package)
         }
         for path in () if is_inline else sorted(unsent):
-            warn_of_difference(path)
+            warn_about_difference(path)
         return unsent
 
-    def _reach(self, names: Iterable[str]) -> tuple[_Variables, set[types.CodeType]]:
+    def _find_reachable(self, names: Iterable[str]) -> tuple[_Variables, set[types.CodeType]]:
         """Return the package's variables and code objects that are reachable from these names."""
         todo = [*names]
         seen = set()
@@ -211,7 +217,7 @@ def _is_definition(value: Any) -> bool:
     return issubclass(type(value), type) or hasattr(type(value), "__get__")
 
 
-def _list_homes(reached: _Variables) -> tuple[str, ...]:
+def _list_defining_modules(reached: _Variables) -> tuple[str, ...]:
     return tuple(
         sorted({path[0] for path in reached if type(reached[path]) is not types.ModuleType})
     )
@@ -247,7 +253,7 @@ def _digest_pickle(value: Any) -> int | None:
 
 
 @functools.cache
-def _import_afresh(package: str, modules: tuple[str, ...], number: int = 1) -> _Digests:
+def _digest_fresh_import(package: str, modules: tuple[str, ...], number: int = 1) -> _Digests:
     """Import the modules in a new process, and return digests of their variables.
 
     Results are cached, so pass a different ``number`` to start another process. The result is empty
@@ -349,7 +355,7 @@ def _iter_code(value: Any, package: str, depth: int = 5) -> Iterator[types.CodeT
 
 
 _rebound_names = functools.lru_cache(maxsize=1 << 12)(find_rebound_names)
-_filled_on_demand = functools.lru_cache(maxsize=1 << 12)(find_filled_on_demand)
+_filled_on_demand = functools.lru_cache(maxsize=1 << 12)(find_lazily_initialised)
 
 
 def _differs_from_source(path: AttributePath, value: Any) -> bool:

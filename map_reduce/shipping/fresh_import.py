@@ -16,7 +16,7 @@ from typing import TypeVar
 
 from map_reduce.errors import ConfigError
 from map_reduce.pickling.process_state import PROCESS
-from map_reduce.system import find_python, refuse_frozen_program
+from map_reduce.system import find_python, reject_frozen_program
 from map_reduce.util.user_warnings import warn
 
 T = TypeVar("T")
@@ -43,7 +43,7 @@ def call_in_new_process(function: Callable[[], T], *modules: str) -> T | None:
         reason = "its import starts this run"
     else:
         try:
-            refuse_frozen_program()
+            reject_frozen_program()
             done = subprocess.run(
                 [find_python(), "-c", _PROGRAM],
                 input=pickle.dumps((sys.path, sys.argv)) + pickle.dumps(function),

@@ -91,8 +91,8 @@ def _pickle_or_explain(functions: JobFunctions, dumps: Callable[[Any], bytes]) -
         raise
     except Exception as error:  # a user's __reduce__ can raise anything
         from map_reduce.shipping.unpicklable import (
-            advice_for_function,
             find_unpicklable,
+            hint_for_function,
             pickling_error,
         )
         from map_reduce.shipping.unused_attributes import drop_unused_attributes
@@ -105,7 +105,7 @@ def _pickle_or_explain(functions: JobFunctions, dumps: Callable[[Any], bytes]) -
         for role, function in functions._asdict().items():
             explanation = find_unpicklable(function, dumps)
             if explanation is not None:
-                advice = advice_for_function(explanation)
+                advice = hint_for_function(explanation)
                 what = "a function in types=" if role == "converters" else role
                 raise FunctionError(
                     f"{what} cannot be sent to workers: {explanation} {advice}"

@@ -76,14 +76,14 @@ def pickle_items(items: Sequence[Any], first_index: int = 0, keyed: bool = False
     except MemoryError:
         raise
     except Exception as error:  # a user's __reduce__ can raise anything
-        from map_reduce.shipping.unpicklable import advice_for_item, find_unpicklable
+        from map_reduce.shipping.unpicklable import find_unpicklable, hint_for_item
 
         for where, part in _labelled_parts(items, first_index, keyed):
             explanation = find_unpicklable(part, _pickle_data)
             if explanation is not None:
                 raise InputTypeError(
                     f"{where} cannot be sent to workers: {explanation} "
-                    + advice_for_item(explanation)
+                    + hint_for_item(explanation)
                 ) from error
         raise InputTypeError(f"the items cannot be pickled: {error}") from error
 

@@ -42,9 +42,9 @@ from map_reduce.pickling.lazy_imports import LAZY_IMPORT
 from map_reduce.pickling.markers import ATOMS
 from map_reduce.pickling.ownership import MAIN_NAMES, is_user_module
 from map_reduce.pickling.pickler import replaced_original
-from map_reduce.pickling.state import KEEP, ArrayPiece, ObjectNode, PickledPiece, PieceReference
+from map_reduce.pickling.state import KEEP, ArrayPiece, ChunkReference, ObjectNode, PickledPiece
 from map_reduce.shipping.used_names import names_and_strings_in
-from map_reduce.util.bytecode import find_filled_on_demand
+from map_reduce.util.bytecode import find_lazily_initialised
 
 ENTRIES_MAX = 100
 """Maximum number of entries in a container whose entries get individual graph nodes.
@@ -101,8 +101,8 @@ class _Location(NamedTuple):
     """Number of enclosing objects that are instances of classes from installed packages."""
 
 
-class _OpenPiece(NamedTuple):
-    file: state.PieceFile
+class _PickleWriter(NamedTuple):
+    file: state.ChunkDigestFile
     pickler: pickle.Pickler
     references: state.ReferenceTracker
     size: int
@@ -126,12 +126,12 @@ class Snapshot:
         self._values: list[Any] = []
         self._numbers: dict[int, int] = {}
         # References to the objects that pickles can point to instead of copying, by id.
-        self._known: dict[int, int | PieceReference] = {}
+        self._known: dict[int, int | ChunkReference] = {}
         self._new: deque[tuple[int, _Location]] = deque()
         self._to_pickle: deque[tuple[int, _Location]] = deque()
         self._tables: dict[int, _Location] = {}
-        self._writers: list[_OpenPiece] = []
-        self._shared: set[int | PieceReference] = set()
+        self._writers: list[_PickleWriter] = []
+        self._shared: set[int | ChunkReference] = set()
         self._containers = 0
 
     def add(self, modules: Iterable[types.ModuleType]) -> None:
@@ -170,7 +170,7 @@ class Snapshot:
 
     def _add_tree(self, number: int) -> bool:
         node = self._nodes[number]
-        file = state.PieceFile(self._bytes_max, 2 * self._bytes_max)
+        file = state.ChunkDigestFile(self._bytes_max, 2 * self._bytes_max)
         pickler = state.TreePickler(file)
         try:
             pickler.dump(state.get_contents(node.form, self._values[number]))
@@ -179,11 +179,11 @@ class Snapshot:
         self._nodes[number] = node._replace(piece=len(self._writers))
         digest = file.hash.digest()
         self._writers.append(
-            _OpenPiece(file, pickler, state.ReferenceTracker({}), file.size, digest)
+            _PickleWriter(file, pickler, state.ReferenceTracker({}), file.size, digest)
         )
         return True
 
-    def reference_to(self, value: Any) -> int | PieceReference | None:
+    def reference_to(self, value: Any) -> int | ChunkReference | None:
         """Return the reference by which the job's functions refer to an object in the graph.
 
         Returns None if the object is not in the graph, or if pickle can find it by name.
@@ -454,7 +454,7 @@ class Snapshot:
     def _parts(self, form: int, value: Any, location: _Location) -> list[tuple[Any, Any]]:
         is_data = form in (state.INSTANCE, state.MAPPING, state.COLLECTION) or type(value) is tuple
         level = location.level + 1 if is_data else 0
-        is_kept = _import_made_test(form, value)
+        is_kept = _make_import_predicate(form, value)
         parts = []
         for key, member in state.get_entries(form, value):
             if form == state.FUNCTION and type(key) is int:
@@ -481,7 +481,7 @@ class Snapshot:
     def _pickle(self, number: int, value: Any, location: _Location) -> ObjectNode:
         node = self._nodes[number]
         try:
-            return node._replace(piece=self._piece_for(node, value, location))
+            return node._replace(piece=self._write_pickle(node, value, location))
         except MemoryError:
             raise
         except Exception as error:  # noqa: BLE001  a user's __reduce__ can raise anything
@@ -509,14 +509,14 @@ class Snapshot:
         is_optional = location.installed_level > 0 or location.variable in self._lazy_variables()
         return ObjectNode(state.UNSENT, location.name, (fingerprint, reason, is_optional))
 
-    def _piece_for(self, node: ObjectNode, value: Any, location: _Location) -> int:
+    def _write_pickle(self, node: ObjectNode, value: Any, location: _Location) -> int:
         is_contents = node.form not in (state.PICKLED, state.CLASS)
         content = state.get_contents(node.form, value) if is_contents else value
         if node.form == state.PICKLED and not location.level:
             content = self._collector.global_value(value)
         if type(value) is io.TextIOWrapper and os.fstat(value.fileno()).st_size > LARGE_BYTES:
             raise ValueError("the file is too large to be copied")
-        file = state.PieceFile(2 * self._bytes_max)
+        file = state.ChunkDigestFile(2 * self._bytes_max)
         references = state.ReferenceTracker(self._known)
         pickler = self._collector.pickler(file)
         if not (is_contents and state.is_flat(content)):
@@ -529,7 +529,9 @@ class Snapshot:
                 self._known[id(value)] = defined
         file.add_buffers(pickler.buffers)
         number = len(self._writers)
-        self._writers.append(_OpenPiece(file, pickler, references, file.size, file.hash.digest()))
+        self._writers.append(
+            _PickleWriter(file, pickler, references, file.size, file.hash.digest())
+        )
         self._known.update((key, (number, at)) for at, key in enumerate(references.contained))
         return number
 
@@ -543,7 +545,7 @@ class Snapshot:
             for node, value in zip(self._nodes, self._values, strict=True)
             if node.form == state.FUNCTION and node.detail[0] not in sys.stdlib_module_names
         )
-        return {name for code in codes for name in find_filled_on_demand(code)}
+        return {name for code in codes for name in find_lazily_initialised(code)}
 
 
 def _can_replace_import(pickler: ArrayPickler, views: Counter[int]) -> bool:
@@ -570,7 +572,7 @@ def _is_attributes_only(value: Any) -> bool:
     return not is_compiled and not is_process_object and has_plain_state(value)
 
 
-def _import_made_test(form: int, owner: Any) -> Callable[[Any, Any], bool]:
+def _make_import_predicate(form: int, owner: Any) -> Callable[[Any, Any], bool]:
     """Return a predicate for the entries that Python or an installed package creates on import."""
     if form == state.MODULE:
         return lambda name, value: (

@@ -30,8 +30,8 @@ class _ModuleText(NamedTuple):
     """A module's code and source text, as read from disk."""
 
     code: types.CodeType
-    packed_code: bytes
-    packed_text: bytes
+    compressed_code: bytes
+    compressed_source: bytes
     imports: tuple[ImportStatement, ...]
     """All import statements in the module, including those inside functions."""
 
@@ -168,7 +168,7 @@ class ModuleSources:
                 return
             self._codes.append(module_text.code)
             self._follow(module_text, name if folders else name.rpartition(".")[0])
-            compressed = module_text.packed_code, module_text.packed_text
+            compressed = module_text.compressed_code, module_text.compressed_source
         elif not folders:
             # A module with neither a file nor folders was created at run time.
             self.sourceless[name] = module  # type: ignore[assignment]
@@ -192,7 +192,9 @@ def read_own_source(name: str) -> str | None:
     if not (is_user_module(module) or (module is None and spec and _is_own_spec(spec))):
         return None
     text = spec and spec.origin and _read_module(name, spec.loader, _file_stamp(spec.origin))
-    return zlib.decompress(text.packed_text).decode() if text and text.packed_text else ""
+    return (
+        zlib.decompress(text.compressed_source).decode() if text and text.compressed_source else ""
+    )
 
 
 def _find_spec(name: str) -> importlib.machinery.ModuleSpec | None:
@@ -248,9 +250,9 @@ def _read_module(name: str, loader: Any, stamp: tuple[int, int]) -> _ModuleText 
     if code is None:
         return None
     imports = tuple(statement for part in inner_code(code) for statement in find_imports(part))
-    packed_text = b"" if text is None else zlib.compress(text.encode(), 1)
-    packed_code = zlib.compress(marshal.dumps(code), 1)
-    return _ModuleText(code, packed_code, packed_text, imports)
+    compressed_source = b"" if text is None else zlib.compress(text.encode(), 1)
+    compressed_code = zlib.compress(marshal.dumps(code), 1)
+    return _ModuleText(code, compressed_code, compressed_source, imports)
 
 
 def _matches_source(module: types.ModuleType, code: types.CodeType) -> bool:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 CONSOLE_STATEMENTS_MAX = 500
 
-_NO_COMMANDS = sys.stdlib_module_names | {THIS_LIBRARY, ""}
+_NON_COMMAND_PACKAGES = sys.stdlib_module_names | {THIS_LIBRARY, ""}
 
 
 def script_code(main: types.ModuleType) -> Iterator[types.CodeType]:
@@ -46,7 +46,7 @@ def running_commands() -> list[Command]:
             # Unlike __name__, the spec has the module's real name under ``python -m`` too.
             name = getattr(frame.f_globals.get("__spec__"), "name", "")
             package = str(name).partition(".")[0]
-            module = None if package in _NO_COMMANDS else sys.modules.get(package)
+            module = None if package in _NON_COMMAND_PACKAGES else sys.modules.get(package)
             if module is not None and not is_user_module(module):
                 running.setdefault(package, []).append(frame)
             frame = frame.f_back

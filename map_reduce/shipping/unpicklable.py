@@ -77,14 +77,14 @@ def find_unpicklable(value: Any, dumps: Callable[[Any], bytes]) -> str | None:
     return f"it {reached}, which cannot be pickled{_format_reason(error)}."
 
 
-def advice_for_item(sentence: str) -> str:
+def hint_for_item(sentence: str) -> str:
     """Return a hint for an unpicklable item, given the result of :func:`find_unpicklable`."""
     if _SHARED_TYPE.search(sentence) or _THREAD_TYPE.search(sentence):
-        return f"{shared_objects.ADVICE}."
+        return f"{shared_objects.SHARING_HINT}."
     return "Pass the data that map needs to create it instead."
 
 
-def advice_for_function(sentence: str) -> str:
+def hint_for_function(sentence: str) -> str:
     """Return a hint for an unpicklable function, given the result of :func:`find_unpicklable`."""
     if "too deeply" in sentence:
         return "Use a flatter structure."
@@ -93,9 +93,7 @@ def advice_for_function(sentence: str) -> str:
     if "(lazy_import)" in sentence:
         return "If only the nodes have this module, import it inside the function."
     if _SHARED_TYPE.search(sentence):
-        return (
-            f"{shared_objects.ADVICE}. If only the function uses it, create it inside the function."
-        )
+        return f"{shared_objects.SHARING_HINT}. If only the function uses it, create it inside the function."
     if "(generator)" in sentence:
         return "Convert it to a list first."
     if "handle.JobHandle)" in sentence:

@@ -34,7 +34,7 @@ LIMITATIONS = () if IS_LINUX else (*_WITHOUT_LINUX, *_ON_WINDOWS * IS_WINDOWS)
 """The limitations of workers on this system compared with Linux, for ``map-reduce doctor``."""
 
 
-def refuse_on_windows(feature: str) -> None:
+def reject_on_windows(feature: str) -> None:
     """On Windows, raise a ConfigError saying that ``feature`` (e.g. "a cluster") is unavailable."""
     if IS_WINDOWS:
         from map_reduce.errors import ConfigError
@@ -75,7 +75,7 @@ def find_python() -> str:
     return os.fsdecode(spawn.get_executable() or sys.executable)
 
 
-def refuse_frozen_program() -> None:
+def reject_frozen_program() -> None:
     """Raise ConfigError in a frozen program, which would relaunch itself instead of a worker.
 
     Using another interpreter would not help, because it could not import the bundled modules.

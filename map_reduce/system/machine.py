@@ -37,16 +37,16 @@ PROCESS_CGROUPS = Path(PROC, "self/cgroup")
 MEMINFO = Path(PROC, "meminfo")
 STATM = f"{PROC}/self/statm"
 
-SPARE_SHARE = 0.1
+SPARE_MEMORY_FRACTION = 0.1
 """Fraction of the machine's memory to leave free for other programs."""
 
-CROWDED_SHARE = 4
+TIGHT_MEMORY_DIVISOR = 4
 """Memory is tight when the free amount is below the limit divided by this number."""
 
-CROWDED_BYTES_MAX = 512 << 20
+TIGHT_MEMORY_BYTES_MAX = 512 << 20
 """Upper bound for the amount of free memory below which idle workers are terminated."""
 
-OOM_SCORE_MORE = 500
+OOM_SCORE_INCREMENT = 500
 """Amount by which a worker's ``oom_score_adj`` exceeds its node's.
 
 The OOM killer picks the process with the highest score. The value is relative, because the node may
@@ -136,9 +136,10 @@ def memory_bytes(groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> 
 
 
 def is_machine_low_on_memory() -> bool:
-    """Return whether the machine's available memory is below ``SPARE_SHARE``. False if unknown."""
+    """Return whether the machine's available memory is below ``SPARE_MEMORY_FRACTION``. False if
+    unknown."""
     available_bytes, total_bytes = read_machine_memory()
-    return available_bytes < SPARE_SHARE * total_bytes
+    return available_bytes < SPARE_MEMORY_FRACTION * total_bytes
 
 
 def read_machine_memory() -> tuple[float, float]:
@@ -164,12 +165,12 @@ def read_process_memory(pid: int) -> int:
         with io.FileIO(f"{PROC}/{pid}/status") as file:
             lines = file.readall().splitlines()
     except OSError:
-        return 0 if os.path.exists(STATM) else _ask_psutil(pid)
+        return 0 if os.path.exists(STATM) else _read_memory_with_psutil(pid)
     sizes_kb = dict(line.split()[:2] for line in lines if line.endswith(b" kB"))
     return (int(sizes_kb.get(b"VmRSS:", 0)) - int(sizes_kb.get(b"RssFile:", 0))) << 10
 
 
-def _ask_psutil(pid: int) -> int:
+def _read_memory_with_psutil(pid: int) -> int:
     if (psutil := load_psutil()) is not None:
         with suppress(psutil.Error):
             return _own_bytes(psutil.Process(pid))
@@ -227,7 +228,7 @@ def oom_score_of_workers() -> int:
     """Return the ``oom_score_adj`` for this process's workers. Raises OSError if unsupported."""
     file = os.open(f"{PROC}/self/oom_score_adj", os.O_RDONLY)
     try:
-        return min(OOM_SCORE_MAX, int(os.read(file, 16)) + OOM_SCORE_MORE)
+        return min(OOM_SCORE_MAX, int(os.read(file, 16)) + OOM_SCORE_INCREMENT)
     finally:
         os.close(file)
 
@@ -244,7 +245,7 @@ def raise_oom_score() -> None:
             os.close(file)
 
 
-def count_children_at_times() -> int:
+def count_children_cached() -> int:
     """Return the number of child processes, cached for up to ``CHILDREN_INTERVAL_S``.
 
     The result is cached because psutil has to scan all processes.
@@ -372,7 +373,7 @@ class _NodeProcesses(NamedTuple):
         """
         pids = self.processes()
         left_bytes = self.limit_bytes - sum(map(read_process_memory, pids))
-        if left_bytes < self.limit_bytes // CROWDED_SHARE:
+        if left_bytes < self.limit_bytes // TIGHT_MEMORY_DIVISOR:
             left_bytes = self.limit_bytes - sum(map(_read_proportional_memory, pids))
         return MemoryHeadroom(left_bytes, self.limit_bytes)
 
@@ -440,7 +441,9 @@ def is_memory_tight(room: CgroupMemory) -> bool:
     headroom = room.look()
     if headroom is None:
         return is_machine_low_on_memory()
-    return headroom.left_bytes < min(CROWDED_BYTES_MAX, headroom.limit_bytes // CROWDED_SHARE)
+    return headroom.left_bytes < min(
+        TIGHT_MEMORY_BYTES_MAX, headroom.limit_bytes // TIGHT_MEMORY_DIVISOR
+    )
 
 
 def has_memory_for(size_bytes: int, room: CgroupMemory) -> bool:

@@ -30,10 +30,10 @@ if IS_LINUX:
 SPARE_BYTES = 8 << 20
 """Extra memory allowed beyond the limit, so that the interpreter can still report the error."""
 
-CLOSE_SHARE = 0.5
+NEAR_LIMIT_FRACTION = 0.5
 """Fraction of the memory limit above which usage is checked more frequently."""
 
-CLOSE_CHECK_S = 0.005
+NEAR_LIMIT_CHECK_S = 0.005
 
 
 def lower_limit(first_mb: int, other_mb: int) -> int:
@@ -78,7 +78,7 @@ class _KernelBound:
 
     def pause_s(self, usual_s: float) -> float:
         """Return the delay before the next check, which is shorter when usage is near the limit."""
-        return min(usual_s, CLOSE_CHECK_S) if self._is_close else usual_s
+        return min(usual_s, NEAR_LIMIT_CHECK_S) if self._is_close else usual_s
 
     def check(self) -> bool:
         """Adjust the kernel's limit to the current usage. Return True on success. Thread-safe."""
@@ -93,7 +93,7 @@ class _KernelBound:
                 # The process is out of file descriptors or memory. Keep the current limit.
                 return False
             used -= self._exempt_bytes
-            self._is_close = used > CLOSE_SHARE * self._bytes_max
+            self._is_close = used > NEAR_LIMIT_FRACTION * self._bytes_max
             if used <= self._bytes_max:
                 self._stop_bytes = 0
                 self._set(max(0, reserved - used) + 2 * self._bytes_max)
@@ -132,7 +132,7 @@ class _MeasuredBound(_KernelBound):
         if not self._bytes_max or (main := self._main) is None:
             return False
         used = read_process_memory(os.getpid()) - self._exempt_bytes
-        self._is_close = used > CLOSE_SHARE * self._bytes_max
+        self._is_close = used > NEAR_LIMIT_FRACTION * self._bytes_max
         if used <= self._bytes_max:
             self._stop_bytes = 0
         elif used > self._stop_bytes:

@@ -69,7 +69,7 @@ def split_root(path: str) -> tuple[str, str]:
     return (f"{drive}/", rest[1:]) if rest.startswith("/") else (drive, rest)
 
 
-def path_in_address(path: str) -> str:
+def path_from_file_url(path: str) -> str:
     """Convert the part of a URL after ``file://``, such as ``/C:/data``, to a local path.
 
     Returns "" if the path is not absolute.

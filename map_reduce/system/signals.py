@@ -26,7 +26,7 @@ INTERRUPT = available("SIGRTMAX", "SIGWINCH", "SIGBREAK")[0]
 """The signal for interrupting the main thread, chosen because programs rarely use it."""
 
 if sys.platform == "win32":
-    ENDS_WAITS = False
+    INTERRUPTS_WAITS = False
     # On Windows, other processes cannot trigger this signal's handler.
     _ALARM = signal.SIGTERM
     TURN_S: float | None = 0.1
@@ -91,7 +91,7 @@ if sys.platform == "win32":
         """Do nothing, because user code cannot set an alarm on Windows."""
 
 else:
-    ENDS_WAITS = True
+    INTERRUPTS_WAITS = True
     """Whether :func:`interrupt_main` can interrupt a main thread that is blocked."""
 
     TURN_S: float | None = None

@@ -35,11 +35,11 @@ log = logging.getLogger(__name__)
 LOSSES_MAX = 2
 """Maximum number of nodes that lose their blocks before we wait for re-replication."""
 
-AWAY_MAX = 3
+UNAVAILABLE_NODES_MAX = 3
 """Maximum number of nodes that are down or paused at the same time."""
 
 PAUSE_S_MAX = 8.0
-REST_S_MAX = 1.0
+FAULT_INTERVAL_S_MAX = 1.0
 BLOCK_BYTES_MAX = 100_000
 LOOKUPS_PER_NODE = 25
 
@@ -137,12 +137,12 @@ def _inject_faults(cluster: ChaosCluster, until_s: float, result: ChaosResult) -
     draw = cluster.draw
     losses = 0
     while time.monotonic() < until_s:
-        time.sleep(draw.uniform(0.1, REST_S_MAX))
+        time.sleep(draw.uniform(0.1, FAULT_INTERVAL_S_MAX))
         kind = draw.choice(("kill", "kill", "pause", "pause", "restart", "restart", "stop", "add"))
         if kind in ("restart", "add"):
             if not cluster.down:
                 continue
-        elif len(cluster.down) + len(cluster.paused) >= AWAY_MAX:
+        elif len(cluster.down) + len(cluster.paused) >= UNAVAILABLE_NODES_MAX:
             continue
         if kind == "kill" and losses == LOSSES_MAX:
             cluster.resume()

@@ -52,7 +52,7 @@ def start_while_the_seed_dies(
     (seed,) = cluster.running
     session = cluster.access()
 
-    def kill_in_the_middle() -> None:
+    def kill_seed_midway() -> None:
         deadline_s = time.monotonic() + START_S_MAX
         while time.monotonic() < deadline_s:
             place = session.peers.request(seed.address, GetPlace(), Place)
@@ -63,7 +63,7 @@ def start_while_the_seed_dies(
 
     try:
         successors_max = session.cluster.successors
-        added, refused = cluster.try_to_add(nodes, kill_in_the_middle)
+        added, refused = cluster.try_to_add(nodes, kill_seed_midway)
     finally:
         session.close()
     refusals = tuple(str(error).splitlines()[-1] for error in refused)
@@ -73,7 +73,7 @@ def start_while_the_seed_dies(
         return BootstrapResult(0, refusals, False)
     report = cluster.await_report(
         lambda report: (
-            cluster.is_whole(report) or is_rightly_cut_off(report.census, successors_max)
+            cluster.is_whole(report) or is_validly_cut_off(report.census, successors_max)
         ),
         "one ideal ring of all nodes that can find each other",
         timeout_s,
@@ -86,7 +86,7 @@ def start_while_the_seed_dies(
     return BootstrapResult(len(added), refusals, cluster.is_whole(report), cut_off)
 
 
-def is_rightly_cut_off(census: Census, successors_max: int) -> bool:
+def is_validly_cut_off(census: Census, successors_max: int) -> bool:
     """Return whether some nodes are cut off for a valid reason.
 
     The remaining nodes must form one ideal ring, and no node may have a contact in the other group.

@@ -28,7 +28,7 @@ from map_reduce.dht.records.record import Birth, Record
 from map_reduce.errors import ClusterError, NoNodeError, Undecided, Unreachable
 from map_reduce.messages.identifiers import identifier_of
 from map_reduce.session.cluster import Session
-from map_reduce.testing.chaos import AWAY_MAX
+from map_reduce.testing.chaos import UNAVAILABLE_NODES_MAX
 from map_reduce.testing.cluster import ChaosCluster
 from map_reduce.testing.linearizability import NEVER, Operation, find_violation
 
@@ -46,9 +46,9 @@ Each record has three members, so a ring of five nodes has two spares.
 
 RECORDS = 4
 RECORDS_PAUSE_S_MAX = 4.0
-RECORDS_REST_S_MAX = 0.8
+RECORDS_FAULT_INTERVAL_S_MAX = 0.8
 THINK_S_MAX = 0.1
-WITHIN_S = 3.0
+OPERATION_TIMEOUT_S = 3.0
 REPAIR_S_MAX = 90.0
 
 STEP = 1_000_000
@@ -159,13 +159,15 @@ class _RecordClient:
     def _read(self, record: Record) -> None:
         called = time.monotonic_ns()
         try:
-            state = self._session.records.read(record, within_s=WITHIN_S)
+            state = self._session.records.read(record, within_s=OPERATION_TIMEOUT_S)
         except Unreachable:
             self.outcomes["not done"] += 1
             return
         value = self._seen[record.name] = _number(state.value)
         position = 2 * state.version + 1
-        self._note(record, Operation("read", (), called, time.monotonic_ns(), value, position))
+        self._record_operation(
+            record, Operation("read", (), called, time.monotonic_ns(), value, position)
+        )
 
     def _change(
         self,
@@ -180,7 +182,7 @@ class _RecordClient:
 
         called = time.monotonic_ns()
         try:
-            outcome = self._session.records.change(record, of_bytes, within_s=WITHIN_S)
+            outcome = self._session.records.change(record, of_bytes, within_s=OPERATION_TIMEOUT_S)
         except Undecided:
             self.outcomes["undecided"] += 1
             self.history.append((record, Operation(kind, arguments, called, place=NEVER)))
@@ -189,9 +191,9 @@ class _RecordClient:
             self.outcomes["not done"] += 1
             return
         self._seen[record.name] = _number(outcome.state.value)
-        self._note(record, _completed_operation(kind, arguments, called, outcome))
+        self._record_operation(record, _completed_operation(kind, arguments, called, outcome))
 
-    def _note(self, record: Record, operation: Operation) -> None:
+    def _record_operation(self, record: Record, operation: Operation) -> None:
         self.outcomes["done"] += 1
         self.history.append((record, operation))
 
@@ -226,14 +228,19 @@ def _inject_faults(
     draw = cluster.draw
     keeps_data = cluster.nodes[0].data_folder is not None
     while time.monotonic() < until_s:
-        time.sleep(draw.uniform(0.05, RECORDS_REST_S_MAX))
+        time.sleep(draw.uniform(0.05, RECORDS_FAULT_INTERVAL_S_MAX))
         kind = draw.choice(("kill", "kill", "pause", "pause", "restart", "lose"))
         away = len(cluster.down) + len(cluster.paused)
         if kind == "restart" and cluster.down:
             cluster.restart_random()
-        elif kind == "pause" and away < AWAY_MAX:
+        elif kind == "pause" and away < UNAVAILABLE_NODES_MAX:
             cluster.pause_random(draw.uniform(0.1, RECORDS_PAUSE_S_MAX))
-        elif kind == "kill" and away < AWAY_MAX and keeps_data and len(cluster.running) > 1:
+        elif (
+            kind == "kill"
+            and away < UNAVAILABLE_NODES_MAX
+            and keeps_data
+            and len(cluster.running) > 1
+        ):
             cluster.kill_random()
         elif kind == "lose":
             _await_repair(cluster, watcher, records)
@@ -270,7 +277,7 @@ def _repair_problem(watcher: Session, record: Record) -> str | None:
     """Return the reason why the record still needs repair, or None."""
     try:
         watcher.members()
-        state = watcher.records.read(record, within_s=WITHIN_S)
+        state = watcher.records.read(record, within_s=OPERATION_TIMEOUT_S)
     except (Unreachable, NoNodeError) as error:
         return str(error)
     responders = watcher.records.probe_replicas(

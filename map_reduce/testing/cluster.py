@@ -31,7 +31,7 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import Session, connect
 from map_reduce.session.node_process import NodeLaunch, NodeProcess, terminate_all
-from map_reduce.system import refuse_on_windows
+from map_reduce.system import reject_on_windows
 from map_reduce.util.scratch import remove_abandoned
 
 FOLDER_PREFIX = "map-reduce-chaos-"
@@ -116,7 +116,7 @@ class ChaosCluster:
         keep_data: bool = False,
         settings: Mapping[str, str] | None = None,
     ) -> None:
-        refuse_on_windows("a ChaosCluster")
+        reject_on_windows("a ChaosCluster")
         self.seed = random.SystemRandom().randrange(1 << 32) if seed is None else seed
         self.draw = random.Random(self.seed)
         self.nodes: list[ChaosNode] = []

@@ -57,9 +57,9 @@ def read_records(data: Any, *, keep: bool = False) -> Generator[InputRecord, Non
             if isinstance(source, ItemInput):
                 yield from _read_items(source, keep)
             elif isinstance(source, FileInput):
-                yield from _converting(_read_files(source), source.converters)
+                yield from _with_converters(_read_files(source), source.converters)
             else:
-                yield from _converting(_read_ring(source, part.fetch_block), source.converters)
+                yield from _with_converters(_read_ring(source, part.fetch_block), source.converters)
 
 
 def recognise_map(data: Any, function: Any) -> Any:
@@ -70,7 +70,9 @@ def recognise_map(data: Any, function: Any) -> Any:
     return recognise_inputs(None, [describe_input(part) for part in parts], function)[1]
 
 
-def _converting(records: Iterator[InputRecord], converters: Converters) -> Iterator[InputRecord]:
+def _with_converters(
+    records: Iterator[InputRecord], converters: Converters
+) -> Iterator[InputRecord]:
     """Yield the records, binding the user's column converters only while each one is read."""
     if not converters:
         yield from records

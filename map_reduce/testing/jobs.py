@@ -33,7 +33,7 @@ from map_reduce.testing.input_records import SentRecord, copy_records, read_reco
 from map_reduce.testing.sequential_run import describe_difference, run_loop
 from map_reduce.util.blocking import call_and_wait
 
-REST_S = (0.1, 1.0)
+FAULT_INTERVAL_S = (0.1, 1.0)
 """Minimum and maximum delay between two faults, in seconds."""
 
 PAUSE_S = (0.2, 8.0)
@@ -174,14 +174,14 @@ class _FaultInjector:
         cluster = self._cluster
         draw = self._cluster.draw
         for _ in range((len(cluster.nodes) - 1) // 2):
-            if self._stop.wait(draw.uniform(*REST_S)):
+            if self._stop.wait(draw.uniform(*FAULT_INTERVAL_S)):
                 return False
             self.faults += 1
             if draw.random() < 0.5:
                 cluster.kill_random()
             else:
                 cluster.pause_random(draw.uniform(*PAUSE_S))
-        return not self._stop.wait(draw.uniform(*REST_S))
+        return not self._stop.wait(draw.uniform(*FAULT_INTERVAL_S))
 
     def _heal(self) -> None:
         self._cluster.heal()

@@ -128,25 +128,25 @@ class _SimulatedJob:
             )
         self._sorts = job.sort
         self._counters = None if job.combine else dict(counted)
-        self._cuts: dict[int, tuple[InlineItems, ...]] = {}
+        self._splits_by_count: dict[int, tuple[InlineItems, ...]] = {}
 
     def run(self, plan: JobPlan) -> JobVerdict:
         with tempfile.TemporaryDirectory(prefix="map-reduce-simulated-") as folder, silenced_log():
             load = partial(unpickle, self._functions)
-            return JobRun(plan, UserWork(load, self._cut, self._judge, Path(folder))).run()
+            return JobRun(plan, UserWork(load, self._cut, self._check_result, Path(folder))).run()
 
     def _cut(self, splits: int) -> Sequence[InlineItems]:
-        if splits not in self._cuts:
+        if splits not in self._splits_by_count:
             size = max(1, -(-len(self._records) // splits))
             starts = range(0, len(self._records), size)
-            self._cuts[splits] = tuple(map(partial(self._split, size), starts))
-        return self._cuts[splits]
+            self._splits_by_count[splits] = tuple(map(partial(self._split, size), starts))
+        return self._splits_by_count[splits]
 
     def _split(self, size: int, start: int) -> InlineItems:
         items = self._records[start : start + size]
         return InlineItems(pickle_items(items, start), len(items), start, True, picked=True)
 
-    def _judge(self, parts: list[bytes], counters: dict[str, int]) -> str | None:
+    def _check_result(self, parts: list[bytes], counters: dict[str, int]) -> str | None:
         result: dict[Any, Any] = {}
         for part in parts:
             keys, values = unpickle(part)

@@ -25,7 +25,7 @@ class BlockingCaller:
         if not isinstance(result, Awaitable | AsyncIterator):
             return result
         self._loop = self._loop or asyncio.new_event_loop()
-        return self._wait(self._loop, _finish(result))
+        return self._wait(self._loop, _await_or_collect(result))
 
     def close(self) -> None:
         """Cancel any asyncio tasks that are still pending, and close the event loop."""
@@ -65,5 +65,5 @@ async def _cancel_other_tasks() -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _finish(result: Awaitable[Any] | AsyncIterator[Any]) -> Any:
+async def _await_or_collect(result: Awaitable[Any] | AsyncIterator[Any]) -> Any:
     return await result if isinstance(result, Awaitable) else [item async for item in result]

@@ -21,7 +21,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-_AROUND_IMPORTS = (
+_PROLOGUE_AND_IMPORT_OPS = (
     *("RESUME", "GEN_START", "RETURN_GENERATOR", "MAKE_CELL", "COPY_FREE_VARS", "NOP"),
     *("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT", "IMPORT_", "SWAP", "ROT_TWO"),
     *("STORE_FAST", "STORE_DEREF", "STORE_GLOBAL", "POP_TOP"),
@@ -55,10 +55,10 @@ _RETURN = "RETURN_VALUE"
 _EXITS = (_RETURN, "RETURN_CONST", "RAISE_VARARGS", "YIELD_")
 _JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
 
-_FILLERS = ("NOP", "NOT_TAKEN")
+_NO_OPS = ("NOP", "NOT_TAKEN")
 """No-op instructions. The compiler keeps some of them to preserve line numbers."""
 
-_JOINED = {
+_SUPERINSTRUCTIONS = {
     "LOAD_FAST_LOAD_FAST": ("LOAD_FAST", "LOAD_FAST"),
     "LOAD_FAST_BORROW_LOAD_FAST_BORROW": ("LOAD_FAST_BORROW", "LOAD_FAST_BORROW"),
     "STORE_FAST_LOAD_FAST": ("STORE_FAST", "LOAD_FAST"),
@@ -267,7 +267,7 @@ def find_leading_imports(code: types.CodeType) -> Iterator[str]:
     """
     steps = _decode_leading(code) if _has_imports(code) else []
     for at, step in enumerate(steps):
-        if not step.opname.startswith(_AROUND_IMPORTS):
+        if not step.opname.startswith(_PROLOGUE_AND_IMPORT_OPS):
             return
         if step.opname == "IMPORT_NAME":
             if (statement := _read_import(steps, at)).level:
@@ -433,7 +433,7 @@ def _changes_item(steps: Sequence[dis.Instruction], start: int) -> bool:
 
 
 @functools.lru_cache(maxsize=1 << 14)
-def find_filled_on_demand(code: types.CodeType) -> frozenset[str]:
+def find_lazily_initialised(code: types.CodeType) -> frozenset[str]:
     """Return the variables that a function initialises lazily, as in ``if db is None: db = …``.
 
     Nested code is included.
@@ -461,7 +461,7 @@ def find_filled_on_demand(code: types.CodeType) -> frozenset[str]:
 
 def read_code(code: types.CodeType) -> CodeFacts:
     """Return the summary of a code object from which its fingerprint is computed."""
-    steps = _without_class_notes([step for step in _decode(code) if step.opname not in _FILLERS])
+    steps = _without_class_metadata([step for step in _decode(code) if step.opname not in _NO_OPS])
     constants = tuple(
         code.co_consts[step.arg or 0] for step in steps if step.opcode in dis.hasconst
     )
@@ -474,7 +474,7 @@ def read_code(code: types.CodeType) -> CodeFacts:
     return CodeFacts(_outline(code, steps), constants, frozenset(words), paths, imported)
 
 
-def _without_class_notes(steps: list[dis.Instruction]) -> list[dis.Instruction]:
+def _without_class_metadata(steps: list[dis.Instruction]) -> list[dis.Instruction]:
     """Remove the instructions with which a class body stores its docstring and line number."""
     stores = {
         at
@@ -505,8 +505,8 @@ def _outline(code: types.CodeType, steps: Sequence[dis.Instruction]) -> tuple[An
 
 
 def _describe_operations(step: dis.Instruction) -> list[tuple[str, Any]]:
-    if step.opname in _JOINED:
-        return [*zip(_JOINED[step.opname], step.argval, strict=True)]
+    if step.opname in _SUPERINSTRUCTIONS:
+        return [*zip(_SUPERINSTRUCTIONS[step.opname], step.argval, strict=True)]
     if step.opcode in dis.hasconst or step.opcode in _JUMPS:
         return [(step.opname, None)]
     if step.opcode in dis.hasname:
@@ -577,7 +577,7 @@ class _Operation(NamedTuple):
     moves: tuple[tuple[int, int], ...] = ()
 
 
-_PLAIN_NAMES = {
+_CANONICAL_OPNAMES = {
     **dict.fromkeys(_CONSTANT_LOADS, "LOAD_CONST"),
     **dict.fromkeys(("LOAD_FAST_BORROW", "LOAD_FAST_CHECK"), "LOAD_FAST"),
     **dict.fromkeys(("CALL_FUNCTION", "CALL_METHOD"), "CALL"),
@@ -592,7 +592,7 @@ _OPERANDS = {
 _OPERATORS = {"[]": "BINARY_SUBSCR", "|": "BINARY_OR"}
 _DICT_ENDS = ("BUILD_MAP", "BUILD_CONST_KEY_MAP", "DICT_UPDATE")
 _PURE_LOADS = ("LOAD_CONST", "LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "PUSH_NULL")
-_WITHOUT_READING = ("STORE_FAST", "STORE_DEREF", "DELETE_FAST", "MAKE_CELL", "LOAD_CLOSURE")
+_NON_READING_OPS = ("STORE_FAST", "STORE_DEREF", "DELETE_FAST", "MAKE_CELL", "LOAD_CLOSURE")
 _POSITIONS_MAX = 8
 
 
@@ -621,7 +621,7 @@ def find_part_uses(
         name, path = alias
         is_cell = name in code.co_cellvars or name in code.co_freevars
         for at, operation in enumerate(operations):
-            if operation.value != name or operation.name in (*_WITHOUT_READING, "LOAD_CONST"):
+            if operation.value != name or operation.name in (*_NON_READING_OPS, "LOAD_CONST"):
                 continue
             if operation.name == ("LOAD_DEREF" if is_cell else "LOAD_FAST"):
                 if at not in ignored:
@@ -640,7 +640,7 @@ def find_part_uses(
 
 @functools.lru_cache(maxsize=256)
 def _list_operations(code: types.CodeType) -> Sequence[_Operation]:
-    steps = [step for step in _decode(code) if step.opname not in (*_FILLERS, "PRECALL")]
+    steps = [step for step in _decode(code) if step.opname not in (*_NO_OPS, "PRECALL")]
     offsets = [step.offset for step in steps]
     jumps = {
         at: bisect.bisect_left(offsets, step.argval)
@@ -648,12 +648,12 @@ def _list_operations(code: types.CodeType) -> Sequence[_Operation]:
         if step.opcode in _JUMPS
     }
     targets = {*jumps.values()}
-    divided = [*map(_divide, steps)]
+    divided = [*map(_split_instruction, steps)]
     starts = [0, *itertools.accumulate(map(len, divided))]
     operations: list[_Operation] = []
     for at, (step, parts) in enumerate(zip(steps, divided, strict=True)):
         for number, (name, value) in enumerate(parts):
-            name = _PLAIN_NAMES.get(name, name)
+            name = _CANONICAL_OPNAMES.get(name, name)
             operands = _OPERANDS.get(name)
             is_checked = operands is not None and len(parts) == 1
             if is_checked and dis.stack_effect(step.opcode, step.arg) != 1 - (operands or 0):
@@ -662,18 +662,24 @@ def _list_operations(code: types.CodeType) -> Sequence[_Operation]:
             elif name.startswith("BUILD_") and value:
                 operands = None
             if len(parts) > 1:
-                moves = [(1, 1 if name == "LOAD_FAST" else -1)] if step.opname in _JOINED else []
+                moves = (
+                    [(1, 1 if name == "LOAD_FAST" else -1)]
+                    if step.opname in _SUPERINSTRUCTIONS
+                    else []
+                )
             else:
-                moves = _list_moves(step, starts[jumps[at]] - starts[at] if at in jumps else None)
+                moves = _list_successors(
+                    step, starts[jumps[at]] - starts[at] if at in jumps else None
+                )
             is_target = at in targets and not number
             operations.append(_Operation(name, value, operands, is_target, tuple(moves)))
     return [*operations, *[_Operation("", None, None, True)] * 2]
 
 
-def _divide(step: dis.Instruction) -> list[tuple[str, Any]]:
+def _split_instruction(step: dis.Instruction) -> list[tuple[str, Any]]:
     """Split an instruction into its operations, and return the name and argument of each."""
-    if step.opname in _JOINED:
-        return [*zip(_JOINED[step.opname], step.argval, strict=True)]
+    if step.opname in _SUPERINSTRUCTIONS:
+        return [*zip(_SUPERINSTRUCTIONS[step.opname], step.argval, strict=True)]
     if step.opname == "BINARY_OP" and step.argrepr in _OPERATORS:
         return [(_OPERATORS[step.argrepr], None)]
     # Some Python versions report only the constant's index as argval, so check argrepr.
@@ -684,7 +690,7 @@ def _divide(step: dis.Instruction) -> list[tuple[str, Any]]:
     return [(step.opname, step.argval)]
 
 
-def _list_moves(step: dis.Instruction, jump: int | None) -> list[tuple[int, int]]:
+def _list_successors(step: dis.Instruction, jump: int | None) -> list[tuple[int, int]]:
     growth = functools.partial(dis.stack_effect, step.opcode, step.arg)
     # In Python 3.11, stack_effect() attributes the arguments to PRECALL instead of CALL.
     if step.opname == "CALL":
@@ -729,10 +735,10 @@ def _follow_value(
     ):
         return PartUse((*path, None))
     if first.name == "CONTAINS_OP" and not operations[start].is_jump_target:
-        if _is_text(name := operations[start - 1]):
+        if _is_string_constant(name := operations[start - 1]):
             return PartUse((*path, name.value))
     elif (first.name, first.value) == ("LOAD_ATTR", "get") and first.operands is None:
-        if _is_text(second) and _find_argument(operations, at + 2) == 0:
+        if _is_string_constant(second) and _find_argument(operations, at + 2) == 0:
             return PartUse((*path, second.value))
     elif (argument := _find_argument(operations, at)) >= 0:
         callee = _find_callee(operations, start, argument)
@@ -741,7 +747,7 @@ def _follow_value(
     return PartUse(path)
 
 
-def _is_text(operation: _Operation) -> bool:
+def _is_string_constant(operation: _Operation) -> bool:
     return operation.name == "LOAD_CONST" and type(operation.value) is str
 
 

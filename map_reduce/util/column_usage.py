@@ -27,7 +27,7 @@ OBJECTS_MAX = 50_000
 """Maximum number of objects to search for functions that rebind a variable."""
 
 _FRAME_READERS = (locals, vars, eval, exec, sys._getframe)
-_FRAME_WORDS = frozenset(
+_FRAME_ACCESS_NAMES = frozenset(
     (
         *(reader.__name__ for reader in _FRAME_READERS),
         *("breakpoint", "set_trace", "currentframe", "inspect", "f_locals", "capture_locals"),
@@ -37,13 +37,13 @@ _FRAME_WORDS = frozenset(
 )
 """Names that suggest frame inspection, which can access an item without naming its variable."""
 
-_REBINDING_WORDS = frozenset(("globals", "exec", "setattr", "__globals__", "cell_contents"))
+_REBINDING_NAMES = frozenset(("globals", "exec", "setattr", "__globals__", "cell_contents"))
 
 _Call = tuple[Any, int, KeyPath, frozenset[int]]
 """A call to analyse: function, argument position, path of the part passed, and loads to ignore."""
 
 
-class FunctionNeeds:
+class ColumnUsageAnalysis:
     """Determines which parts of their items the functions of one pipeline can read.
 
     Args:
@@ -70,7 +70,7 @@ class FunctionNeeds:
         calls: list[_Call] = [(function, 0, (), union.loads if union else frozenset())]
         while calls:
             function, argument, path, ignored = call = calls.pop()
-            if not _is_readable(function, argument):
+            if not _is_analysable(function, argument):
                 paths.add(path)
             elif call not in seen:
                 seen.add(call)
@@ -99,15 +99,15 @@ class FunctionNeeds:
 
 def find_union(function: Any) -> RowUnion | None:
     """Return the parts of its argument that a function always merges into its result, or None."""
-    return bytecode.find_row_union(function.__code__) if _is_readable(function, 0) else None
+    return bytecode.find_row_union(function.__code__) if _is_analysable(function, 0) else None
 
 
-def find_own_keys(function: Any) -> set[Any] | None:
+def find_accessed_keys(function: Any) -> set[Any] | None:
     """Return the keys that a function looks up in a row.
 
     Return None if the function can read the row in any other way, or passes it to other code.
     """
-    if not _is_readable(function, 0):
+    if not _is_analysable(function, 0):
         return None
     code = function.__code__
     paths = {use.path for use in bytecode.find_part_uses(code, code.co_varnames[0])}
@@ -116,7 +116,7 @@ def find_own_keys(function: Any) -> set[Any] | None:
     return None if is_whole else {path[0] for path in paths}
 
 
-def _is_readable(function: Any, argument: int) -> bool:
+def _is_analysable(function: Any, argument: int) -> bool:
     """Return whether a function's bytecode reveals every use of the given argument."""
     if type(function) is not FunctionType or argument >= function.__code__.co_argcount:
         return False
@@ -130,7 +130,9 @@ def _is_readable(function: Any, argument: int) -> bool:
     helpers = (value.__code__ for value in values if type(value) is FunctionType)
     if any("f_locals" in _list_names(code) for code in helpers):
         return False
-    return _FRAME_WORDS.isdisjoint(names) and {*map(id, values)}.isdisjoint(map(id, _FRAME_READERS))
+    return _FRAME_ACCESS_NAMES.isdisjoint(names) and {*map(id, values)}.isdisjoint(
+        map(id, _FRAME_READERS)
+    )
 
 
 def _list_names(code: CodeType) -> set[str]:
@@ -148,10 +150,10 @@ def _rebinds(code: CodeType, name: str) -> bool:
     names = _list_names(code)
     if (name in names or name in code.co_freevars) and name in bytecode.find_rebound_names(code):
         return True
-    return not _REBINDING_WORDS.isdisjoint(names) and name in _list_texts(code)
+    return not _REBINDING_NAMES.isdisjoint(names) and name in _list_string_words(code)
 
 
-def _list_texts(code: CodeType) -> Iterator[str]:
+def _list_string_words(code: CodeType) -> Iterator[str]:
     constants = (value for part in bytecode.inner_code(code) for value in part.co_consts)
     return (word for text in constants if type(text) is str for word in text.split())
 
@@ -162,7 +164,11 @@ def _list_codes(sent: list[object], namespace: dict[str, Any]) -> list[CodeType]
     The search starts from ``sent`` and from the functions and classes defined in ``namespace``.
     Return None if it exceeds :data:`OBJECTS_MAX` objects.
     """
-    own = (value for value in namespace.values() if callable(value) and _is_of(value, namespace))
+    own = (
+        value
+        for value in namespace.values()
+        if callable(value) and _is_defined_in(value, namespace)
+    )
     unseen = [*sent, *own]
     seen: dict[int, object] = {}
     codes = []
@@ -177,12 +183,12 @@ def _list_codes(sent: list[object], namespace: dict[str, Any]) -> list[CodeType]
         if type(value) is FunctionType:
             unseen += _list_used(value, namespace)
             codes.append(value.__code__)
-        elif not issubclass(kind, type) or _is_of(value, namespace):
+        elif not issubclass(kind, type) or _is_defined_in(value, namespace):
             unseen += filter(gc.is_tracked, gc.get_referents(value))
     return codes
 
 
-def _is_of(value: object, namespace: dict[str, Any]) -> bool:
+def _is_defined_in(value: object, namespace: dict[str, Any]) -> bool:
     """Return whether a class or a (possibly decorated) function was defined in ``namespace``."""
     is_plain = type(value) is FunctionType and value.__globals__ is namespace
     return is_plain or getattr(value, "__module__", "") == namespace.get("__name__")

@@ -70,13 +70,13 @@ THREAD_VARIABLES = (
 Most libraries fall back to ``OMP_NUM_THREADS`` if their own variable is not set.
 """
 
-_share: dict[str, str] = {}
+_resource_limits: dict[str, str] = {}
 """The environment variables that restrict this worker to its allotted threads and GPUs."""
 
-_added: list[str] = []
+_added_thread_variables: list[str] = []
 """The names in ``THREAD_VARIABLES`` that this module has set, because the user had not."""
 
-_received: dict[tuple[str, bytes], None] = {}
+_received_secrets: dict[tuple[str, bytes], None] = {}
 """The script's secrets that this worker received along with the job's functions."""
 
 
@@ -112,7 +112,7 @@ def known_secrets() -> Secrets:
     # This runs for every bad record, so bypass os.environ, which would decode every variable each
     # time.
     encoded = tuple(getattr(os.environ, "_data", os.environ).items())
-    return (*_select_secrets(encoded), *_received)
+    return (*_select_secrets(encoded), *_received_secrets)
 
 
 @functools.lru_cache(maxsize=1)
@@ -135,7 +135,7 @@ def _is_secret_value(value: str) -> bool:
 
 def receive_secrets(secrets: Secrets) -> None:
     """Record the secrets that a job's functions contain, so that they can be redacted."""
-    _received.update(dict.fromkeys(secrets))
+    _received_secrets.update(dict.fromkeys(secrets))
 
 
 def collect_variables(whole: bool) -> Mapping[str, str | None]:
@@ -168,39 +168,39 @@ def set_variables(variables: Mapping[str, str | None], whole: bool) -> None:
             os.environ.pop(name, None)
         elif os.environ.get(name) != value:
             os.environ[name] = value
-    _apply_share()
+    _apply_resource_limits()
     processes.apply_time_zone()
 
 
-def set_worker_share(threads: int, gpus: Sequence[str] = ()) -> None:
+def set_worker_resources(threads: int, gpus: Sequence[str] = ()) -> None:
     """Restrict this process to the given GPUs and number of threads.
 
     A thread count set by the user takes precedence. The limits stay in effect after
     :func:`set_variables`. Pass 0 or () for no limit.
     """
     _remove_thread_limits()
-    _share.clear()
+    _resource_limits.clear()
     if threads:
-        _share.update(dict.fromkeys(THREAD_VARIABLES, str(threads)))
+        _resource_limits.update(dict.fromkeys(THREAD_VARIABLES, str(threads)))
     if gpus:
-        _share["CUDA_VISIBLE_DEVICES"] = ",".join(gpus)
-    _apply_share()
+        _resource_limits["CUDA_VISIBLE_DEVICES"] = ",".join(gpus)
+    _apply_resource_limits()
 
 
-def _apply_share() -> None:
+def _apply_resource_limits() -> None:
     has_general_limit = THREAD_VARIABLES[0] in os.environ
-    for name, value in _share.items():
+    for name, value in _resource_limits.items():
         if name not in THREAD_VARIABLES:
             os.environ[name] = value
         elif not has_general_limit and name not in os.environ:
             os.environ[name] = value
-            _added.append(name)
+            _added_thread_variables.append(name)
 
 
 def _remove_thread_limits() -> None:
-    while _added:
-        name = _added.pop()
-        if os.environ.get(name) == _share[name]:
+    while _added_thread_variables:
+        name = _added_thread_variables.pop()
+        if os.environ.get(name) == _resource_limits[name]:
             del os.environ[name]
 
 

@@ -31,7 +31,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.util import bytecode
 from map_reduce.util.column_names import AnySpellingRow
-from map_reduce.util.column_usage import OBJECTS_MAX, FunctionNeeds, read_cells
+from map_reduce.util.column_usage import OBJECTS_MAX, ColumnUsageAnalysis, read_cells
 
 FLAT_LENGTH_MAX = 200
 """Maximum length of an item to inspect.
@@ -43,9 +43,9 @@ _CELLS = frozenset(
     (NoneType, bool, int, float, Decimal, str, bytes, date, datetime, time, timedelta)
 )
 _ATOMS = _CELLS | {timezone, range, re.Pattern, re.RegexFlag, type(...)}
-_FIXED = frozenset((tuple, frozenset, slice, itemgetter))
+_IMMUTABLE_CONTAINERS = frozenset((tuple, frozenset, slice, itemgetter))
 _ROWS = frozenset((tuple, list, dict, AnySpellingRow))
-_CONTAINERS = _FIXED | _ROWS | {set, Counter, OrderedDict, defaultdict, deque}
+_CONTAINERS = _IMMUTABLE_CONTAINERS | _ROWS | {set, Counter, OrderedDict, defaultdict, deque}
 _CLASSES = _ATOMS | _CONTAINERS | {enumerate, filter, map, reversed, zip}
 
 _LIBRARY = {
@@ -59,7 +59,7 @@ _LIBRARY = {
 }
 """Functions that never draw random numbers, by module. All ``math`` functions also qualify."""
 
-_INTO_THE_INTERPRETER = ("__", "gi_", "cr_", "ag_")
+_INTROSPECTION_PREFIXES = ("__", "gi_", "cr_", "ag_")
 """Prefixes of attribute names that give access to classes, globals and frames."""
 
 _UNKNOWN = object()
@@ -96,13 +96,13 @@ class HarmlessValues:
     """
 
     def __init__(
-        self, open_value: Callable[[Any], Iterable[Any] | None], others: FunctionNeeds | None
+        self, open_value: Callable[[Any], Iterable[Any] | None], others: ColumnUsageAnalysis | None
     ) -> None:
         self._open_value = open_value
         self._others = others
         self._library = {*map(id, _list_library())}
 
-    def find_reach(self, root: Any) -> Reach | None:
+    def find_reachable(self, root: Any) -> Reach | None:
         """Return the classes and code reachable from ``root``, or None if it is not harmless."""
         classes: set[type] = set()
         seen: dict[int, Any] = {}
@@ -126,7 +126,7 @@ class HarmlessValues:
             return ()
         if (parts := self._open_value(value)) is not None:
             return parts
-        if kind in (_CONTAINERS if self._others is None else _FIXED):
+        if kind in (_CONTAINERS if self._others is None else _IMMUTABLE_CONTAINERS):
             return gc.get_referents(value)
         if kind is type:
             is_error = issubclass(value, Exception) and value.__module__ == "builtins"
@@ -142,12 +142,14 @@ class HarmlessValues:
         if kind is partial:
             return value.func, *value.args, *value.keywords.values(), *vars(value).values()
         if kind is CodeType:
-            is_closed = not any(name.startswith(_INTO_THE_INTERPRETER) for name in value.co_names)
+            is_closed = not any(name.startswith(_INTROSPECTION_PREFIXES) for name in value.co_names)
             return value.co_consts if is_closed and not bytecode.find_imports(value) else None
-        return list_reached(value, self._others) if kind is FunctionType else None
+        return list_referenced_values(value, self._others) if kind is FunctionType else None
 
 
-def list_reached(function: FunctionType, others: FunctionNeeds | None = None) -> list[Any] | None:
+def list_referenced_values(
+    function: FunctionType, others: ColumnUsageAnalysis | None = None
+) -> list[Any] | None:
     """Return a function's code object and the values that it refers to.
 
     Return None if the code known to ``others`` can rebind any of these values.

@@ -82,7 +82,7 @@ _UPGRADE: dict[ClusterOrigin, str] = {
 UPGRADE_CLIENT = "run pip install . in a clone of the nodes' version"
 """The hint for upgrading a client whose nodes run a newer version."""
 
-_UPGRADE_AT_ONCE: dict[ClusterOrigin, str] = {
+_UPGRADE_WITH_DOWNTIME: dict[ClusterOrigin, str] = {
     **_UPGRADE,
     "up": "run `map-reduce down`, and then `map-reduce up`",
     "manual": "stop all nodes, install this version on them or in their image, and start them",
@@ -146,7 +146,7 @@ def upgrade_nodes(origin: ClusterOrigin, *, at_once: bool = False) -> str:
     Args:
         at_once: whether the two versions are incompatible, so that all nodes must stop first.
     """
-    return (_UPGRADE_AT_ONCE if at_once else _UPGRADE)[origin]
+    return (_UPGRADE_WITH_DOWNTIME if at_once else _UPGRADE)[origin]
 
 
 def describe_full_disk(

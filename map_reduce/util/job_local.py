@@ -49,11 +49,11 @@ class JobLocal(Generic[T]):
     def __init__(self, make: Callable[[], T], close: Callable[[T], object] | None = None) -> None:
         self._make = make
         self._close = close
-        self._of_process = make()
+        self._process_value = make()
 
     def get(self) -> T:
         if (job := SCRIPT_JOB.get()) is None:
-            return self._of_process
+            return self._process_value
         if self not in job.values:
             job.values[self] = made = self._make()
             if self._close is not None:

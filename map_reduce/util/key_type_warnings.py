@@ -16,7 +16,7 @@ from typing import Any
 
 from map_reduce.errors import shown
 from map_reduce.util.user_warnings import Warnings, warn
-from map_reduce.util.written_numbers import UNKNOWN_VALUE, read_both_ways
+from map_reduce.util.written_numbers import UNKNOWN_VALUE, parse_with_each_mark
 
 KEYS_MAX = 256
 """Approximate maximum number of keys that one check samples."""
@@ -30,10 +30,10 @@ _MIXED = "text among numbers"
 
 _SHORT_NUMERAL = r"-?[0-9]{1,15}(\.[0-9]{1,6})?"
 
-_WHOLE_AND_FLOAT = ([{""}, {"0"}], [{"0"}, {""}])
+_INT_VERSUS_FLOAT_DIGITS = ([{""}, {"0"}], [{"0"}, {""}])
 """The fractional digits on the two sides of a join if one side writes 1 and the other 1.0."""
 
-_WRITTEN_VALUES = {
+_STRING_FORMS = {
     "numbers": (("int", "float", "Decimal"), r"\s*[-+]?\d+([.,]\d+)?\s*"),
     "dates": (("date", "datetime"), r"\d{4}-\d\d-\d\d([T ]\d.*)?"),
     "bools": (("bool",), "(?i)true|false"),
@@ -120,7 +120,7 @@ def _find_other_notation(lefts: Iterable[Any], rights: Iterable[Any]) -> tuple[s
         if float(text) in numerals:
             return text, numerals[float(text)]
     fractions = [{text.partition(".")[2] for text in side} for side in sides]
-    return (next(iter(left)), next(iter(right))) if fractions in _WHOLE_AND_FLOAT else None
+    return (next(iter(left)), next(iter(right))) if fractions in _INT_VERSUS_FLOAT_DIGITS else None
 
 
 class GroupKeys:
@@ -137,13 +137,13 @@ class GroupKeys:
         self._keys: list[Any] = []
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether the sample can take more keys."""
         return len(self._keys) < GROUP_KEYS_MAX
 
     def add(self, keys: Sequence[Any]) -> None:
         """Add some of ``keys`` to the sample, unless it is full."""
-        if self.has_room:
+        if self.has_capacity:
             self._keys += spread(keys)
 
     def check(self) -> Warnings:
@@ -152,11 +152,11 @@ class GroupKeys:
         for at, cells in enumerate(zip(*rows, strict=False)):
             if str not in (types := {*map(type, cells)}) or types <= {str, type(None)}:
                 continue
-            for kind, (classes, pattern) in _WRITTEN_VALUES.items():
+            for kind, (classes, pattern) in _STRING_FORMS.items():
                 values = [row for row in rows if type(row[at]).__name__ in classes]
                 texts = [row for row in rows if type(row[at]) is str] if values else []
                 texts = [row for row in texts if re.fullmatch(pattern, row[at])]
-                if texts and _can_meet(texts, values, at):
+                if texts and _other_columns_overlap(texts, values, at):
                     return self._describe(kind, [row[at] for row in texts], values[0][at], at)
         return ()
 
@@ -170,7 +170,7 @@ class GroupKeys:
         return ((_MIXED, text),)
 
 
-def _can_meet(texts: list[Any], values: list[Any], mixed: int) -> bool:
+def _other_columns_overlap(texts: list[Any], values: list[Any], mixed: int) -> bool:
     """Return whether keys with a string in column ``mixed`` could otherwise match the typed keys.
 
     This is false if another column separates them, as in ("zip", "10115") and ("year", 2026).
@@ -206,11 +206,11 @@ def _find_kinds(values: Iterable[Any]) -> dict[str, Any]:
     kinds: dict[str, Any] = {}
     for value in values:
         if value is not None and not (type(value) is str and not value):
-            kinds.setdefault(_name_kind(value), value)
+            kinds.setdefault(_classify_value(value), value)
     return kinds
 
 
-def _name_kind(value: Any) -> str:
+def _classify_value(value: Any) -> str:
     if isinstance(value, datetime):
         return f"timestamps {'without' if value.tzinfo is None else 'with'} a time zone"
     if isinstance(value, date):
@@ -245,11 +245,11 @@ def describe_empty_match(value: Any, key: Any, where: str) -> Warnings:
 def check_ranking(values: Iterable[Any], key: Any, where: str) -> Warnings:
     """Return a warning if sort keys are numeric strings whose string and numeric orders differ."""
     # Imported lazily, because only sorts need it.
-    from map_reduce.util.mirror_images import as_given
+    from map_reduce.util.mirror_images import unmirror_key
 
     if key is str or key is repr:
         return ()
-    for at, cells in enumerate(_as_columns(map(as_given, values))):
+    for at, cells in enumerate(_as_columns(map(unmirror_key, values))):
         numbers = _read_numerals(cells)
         if not isinstance(key, str | tuple) and all(re.fullmatch(_ID_PAIR, one) for one in numbers):
             continue
@@ -265,7 +265,7 @@ def check_ranking(values: Iterable[Any], key: Any, where: str) -> Warnings:
     return ()
 
 
-def check_best(pairs: Sequence[tuple[Any, Any]], key: Any, where: str) -> None:
+def check_top_keys(pairs: Sequence[tuple[Any, Any]], key: Any, where: str) -> None:
     """Warn if ``top`` ranks its (key, item) pairs by numeric strings instead of numbers."""
     tell(check_ranking([pair[0] for pair in spread(pairs)], key, where))
 
@@ -280,8 +280,8 @@ def _read_numerals(cells: Iterable[Any]) -> dict[str, float]:
         elif re.fullmatch(_NUMERAL, cell):
             # Skip version numbers and IP addresses.
             if "," in cell or cell.count(".") < 2:
-                readings[cell] = read_both_ways(cell)
-        elif re.search(_CURRENCY, cell) and (amounts := read_both_ways(cell)):
+                readings[cell] = parse_with_each_mark(cell)
+        elif re.search(_CURRENCY, cell) and (amounts := parse_with_each_mark(cell)):
             readings[cell] = amounts
         elif not re.fullmatch(UNKNOWN_VALUE, cell):
             return {}

@@ -60,7 +60,7 @@ def original(image: Any) -> Any:
     return image.value if isinstance(image, WrappedImage) else mirror(image)
 
 
-def as_given(key: Any) -> Any:
+def unmirror_key(key: Any) -> Any:
     """Return a sort key with the original values of its descending parts, for use in messages."""
     if type(key) is not tuple:
         return key.value if isinstance(key, WrappedImage) else key

@@ -419,7 +419,7 @@ def split_lines(text: str) -> list[str]:
     return lines
 
 
-def bytes_of_tables() -> int:
+def table_memory_bytes() -> int:
     """Return the total memory used by the C extension's hash tables, in bytes."""
     return 0 if compiled is None else compiled.Table.held_bytes()
 

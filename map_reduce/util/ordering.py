@@ -139,15 +139,15 @@ def less(one: Any, other: Any) -> bool:
                     return length_difference < 0
     except IncomparableError as error:
         # Imported lazily, because only this error path needs it.
-        from map_reduce.util.mirror_images import as_given
+        from map_reduce.util.mirror_images import unmirror_key
 
-        parts = as_given(error.parts[0]), as_given(error.parts[1])
-        raise IncomparableError((as_given(one), as_given(other)), parts) from error
+        parts = unmirror_key(error.parts[0]), unmirror_key(error.parts[1])
+        raise IncomparableError((unmirror_key(one), unmirror_key(other)), parts) from error
     return False
 
 
 def _are_equal(one: Any, other: Any) -> bool:
-    return not _is_of_library(type(one)) and bool(one == other)  # type: ignore[arg-type]
+    return not _is_numpy_or_pandas(type(one)) and bool(one == other)  # type: ignore[arg-type]
 
 
 def _is_less(one: Any, other: Any) -> bool:
@@ -169,7 +169,7 @@ def _is_less(one: Any, other: Any) -> bool:
         raise _incomparable(one, other) from error
     except ValueError as error:
         # Comparing arrays gives an array, whose truth value is ambiguous.
-        if _is_of_library(type(one)):  # type: ignore[arg-type]
+        if _is_numpy_or_pandas(type(one)):  # type: ignore[arg-type]
             raise _incomparable(one, other) from error
         raise
 
@@ -177,7 +177,7 @@ def _is_less(one: Any, other: Any) -> bool:
 def is_missing(value: Any) -> bool:
     """Return whether a value is None or ``pandas.NA``, which marks a missing value of any type."""
     kind: Any = type(value)
-    return value is None or (kind.__name__ == "NAType" and _is_of_library(kind))
+    return value is None or (kind.__name__ == "NAType" and _is_numpy_or_pandas(kind))
 
 
 def is_nan(value: Any) -> bool:
@@ -186,7 +186,7 @@ def is_nan(value: Any) -> bool:
         return value.is_nan()
     if isinstance(value, Real):
         return bool(value != value)
-    if not _is_of_library(type(value)):  # type: ignore[arg-type]  # types are hashable
+    if not _is_numpy_or_pandas(type(value)):  # type: ignore[arg-type]  # types are hashable
         return False
     differs: Any = value != value
     # For arrays and pandas.NA, the comparison does not return a bool.
@@ -213,11 +213,11 @@ def rank(value: Any) -> Any:
             kind = type(part)
             if kind in PLAIN:
                 ranks += (_VALUE, part)
-            elif kind is tuple or _is_a(tuple, part):
+            elif kind is tuple or _compares_as(tuple, part):
                 ranks += (_VALUE, ())
                 levels.append(iter(part))
                 break
-            elif kind is list or _is_a(list, part):
+            elif kind is list or _compares_as(list, part):
                 ranks += (_VALUE, [])
                 levels.append(iter(part))
                 break
@@ -254,11 +254,11 @@ def _has_ranks(kind: Any) -> bool:
         return True
     if issubclass(kind, str | bytes | tuple | list):
         return kind.__lt__ in (str.__lt__, bytes.__lt__, tuple.__lt__, list.__lt__)
-    return kind.__module__ == "datetime" or (_is_of_library(kind) and kind.__name__ in _RANKED)
+    return kind.__module__ == "datetime" or (_is_numpy_or_pandas(kind) and kind.__name__ in _RANKED)
 
 
 @lru_cache(maxsize=1024)
-def _is_of_library(kind: Any) -> bool:
+def _is_numpy_or_pandas(kind: Any) -> bool:
     return str(kind.__module__).partition(".")[0] in _LIBRARIES
 
 
@@ -272,20 +272,20 @@ def choose_sort_key(values: Sequence[Any], scalars: frozenset[type] = _SCALARS) 
     if kinds <= _NUMBERS:
         return rank if float in kinds and any(map(ne, values, values)) else None
     if len(kinds) > 1:
-        return _ranks_of_kinds(kinds)
+        return _sort_key_for_types(kinds)
     [kind] = kinds
     if kind is tuple:
         inside = list(chain.from_iterable(values))
         kinds_inside = kinds_of(inside)
         if kinds_inside <= scalars:
             return rank if float in kinds_inside and any(map(ne, inside, inside)) else None
-        return _ranks_of_kinds(kinds_inside)
-    if issubclass(kind, _SPECIALLY_ORDERED) or _is_of_library(kind):  # type: ignore[arg-type]
-        return _ranks_of_kinds(kinds)
+        return _sort_key_for_types(kinds_inside)
+    if issubclass(kind, _SPECIALLY_ORDERED) or _is_numpy_or_pandas(kind):  # type: ignore[arg-type]
+        return _sort_key_for_types(kinds)
     return None
 
 
-def _ranks_of_kinds(kinds: set[type]) -> Key:
+def _sort_key_for_types(kinds: set[type]) -> Key:
     return rank if all(map(_has_ranks, kinds)) else Ranked
 
 
@@ -350,10 +350,12 @@ def _incomparable(one: Any, other: Any) -> IncomparableError:
 
 def _are_same_sequence_type(one: Any, other: Any) -> bool:
     """Return whether both values are tuples or both are lists, which compare element-wise."""
-    return (_is_a(tuple, one) and _is_a(tuple, other)) or (_is_a(list, one) and _is_a(list, other))
+    return (_compares_as(tuple, one) and _compares_as(tuple, other)) or (
+        _compares_as(list, one) and _compares_as(list, other)
+    )
 
 
-def _is_a(kind: type, value: Any) -> bool:
+def _compares_as(kind: type, value: Any) -> bool:
     return isinstance(value, kind) and type(value).__lt__ is kind.__lt__  # type: ignore[operator]
 
 

@@ -3,7 +3,7 @@
 This module recognises a secret by its position in the text. There are two rules:
 
 - From a URL that the library opens, the password and the entire query string are removed, because a
-  signature parameter can have any name. See :func:`redact_address`, :func:`redact_store_error` and
+  signature parameter can have any name. See :func:`redact_url`, :func:`redact_store_error` and
   :func:`redact_arguments`.
 - From other text, such as a bad record, less is removed, because the user needs the rest.
   :func:`redact` removes only passwords in URLs, the values of parameters with names like
@@ -38,7 +38,7 @@ _UP_TO_PUNCTUATION = r"""[^\s'"),.:;>\]}]"""
 _REST_OF_WORD = rf"(?:\S*{_UP_TO_PUNCTUATION})?"
 
 
-def split_address(address: str) -> tuple[str, str, str, str]:
+def split_url(address: str) -> tuple[str, str, str, str]:
     """Split a URL into its scheme, credentials, location, and query (including the ``?`` or ``#``).
 
     A password is recognised even if it contains a slash or another character that should be
@@ -61,9 +61,9 @@ def split_address(address: str) -> tuple[str, str, str, str]:
     return scheme, credentials, rest[: query.start()], rest[query.start() :]
 
 
-def redact_address(address: str) -> str:
+def redact_url(address: str) -> str:
     """Return a URL without its credentials and query string."""
-    scheme, _, location, query = split_address(address)
+    scheme, _, location, query = split_url(address)
     return _redact_patterns(f"{scheme}://{location}") + ("?…" if query else "")
 
 
@@ -72,15 +72,15 @@ def public_name(address: str) -> str:
 
     Passwords are excluded from the digest, because a weak password could be brute-forced from it.
     """
-    query = split_address(address)[3]
+    query = split_url(address)[3]
     if not query:
-        return redact_address(address)
+        return redact_url(address)
     # Imported lazily, because few URLs have a query string.
     from hashlib import blake2b
 
     query = re.sub(rf"(?i)({_PASSWORD})=[^&]*", r"\1", query)
     digest = blake2b(query.encode("utf-8", "surrogatepass"), digest_size=6).hexdigest()
-    return redact_address(address) + digest
+    return redact_url(address) + digest
 
 
 def redact(text: str) -> str:
@@ -124,7 +124,7 @@ def redact_argument(word: str) -> str:
     if match is None:
         return redact_links(word)
     before, scheme, slashes, rest = match.groups()
-    address = redact_address(f"{scheme}://{rest}").replace("://", slashes, 1)
+    address = redact_url(f"{scheme}://{rest}").replace("://", slashes, 1)
     return redact(before) + _hide_variables(address)
 
 
@@ -185,7 +185,7 @@ def redact_store_error(text: str, address: str, secrets: Iterable[str]) -> str:
 
 
 def _secrets_in(address: str) -> Iterator[str]:
-    _, credentials, _, query = split_address(address)
+    _, credentials, _, query = split_url(address)
     yield from credentials.split(":", 1)
     for parameter in query[1:].split("&"):
         name, equals, value = parameter.partition("=")

@@ -7,7 +7,7 @@ import time
 from datetime import timezone
 from email.utils import parsedate_to_datetime
 
-_PASSING_STATUSES = (408, 409, 425, 429)
+_TRANSIENT_STATUSES = (408, 409, 425, 429)
 
 _AWS_THROTTLING_CODES = (
     "Throttl",
@@ -19,15 +19,15 @@ _AWS_THROTTLING_CODES = (
 """Substrings of the error codes that AWS services use for throttling with status 400 or 503."""
 
 
-def is_lasting(error: BaseException) -> bool:
+def is_permanent_error(error: BaseException) -> bool:
     """Return whether an error is permanent, meaning that the server would also reject a retry."""
-    if _names_wait(error):
+    if _has_retry_delay(error):
         return False
     should_retry = str(_read_header(error, "X-Should-Retry")).lower()
     if should_retry in ("true", "false"):
         return should_retry == "false"
     status = read_http_status(error)
-    return status is not None and 400 <= status < 500 and status not in _PASSING_STATUSES
+    return status is not None and 400 <= status < 500 and status not in _TRANSIENT_STATUSES
 
 
 def read_http_status(error: BaseException) -> int | None:
@@ -82,7 +82,7 @@ def _get_nested(value: object, *keys: str) -> object:
     return value
 
 
-def _names_wait(error: BaseException) -> bool:
+def _has_retry_delay(error: BaseException) -> bool:
     """Return whether an error specifies a retry delay, even a header with 0 or a past date."""
     headers = (_read_header(error, name) for name in ("Retry-After", "Retry-After-Ms"))
     return any(headers) or read_retry_after_s(error) > 0

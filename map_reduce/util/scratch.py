@@ -47,7 +47,7 @@ from map_reduce.util.fs import LOCK_NAME
 
 PREFIX = "map-reduce-"
 
-FREE_DISK_SHARE = 0.1
+FREE_DISK_FRACTION = 0.1
 """Maximum fraction of the free disk space that a job's downloads can use."""
 
 RESERVED_BYTES = 2 << 30
@@ -87,7 +87,7 @@ def temporary_path() -> Iterator[str]:
 
 def make_room(folder: Path, size_bytes: int) -> bool:
     """Evict a folder's oldest downloads as needed, and return whether ``size_bytes`` fit."""
-    capacity_bytes = FREE_DISK_SHARE * (disk_bytes(folder)[1] - RESERVED_BYTES) - size_bytes
+    capacity_bytes = FREE_DISK_FRACTION * (disk_bytes(folder)[1] - RESERVED_BYTES) - size_bytes
     kept_bytes = 0
     for path in sorted(folder.iterdir(), key=os.path.getmtime, reverse=True):
         kept_bytes += os.path.getsize(path)
@@ -136,7 +136,7 @@ class ScratchFolder:
             return
         # Rename the file only once it is locked. Otherwise another process could find it unlocked
         # and delete the folder.
-        self._lock_path = self.path / _name_own_lock(self.path)
+        self._lock_path = self.path / _own_lock_name(self.path)
         replace_file(unlocked, self._lock_path)
 
     def folder(self, name: str) -> Path:
@@ -202,10 +202,10 @@ def _remove_or_abandon(folder: Path) -> None:
     remove_tree(folder)
     # Usually the folder no longer exists, so creating the lock file fails.
     with contextlib.suppress(OSError):
-        (folder / _name_own_lock(folder)).touch()
+        (folder / _own_lock_name(folder)).touch()
 
 
-def _name_own_lock(folder: str | Path) -> str:
+def _own_lock_name(folder: str | Path) -> str:
     """Return the name of this machine's lock file, in the form HOST.IDENTITY.owner.lock.
 
     HOST is empty if the disk is known to be local.
@@ -218,7 +218,7 @@ def _name_own_lock(folder: str | Path) -> str:
 
 def _find_reliable_lock(folder: str) -> str | None:
     """Return a folder's lock file, or None if this machine cannot reliably test the lock."""
-    own_host, own_identity, _ = _name_own_lock(folder).split(".", 2)
+    own_host, own_identity, _ = _own_lock_name(folder).split(".", 2)
     for name in os.listdir(folder):
         if name.endswith(LOCK_NAME):
             host, _, identity = name.removesuffix(LOCK_NAME).rstrip(".").partition(".")

@@ -66,13 +66,13 @@ def hide(text: str, secrets: Secrets) -> str:
         if value[:SECRET_LENGTH_MIN] in text or value[-SECRET_LENGTH_MIN:] in text:
             parts = _ELLIPSIS.split(text)
             for at in range(1, len(parts), 2):
-                parts[at - 1] = _cut_overlap(parts[at - 1][::-1], value[::-1])[::-1]
-                parts[at + 1] = _cut_overlap(parts[at + 1], value)
+                parts[at - 1] = _strip_overlap(parts[at - 1][::-1], value[::-1])[::-1]
+                parts[at + 1] = _strip_overlap(parts[at + 1], value)
             text = "".join(parts)
     return text
 
 
-def _cut_overlap(text: str, value: str) -> str:
+def _strip_overlap(text: str, value: str) -> str:
     """Remove the start of ``text`` if it is a sufficiently long suffix of the secret ``value``."""
     starts = range(len(value) - SECRET_LENGTH_MIN + 1)
     return next((text[len(value) - at :] for at in starts if text.startswith(value[at:])), text)
@@ -142,14 +142,14 @@ def reveal(data: bytes, *, accepts_others: bool = False) -> bytes:
         end = start + int.from_bytes(data[len(MARK) : start], "big")
         whole = bytearray(memoryview(data)[end:])
         for gap in map(_Gap._make, reversed(msgspec.msgpack.decode(data[start:end]))):
-            form = _fill(gap, accepts_others)
+            form = _find_gap_value(gap, accepts_others)
             for offset in gap.offsets:
                 whole[offset : offset + len(form)] = form
         data = bytes(whole)
     return data
 
 
-def _fill(gap: _Gap, accepts_others: bool) -> bytes:
+def _find_gap_value(gap: _Gap, accepts_others: bool) -> bytes:
     forms = [_forms(value)[gap.form] for name, value in known_secrets() if name == gap.name]
     for form in forms:
         fits = accepts_others and gap.form < _TEXT_FORMS and len(form) == gap.size_bytes

@@ -13,7 +13,7 @@ STRIDE_MAX = 127
 LARGE_BYTES = 16 << 10
 """Size above which an object counts as large, so that the very next object is sampled too."""
 
-PARTS_MAX, PARTS_OF_ONE_MAX = 32, 12
+PARTS_MAX, PARTS_PER_CONTAINER_MAX = 32, 12
 """Maximum number of referenced objects to measure per sample, and per single container."""
 
 TINY_BYTES = 100
@@ -65,7 +65,7 @@ class SizeMeter:
             elif not issubclass(type(part), _DEFINITIONS):
                 total += weight * _count_own_bytes(part)
                 if len(parts) < PARTS_MAX and (inner := gc.get_referents(part)):
-                    some = inner[:: -(-len(inner) // PARTS_OF_ONE_MAX)]
+                    some = inner[:: -(-len(inner) // PARTS_PER_CONTAINER_MAX)]
                     parts += [(one, weight * len(inner) / len(some)) for one in some]
         return total
 

@@ -15,7 +15,7 @@ OPTIONS = (
     "ControlPersist=no",
 )
 
-REFUSALS = {
+LOGIN_FAILURE_HINTS = {
     "IDENTIFICATION HAS CHANGED": "a host key has changed; run ssh {name} to see which, find out "
     "why, and correct known_hosts",
     "Host key verification failed": "run ssh {name} once, and check and accept its host key",
@@ -26,7 +26,7 @@ REFUSALS = {
 }
 """Hints for failed logins, keyed by a substring of ssh's error message."""
 
-RAISE_TIMEOUT = "if the login is slow, raise ConnectTimeout in ~/.ssh/config"
+CONNECT_TIMEOUT_HINT = "if the login is slow, raise ConnectTimeout in ~/.ssh/config"
 
 FORBIDDEN = "administratively prohibited"
 """The reason that an ssh server reports if it does not permit port forwarding."""
@@ -34,7 +34,7 @@ FORBIDDEN = "administratively prohibited"
 NOT_OPENED = "Session open refused by peer"
 """The only message that an ssh control master prints if its server fails to open a connection."""
 
-_CONSEQUENCE = re.compile(
+_FOLLOW_ON_ERROR = re.compile(
     "closed by UNKNOWN|to UNKNOWN port|kex_exchange_identification|stdio forwarding failed"
 )
 """A pattern for the follow-on errors that ssh prints after the real cause with a jump host."""
@@ -42,15 +42,15 @@ _CONSEQUENCE = re.compile(
 _TIMEOUT = re.compile("timed out during banner exchange|connect to host .* timed out")
 
 
-def name_ssh(program: Sequence[str], config: str) -> list[str]:
+def base_ssh_command(program: Sequence[str], config: str) -> list[str]:
     """Return the base ssh command. ``config`` is a configuration file, or "" for the default."""
     return [*program, *(("-F", config) if config else ())]
 
 
-def begin_ssh_command(program: Sequence[str], config: str, options: Iterable[str]) -> list[str]:
+def ssh_command_prefix(program: Sequence[str], config: str, options: Iterable[str]) -> list[str]:
     """Return the ssh command and its options, up to but not including the host name."""
     return [
-        *name_ssh(program, config),
+        *base_ssh_command(program, config),
         *(word for option in (*OPTIONS, *options) for word in ("-o", option)),
     ]
 
@@ -58,7 +58,7 @@ def begin_ssh_command(program: Sequence[str], config: str, options: Iterable[str
 def find_cause(output: str, status: int | None) -> str:
     """Return the line of ssh's output that explains why it exited, or a fallback description."""
     lines = [line.strip() for line in output.splitlines() if line.strip()]
-    causes = [line for line in lines if not _CONSEQUENCE.search(line)]
+    causes = [line for line in lines if not _FOLLOW_ON_ERROR.search(line)]
     if causes and f"Stdio forwarding request failed: {NOT_OPENED}" in causes[-1]:
         return "its jump host cannot connect to it, or forbids that"
     if lines and not causes:
@@ -71,9 +71,9 @@ def explain_timeout(output: str, limit_s: int) -> str:
     return f"no answer within the ConnectTimeout of {limit_s} s" if _TIMEOUT.search(output) else ""
 
 
-def explain_refusal(name: str, output: str, cause: str) -> str:
+def explain_login_failure(name: str, output: str, cause: str) -> str:
     """Return a hint if a reachable server rejected the login, or an empty string otherwise."""
-    for substring, hint in REFUSALS.items():
+    for substring, hint in LOGIN_FAILURE_HINTS.items():
         if substring in output:
             return f"ssh cannot log in ({cause}); {hint.format(name=name)}"
     if FORBIDDEN in output and "stdio forwarding failed" in output:

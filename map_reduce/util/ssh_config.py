@@ -8,7 +8,7 @@ import shlex
 import subprocess
 from collections.abc import Iterator, Sequence
 
-from map_reduce.util.ssh import name_ssh
+from map_reduce.util.ssh import base_ssh_command
 
 READ_S_MAX = 10.0
 JUMPS_MAX = 4
@@ -23,11 +23,11 @@ class HostConfig:
 
     def __init__(self, program: Sequence[str], config: str, name: str) -> None:
         self.name = name
-        self._ssh = name_ssh(program, config)
-        output = self._ask("-G") or b""
+        self._ssh = base_ssh_command(program, config)
+        output = self._run_ssh("-G") or b""
         self._settings = dict(line.partition(" ")[::2] for line in os.fsdecode(output).splitlines())
 
-    def _ask(self, *arguments: str) -> bytes | None:
+    def _run_ssh(self, *arguments: str) -> bytes | None:
         """Run ssh for this host with extra arguments, and return its output, or None on failure."""
         try:
             return subprocess.run(
@@ -51,9 +51,9 @@ class HostConfig:
         if self._settings.get("controlmaster", "").endswith("ask"):
             return ""
         path = self._settings.get("controlpath", "")
-        return path if os.path.exists(path) and self._ask("-O", "check") is not None else ""
+        return path if os.path.exists(path) and self._run_ssh("-O", "check") is not None else ""
 
-    def advise_on_masters(self) -> str:
+    def stale_master_hint(self) -> str:
         """Return a hint about stale ControlMasters that could hang a login, or "" if none run."""
         commands = [
             shlex.join([*host._ssh, "-O", "exit", host.name])

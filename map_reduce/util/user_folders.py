@@ -72,7 +72,7 @@ def _cluster_file(environ: Mapping[str, str]) -> str:
     return environ.get(FILE_VARIABLE) or os.path.join(_state_folder(environ), "cluster.json")
 
 
-def may_know_a_cluster(environ: Mapping[str, str] = os.environ) -> bool:
+def may_have_cluster_config(environ: Mapping[str, str] = os.environ) -> bool:
     """Return whether an environment variable or a cluster file might configure a cluster."""
     if environ.get(ADDRESS_VARIABLE):
         return True

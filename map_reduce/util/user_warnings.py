@@ -31,7 +31,7 @@ WARNINGS_MAX = 20
 
 CHARACTERS_MAX = 1000
 
-_PASSING_PACKAGES = ("contextlib", "asyncio", "multiprocessing")
+_INTERMEDIATE_PACKAGES = ("contextlib", "asyncio", "multiprocessing")
 """Packages whose stack frames can appear between the user's code and this library."""
 
 Warnings = tuple[tuple[str, str], ...]
@@ -91,7 +91,7 @@ def warn(text: str, *, subject: str = "", of_process: bool = False) -> None:
         log.add(subject or text, text)
 
 
-def log_warnings_of_process() -> None:
+def start_process_warning_log() -> None:
     """Start collecting the warnings that occur outside any attempt. Only workers call this."""
     _process_logs[:] = [WarningLog(raises=False)]
 
@@ -107,7 +107,7 @@ def logged_warnings(*, raises: bool, is_shown: bool = True) -> Iterator[WarningL
         _log.reset(token)
 
 
-def one_run() -> AbstractContextManager[object]:
+def warning_scope() -> AbstractContextManager[object]:
     """Return a context that deduplicates warnings as one run, unless a run is already active."""
     return logged_warnings(raises=True) if _log.get() is None else nullcontext()
 
@@ -171,7 +171,7 @@ def _find_user_frame() -> tuple[int, FrameType]:
     frame = sys._getframe(1)
     while frame.f_back is not None and (
         frame.f_code.co_filename.startswith(PACKAGE_FOLDER)
-        or frame.f_globals.get("__name__", "").partition(".")[0] in _PASSING_PACKAGES
+        or frame.f_globals.get("__name__", "").partition(".")[0] in _INTERMEDIATE_PACKAGES
     ):
         depth = depth + 1
         frame = frame.f_back

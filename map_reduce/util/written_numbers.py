@@ -25,7 +25,7 @@ Number = TypeVar("Number")
 UNKNOWN = ""
 EITHER = "either"
 
-NULL_TEXTS = frozenset(("", "NULL", "null", "\\N", "NA"))
+NULL_STRINGS = frozenset(("", "NULL", "null", "\\N", "NA"))
 """The strings that spreadsheets, databases and R write for a missing value."""
 
 UNKNOWN_VALUE = r"(?i)[-.?*\s]*|\\N|#?n\W?an?\W?|null|none|missing|unknown"
@@ -62,7 +62,7 @@ def parse_number(text: str, mark: str = UNKNOWN, read: Callable[[str], Any] | No
         except ValueError:
             # The string might still be a number with separators or a currency, so try that next.
             pass
-    values = read_both_ways(text, read or parse_plain_number)
+    values = parse_with_each_mark(text, read or parse_plain_number)
     if not values:
         raise ValueError("it is not a number")
     if mark in values:
@@ -92,7 +92,9 @@ def parse_plain_number(text: str | bytes | bytearray) -> int | float:
     return number
 
 
-def read_both_ways(text: str, read: Callable[[str], Any] = parse_plain_number) -> dict[str, Any]:
+def parse_with_each_mark(
+    text: str, read: Callable[[str], Any] = parse_plain_number
+) -> dict[str, Any]:
     """Parse a string with each decimal mark, and map every mark that works to the value."""
     text = text.strip().replace("\N{MINUS SIGN}", "-")
     # In accounting notation, parentheses mean a negative amount.

@@ -31,13 +31,14 @@ def run_order(
     gauge: MemoryGauge,
     answer: Callable[[LaneAnswers], None],
 ) -> tuple[Outcome, OutputData]:
-    """Run a task or a call stream. See ``run_attempt`` and ``run_lane`` for the arguments."""
+    """Run a task or a call stream. See ``run_attempt`` and ``run_call_stream`` for the
+    arguments."""
     arguments = order, local, output, tracker, functions, node
     if isinstance(order.work, LaneWork):
         # Imported lazily, because jobs do not need it.
-        from map_reduce.execution.loops.call_stream import run_lane
+        from map_reduce.execution.loops.call_stream import run_call_stream
 
-        return run_lane(*arguments, answer), None
+        return run_call_stream(*arguments, answer), None
     small = bytearray()
     folder = downloads_folder(output.parents[1], checked_job(order.attempt.job_id))
     # With the worker_user setting, a worker can write only to its own folder.

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from map_reduce.messages.call_streams import FeedLane, LaneAnswers
 from map_reduce.messages.calls import Allowance, CallStatus
-from map_reduce.messages.timeouts import ALLOWANCE_TRANSIT_S
+from map_reduce.messages.timeouts import QUOTA_TRANSIT_S
 
 
 class CallLink:
@@ -35,8 +35,8 @@ class CallLink:
         self.reply_parts: deque[bytes] = deque()
         self._now_s = now_s
         self._lock = threading.Lock()
-        self._allowance = allowance
-        self._arrived_s = now_s()
+        self._quota = allowance
+        self._received_s = now_s()
         self._is_new = True
         self._status = CallStatus(allowance)
         self._on_change: Callable[[], None] | None = None
@@ -44,10 +44,10 @@ class CallLink:
     def allow(self, allowance: Allowance) -> None:
         """Set a new or renewed quota, unless a newer version has already been received."""
         with self._lock:
-            if allowance.version < self._allowance.version:
+            if allowance.version < self._quota.version:
                 return
-            self._allowance = allowance
-            self._arrived_s = self._now_s()
+            self._quota = allowance
+            self._received_s = self._now_s()
             self._is_new = True
             if (on_change := self._on_change) is None:
                 # No worker has seen an earlier quota, so the new one needs no confirmation.
@@ -76,7 +76,7 @@ class CallLink:
         with self._lock:
             is_new = self._is_new
             self._is_new = False
-            return (self._allowance, self._arrived_s) if is_new else None
+            return (self._quota, self._received_s) if is_new else None
 
     def note(self, status: CallStatus) -> bool:
         """Record the worker's call status, and return whether the attempt is waiting for calls."""
@@ -93,15 +93,15 @@ class CallLink:
         """
         with self._lock:
             status = self._status
-            if self._now_s() - self._arrived_s < self._allowance.lease_s:
+            if self._now_s() - self._received_s < self._quota.lease_s:
                 return status
         return replace(status, allowance=replace(status.allowance, calls=0, rate_per_s=0.0))
 
 
-class LaneLink(CallLink):
+class CallStreamLink(CallLink):
     """A ``CallLink`` that also carries a call stream's items and results.
 
-    ``on_status`` and ``on_answers`` run in a slot's thread, and must not block.
+    ``on_status`` and ``on_results`` run in a slot's thread, and must not block.
 
     Attributes:
         feeds: the messages with items that have not yet been sent to the worker, each with its
@@ -114,14 +114,14 @@ class LaneLink(CallLink):
         allowance: Allowance,
         now_s: Callable[[], float],
         on_status: Callable[[CallStatus], None],
-        on_answers: Callable[[LaneAnswers], None],
+        on_results: Callable[[LaneAnswers], None],
     ) -> None:
         super().__init__(allowance, now_s)
         self.feeds: deque[tuple[FeedLane, tuple[Path, ...]]] = deque()
         self.idle_feed: FeedLane | None = None
-        self.on_answers = on_answers
+        self.on_results = on_results
         self._on_status = on_status
-        self._noted_s = now_s()
+        self._reported_s = now_s()
 
     @property
     def final_calls(self) -> int | None:
@@ -131,8 +131,8 @@ class LaneLink(CallLink):
         expired.
         """
         with self._lock:
-            expiry_s = self._arrived_s + self._allowance.lease_s + ALLOWANCE_TRANSIT_S
-            known_s = self._noted_s if self.is_connected else self._now_s()
+            expiry_s = self._received_s + self._quota.lease_s + QUOTA_TRANSIT_S
+            known_s = self._reported_s if self.is_connected else self._now_s()
             return self._status.started if known_s > expiry_s else None
 
     def feed(self, feed: FeedLane, files: tuple[Path, ...]) -> None:
@@ -153,5 +153,5 @@ class LaneLink(CallLink):
     def note(self, status: CallStatus) -> bool:
         self._on_status(status)
         is_waiting = super().note(status)
-        self._noted_s = self._now_s()
+        self._reported_s = self._now_s()
         return is_waiting

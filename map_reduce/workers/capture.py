@@ -9,7 +9,7 @@ output file, so that the node can interleave the two streams. Marks also signal 
 
     LOADING … LOADED   the job's functions are being loaded
     RESTARTED          the attempt starts over, and may print the same lines again
-    PIECE              a new partial output starts; the mark holds its first record, not a length
+    PARTIAL_OUTPUT              a new partial output starts; the mark holds its first record, not a length
     RECORD             a log record for the script follows; the mark holds the record's length
 
 When an attempt finishes, the worker reports the length of the standard error file, so that the node
@@ -39,7 +39,7 @@ ORDER = b"o"
 LOADING = b"l"
 LOADED = b"d"
 RESTARTED = b"a"
-PIECE = b"p"
+PARTIAL_OUTPUT = b"p"
 RECORD = b"r"
 
 EVERYTHING = 1 << 62
@@ -109,7 +109,7 @@ class OutputMarker:
         finally:
             self.mark(LOADED)
 
-    def mark_piece(self, first: int) -> None:
+    def mark_partial_output(self, first: int) -> None:
         """Attribute the following lines to the partial output that starts at record ``first``.
 
         A later attempt may process these records again and print the same lines.
@@ -117,7 +117,9 @@ class OutputMarker:
         self.mark(ORDER)
         # User code may have closed the descriptor.
         with contextlib.suppress(OSError):
-            os.write(self._stderr, _MARK_PREFIX + PIECE + first.to_bytes(_LENGTH_BYTES, "big"))
+            os.write(
+                self._stderr, _MARK_PREFIX + PARTIAL_OUTPUT + first.to_bytes(_LENGTH_BYTES, "big")
+            )
 
     def write_record(self, record: bytes, line: str) -> None:
         """Append a log record to the output, encoded so that it cannot contain a mark.

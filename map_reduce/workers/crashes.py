@@ -19,7 +19,7 @@ from map_reduce.execution.error_text import (
     explain_limit,
     format_attempt,
     format_error,
-    memory_advice,
+    memory_hint_for,
     sanitize_text,
 )
 from map_reduce.execution.failures import release_frames, to_failed_outcome
@@ -175,7 +175,7 @@ def describe_exception(
     if isinstance(error, MemoryError):
         release_frames(error)
         summary = "MemoryError: the task does not fit in memory"
-        return _failed(UserCodeError, summary, where, memory_advice(memory_mb_max), retry=True)
+        return _failed(UserCodeError, summary, where, memory_hint_for(memory_mb_max), retry=True)
     if isinstance(error, RecursionError):
         summary = f"RecursionError: {error}: a key, a value or a result is nested too deeply"
         return _failed(UserCodeError, summary, where)

@@ -40,7 +40,7 @@ from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.pickling.own_objects import TOKEN_BYTES, using_own_objects
 from map_reduce.system.files import remove_tree, replace_file
 from map_reduce.workers.attempts import find_call_status, run_order, with_calls_started
-from map_reduce.workers.call_channel import CallLink, LaneLink
+from map_reduce.workers.call_channel import CallLink, CallStreamLink
 from map_reduce.workers.crashes import describe_exception
 from map_reduce.workers.frames import REPORT_INTERVAL_S
 from map_reduce.workers.interface import (
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from map_reduce.execution.cache.state_guard import StateGuard
 
 
-class LentFunctions:
+class InlineFunctions:
     """The script's original function objects, for use by inline attempts.
 
     Attempts can look them up by ``token`` for as long as this object is alive.
@@ -88,26 +88,26 @@ class InlinePool:
         self._node = node
         self._scratch = scratch
         self._numbers = itertools.count()
-        self._lent: weakref.WeakValueDictionary[bytes, LentFunctions]
+        self._lent: weakref.WeakValueDictionary[bytes, InlineFunctions]
         self._lent = weakref.WeakValueDictionary()
         # The lock is reentrant, because the garbage collector can stop a loop at any time.
         self._lock = threading.RLock()
-        self._kept: dict[str, LentFunctions] = {}
+        self._kept: dict[str, InlineFunctions] = {}
         self._queued: list[Assignment] = []
         self._running: dict[Assignment, ProgressTracker] = {}
         self._listeners: list[tuple[str, Callable[[], None]]] = []
-        self._begun_jobs: set[str] = set()
+        self._started_jobs: set[str] = set()
         # State guards of the jobs that the script is waiting for, by job id.
         self._guards: dict[str, StateGuard] = {}
         self._is_closed = False
 
-    def lend(self, functions: JobFunctions, cache: Cache | None) -> LentFunctions:
+    def lend(self, functions: JobFunctions, cache: Cache | None) -> InlineFunctions:
         """Register a job's functions, so that a token can be sent instead of their pickle."""
-        lent = LentFunctions(functions, cache)
+        lent = InlineFunctions(functions, cache)
         self._lent[lent.token] = lent
         return lent
 
-    def keep(self, job_id: str, lent: LentFunctions) -> None:
+    def keep(self, job_id: str, lent: InlineFunctions) -> None:
         """Keep registered functions alive until the job is stopped."""
         with self._lock:
             self._kept[job_id] = lent
@@ -136,12 +136,12 @@ class InlinePool:
                 failed.
         """
         with self._lock:
-            task = next(_of_job(self._queued, job_id), None)
-            if task is None or any(_of_job([*self._running], job_id)) or unless():
+            task = next(_filter_by_job(self._queued, job_id), None)
+            if task is None or any(_filter_by_job([*self._running], job_id)) or unless():
                 return False
             self._queued.remove(task)
             self._running[task] = tracker = ProgressTracker()
-            self._begun_jobs.add(task.job.job_id)
+            self._started_jobs.add(task.job.job_id)
         try:
             with task.supervised(), using_own_objects() as raised:
                 outcome, output = self._run(task, tracker, raised)
@@ -150,7 +150,7 @@ class InlinePool:
                 del self._running[task]
         if not task.stopped:
             task.ended(outcome, output)
-        for error in filter(_ends_program, raised):
+        for error in filter(_is_exit_exception, raised):
             raise error
         return True
 
@@ -160,7 +160,7 @@ class InlinePool:
         Called by the thread that waits for the job.
         """
         with self._lock:
-            self._begun_jobs.discard(job_id)
+            self._started_jobs.discard(job_id)
             self._guards.pop(job_id, None)
         remove_tree(downloads_folder(self._scratch, job_id))
         inline.end_job(job_id)
@@ -216,7 +216,7 @@ class InlinePool:
             for task in (*self._queued, *self._running):
                 self.stop(task.order.attempt.job_id)
             self._kept.clear()
-        for job_id in [*self._begun_jobs]:
+        for job_id in [*self._started_jobs]:
             self.clean_up(job_id)
 
     def _run(
@@ -250,10 +250,10 @@ class InlinePool:
         lent = self._find_functions(task)
         tracker.on_entry = partial(self._hand_over_entry, task)
         tracker.open_journal = entry_path(folder, task.number, OPEN_JOURNAL_FILE)
-        tracker.ask_for_answers = task.look_up
+        tracker.request_cached_results = task.look_up
         output = output_path(folder, task.number)
         link = task.calls
-        answer = link.on_answers if isinstance(link, LaneLink) else lambda answers: None
+        answer = link.on_results if isinstance(link, CallStreamLink) else lambda answers: None
         arguments = order, task.local, output, tracker, lent.loaded, self._node
         if lent.guard is not None:
             self._guards[order.attempt.job_id] = lent.guard
@@ -264,7 +264,7 @@ class InlinePool:
             replace_file(output, data := task.delivery(self._scratch))
         return outcome, data
 
-    def _find_functions(self, task: Assignment) -> LentFunctions:
+    def _find_functions(self, task: Assignment) -> InlineFunctions:
         path = task.local.functions
         token = task.order.functions.inline if path is None else path.read_bytes()
         if (lent := self._lent.get(token)) is None:
@@ -279,7 +279,7 @@ class InlinePool:
         task.made_entry(name, kept)
 
 
-def _of_job(tasks: Sequence[Assignment], job_id: str) -> Iterator[Assignment]:
+def _filter_by_job(tasks: Sequence[Assignment], job_id: str) -> Iterator[Assignment]:
     return (task for task in tasks if task.order.attempt.job_id == job_id)
 
 
@@ -294,12 +294,12 @@ def _watching(task: Assignment, tracker: ProgressTracker) -> Iterator[None]:
 
     def watch() -> None:
         while not has_ended.wait(REPORT_INTERVAL_S):
-            tracker.window.end_piece_if_due(time.monotonic())
+            tracker.window.end_partial_output_if_due(time.monotonic())
             if link is not None and (status := find_call_status(tracker)) is not None:
                 link.note(status)
 
     if link is not None:
-        link.connect(pass_on := partial(_pass_on, link, tracker, threading.Lock()))
+        link.connect(pass_on := partial(_forward_to_attempt, link, tracker, threading.Lock()))
         pass_on()
     thread = threading.Thread(target=watch, name="map-reduce-watcher", daemon=True)
     thread.start()
@@ -310,7 +310,7 @@ def _watching(task: Assignment, tracker: ProgressTracker) -> Iterator[None]:
         thread.join()
 
 
-def _pass_on(link: CallLink, tracker: ProgressTracker, lock: threading.Lock) -> None:
+def _forward_to_attempt(link: CallLink, tracker: ProgressTracker, lock: threading.Lock) -> None:
     """Forward pending quotas, lookup replies and items from the node to a running attempt.
 
     Several of the node's threads call this function.
@@ -320,11 +320,11 @@ def _pass_on(link: CallLink, tracker: ProgressTracker, lock: threading.Lock) -> 
             tracker.allow(latest[0])
         while link.reply_parts:
             tracker.reply_parts.put(link.reply_parts.popleft())
-        if isinstance(link, LaneLink):
+        if isinstance(link, CallStreamLink):
             link.end_if_idle()
             while link.feeds:
                 tracker.inbox.put(link.feeds.popleft())
 
 
-def _ends_program(error: BaseException) -> bool:
+def _is_exit_exception(error: BaseException) -> bool:
     return isinstance(error, SystemExit) or is_interruption(error)

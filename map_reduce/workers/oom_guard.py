@@ -37,23 +37,23 @@ from typing import NamedTuple, Protocol
 
 from map_reduce.system.machine import CgroupMemory, oom_score_of_workers, read_process_memory
 
-ALL_FILL_BYTES_PER_S = 16 << 30
+ALL_CPUS_ALLOCATION_BYTES_PER_S = 16 << 30
 """Twice the rate at which workers can allocate memory on all processors of a large machine.
 
 A higher estimate would cause needless checks. These would use up the guard's time slice on a busy
 processor, and so delay the following checks.
 """
 
-FEW_FILL_BYTES_PER_S = 4 << 30
+PINNED_ALLOCATION_BYTES_PER_S = 4 << 30
 """Twice the rate at which workers can allocate memory on one or two processors."""
 
-LOW_SHARE = 8
+LOW_MEMORY_DIVISOR = 8
 """Free memory is low when it is below both the limit divided by this and ``LOW_BYTES_MAX``."""
 
 LOW_BYTES_MAX = 128 << 20
 """Upper bound for the low-memory threshold."""
 
-CRITICAL_SHARE = 2
+CRITICAL_MEMORY_DIVISOR = 2
 """Free memory is critical when it is below the low-memory threshold divided by this number."""
 
 REACTION_S = 0.01
@@ -62,7 +62,7 @@ REACTION_S = 0.01
 SHORT_S = 1.0
 """Minimum time for which memory is treated as short after a shortage was detected."""
 
-FORGET_S = 5.0
+LATENESS_HALF_LIFE_S = 5.0
 """Half-life with which the guard forgets how late a check was."""
 
 IDLE_BYTES = 32 << 20
@@ -173,26 +173,26 @@ class OomGuard:
         passed_s = now_s - self._checked_s
         # The first check has no predecessor, so it cannot be late.
         late_s = passed_s - self.wait_s if self._left_bytes else 0.0
-        self._late_s = max(late_s, self._late_s * 0.5 ** (passed_s / FORGET_S))
+        self._late_s = max(late_s, self._late_s * 0.5 ** (passed_s / LATENESS_HALF_LIFE_S))
         filled_per_s = (self._left_bytes - left) / max(passed_s, CHECK_S_MIN)
         next_bytes = filled_per_s * (max(0.0, late_s) + REACTION_S)
         self._checked_s = now_s
         self._left_bytes = left
-        low_bytes = min(LOW_BYTES_MAX, room.limit_bytes // LOW_SHARE)
-        if left < max(low_bytes, FEW_FILL_BYTES_PER_S * (self._late_s + REACTION_S)):
+        low_bytes = min(LOW_BYTES_MAX, room.limit_bytes // LOW_MEMORY_DIVISOR)
+        if left < max(low_bytes, PINNED_ALLOCATION_BYTES_PER_S * (self._late_s + REACTION_S)):
             self._short_until_s = now_s + SHORT_S
         if self.is_short != (now_s < self._short_until_s):
             self.is_short = not self.is_short
             change = self._processor.pin if self.is_short else self._processor.unpin
             change(by_pid, self._room.processes())
-        per_s = FEW_FILL_BYTES_PER_S if self.is_short else ALL_FILL_BYTES_PER_S
+        per_s = PINNED_ALLOCATION_BYTES_PER_S if self.is_short else ALL_CPUS_ALLOCATION_BYTES_PER_S
         self.wait_s = min(CHECK_S_MAX, max(CHECK_S_MIN, left / per_s))
         # If a worker was just killed, keep the others paused until its memory is freed.
         is_awaited = any(worker.oom_kill for worker in workers)
         if is_awaited and now_s < self._stopped_until_s:
             self._stop(by_pid)
             return
-        if left < max(low_bytes // CRITICAL_SHARE, next_bytes):
+        if left < max(low_bytes // CRITICAL_MEMORY_DIVISOR, next_bytes):
             largest = self._find_largest(by_pid, self._room.processes())
             if largest.filled_bytes >= low_bytes:
                 used_mb = largest.used_bytes >> 20

@@ -19,7 +19,7 @@ from map_reduce.errors import FunctionError
 from map_reduce.execution import script_imports
 from map_reduce.execution.failures import classify_library_error
 from map_reduce.execution.functions import load_functions
-from map_reduce.execution.loops.submitted_calls import CallOutcome, PackedCall, with_node_name
+from map_reduce.execution.loops.submitted_calls import CallOutcome, SerializedCall, with_node_name
 from map_reduce.pickling import buffers
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util.environment import Secrets, receive_secrets
@@ -38,7 +38,7 @@ buffer to its file.
 """
 
 
-def append_note(
+def append_trailer(
     bundle: bytes, later: list[str], secrets: Secrets, modules: bytes, files: BufferFiles
 ) -> bytes:
     """Append a trailer with the metadata that a worker needs before it loads the bundle.
@@ -56,7 +56,7 @@ class PoolCalls(PreparedCalls):
         super().__init__(_run_call, preparation)
         self._modules = modules
 
-    def __call__(self, call: PackedCall) -> CallOutcome:
+    def __call__(self, call: SerializedCall) -> CallOutcome:
         PROCESS.earlier_modules = self._modules
         # Load the bundle before the initializer runs, because imports could undo its effects.
         try:
@@ -114,7 +114,7 @@ def _map_buffers(small: str, large: dict[int, str]) -> list[memoryview]:
 _load_bundle = functools.lru_cache(BUNDLES_MAX)(_AddedBundle)
 
 
-def _run_call(pair: tuple[_AddedBundle, PackedCall]) -> CallOutcome:
+def _run_call(pair: tuple[_AddedBundle, SerializedCall]) -> CallOutcome:
     bundle, call = pair
     with bundle.using_later_globals():
         return bundle.run_call(call)

@@ -56,7 +56,7 @@ class SpawnedProcess(Protocol):
     def awaits_packages(self) -> bool:
         """Whether the worker's start is waiting for packages to be preloaded."""
 
-    def note_ready(self) -> None:
+    def record_ready(self) -> None:
         """Record that the worker has sent ``Ready``."""
 
     def has_ended(self, within_s: float) -> bool:

@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from map_reduce.system import refuse_on_windows
+from map_reduce.system import reject_on_windows
 
 
 class WorkerUser(NamedTuple):
@@ -39,7 +39,7 @@ class WorkerUser(NamedTuple):
         """
         if not name:
             return None
-        refuse_on_windows("worker_user (MR_WORKER_USER)")
+        reject_on_windows("worker_user (MR_WORKER_USER)")
         # Imported lazily, because few nodes have a worker user.
         import pwd
 

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-class Maker(Protocol):
+class PerWorkerFunction(Protocol):
     """A function decorated with ``per_worker``."""
 
     __qualname__: str
@@ -64,7 +64,7 @@ class Maker(Protocol):
 class _Value:
     """The state of one ``per_worker`` value, from the start of its set-up to its clean-up."""
 
-    def __init__(self, maker: Maker, loop: asyncio.AbstractEventLoop | None) -> None:
+    def __init__(self, maker: PerWorkerFunction, loop: asyncio.AbstractEventLoop | None) -> None:
         self.maker = maker
         self.loop = loop
         self.name = f"the per_worker function {maker.__qualname__}"
@@ -82,7 +82,7 @@ class _Value:
         """Wait for the set-up and return its value, or _NONE if the set-up was interrupted."""
         result = self.future.result()
         if self.failure is not None:
-            PROCESS.tell_node(self.failure)
+            PROCESS.notify_node(self.failure)
             if is_in_script():
                 raise SetUpAborted(self.failure.text) from self._cause
             raise FunctionError(self.failure.text) from self._cause
@@ -95,10 +95,10 @@ class _Value:
         The block must call :meth:`keep`. Its errors are stored, and raised later by :meth:`result`.
         """
         PROCESS.holds_values = True
-        PROCESS.tell_node(SetUpBegan(self.number, self.name, self.maker.timeout_s))
+        PROCESS.notify_node(SetUpBegan(self.number, self.name, self.maker.timeout_s))
         timer = threading.Timer(self.maker.timeout_s, self._report_timeout, (get_stack,))
         timer.daemon = True
-        token = _being_made.set((*_being_made.get(), self))
+        token = _active_set_ups.set((*_active_set_ups.get(), self))
         try:
             if PROCESS.is_worker:
                 timer.start()
@@ -111,17 +111,17 @@ class _Value:
             self.failure = SetUpFailed(text, classify(error).is_local)
         finally:
             timer.cancel()
-            _being_made.reset(token)
+            _active_set_ups.reset(token)
             if not self.future.done():
                 if self.failure is None or not PROCESS.is_worker:
                     self.forget()
-                PROCESS.tell_node(SetUpEnded(self.number, bool(self._store.clean_ups)))
+                PROCESS.notify_node(SetUpEnded(self.number, bool(self._store.clean_ups)))
                 self.future.set_result(_NONE)
 
     def keep(self, result: Any, clean_up: Callable[[], None] | None = None) -> None:
         if clean_up is not None:
             self._store.clean_ups[self] = clean_up
-        PROCESS.tell_node(SetUpEnded(self.number, bool(self._store.clean_ups)))
+        PROCESS.notify_node(SetUpEnded(self.number, bool(self._store.clean_ups)))
         self.future.set_result(result)
 
     def forget(self) -> None:
@@ -136,7 +136,7 @@ class _Value:
         except Exception as error:  # noqa: BLE001  user code can raise anything
             text = _describe(f"{self.name} failed to clean up", error)
             if PROCESS.is_worker:
-                PROCESS.tell_node(CleanUpFailed(text))
+                PROCESS.notify_node(CleanUpFailed(text))
             else:
                 log.warning("%s", text)
 
@@ -144,14 +144,14 @@ class _Value:
         own = [frame for frame in get_stack() if not frame.filename.startswith(PACKAGE_FOLDER)]
         began = SetUpBegan(self.number, self.name, self.maker.timeout_s)
         text = f"{began.describe_timeout()}\n{''.join(traceback.format_list(own))}"
-        PROCESS.tell_node(SetUpFailed(sanitize_text(text.rstrip())))
+        PROCESS.notify_node(SetUpFailed(sanitize_text(text.rstrip())))
 
 
 class _Store:
     """The ``per_worker`` values of a process, or of a job that runs inside the script."""
 
     def __init__(self) -> None:
-        self.values: dict[tuple[Maker, asyncio.AbstractEventLoop | None], _Value] = {}
+        self.values: dict[tuple[PerWorkerFunction, asyncio.AbstractEventLoop | None], _Value] = {}
         # Clean-up functions, in the order in which their set-ups finished.
         self.clean_ups: dict[_Value, Callable[[], None]] = {}
 
@@ -166,10 +166,10 @@ _stores = JobLocal(_Store, _Store.clean_up)
 # A forked child holds on to its parent's values, so that the garbage collector does not run their
 # clean-up code.
 _inherited: list[object] = []
-_being_made: ContextVar[tuple[_Value, ...]] = ContextVar("set-ups under way", default=())
+_active_set_ups: ContextVar[tuple[_Value, ...]] = ContextVar("set-ups under way", default=())
 
 
-def get(maker: Maker) -> Any:
+def get(maker: PerWorkerFunction) -> Any:
     """Return a ``per_worker`` function's value, or a coroutine for it if the function is async.
 
     Raises:
@@ -200,7 +200,7 @@ def _is_async(function: Callable[[], Any]) -> bool:
     )
 
 
-def _claim(maker: Maker, loop: asyncio.AbstractEventLoop | None) -> tuple[_Value, bool]:
+def _claim(maker: PerWorkerFunction, loop: asyncio.AbstractEventLoop | None) -> tuple[_Value, bool]:
     """Get or create the function's ``_Value``. Also return whether the caller must set it up."""
     values = _stores.get().values
     if (value := values.get((maker, loop))) is None:
@@ -208,7 +208,7 @@ def _claim(maker: Maker, loop: asyncio.AbstractEventLoop | None) -> tuple[_Value
         # setdefault is atomic, so exactly one thread wins a race to create the value.
         if (value := values.setdefault((maker, loop), new)) is new:
             return value, True
-    if value in _being_made.get() and not value.future.done():
+    if value in _active_set_ups.get() and not value.future.done():
         raise FunctionError(f"{value.name} depends on its own value")
     return value, False
 
@@ -216,13 +216,13 @@ def _claim(maker: Maker, loop: asyncio.AbstractEventLoop | None) -> tuple[_Value
 def _set_up(value: _Value) -> None:
     thread = threading.get_ident()
     with value.setting_up(lambda: traceback.extract_stack(sys._current_frames().get(thread))):
-        with _own_random_numbers(value.name) as results:
+        with _seeded_set_up(value.name) as results:
             made = value.maker.__wrapped__()
             results.append(_yielded(next(made, _NONE)) if inspect.isgenerator(made) else made)
         value.keep(results[0], partial(_finish, value, made) if inspect.isgenerator(made) else None)
 
 
-def _own_random_numbers(name: str) -> AbstractContextManager[list[Any]]:
+def _seeded_set_up(name: str) -> AbstractContextManager[list[Any]]:
     # Only jobs with a seed import this module.
     seeding = sys.modules.get("map_reduce.execution.seeding")
     return nullcontext([]) if seeding is None else seeding.seeded_set_up(name)
@@ -230,10 +230,10 @@ def _own_random_numbers(name: str) -> AbstractContextManager[list[Any]]:
 
 def _finish(value: _Value, generator: Iterator[Any]) -> None:
     with value.cleaning_up():
-        _check_ended(next(generator, _NONE))
+        _check_exhausted(next(generator, _NONE))
 
 
-async def _get_async(maker: Maker) -> Any:
+async def _get_async(maker: PerWorkerFunction) -> Any:
     import asyncio
 
     loop = asyncio.get_running_loop()
@@ -263,7 +263,7 @@ async def _hold(value: _Value) -> None:
         made = value.maker.__wrapped__()
         try:
             yields = inspect.isasyncgen(made)
-            with _own_random_numbers(value.name) as results:
+            with _seeded_set_up(value.name) as results:
                 results.append(_yielded(await anext(made, _NONE)) if yields else await made)
             value.keep(results[0], partial(_cancel, value, ended) if yields else None)
         except asyncio.CancelledError as error:
@@ -277,7 +277,7 @@ async def _hold(value: _Value) -> None:
         value.forget()
         if inspect.isasyncgen(made):
             with value.cleaning_up():
-                _check_ended(await anext(made, _NONE))
+                _check_exhausted(await anext(made, _NONE))
         ended.set()
 
 
@@ -316,7 +316,7 @@ def _yielded(result: Any) -> Any:
     return result
 
 
-def _check_ended(result: Any) -> None:
+def _check_exhausted(result: Any) -> None:
     if result is not _NONE:
         raise RuntimeError("the generator yielded a second value")
 
@@ -329,14 +329,14 @@ def _describe(what: str, error: BaseException) -> str:
     return sanitize_text("\n".join([*lines, *format_causes(error)]))
 
 
-def _leave_to_parent() -> None:
+def _reset_after_fork() -> None:
     """Drop inherited values in a forked child, because two processes cannot share a connection."""
     store = _stores.get()
     _inherited.append((dict(store.values), dict(store.clean_ups)))
     store.values.clear()
     store.clean_ups.clear()
-    PROCESS.tell_node = lambda message: None
+    PROCESS.notify_node = lambda message: None
 
 
-processes.at_fork(after_in_child=_leave_to_parent)
+processes.at_fork(after_in_child=_reset_after_fork)
 atexit.register(clean_up)

@@ -78,18 +78,20 @@ def with_all_columns(table: Any, union: ColumnUnion, types: TableTypes) -> Any:
         is_from_values = metadata == FROM_VALUES
         field = pa.field(name, array.type, metadata=None if is_from_values else metadata)
         if types.use == "file":
-            field, array = _for_file(field, array, known.get(name), is_from_values=is_from_values)
+            field, array = _prepare_for_saving(
+                field, array, known.get(name), is_from_values=is_from_values
+            )
         arrays.append(array)
         fields.append(field)
     return pa.table(arrays, schema=pa.schema(fields))
 
 
-def _for_file(
+def _prepare_for_saving(
     field: Any, array: Any, known: Column | None, *, is_from_values: bool
 ) -> tuple[Any, Any]:
     """Return the field and array to save for a frame's column, recording its original type."""
     from map_reduce.writers.column_types import EMPTY_DECIMALS, with_room, with_saved_type
-    from map_reduce.writers.type_metadata import restored_type, with_note
+    from map_reduce.writers.type_metadata import restored_type, with_original_type
 
     own = array.type
     saved = known and known.saved_field()
@@ -98,6 +100,8 @@ def _for_file(
         is_from_values = True
     if is_from_values:
         array = with_room(array)
-    elif saved is not None and restored_type(saved) == restored_type(with_note(saved, own)):
+    elif saved is not None and restored_type(saved) == restored_type(
+        with_original_type(saved, own)
+    ):
         array = with_saved_type(array, saved.type)
-    return with_note(field.with_type(array.type), own), array
+    return with_original_type(field.with_type(array.type), own), array

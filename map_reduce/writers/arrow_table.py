@@ -93,7 +93,7 @@ def table_of_columns(
     pa = require_pyarrow()
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
     from map_reduce.writers.column_types import with_known_type
-    from map_reduce.writers.type_metadata import with_note
+    from map_reduce.writers.type_metadata import with_original_type
 
     known = [*map(types.schema.by_name.get, columns)]
     if names is not None:
@@ -111,12 +111,12 @@ def table_of_columns(
         try:
             array: Any = cells if is_converted(cells) else array_of_cells(cells)
         except CONVERSION_ERRORS as error:
-            raise row_error(*_find_unfit_row(name, cells, error)) from error
+            raise row_error(*_find_incompatible_row(name, cells, error)) from error
         own = array.type
         if types != BY_VALUES:
             array = with_known_type(array, cells, column, types.use)
         field = pa.field(name, array.type)
-        fields.append(with_note(field, own) if types.use == "file" else field)
+        fields.append(with_original_type(field, own) if types.use == "file" else field)
         arrays.append(array)
     return pa.table(arrays, schema=pa.schema(fields))
 
@@ -152,7 +152,7 @@ def _array_of_valid_text(cells: Sequence[Any]) -> Any:
         return exact_array([valid_text(cell) if isinstance(cell, str) else cell for cell in cells])
 
 
-def _find_unfit_row(name: str, cells: Sequence[Any], error: Exception) -> tuple[int, str]:
+def _find_incompatible_row(name: str, cells: Sequence[Any], error: Exception) -> tuple[int, str]:
     """Find the first cell that conflicts with earlier cells. Return its index and the reason."""
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
 

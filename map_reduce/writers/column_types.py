@@ -38,7 +38,7 @@ EMPTY_DECIMALS = pa.decimal128(18, DECIMAL_PLACES[0])
 It has 18 digits, because pyarrow cannot add or multiply columns with 38.
 """
 
-_OF_CLASSES = {
+_TYPES_BY_CLASS_NAME = {
     "int": pa.int64(),
     "float": pa.float64(),
     "Decimal": pa.decimal128(DECIMAL_DIGITS, DECIMAL_PLACES[0]),
@@ -84,11 +84,11 @@ def with_known_type(array: Any, cells: Sequence[Any], known: Column | None, use:
         kind = of_class if stored is None else stored
         if kind is None:
             return array
-        kind = type_for_no_values(kind) if use == "frame" else kind
-        return pa.nulls(len(array), _for_gaps(kind, len(array)))
+        kind = type_for_null_column(kind) if use == "frame" else kind
+        return pa.nulls(len(array), _allow_null_lists(kind, len(array)))
     if stored is not None and use == "file":
         with suppress(*CONVERSION_ERRORS):
-            return _convert(array, cells, _for_gaps(stored, array.null_count))
+            return _convert(array, cells, _allow_null_lists(stored, array.null_count))
     wider = ("float", "Decimal") if use == "file" else ("float",)
     if types.is_integer(array.type) and known and known.type in wider:
         with suppress(*CONVERSION_ERRORS):
@@ -108,7 +108,7 @@ def with_saved_type(array: Any, kind: Any) -> Any:
             return array.cast(kind)
         if types.is_integer(array.type) and types.is_decimal(kind):
             return exact_cast(array, kind)
-        cast = array.cast(_for_gaps(_as_written(kind), array.null_count))
+        cast = array.cast(_allow_null_lists(_plain_storage_type(kind), array.null_count))
         if cast.cast(array.type).equals(array) or _are_equal_floats(cast, array):
             return cast
     return array
@@ -124,7 +124,7 @@ def _are_equal_floats(one: Any, other: Any) -> bool:
     return bool(compute.all(same).as_py())
 
 
-def type_for_no_values(kind: Any) -> Any:
+def type_for_null_column(kind: Any) -> Any:
     """Return the type for an all-null column, adjusted so that arithmetic on it cannot overflow."""
     if types.is_integer(kind):
         return pa.int64()
@@ -136,14 +136,14 @@ def type_for_no_values(kind: Any) -> Any:
 
 def with_room(array: Any) -> Any:
     """Widen the decimals in a column with an inferred type, for saving to a file."""
-    kind = roomy_type(array.type)
+    kind = widen_decimal_type(array.type)
     return array if kind == array.type else array.cast(kind)
 
 
-def roomy_type(kind: Any) -> Any:
+def widen_decimal_type(kind: Any) -> Any:
     """Return a type in which all decimals, including nested ones, are widened to 38 digits."""
     if not types.is_decimal(kind):
-        return _replace_parts(kind, roomy_type)
+        return _map_child_types(kind, widen_decimal_type)
     whole_digits = kind.precision - kind.scale
     for places in (*DECIMAL_PLACES, max(kind.scale, 0)):
         if kind.scale <= places <= DECIMAL_DIGITS - max(whole_digits, 0):
@@ -151,15 +151,17 @@ def roomy_type(kind: Any) -> Any:
     return kind
 
 
-def can_become(own: Any, kind: Any) -> bool:
+def is_convertible(own: Any, kind: Any) -> bool:
     """Return whether values of type ``own`` keep their meaning in type ``kind``, if they fit."""
     if own == kind or types.is_null(own):
         return True
     if is_list(own):
-        return types.is_map(kind) or (is_list(kind) and can_become(own.value_type, kind.value_type))
+        return types.is_map(kind) or (
+            is_list(kind) and is_convertible(own.value_type, kind.value_type)
+        )
     if types.is_struct(own) and types.is_struct(kind):
         fields = {field.name: field.type for field in kind}
-        return all(one.name in fields and can_become(one.type, fields[one.name]) for one in own)
+        return all(one.name in fields and is_convertible(one.type, fields[one.name]) for one in own)
     if types.is_integer(own) and (types.is_floating(kind) or types.is_decimal(kind)):
         return True
     # Ints beyond the range of int64 are represented as decimals.
@@ -172,7 +174,7 @@ def _convert(array: Any, cells: Sequence[Any], kind: Any) -> Any:
     """Convert an array losslessly to the type ``kind``, or raise ``CONVERSION_ERRORS``."""
     if array.type == kind:
         return array
-    if not can_become(array.type, kind):
+    if not is_convertible(array.type, kind):
         raise TypeError(f"{array.type} is not {kind}")
     # These decimals represent ints beyond the range of int64.
     if types.is_decimal(array.type) and types.is_uint64(kind):
@@ -194,27 +196,27 @@ def _find_types(known: Column) -> tuple[Any, Any]:
     if known.is_unseen:
         return None, None
     field = known.arrow_field()
-    stored = None if field is None else _as_written(field.type)
+    stored = None if field is None else _plain_storage_type(field.type)
     if getattr(stored, "extension_name", "arrow.uuid") != "arrow.uuid":
         # For any other extension type, the result type can only be inferred from the values.
         return None, None
     if known.has_zone:
         return stored, pa.timestamp("us", getattr(stored, "tz", "UTC"))
-    return stored, _OF_CLASSES.get(known.type)
+    return stored, _TYPES_BY_CLASS_NAME.get(known.type)
 
 
-def _as_written(kind: Any) -> Any:
+def _plain_storage_type(kind: Any) -> Any:
     """Return a type without dictionary encodings and view types.
 
     Dictionaries are removed because rows do not preserve the order of a dictionary's entries.
     """
     if types.is_dictionary(kind):
-        return _as_written(kind.value_type)
+        return _plain_storage_type(kind.value_type)
     kind = without_placeholders(_WITHOUT_VIEWS.get(str(kind), kind))
-    return _replace_parts(kind, _as_written)
+    return _map_child_types(kind, _plain_storage_type)
 
 
-def _for_gaps(kind: Any, gaps: int) -> Any:
+def _allow_null_lists(kind: Any, gaps: int) -> Any:
     """Turn a fixed-size list type into a variable-size one if the column has nulls.
 
     pyarrow cannot read a null fixed-size list from Parquet.
@@ -227,7 +229,7 @@ def is_list(kind: Any) -> bool:
     return bool(types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind))
 
 
-def _replace_parts(kind: Any, change: Callable[[Any], Any]) -> Any:
+def _map_child_types(kind: Any, change: Callable[[Any], Any]) -> Any:
     """Apply ``change`` to each child type of a nested type, and make the children nullable."""
     if types.is_map(kind):
         return pa.map_(change(kind.key_type), change(kind.item_type))

@@ -25,7 +25,7 @@ from map_reduce.writers.columns import (
 )
 from map_reduce.writers.csv_cells import csv_row_formatter, protect_formula
 from map_reduce.writers.unwritable import (
-    CONVERT_ADVICE,
+    CONVERT_HINT,
     ENCODING_ERRORS,
     unwritable_error,
     unwritable_item_error,
@@ -71,13 +71,13 @@ def _cell_encoder(*, raw: bool) -> Callable[[list[Any]], list[str]]:
             else:
                 cells[at] = "" if text is None else str(text)
         if not _READS_NUL:
-            _refuse_nul(cells)
+            _reject_nul(cells)
         return cells
 
     return to_texts
 
 
-def _refuse_nul(texts: list[str]) -> None:
+def _reject_nul(texts: list[str]) -> None:
     if "\0" in "".join(texts):
         raise ValueError("before Python 3.11, a cell cannot contain a NUL character")
 
@@ -99,13 +99,13 @@ def csv_result_encoder(*, raw: bool) -> Callable[[Any, Any], str]:
             raise unwritable_error("a CSV row", key, value, str(error)) from error
         # A None value is compatible with any value columns, so it claims none of its own.
         line.columns = columns[:-1] if value is None else columns
-        line.has_names = _calls_for_header(value) or _calls_for_header(key)
+        line.has_names = _needs_header(value) or _needs_header(key)
         return line
 
     return encode
 
 
-def _calls_for_header(value: Any) -> bool:
+def _needs_header(value: Any) -> bool:
     """Return whether a value has named fields that require a CSV header.
 
     Named tuples do not. Like other tuples, they are saved without a header, and programs rely on
@@ -127,10 +127,10 @@ def csv_item_encoder(*, raw: bool) -> Callable[[Any], ResultRow]:
         columns, cells = split_item(item)
         try:
             if not _READS_NUL:
-                _refuse_nul([name for _, name in columns])
+                _reject_nul([name for _, name in columns])
             return columns, to_texts(cells)
         except ENCODING_ERRORS as error:
-            raise unwritable_item_error("a CSV row", item, str(error), CONVERT_ADVICE) from error
+            raise unwritable_item_error("a CSV row", item, str(error), CONVERT_HINT) from error
 
     return encode
 

@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 from map_reduce.writers.formats import Header
 
-FULL_SHARE = 0.9
+FULL_FRACTION = 0.9
 """Fraction of the size limit at which a file counts as full."""
 
-TARGET_SHARE = 0.95
+TARGET_FRACTION = 0.95
 
 ESTIMATES_MAX = 3
 """Maximum number of extrapolated row counts to try before switching to bisection."""
@@ -32,7 +32,7 @@ class FileLimits(NamedTuple):
         pairs = zip(self, other, strict=True)
         return all(limit is None or (own is not None and own <= limit) for own, limit in pairs)
 
-    def with_room_for(self, header: Header) -> FileLimits:
+    def reserve_header(self, header: Header) -> FileLimits:
         """Return limits that reserve space for a CSV header that will be added after writing."""
         if self.size_bytes is None or header is None or isinstance(header, bool):
             return self
@@ -68,12 +68,12 @@ def fill_file(write: Callable[[int], int], limits: FileLimits, available: int, g
         size = write(written)
         if size > limit:
             too_many = written
-        elif size >= FULL_SHARE * limit or size + size / written > limit:
+        elif size >= FULL_FRACTION * limit or size + size / written > limit:
             return written
         else:
             fitting = written
         if next(attempts) <= ESTIMATES_MAX:
-            rows = int(written * TARGET_SHARE * limit / size)
+            rows = int(written * TARGET_FRACTION * limit / size)
         else:
             rows = min(2 * written, (fitting + too_many) // 2)
     if fitting not in (0, written):

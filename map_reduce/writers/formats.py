@@ -102,12 +102,12 @@ def can_join_exactly(format: str) -> bool:
     return format != "parquet" and split_format(format)[1] != "gz"
 
 
-def file_ending(format: str) -> str:
+def file_extension(format: str) -> str:
     """Return the file extension for a format, such as ``txt.gz``."""
     return ".".join(filter(None, (look_up_format(format).suffix, split_format(format)[1])))
 
 
-def format_by_ending(path: str | os.PathLike[str]) -> str:
+def format_by_extension(path: str | os.PathLike[str]) -> str:
     """Return the format implied by a file name like ``totals.csv.gz``, or an empty string."""
     suffixes = os.path.basename(os.fspath(path).rstrip("/")).lower().split(".")[1:]
     compression = f".{suffixes.pop()}" if suffixes and suffixes[-1] in COMPRESSIONS else ""

@@ -124,15 +124,15 @@ def _pack(items: list[Any]) -> ItemColumns:
         for column, part in filled.items():
             if type(part) is not _WholeColumn or not _are_plain(part.cells):
                 raise _NotPackable
-            _place(part.cells, positions, cells[column])
-        _place([number] * len(positions), positions, shape_numbers)
+            _scatter(part.cells, positions, cells[column])
+        _scatter([number] * len(positions), positions, shape_numbers)
         shapes.append((shape, [*filled]))
         layouts.append(layout)
     packed = {column: pack_cells(own) for column, own in cells.items()}
     return ItemColumns(shapes, layouts, array("H", shape_numbers), packed)
 
 
-def _place(values: list[Any], positions: list[int], target: list[Any]) -> None:
+def _scatter(values: list[Any], positions: list[int], target: list[Any]) -> None:
     if len(values) == len(target):
         target[:] = values
     else:
@@ -214,12 +214,12 @@ def unpack_columns(*fields: Any) -> list[Any]:
     cells = {column: [*own] for column, own in packed.cells.items()}
     shapes = (packed.shapes[number] for number in packed.shape_numbers)
     return [
-        _fill(shape, (cells[column][at] for column in columns))
+        _build_item(shape, (cells[column][at] for column in columns))
         for at, (shape, columns) in enumerate(shapes)
     ]
 
 
-def _fill(shape: Shape, cells: Iterator[Any]) -> Any:
+def _build_item(shape: Shape, cells: Iterator[Any]) -> Any:
     """Build a value with the given shape, consuming its cells from an iterator."""
     if shape is None:
         return None
@@ -227,7 +227,7 @@ def _fill(shape: Shape, cells: Iterator[Any]) -> Any:
         return next(cells)
     kind, *parts = shape
     if kind in (tuple, list):
-        return kind(_fill(part, cells) for part in parts)
+        return kind(_build_item(part, cells) for part in parts)
     fields = {name: next(cells) for name in parts}
     if kind is dict or issubclass(kind, tuple):
         return kind(**fields)

@@ -26,7 +26,7 @@ from map_reduce.writers.columns import (
 )
 from map_reduce.writers.item_columns import ItemColumns
 from map_reduce.writers.packed_cells import Cells, join_cells, pack_cells
-from map_reduce.writers.unwritable import ENCODING_ERRORS, OBJECT_ADVICE, unwritable_item_error
+from map_reduce.writers.unwritable import ENCODING_ERRORS, OBJECT_HINT, unwritable_item_error
 from map_reduce.writers.values import frame_rows, is_number_or_vector, json_encoder
 
 _TABLE_SCALARS = frozenset((str, float, bool, bytes, date, datetime, timedelta, type(None)))
@@ -161,7 +161,7 @@ def batches_to_table(batches: Sequence[Any], names: Sequence[str] | None, types:
     if ItemColumns not in map(type, batches):
         return items_to_table(chain.from_iterable(batches), names, types)
     union = ColumnUnion()
-    chunks = [*_to_pieces(batches, union)]
+    chunks = [*_to_chunks(batches, union)]
     columns = {
         name: join_cells([cells.get(column) or [None] * count for count, cells in chunks])
         for column, name in name_columns(union.columns, PIPELINE).items()
@@ -169,7 +169,7 @@ def batches_to_table(batches: Sequence[Any], names: Sequence[str] | None, types:
     return _columns_to_table(columns, names, types)
 
 
-def _to_pieces(
+def _to_chunks(
     batches: Sequence[Any], union: ColumnUnion
 ) -> Iterator[tuple[int, dict[ResultColumn, Cells]]]:
     """Add the batches' columns to ``union``, and yield chunks as (row count, cells by column)."""
@@ -235,5 +235,5 @@ def _table_error(item: Any, reason: str) -> OutputError:
     try:
         json_encoder()(item)
     except ENCODING_ERRORS:
-        hint = OBJECT_ADVICE
+        hint = OBJECT_HINT
     return unwritable_item_error("a table row", item, reason, hint)

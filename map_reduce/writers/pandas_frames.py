@@ -8,7 +8,7 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import types
 
-_WHOLE_FLOATS = 1 << 53
+_EXACT_INT_MAX = 1 << 53
 
 
 def to_pandas(table: Any, *, keeps_ints: bool = False) -> Any:
@@ -71,4 +71,4 @@ def _fits_floats(integers: Any) -> bool:
     from pyarrow import compute
 
     extremes = compute.min_max(integers).as_py().values()
-    return all(abs(number or 0) <= _WHOLE_FLOATS for number in extremes)
+    return all(abs(number or 0) <= _EXACT_INT_MAX for number in extremes)

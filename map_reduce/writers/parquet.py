@@ -25,7 +25,7 @@ GROUP_ROWS_MIN = 1 << 17
 GROUP_BYTES = 32 << 20
 """In-memory size at which a row group is also full, because the whole group is held in memory."""
 
-DISTINCT_SHARE_MAX = 0.9
+DISTINCT_FRACTION_MAX = 0.9
 """Fraction of distinct values in a row group at which a column is not dictionary-encoded."""
 
 
@@ -42,9 +42,9 @@ def write_parquet(
         OSError: the file cannot be written.
     """
     require_pyarrow()
-    from map_reduce.writers.type_metadata import OwnTypes, are_read_alike
+    from map_reduce.writers.type_metadata import OriginalTypes, are_schemas_equivalent
 
-    own_types = OwnTypes()
+    own_types = OriginalTypes()
 
     def tracked_tables() -> Iterator[Any]:
         for table in tables():
@@ -58,9 +58,11 @@ def write_parquet(
         first = build_table([], [])
     if not _write(path, chain((first,), remaining), first.schema, metadata):
         schema = unify_schemas({table.schema for table in tracked_tables()}, tables)
-        schema = own_types.note_in(schema)
+        schema = own_types.annotate_schema(schema)
         _write(path, (_cast_table(table, schema) for table in tables()), schema, metadata)
-    elif not are_read_alike(first.schema, schema := own_types.note_in(first.schema)):
+    elif not are_schemas_equivalent(
+        first.schema, schema := own_types.annotate_schema(first.schema)
+    ):
         _rewrite(path, schema, lambda table: table)
 
 
@@ -80,7 +82,7 @@ def align_schemas(
     pa = require_pyarrow()
     from pyarrow import parquet
 
-    from map_reduce.writers.type_metadata import OwnTypes, are_read_alike
+    from map_reduce.writers.type_metadata import OriginalTypes, are_schemas_equivalent
 
     def renamed(table: Any, path: Path) -> Any:
         if names is None:
@@ -101,11 +103,11 @@ def align_schemas(
         for path in paths:
             yield from (renamed(table, path) for table in read_tables(path, fetch))
 
-    schema = OwnTypes(filled).note_in(unify_schemas({*filled}, tables))
+    schema = OriginalTypes(filled).annotate_schema(unify_schemas({*filled}, tables))
     if order:
         schema = pa.schema(map(schema.field, order))
     for path, file_schema in schemas.items():
-        if not (file_schema == written[path] and are_read_alike(file_schema, schema)):
+        if not (file_schema == written[path] and are_schemas_equivalent(file_schema, schema)):
             fetch(path)
             _rewrite(path, schema, partial(renamed, path=path))
 
@@ -121,11 +123,11 @@ def cast_file(path: Path, schema: Any, fetch: Callable[[Path], object]) -> None:
     The original types in its metadata can only become wider. See :func:`align_schemas` for
     ``fetch``.
     """
-    from map_reduce.writers.type_metadata import OwnTypes, are_read_alike
+    from map_reduce.writers.type_metadata import OriginalTypes, are_schemas_equivalent
 
     written = read_schema(path)
-    schema = OwnTypes([schema, written]).note_in(schema)
-    if not are_read_alike(written, schema):
+    schema = OriginalTypes([schema, written]).annotate_schema(schema)
+    if not are_schemas_equivalent(written, schema):
         fetch(path)
         _rewrite(path, schema, lambda table: table)
 
@@ -161,12 +163,12 @@ def concat_tables(tables: Sequence[Any]) -> Any:
     Raise OutputError if a column has no common type.
     """
     if len({table.schema for table in tables}) > 1:
-        schema = unify_schemas(_list_deciding_schemas(tables), lambda: tables)
+        schema = unify_schemas(_schemas_for_unification(tables), lambda: tables)
         tables = [_cast_table(table, schema) for table in tables]
     return require_pyarrow().concat_tables(tables)
 
 
-def _list_deciding_schemas(tables: Sequence[Any]) -> set[Any]:
+def _schemas_for_unification(tables: Sequence[Any]) -> set[Any]:
     """Return the tables' schemas for unification, ignoring the types of all-null decimal columns.
 
     Otherwise such a column would increase the scale of the tables that do have values in it.
@@ -249,7 +251,7 @@ def field_for_values(name: str, tables: Iterable[Any]) -> Any:
     """Infer a field for column ``name`` from its values in all tables, or raise OutputError."""
     pa = require_pyarrow()
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
-    from map_reduce.writers.column_types import roomy_type
+    from map_reduce.writers.column_types import widen_decimal_type
 
     common = pa.field(name, pa.null())
     for table in tables:
@@ -259,7 +261,7 @@ def field_for_values(name: str, tables: Iterable[Any]) -> Any:
             except CONVERSION_ERRORS as error:
                 raise _schema_error(name, error) from error
             common = _promote([common, pa.field(name, kind)])
-    return common.with_type(roomy_type(common.type))
+    return common.with_type(widen_decimal_type(common.type))
 
 
 def _promote(fields: Sequence[Any]) -> Any:
@@ -301,7 +303,7 @@ def _dictionary_columns(group: Sequence[Any]) -> list[str] | bool:
         return True
     try:
         counts = zip(table.column_names, (len(one.unique()) for one in table.columns), strict=True)
-        return [name for name, count in counts if count < DISTINCT_SHARE_MAX * len(table)]
+        return [name for name, count in counts if count < DISTINCT_FRACTION_MAX * len(table)]
     except pa.ArrowException:
         # unique() is not implemented for every type.
         return True
@@ -356,7 +358,7 @@ def _in_groups(tables: Iterable[Any]) -> Iterator[list[Any]]:
     """Yield a list of tables for each row group. The last group can be small or empty."""
     group: list[Any] = []
     rows = size_bytes = 0
-    for table, table_bytes in chain.from_iterable(map(_cut_to_size, tables)):
+    for table, table_bytes in chain.from_iterable(map(_split_to_group_size, tables)):
         group.append(table)
         rows = rows + len(table)
         size_bytes = size_bytes + table_bytes
@@ -380,15 +382,15 @@ def _count_bytes(table: Any) -> int:
         return 0
 
 
-def _cut_to_size(table: Any) -> Iterator[tuple[Any, int]]:
+def _split_to_group_size(table: Any) -> Iterator[tuple[Any, int]]:
     """Split a table into slices that each fit a row group, and yield them with their byte sizes."""
     half = len(table) // 2
     size_bytes = _count_bytes(table)
     if not half or size_bytes <= GROUP_BYTES:
         yield table, size_bytes
     else:
-        yield from _cut_to_size(table[:half])
-        yield from _cut_to_size(table[half:])
+        yield from _split_to_group_size(table[:half])
+        yield from _split_to_group_size(table[half:])
 
 
 def _cast_table(table: Any, schema: Any) -> Any:

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from map_reduce.writers.unwritable import (
-    CONVERT_ADVICE,
+    CONVERT_HINT,
     ENCODING_ERRORS,
     unwritable_error,
     unwritable_item_error,
@@ -41,7 +41,7 @@ def json_encoders() -> tuple[Callable[[Any, Any], str], Callable[[Any], bytes]]:
         try:
             return encode_compact(item).encode()
         except ENCODING_ERRORS as error:
-            raise unwritable_item_error("JSON", item, str(error), CONVERT_ADVICE) from error
+            raise unwritable_item_error("JSON", item, str(error), CONVERT_HINT) from error
 
     def encode_item(item: Any) -> bytes:
         try:

@@ -26,45 +26,49 @@ from map_reduce.writers.arrow_arrays import (
     exact_cast,
     prefer_decimals,
 )
-from map_reduce.writers.column_types import can_become, is_list, type_for_no_values
+from map_reduce.writers.column_types import is_convertible, is_list, type_for_null_column
 from map_reduce.writers.empty_dicts import with_placeholders, without_placeholders
 
-NOTE_KEY = b"map_reduce.own_type"
+ORIGINAL_TYPE_KEY = b"map_reduce.own_type"
 """The field metadata key under which a column's original type is stored.
 
 The value is a Base64-encoded Arrow schema with one field. This is a stored format.
 """
 
 
-def with_note(field: Any, own: Any) -> Any:
+def with_original_type(field: Any, own: Any) -> Any:
     """Return the field with ``own`` recorded as its original type, unless the types are equal."""
-    metadata = {key: value for key, value in (field.metadata or {}).items() if key != NOTE_KEY}
+    metadata = {
+        key: value for key, value in (field.metadata or {}).items() if key != ORIGINAL_TYPE_KEY
+    }
     if own != field.type:
-        metadata[NOTE_KEY] = base64.b64encode(pa.schema([("", own)]).serialize().to_pybytes())
+        metadata[ORIGINAL_TYPE_KEY] = base64.b64encode(
+            pa.schema([("", own)]).serialize().to_pybytes()
+        )
     return field.with_metadata(metadata) if metadata else field.remove_metadata()
 
 
-def without_note(field: Any) -> Any:
-    return with_note(field, field.type) if has_note(field) else field
+def without_original_type(field: Any) -> Any:
+    return with_original_type(field, field.type) if has_original_type(field) else field
 
 
-def has_note(field: Any) -> bool:
-    return NOTE_KEY in (field.metadata or {})
+def has_original_type(field: Any) -> bool:
+    return ORIGINAL_TYPE_KEY in (field.metadata or {})
 
 
 def restored_type(field: Any) -> Any:
     """Return the type in which this library reads a saved column, based on the field's metadata."""
-    own = _read_note(field)
+    own = _read_original_type(field)
     return field.type if own is None else _combine(without_placeholders(field.type), own)
 
 
 def to_stored_field(field: Any) -> Any:
     """Return a version of a field that Parquet can store (see ``empty_dicts.py``)."""
     kind = with_placeholders(field.type)
-    own = _read_note(field)
+    own = _read_original_type(field)
     if kind == field.type:
         return field
-    return with_note(field.with_type(kind), field.type if own is None else own)
+    return with_original_type(field.with_type(kind), field.type if own is None else own)
 
 
 def restore_batch(batch: Any) -> Any:
@@ -73,11 +77,11 @@ def restore_batch(batch: Any) -> Any:
     columns = []
     for field, column in zip(batch.schema, batch.columns, strict=True):
         columns.append(_cast_if_exact(column, restored_type(field)))
-        fields.append(without_note(field).with_type(columns[-1].type))
+        fields.append(without_original_type(field).with_type(columns[-1].type))
     return pa.RecordBatch.from_arrays(columns, schema=pa.schema(fields, batch.schema.metadata))
 
 
-def are_read_alike(schema: Any, other: Any) -> bool:
+def are_schemas_equivalent(schema: Any, other: Any) -> bool:
     """Return whether two file schemas look the same, both to other programs and to this library."""
     return bool(schema == other) and all(
         one.metadata == two.metadata or restored_type(one) == restored_type(two)
@@ -85,7 +89,7 @@ def are_read_alike(schema: Any, other: Any) -> bool:
     )
 
 
-class OwnTypes:
+class OriginalTypes:
     """Collects the original column types of several tables or files."""
 
     def __init__(self, schemas: Iterable[Any] = ()) -> None:
@@ -95,12 +99,12 @@ class OwnTypes:
 
     def add(self, schema: Any) -> None:
         for field in schema:
-            own = _read_note(field)
+            own = _read_original_type(field)
             self._by_name[field.name][field.type if own is None else own] = None
 
-    def note_in(self, schema: Any) -> Any:
+    def annotate_schema(self, schema: Any) -> Any:
         """Return the schema with each column's common original type recorded in its metadata."""
-        return pa.schema(with_note(field, self._find_common(field)) for field in schema)
+        return pa.schema(with_original_type(field, self._find_common(field)) for field in schema)
 
     def _find_common(self, field: Any) -> Any:
         kinds = sorted(self._by_name[field.name], key=str) or [field.type]
@@ -114,8 +118,8 @@ class OwnTypes:
             return field.type
 
 
-def _read_note(field: Any) -> Any:
-    note = (field.metadata or {}).get(NOTE_KEY)
+def _read_original_type(field: Any) -> Any:
+    note = (field.metadata or {}).get(ORIGINAL_TYPE_KEY)
     return None if note is None else _decode(note)
 
 
@@ -144,8 +148,8 @@ def _combine(stored: Any, own: Any) -> Any:
             [one.with_type(_combine(one.type, parts.get(one.name, pa.null()))) for one in stored]
         )
     if is_empty:
-        return type_for_no_values(stored)
-    return own if can_become(own, stored) and not types.is_map(stored) else stored
+        return type_for_null_column(stored)
+    return own if is_convertible(own, stored) and not types.is_map(stored) else stored
 
 
 def _cast_if_exact(column: Any, kind: Any) -> Any:

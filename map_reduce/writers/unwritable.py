@@ -9,12 +9,12 @@ from map_reduce.errors import OutputError, shortened, shown
 ENCODING_ERRORS = (TypeError, ValueError, RecursionError)
 """The exceptions that converting a value to a string can raise."""
 
-CONVERT_ADVICE = (
+CONVERT_HINT = (
     "Convert the value with map() to text, numbers, lists or dicts. To save an image or other "
     'binary data, convert it to bytes, and save the items as "parquet"'
 )
 
-OBJECT_ADVICE = (
+OBJECT_HINT = (
     "Use map() to give the column values of one type: text, numbers, bytes, lists or dicts. For "
     "example, save a PIL image into an io.BytesIO, and keep the bytes of getvalue()"
 )

@@ -53,7 +53,7 @@ class Disk:
         self.busy_until_us = 0
 
     def known(self) -> tuple[tuple[EndedJob, float], ...]:
-        """Return the deleted jobs. This method and :meth:`add` implement ``EndedJobs``."""
+        """Return the deleted jobs. This method and :meth:`add` implement ``DeletionLog``."""
         return tuple((EndedJob(job_id, blocks), 0.0) for job_id, blocks in self.ends.items())
 
     def add(self, job: EndedJob) -> None:
@@ -67,7 +67,7 @@ class Disk:
         if self.files.pop(name, None) is not None:
             self.changed(name)
 
-    def put_aside(self, name: str) -> None:
+    def quarantine(self, name: str) -> None:
         self.set_aside += 1
         self.remove(name)
 
@@ -97,9 +97,9 @@ class Store:
         self._partial: dict[str, tuple[BlockRef, bytearray, ReceivedRanges]] = {}
         for name, file in list(disk.files.items()):
             if len(file.data) != file.ref.size_bytes:
-                disk.put_aside(name)
+                disk.quarantine(name)
 
-    def put_piece(self, ref: BlockRef, offset: int, data: bytes) -> bool:
+    def put_chunk(self, ref: BlockRef, offset: int, data: bytes) -> bool:
         """Store a chunk, and return whether the block is now complete.
 
         Raises:
@@ -173,6 +173,6 @@ class Store:
         file = self._disk.files.get(name)
         if file is None or file.sound:
             return None
-        self._disk.put_aside(name)
+        self._disk.quarantine(name)
         self._changed(name)
         return file.ref

@@ -44,22 +44,22 @@ Three or four nodes must survive one loss, and five nodes must survive two.
 """
 
 
-def _all_copies(name: str, members: int) -> int:
+def _full_copy_count(name: str, members: int) -> int:
     """Return how many copies make a block fully replicated in a group of ``members`` nodes."""
     return INTERMEDIATE_COPIES[members] if names.is_intermediate(name) else members
 
 
-class JudgedHolder(Protocol):
+class BlockNodeView(Protocol):
     """Interface through which the block judge inspects a node process."""
 
     number: int
     ring: RingMember
     disk: Disk
 
-    def knows_end_of(self, name: str) -> bool: ...
+    def knows_job_finished(self, name: str) -> bool: ...
 
 
-class JudgedDisks(Protocol):
+class BlockWorldView(Protocol):
     """Interface through which the block judge inspects the simulated world."""
 
     disks: list[Disk]
@@ -68,9 +68,9 @@ class JudgedDisks(Protocol):
 
     def now_s(self) -> float: ...
 
-    def node(self, number: int) -> JudgedHolder | None: ...
+    def node(self, number: int) -> BlockNodeView | None: ...
 
-    def nodes(self) -> Sequence[JudgedHolder]: ...
+    def nodes(self) -> Sequence[BlockNodeView]: ...
 
 
 @dataclass
@@ -99,7 +99,7 @@ class BlockHistory:
 class BlockJudge:
     """Checks invariants D1 to D5 whenever a copy of a block is added or removed."""
 
-    def __init__(self, world: JudgedDisks) -> None:
+    def __init__(self, world: BlockWorldView) -> None:
         self._world = world
         self.histories: dict[str, BlockHistory] = {}
         self._ended_jobs: dict[str, bool] = {}
@@ -126,10 +126,10 @@ class BlockJudge:
         copies = len(history.sound) + history.taken
         members = len(stored.group)
         self.require(
-            self.over(name) or copies >= min(majority(members), _all_copies(name, members)),
+            self.over(name) or copies >= min(majority(members), _full_copy_count(name, members)),
             f"D2: {name} was acknowledged, and {copies} of {members} have it",
         )
-        self._check_left(history)
+        self._check_survival(history)
 
     def read(self, name: str, data: bytes) -> None:
         """Check that a reader received the block's original content (D1)."""
@@ -155,11 +155,11 @@ class BlockJudge:
             else:
                 history.gone.append((self._world.now_us, number))
             self._discarding = None
-            self._check_left(history)
+            self._check_survival(history)
             return
         self.require(file.sound, f"D4: n{number} keeps other bytes than those of {name}")
         history.sound.add(number)
-        full = _all_copies(name, min(self._world.replicas, len(self._world.nodes())))
+        full = _full_copy_count(name, min(self._world.replicas, len(self._world.nodes())))
         if len(history.sound) >= full:
             history.losses = 0
             history.floor = len(history.sound)
@@ -171,7 +171,7 @@ class BlockJudge:
             history.sound.discard(number)
             history.losses += 1
             history.taken += 1
-            self._check_left(history)
+            self._check_survival(history)
 
     def loses(self, number: int, *, in_order: bool) -> None:
         """Record that a node loses all of its data: in a graceful leave if ``in_order``."""
@@ -231,7 +231,7 @@ class BlockJudge:
                 others.add(other)
         others.discard(number)
         self.require(
-            len(others) >= _all_copies(name, world.replicas),
+            len(others) >= _full_copy_count(name, world.replicas),
             f"D3: n{number} deletes {name}, and only {len(others)} others have it",
         )
 
@@ -242,7 +242,7 @@ class BlockJudge:
             and history.losses < history.floor
         )
 
-    def _check_left(self, history: BlockHistory) -> None:
+    def _check_survival(self, history: BlockHistory) -> None:
         if not history.sound and self._must_survive(history):
             self.require(
                 False,
@@ -262,7 +262,7 @@ class BlockJudge:
             group = by_distance[: self._world.replicas]
             holders = [p for p in nodes if name in p.disk.files]
             if self.over(name):
-                if any(process.knows_end_of(name) for process in group):
+                if any(process.knows_job_finished(name) for process in group):
                     wrong += [f"{p.ring.me} has {name} of an ended job" for p in holders]
                 else:
                     self.came_back += bool(holders)
@@ -285,12 +285,14 @@ class BlockJudge:
         ]
 
 
-def _is_in_place(name: str, holders: Sequence[JudgedHolder], group: Sequence[JudgedHolder]) -> bool:
+def _is_in_place(
+    name: str, holders: Sequence[BlockNodeView], group: Sequence[BlockNodeView]
+) -> bool:
     """Return whether a block has enough copies, and all of them are within its replica group."""
     have, members = ({process.number for process in each} for each in (holders, group))
-    return have <= members and len(have) >= _all_copies(name, len(members))
+    return have <= members and len(have) >= _full_copy_count(name, len(members))
 
 
-def _host_names(processes: Sequence[JudgedHolder]) -> str:
+def _host_names(processes: Sequence[BlockNodeView]) -> str:
     members: list[Member] = [process.ring.me for process in processes]
     return " ".join(sorted(member.address.host for member in members))

@@ -130,7 +130,7 @@ class DeletesEarly(RepairPlanner):
         return plan._replace(discards=tuple(dict.fromkeys((*plan.discards, *early))))
 
 
-class MarksNothing(RepairPlanner):
+class CountsSurplusCopies(RepairPlanner):
     """A mutant that still reports a copy to its peers when it is about to delete that copy."""
 
     def handle(self, message: CompareArc | GetArcs | WhichMissing | DamagedBlock) -> Message:
@@ -156,7 +156,7 @@ class NeverChecks(RepairPlanner):
         return (), ()
 
 
-class LeavesAtOnce(RepairPlanner):
+class LeavesWithoutHandover(RepairPlanner):
     """A mutant that leaves the ring without handing over its blocks."""
 
     def _hand_over(self) -> BlockProcedure[tuple[str, ...]]:
@@ -181,14 +181,14 @@ class BlockMutant:
 
     Attributes:
         checks: whether a store verifies the blocks that it receives.
-        keeps_first: whether a node writes a chunk to disk before acknowledging it.
+        writes_before_ack: whether a node writes a chunk to disk before acknowledging it.
     """
 
     planner: type[RepairPlanner] = RepairPlanner
     store: Callable[..., Any] = store
     read: Callable[..., Any] = read
     checks: bool = True
-    keeps_first: bool = True
+    writes_before_ack: bool = True
 
 
 UNMUTATED = BlockMutant()
@@ -196,17 +196,17 @@ UNMUTATED = BlockMutant()
 MUTANTS = {
     "acknowledge-one-copy": BlockMutant(store=store_once),
     "one-intermediate-copy-too-few": BlockMutant(store=store_one_too_few),
-    "acknowledge-before-keeping": BlockMutant(keeps_first=False),
+    "acknowledge-before-keeping": BlockMutant(writes_before_ack=False),
     "read-unchecked": BlockMutant(read=read_unchecked),
     "keep-unchecked": BlockMutant(checks=False),
     "never-repair": BlockMutant(NeverRepairs),
     "keep-strays": BlockMutant(KeepsStrays),
     "never-fetch": BlockMutant(NeverFetches),
     "delete-early": BlockMutant(DeletesEarly),
-    "mark-nothing": BlockMutant(MarksNothing),
+    "mark-nothing": BlockMutant(CountsSurplusCopies),
     "forget-deletions": BlockMutant(ForgetsDeletions),
     "never-check-disks": BlockMutant(NeverChecks),
-    "leave-without-hand-over": BlockMutant(LeavesAtOnce),
+    "leave-without-hand-over": BlockMutant(LeavesWithoutHandover),
     "take-after-hand-over": BlockMutant(AcceptsAfterHandOver),
 }
 """The block mutants, by their names on the command line."""

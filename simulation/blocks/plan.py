@@ -79,7 +79,7 @@ class BlockPlan(EventPlan):
         )
 
 
-MENU: tuple[str, ...] = (
+WEIGHTED_FAULTS: tuple[str, ...] = (
     *[RingActKind.CRASH] * 4,
     *[BlockKind.LOSE] * 3,
     *[RingActKind.LEAVE] * 3,
@@ -176,7 +176,7 @@ def _draw_faults(draws: RandomStream, nodes: int, faults: int) -> list[PlanEvent
     acts: list[PlanEvent] = []
     for _ in range(faults):
         at_us = draws.within(3 * SECOND_US, FAULTS_S * SECOND_US)
-        kind = draws.one_of(MENU)
+        kind = draws.one_of(WEIGHTED_FAULTS)
         node = draws.below(nodes)
         duration_us = draws.heavy_tailed(SECOND_US // 5, 20 * SECOND_US)
         if kind in (RingActKind.CRASH, RingActKind.LEAVE, BlockKind.LOSE):

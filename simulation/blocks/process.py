@@ -12,7 +12,7 @@ from map_reduce.dht.blocks.effects import UseDisk
 from map_reduce.dht.blocks.repair import BlockRepair, RepairPace
 from map_reduce.dht.blocks.repair_plan import RepairPlanner
 from map_reduce.dht.blocks.store import BlockStore, MemoryBlockStore
-from map_reduce.dht.blocks.upload_cache import KeptParts
+from map_reduce.dht.blocks.upload_cache import UploadCache
 from map_reduce.dht.blocks.writer import BlockWriter
 from map_reduce.dht.transport import Ask, translated
 from map_reduce.dht.transport.effects import Sleep
@@ -49,7 +49,7 @@ DISK_US = (50, 10_000)
 SLOW_DISK_US = (100_000, 6_000_000)
 
 
-class _NoThreads(NamedTuple):
+class _UnusedTransport(NamedTuple):
     """A transport stub that fails if used, because the simulator drives the repair steps itself."""
 
     member: Member
@@ -87,7 +87,7 @@ class BlockProcess(MemberProcess):
         self.store = Store(self.disk, self._discards, checks=world.mutant.checks)
         self.planner: RepairPlanner
         self.repair = BlockRepair(
-            peers=_NoThreads(self.ring.me),
+            peers=_UnusedTransport(self.ring.me),
             view=lambda: (self.ring.predecessor, self.ring.successors),
             store=cast("BlockStore", self.store),
             clock=world,
@@ -96,9 +96,9 @@ class BlockProcess(MemberProcess):
             end_job=self._delete_job,
             ended_jobs=self.disk,
             changed=self.block_changed,
-            planner=self._make_keeper,
+            planner=self._create_planner,
         )
-        self.kept = KeptParts(
+        self.kept = UploadCache(
             MemoryBlockStore(), lambda: 0 if self.disk.full else SPARE_BYTES, world.now_s
         )
         writer = BlockWriter(
@@ -122,7 +122,7 @@ class BlockProcess(MemberProcess):
         self._in_order = False
         world.begin(self, self._run_repair())
 
-    def _make_keeper(self, *arguments: Any, **keywords: Any) -> RepairPlanner:
+    def _create_planner(self, *arguments: Any, **keywords: Any) -> RepairPlanner:
         kind = self.world.mutant.planner
         self.planner = kind(
             *arguments, **keywords, round_s=ROUND_S, piece_bytes=self.world.piece_bytes
@@ -135,29 +135,29 @@ class BlockProcess(MemberProcess):
         if (reply := super().handle(message, sender)) is not None:
             return reply
         if isinstance(message, BuildBlocks):
-            return self._hold(message)
+            return self._await_build(message)
         if isinstance(message, GetPiece) and names.is_kept(message.name) and self.world.on_relay:
             self.world.on_relay(self.number)
-        acknowledges_early = not self.world.mutant.keeps_first
+        acknowledges_early = not self.world.mutant.writes_before_ack
         if (
             acknowledges_early
             and isinstance(message, PutPiece)
             and not names.is_kept(message.ref.name)
         ):
-            return self.repair.refuses(message.ref) or self._confirm(message)
+            return self.repair.refuses(message.ref) or self._acknowledge_early(message)
         handler = self._answers.get(type(message))
         return None if handler is None else handler(message)
 
-    def _hold(self, order: BuildBlocks) -> VirtualProcess[Message]:
+    def _await_build(self, order: BuildBlocks) -> VirtualProcess[Message]:
         """Respond to a build request once the build is over, or after ``order.hold_s``."""
         until_s = self.world.now_s() + order.hold_s
         while self._builder.is_building(order.name) and self.world.now_s() < until_s:
             yield Sleep(HELD_POLL_S)
         return self._builder.handle(order)
 
-    def _confirm(self, message: PutPiece) -> Message:
+    def _acknowledge_early(self, message: PutPiece) -> Message:
         """Acknowledge a chunk before it is on disk. Only a mutant does this."""
-        put = partial(self.store.put_piece, message.ref, message.offset, message.data)
+        put = partial(self.store.put_chunk, message.ref, message.offset, message.data)
         self.run(self.on_disk(put), lambda whole, error: None)
         return PieceStored(message.offset + len(message.data) == message.ref.size_bytes)
 
@@ -172,7 +172,7 @@ class BlockProcess(MemberProcess):
         for prefix in prefixes:
             self.store.delete_prefix(prefix)
 
-    def knows_end_of(self, name: str) -> bool:
+    def knows_job_finished(self, name: str) -> bool:
         """Return whether the node knows that it must delete this block of a finished job."""
         blocks = self.disk.ends.get(names.job_of(name))
         return blocks is not None and (blocks or names.is_temporary(name))

@@ -37,7 +37,7 @@ from simulation.verdict import Verdict, Violation
 QUIET_S_MAX = 300
 """Time after the last event within which the ring must be ideal and all blocks in place."""
 
-REFUSES_S = 40
+RESTART_RING_AFTER_S = 40
 """Time after which the simulated operator restarts the ring if no node is serving.
 
 Until then, the remaining members keep trying to find each other.
@@ -194,7 +194,7 @@ class BlockRun:
     def _count(self, event: str) -> None:
         self.outcome.work[event] += 1
 
-    def _entries(self, node: int) -> list[Address]:
+    def _entry_addresses(self, node: int) -> list[Address]:
         addresses = self.world.addresses
         return [addresses[(node + step) % len(addresses)] for step in range(min(3, len(addresses)))]
 
@@ -207,12 +207,14 @@ class BlockRun:
             return None
         return process if process.ring.joined and not process.leaving else None
 
-    def _line(self, requester: Host, node: int, ref: BlockRef) -> Procedure[tuple[Member, ...]]:
+    def _lookup_owners(
+        self, requester: Host, node: int, ref: BlockRef
+    ) -> Procedure[tuple[Member, ...]]:
         """Return a lookup of the block's owner and the owner's successors."""
         position = identifier_of(ref.name)
         if isinstance(requester, BlockProcess):
             return requester.ring.lookup(position)
-        return lookup(position, self._entries(node))
+        return lookup(position, self._entry_addresses(node))
 
     def _put(self, node: int, number: int, *, own: bool) -> None:
         world = self.world
@@ -229,7 +231,7 @@ class BlockRun:
             if result is not None:
                 world.blocks.acknowledged(ref.name, result)
 
-        line = self._line(requester, node, ref)
+        line = self._lookup_owners(requester, node, ref)
         if number >= FIRST_UPLOAD:
             requester.run(self._script.store(line, ref, content), on_stored)
             return
@@ -243,7 +245,7 @@ class BlockRun:
         ref = self._refs.get(number)
         if requester is None or ref is None:
             return
-        line = self._line(requester, node, ref)
+        line = self._lookup_owners(requester, node, ref)
         user = BlockUser(b"", requester if isinstance(requester, BlockProcess) else None)
 
         def on_read(_: None, error: ClusterError | None) -> None:
@@ -263,7 +265,7 @@ class BlockRun:
         def on_announced(count: int | None, error: ClusterError | None) -> None:
             self.world.tell(f"end of {job_id}: {count} told, {error}")
 
-        announcing = _announce_end(self._entries(node), job_id, blocks)
+        announcing = _announce_end(self._entry_addresses(node), job_id, blocks)
         Host(self.world).run(translated(announcing, BlockUser().grant), on_announced)
 
     def _after_quiet(self) -> None:
@@ -276,7 +278,7 @@ class BlockRun:
             if not wrong:
                 self.outcome.work["seconds of quiet until all was in order"] = waited_s
                 break
-            if waited_s == REFUSES_S and self._refuses():
+            if waited_s == RESTART_RING_AFTER_S and self._no_node_serves():
                 self._count("rings started anew")
                 self._black_out(min(world.persistent, default=0), 1)
             self._start_all()
@@ -285,7 +287,7 @@ class BlockRun:
             raise Violation(f"not in order after {QUIET_S_MAX} s of quiet: " + "; ".join(wrong[:8]))
         self._read_all()
 
-    def _refuses(self) -> bool:
+    def _no_node_serves(self) -> bool:
         """Return whether no node is serving, because too few remain to recover on their own."""
         return not any(process.ring.serves for process in self.world.nodes())
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from functools import partial
 
 from map_reduce.dht.blocks.transfer import StoreResult, is_acknowledged, send, too_few_copies
-from map_reduce.dht.blocks.upload_plan import HOLD_S, SendParts, Spreader
+from map_reduce.dht.blocks.upload_plan import HOLD_S, BlockUploader, SendParts
 from map_reduce.dht.ring.placement import replica_group
 from map_reduce.dht.transport import Procedure, translated
 from map_reduce.dht.transport.effects import AskAll
@@ -14,7 +14,7 @@ from map_reduce.errors import ClusterError
 from map_reduce.messages import BlockRef, names
 from map_reduce.messages.identifiers import Member, digest_of
 from map_reduce.testing.virtual_cluster.world import VirtualProcess
-from simulation.blocks.user import PIECE_TIMEOUT_S, BlockUser, TransferRules
+from simulation.blocks.user import CHUNK_TIMEOUT_S, BlockUser, TransferRules
 
 SCRIPT_ID = "script"
 PART_BYTES = 24
@@ -25,7 +25,7 @@ class UploadingScript:
 
     def __init__(self, rules: TransferRules) -> None:
         self._rules = rules
-        self._spreader = Spreader(SCRIPT_ID)
+        self._spreader = BlockUploader(SCRIPT_ID)
         self.reused = 0
 
     def store(
@@ -53,7 +53,7 @@ class UploadingScript:
         self, contents: Mapping[BlockRef, bytes], effect: SendParts | AskAll
     ) -> VirtualProcess[object]:
         if isinstance(effect, AskAll):
-            return (yield effect._replace(timeout_s=HOLD_S + PIECE_TIMEOUT_S))
+            return (yield effect._replace(timeout_s=HOLD_S + CHUNK_TIMEOUT_S))
         unsent = []
         for part, member in effect.receivers.items():
             if not (yield from self._send(part, contents[part], member)):

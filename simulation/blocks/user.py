@@ -28,7 +28,7 @@ from simulation.blocks.mutants import BlockMutant
 
 T = TypeVar("T")
 
-PIECE_TIMEOUT_S = 4.0
+CHUNK_TIMEOUT_S = 4.0
 
 
 class TransferRules(Protocol):
@@ -77,7 +77,7 @@ def await_reply(ask: Ask) -> VirtualProcess[Message]:
     if not isinstance(ask.message, BULK):
         reply: Message = yield ask
         return reply
-    replies: dict[Member, Message] = yield AskAll({ask.peer: ask.message}, PIECE_TIMEOUT_S)
+    replies: dict[Member, Message] = yield AskAll({ask.peer: ask.message}, CHUNK_TIMEOUT_S)
     if not replies:
         raise Unreachable(f"{ask.address} gave no answer in time")
     return replies.popitem()[1]
@@ -107,13 +107,13 @@ class BlockUser:
             case Throttle() | NotifyFirstCopy():
                 return None
             case UseLocalCopy(ref) if self._process is not None:
-                return (yield from self._take_own(ref, self._process))
+                return (yield from self._read_local_copy(ref, self._process))
             case AdoptBlock(ref) if self._process is not None:
                 adopt = partial(self._process.store.adopt, ref, self.data)
                 return (yield from self._process.on_disk(adopt))
         raise AssertionError(f"{effect} is not asked for in storing and reading")
 
-    def _take_own(self, ref: BlockRef, process: NodeWithStore) -> VirtualProcess[bool]:
+    def _read_local_copy(self, ref: BlockRef, process: NodeWithStore) -> VirtualProcess[bool]:
         try:
             data, _ = yield from process.on_disk(partial(process.store.read, ref.name, 0, 1 << 30))
         except BlockMissingError:

@@ -72,26 +72,27 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _many(kind: type, default: list[float]) -> dict[str, Any]:
+def _list_flag(kind: type, default: list[float]) -> dict[str, Any]:
     return {"type": kind, "nargs": "+", "default": default}
 
 
 _FLAGS: dict[str, dict[str, Any]] = {
-    "members": _many(int, [1000]),
-    "lists": _many(int, [1, 16]) | {"help": "lengths of successor lists"},
+    "members": _list_flag(int, [1000]),
+    "lists": _list_flag(int, [1, 16]) | {"help": "lengths of successor lists"},
     "list": {"type": int, "default": 16, "help": "length of successor lists"},
     "lookups": {"type": int, "default": 10_000},
     "rings": {"type": int, "default": 1, "help": "over which the lookups are spread"},
-    "keys": _many(int, [500_000]),
-    "virtual": _many(int, [1, 20]) | {"help": "places that each node has on the ring"},
-    "choices": _many(int, [1, 2, 4]) | {"help": "names that each key has"},
-    "died": _many(float, [0.0, 0.1, 0.2, 0.3, 0.4, 0.5]) | {"help": "shares that die at once"},
-    "replicas": _many(int, [1, 5]),
+    "keys": _list_flag(int, [500_000]),
+    "virtual": _list_flag(int, [1, 20]) | {"help": "places that each node has on the ring"},
+    "choices": _list_flag(int, [1, 2, 4]) | {"help": "names that each key has"},
+    "died": _list_flag(float, [0.0, 0.1, 0.2, 0.3, 0.4, 0.5]) | {"help": "shares that die at once"},
+    "replicas": _list_flag(int, [1, 5]),
     "view": {"type": int, "help": "members in each view (default: as many as in lists)"},
     "interval": {"type": float, "default": 0.5, "help": "seconds between rounds"},
     "asked": {"type": float, "default": 1.0, "help": "lookups each second"},
-    "rates": _many(float, [0.1]) | {"help": "joins, and crashes, each second"},
-    "sessions": _many(float, [0, 3600, 600]) | {"help": "seconds that members stay; 0: for ever"},
+    "rates": _list_flag(float, [0.1]) | {"help": "joins, and crashes, each second"},
+    "sessions": _list_flag(float, [0, 3600, 600])
+    | {"help": "seconds that members stay; 0: for ever"},
     "seconds": {"type": int, "default": 60, "help": "of virtual time"},
 }
 

@@ -20,7 +20,7 @@ from simulation.ring.plan import RingRunSettings
 from simulation.ring.settled import Circle
 from simulation.ring.world import RingWorld
 
-SURE = 1.96
+Z_SCORE_95 = 1.96
 """Half-width of a 95 % confidence interval, in standard deviations."""
 
 
@@ -86,7 +86,7 @@ def lost_keys(
                 group = replica_group(_owner_and_successors(before, key, number), number)
                 lost += dead.issuperset(group)
             expected = share**number
-            spread = SURE * deviation(members, share, number)
+            spread = Z_SCORE_95 * deviation(members, share, number)
             table.add(
                 *(members, number, share, lost / keys),
                 *(expected, max(0.0, expected - spread), expected + spread),
@@ -111,7 +111,7 @@ def deviation(members: int, share: float, replicas: int) -> float:
 
 
 def _owner_and_successors(circle: Circle, key: int, number: int) -> tuple[Member, ...]:
-    return circle.from_place(circle.place_of(key_of(key)), number)
+    return circle.clockwise_from(circle.place_of(key_of(key)), number)
 
 
 def healing(

@@ -15,7 +15,7 @@ from map_reduce.testing.virtual_cluster.world import RandomStream
 from simulation.figures.static_ring import StaticRing, key_of
 from simulation.figures.table import Table
 
-RINGS_OF_MEMBERS = 4096
+SAMPLED_MEMBERS = 4096
 """Total number of members to sample. Small rings vary a lot, so several of them are measured."""
 
 COLUMNS = ("members", "list", "lookups", "mean", "half log2", "p1", "p50", "p99", "max", "wrong")
@@ -57,7 +57,7 @@ def path_lengths(
     draws = RandomStream(seed, f"paths {members}")
     lengths: Counter[int] = Counter()
     wrong = 0
-    rings = max(1, RINGS_OF_MEMBERS // members)
+    rings = max(1, SAMPLED_MEMBERS // members)
     for number in range(rings):
         ring = StaticRing(members, successors_max, ring=number)
         for key in range(max(1, lookups // rings)):

@@ -25,7 +25,7 @@ class Table:
 
     def text(self) -> str:
         """Return the table as aligned text for a terminal."""
-        lines = [self.columns, *(tuple(map(_shown, row)) for row in self.rows)]
+        lines = [self.columns, *(tuple(map(_format_cell, row)) for row in self.rows)]
         widths = [max(len(line[i]) for line in lines) for i in range(len(self.columns))]
         return "\n".join(
             "  ".join(cell.rjust(width) for cell, width in zip(line, widths, strict=True))
@@ -37,9 +37,9 @@ class Table:
         text = io.StringIO()
         writer = csv.writer(text, lineterminator="\n")
         writer.writerow(self.columns)
-        writer.writerows([_shown(value) for value in row] for row in self.rows)
+        writer.writerows([_format_cell(value) for value in row] for row in self.rows)
         return text.getvalue()
 
 
-def _shown(value: float | int | str) -> str:
+def _format_cell(value: float | int | str) -> str:
     return f"{value:.5g}" if isinstance(value, float) else str(value)

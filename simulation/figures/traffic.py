@@ -42,7 +42,7 @@ class Traffic:
         self._world = world
         self._draws = draws
         self._lookups = lookups
-        self._fresh = len(list(world.processes()))  # index of the first unused address
+        self._next_node = len(list(world.processes()))  # index of the first unused address
 
     def at_rate(self, per_s: float, action: Callable[[], None], until_us: int) -> None:
         """Schedule ``action`` as a Poisson process with a mean rate of ``per_s`` per second."""
@@ -62,7 +62,7 @@ class Traffic:
     def look_up(self, target: Identifier) -> None:
         """Start a lookup on a random member, and add its outcome to the statistics."""
         lookups = self._lookups
-        requester = self._any()
+        requester = self._random_member()
         cost = Cost()
         lookups.begun += 1
 
@@ -82,13 +82,13 @@ class Traffic:
 
     def join(self) -> None:
         """Start a new node, which joins with up to three random members as its seeds."""
-        seeds = [self._any().ring.me.address for _ in range(SEEDS)]
-        self._world.start(self._fresh).join(list(dict.fromkeys(seeds)))
-        self._fresh += 1
+        seeds = [self._random_member().ring.me.address for _ in range(SEEDS)]
+        self._world.start(self._next_node).join(list(dict.fromkeys(seeds)))
+        self._next_node += 1
 
     def crash(self) -> None:
-        self._any().up = False
+        self._random_member().up = False
 
-    def _any(self) -> MemberProcess:
+    def _random_member(self) -> MemberProcess:
         joined = [process for process in self._world.processes() if process.ring.joined]
         return self._draws.one_of(joined)

@@ -12,7 +12,7 @@ from map_reduce.testing.virtual_cluster.cluster import SimulatedAttempt
 from map_reduce.testing.virtual_cluster.pool import SimulatedPool
 from map_reduce.testing.virtual_cluster.world import RandomStream, VirtualProcess
 from map_reduce.workers.interface import Assignment
-from simulation.jobs.pieces import SimulatedPieces
+from simulation.jobs.pieces import SimulatedPartialOutputs
 
 if TYPE_CHECKING:
     from map_reduce.workers.call_channel import CallLink
@@ -22,7 +22,7 @@ CALL_MS = (50, 600)
 STEP_S = 0.05
 
 
-class CallingPool(SimulatedPool):
+class CallLimitedPool(SimulatedPool):
     """A simulated worker pool that also runs attempts with call limits."""
 
     def __init__(self, *arguments: Any) -> None:
@@ -34,7 +34,9 @@ class CallingPool(SimulatedPool):
     ) -> VirtualProcess[Outcome]:
         if assignment.calls is None:
             return (yield from super()._compute(assignment, order, run))
-        outputs = SimulatedPieces(self._cluster.work, assignment, order, run, self._node.number)
+        outputs = SimulatedPartialOutputs(
+            self._cluster.work, assignment, order, run, self._node.number
+        )
         yield from make_calls(
             run,
             assignment.calls,
@@ -54,7 +56,7 @@ def make_calls(
     now_s: Callable[[], float],
     is_wanted: Callable[[], bool],
     last_calls_s: list[float | None],
-    on_answers: Callable[[int], None],
+    on_results: Callable[[int], None],
 ) -> VirtualProcess[None]:
     """Make one call for each of the attempt's records, as fast as its quotas permit.
 
@@ -62,7 +64,7 @@ def make_calls(
 
     Args:
         last_calls_s: the time of each idle worker's last call.
-        on_answers: called at each step with the number of leading records whose calls have
+        on_results: called at each step with the number of leading records whose calls have
             finished.
     """
     link.connect(lambda: None)
@@ -90,5 +92,5 @@ def make_calls(
         waiting = max(0, min(remaining, quota.calls - in_flight))
         counts = in_flight + waiting, in_flight, waiting, in_flight + remaining, len(run.calls)
         link.note(CallStatus(quota, *counts))
-        on_answers(len([*takewhile(lambda call: call[1] <= now_s(), run.calls)]))
+        on_results(len([*takewhile(lambda call: call[1] <= now_s(), run.calls)]))
         yield Sleep(STEP_S)

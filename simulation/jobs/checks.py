@@ -27,7 +27,7 @@ from map_reduce.scheduling.jobs.streaming import PartStream
 from map_reduce.scheduling.jobs.task_queue import NodeConstraints
 from map_reduce.scheduling.jobs.tasks import Attempt, FinalTask, MapTask, ReduceTask, Task
 from map_reduce.testing.virtual_cluster.cluster import ObservedScheduler, SimulatedCluster
-from simulation.jobs.calls import CallingPool
+from simulation.jobs.calls import CallLimitedPool
 
 PROGRESS_OF_PHASE = {
     JobPhase.WAITING.value: 0,
@@ -231,7 +231,7 @@ class ListedParts:
         for position, later in pairwise(sorted(self.parts)):
             span = self.parts[position].span
             assert span is not None
-            assert span.next_place <= later, f"the part at {position} overlaps the next one"
+            assert span.next_position <= later, f"the part at {position} overlaps the next one"
 
 
 class WrittenLedger:
@@ -291,7 +291,7 @@ class SchedulerCheck:
         self._reduced: set[tuple[int, int]] = set()
         self._finals: dict[int, tuple[AttemptId | None, OutputPart | None]] = {}
         # The attempts that were notified of idle slots.
-        self._told: set[AttemptId] = set()
+        self._notified: set[AttemptId] = set()
         self._shown = Progress()
         self._over = False
         self._batch: Commit | None = None
@@ -312,8 +312,8 @@ class SchedulerCheck:
                     winner = self._scheduler.ledger.is_winner(effect.attempt)
                     assert not winner, f"{effect.attempt} is stopped, and its output counts"
                 case Share():
-                    assert effect.attempt not in self._told, f"{effect.attempt} is told again"
-                    self._told.add(effect.attempt)
+                    assert effect.attempt not in self._notified, f"{effect.attempt} is told again"
+                    self._notified.add(effect.attempt)
                 case Commit():
                     assert not self._over, "a batch after the end"
                     assert self._batch is None or self._batch.number in self.ledger.numbers, (
@@ -352,7 +352,7 @@ class SchedulerCheck:
         assert id_.stage == self._scheduler.ledger.stage.number, f"{id_} is of another stage"
         task_key = id_.phase, id_.task, id_.first
         expected = self._started.get(task_key, 0)
-        if task_key not in self._started and self._scheduler.ledger.stage.can_have_pieces:
+        if task_key not in self._started and self._scheduler.ledger.stage.has_partial_outputs:
             # The task that follows a partial output continues its predecessor's attempt numbers.
             expected = id_.number
         assert id_.number == expected, f"{id_} is not the next, which is {expected + 1}"
@@ -468,7 +468,7 @@ def _initial_ledger(event: Event) -> WrittenLedger:
 class CheckedCluster(SimulatedCluster):
     """A simulated cluster whose masters use a :class:`CheckedScheduler`."""
 
-    create_pool: type[CallingPool] = CallingPool
+    create_pool: type[CallLimitedPool] = CallLimitedPool
     listed_parts: ListedParts = field(default_factory=ListedParts)
 
     def create_scheduler(self, spec: JobSpec, **settings: Any) -> ObservedScheduler:

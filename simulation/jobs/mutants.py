@@ -86,7 +86,7 @@ def _deleting_all_outputs(original: Callable[..., Any]) -> Callable[..., Any]:
     return lambda self, has_ended: original(self, has_ended=True)
 
 
-def _listing_at_once(self: Any, task: Any) -> None:
+def _listing_before_commit(self: Any, task: Any) -> None:
     self.ready.append(ledger.part_with_span(task))
 
 
@@ -107,11 +107,11 @@ MUTANTS: dict[str, JobMutant] = {
     ),
     "a-cancel-is-not-passed-on": JobMutant(watcher.Watcher, "cancel", lambda *given, **how: True),
     "outcomes-are-not-kept": JobMutant(
-        retained_outcomes.KeptOutcomes, "keep", lambda self, *given: None
+        retained_outcomes.RetainedOutcomes, "keep", lambda self, *given: None
     ),
     "nothing-is-adopted": JobMutant(recovery, "adopt", lambda *args: ()),
     "any-master-may-take-a-report": JobMutant(
-        state.ExecutorState, "reported", _ignoring_epoch(state.ExecutorState.reported)
+        state.TaskRunnerState, "reported", _ignoring_epoch(state.TaskRunnerState.reported)
     ),
     "the-ledger-is-not-read": JobMutant(
         journal.Journal, "read_ledger", _without_wins(journal.Journal.read_ledger)
@@ -152,7 +152,7 @@ STAGE_MUTANTS: dict[str, JobMutant] = {
 
 STREAM_MUTANTS: dict[str, JobMutant] = {
     "a-part-is-listed-before-it-is-written": JobMutant(
-        streaming.PartStream, "add", _listing_at_once
+        streaming.PartStream, "add", _listing_before_commit
     ),
 }
 """Mutants that only affect a streaming stage."""

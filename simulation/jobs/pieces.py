@@ -6,14 +6,14 @@ import msgspec
 from msgspec.structs import replace
 
 from map_reduce.messages import Allowance, MapOutput, MapWork, Outcome, PartSpan, StartAttempt
-from map_reduce.messages.local_files import PIECE_FILE
+from map_reduce.messages.local_files import PARTIAL_OUTPUT_FILE
 from map_reduce.testing.virtual_cluster.cluster import SimulatedAttempt
 from map_reduce.testing.virtual_cluster.work import SimulatedWork
 from map_reduce.workers.interface import Assignment
 from simulation.jobs.staged_work import StagedUserWork
 
 
-class SimulatedPieces:
+class SimulatedPartialOutputs:
     """Computes the outputs of one attempt whose calls take virtual time.
 
     Args:
@@ -31,7 +31,7 @@ class SimulatedPieces:
         assert isinstance(order.work, MapWork)
         assert order.work.calls is not None
         calls = replace(order.work.calls, allowance=Allowance(), pieces_max=0)
-        self._pieces_left = order.work.calls.pieces_max
+        self._outputs_left = order.work.calls.pieces_max
         self._order = order
         self._mapping = replace(order.work, calls=calls)
         self._work = work
@@ -43,14 +43,14 @@ class SimulatedPieces:
     def hand_over(self, answered: int) -> None:
         """Emit a partial output for the first ``answered`` records, skipping emitted ones."""
         end = self._run.records.start + answered
-        if not (self._pieces_left and self._mapping.first < end < self._run.records.stop):
+        if not (self._outputs_left and self._mapping.first < end < self._run.records.stop):
             return
         assert isinstance(self._work, StagedUserWork)
         if isinstance(output := self._compute(replace(self._mapping, last=end), end), MapOutput):
             description = self._work.write_file(msgspec.msgpack.encode(output))
-            self._assignment.made_entry(f"{PIECE_FILE}-{self._mapping.first}", description)
+            self._assignment.made_entry(f"{PARTIAL_OUTPUT_FILE}-{self._mapping.first}", description)
             self._mapping = replace(self._mapping, first=end)
-            self._pieces_left -= 1
+            self._outputs_left -= 1
 
     def last_outcome(self) -> Outcome:
         return self._compute(self._mapping, 0)

@@ -13,7 +13,7 @@ from map_reduce.messages import (
     StartAttempt,
     WholeWork,
     get_split_block,
-    get_split_pieces,
+    get_split_chunks,
 )
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.scheduling.jobs.stored_state import StageEnd
@@ -34,7 +34,7 @@ class StagedUserWork(UserWork):
         work = order.work
         side_inputs = tuple(map(self._fetch_side_input, order.side_inputs))
         local = super()._local(order)._replace(side_inputs=side_inputs)
-        if isinstance(work, MapWork) and (chunks := get_split_pieces(work.split)):
+        if isinstance(work, MapWork) and (chunks := get_split_chunks(work.split)):
             data = (chunk if isinstance(chunk, bytes) else self._read(chunk) for chunk in chunks)
             return local._replace(split=self.write_file(b"".join(data)))
         if isinstance(work, MapWork | WholeWork) and (block := get_split_block(work.split)):

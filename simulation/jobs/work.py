@@ -49,7 +49,7 @@ def partition_sizes(split: int, partitions: int, records: range) -> tuple[int, .
     return tuple((split * 7 + partition * 3) % 4 * each for partition in range(partitions))
 
 
-def _text(index: int) -> Split:
+def _text_split(index: int) -> Split:
     """Return a text split, whose number of lines is unknown until it is read."""
     return BlockText(BlockRef("", 10 * RECORDS, b""), "", 0, index, TextFormat())
 
@@ -71,13 +71,13 @@ class SyntheticWork:
         self.blocks: dict[str, bytes] = {}
         self._mixed = False
         # The names of the map outputs that cannot be combined with the others.
-        self._useless: set[str] = set()
+        self._unusable: set[str] = set()
         self._records: dict[str, range] = {}  # map output name -> its input records
 
     def spec(self, birth: Birth, plan: JobPlan) -> JobSpec:
         self._mixed = plan.mixed
         items = tuple(InlineItems(b"", RECORDS, index, False) for index in range(plan.splits))
-        texts = tuple(_text(index) for index in range(plan.splits))
+        texts = tuple(_text_split(index) for index in range(plan.splits))
         spec = make_job_spec(birth, plan, texts if plan.heavy and plan.seed % 2 else items)
         self._splits, self._partitions = plan.splits, spec.partitions
         return spec
@@ -94,15 +94,15 @@ class SyntheticWork:
             self._records[name] = records = range(work.first, end)
             sizes = partition_sizes(attempt.task, work.partitions, records)
             if self._mixed and not work.again and attempt.task % 3 > 0:
-                self._useless.add(name)
+                self._unusable.add(name)
             counts = Counts(len(records), 10 * len(records), wall_s=0.05 * len(records))
             return MapOutput(name, sizes, counts, stored_sizes=_compress(sizes))
         assert isinstance(work, ReduceWork | WholeWork)
         segments = [[0, 0, RECORDS, partition] for partition in range(work.partitions)]
         if isinstance(work, ReduceWork):
-            if useless := self._useless_to(work):
+            if useless := self._unusable_sources(work):
                 return Failed(Failure("ClusterError", "useless"), True, useless)
-            self._check_places(work)
+            self._check_offsets(work)
             segments = [
                 [_split_of(source.name), records.start, records.stop, partition]
                 for source in work.sources
@@ -111,15 +111,15 @@ class SyntheticWork:
             ]
         return ReduceOutput(OutputPart(1, json.dumps(segments).encode(), None), Counts(1, 1))
 
-    def _check_places(self, work: ReduceWork) -> None:
+    def _check_offsets(self, work: ReduceWork) -> None:
         for source in work.sources:
             name = source.name
             sizes = partition_sizes(_split_of(name), work.partitions, self._records[name])
             end = sum((_compress(sizes) or sizes)[: work.last_partition])
             assert source.offset + source.length_bytes == end, f"wrong bytes of {name} are read"
 
-    def _useless_to(self, work: ReduceWork) -> tuple[Source, ...]:
-        useless = tuple(source for source in work.sources if source.name in self._useless)
+    def _unusable_sources(self, work: ReduceWork) -> tuple[Source, ...]:
+        useless = tuple(source for source in work.sources if source.name in self._unusable)
         return useless if len(useless) < len(work.sources) else ()
 
     def wrong(self, ending: JobEnd) -> str | None:

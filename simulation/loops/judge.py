@@ -25,22 +25,22 @@ from map_reduce.messages.call_streams import FeedLane
 from map_reduce.messages.loops import LoopOrder
 from map_reduce.messages.orders import StopAttempt
 from map_reduce.messages.splits import InlineItems
-from map_reduce.messages.timeouts import ALLOWANCE_LEASE_S, ALLOWANCE_TRANSIT_S
+from map_reduce.messages.timeouts import QUOTA_LEASE_S, QUOTA_TRANSIT_S
 from map_reduce.messages.work import Failure, MapWork, StartAttempt
 from map_reduce.scheduling.loops.ledger import ItemOutcomes
 from map_reduce.testing.virtual_cluster.world import SECOND_US
 from simulation.loops.plan import CRASHES, CUT_OFF, DIES, EXHAUSTS, KILLS, ItemsPlan
-from simulation.loops.workers import LoopWorker, SimulatedLane
+from simulation.loops.workers import LoopWorker, SimulatedCallStream
 from simulation.loops.world import LoopWorld
 
-UNTAKEN_BYTES_MAX = 10_000
+UNCONSUMED_BYTES_MAX = 10_000
 """Maximum total size of the results that can wait for a simulated loop's script."""
 
 LARGE_ITEM_BYTES = 16 << 20
 
 HELD_S_MAX = 30.0
 
-RESULT_S_MAX, ERROR_S_MAX, IDLE_LANE_S_MAX = 0.2, 3.0, 0.5
+RESULT_S_MAX, ERROR_S_MAX, IDLE_STREAM_S_MAX = 0.2, 3.0, 0.5
 """Delays that rules L9, L10 and L11 tolerate, in addition to network latency."""
 
 
@@ -59,21 +59,21 @@ class LoopJudge:
         self._now_s = world.time.now_s
         self._delay_s = world.plan.delay_us_max / SECOND_US
         # For each item that has an outcome, whether the item was skipped.
-        self._is_left_out: dict[int, bool] = {}
+        self._is_skipped: dict[int, bool] = {}
         # The size of each group of outcomes that the script has not consumed, by its first item.
-        self._untaken: dict[int, int] = {}
+        self._unconsumed: dict[int, int] = {}
         self._ordered: set[int] = set()
         # The time at which each undelivered group of outcomes became ready, by its first item.
         self._ready_s: dict[int, float] = {}
         self._calls = 0
         # The time at which the script resumes after its latest pause.
-        self._back_s = 0.0
+        self._resumed_s = 0.0
         self._first_bad = -1 if plan.skips else min(plan.bad, default=-1)
         # When the first bad item last failed, and since when its error has been due for delivery.
         self._failed_s = self._error_waits_s = -math.inf
         self._has_verdict = False
         # For each call stream, the time since which another job has been waiting on its node.
-        self._contested_s: dict[SimulatedLane, float] = {}
+        self._contested_s: dict[SimulatedCallStream, float] = {}
 
     def _require(self, holds: object, violation: str) -> None:
         self._world.require(holds, f"{violation} ({self.job_id}, at {self._now_s():.1f} s)")
@@ -84,27 +84,27 @@ class LoopJudge:
                 if isinstance(worker, LoopWorker) and worker.judge is self:
                     yield worker
 
-    def note_ready(self, first: int) -> None:
-        if first not in self._is_left_out:
+    def record_ready(self, first: int) -> None:
+        if first not in self._is_skipped:
             self._ready_s.setdefault(first, self._now_s())
 
-    def note_failure(self, number: int) -> None:
+    def record_failure(self, number: int) -> None:
         if number == self._first_bad:
             self._failed_s = self._error_waits_s = self._now_s()
 
-    def note_verdict(self) -> None:
+    def record_error_ready(self) -> None:
         """Record that the loop's error is available to the script."""
         self._has_verdict = True
 
-    def note_taken(self, first: int) -> None:
-        del self._untaken[first]
+    def record_taken(self, first: int) -> None:
+        del self._unconsumed[first]
 
-    def note_pause(self, duration_s: float, *, is_connected: bool) -> None:
-        self._back_s = max(self._back_s, self._now_s() + duration_s)
+    def record_pause(self, duration_s: float, *, is_connected: bool) -> None:
+        self._resumed_s = max(self._resumed_s, self._now_s() + duration_s)
         if not is_connected and duration_s > HELD_S_MAX:
             self._world.time.after(HELD_S_MAX, self._check_holdings)
 
-    def note_over(self) -> None:
+    def record_over(self) -> None:
         self.is_over = True
         self._world.time.after(HELD_S_MAX, self._check_holdings)
 
@@ -123,8 +123,8 @@ class LoopJudge:
             # A result that is in transit when its attempt is stopped is legitimately dropped.
             self._ready_s.clear()
         if (items := list_items(order)) and items[-1] not in self._ordered:
-            size_bytes = sum(self._untaken.values())
-            is_allowed = size_bytes < UNTAKEN_BYTES_MAX or items[-1] < min(self._untaken)
+            size_bytes = sum(self._unconsumed.values())
+            is_allowed = size_bytes < UNCONSUMED_BYTES_MAX or items[-1] < min(self._unconsumed)
             self._require(is_allowed, f"L7: item {items[-1]} starts behind {size_bytes} bytes")
         self._ordered.update(items)
 
@@ -140,10 +140,10 @@ class LoopJudge:
         expected = [number for number in numbers if number not in outcomes.left_out]
         results = [*map(int, outcomes.results.split())]
         self._require(results == expected, f"L1: {numbers} has the results {results}")
-        is_new = self._is_left_out.keys().isdisjoint(numbers)
+        is_new = self._is_skipped.keys().isdisjoint(numbers)
         self._require(is_new, f"L1: an item of {numbers} has a second outcome")
-        self._is_left_out.update((number, number in outcomes.left_out) for number in numbers)
-        self._untaken[outcomes.first] = len(outcomes.results)
+        self._is_skipped.update((number, number in outcomes.left_out) for number in numbers)
+        self._unconsumed[outcomes.first] = len(outcomes.results)
         for number in numbers:
             self._ready_s.pop(number, None)
 
@@ -160,7 +160,7 @@ class LoopJudge:
         streams = [
             worker
             for worker in self._list_workers()
-            if isinstance(worker, SimulatedLane) and worker.has_lease
+            if isinstance(worker, SimulatedCallStream) and worker.has_lease
         ]
         calls = sum(len(stream.in_flight) for stream in streams)
         rate = sum(each.allowance.rate_per_s for each in streams if each.first_item is not None)
@@ -171,10 +171,10 @@ class LoopJudge:
 
     def check_waiting(self) -> None:
         """Check rules L9 to L11. Call this several times a second while the script is running."""
-        calm_s = max(self._world.calm_s, self._back_s)
+        calm_s = max(self._world.calm_s, self._resumed_s)
         self._check_results(calm_s)
         self._check_error(calm_s)
-        self._check_idle_lanes(calm_s)
+        self._check_idle_streams(calm_s)
 
     def _check_results(self, calm_s: float) -> None:
         """Check that ready results are delivered promptly (L9).
@@ -201,38 +201,38 @@ class LoopJudge:
         earliest = min((item for item in items if item is not None), default=-1)
         pools = (node.pool for node in self._world.nodes.values())
         awaits_other_jobs = any(self.job_id in p.waiting_jobs - p.running_jobs for p in pools)
-        is_due = min(self._untaken, default=math.inf) > self._first_bad and not self._has_verdict
+        is_due = min(self._unconsumed, default=math.inf) > self._first_bad and not self._has_verdict
         if earliest <= self._first_bad or awaits_other_jobs or not is_due:
             self._error_waits_s = now_s
         allowed_s = ERROR_S_MAX + 12 * self._delay_s
         if limits is not None:
             # A stopped call stream's quota is released only when its lease expires.
-            allowed_s += ALLOWANCE_LEASE_S + ALLOWANCE_TRANSIT_S
+            allowed_s += QUOTA_LEASE_S + QUOTA_TRANSIT_S
         is_in_time = now_s - self._error_waits_s <= allowed_s
         self._require(is_in_time, f"L10: the error of {self._first_bad} waits for item {earliest}")
 
-    def _check_idle_lanes(self, calm_s: float) -> None:
+    def _check_idle_streams(self, calm_s: float) -> None:
         now_s = self._now_s()
         self._contested_s = {
             stream: self._contested_s.get(stream, now_s)
             for node in self._world.nodes.values()
             if node.pool.waiting_jobs - {self.job_id}
             for stream in node.pool.workers
-            if isinstance(stream, SimulatedLane) and stream.judge is self
+            if isinstance(stream, SimulatedCallStream) and stream.judge is self
         }
         for stream, since_s in self._contested_s.items():
             held_s = min(stream.idle_s, now_s - max(since_s, calm_s))
-            is_in_time = held_s <= IDLE_LANE_S_MAX + 6 * self._delay_s
+            is_in_time = held_s <= IDLE_STREAM_S_MAX + 6 * self._delay_s
             self._require(is_in_time, f"L11: lane {stream.order.attempt.task} holds a slot")
 
     def check_end(self, failure: Failure | None) -> None:
         """Check rules L2, L3 and L6 once the script has received the last result or an error."""
         plan = self.plan
         work = self._world.verdict.work
-        skipped = {number for number, is_skipped in self._is_left_out.items() if is_skipped}
+        skipped = {number for number, is_skipped in self._is_skipped.items() if is_skipped}
         if failure is None:
             work["loops are done"] += 1
-            self._require(len(self._is_left_out) == plan.items, "L2: outcomes are missing")
+            self._require(len(self._is_skipped) == plan.items, "L2: outcomes are missing")
             self._require(skipped == plan.bad.keys(), f"L2: {skipped} are left out")
         elif failure.kind == CallLimitError.__name__:
             work["loops need more calls"] += 1
@@ -244,7 +244,7 @@ class LoopJudge:
         else:
             work["loops fail at an item"] += 1
             self._require(f"item {self._first_bad} " in failure.message, f"L3: {failure.message}")
-            missing = {*range(self._first_bad)} - self._is_left_out.keys()
+            missing = {*range(self._first_bad)} - self._is_skipped.keys()
             self._require(not missing, f"L3: {missing} lack their results")
 
 

@@ -27,7 +27,12 @@ from map_reduce.testing.virtual_cluster.world import VirtualTime
 from map_reduce.workers.interface import Assignment, WorkerPool, matches
 from map_reduce.workers.pool.fair_queue import FairQueue
 from map_reduce.workers.pool.pool import SHARES_CHECK_S
-from simulation.loops.workers import SimulatedBatch, SimulatedLane, SimulatedWorker, WorkerWitness
+from simulation.loops.workers import (
+    SimulatedBatch,
+    SimulatedCallStream,
+    SimulatedWorker,
+    WorkerObserver,
+)
 
 HOLD_S = 10.0
 
@@ -39,7 +44,7 @@ class LendingPool:
         jobs: the jobs that have processes on this node. Those processes keep their models loaded.
     """
 
-    def __init__(self, time: VirtualTime, slots: int, judges: Mapping[str, WorkerWitness]) -> None:
+    def __init__(self, time: VirtualTime, slots: int, judges: Mapping[str, WorkerObserver]) -> None:
         self.time = time
         self.slots = slots
         self.queue = FairQueue(time.now_s, 0, slots, slots + 1)
@@ -54,7 +59,7 @@ class LendingPool:
     def submit(self, task: Assignment) -> None:
         task.number = next(self._numbers)
         self.jobs.add(task.order.attempt.job_id)
-        if self.queue.running < self.slots and self.queue.has_room(task.job):
+        if self.queue.running < self.slots and self.queue.has_capacity(task.job):
             self.queue.begin(task)
             self._start(task)
         else:
@@ -118,7 +123,7 @@ class LendingPool:
         if (judge := self._judges.get(task.order.attempt.job_id)) is None:
             self.workers.append(SimulatedWorker(self, task))
         else:
-            kind = SimulatedLane if isinstance(task.order.work, LaneWork) else SimulatedBatch
+            kind = SimulatedCallStream if isinstance(task.order.work, LaneWork) else SimulatedBatch
             self.workers.append(kind(self, task, judge))
 
     def _enforce_shares(self) -> None:

@@ -99,13 +99,13 @@ def draw_plan(seed: int) -> LoopPlan:
 def _draw_script(draw: RandomStream, seed: int) -> ScriptPlan:
     kinds = [bool(seed % 2), *(draw.chance(0.7) for _ in range(draw.one_of((0, 0, 0, 1, 2))))]
     items = draw.within(1, 80 if any(kinds) else 400)
-    loops = tuple(_draw_loop(draw, items, has_lanes=kind) for kind in kinds)
+    loops = tuple(_draw_loop(draw, items, has_call_streams=kind) for kind in kinds)
     return ScriptPlan(loops, draw.one_of((0.0, 0.0, 0.03)))
 
 
-def _draw_loop(draw: RandomStream, items: int, *, has_lanes: bool) -> ItemsPlan:
+def _draw_loop(draw: RandomStream, items: int, *, has_call_streams: bool) -> ItemsPlan:
     limits = None
-    if has_lanes:
+    if has_call_streams:
         calls_max = draw.one_of((None, None, None, items // 2, items, 5 * items))
         concurrency = draw.one_of((0, 1, 3, 20))
         rate_per_s = draw.one_of((0.0, 0.0, 5.0, 50.0))

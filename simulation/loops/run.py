@@ -55,7 +55,9 @@ class _LoopPlanRun:
             self._scripts.append(SimulatedScript(world, plan, judges))
             self._scripts[-1].read()
         for act in world.plan.acts:
-            inject = self._strike_script if act.kind in SCRIPT_FAULTS else self._strike_node
+            inject = (
+                self._inject_script_fault if act.kind in SCRIPT_FAULTS else self._inject_node_fault
+            )
             time.at(act.at_us, None, inject, act)
         time.run(RUN_S_MAX * SECOND_US, self._is_over)
         world.require(self._is_over(), "L4: a loop does not end")
@@ -72,7 +74,7 @@ class _LoopPlanRun:
         self._world.tell("***", act)
         self._world.verdict.work[act.kind] += 1
 
-    def _strike_node(self, act: PlanEvent) -> None:
+    def _inject_node_fault(self, act: PlanEvent) -> None:
         [number] = act.nodes
         world = self._world
         time = self._time
@@ -114,7 +116,7 @@ class _LoopPlanRun:
         for loop in () if self._world.nodes[number].is_reachable else script.loops:
             loop.lose(name_member(number))
 
-    def _strike_script(self, act: PlanEvent) -> None:
+    def _inject_script_fault(self, act: PlanEvent) -> None:
         script = self._scripts[act.nodes[0]]
         now_us = self._time.now_us
         judges = [loop.judge for loop in script.loops if not loop.judge.is_over]
@@ -125,7 +127,7 @@ class _LoopPlanRun:
         if act.kind == KILLED:
             script.up = False
             for judge in judges:
-                judge.note_over()
+                judge.record_over()
         elif act.kind == ABANDONS:
             script.leave()
         elif act.kind == CANCELLED:
@@ -133,14 +135,14 @@ class _LoopPlanRun:
             node = self._world.draw.one_of([*self._world.nodes.values()])
             judge = self._world.draw.one_of(judges)
             # That node drops the loop's results, so suspend the checks for prompt delivery.
-            judge.note_pause(RUN_S_MAX, is_connected=True)
+            judge.record_pause(RUN_S_MAX, is_connected=True)
             node.lender.end(judge.job_id)
         else:
             script.paused_until_us = now_us + act.duration_us
             if act.kind == SLEEPS:
                 script.asleep_until_us = script.paused_until_us
             for judge in judges:
-                judge.note_pause(act.duration_us / SECOND_US, is_connected=act.kind != SLEEPS)
+                judge.record_pause(act.duration_us / SECOND_US, is_connected=act.kind != SLEEPS)
 
 
 def run_plan(plan: LoopPlan, *, readable: bool = False) -> Verdict:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import count
 
-from map_reduce.client.loops.dependencies import CodeBytes, ItemNeeds
+from map_reduce.client.loops.dependencies import BatchDependencies, CodeBytes
 from map_reduce.client.loops.driver import TICK_S
 from map_reduce.messages.base import Message
 from map_reduce.messages.call_streams import FeedLane
@@ -20,17 +20,17 @@ from map_reduce.messages.loops import (
     LoopOver,
     OrderLoop,
     PutData,
-    name_attendance,
+    keep_alive_name,
 )
 from map_reduce.messages.splits import InlineItems
-from map_reduce.messages.timeouts import ALLOWANCE_LEASE_S
+from map_reduce.messages.timeouts import QUOTA_LEASE_S
 from map_reduce.messages.work import StartAttempt, TaskRules
 from map_reduce.scheduling.loops.batches import BatchScheduler
-from map_reduce.scheduling.loops.call_streams import LaneScheduler
+from map_reduce.scheduling.loops.call_streams import CallStreamScheduler
 from map_reduce.scheduling.loops.ledger import ItemOutcomes, LoopBatch
 from map_reduce.scheduling.loops.scheduler import LoopScheduler, LoopSettings
 from map_reduce.testing.virtual_cluster.world import SECOND_US
-from simulation.loops.judge import LARGE_ITEM_BYTES, UNTAKEN_BYTES_MAX, LoopJudge, list_items
+from simulation.loops.judge import LARGE_ITEM_BYTES, UNCONSUMED_BYTES_MAX, LoopJudge, list_items
 from simulation.loops.node import LendingNode
 from simulation.loops.plan import QUICK_S, ScriptPlan
 from simulation.loops.world import LoopWorld
@@ -103,16 +103,16 @@ class SimulatedLoop:
         # With so few items, a loop of known length would start all of its call streams immediately.
         # Some loops therefore hide their length.
         length = None if plan.limits is not None and plan.items % 2 else plan.items
-        settings = LoopSettings(judge.job_id, rules, ATTEMPTS_MAX, ALLOWANCE_LEASE_S, length)
-        settings = settings._replace(untaken_bytes_max=UNTAKEN_BYTES_MAX)
+        settings = LoopSettings(judge.job_id, rules, ATTEMPTS_MAX, QUOTA_LEASE_S, length)
+        settings = settings._replace(untaken_bytes_max=UNCONSUMED_BYTES_MAX)
         self.scheduler: LoopScheduler = BatchScheduler(settings, now_s)
         if plan.limits is not None:
-            self.scheduler = LaneScheduler(settings, plan.limits, now_s)
+            self.scheduler = CallStreamScheduler(settings, plan.limits, now_s)
         self.links: dict[Member, _SimulatedLink] = {}
         self._link_numbers = count(1)
         self._has_begun = False
         self._waiting: dict[int, ItemOutcomes] = {}  # first item -> unconsumed outcomes
-        self._added = self._taken = self._in_hand = 0
+        self._added = self._taken = self._buffered = 0
 
     def take(self) -> bool:
         """Consume one outcome, or return False if none is ready. The first call starts the loop."""
@@ -121,15 +121,15 @@ class SimulatedLoop:
         if not self._has_begun:
             self._has_begun = True
             self.script.later(0, self._tick)
-        if not self._in_hand:
+        if not self._buffered:
             first = self._taken if self.judge.plan.is_ordered else next(iter(self._waiting), -1)
             if (outcomes := self._waiting.pop(first, None)) is None:
                 self._await_outcomes()
                 return False
-            self._in_hand = outcomes.end - outcomes.first
-            self.judge.note_taken(first)
-            self.scheduler.ledger.note_taken([first])
-        self._in_hand -= 1
+            self._buffered = outcomes.end - outcomes.first
+            self.judge.record_taken(first)
+            self.scheduler.ledger.record_taken([first])
+        self._buffered -= 1
         self._taken += 1
         if self._taken == self.judge.plan.items:
             self.judge.check_end(None)
@@ -144,7 +144,7 @@ class SimulatedLoop:
             self.judge.check_end(ledger.failure)
             self.close()
             return
-        functions, _ = ItemNeeds(self.code).refer(self.judge.job_id)
+        functions, _ = BatchDependencies(self.code).refer(self.judge.job_id)
         while self._added < plan.items and len(ledger.batches) < scheduler.batches_wanted:
             size = 1 if plan.limits else self.world.draw.within(1, BATCH_ITEMS_MAX)
             data = _LARGE_ITEM if self._added in plan.large_items else b""
@@ -155,7 +155,7 @@ class SimulatedLoop:
 
     def close(self) -> None:
         if not self.judge.is_over:
-            self.judge.note_over()
+            self.judge.record_over()
             self.scheduler.finish(is_done=False)
             for link in self.links.values():
                 link.close([EndLoop()])
@@ -173,7 +173,7 @@ class SimulatedLoop:
             self._waiting[outcomes.first] = outcomes
         ledger.outcomes.clear()
         if ledger.failure is not None:
-            self.judge.note_verdict()
+            self.judge.record_error_ready()
         self._send_orders()
         self.script.read()
 
@@ -192,7 +192,7 @@ class SimulatedLoop:
             if node.is_reachable and (member := name_member(number)) not in self.links:
                 self.links[member] = _SimulatedLink(self, number, next(self._link_numbers))
         self.scheduler.tick()
-        self.scheduler.note_members([*self.links])
+        self.scheduler.update_members([*self.links])
         self.act()
         self.judge.check_waiting()
         self.script.later(TICK_S, self._tick)
@@ -212,7 +212,7 @@ class _SimulatedLink:
         self._ordered = self._received = 0
         self._is_open = True
         self._is_sending = False
-        self._node.attendances[name_attendance(self._job_id, number)] = self._is_attending
+        self._node.attendances[keep_alive_name(self._job_id, number)] = self._is_attending
         self._fetch()
 
     @property
@@ -238,9 +238,9 @@ class _SimulatedLink:
         self._send(GetLoopEvents(self._job_id, self._number, self._received, self._ordered))
 
     def _send(self, request: Message) -> None:
-        self._world.time.at(self._world.draw_delay_us(), None, self._arrive, request)
+        self._world.time.at(self._world.draw_delay_us(), None, self._deliver, request)
 
-    def _arrive(self, request: Message) -> None:
+    def _deliver(self, request: Message) -> None:
         world = self._world
         node = self._node
         script = self._loop.script
@@ -276,11 +276,11 @@ class _SimulatedLink:
         if not isinstance(reply, LoopCapacity):
             self._world.tell(self._job_id, "from", member, reply)
         if isinstance(reply, LoopCapacity):
-            scheduler.note_capacity(member, reply)
+            scheduler.record_capacity(member, reply)
         elif isinstance(reply, LoopEvents):
             self._received += len(reply.events)
             for event in reply.events:
-                scheduler.note_event(member, event)
+                scheduler.handle_event(member, event)
             self._fetch()
         elif isinstance(reply, LoopOver):
             loop.close()

@@ -25,7 +25,7 @@ from map_reduce.messages.work import (
     Rest,
 )
 from map_reduce.testing.virtual_cluster.world import SECOND_US, VirtualTime
-from map_reduce.workers.call_channel import LaneLink
+from map_reduce.workers.call_channel import CallStreamLink
 from map_reduce.workers.frames import REPORT_INTERVAL_S
 from map_reduce.workers.interface import Assignment
 from map_reduce.workers.pool.fair_queue import FairQueue
@@ -36,14 +36,14 @@ START_S = 0.05
 LARGE_RESULT_BYTES = 2000
 
 
-class WorkerWitness(Protocol):
+class WorkerObserver(Protocol):
     """Interface through which a loop's workers report their activity to the judge."""
 
     plan: ItemsPlan
 
-    def note_ready(self, first: int) -> None: ...
+    def record_ready(self, first: int) -> None: ...
 
-    def note_failure(self, number: int) -> None: ...
+    def record_failure(self, number: int) -> None: ...
 
     def check_queue(self, queue: Sequence[int]) -> None: ...
 
@@ -81,7 +81,7 @@ class SimulatedWorker:
 class LoopWorker(SimulatedWorker):
     """An attempt of a loop. ``current`` is the number of the item that it started last."""
 
-    def __init__(self, pool: SlotOwner, task: Assignment, judge: WorkerWitness) -> None:
+    def __init__(self, pool: SlotOwner, task: Assignment, judge: WorkerObserver) -> None:
         super().__init__(pool, task)
         self.judge = judge
         self.plan = judge.plan
@@ -133,7 +133,7 @@ class SimulatedBatch(LoopWorker):
         assert isinstance(work, MapWork)
         assert isinstance(work.split, InlineItems)
         self.first_index = work.split.first_index
-        self._patience_s = work.patience_s
+        self._slow_item_s = work.patience_s
         self._first: int = self.first_index + work.first
         self._end = self.first_index + (work.last or work.split.count)
         self._known = {suspect.position for suspect in skipping.known} if skipping else set()
@@ -149,19 +149,19 @@ class SimulatedBatch(LoopWorker):
         item_s = self.plan.item_s(number)
         self._taken_s += item_s
         mean_s = self._taken_s / (number + 1 - self._first)
-        if number + 1 < self._end and (self.task.is_preempted or mean_s > self._patience_s):
+        if number + 1 < self._end and (self.task.is_preempted or mean_s > self._slow_item_s):
             self._rest = Rest(number + 1 - self.first_index, 0, 0, mean_s, 0.0)
             self._end = number + 1
             self.task.gave_back(self._rest)
-        self.later(item_s, self._conclude, number)
+        self.later(item_s, self._finish_item, number)
 
-    def _conclude(self, number: int) -> None:
+    def _finish_item(self, number: int) -> None:
         flaw = self.plan.bad.get(number)
         if flaw == CRASHES and number not in self._known:
-            self.judge.note_failure(number)
+            self.judge.record_failure(number)
             self.crash()
         elif flaw in (RAISES, EXHAUSTS) and self.order.skipping is None:
-            self.judge.note_failure(number)
+            self.judge.record_failure(number)
             suspect = _suspect(number, _CAUSES[flaw])
             record = number - self.first_index
             failed = Failed(_failure(MapError, number), True, suspect=suspect, record=record)
@@ -176,21 +176,21 @@ class SimulatedBatch(LoopWorker):
         ]
         if left_out and self.order.skipping is None:
             # A batch's results are pickled together, so an unpicklable one fails only at the end.
-            self.judge.note_failure(left_out[0])
+            self.judge.record_failure(left_out[0])
             failure = _failure(BadPairError, left_out[0])
             self.pool.end(self, Failed(failure, False, record=numbers[-1] - self.first_index))
         else:
-            self.judge.note_ready(self._first)
+            self.judge.record_ready(self._first)
             self.pool.end(self, self._output(numbers, left_out, self._taken_s, self._rest))
 
 
-class SimulatedLane(LoopWorker):
+class SimulatedCallStream(LoopWorker):
     """A simulated call stream (``execution/loops/call_stream.py``) and its slot's thread."""
 
-    def __init__(self, pool: SlotOwner, task: Assignment, judge: WorkerWitness) -> None:
+    def __init__(self, pool: SlotOwner, task: Assignment, judge: WorkerObserver) -> None:
         super().__init__(pool, task, judge)
         assert isinstance(self.order.work, LaneWork)
-        assert isinstance(task.calls, LaneLink)
+        assert isinstance(task.calls, CallStreamLink)
         self.allowance = self.order.work.calls.allowance
         self._allowed_s = pool.time.now_s()
         self.in_flight: set[int] = set()
@@ -220,7 +220,7 @@ class SimulatedLane(LoopWorker):
     def begin(self) -> None:
         self._has_begun = True
         self._worked_s = self.pool.time.now_s()
-        self._tell()
+        self._send_results()
         self._report()
 
     def _report(self) -> None:
@@ -240,9 +240,9 @@ class SimulatedLane(LoopWorker):
         is_ending = self._take_feeds()
         if (is_ending or self.task.is_preempted) and not self._is_closing:
             self._is_closing = True
-            self._tell()
+            self._send_results()
         if self._is_closing or not self.has_lease:
-            self._give_back()
+            self._return_queued_items()
         while self._queue and len(self.in_flight) + len(self._admitted) < self.allowance.calls:
             self._admitted.append(self._queue.popleft())
         self._call()
@@ -258,7 +258,7 @@ class SimulatedLane(LoopWorker):
         while self._link.feeds:
             feed, _ = self._link.feeds.popleft()
             if feed.recalls:
-                self._give_back()
+                self._return_queued_items()
             self._queue += (item.split.first_index for item in feed.items)
             self._worked_s = self.pool.time.now_s()
             is_ending = is_ending or feed.ends
@@ -282,16 +282,16 @@ class SimulatedLane(LoopWorker):
             self._started = self._started + 1
             self._called_s = now_s
             self.judge.check_call()
-            self.later(self.plan.item_s(number), self._answer, number)
+            self.later(self.plan.item_s(number), self._finish_call, number)
 
     def _resume(self) -> None:
         self._awaits_rate = False
         self._work()
 
-    def _answer(self, number: int) -> None:
+    def _finish_call(self, number: int) -> None:
         flaw = self.plan.bad.get(number)
         if flaw is not None:
-            self.judge.note_failure(number)
+            self.judge.record_failure(number)
         if flaw == CRASHES:
             self.crash()
             return
@@ -301,22 +301,24 @@ class SimulatedLane(LoopWorker):
             outcome = Failed(failure, flaw == EXHAUSTS)
             self._is_closing = True
         else:
-            self.judge.note_ready(number)
+            self.judge.record_ready(number)
         self.in_flight.remove(number)
         self.current = None
         self._worked_s = self.pool.time.now_s()
-        self._tell((ItemAnswer(number, outcome),))
+        self._send_results((ItemAnswer(number, outcome),))
         self._work()
 
-    def _give_back(self) -> None:
+    def _return_queued_items(self) -> None:
         if self._queue:
-            self._tell((), tuple(self._queue))
+            self._send_results((), tuple(self._queue))
             self._queue.clear()
 
-    def _tell(self, answers: tuple[ItemAnswer, ...] = (), given_back: tuple[int, ...] = ()) -> None:
+    def _send_results(
+        self, answers: tuple[ItemAnswer, ...] = (), given_back: tuple[int, ...] = ()
+    ) -> None:
         news = answers, given_back, Tally(), self._is_closing, Counts(calls_started=self._started)
         called_s = sum(self.plan.item_s(answer.number) for answer in answers)
-        self._link.on_answers(LaneAnswers(self.order.attempt, *news, called_s=called_s))
+        self._link.on_results(LaneAnswers(self.order.attempt, *news, called_s=called_s))
 
 
 _CAUSES = {RAISES: "KeyError", EXHAUSTS: ""}

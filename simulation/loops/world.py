@@ -7,7 +7,7 @@ from simulation.loops.node import LendingNode
 from simulation.loops.plan import LoopPlan
 from simulation.verdict import Verdict, Violation
 
-TOLD_CHARACTERS_MAX = 1500
+TRACE_LINE_LENGTH_MAX = 1500
 
 
 class LoopWorld:
@@ -32,7 +32,7 @@ class LoopWorld:
 
     def tell(self, *parts: object) -> None:
         if self.trace.lines is not None:
-            self.trace.tell(self.time.now_us, " ".join(map(str, parts))[:TOLD_CHARACTERS_MAX])
+            self.trace.tell(self.time.now_us, " ".join(map(str, parts))[:TRACE_LINE_LENGTH_MAX])
 
     def require(self, holds: object, violation: str) -> None:
         self.verdict.checks += 1

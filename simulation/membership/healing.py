@@ -38,7 +38,7 @@ def wrongly_suspected(members: int, share: float, stopped_s: int, runs: int, see
     )
     for run in range(seed, seed + runs):
         world = _settled(members, run)
-        stopped = _some(members, share, run)
+        stopped = _sample_members(members, share, run)
         world.run_until(WARM_UP_S * SECOND_US)
         for number in stopped:
             perform_act(
@@ -71,10 +71,10 @@ def closing(members: Sequence[int], runs: int, seed: int) -> Table:
             for run in range(seed, seed + runs):
                 world = _settled(size, run)
                 world.run_until(WARM_UP_S * SECOND_US + run * STEP_US)
-                gone = world.process(_some(size, 1.0, run)[0])
+                gone = world.process(_sample_members(size, 1.0, run)[0])
                 assert gone is not None
                 perform_act(world, PlanEvent(world.now_us, kind, (gone.number,), 3600 * SECOND_US))
-                took_s.append(_until(world, partial(world.judge.has_closed_over, gone.ring.me)))
+                took_s.append(_until(world, partial(world.judge.has_bypassed, gone.ring.me)))
             row += [median(took_s), max(took_s)]
         table.add(size, *row)
     return table
@@ -86,7 +86,7 @@ def partition(members: int, minutes: float, runs: int, seed: int) -> Table:
     for run in range(seed, seed + runs):
         world = _settled(members, run)
         lasting_us = int(minutes * 60 * SECOND_US)
-        half = tuple(sorted(_some(members, 0.5, run)))
+        half = tuple(sorted(_sample_members(members, 0.5, run)))
         world.run_until(WARM_UP_S * SECOND_US)
         perform_act(world, PlanEvent(world.now_us, RingActKind.SPLIT, half, lasting_us))
         world.run_until(WARM_UP_S * SECOND_US + lasting_us - 1)
@@ -142,7 +142,7 @@ def _settled(members: int, seed: int) -> RingWorld:
     return world
 
 
-def _some(members: int, share: float, seed: int) -> list[int]:
+def _sample_members(members: int, share: float, seed: int) -> list[int]:
     """Return a random sample of member numbers, whose size is the fraction ``share``."""
     draws = RandomStream(seed, "some")
     remaining = list(range(members))

@@ -30,7 +30,7 @@ class LookupTraffic(Traffic):
     more_hops = 0
 
     def look_up(self, target: Identifier) -> None:
-        requester = self._any()
+        requester = self._random_member()
         if requester.ring.owns(target):
             return
         cost = Cost()
@@ -45,7 +45,7 @@ class LookupTraffic(Traffic):
         requester.run(count_cost(ring.lookup(target), cost, ring.me.address), on_done)
 
     def leave(self) -> None:
-        self._any().leave()
+        self._random_member().leave()
 
 
 def one_hop(

@@ -57,7 +57,7 @@ def find_violations(
         spans = _list_calls(own)
         counted = [span for span in spans if not span[0] <= node_killed_s <= span[1]]
         yield from _check_concurrency(counted, plan.concurrency or slots)
-        yield from _check_bill(plan, len(spans), outcome)
+        yield from _check_call_count(plan, len(spans), outcome)
         yield from _check_bytes(plan, own)
         yield from _check_results(plan, [event for event in own if event.name == "got"], outcome)
 
@@ -68,7 +68,7 @@ def _check_concurrency(spans: Sequence[list[float]], concurrency_max: int) -> It
         yield f"limit: {peak} calls ran at once, where {concurrency_max} are allowed"
 
 
-def _check_bill(plan: RealScriptPlan, calls: int, outcome: str | None) -> Iterator[str]:
+def _check_call_count(plan: RealScriptPlan, calls: int, outcome: str | None) -> Iterator[str]:
     if plan.calls_max is None:
         return
     if calls > plan.calls_max:

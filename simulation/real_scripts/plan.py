@@ -14,7 +14,7 @@ MAPS = ("batches", "lanes")
 ALL_KINDS = (*MAPS, "executor")
 
 
-class ScriptStory(NamedTuple):
+class ScriptScenario(NamedTuple):
     """A test scenario (*story*) for a script, with its expected outcome.
 
     Attributes:
@@ -32,25 +32,25 @@ class ScriptStory(NamedTuple):
 
 STORIES = {
     # The script receives SIGTERM or SIGKILL.
-    "terminated": ScriptStory(ALL_KINDS, None, "cancelled"),
-    "killed": ScriptStory(ALL_KINDS, None, "cancelled"),
+    "terminated": ScriptScenario(ALL_KINDS, None, "cancelled"),
+    "killed": ScriptScenario(ALL_KINDS, None, "cancelled"),
     # The script is stopped for a few seconds.
-    "stopped": ScriptStory(ALL_KINDS, "done", "done"),
+    "stopped": ScriptScenario(ALL_KINDS, "done", "done"),
     # The script is stopped for much longer, but keeps its connections.
-    "frozen": ScriptStory(ALL_KINDS, "done", "done", is_long=True),
+    "frozen": ScriptScenario(ALL_KINDS, "done", "done", is_long=True),
     # The script is stopped, and also loses its connections.
-    "asleep": ScriptStory(ALL_KINDS, "done", "done", is_long=True),
+    "asleep": ScriptScenario(ALL_KINDS, "done", "done", is_long=True),
     # Another client cancels the loop.
-    "cancelled": ScriptStory(ALL_KINDS, "JobCancelledError", "cancelled"),
+    "cancelled": ScriptScenario(ALL_KINDS, "JobCancelledError", "cancelled"),
     # The script drops its iterator while a call is running.
-    "abandoned": ScriptStory(MAPS, "left", "cancelled"),
-    "zipped": ScriptStory(MAPS, "done", "done"),
+    "abandoned": ScriptScenario(MAPS, "left", "cancelled"),
+    "zipped": ScriptScenario(MAPS, "done", "done"),
     # The loop's input blocks until the earlier results have been consumed.
-    "fed": ScriptStory(MAPS, "done", "done"),
-    "overspent": ScriptStory(("lanes",), "CallLimitError", "failed"),
-    "resized": ScriptStory(ALL_KINDS, "done", "done"),
+    "fed": ScriptScenario(MAPS, "done", "done"),
+    "overspent": ScriptScenario(("lanes",), "CallLimitError", "failed"),
+    "resized": ScriptScenario(ALL_KINDS, "done", "done"),
     # Without backpressure, the loop would buffer gigabytes of items or results.
-    "flooded": ScriptStory(MAPS, "left", "cancelled", is_long=True),
+    "flooded": ScriptScenario(MAPS, "left", "cancelled", is_long=True),
 }
 
 LARGE_BYTES = 200_000
@@ -64,7 +64,7 @@ def draw_round(seed: int, folder: Path, *, is_long: bool) -> list[RealScriptPlan
         if is_long or not story.is_long:
             kind = story.kinds[(seed + index) % len(story.kinds)]
             plain = _draw_plain(draw, str(folder / f"{name}-{seed}"), name, kind)
-            plans.append(_fit_to_story(draw, plain))
+            plans.append(_adapt_to_scenario(draw, plain))
     if is_long and draw.random() < 0.5:
         # This round kills a node. Omit the cancellation, which could be lost with that node.
         return [_expect_lost_node(plan) for plan in plans if plan.story != "cancelled"]
@@ -98,7 +98,7 @@ def _draw_plain(draw: random.Random, path: str, story: str, kind: str) -> RealSc
     )
 
 
-def _fit_to_story(draw: random.Random, plan: RealScriptPlan) -> RealScriptPlan:
+def _adapt_to_scenario(draw: random.Random, plan: RealScriptPlan) -> RealScriptPlan:
     # A batch's results are delivered together, and only the first item is guaranteed to be sent on
     # its own. With batches, the blocked item must therefore be the second one.
     waiting = replace(plan, opens_gate=True, held=plan.held if plan.kind == "lanes" else 1)

@@ -46,7 +46,7 @@ class BrokenRuleError(Exception):
     """Raised if a script or the nodes do not do something that is required in time."""
 
 
-def _await_none(list_problems: Callable[[], list[str]], rule: str, timeout_s: float) -> None:
+def _await_no_problems(list_problems: Callable[[], list[str]], rule: str, timeout_s: float) -> None:
     """Poll until there are no problems, or raise BrokenRuleError with the remaining ones.
 
     The timeout counts polls instead of reading a clock, so a stalled machine gets more time.
@@ -97,7 +97,7 @@ class ScriptRing:
                 for run in runs:
                     run.close()
         try:
-            _await_none(lambda: self._list_remains(own_names), "held", HELD_S_MAX)
+            _await_no_problems(lambda: self._list_leftovers(own_names), "held", HELD_S_MAX)
         except BrokenRuleError as error:
             violations.append(f"when all scripts had ended: {error}")
         return violations
@@ -105,7 +105,9 @@ class ScriptRing:
     def _restart_node(self, plan: RealScriptPlan) -> None:
         """Kill and restart a node soon after the script's first call, sparing the entry node."""
         cluster = self.cluster
-        _await_none(lambda: [] if read_log(plan) else ["no loop has begun"], "hang", STEP_S_MAX)
+        _await_no_problems(
+            lambda: [] if read_log(plan) else ["no loop has begun"], "hang", STEP_S_MAX
+        )
         time.sleep(cluster.draw.uniform(0.0, 5.0))
         node = cluster.draw.choice(cluster.running[1:])
         cluster.kill(node)
@@ -113,7 +115,7 @@ class ScriptRing:
         cluster.restart(node)
         cluster.await_whole()
 
-    def _list_remains(self, own_names: set[str]) -> list[str]:
+    def _list_leftovers(self, own_names: set[str]) -> list[str]:
         remains = [f"{path} is left" for path in self.list_files() if path.name not in own_names]
         for member, node in self.cluster.report().nodes.items():
             if node.slots_busy or node.jobs:
@@ -154,8 +156,8 @@ class ScriptRun:
             self._inject_fault()
             if STORIES[plan.story].outcome is not None:
                 self._await_outcome()
-            _await_none(self._list_held, "held", HELD_S_MAX)
-            _await_none(self._list_wrong_history, "history", HELD_S_MAX)
+            _await_no_problems(self._list_held, "held", HELD_S_MAX)
+            _await_no_problems(self._list_wrong_history, "history", HELD_S_MAX)
             self._let_exit()
         except BrokenRuleError as error:
             violations.append(str(error))
@@ -188,7 +190,7 @@ class ScriptRun:
         else:
             process.send_signal(signal.SIGUSR1 if plan.story == "asleep" else signal.SIGSTOP)
             if plan.story == "asleep":
-                _await_none(self._list_held, "held", HELD_S_MAX)
+                _await_no_problems(self._list_held, "held", HELD_S_MAX)
             time.sleep(plan.stopped_s)
             process.send_signal(signal.SIGCONT)
             plan.file("gate").touch()
@@ -199,7 +201,7 @@ class ScriptRun:
                 raise BrokenRuleError(f"answer: it has exited with {self._process.returncode}")
             return [] if has_happened() else [problem]
 
-        _await_none(list_problems, rule, STEP_S_MAX)
+        _await_no_problems(list_problems, rule, STEP_S_MAX)
 
     def _await_outcome(self) -> None:
         def has_outcome() -> bool:

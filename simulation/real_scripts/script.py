@@ -111,7 +111,7 @@ def answer(plan: RealScriptPlan, loop: int, item: Payload) -> Payload:
     return number, digest * (1 + plan.sizes_of(number)[1] // 4)
 
 
-def _note(
+def _log_event(
     plan: RealScriptPlan, event: str, loop: int = 0, number: int = 0, value: object = 0
 ) -> None:
     line = f"{event} {loop} {number} {os.getpid()} {threading.get_ident()} {time.monotonic()}"
@@ -122,14 +122,14 @@ def _note(
 def _call(plan: RealScriptPlan, loop: int, item: Payload) -> Payload:
     number = item[0]
     if number >= plan.quick:
-        _note(plan, "begin", loop, number)
+        _log_event(plan, "begin", loop, number)
         time.sleep(plan.call_s)
         if (loop, number) == (0, plan.held):
             plan.file("held").touch()
             while not plan.file("gate").exists():
-                _note(plan, "alive", loop, number)
+                _log_event(plan, "alive", loop, number)
                 time.sleep(ALIVE_S)
-        _note(plan, "end", loop, number)
+        _log_event(plan, "end", loop, number)
     return answer(plan, loop, item)
 
 
@@ -139,7 +139,7 @@ def _read_items(plan: RealScriptPlan, loop: int, taken: threading.Semaphore) -> 
             for _ in range(plan.burst):
                 taken.acquire()
         if number >= plan.quick:
-            _note(plan, "read", loop, number)
+            _log_event(plan, "read", loop, number)
         yield make_item(plan, number)
 
 
@@ -149,7 +149,7 @@ def _consume(
     """Consume the loops' results in lockstep, and return the outcome."""
     for count, row in enumerate(zip(*loops, strict=True), 1):
         for loop, (number, data) in enumerate(row):
-            _note(plan, "got", loop, number, zlib.crc32(data))
+            _log_event(plan, "got", loop, number, zlib.crc32(data))
         taken.release()
         if plan.opens_gate and count == plan.held:
             plan.file("gate").touch()
@@ -209,8 +209,8 @@ def main() -> None:
         except (CallLimitError, JobCancelledError) as error:
             outcome = type(error).__name__
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        _note(plan, "memory", value=peak if sys.platform == "darwin" else peak << 10)
-        _note(plan, "outcome", value=outcome)
+        _log_event(plan, "memory", value=peak if sys.platform == "darwin" else peak << 10)
+        _log_event(plan, "outcome", value=outcome)
         sys.stdin.read()
 
 

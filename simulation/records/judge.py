@@ -88,9 +88,9 @@ class RecordJudge:
         """Record the promise or acceptance in a replica's reply, and check the invariants."""
         self.checks += 1
         if isinstance(reply, RecordHeld) and isinstance(request, PrepareRecord):
-            self._note_promise(replica, request.ballot, reply.accepted)
+            self._record_promise(replica, request.ballot, reply.accepted)
         elif isinstance(reply, RecordAccepted) and isinstance(request, AcceptRecord):
-            self._note_promise(replica, request.ballot, request.ballot)
+            self._record_promise(replica, request.ballot, request.ballot)
             self._accepted(replica, request.ballot, request.state)
 
     def recoverable(self, copies: Iterable[Held], alive: set[Replica]) -> bool:
@@ -105,7 +105,7 @@ class RecordJudge:
         states = [self.latest[1], *(copy.state for copy in copies if copy.state)]
         return distinct_members([config for state in states for config in state.configs])
 
-    def _note_promise(self, replica: Replica, promised: Ballot, accepted: Ballot) -> None:
+    def _record_promise(self, replica: Replica, promised: Ballot, accepted: Ballot) -> None:
         before = self._promises.get(replica, (NO_BALLOT, NO_BALLOT))
         self._promises[replica] = (max(before[0], promised), max(before[1], accepted))
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from map_reduce.dht.records.paxos import HeldAnswers, Proposer, RecordProcedure
+from map_reduce.dht.records.paxos import HeldReplies, Proposer, RecordProcedure
 from map_reduce.dht.records.quorums import distinct_members, is_quorum
 from map_reduce.dht.records.record import Record
 from map_reduce.errors import Unreachable
@@ -20,7 +20,7 @@ class SkipsIdentityWrite(Proposer):
     """A mutant that reconfigures without first committing the state that it has read."""
 
     def _committed(self, record: Record) -> RecordProcedure[RecordState]:
-        held: HeldAnswers = {}
+        held: HeldReplies = {}
         if (yield from self._collect(record, None, held, ())):
             return self._latest(record, held)[1]
         raise Unreachable(f"record {record.name}: no majority")
@@ -32,7 +32,7 @@ class EpochlessBallots(Proposer):
     def _next_ballot(self, epoch: int) -> Ballot:
         return super()._next_ballot(0)
 
-    def _is_stale(self, record: Record, ballot: Ballot | None, held: HeldAnswers) -> bool:
+    def _is_stale(self, record: Record, ballot: Ballot | None, held: HeldReplies) -> bool:
         return False
 
 
@@ -47,7 +47,7 @@ class NewMajorityOnly(Proposer):
         return state.configs[-1:]
 
 
-class UnitedMajority(Proposer):
+class CombinedMajority(Proposer):
     """A mutant whose joint quorum is a single majority of the old and new members combined."""
 
     def _is_quorum(self, agreeing: Collection[Replica], configs: tuple[Config, ...]) -> bool:
@@ -63,7 +63,7 @@ class CurrentSuccessors(Proposer):
         return (self.view or state.configs[-1],)
 
 
-class BackAndForth(Proposer):
+class UndoesReconfiguration(Proposer):
     """A mutant that undoes another node's unfinished reconfiguration instead of finishing it."""
 
     def _way_out(self, joint: RecordState) -> tuple[Config, ...]:
@@ -89,18 +89,18 @@ class LaterWrite(Proposer):
         return self._next_ballot(ballot.epoch)
 
 
-class AnyoneFirst(Proposer):
+class AnyoneSkipsPrepare(Proposer):
     """A mutant in which any process, not only the record's creator, can skip phase 1 at first."""
 
     def _may_begin(self, record: Record) -> bool:
         return record.name not in self._begun
 
 
-class HastyReader(Proposer):
+class ReadsUncommitted(Proposer):
     """A mutant whose reads return a majority's latest state without committing it."""
 
     def _read(self, record: Record) -> RecordProcedure[RecordState]:
-        held: HeldAnswers = {}
+        held: HeldReplies = {}
         if (yield from self._collect(record, None, held, ())):
             return self._latest(record, held)[1]
         raise Unreachable(f"record {record.name}: no majority")
@@ -114,7 +114,7 @@ class RecordMutant:
         proposer: the proposer class, which can be a mutant.
         replies_first: replies are sent before their data is on disk.
         keeps_identity: a node keeps its replica identity after losing its disk.
-        goes_on_when_full: a replica continues without persisting when its disk is full.
+        continues_when_full: a replica continues without persisting when its disk is full.
         buries_unread: a tombstone is buried without being committed.
         forgets: the names of buried records are forgotten.
         drifts: reconfigurations only update the views that :class:`CurrentSuccessors` uses.
@@ -123,7 +123,7 @@ class RecordMutant:
     proposer: type[Proposer] = Proposer
     replies_first: bool = False
     keeps_identity: bool = False
-    goes_on_when_full: bool = False
+    continues_when_full: bool = False
     buries_unread: bool = False
     forgets: bool = False
     drifts: bool = False
@@ -136,16 +136,16 @@ MUTANTS = {
     "no-epoch-in-ballots": RecordMutant(EpochlessBallots),
     "no-identity-write-and-no-epoch": RecordMutant(SkipsIdentityWriteEpochless),
     "new-majority-only": RecordMutant(NewMajorityOnly),
-    "united-majority": RecordMutant(UnitedMajority),
+    "united-majority": RecordMutant(CombinedMajority),
     "current-successors": RecordMutant(CurrentSuccessors, drifts=True),
-    "undo-half-done-changes": RecordMutant(BackAndForth),
+    "undo-half-done-changes": RecordMutant(UndoesReconfiguration),
     "blind-retry": RecordMutant(BlindRetry),
     "write-again-at-a-later-ballot": RecordMutant(LaterWrite),
-    "anyone-writes-first": RecordMutant(AnyoneFirst),
-    "hasty-read": RecordMutant(HastyReader),
+    "anyone-writes-first": RecordMutant(AnyoneSkipsPrepare),
+    "hasty-read": RecordMutant(ReadsUncommitted),
     "reply-before-persist": RecordMutant(replies_first=True),
     "same-identity-without-disk": RecordMutant(keeps_identity=True),
-    "go-on-with-a-full-disk": RecordMutant(goes_on_when_full=True),
+    "go-on-with-a-full-disk": RecordMutant(continues_when_full=True),
     "bury-what-is-merely-seen": RecordMutant(buries_unread=True),
     "forget-tombstones": RecordMutant(forgets=True),
 }

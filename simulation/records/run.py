@@ -107,7 +107,7 @@ class RecordRun:
             case "crash":
                 world.end(node, disk_lost=False)
             case "lose":
-                world.end(node, disk_lost=bool(act.number) or self._can_spare(node))
+                world.end(node, disk_lost=bool(act.number) or self._can_lose_disk(node))
             case _:
                 process = world.process(node)
                 if process is not None:
@@ -141,7 +141,7 @@ class RecordRun:
         others = sorted(self._world.processes(), key=lambda process: process.number < node)
         return others[0].proposer.known(self._world.record).members if others else ()
 
-    def _can_spare(self, node: int) -> bool:
+    def _can_lose_disk(self, node: int) -> bool:
         """Return whether the record would stay available if this node lost its disk."""
         remaining = self._world.replicas() - {self._world.replica_of(node)}
         return self._world.judge.recoverable(self._world.held(), remaining)

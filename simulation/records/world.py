@@ -77,9 +77,9 @@ class ReplicaProcess(Host):
         self.world.judge.received(self.acceptor.me, self.acceptor.held(self.world.record.name))
         effects = self.acceptor.handle(message)
         assert effects is not None
-        return self._answer(message, effects)
+        return self._persist_and_reply(message, effects)
 
-    def _answer(
+    def _persist_and_reply(
         self, request: Message, effects: tuple[ReplicaEffect, ...]
     ) -> VirtualProcess[Message]:
         """Persist a request's effects, and return the reply once all earlier writes are on disk."""
@@ -105,7 +105,7 @@ class ReplicaProcess(Host):
         for effect in effects:
             assert isinstance(effect, Persist)
             if self.disk_full:
-                self.replica_ended = not world.mutant.goes_on_when_full
+                self.replica_ended = not world.mutant.continues_when_full
                 continue
             slowness = SLOWNESS if self.slow_until_us > world.now_us else 1
             busy_us = max(self.disk_busy_until_us - world.now_us, 0)
@@ -116,7 +116,7 @@ class ReplicaProcess(Host):
     def _write(self, held: Held) -> None:
         self.world.trace.note(self.world.now_us, WRITTEN, self.number, held.promised.number)
         self.disk.pop(held.name, None)
-        if not held.is_nothing:
+        if not held.is_empty:
             self.disk[held.name] = held
 
 
@@ -129,7 +129,7 @@ class CrashingDriver(VirtualDriver):
     def __init__(self, process: ReplicaProcess) -> None:
         world = process.world
         super().__init__(process, process.proposer, world, world.draws, timeout_s=TIMEOUT_S)
-        self._life = process
+        self._process = process
 
     def settle(
         self, procedure: RecordProcedure[T], within_s: float = float("inf")
@@ -149,8 +149,8 @@ class CrashingDriver(VirtualDriver):
                 return result
 
     def _sent(self, procedure: RecordProcedure[T], wanted: AskAll) -> AskAll:
-        world = self._life.world
-        process = self._life
+        world = self._process.world
+        process = self._process
         messages = list(wanted.messages.items())
         first = messages[0][1]
         if not isinstance(first, AcceptRecord):
@@ -189,7 +189,7 @@ class _NodeClock(NamedTuple):
         return self.world.now_us * self.rate / SECOND_US
 
 
-def refuse_effect(effect: RecordEffect) -> object:
+def reject_effect(effect: RecordEffect) -> object:
     """Fail, because the simulator must drive the steps of :class:`RecordRepair` in virtual time."""
     raise AssertionError(f"{effect} takes its time")
 
@@ -212,7 +212,7 @@ class RecordWorld(World):
         self.mutant = mutant
         self.crash_chance = plan.crash_chance
         self.draws = RandomStream(plan.seed, "delays")
-        self._care = plan.care
+        self._repair_members = plan.care
         clocks = RandomStream(plan.seed, "clocks")
         self._clock_rates = [clocks.one_of((0.5, 0.9, 1.0, 1.1, 2.0)) for _ in range(plan.nodes)]
         self._started = 0
@@ -241,7 +241,7 @@ class RecordWorld(World):
         me = Member(self.addresses[number], self._started)
         process = ReplicaProcess(self, number, me, self._replicas[number])
         self.place(process)
-        if self._care:
+        if self._repair_members:
             self._start_repair(process)
         if hint:
             process.proposer.hint(self.record, hint)
@@ -250,11 +250,11 @@ class RecordWorld(World):
 
     def _start_repair(self, process: ReplicaProcess) -> None:
         process.care = RecordRepair(
-            carry_out=refuse_effect,
+            carry_out=reject_effect,
             own=RepairedReplica(process.acceptor),
             ring=self.members,
             clock=_NodeClock(self, self._clock_rates[process.number]),
-            members_max=self._care,
+            members_max=self._repair_members,
             gone_after_s=GONE_AFTER_S,
             pause_s_max=PAUSE_S_MAX,
             rng=random.Random(self.draws.below(1 << 30)),
@@ -299,7 +299,7 @@ class RecordWorld(World):
         for process in self.processes():
             self.at(self.draws.within(0, lag_us_max), process, _set_view, process.proposer, members)
 
-    def in_words(self, message: object) -> str:
+    def describe_message(self, message: object) -> str:
         return str(message)
 
     def owners(self, place: Identifier) -> VirtualProcess[tuple[Member, ...]]:

@@ -47,11 +47,11 @@ def explore(ring: SmallRing, states_max: int, *, healing: bool = False) -> Explo
     while frontier and len(numbers) < states_max:
         following: list[SmallState] = []
         for state in frontier:
-            wrong = ring.wrong_in(state)
+            wrong = ring.violations_in(state)
             if healing and not wrong and not ring.heals(state, heals):
                 wrong = [f"does not heal in {HEALING_ROUNDS_MAX} rounds"]
             if wrong:
-                path = [ring.in_words(label) for label in parents.labels(numbers[state])]
+                path = [ring.describe_message(label) for label in parents.labels(numbers[state])]
                 findings.wrong = [*wrong, *path]
                 break
             number = numbers[state]

@@ -40,7 +40,7 @@ A ring of k times this size is checked after every k changes.
 """
 
 
-FLAWS_LISTED_MAX = 8
+PROBLEMS_LISTED_MAX = 8
 """Maximum number of problems to report for a ring."""
 
 
@@ -48,7 +48,7 @@ GRACE_ROUNDS = 3
 """Number of rounds after its own pause in which a member must not declare a peer dead (F1)."""
 
 
-class JudgedMember(Protocol):
+class RingNodeView(Protocol):
     """Interface through which the ring judge inspects a node process."""
 
     ring: RingMember
@@ -58,7 +58,7 @@ class JudgedMember(Protocol):
     believed: dict[Address, tuple[int, int, bool]]
 
 
-class JudgedRing(Protocol):
+class RingWorldView(Protocol):
     """Interface through which the ring judge inspects the simulated world."""
 
     settings: RingRunSettings
@@ -69,7 +69,7 @@ class JudgedRing(Protocol):
 
     def now_s(self) -> float: ...
 
-    def processes(self) -> Iterator[JudgedMember]: ...
+    def processes(self) -> Iterator[RingNodeView]: ...
 
     def is_up(self, member: Member) -> bool: ...
 
@@ -91,7 +91,7 @@ class FalseDeath(NamedTuple):
 class RingJudge:
     """Checks a simulated ring's invariants, and compares the ring with the ideal one."""
 
-    def __init__(self, world: JudgedRing) -> None:
+    def __init__(self, world: RingWorldView) -> None:
         self._world = world
         self._states: dict[Member, Neighbours] = {}
         self._principals: frozenset[Member] = frozenset()
@@ -104,9 +104,9 @@ class RingJudge:
         """Register members that were placed directly into the ring, without joining."""
         if self._world.settings.accurate:
             self._states.update((ring.me, neighbours_snapshot(ring)) for ring in rings)
-            self._raise(self._ring_flaws())
+            self._raise(self._ring_violations())
 
-    def stepped(self, process: JudgedMember, message: object) -> None:
+    def stepped(self, process: RingNodeView, message: object) -> None:
         """Check the invariants after ``process`` has completed a step that handled ``message``.
 
         Raises:
@@ -128,10 +128,10 @@ class RingJudge:
         )
         self._changes += 1
         if self._changes % max(1, len(self._states) // SMALL_MEMBERS) == 0:
-            wrong += self._ring_flaws()
+            wrong += self._ring_violations()
         self._raise(wrong)
 
-    def _ring_flaws(self) -> list[str]:
+    def _ring_violations(self) -> list[str]:
         self.checks += 1
         now = principals(self._states)
         wrong = find_violations(self._states) + lost_principals(self._principals, now, self._states)
@@ -140,7 +140,7 @@ class RingJudge:
             wrong.append("R5: no principal is left")
         return wrong
 
-    def check_view(self, process: JudgedMember) -> None:
+    def check_view(self, process: RingNodeView) -> None:
         """Check that a process's membership view has not regressed since its previous round.
 
         The check is skipped in large rings.
@@ -160,7 +160,7 @@ class RingJudge:
                 self._raise([f"F2: {process.ring.me} believes again {sighting}, which was refuted"])
             process.believed[address] = rank
 
-    def judged_dead(self, process: JudgedMember, member: Member) -> None:
+    def judged_dead(self, process: RingNodeView, member: Member) -> None:
         """Record that the process's failure detector has declared ``member`` dead.
 
         Raises:
@@ -175,7 +175,7 @@ class RingJudge:
                 FalseDeath(self._world.now_us, process.ring.me, member, stopped)
             )
 
-    def may_lose(self, process: JudgedMember) -> bool:
+    def may_lose(self, process: RingNodeView) -> bool:
         """Return whether the protocol's assumptions would still hold if this process exited now."""
         victim = process.ring.me
         if not process.ring.joined:
@@ -196,7 +196,7 @@ class RingJudge:
             for receiver, view in self._world.views_in_flight()
         ]
 
-    def lost(self, process: JudgedMember) -> None:
+    def lost(self, process: RingNodeView) -> None:
         """Record that the process has crashed or left the ring."""
         self._states.pop(process.ring.me, None)
         self._principals = self._principals - {process.ring.me}
@@ -209,15 +209,15 @@ class RingJudge:
         """
         processes = list(self._world.processes())
         circle = self.circle()
-        wrong = list(islice(self._false_beliefs(processes, circle), FLAWS_LISTED_MAX))
+        wrong = list(islice(self._false_beliefs(processes, circle), PROBLEMS_LISTED_MAX))
         return (
             wrong
             or compare_with_ideal(self.ring(), self._world.settings.successors_max)[
-                :FLAWS_LISTED_MAX
+                :PROBLEMS_LISTED_MAX
             ]
         )
 
-    def _false_beliefs(self, processes: Collection[JudgedMember], circle: Circle) -> Iterator[str]:
+    def _false_beliefs(self, processes: Collection[RingNodeView], circle: Circle) -> Iterator[str]:
         """Describe processes that are not serving, or whose view of their peers is wrong."""
         yield from (f"{p.ring.me} has not joined" for p in processes if not p.ring.joined)
         yield from (f"{p.ring.me} is cut off" for p in processes if p.ring.cut_off)
@@ -226,7 +226,7 @@ class RingJudge:
             for member in (ring.predecessor, *ring.successors):
                 if member and ring.believed_dead(member) and self._world.is_up(member):
                     yield f"{ring.me} believes {member} dead, which lives"
-            yield from _view_flaws(ring, circle)
+            yield from _view_problems(ring, circle)
 
     def wrong_fingers(self) -> list[str]:
         """Describe the first few members whose fingers differ from those of the ideal ring."""
@@ -237,7 +237,7 @@ class RingJudge:
             if has_fingers(process.ring, self._world.settings.successors_max)
             and not _fingers_are_right(process.ring, circle)
         )
-        return list(islice(wrong, FLAWS_LISTED_MAX))
+        return list(islice(wrong, PROBLEMS_LISTED_MAX))
 
     def is_ideal(self) -> bool:
         """Return whether the ring is ideal, and no live process has a false belief about a peer."""
@@ -250,9 +250,9 @@ class RingJudge:
 
     def has_right_neighbours(self) -> bool:
         """Return whether every member has the correct predecessor and first successor."""
-        return self.has_closed_over(None)
+        return self.has_bypassed(None)
 
-    def has_closed_over(self, member: Member | None) -> bool:
+    def has_bypassed(self, member: Member | None) -> bool:
         """Return whether all members have the correct neighbours for a ring without ``member``."""
         near = [
             Neighbours(state.member, state.predecessor, state.successors[:1])
@@ -280,7 +280,7 @@ class RingJudge:
             raise Violation(f"at {self._world.now_s():.6f} s: " + "; ".join(wrong))
 
 
-def _view_flaws(ring: RingMember, circle: Circle) -> list[str]:
+def _view_problems(ring: RingMember, circle: Circle) -> list[str]:
     """Describe the missing and the stale members in a membership view, unless the view is full."""
     view = ring.acquaintances.members
     if view.is_full or ring.alone or view.living() == circle.behind(ring.me):

@@ -104,7 +104,7 @@ class NeverRefutes(RingMember):
     """A mutant that never refutes a false report of a death."""
 
     def heard_from(self, member: Member) -> None:
-        self.detector.note_alive(member)
+        self.detector.record_alive(member)
 
     def _merge(self, sightings: Iterable[Sighting], *, news: bool) -> None:
         of_others = [

@@ -127,9 +127,9 @@ class MemberProcess(Host):
     def pause(self, duration_us: int) -> None:
         super().pause(duration_us)
         if duration_us > self._pause_us_noticed:
-            self.world.at(duration_us, None, self._note_resumed)
+            self.world.at(duration_us, None, self._record_resumed)
 
-    def _note_resumed(self) -> None:
+    def _record_resumed(self) -> None:
         self.rounds_at_pause = self.rounds
 
     def leave(self) -> None:

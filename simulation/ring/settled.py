@@ -47,7 +47,7 @@ class Circle:
         others = (*self.members[index + 1 :], *self.members[:index])
         return others if self.members[index : index + 1] == [member] else tuple(self.members)
 
-    def from_place(self, place: int, number: int) -> tuple[Member, ...]:
+    def clockwise_from(self, place: int, number: int) -> tuple[Member, ...]:
         """Return up to ``number`` distinct members, clockwise from the index ``place``."""
         end = place + min(number, len(self.members))
         members = self.members[place:end]
@@ -60,13 +60,15 @@ def settle(rings: Sequence[RingMember], successors_max: int) -> Circle:
     by_address = {ring.me.address: ring for ring in rings}
     for ring in rings:
         index = circle.place_of(ring.me.identifier)
-        following = circle.from_place((index + 1) % len(rings), min(successors_max, len(rings) - 1))
+        following = circle.clockwise_from(
+            (index + 1) % len(rings), min(successors_max, len(rings) - 1)
+        )
         ring.predecessor = circle.members[index - 1]
         ring.successors = following or (ring.me,)
         ring.standing = MemberStatus.MEMBER
         view = ring.acquaintances.members
         view.learn(
-            circle.from_place((index + 1) % len(rings), min(view.members_max, len(rings) - 1))
+            circle.clockwise_from((index + 1) % len(rings), min(view.members_max, len(rings) - 1))
         )
         view.clear_news()
         if has_fingers(ring, successors_max):

@@ -57,8 +57,8 @@ class SmallRingStep(IntEnum):
 
     BEGINS = 0
     DROPS_WRONGLY = 1
-    GOES_ON = 2
-    GOES_ON_DOUBTED = 3
+    CONTINUES = 2
+    CONTINUES_WITH_FALSE_VERDICT = 3
     CRASHES = 4
     JOINS = 5
     PINGS = 6
@@ -67,8 +67,8 @@ class SmallRingStep(IntEnum):
 STEP_DESCRIPTIONS = {
     SmallRingStep.BEGINS: "begins to stabilize",
     SmallRingStep.DROPS_WRONGLY: "wrongly drops",
-    SmallRingStep.GOES_ON: "goes on",
-    SmallRingStep.GOES_ON_DOUBTED: "goes on, and the notified wrongly doubts its predecessor",
+    SmallRingStep.CONTINUES: "goes on",
+    SmallRingStep.CONTINUES_WITH_FALSE_VERDICT: "goes on, and the notified wrongly doubts its predecessor",
     SmallRingStep.CRASHES: "crashes",
     SmallRingStep.JOINS: "joins",
     SmallRingStep.PINGS: "pings its dead predecessor",
@@ -109,7 +109,7 @@ class _Live:
 
 
 @dataclass(frozen=True)
-class _Unanswered:
+class _NoResponse:
     """Placeholder for the reply of a member that is dead or does not respond."""
 
 
@@ -148,7 +148,7 @@ class SmallRing:
         self._places: _InternTable[Neighbours] = _InternTable()
         self._views: _InternTable[tuple[Member, ...]] = _InternTable()
         self._known: _InternTable[frozenset[Member]] = _InternTable()
-        self._messages: _InternTable[Message | _Unanswered] = _InternTable()
+        self._messages: _InternTable[Message | _NoResponse] = _InternTable()
         self._lives: _InternTable[_Live] = _InternTable()
         self._begun: dict[tuple[int, int, bool], int] = {}
         self._replied: dict[tuple[int, int, int], int] = {}
@@ -171,7 +171,7 @@ class SmallRing:
             state[i] = self._intern(MemberValue(predecessor, successors, others, now))
         return tuple(state)
 
-    def in_words(self, label: Label) -> str:
+    def describe_message(self, label: Label) -> str:
         step, i = label
         return f"{self._members[i].address.host} {STEP_DESCRIPTIONS[step]}"
 
@@ -179,7 +179,7 @@ class SmallRing:
         """Return the predecessor and successors of each live member."""
         return index_by_member([self._places.values[p] for p in self._shape(state) if p >= 0])
 
-    def wrong_in(self, state: SmallState) -> list[str]:
+    def violations_in(self, state: SmallState) -> list[str]:
         """Describe the violated invariants. With wrong drops, only healing is guaranteed."""
         if self._wrong_drops:
             return []
@@ -235,9 +235,12 @@ class SmallRing:
                 if self._wrong_drops and live.has_choice:
                     yield (SmallRingStep.DROPS_WRONGLY, i), self._begin(state, i, wrongly=True)
             else:
-                yield (SmallRingStep.GOES_ON, i), self._advance(state, i)
+                yield (SmallRingStep.CONTINUES, i), self._advance(state, i)
                 if self._wrong_drops and live.notifies:
-                    yield (SmallRingStep.GOES_ON_DOUBTED, i), self._advance(state, i, doubted=True)
+                    yield (
+                        (SmallRingStep.CONTINUES_WITH_FALSE_VERDICT, i),
+                        self._advance(state, i, doubted=True),
+                    )
             if self._learns_by_ping(state, i):
                 yield (SmallRingStep.PINGS, i), self._ping(state, i)
             if self._crashes and self._may_crash(state, i):
@@ -261,10 +264,10 @@ class SmallRing:
         shape = tuple([(lives[n].place, lives[n].reply) if n >= 0 else (n, n) for n in state])
         flat = tuple([part for pair in shape for part in pair])
         if (known := self._spares.get((flat, victim))) is None:
-            known = self._spares[flat, victim] = self._spares_all(_with(state, victim, DEAD))
+            known = self._spares[flat, victim] = self._meets_assumptions(_with(state, victim, DEAD))
         return known
 
-    def _spares_all(self, rest: SmallState) -> bool:
+    def _meets_assumptions(self, rest: SmallState) -> bool:
         """Return whether a state has a principal, and a live successor in every list."""
         ring = self.ring(rest)
         if not ring or not principals(ring):
@@ -296,14 +299,14 @@ class SmallRing:
         reply = live.reply
         if reply < 0:
             peer_index = live.asks
-            peer, reply = self._answer(state, i, peer_index, doubted)
+            peer, reply = self._cached_response(state, i, peer_index, doubted)
             state = _with(state, peer_index, peer)
-            if self._late_replies and self._messages.values[reply] != _Unanswered():
+            if self._late_replies and self._messages.values[reply] != _NoResponse():
                 return _with(state, i, self._awaiting(state[i], reply))
         key = (state[i], reply, _dead_bits(state))
         if (after := self._replied.get(key)) is None:
             message = self._messages.values[reply]
-            received = None if isinstance(message, _Unanswered) else message
+            received = None if isinstance(message, _NoResponse) else message
             event = MemberEvent("reply", received, self._dead(state))
             after = self._intern(self._replayer.after(self._local(state[i]), event))
             self._replied[key] = after
@@ -315,21 +318,23 @@ class SmallRing:
             state = self._advance(state, i)
         return state
 
-    def _answer(self, state: SmallState, asker: int, peer: int, doubted: bool) -> tuple[int, int]:
+    def _cached_response(
+        self, state: SmallState, asker: int, peer: int, doubted: bool
+    ) -> tuple[int, int]:
         """Deliver a request, and return the ids of the peer's new state and of its response."""
         key = (state[asker], peer, state[peer], _dead_bits(state), doubted)
         if (known := self._answered.get(key)) is None:
             ask = self._local(state[asker]).ask
             assert ask is not None
-            known = self._answered[key] = self._answer_to(state, ask, doubted)
+            known = self._answered[key] = self._respond_to(state, ask, doubted)
         return known
 
-    def _answer_to(self, state: SmallState, ask: Ask, doubted: bool = False) -> tuple[int, int]:
+    def _respond_to(self, state: SmallState, ask: Ask, doubted: bool = False) -> tuple[int, int]:
         peer = self._index[ask.address]
         dead = self._dead(state)
         number = state[peer]
         if number == DEAD:
-            return number, self._messages.number(None, _Unanswered())
+            return number, self._messages.number(None, _NoResponse())
         if number == OUTSIDE:
             reply = self._replayer.new(self._members[peer], dead).handle(ask.message)
         elif isinstance(ask.message, Notify):
@@ -343,7 +348,7 @@ class SmallRing:
         else:
             reply = self._replayer.answer(self._local(number), ask.message, dead)
         if reply is None:
-            return number, self._messages.number(None, _Unanswered())
+            return number, self._messages.number(None, _NoResponse())
         return number, self._messages.number(reply, reply)
 
     def _after_event(self, number: int, event: MemberEvent) -> int:
@@ -372,10 +377,10 @@ class SmallRing:
 
     def _perform_join(self, state: SmallState, joiner: int) -> int:
         def ask(question: Ask) -> Message:
-            after, reply = self._answer_to(state, question)
+            after, reply = self._respond_to(state, question)
             assert after == state[self._index[question.address]], "a join changes nobody else"
             message = self._messages.values[reply]
-            if isinstance(message, _Unanswered):
+            if isinstance(message, _NoResponse):
                 raise Unreachable(f"{question.address} does not answer")
             return message
 

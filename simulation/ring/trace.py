@@ -7,12 +7,12 @@ from map_reduce.messages import FindSuccessor, Leaving, Neighbours, Notify, Pong
 from map_reduce.messages.identifiers import Member
 
 
-def in_words(message: object) -> str:
+def describe_message(message: object) -> str:
     """Return a one-line description of a ring message."""
     name = type(message).__name__
     match message:
         case Neighbours(_, predecessor, successors):
-            return f"{name}: {_describe_place(predecessor, successors)}"
+            return f"{name}: {_describe_neighbours(predecessor, successors)}"
         case Route(owns, members):
             return f"{name}: {'mine, then' if owns else 'ask'} {_hosts(members)}"
         case Notify(member) | Leaving(member) | Pong(member):
@@ -28,12 +28,10 @@ def describe_state(state: RingState) -> str:
     if not state.joined:
         return f"{state.me.address.host} is {state.standing.value}"
     cut_off = ", cut off" if state.cut_off else ""
-    return (
-        f"{state.me.address.host}: {_describe_place(state.predecessor, state.successors)}{cut_off}"
-    )
+    return f"{state.me.address.host}: {_describe_neighbours(state.predecessor, state.successors)}{cut_off}"
 
 
-def _describe_place(predecessor: Member | None, successors: tuple[Member, ...]) -> str:
+def _describe_neighbours(predecessor: Member | None, successors: tuple[Member, ...]) -> str:
     before = predecessor.address.host if predecessor else "?"
     return f"{before} ← · → {_hosts(successors)}"
 

@@ -15,7 +15,7 @@ from simulation.ring.judge import RingJudge
 from simulation.ring.plan import RingRunSettings
 from simulation.ring.process import MemberProcess, MemberWorld
 from simulation.ring.settled import settle
-from simulation.ring.trace import describe_state, in_words
+from simulation.ring.trace import describe_message, describe_state
 
 NAMES = "abcdefghijkl"
 
@@ -98,8 +98,8 @@ class RingWorld(MemberWorld):
             if request.open and request.host.sender is not None:
                 yield request.host.sender, cast("Neighbours", view)
 
-    def in_words(self, message: object) -> str:
-        return in_words(message)
+    def describe_message(self, message: object) -> str:
+        return describe_message(message)
 
     def trace_state(self, process: MemberProcess) -> None:
         """Add a line to the trace if the member's neighbours or status have changed."""

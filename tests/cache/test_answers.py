@@ -15,16 +15,16 @@ from map_reduce.cache import delayed_sync, eviction_order, folder_store
 from map_reduce.cache.call_results import files, merging, reader
 from map_reduce.cache.call_results.file_format import encode_index
 from map_reduce.cache.call_results.merging import Merger
-from map_reduce.cache.call_results.reader import AnswerReader
-from map_reduce.cache.call_results.writer import AnswerWriter
+from map_reduce.cache.call_results.reader import CallResultReader
+from map_reduce.cache.call_results.writer import CallResultWriter
 from map_reduce.cache.folder_store import FolderStore
 from map_reduce.cache.store import EntryOwner
 from map_reduce.client.cache.evictions import EvictionWatch
 from map_reduce.errors import MapReduceWarning
-from map_reduce.execution.calls.journal import JournalRow, JournalWriter, make_answer_id
+from map_reduce.execution.calls.journal import JournalRow, JournalWriter, make_result_id
 from map_reduce.messages.cache import CacheEntry, derive_key
 from map_reduce.messages.call_cache import AnswerKey
-from map_reduce.messages.entry_names import has_answers_of_0_3
+from map_reduce.messages.entry_names import has_results_from_0_3
 from map_reduce.messages.identifiers import digest_of
 
 KEY, OTHER_KEY = derive_key("ask"), derive_key("other")
@@ -53,7 +53,7 @@ def numbers_of(answers):
 
 def found(source, count, key=KEY):
     """Return the number in the answer of each of the first items, or None."""
-    own = source if isinstance(source, AnswerReader) else AnswerReader(source, key)
+    own = source if isinstance(source, CallResultReader) else CallResultReader(source, key)
     keys, answers = [*map(key_of, range(count))], []
     while len(answers) < count:
         answers += own.find(keys[len(answers) :])
@@ -81,9 +81,9 @@ def add(tmp_path, monkeypatch):
 
     def add(store, *lists, key=KEY, owner=OWNER, tokens=TOKENS):
         with monkeypatch.context() as patch:
-            patch.setattr(AnswerWriter, "_merge", lambda self: None)
+            patch.setattr(CallResultWriter, "_merge", lambda self: None)
             for rows in lists:
-                AnswerWriter(store, key, owner, tmp_path).add(tokens, rows)
+                CallResultWriter(store, key, owner, tmp_path).add(tokens, rows)
 
     return add
 
@@ -113,15 +113,15 @@ def damage(path, text):
 
 class TestSelection:
     def test_an_answer_comes_back_whole(self, store, add):
-        assert AnswerReader(store, KEY).is_empty
+        assert CallResultReader(store, KEY).is_empty
         add(store, [row(0, counters={"tokens": 7}, needs_origin=True)])
         add(store, [row(1)], tokens=())
-        first, second, third = AnswerReader(store, KEY).find([*map(key_of, range(3))])
+        first, second, third = CallResultReader(store, KEY).find([*map(key_of, range(3))])
         assert msgspec.structs.astuple(first) == (1, b"answer 0;", {"tokens": 7}, True, TOKENS)
         assert (second.tokens, third) == ((), None)
 
     def test_failures_and_printed_lines_are_not_stored(self, store, folder, tmp_path):
-        writer = AnswerWriter(store, KEY, OWNER, tmp_path)
+        writer = CallResultWriter(store, KEY, OWNER, tmp_path)
         journal = JournalWriter(tmp_path / "j", TOKENS, lambda _, path: writer.add_journal(path))
         journal.add(row(0, has_failed=True))
         journal.flush()
@@ -142,28 +142,28 @@ class TestSelection:
         keys += [key_of("a", "there"), key_of("a", "there", 1), key_of("a", "elsewhere")]
         keys += [key_of("a", "here", 1, (2,)), key_of("a", "there", 0, (100, 1))]
         expected = [*range(count), 0, 99, 0, 0, 2, 1]
-        assert numbers_of(AnswerReader(store, KEY).find(keys)) == expected
+        assert numbers_of(CallResultReader(store, KEY).find(keys)) == expected
 
     def test_an_answer_that_needs_its_origin_serves_no_other(self, store, add):
         add(store, [row(0, needs_origin=True)])
-        assert AnswerReader(store, KEY).find([key_of(0, "elsewhere")]) == [None]
+        assert CallResultReader(store, KEY).find([key_of(0, "elsewhere")]) == [None]
 
     def test_items_with_one_hash_are_told_apart(self, store, add):
         twin = (int.from_bytes(digest(0), "big") + (2**64 - 59) * (2**32 - 5)).to_bytes(16, "big")
         add(store, [row(0)])
-        assert AnswerReader(store, KEY).find([AnswerKey(twin, digest(0))]) == [None]
+        assert CallResultReader(store, KEY).find([AnswerKey(twin, digest(0))]) == [None]
         add(store, [row(1, origin=0, digest=twin)])
-        assert numbers_of(AnswerReader(store, KEY).find([AnswerKey(twin, digest(0))])) == [1]
+        assert numbers_of(CallResultReader(store, KEY).find([AnswerKey(twin, digest(0))])) == [1]
 
     def test_a_lookup_stops_early(self, store, add, monkeypatch):
         monkeypatch.setattr(reader, "FOUND_BYTES_MAX", 1500)
         add(store, [row(0, size=2000), row(1, size=1000), row(2, size=1000), row(3)])
-        own, keys = AnswerReader(store, KEY), [*map(key_of, range(4))]
+        own, keys = CallResultReader(store, KEY), [*map(key_of, range(4))]
         assert [numbers_of(own.find(keys[start:])) for start in (0, 1)] == [[0], [1, 2]]
 
     def test_later_answers_need_a_new_reader_even_after_a_merge(self, store, add, tmp_path):
         add(store, [row(0)])
-        own = AnswerReader(store, KEY)
+        own = CallResultReader(store, KEY)
         assert not own.is_empty
         add(store, [row(1)])
         assert merge_all(store, tmp_path)
@@ -200,14 +200,14 @@ class TestDamage:
 
     def test_an_evicted_file_costs_only_its_answers(self, store, add, folder):
         add(store, *singles(2))
-        own = AnswerReader(store, KEY)
+        own = CallResultReader(store, KEY)
         assert not own.is_empty
         min(folder.iterdir()).unlink()
         assert found(own, 2) == [None, 1]
 
     def test_an_outage_costs_only_the_lookups_during_it(self, store, add, folder, tmp_path):
         add(store, *singles(2))
-        own = AnswerReader(store, KEY)
+        own = CallResultReader(store, KEY)
         assert not own.is_empty
         folder.rename(tmp_path / "away")
         assert found(own, 2) == [None, None]
@@ -240,7 +240,7 @@ class TestMerging:
 
     def test_the_parts_go_one_by_one_during_lookups(self, store, add, folder, tmp_path):
         add(store, *singles(4))
-        own = AnswerReader(store, KEY)
+        own = CallResultReader(store, KEY)
         assert not own.is_empty
         parts = {path: path.read_bytes() for path in folder.iterdir()}
         assert merge_all(store, tmp_path)
@@ -255,7 +255,7 @@ class TestMerging:
         converted = max(folder.iterdir())
         converted.rename(f"{converted}.v3")
         assert merge_all(store, tmp_path)
-        assert [*map(has_answers_of_0_3, os.listdir(folder))] == [True]
+        assert [*map(has_results_from_0_3, os.listdir(folder))] == [True]
         assert found(store, 2) == [0, 1]
 
     def test_an_interruption_at_any_point_loses_nothing(
@@ -299,7 +299,7 @@ class TestMerging:
 
     def test_threads_write_merge_and_read_at_once(self, store, tmp_path):
         def work(first):
-            writer = AnswerWriter(FolderStore(tmp_path / "cache", 1024), KEY, OWNER, tmp_path)
+            writer = CallResultWriter(FolderStore(tmp_path / "cache", 1024), KEY, OWNER, tmp_path)
             for number in range(first, 200, 4):
                 writer.add(TOKENS, [row(number)])
                 if number % 5 == 0:
@@ -313,13 +313,13 @@ class TestMerging:
         assert found(store, 200) == [*range(200)]
 
     def test_a_run_that_finds_everything_writes_nothing(self, store, folder, tmp_path):
-        writer = AnswerWriter(store, KEY, OWNER, tmp_path)
+        writer = CallResultWriter(store, KEY, OWNER, tmp_path)
         for rows in singles(70):
             writer.add(TOKENS, rows)
         writer.close()
         store.put = store.replace = None
         assert found(store, 70) == [*range(70)]
-        AnswerWriter(store, KEY, OWNER, tmp_path / "unused").close()
+        CallResultWriter(store, KEY, OWNER, tmp_path / "unused").close()
         assert len([*folder.iterdir()]) < 20
         assert not (tmp_path / "unused").exists()
 
@@ -351,7 +351,7 @@ class TestMerging:
 
         monkeypatch.setattr(files.FileBuilder, "write", write_to_memory)
         store = MemoryStore()
-        writers = [AnswerWriter(store, KEY, OWNER, None) for _ in range(500)]
+        writers = [CallResultWriter(store, KEY, OWNER, None) for _ in range(500)]
         for number in range(calls):
             writers[number % len(writers)].add(TOKENS, [row(number, size=1000)])
         assert store.files_max <= files_max
@@ -401,7 +401,7 @@ class TestJournalsOfEarlierReleases:
     def check(self, own):
         answers = own.find([*map(key_of, range(4))])
         assert numbers_of(answers) == [None, 1, 2, 3]
-        ids = [make_answer_id(f"{self.OF_0_3} {place}".encode()) for place in (1, 2)]
+        ids = [make_result_id(f"{self.OF_0_3} {place}".encode()) for place in (1, 2)]
         assert [one.id for one in answers[1:]] == [*ids, 4]
         assert [one.tokens for one in answers[1:]] == [TOKENS, TOKENS, ()]
 
@@ -412,10 +412,10 @@ class TestJournalsOfEarlierReleases:
         add(store, *singles(30)[4:])
         assert Merger(store, tmp_path).merge_tiers(files.list_files(store, KEY)) == 1
         assert {path: path.read_bytes() for path in before} == before
-        self.check(AnswerReader(store, KEY))
+        self.check(CallResultReader(store, KEY))
 
     def test_a_row_that_is_damaged_later_is_not_served(self, store, folder):
-        own = AnswerReader(store, KEY)
+        own = CallResultReader(store, KEY)
         self.check(own)
         damage(folder / self.OF_0_3, b"answer 1")
         assert found(own, 4) == [None, None, 2, 3]
@@ -441,7 +441,7 @@ class TestJournalsOfEarlierReleases:
         add(store, rows(in_file))
         put(store, KEY, "5-9-" + "c" * 16, msgspec.msgpack.encode([(), rows(in_journal)]))
         keys = [key_of("a", "here", occurrence) for occurrence in range(2)]
-        assert numbers_of(AnswerReader(store, KEY).find(keys)) == [6, 8]
+        assert numbers_of(CallResultReader(store, KEY).find(keys)) == [6, 8]
 
 
 class TestEviction:
@@ -454,7 +454,7 @@ class TestEviction:
         for key, name in notes.items():
             put(store, key, name, b"note")
         watch = EvictionWatch(FolderStore(tmp_path / "cache", 1))
-        writer = AnswerWriter(store, KEY, OWNER, tmp_path)
+        writer = CallResultWriter(store, KEY, OWNER, tmp_path)
         rows = singles(150, size=10_000)
         for own in rows[:70]:
             writer.add(TOKENS, own)
@@ -476,11 +476,11 @@ class TestEviction:
     def test_the_running_step_loses_its_answers_last(self, store, add, put):
         add(store, *singles(30, size=10_000))
         add(store, *singles(30, size=10_000), key=OTHER_KEY)
-        assert not AnswerReader(store, KEY).is_empty
+        assert not CallResultReader(store, KEY).is_empty
         put(store, derive_key("output"), "0-end.1", bytes(200_000))
         add(store, *singles(50, size=10_000)[30:])
         assert store.find([derive_key("output")]) == {}
-        assert store.count_answer_evictions() == 0
+        assert store.count_result_evictions() == 0
         add(store, *singles(72, size=10_000)[50:])
         assert found(store, 72) == [*range(72)]
         assert found(store, 30, OTHER_KEY)[::29] == [None, 29]

@@ -7,8 +7,8 @@ import pytest
 from waiting import eventually
 
 from map_reduce.cache import delayed_sync, ring_index, ring_ranges
-from map_reduce.cache.call_results.reader import AnswerReader
-from map_reduce.cache.call_results.writer import AnswerWriter
+from map_reduce.cache.call_results.reader import CallResultReader
+from map_reduce.cache.call_results.writer import CallResultWriter
 from map_reduce.cache.folder_store import FolderStore
 from map_reduce.cache.store import EntryOwner
 from map_reduce.cli.entry_point import main
@@ -140,17 +140,17 @@ class TestBothStores:
 
     def test_the_oldest_answers_go_first_and_are_counted(self, store, put, tmp_path):
         assert store.limit_bytes() == 4 << 20
-        evictions = store.count_answer_evictions()
+        evictions = store.count_result_evictions()
         assert put(store, B, "last-run", b"note")
         assert put(store, C, "0-end.1", bytes(100_000))
-        writer = AnswerWriter(store, A, EntryOwner(derive_key("job") * 2, "job"), tmp_path)
+        writer = CallResultWriter(store, A, EntryOwner(derive_key("job") * 2, "job"), tmp_path)
         keys = [AnswerKey(digest_of(b"%d" % number), b"") for number in range(22)]
         for key in keys:
             writer.add((), [JournalRow(0, key.digest, b"", False, False, bytes(200_000), {}, [])])
-        eventually(lambda: store.count_answer_evictions() > evictions)
+        eventually(lambda: store.count_result_evictions() > evictions)
         eventually(lambda: [*store.find([B, C])] == [B])
-        eventually(lambda: AnswerReader(store, A).find(keys[:1]) == [None])
-        assert all(AnswerReader(store, A).find(keys[6:]))
+        eventually(lambda: CallResultReader(store, A).find(keys[:1]) == [None])
+        assert all(CallResultReader(store, A).find(keys[6:]))
 
     def test_answers_are_merged_beside_journals(self, store, put, tmp_path):
         keys = [AnswerKey(digest_of(b"%d" % number), b"") for number in range(24)]
@@ -158,12 +158,12 @@ class TestBothStores:
         for number, row in enumerate(rows[:4]):
             assert put(store, A, f"0-1-{number:016x}", msgspec.msgpack.encode([(), [row]]))
         owner = EntryOwner(derive_key("job") * 2, "job")
-        writer = AnswerWriter(store, A, owner, tmp_path)
+        writer = CallResultWriter(store, A, owner, tmp_path)
         for row in rows[4:]:
             writer.add((), [row])
         writer.close()
         assert len(store.find([A])[A]) < 4 + 16
-        assert [one.pickled for one in AnswerReader(store, A).find(keys)] == [
+        assert [one.pickled for one in CallResultReader(store, A).find(keys)] == [
             key.digest for key in keys
         ]
 
@@ -180,7 +180,9 @@ def test_a_ring_reads_a_damaged_answer_from_another_copy(ring, tmp_path):
     answer = b"paid for, and kept three times"
     with ring.access() as session:
         session.cache.clear()
-        writer = AnswerWriter(session.cache, A, EntryOwner(derive_key("job") * 2, "job"), tmp_path)
+        writer = CallResultWriter(
+            session.cache, A, EntryOwner(derive_key("job") * 2, "job"), tmp_path
+        )
         writer.add((), [JournalRow(0, b"item", b"", False, False, answer, {}, [])])
         [entry] = session.cache.find([A])[A]
         first = session.locate_cached(identifier_of(entry.ref.name))[0]
@@ -189,7 +191,7 @@ def test_a_ring_reads_a_damaged_answer_from_another_copy(ring, tmp_path):
         [path] = [path for path in files if answer in path.read_bytes()]
         path.write_bytes(path.read_bytes().replace(b"paid", b"lost"))
         assert b"lost" in session.cache.read_ranges({entry: [(0, entry.size_bytes)]})[entry][0]
-        [found] = AnswerReader(session.cache, A).find([AnswerKey(b"item", b"")])
+        [found] = CallResultReader(session.cache, A).find([AnswerKey(b"item", b"")])
         assert found.pickled == answer
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from map_reduce.cli import main
-from map_reduce.cli.functions import READY_MADE, load_function
+from map_reduce.cli.functions import BUILT_IN_FUNCTIONS, load_function
 from map_reduce.cli.parser import build_parser
 from map_reduce.cli.run_flags import EXAMPLES
 
@@ -195,7 +195,7 @@ def test_the_help_begins_with_examples_and_lists_all_ready_made_functions(capsys
     for command in re.findall(r"^  map-reduce (.*)", EXAMPLES, re.MULTILINE):
         build_parser().parse_args(shlex.split(command))
     for role in ("map", "reduce"):
-        for name in READY_MADE[role][1]:
+        for name in BUILT_IN_FUNCTIONS[role][1]:
             assert load_function(name, role)
             assert re.search(rf"\b{name.partition('(')[0]}\b", EXAMPLES)
 

@@ -44,7 +44,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StallingNo
 
 
 def test_a_whole_ring_is_remembered(node: StallingNode) -> None:
-    assert "the ring of 1 node " in use._remember([str(node.address)], None, None, 1, "")
+    assert "the ring of 1 node " in use._save_cluster([str(node.address)], None, None, 1, "")
 
 
 def test_the_time_limit_ends_a_round_of_questions(
@@ -53,6 +53,6 @@ def test_the_time_limit_ends_a_round_of_questions(
     monkeypatch.setattr(use, "COMPLETE_S_MAX", 0.3)  # less than the timeout of one request
     node.answers.clear()
     with pytest.raises(ClusterError, match=r"not complete after 0\.3 s: its nodes are too slow"):
-        use._remember([str(node.address)], None, None, 1, "")
+        use._save_cluster([str(node.address)], None, None, 1, "")
     assert node.held <= 1  # a round that went on would ask a second time, with more patience
     assert not (tmp_path / "cluster.json").exists()

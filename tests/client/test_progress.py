@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.client.progress import GAP_S_MAX, JobProgress, JobTimer, keep_counts
+from map_reduce.client.progress import POLL_GAP_S_MAX, JobProgress, JobTimer, commit_counts
 from map_reduce.messages import Progress, TimeLeft
 
 
@@ -40,9 +40,9 @@ def test_reduce_tasks_count_for_the_rest():
 
 def test_counts_do_not_fall_while_a_job_gets_a_new_master():
     before = Progress("map", 2, 8, records=90, left=TimeLeft(1, 2, 3))
-    during = keep_counts(before, Progress())
+    during = commit_counts(before, Progress())
     assert during == Progress("waiting", 2, 8, records=90)
-    assert keep_counts(during, Progress("map", 2, 8, records=40)).records == 90
+    assert commit_counts(during, Progress("map", 2, 8, records=40)).records == 90
 
 
 def test_a_finished_job_is_complete():
@@ -64,6 +64,6 @@ def test_a_client_that_waited_until_the_end_measures_the_time_itself():
 def test_a_client_that_was_away_shows_the_time_that_the_master_reports():
     time = JobTimer(100.0)
     time.record_reply(False, 100.5, 100.5)
-    time.record_reply(True, 101.0 + GAP_S_MAX, 190.0)
+    time.record_reply(True, 101.0 + POLL_GAP_S_MAX, 190.0)
     assert time.duration_s(TOLD) == 7.0
     assert JobTimer(None).duration_s(TOLD) == 7.0

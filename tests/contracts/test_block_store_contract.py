@@ -50,7 +50,7 @@ def test_pieces_in_any_order_and_repeated_make_the_block(store, data, content):
     repeated = data.draw(st.lists(st.sampled_from(pieces), max_size=4))
     order = data.draw(st.permutations(pieces + repeated))
     ref = block("a/b c/ü", content)
-    results = [store.put_piece(ref, offset, piece) for offset, piece in order]
+    results = [store.put_chunk(ref, offset, piece) for offset, piece in order]
     assert results[-1]
     assert store.read(ref.name, 0, 1000) == (content, len(content))
     assert store.usage() == (1, len(content))
@@ -63,14 +63,14 @@ def test_a_name_that_no_file_can_have_leaves_nothing_behind(tmp_path):
     store = DiskBlockStore(tmp_path / "blocks", temporary=True)
     ref = block("n" * 300, b"abcd")
     with pytest.raises(OSError, match="too long"):
-        store.put_piece(ref, 0, b"ab")
+        store.put_chunk(ref, 0, b"ab")
     assert not store.knows(ref.name)
     store.close()
 
 
 def test_a_half_received_block_is_not_there(store):
     ref = block("x", b"abcd")
-    assert not store.put_piece(ref, 0, b"ab")
+    assert not store.put_chunk(ref, 0, b"ab")
     assert store.usage() == (0, 0)
     with pytest.raises(BlockMissingError):
         store.read("x", 0, 4)
@@ -80,20 +80,20 @@ def test_a_half_received_block_is_not_there(store):
 def test_damaged_bytes_are_refused_and_may_be_sent_again(store):
     ref = block("x", b"abcd")
     with pytest.raises(BlockCorruptError):
-        store.put_piece(ref, 0, b"abXd")
+        store.put_chunk(ref, 0, b"abXd")
     with pytest.raises(BlockMissingError):
         store.read("x", 0, 4)
-    assert store.put_piece(ref, 0, b"abcd")
+    assert store.put_chunk(ref, 0, b"abcd")
 
 
 @pytest.mark.parametrize(("offset", "data"), [(-1, b"a"), (3, b"abc"), (9, b"a")])
 def test_a_piece_outside_the_block_is_refused(store, offset, data):
     with pytest.raises(ProtocolError, match="does not fit"):
-        store.put_piece(block("x", b"abcd"), offset, data)
+        store.put_chunk(block("x", b"abcd"), offset, data)
 
 
 def test_ranges_are_cut_at_the_end(store):
-    store.put_piece(block("x", b"abcd"), 0, b"abcd")
+    store.put_chunk(block("x", b"abcd"), 0, b"abcd")
     assert store.read("x", 1, 2) == (b"bc", 4)
     assert store.read("x", 3, 9) == (b"d", 4)
     assert store.read("x", 4, 9) == (b"", 4)
@@ -139,7 +139,7 @@ def test_adopted_bytes_stay_in_memory_while_there_is_room(tmp_path):
 
 def test_the_prefix_must_match_from_the_start(store):
     for name in ("a/1", "a/2", "b/a/1"):
-        store.put_piece(block(name, b"z"), 0, b"z")
+        store.put_chunk(block(name, b"z"), 0, b"z")
     assert store.delete_prefix("a/") == 2
     assert store.usage() == (1, 1)
 
@@ -152,7 +152,7 @@ def test_concurrent_writers_of_many_blocks(store):
         ref = block(f"n/{number % 3}", content)
         try:
             for offset in range(0, len(content), 5000):
-                store.put_piece(ref, offset, content[offset : offset + 5000])
+                store.put_chunk(ref, offset, content[offset : offset + 5000])
         except Exception as error:  # handed to the main thread  # noqa: BLE001
             failures.append(error)
 
@@ -171,11 +171,11 @@ def test_blocks_are_listed_and_watchers_hear_of_changes(store, tmp_path):
     small, large = block("a/1", b"z"), block("a/2", bytes(SMALL_BYTES_MAX + 1))
     assert store.refs() == ()
     assert store.ref_of("a/1") is None
-    store.put_piece(small, 0, b"z")
+    store.put_chunk(small, 0, b"z")
     assert reported == ["a/1"]
-    store.put_piece(large, 0, b"half")
+    store.put_chunk(large, 0, b"half")
     assert reported == ["a/1"]
-    store.put_piece(large, 0, bytes(large.size_bytes))
+    store.put_chunk(large, 0, bytes(large.size_bytes))
     assert reported == ["a/1", "a/2"]
     path = tmp_path / "out"
     path.write_bytes(b"hello")
@@ -201,7 +201,7 @@ def test_a_block_that_moves_to_disk_never_goes(tmp_path):
     disk = DiskBlockStore(tmp_path / "blocks", temporary=True)
     store = TieredBlockStore(disk, memory_bytes_max=8)
     ref = block("a", b"1")
-    store.put_piece(ref, 0, b"1")
+    store.put_chunk(ref, 0, b"1")
     reported = []
     store.watch(reported.append)
     assert store.path_of("a")
@@ -212,10 +212,10 @@ def test_a_block_that_moves_to_disk_never_goes(tmp_path):
 
 
 def test_half_a_block_is_discarded_too(store):
-    store.put_piece(block("x", b"abcd"), 0, b"ab")
+    store.put_chunk(block("x", b"abcd"), 0, b"ab")
     store.discard("x")
     assert store.delete_prefix("") == 0
-    assert store.put_piece(block("x", b"abcd"), 0, b"abcd")
+    assert store.put_chunk(block("x", b"abcd"), 0, b"abcd")
 
 
 def damage(store, tmp_path, name):
@@ -231,7 +231,7 @@ def damage(store, tmp_path, name):
 @pytest.mark.parametrize("size", [4, SMALL_BYTES_MAX + 1])
 def test_a_damaged_block_is_put_out_of_use_and_may_be_sent_again(store, tmp_path, size, caplog):
     ref = block("x", bytes(size))
-    store.put_piece(ref, 0, bytes(size))
+    store.put_chunk(ref, 0, bytes(size))
     assert store.delete_if_damaged("x") is None
     assert store.delete_if_damaged("y") is None
     assert not caplog.records
@@ -242,7 +242,7 @@ def test_a_damaged_block_is_put_out_of_use_and_may_be_sent_again(store, tmp_path
     with pytest.raises(BlockMissingError):
         store.read("x", 0, 1)
     assert store.delete_if_damaged("x") is None
-    assert store.put_piece(ref, 0, bytes(size))
+    assert store.put_chunk(ref, 0, bytes(size))
     assert store.delete_if_damaged("x") is None
     assert store.read("x", 0, size)[0] == bytes(size)
 
@@ -259,7 +259,7 @@ def test_files_of_a_wrong_length_are_set_aside_or_deleted_if_they_are_map_output
     folder = tmp_path / "data"
     first = DiskBlockStore(folder, temporary=False)
     for name in ("a", "b"):
-        first.put_piece(block(name, b"content"), 0, b"content")
+        first.put_chunk(block(name, b"content"), 0, b"content")
     out = tmp_path / "out"
     out.write_bytes(b"hello")
     first.adopt_file(BlockRef("job/map/0.0", 5, b""), out)
@@ -272,7 +272,7 @@ def test_files_of_a_wrong_length_are_set_aside_or_deleted_if_they_are_map_output
     assert second.usage() == (1, 7)
     assert (folder / SET_ASIDE / path.name).read_bytes() == b"cont"
     assert "4 bytes, not 7" in caplog.text
-    assert second.put_piece(block("a", b"content"), 0, b"content")
+    assert second.put_chunk(block("a", b"content"), 0, b"content")
     second.close()
     third = DiskBlockStore(folder, temporary=False)
     assert third.usage() == (2, 14)
@@ -281,7 +281,7 @@ def test_files_of_a_wrong_length_are_set_aside_or_deleted_if_they_are_map_output
 def test_a_file_that_vanished_is_noticed(tmp_path, caplog):
     store = DiskBlockStore(tmp_path / "data", temporary=False)
     ref = block("a", b"content")
-    store.put_piece(ref, 0, b"content")
+    store.put_chunk(ref, 0, b"content")
     store.path_of("a").unlink()
     assert store.delete_if_damaged("a") == ref
     assert "gone" in caplog.text
@@ -298,9 +298,9 @@ def test_a_lasting_folder_is_synchronised_before_a_block_counts(tmp_path, monkey
 
     monkeypatch.setattr(os, "fsync", fsync)
     monkeypatch.setattr(store, "refs", lambda: tuple(store._refs))
-    store.put_piece(block("a", b"content"), 0, b"con")
+    store.put_chunk(block("a", b"content"), 0, b"con")
     assert synced == []
-    store.put_piece(block("a", b"content"), 3, b"tent")
+    store.put_chunk(block("a", b"content"), 3, b"tent")
     out = tmp_path / "out"
     out.write_bytes(b"hello")
     store.adopt_file(BlockRef("job/map/0.0", 5, b""), out)
@@ -316,8 +316,8 @@ def test_a_lasting_folder_is_synchronised_before_a_block_counts(tmp_path, monkey
 
 def test_a_lasting_folder_gives_its_blocks_back(tmp_path):
     first = DiskBlockStore(tmp_path / "data", temporary=False)
-    first.put_piece(block("job/input/1", b"kept"), 0, b"kept")
-    first.put_piece(block("job/input/2", b"half"), 0, b"ha")
+    first.put_chunk(block("job/input/1", b"kept"), 0, b"kept")
+    first.put_chunk(block("job/input/2", b"half"), 0, b"ha")
     (tmp_path / "data" / "readme.txt").write_text("not a block")
     first.close()
     second = DiskBlockStore(tmp_path / "data", temporary=False)
@@ -332,8 +332,8 @@ def test_a_lasting_folder_gives_its_blocks_back(tmp_path):
 def test_small_blocks_stay_in_memory_until_a_file_is_needed(tmp_path):
     disk = DiskBlockStore(tmp_path / "blocks", temporary=True)
     store = TieredBlockStore(disk, memory_bytes_max=8)
-    store.put_piece(block("a", b"12345678"), 0, b"12345678")
-    store.put_piece(block("b", b"9"), 0, b"9")  # memory is full
+    store.put_chunk(block("a", b"12345678"), 0, b"12345678")
+    store.put_chunk(block("b", b"9"), 0, b"9")  # memory is full
     assert disk.usage() == (1, 1)
     path = store.path_of("a")
     assert path is not None
@@ -347,17 +347,17 @@ def test_small_blocks_stay_in_memory_until_a_file_is_needed(tmp_path):
 def test_pieces_with_gaps_without_end_are_refused(store):
     ref = block("x", bytes(10_000))
     for number in range(RANGES_MAX):
-        store.put_piece(ref, 2 * number, b"\0")
+        store.put_chunk(ref, 2 * number, b"\0")
     with pytest.raises(ProtocolError, match="gaps"):
-        store.put_piece(ref, 2 * RANGES_MAX, b"\0")
-    assert not store.put_piece(ref, 2 * RANGES_MAX - 1, b"\0")  # which goes on where one ended
+        store.put_chunk(ref, 2 * RANGES_MAX, b"\0")
+    assert not store.put_chunk(ref, 2 * RANGES_MAX - 1, b"\0")  # which goes on where one ended
 
 
 def test_blocks_that_never_become_whole_do_not_fill_the_memory(tmp_path):
     disk = DiskBlockStore(tmp_path / "blocks", temporary=True)
     store = TieredBlockStore(disk, memory_bytes_max=10)
     for number in range(9):
-        store.put_piece(block(f"a/{number}", b"abcd"), 0, b"a")
+        store.put_chunk(block(f"a/{number}", b"abcd"), 0, b"a")
     assert store._memory.held_bytes == 8
     assert store.delete_prefix("a/") == 9
     assert store._memory.held_bytes == 0

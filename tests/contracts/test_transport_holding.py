@@ -122,7 +122,7 @@ def test_closing_either_end_ends_it(
     sign_s: float,
 ) -> None:
     """At once, or at the latest when the node next looks whether its caller is there."""
-    monkeypatch.setattr(pyro_server, "SIGN_OF_LIFE_S", sign_s)
+    monkeypatch.setattr(pyro_server, "HOLD_HEARTBEAT_S", sign_s)
     node = Waiting()
     answering, address = world.node(node.answer, to_hold=node.to_hold)
     caller = world.transport()

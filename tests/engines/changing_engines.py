@@ -101,7 +101,7 @@ def spark_session(master, settings):
     import pyspark
     from pyspark.sql import SparkSession
 
-    from map_reduce.engines.on_spark import ON_THIS_MACHINE
+    from map_reduce.engines.on_spark import LOCAL_MODE_SETTINGS
 
     variables = {
         "SPARK_LOCAL_IP": "127.0.0.1",
@@ -111,7 +111,7 @@ def spark_session(master, settings):
         "PYSPARK_PYTHON": sys.executable,
         "PYTHONPATH": os.pathsep.join(sys.path),
     }
-    settings = ON_THIS_MACHINE | {"spark.executor.memory": "512m"} | settings
+    settings = LOCAL_MODE_SETTINGS | {"spark.executor.memory": "512m"} | settings
     with mock.patch.dict(os.environ, variables):
         session = SparkSession.builder.master(master).config(map=settings).getOrCreate()
         try:

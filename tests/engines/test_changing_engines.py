@@ -56,7 +56,7 @@ def test_a_real_engine_starts_empty_grows_and_loses_workers(kind, tmp_path, monk
         eventually(killed.exists, 2 * WAIT_S)
 
     # The first worker comes when the user is told that there is none.
-    monkeypatch.setattr(connect, "FIRST_WORKER_QUIET_S", 0)
+    monkeypatch.setattr(connect, "FIRST_WORKER_WARNING_S", 0)
     monkeypatch.setattr(connect._log, "warning", lambda *message: cluster.add_worker())
     with CHANGING[kind]() as cluster, ServerInterface(cluster.target, quiet=True) as server:
         job = start_large_job(server, wait_for_the_kill)
@@ -123,7 +123,7 @@ def test_slots_that_come_later_are_used(tmp_path):
 
 
 def test_an_engine_that_stays_empty_is_given_up(monkeypatch):
-    monkeypatch.setattr(connect, "FIRST_WORKER_QUIET_S", 0)
+    monkeypatch.setattr(connect, "FIRST_WORKER_WARNING_S", 0)
     monkeypatch.setattr(connect, "FIRST_WORKER_S_MAX", 0)
     engine, closed = Threads(), threading.Event()
     engine.slots, engine.run, engine.close = 0, lambda call: closed.wait(), closed.set

@@ -87,7 +87,7 @@ def pad(number):
     return number, os.urandom(1 if 100 <= number < 300 else 2 * ITEM_BYTES)
 
 
-def note_call(path):
+def record_call(path):
     with open(path, "ab") as file:
         file.write(b".")
 
@@ -97,11 +97,11 @@ def start_stopping(server, folder):
     the files "go-1" and "go-2". The files "paid" and "drawn" get a byte for each call."""
 
     def pay(number):
-        note_call(folder / "paid")
+        record_call(folder / "paid")
         return number, os.urandom(ITEM_BYTES)
 
     def draw(pair):
-        note_call(folder / "drawn")
+        record_call(folder / "drawn")
         counter("drawn").add(1)
         return os.urandom(8), *pair
 
@@ -258,7 +258,7 @@ def test_a_job_ends_on_an_engine_that_loses_every_part(copying, monkeypatch, tmp
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", CHANGING)
 def test_a_real_engine_loses_one_worker_and_then_all(kind, tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(connect, "FIRST_WORKER_QUIET_S", 0)
+    monkeypatch.setattr(connect, "FIRST_WORKER_WARNING_S", 0)
     monkeypatch.setattr(connect._log, "warning", lambda *message: cluster.add_worker())
     with CHANGING[kind]() as cluster, ServerInterface(cluster.target, quiet=True) as server:
         cluster.add_worker()

@@ -19,7 +19,7 @@ def two_records_at_first():
     """Inputs of tests are short: the loop for those after the first few records, too, is to see
     some of them."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(mapper, "BATCH_RECORDS_AT_FIRST", 2)
+        patch.setattr(mapper, "FIRST_BATCH_RECORDS", 2)
         yield
 
 
@@ -45,6 +45,6 @@ def loops(request: pytest.FixtureRequest) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         if request.param == "python":
             patch_everywhere(patch, compiled=None)
-            patch.setattr(text_batches, "_on_demand", lambda data: None)
+            patch.setattr(text_batches, "_try_lazy_lines", lambda data: None)
             patch.setattr(lines, "lines_of", native.python_lines_of)
         yield

@@ -11,7 +11,7 @@ from map_reduce.counters import Origin
 from map_reduce.execution.calls import lookup_channel
 from map_reduce.execution.calls.batch_calls import BatchCall
 from map_reduce.execution.calls.function import ManagedFunction
-from map_reduce.execution.calls.lookup_channel import AnswerChannel, build_reply
+from map_reduce.execution.calls.lookup_channel import LookupChannel, build_reply
 from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.execution.calls.previous_outcomes import EarlierCalls
 from map_reduce.execution.progress import ProgressTracker
@@ -26,8 +26,10 @@ def stored(result, tokens=()):
 
 def channel_to(find):
     tracker = ProgressTracker()
-    tracker.ask_for_answers = lambda data: [*map(tracker.reply_parts.put, build_reply(find, data))]
-    return AnswerChannel(tracker)
+    tracker.request_cached_results = lambda data: [
+        *map(tracker.reply_parts.put, build_reply(find, data))
+    ]
+    return LookupChannel(tracker)
 
 
 def earlier_calls(find):
@@ -53,8 +55,8 @@ def test_a_cache_that_cannot_be_read_is_an_error_and_no_miss():
 
 def test_the_end_of_an_attempt_ends_its_wait_for_a_reply():
     tracker, asked = ProgressTracker(), threading.Event()
-    tracker.ask_for_answers = lambda request: asked.set()
-    channel = AnswerChannel(tracker)
+    tracker.request_cached_results = lambda request: asked.set()
+    channel = LookupChannel(tracker)
     with ThreadPoolExecutor(1) as thread:
         waiting = thread.submit(channel.find, [KEY])
         assert asked.wait(10)

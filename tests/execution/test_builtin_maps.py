@@ -183,7 +183,7 @@ def test_the_required_literal_of_a_pattern_is_found(pattern, literal):
 
 def test_slow_lines_are_left_to_the_map_loop(tmp_path, monkeypatch):
     (tmp_path / "a").write_text("ab\n" * 9)
-    monkeypatch.setattr(builtin_maps, "HEAVY_AFTER_S", 0.0)
+    monkeypatch.setattr(builtin_maps, "SLOW_CHUNK_S_MIN", 0.0)
     monkeypatch.setattr(builtin_maps, "HEAVY_S", 0.0)
     left = []
     run_loop = Mapper.run

@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 from map_reduce import reducers
 from map_reduce.execution.functions import (
     LoadedFunctions,
-    adds_up,
     load_functions,
+    sums_values,
 )
 from map_reduce.messages import MapWork, Skipping, WholeWork
 from map_reduce.pickling import dumps
@@ -169,9 +169,9 @@ def test_combined_map_outputs_are_small():
 def test_sums_and_counts_are_added_as_they_come(combine):
     for reducer in (reducers.sum, reducers.count):
         functions = assemble(identity, reducer, combine and reducer)
-        assert adds_up(functions)
-    assert adds_up(LoadedFunctions(identity, max, reducers.sum))
-    assert not adds_up(assemble(identity, reducers.min, None))
+        assert sums_values(functions)
+    assert sums_values(LoadedFunctions(identity, max, reducers.sum))
+    assert not sums_values(assemble(identity, reducers.min, None))
     assert assemble(identity, reducers.sum, max).combine is max  # one's own goes before
 
 

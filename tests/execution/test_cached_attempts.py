@@ -111,7 +111,7 @@ def test_only_records_without_an_entry_are_mapped_however_tasks_are_divided(runs
                 calls.append(number)
                 counter("seen").add()
                 if number in piece_ends:
-                    cache.tracker.window.end_piece()
+                    cache.tracker.window.end_partial_output()
                 return [(number % 3, number)]
 
             stored = {
@@ -179,7 +179,7 @@ def test_pieces_before_a_failed_record_are_kept(tmp_path):
 
     def fail_at_7(index, number):
         if number == 4:
-            cache.tracker.window.end_piece()
+            cache.tracker.window.end_partial_output()
         return [(0, 1 // (number - 7))]
 
     assert isinstance(cache.run(LoadedFunctions(fail_at_7, as_list, None)), Failed)

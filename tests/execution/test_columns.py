@@ -183,7 +183,7 @@ def run_sequentially(function, reduce, split):
 def compare(function, reduce, split, settings):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(column_groups, "ROWS_PER_KEY_MIN", 1)
-        patch.setattr(column_groups, "ROWS_AT_FIRST", 2)
+        patch.setattr(column_groups, "FIRST_FLUSH_ROWS", 2)
         on_columns = run(function, reduce, split, **settings)
         patch_everywhere(patch, FIELDS_MAX=0)
         on_rows = run(function, reduce, split, **settings)

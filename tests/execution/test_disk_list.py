@@ -31,10 +31,10 @@ from map_reduce.util.ordering import in_order
 def small_pieces() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(disk_list, "VALUES_MAX", 4)
-        patch.setattr(disk_list, "VALUES_AT_FIRST", 3)
-        patch.setattr(value_file, "PIECES_KEPT", 2)
+        patch.setattr(disk_list, "INITIAL_BUFFER_VALUES", 3)
+        patch.setattr(value_file, "CACHED_CHUNKS_MAX", 2)
         patch.setattr(disk_list, "PIECE_BYTES_MAX", 0)  # so that no slice is a plain list
-        patch.setattr(disk_list, "SORTED_VALUES", 5)
+        patch.setattr(disk_list, "SORT_BATCH_VALUES", 5)
         patch.setattr(disk_list, "FAN_IN", 2)
         patch.setattr(disk_list, "RUNS_MAX", 6)
         yield

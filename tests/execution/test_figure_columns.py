@@ -12,12 +12,12 @@ from test_columns import ARROW_COLUMNS, mostly, split_of
 from map_reduce import maps, reducers
 from map_reduce.execution.map import column_groups
 from map_reduce.execution.pipeline import plan
-from map_reduce.execution.pipeline.program import _find_ready_made
+from map_reduce.execution.pipeline.program import _find_builtin_map
 from map_reduce.execution.pipeline.rows import KeyAndValues
 from map_reduce.messages import Failed, Skipping, WholeWork
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import CellRules, ColumnType, Rows
-from map_reduce.readers.columns.cells import FigureFields
+from map_reduce.readers.columns.cells import AggregateFields
 from map_reduce.reducers.figures import Figure, FiguresReducer
 from map_reduce.util import native
 
@@ -57,7 +57,7 @@ def run(key, figures, split, mapped):
         )
     )
     pair = KeyAndValues(key, sources)
-    fields = FigureFields(tuple(key), isinstance(key, str), sources)
+    fields = AggregateFields(tuple(key), isinstance(key, str), sources)
     functions = assemble(lambda _, row: mapped.append(row) or [pair(row)], reducer, None)
     return run_functions(functions._replace(ready_made=fields if fields.all else None), split)
 
@@ -181,8 +181,8 @@ def test_usual_cells_of_each_type_become_no_rows(with_compiled_part, tmp_path):
 def test_only_an_aggregate_by_names_has_columns():
     def find(key, *sources):
         pairing = plan.MapItems(KeyAndValues(key, sources))
-        return _find_ready_made((pairing,), plan.ReduceGroups(reducers.sum, None))
+        return _find_builtin_map((pairing,), plan.ReduceGroups(reducers.sum, None))
 
-    assert find("k", "v", "w") == FigureFields(("k",), True, ("v", "w"))
-    assert find((), "v") == FigureFields((), False, ("v",))
+    assert find("k", "v", "w") == AggregateFields(("k",), True, ("v", "w"))
+    assert find((), "v") == AggregateFields((), False, ("v",))
     assert find("k", len) is find("k", None) is find(0, "v") is find(()) is None

@@ -34,7 +34,7 @@ pytestmark = pytest.mark.long
 JOBS = 600
 
 SMALL = {
-    "CHUNK_PAIRS_AT_FIRST": 3,
+    "FIRST_CHUNK_PAIRS": 3,
     "PAIRS_PER_SWEEP": 8,
     "UNCOMBINED_VALUES_MAX": 2,
     "UNCOMBINED_BYTES_MAX": 40,
@@ -42,18 +42,18 @@ SMALL = {
     "SAMPLE": 4,
     "TABLE_SAMPLES": 2,
     "PROBED_PAIRS": 5,
-    "KEYS_AT_FIRST": 2,
+    "FIRST_CHECK_KEYS": 2,
     "PICKLED_SUMS_MIN": 4,
-    "KEYS_MOVED_MAX": 6,
-    "PICKED_MAX": 20,
+    "CONVERTED_KEYS_MAX": 6,
+    "INDEX_SORT_PAIRS_MAX": 20,
     "FAN_IN": 3,
     "PARTS": 3,
     "GROUP_VALUES_MAX": 30,
-    "KEYS_AT_A_TIME": 3,
+    "GROUP_BATCH_KEYS": 3,
     "VALUES_MAX": 5,
-    "VALUES_AT_FIRST": 3,
-    "SORTED_VALUES": 9,
-    "PIECES_KEPT": 2,
+    "INITIAL_BUFFER_VALUES": 3,
+    "SORT_BATCH_VALUES": 9,
+    "CACHED_CHUNKS_MAX": 2,
 }
 
 
@@ -75,13 +75,13 @@ class RandomGauge:
     def is_over(self):
         return self._draw.random() < self._chance
 
-    def is_over_after(self, pickled_bytes):
+    def should_spill_after(self, pickled_bytes):
         return self.is_over()
 
-    def has_room_again(self):
+    def has_headroom(self):
         return self._draw.random() < 0.5
 
-    def note_spilled(self):
+    def record_spill(self):
         pass
 
     def growth(self):
@@ -367,7 +367,7 @@ FORMS = [
     (overflow.PartitionOverflow, "_write_parts"),
     (disk_list.DiskValuesBuilder, "view"),
     (disk_list.DiskValues, "sort_with"),
-    (value_file.PieceCache, "_release_pins"),
+    (value_file.ValueChunkCache, "_release_pins"),
 ]
 COMPILED_FORMS = [
     (deferred.DeferringCollector, "finish"),

@@ -38,7 +38,7 @@ def few(request, loops: None):
     with pytest.MonkeyPatch.context() as patch:
         if request.param == "in Python":
             patch_everywhere(patch, compiled=None)
-        patch.setattr("map_reduce.execution.reduce.reducer.KEYS_AT_FIRST", 5)
+        patch.setattr("map_reduce.execution.reduce.reducer.FIRST_CHECK_KEYS", 5)
         yield
 
 

@@ -119,7 +119,7 @@ def test_results_have_a_digest_only_if_it_is_checked(tmp_path, digests, save_as)
 
 
 def test_long_segments_have_the_checksum_of_zlib_whichever_library_computes_it(monkeypatch):
-    body = bytes(range(251)) * (segments.LONG_BYTES // 200)
+    body = bytes(range(251)) * (segments.FAST_CRC_BYTES_MIN // 200)
     quickly = segments.with_header(1, 2, 3, 4, body)
-    monkeypatch.setattr(segments, "LONG_BYTES", 2 * len(body))
+    monkeypatch.setattr(segments, "FAST_CRC_BYTES_MIN", 2 * len(body))
     assert segments.with_header(1, 2, 3, 4, body) == quickly

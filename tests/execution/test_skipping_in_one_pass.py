@@ -40,7 +40,7 @@ class Steps(DivisibleMap):
             else:
                 chain = fusion.expand(function, label, chain)
             if number == first:
-                batched, chain = chain.many, fusion.leading_to(chain)
+                batched, chain = chain.many, fusion.terminal_chain_for(chain)
         return DividedMap(chain.many, False, tuple, batched, tuple(batchers), None, chain.counts)
 
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from map_reduce import Job, reducers
 from map_reduce.errors import ConfigError
-from map_reduce.execution.functions import adds_up
+from map_reduce.execution.functions import sums_values
 from map_reduce.execution.map import sort_sample
 from map_reduce.execution.map.sort_sample import choose_bounds
 from map_reduce.execution.shuffle.ranges import RangePartitioner
@@ -284,7 +284,7 @@ def test_values_that_have_no_order_are_named_with_their_key():
 
 
 def test_with_sort_values_only_counting_combines():
-    assert adds_up(assemble(identity, reducers.count, None, False, True))
+    assert sums_values(assemble(identity, reducers.count, None, False, True))
     assert assemble(identity, reducers.min, None, False, True).combine is None
     assert assemble(identity, reducers.min, max, False, True).combine is max
     assert assemble(identity, min, max, False, False).combine is max

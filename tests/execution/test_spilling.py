@@ -34,7 +34,7 @@ from map_reduce.execution.shuffle.serialization import dump_lists
 from map_reduce.execution.skipping.reduce_wrappers import key_position
 from map_reduce.messages import BadRecord, Failed, MapOutput, MapWork, Skipping, Suspect, WholeWork
 from map_reduce.system.machine import is_machine_low_on_memory
-from map_reduce.util.native import bytes_of_tables
+from map_reduce.util.native import table_memory_bytes
 
 pytestmark = pytest.mark.long
 
@@ -53,13 +53,13 @@ class Tight:
         self.looks += 1
         return self.looks % self.every == 0
 
-    def is_over_after(self, pickled_bytes: int) -> bool:
+    def should_spill_after(self, pickled_bytes: int) -> bool:
         return self.is_over()
 
-    def has_room_again(self) -> bool:
+    def has_headroom(self) -> bool:
         return self.looks // self.every % 2 == 0
 
-    def note_spilled(self) -> None:
+    def record_spill(self) -> None:
         self.reliefs += 1
 
     def growth(self) -> float:
@@ -70,9 +70,9 @@ class Tight:
 def often():
     """Looks after every other pair, and segments of a few values."""
     with pytest.MonkeyPatch.context() as patch:
-        for name in ("CHUNK_PAIRS_AT_FIRST", "BATCH_RECORDS_AT_FIRST"):
+        for name in ("FIRST_CHUNK_PAIRS", "FIRST_BATCH_RECORDS"):
             patch.setattr(mapper, name, 2)
-        patch.setattr("map_reduce.execution.reduce.reducer.KEYS_AT_FIRST", 2)
+        patch.setattr("map_reduce.execution.reduce.reducer.FIRST_CHECK_KEYS", 2)
         patch.setattr(partitioned, "VALUES_MAX", 3)
         patch.setattr(external_sort, "FAN_IN", 3)
         yield
@@ -363,7 +363,7 @@ def test_a_process_that_stays_past_its_bound_spills_no_oftener_than_it_grows():
     for _ in range(100):
         process.taken += 100  # and nothing of it is ever given back
         if gauge.is_over():
-            gauge.note_spilled()
+            gauge.record_spill()
             spills += 1
     assert 1 <= spills <= 4
 
@@ -395,12 +395,12 @@ def test_memory_use_stays_near_its_bound(monkeypatch, combine, sorts):
 
     monkeypatch.setattr(RunFile, "add", counted)
     gc.collect()  # what others left, which would else be given back in the middle
-    blocks_before, tables_before = sys.getallocatedblocks(), bytes_of_tables()
+    blocks_before, tables_before = sys.getallocatedblocks(), table_memory_bytes()
 
     def held() -> int:
         nonlocal peak
         blocks = sys.getallocatedblocks() - blocks_before
-        taken = blocks * 64 + bytes_of_tables() - tables_before
+        taken = blocks * 64 + table_memory_bytes() - tables_before
         peak = max(peak, taken)
         return taken
 
@@ -427,7 +427,7 @@ def test_the_gauge_measures_only_after_enough_data():
     gauge = MemoryGauge(1 << 20, lambda: looks.append(1) or 1000)
     looks.clear()
     for _ in range(100):
-        assert not gauge.is_over_after(100)
+        assert not gauge.should_spill_after(100)
     assert 5 <= len(looks) <= 15
     looks.clear()
     pace = BatchSizer(gauge, 64, 64)
@@ -444,7 +444,7 @@ def test_a_process_that_has_grown_spills_if_the_machine_is_short_of_memory():
     assert not any(gauge.is_over() for _ in range(100))
     short[0] = True
     assert any(gauge.is_over() for _ in range(100))
-    gauge.note_spilled()  # and nothing of it is given back
+    gauge.record_spill()  # and nothing of it is given back
     assert not any(gauge.is_over() for _ in range(100))
     process.taken += 10_001
     assert any(gauge.is_over() for _ in range(100))

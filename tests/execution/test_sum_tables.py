@@ -75,7 +75,7 @@ def test_results_are_the_same_in_the_same_order(
     given_ = functions, [items_split(split) for split in splits], partitions, per_task
     with pytest.MonkeyPatch.context() as patch:
         if is_large:
-            patch_everywhere(patch, KEYS_MOVED_MAX=1, PICKLED_SUMS_MIN=1, PROBED_PAIRS=2)
+            patch_everywhere(patch, CONVERTED_KEYS_MAX=1, PICKLED_SUMS_MIN=1, PROBED_PAIRS=2)
         got = run_job(*given_)
         without_tables(patch)
         assert list(map(repr, got)) == list(map(repr, run_job(*given_)))

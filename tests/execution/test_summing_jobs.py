@@ -16,7 +16,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from map_reduce.counters import PlainSum
-from map_reduce.execution.functions import LoadedFunctions, adds_up
+from map_reduce.execution.functions import LoadedFunctions, sums_values
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.reduce.reducer import ReducePhase
@@ -104,9 +104,9 @@ def test_functions_that_sum_their_values_are_recognised(function, expected):
     described = recognise_sum(function)
     assert isinstance(described, PlainSum) is expected
     assert (described.function if expected else described) is function
-    assert adds_up(LoadedFunctions(identity, described, None)) is expected
-    assert adds_up(LoadedFunctions(identity, max, described)) is expected
-    assert adds_up(LoadedFunctions(identity, recognise_sum(total), max)) is False
+    assert sums_values(LoadedFunctions(identity, described, None)) is expected
+    assert sums_values(LoadedFunctions(identity, max, described)) is expected
+    assert sums_values(LoadedFunctions(identity, recognise_sum(total), max)) is False
 
 
 class Level(enum.IntEnum):
@@ -297,13 +297,13 @@ class Short:
         self.looks_left -= 1
         return self.looks_left < 0
 
-    def is_over_after(self, pickled_bytes):
+    def should_spill_after(self, pickled_bytes):
         return self.is_over()
 
-    def has_room_again(self):
+    def has_headroom(self):
         return False
 
-    def note_spilled(self):
+    def record_spill(self):
         pass
 
     def growth(self):

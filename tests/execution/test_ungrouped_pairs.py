@@ -29,7 +29,7 @@ from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.pairs import (
     Pairs,
     UnorderedKeys,
-    are_mostly_different,
+    are_mostly_distinct,
     count_sorted_keys,
 )
 from map_reduce.execution.shuffle.segments import Segment
@@ -68,11 +68,13 @@ PLAIN = ["texts", "many texts", "bytes", "numbers", "tuples"]
 def often():
     """Looks after every other record, and segments of a few values."""
     with pytest.MonkeyPatch.context() as patch:
-        for name in ("CHUNK_PAIRS_AT_FIRST", "BATCH_RECORDS_AT_FIRST"):
+        for name in ("FIRST_CHUNK_PAIRS", "FIRST_BATCH_RECORDS"):
             patch.setattr(mapper, name, 2)
-        patch.setattr("map_reduce.execution.reduce.reducer.KEYS_AT_FIRST", 2)
+        patch.setattr("map_reduce.execution.reduce.reducer.FIRST_CHECK_KEYS", 2)
         patch.setattr(partitioned, "VALUES_MAX", 3)
-        patch_everywhere(patch, SAMPLE=8, PICKED_MAX=4, TABLE_SAMPLES=1, PAIRS_AT_A_TIME=3)
+        patch_everywhere(
+            patch, SAMPLE=8, INDEX_SORT_PAIRS_MAX=4, TABLE_SAMPLES=1, PAIRS_AT_A_TIME=3
+        )
         yield
 
 
@@ -230,7 +232,7 @@ def taken(monkeypatch):
         seen[what] += more
 
     spy(Spiller, "segments", lambda _, held, **__: seen["map"].append(type(held)))
-    spy(MapPhase, "_map_generally", lambda _: count("restarts"))
+    spy(MapPhase, "_map_with_general_collector", lambda _: count("restarts"))
     spy(grouping, "group_block", lambda _: count("reduce"))
     spy(PackedPairs, "grouped", lambda _, in_order: count("reduce", in_order))
     return seen
@@ -312,8 +314,8 @@ def test_texts_that_begin_to_repeat_go_back_into_a_table(taken, map_, monkeypatc
 @pytest.mark.parametrize("period", [9973, 20_000, 50_021])
 def test_keys_that_come_in_turn_are_not_mostly_different(period, monkeypatch):
     monkeypatch.setattr(shuffle_pairs, "SAMPLE", 4096)
-    assert not are_mostly_different([n % period for n in range(5 * period)])
-    assert are_mostly_different(range(5 * period))
+    assert not are_mostly_distinct([n % period for n in range(5 * period)])
+    assert are_mostly_distinct(range(5 * period))
 
 
 @pytest.mark.parametrize("wrap", [lambda held: held, lambda held: (0, [held])], ids=["", "nested"])
@@ -454,10 +456,10 @@ def test_the_share_of_different_keys_is_estimated_from_a_sample(monkeypatch, tim
     monkeypatch.setattr(shuffle_pairs, "SAMPLE", 1 << 12)
     keys = [int(n / times) for n in range(100_003)]
     random.Random(1).shuffle(keys)
-    assert are_mostly_different(keys) is different
+    assert are_mostly_distinct(keys) is different
 
 
 def test_few_keys_are_all_checked():
-    assert are_mostly_different([])
-    assert are_mostly_different([1, 1, 2, 3])
-    assert not are_mostly_different([1, 1, 1, 1])
+    assert are_mostly_distinct([])
+    assert are_mostly_distinct([1, 1, 2, 3])
+    assert not are_mostly_distinct([1, 1, 1, 1])

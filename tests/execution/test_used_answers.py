@@ -15,7 +15,7 @@ def using(*ids):
 
 def test_only_the_smallest_of_many_ids_are_kept_and_watched(monkeypatch):
     monkeypatch.setattr(shared_results, "IDS_MAX", 10)
-    used = shared_results.UsedAnswers()
+    used = shared_results.UsedResultIds()
     assert not used.add("map(ask)", range(1000, 0, -1))
     assert len(used.of_attempt().ids) <= 10
     assert used.add("map(ask)", [1])

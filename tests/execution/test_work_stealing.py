@@ -155,7 +155,7 @@ def test_lines_keep_their_numbers(lines: list[str], piece: int, at: set[int], re
     functions = LoadedFunctions(lambda number, line: [(number, line)], lambda key, v: v[0], None)
     with folder() as here, pytest.MonkeyPatch.context() as patch:
         patch.setattr(split_reader, "PIECE_BYTES", piece)
-        patch.setattr(mapper, "BATCH_RECORDS_AT_FIRST", records)
+        patch.setattr(mapper, "FIRST_BATCH_RECORDS", records)
         path = here / "text"
         path.write_text("\n".join(lines))
         split = file_split(path, first_line=7)
@@ -387,11 +387,11 @@ def test_nothing_is_given_back_while_more_is_read() -> None:
 @pytest.mark.parametrize("careful", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_time_of_writing_to_disk_counts_for_no_record(kind, careful, tmp_path, monkeypatch):
-    monkeypatch.setattr(mapper, "CHUNK_PAIRS_AT_FIRST", 2)
+    monkeypatch.setattr(mapper, "FIRST_CHUNK_PAIRS", 2)
     tracker, while_writing = ProgressTracker(), []
 
     class Writing(Tight):
-        def note_spilled(self):
+        def record_spill(self):
             while_writing.append(tracker.window.give_back(time.monotonic() + LATER_S))
 
     work = MapWork(items_split([*range(300)]), 1, patience_s=0.0)

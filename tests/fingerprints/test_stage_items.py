@@ -117,7 +117,7 @@ def test_new_class_or_shape_after_a_call_has_its_original_digest(load, change):
 
 
 def test_full_digester_keeps_its_oldest_classes(load, monkeypatch):
-    monkeypatch.setattr(items, "REMEMBERED_OBJECTS_MAX", 1)
+    monkeypatch.setattr(items, "MEMOIZED_OBJECTS_MAX", 1)
     module, digester = load("service.client = connect()"), StageDigester()
     first = run_attempt(digester, module, module.Review("a"))
     for other in (module.Plain(), datetime.date(2020, 1, 2), datetime.time(3)):

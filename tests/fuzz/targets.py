@@ -23,7 +23,7 @@ from map_reduce.dht.records.paxos import Acceptor, Reply
 from map_reduce.dht.transport import wire
 from map_reduce.dht.transport.channel import Channel, ConnectionLost
 from map_reduce.dht.transport.credentials import identify_caller
-from map_reduce.dht.transport.frame_body import read_call, read_greeting, read_result
+from map_reduce.dht.transport.frame_body import read_call, read_handshake, read_result
 from map_reduce.dht.transport.handshake import BulkPlane, CallerRejected, _check_hello
 from map_reduce.dht.transport.roles import Caller, Role, explain_denial
 from map_reduce.dht.transport.wire import answer
@@ -94,7 +94,7 @@ def specification(data: bytes) -> None:
 
 def serializer(data: bytes) -> None:
     """The body of a frame, as each of the two ends cuts it."""
-    for cut in (read_call, read_result, read_greeting):
+    for cut in (read_call, read_result, read_handshake):
         try:
             cut(data)
         except ProtocolError:
@@ -163,7 +163,7 @@ def pieces(data: bytes) -> None:
             else:
                 start = offset % 70
                 piece = content[start : start + length % 65] if operation % 8 else data[:length]
-                if store.put_piece(ref, start - (operation == 5), piece):
+                if store.put_chunk(ref, start - (operation == 5), piece):
                     assert store.bytes_in_memory(ref.name) is not None
         except (BlockMissingError, BlockCorruptError, ProtocolError):
             continue

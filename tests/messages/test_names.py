@@ -11,12 +11,12 @@ def test_names_are_found_by_job_and_by_any_other_prefix():
         names.add(name)
         names.add(name)
     assert names.of_job(ONE) == [ONE, f"{ONE}/map/0", f"{ONE}/map/1", f"{ONE}/input/0"]
-    assert names.beginning_with(ONE) == names.of_job(ONE)
-    assert names.beginning_with(f"{ONE}/map/") == [f"{ONE}/map/0", f"{ONE}/map/1"]
-    assert names.beginning_with("1") == names.of_job(ONE)
-    assert len(names.beginning_with("")) == 6
+    assert names.starting_with(ONE) == names.of_job(ONE)
+    assert names.starting_with(f"{ONE}/map/") == [f"{ONE}/map/0", f"{ONE}/map/1"]
+    assert names.starting_with("1") == names.of_job(ONE)
+    assert len(names.starting_with("")) == 6
     for name in names.of_job(ONE):
         names.discard(name)
         names.discard(name)
     assert names.of_job(ONE) == []
-    assert names.beginning_with("") == [TWO, "check/1"]
+    assert names.starting_with("") == [TWO, "check/1"]

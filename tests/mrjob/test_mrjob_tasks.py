@@ -64,7 +64,7 @@ class Sums(MRJob):
 
 @pytest.mark.parametrize("keys", [3, 1000])
 def test_a_combiner_runs_when_there_are_many_pairs(keys, monkeypatch):
-    monkeypatch.setattr(sinks, "PAIRS_COMBINED", 100)
+    monkeypatch.setattr(sinks, "COMBINER_PAIRS_MAX", 100)
     sink = CombinerSink(Program(Sums, [], UploadedFiles(), {}), 0)
     given = []
     for number in range(3000):

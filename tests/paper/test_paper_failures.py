@@ -28,12 +28,12 @@ def test_lists_of_four_do_not_survive_the_loss_of_half() -> None:
 
 @pytest.mark.parametrize(
     ("module", "name", "value"),
-    [(member, "CLOSEST_MAX", 4), (lookup, "SMALL_RING_MAX", 1 << 20)],
+    [(member, "NEXT_HOPS_MAX", 4), (lookup, "SMALL_RING_MAX", 1 << 20)],
 )
 def test_lookups_fail_with_few_next_hops_or_a_wrong_ring_size(
     monkeypatch: pytest.MonkeyPatch, module: object, name: str, value: int
 ) -> None:
-    monkeypatch.setattr(member, "CLOSEST_MAX", 4)
+    monkeypatch.setattr(member, "NEXT_HOPS_MAX", 4)
     monkeypatch.setattr(module, name, value)
     (failed,) = lookups_after(300, 16, [0.5], 300, seed=1).column("failed")
     assert int(failed) > 3

@@ -7,5 +7,5 @@ from map_reduce.pickling import process_settings
 
 def test_a_limit_of_open_files_is_not_taken_for_shared_files():
     plain_open = builtins.open
-    with process_settings.keeping_shared_files({"files": 20_000}):
+    with process_settings.protect_shared_files({"files": 20_000}):
         assert builtins.open is plain_open

@@ -50,7 +50,7 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.readers.csv.rows import ROW_BYTES_MAX, ROW_LINES_MAX
 from map_reduce.readers.json.array import ITEM_CHARACTERS_MAX
-from map_reduce.readers.split_reader import NESTED_MAX
+from map_reduce.readers.split_reader import NESTING_DEPTH_MAX
 from map_reduce.scheduling.jobs.partitioning import PARTITIONS_MAX
 from map_reduce.scheduling.master.change_notifier import ChangeListeners
 from map_reduce.scheduling.master.long_poll import HOLDS_MAX, LongPolls
@@ -71,7 +71,7 @@ TRANSPORT = inspect.signature(PyroTransport).parameters
         ("partitions of the keys", [PARTITIONS_MAX]),
         ("a row of CSV over several lines", [ROW_BYTES_MAX >> 20, ROW_LINES_MAX]),
         ("an item of a JSON array", [ITEM_CHARACTERS_MAX >> 20]),
-        ("archives in archives", [NESTED_MAX]),
+        ("archives in archives", [NESTING_DEPTH_MAX]),
         ("counters of a job", [COUNTERS_MAX, NAME_CHARACTERS_MAX]),
         ("bad records in `job.skipped`", [BAD_RECORDS_KEPT_MAX]),
         (
@@ -195,7 +195,7 @@ def test_an_item_of_an_array_without_an_end(tmp_path: Path) -> None:
 
 def test_archives_in_archives(tmp_path: Path) -> None:
     data = b"a\n"
-    for _ in range(NESTED_MAX):
+    for _ in range(NESTING_DEPTH_MAX):
         data = gzip.compress(data)
     path = tmp_path / "a.gz"
     path.write_bytes(data)

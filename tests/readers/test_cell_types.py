@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from map_reduce.client.inputs.stable.contents import format_for_keys
 from map_reduce.messages.splits import ColumnType, Rows, TextFormat
-from map_reduce.readers.csv.cell_types import CellReader, Misfit, encode_type, infer_type
+from map_reduce.readers.csv.cell_types import CellReader, TypeMismatch, encode_type, infer_type
 from map_reduce.util.native import compiled
 
 WEST = timezone(-timedelta(hours=3, minutes=30))
@@ -21,7 +21,7 @@ WEST = timezone(-timedelta(hours=3, minutes=30))
 
 def read(kind: str, text: str, mark: str = "") -> Any:
     [value], _ = CellReader(ColumnType("x", kind, mark), ["-999"]).read([text])
-    return Misfit if type(value) is Misfit else value
+    return TypeMismatch if type(value) is TypeMismatch else value
 
 
 @pytest.mark.parametrize(
@@ -30,27 +30,27 @@ def read(kind: str, text: str, mark: str = "") -> Any:
         ("int", " 007 ", 7),
         ("int", "3.0", 3),
         ("int", "9007199254740993.0", 9007199254740993),
-        ("int", "3.5", Misfit),
-        ("int", "nan", Misfit),
+        ("int", "3.5", TypeMismatch),
+        ("int", "nan", TypeMismatch),
         ("int", "-999", None),
         ("int", "NULL", None),
         ("float", "3", 3.0),
-        ("float", "9" * 400, Misfit),
+        ("float", "9" * 400, TypeMismatch),
         ("Decimal", "($1,200.10)", Decimal("-1200.10")),
         ("Decimal", "0." + "1" * 40, Decimal("0." + "1" * 40)),
-        ("Decimal", "1.2.3", Misfit),
+        ("Decimal", "1.2.3", TypeMismatch),
         ("bool", "FALSE", False),
         ("bool", "1", True),
-        ("bool", "2", Misfit),
+        ("bool", "2", TypeMismatch),
         ("date", "2026/1/2", date(2026, 1, 2)),
-        ("date", "2026-02-30", Misfit),
-        ("date", "2026-W01-1", Misfit),
-        ("date", "2026-01-02 03:04:05", Misfit),
+        ("date", "2026-02-30", TypeMismatch),
+        ("date", "2026-W01-1", TypeMismatch),
+        ("date", "2026-01-02 03:04:05", TypeMismatch),
         ("datetime", "2026-01-02", datetime(2026, 1, 2)),
         ("datetime", "2026-01-02 03:04:05", datetime(2026, 1, 2, 3, 4, 5)),
         ("datetime", "2026-01-02T03:04:05.5Z", datetime(2026, 1, 2, 3, 4, 5, 500000, timezone.utc)),
         ("datetime", "2026-01-02 03:04-0330", datetime(2026, 1, 2, 3, 4, tzinfo=WEST)),
-        ("datetime", "2026-01-02 24:00:00", Misfit),
+        ("datetime", "2026-01-02 24:00:00", TypeMismatch),
         ("str", "NA", "NA"),
         ("str", "", None),
         ("str", "-999", None),

@@ -26,7 +26,7 @@ from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import UnreadableInput, describe_record
 from map_reduce.messages import TextFormat
 from map_reduce.readers import split_reader
-from map_reduce.readers.storage.compressed_files import detect_packing
+from map_reduce.readers.storage.compressed_files import detect_compression
 from map_reduce.readers.storage.decompressors import has_long_window
 from map_reduce.system.machine import read_process_memory
 from map_reduce.system.memory_limits import MemoryBound
@@ -85,7 +85,7 @@ def test_compression_is_detected_whatever_the_file_name(
 
 @pytest.mark.parametrize("text", [b"BZh", b"BZhang, 1\n", b"PK\n", b"]\n", b"\x1f\n", b"Rar\n"])
 def test_text_that_begins_like_an_archive(text: bytes) -> None:
-    assert detect_packing(text, "/f") == ""
+    assert detect_compression(text, "/f") == ""
 
 
 @pytest.mark.parametrize("packing", PACKERS)

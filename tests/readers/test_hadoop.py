@@ -153,7 +153,7 @@ def test_a_node_that_ends_while_its_file_is_read(
     records = read(f"{root}/words/large.txt")
     lines = [next(records)]
     server.kill_data()
-    monkeypatch.setattr(timeouts, "PAUSES_S", (0.01,))
+    monkeypatch.setattr(timeouts, "RETRY_DELAYS_S", (0.01,))
     with pytest.raises(InputUnreadableError, match="after several tries: "):
         lines.extend(records)
     assert lines == WORDS.splitlines()[: len(lines)]

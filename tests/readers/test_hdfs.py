@@ -59,7 +59,7 @@ def hdfs(module_hdfs: HdfsServer, monkeypatch: pytest.MonkeyPatch) -> HdfsServer
     """The server, and bounds so small that files are cut and read in many ranges."""
     monkeypatch.setattr(text_splits, "REMOTE_SPLIT_BYTES_MIN", 5000)
     monkeypatch.setattr(range_reader, "RANGE_BYTES_MIN", 1000)
-    monkeypatch.setattr(timeouts, "PAUSES_S", (0.001, 0.001))
+    monkeypatch.setattr(timeouts, "RETRY_DELAYS_S", (0.001, 0.001))
     monkeypatch.setitem(storage_hdfs._FAST_FAILOVER, "dfs.client.failover.sleep.base.millis", "1")
     module_hdfs.renew()
     return module_hdfs
@@ -139,7 +139,7 @@ def test_a_server_that_is_not_there(hdfs: HdfsServer) -> None:
             describe_input(f"hdfs://{nobody}/a.txt")
 
 
-class FailingFiles(storage_hdfs.LibhdfsCorrections, LocalFileSystem):
+class FailingFiles(storage_hdfs.LibhdfsMixin, LocalFileSystem):
     """Local files that fail as those of hdfs-native do, one for each exception in ``failures``."""
 
     cachable = False
@@ -159,7 +159,7 @@ class FailingFiles(storage_hdfs.LibhdfsCorrections, LocalFileSystem):
 def test_an_upload_starts_again_if_a_block_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(timeouts, "PAUSES_S", (0.001, 0.001))
+    monkeypatch.setattr(timeouts, "RETRY_DELAYS_S", (0.001, 0.001))
     files, source, target = FailingFiles(), tmp_path / "source", tmp_path / "target"
     source.write_bytes(TEXT)
     store = RemoteStore(Mock(first=files), "hdfs://node/target", Storage())

@@ -46,7 +46,7 @@ from map_reduce.messages import FileTexts, Split
 from map_reduce.readers import split_reader
 from map_reduce.readers.storage import connections, range_reader, timeouts
 from map_reduce.testing.input_records import read_records
-from map_reduce.util.redaction import redact_address
+from map_reduce.util.redaction import redact_url
 
 pytestmark = pytest.mark.long
 
@@ -102,7 +102,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(timeouts, "PAUSES_S", (0.001, 0.001))
+    monkeypatch.setattr(timeouts, "RETRY_DELAYS_S", (0.001, 0.001))
 
 
 def splits_of(data: Any, **how: Any) -> tuple[Split, ...]:
@@ -571,7 +571,7 @@ def test_credentials_of_the_environment(s3: S3Server, monkeypatch: pytest.Monkey
     ],
 )
 def test_addresses_are_shown_without_passwords_and_queries(address: str, expected: str) -> None:
-    assert redact_address(address) == expected
+    assert redact_url(address) == expected
 
 
 def test_options_that_cannot_be_sent() -> None:

@@ -109,7 +109,7 @@ def test_a_row_group_is_fetched_by_one_task(monkeypatch, skips):
 
 def test_a_slow_link_gets_smaller_requests(monkeypatch):
     monkeypatch.setattr(Hub, "bytes_max", 100_000)
-    monkeypatch.setattr(timeouts, "PAUSES_S", ())
+    monkeypatch.setattr(timeouts, "RETRY_DELAYS_S", ())
     store(TABLE, 4000)
     assert read() == TABLE.to_pylist()
 

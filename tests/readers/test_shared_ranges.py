@@ -42,7 +42,7 @@ def folder(tmp_path):
 
 
 def leave_room(monkeypatch, size_bytes: int) -> None:
-    free_bytes = scratch.RESERVED_BYTES + size_bytes / scratch.FREE_DISK_SHARE
+    free_bytes = scratch.RESERVED_BYTES + size_bytes / scratch.FREE_DISK_FRACTION
     monkeypatch.setattr(scratch, "disk_bytes", lambda folder: (0, free_bytes))
 
 

@@ -34,7 +34,7 @@ def silent(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """The address of a server that never answers. There the limits are short."""
     monkeypatch.setattr(timeouts, "ANSWER_S_MAX", 0.1)
     monkeypatch.setattr(timeouts, "LIST_S_MAX", 0.1)
-    monkeypatch.setattr(timeouts, "PAUSES_S", (0.001,))
+    monkeypatch.setattr(timeouts, "RETRY_DELAYS_S", (0.001,))
     with loopback_only(), nothing_kept(), socket.create_server(("127.0.0.1", 0)) as server:
         yield f"127.0.0.1:{server.getsockname()[1]}"
     connections.disconnect()

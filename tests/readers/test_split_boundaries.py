@@ -20,7 +20,7 @@ from map_reduce.client.inputs.files.text_splits import plan_file_splits, read_fi
 from map_reduce.readers.csv import batches as csv_batches
 from map_reduce.readers.storage.local import OpenFile
 from map_reduce.readers.text import line_endings
-from map_reduce.readers.text.cp1252 import PLACE_BYTES, PLACES
+from map_reduce.readers.text.cp1252 import SAMPLE_BYTES_PER_POSITION, SAMPLE_POSITIONS
 from map_reduce.readers.text.lines import Undecodable
 
 
@@ -150,4 +150,6 @@ def test_cutting_reads_an_ordinary_file_once(
 
     monkeypatch.setattr(OpenFile, "read_at", counted)
     assert len(plan_file_splits(describe_input(Csv(path)), 2).splits) >= 8
-    assert sum(sizes) < 4_500_000 + PLACES * PLACE_BYTES  # the sample for the encoding
+    assert (
+        sum(sizes) < 4_500_000 + SAMPLE_POSITIONS * SAMPLE_BYTES_PER_POSITION
+    )  # the sample for the encoding

@@ -66,7 +66,7 @@ def sites():
 
 @pytest.fixture
 def web(sites, monkeypatch):
-    monkeypatch.setattr(timeouts, "PAUSES_S", (0.001, 0.001))
+    monkeypatch.setattr(timeouts, "RETRY_DELAYS_S", (0.001, 0.001))
     sites[0].renew()
     return sites[0]
 

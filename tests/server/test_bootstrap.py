@@ -12,7 +12,7 @@ from map_reduce.errors import ConfigError, Refused
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.bootstrap import TURN_S, join_or_create, sort_addresses
 from map_reduce.server.hostnames import (
-    NAME_S_MAX,
+    NAME_WAIT_S_MAX,
     SEEDS_AT_A_TIME,
     SeedResolver,
     await_name,
@@ -135,7 +135,7 @@ def test_a_name_that_is_not_known_yet_is_waited_for(caplog: pytest.LogCaptureFix
     assert "the name 'late' has no address" in caplog.text
     with pytest.raises(ConfigError, match="'never' has no address"):
         await_name(["never"], resolve, **clock)
-    assert story.now == pytest.approx(20 + NAME_S_MAX, abs=2)
+    assert story.now == pytest.approx(20 + NAME_WAIT_S_MAX, abs=2)
 
 
 def test_a_node_waits_until_its_name_no_longer_has_the_address_of_another_machine() -> None:

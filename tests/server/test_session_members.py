@@ -21,7 +21,7 @@ def test_a_failure_is_shared_by_those_that_waited_for_the_same_list(monkeypatch)
         monkeypatch.setattr(access, "members", members)
         with pytest.raises(Unreachable, match="frozen"):
             access.recent_members()
-        monkeypatch.setattr(access, "_walk_failed_s", math.inf)  # while a thread waited
+        monkeypatch.setattr(access, "_survey_failed_s", math.inf)  # while a thread waited
         with pytest.raises(Unreachable, match="frozen"):
             access.recent_members()
         assert len(asked) == 1

@@ -87,7 +87,7 @@ def test_no_block_of_an_ended_job_comes_back(
     repair = repair_of(store, lambda job_id, blocks: ended.append((job_id, blocks)), changed.append)
     ref = BlockRef(names.specification(JOB), 1, digest_of(b"a"))
     assert repair.refuses(ref) is None
-    store.put_piece(ref, 0, b"a")
+    store.put_chunk(ref, 0, b"a")
     assert changed == [ref.name]
     assert repair.refuses(ref) is None
     other = BlockRef(ref.name, 1, digest_of(b"b"))
@@ -110,7 +110,7 @@ def test_no_other_node_can_be_asked() -> None:
 def test_a_script_with_a_data_folder_keeps_its_input_on_a_disk_that_is_nearly_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(disk_space, "KEEP_SHARE_MAX", 1.0)
+    monkeypatch.setattr(disk_space, "RESERVE_FRACTION_MAX", 1.0)
     monkeypatch.setenv("MR_DATA_FOLDER", str(tmp_path))
     monkeypatch.setenv("MR_DISK_KEEP_MB", str(shutil.disk_usage(tmp_path).total >> 20))
     with ServerInterface("embedded", quiet=True) as server:

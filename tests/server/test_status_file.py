@@ -26,7 +26,7 @@ from map_reduce.messages import (
     Request,
     WrittenLine,
 )
-from map_reduce.messages.timeouts import SHOWN_S_MAX
+from map_reduce.messages.timeouts import STATUS_STALE_S
 from map_reduce.scheduling.runner.task_output import PrintedLines
 from map_reduce.server.status_file import (
     LINES_MAX,
@@ -92,7 +92,7 @@ def test_a_watcher_sees_jobs_without_their_results(tmp_path: Path) -> None:
 def test_the_file_of_a_dead_script_is_removed(tmp_path: Path) -> None:
     left, damaged = tmp_path / "host-1", tmp_path / "host-2"
     left.write_bytes(b"")
-    os.utime(left, (left.stat().st_mtime - SHOWN_S_MAX - 1,) * 2)
+    os.utime(left, (left.stat().st_mtime - STATUS_STALE_S - 1,) * 2)
     damaged.write_bytes(b"\xff")
     assert list(read_status_files(tmp_path)) == []
     assert files(tmp_path) == ["host-2"]

@@ -5,10 +5,10 @@ import math
 import pytest
 
 from map_reduce.scheduling.jobs.call_budget import CallBudget
-from map_reduce.scheduling.jobs.call_quotas import CallShares
+from map_reduce.scheduling.jobs.call_quotas import CallQuotas
 from map_reduce.scheduling.loops import call_streams, lender
 from map_reduce.scheduling.loops.batches import BatchScheduler
-from map_reduce.scheduling.loops.call_streams import LaneScheduler
+from map_reduce.scheduling.loops.call_streams import CallStreamScheduler
 from map_reduce.scheduling.loops.ledger import LoopLedger
 from map_reduce.workers.pool.fair_queue import FairQueue
 from simulation.loops.plan import draw_plan
@@ -35,15 +35,15 @@ EARLY_FAILURE = property(lambda ledger: ledger._failure and ledger._failure[1])
 MUTANTS = {
     "errors follow earlier results": (LoopLedger, "failure", EARLY_FAILURE, "L3", 10),
     "lost batches wait again": (BatchScheduler, "_requeue", do_nothing, "L4", 6),
-    "shares are held": (CallShares, "held", lambda _: (0, 0.0), "L5", 13),
+    "shares are held": (CallQuotas, "held", lambda _: (0, 0.0), "L5", 13),
     "calls are charged": (CallBudget, "_free", 1000, "L5", 9),
-    "cleared lanes are settled": (LaneScheduler, "settle_calls", do_nothing, "L6", 133),
+    "cleared lanes are settled": (CallStreamScheduler, "settle_calls", do_nothing, "L6", 133),
     "waiting results are bounded": (LoopLedger, "_is_held_back", do_nothing, "L7", 3),
     "lanes queue few large items": (call_streams, "AHEAD_BYTES_MAX", math.inf, "L7", 9),
     "absent scripts are cleared": (lender, "SCRIPT_ABSENT_S", 1800, "L8", 0),
     "events wake their request": (lender.Lender, "has_events", do_nothing, "L9", 2),
     "batches make room": (BatchScheduler, "_find_blocker", do_nothing, "L10", 15),
-    "lanes make room": (LaneScheduler, "_preempt_if_urgent", do_nothing, "L10", 17),
+    "lanes make room": (CallStreamScheduler, "_preempt_if_urgent", do_nothing, "L10", 17),
     "idle lanes end": (FairQueue, "keeps_others_waiting", do_nothing, "L11", 28),
 }
 

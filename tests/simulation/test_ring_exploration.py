@@ -85,13 +85,13 @@ def test_a_violation_comes_with_the_steps_that_lead_to_it() -> None:
     told = [line for line in explore(ring, 5_000).wrong if line.split()[0] in "abc"]
     state = ring.start()
     for line in told:
-        assert ring.wrong_in(state) == []
+        assert ring.violations_in(state) == []
         state = after(ring, state, line)
-    assert ring.wrong_in(state) != []
+    assert ring.violations_in(state) != []
 
 
 def after(ring: SmallRing, state: SmallState, told: str) -> SmallState:
-    return {ring.in_words(label): found for label, found in ring.steps(state)}[told]
+    return {ring.describe_message(label): found for label, found in ring.steps(state)}[told]
 
 
 def double_loop(kind: type[RingMember]) -> tuple[SmallRing, SmallState]:

@@ -100,5 +100,5 @@ def test_the_owner_is_the_first_at_or_behind_a_place() -> None:
         assert circle.owner(member.identifier) == member
         behind = circle.owner(Identifier(member.identifier + 1))
         assert behind == circle.members[(i + 1) % 9]
-    assert circle.from_place(7, 4) == (*circle.members[7:], *circle.members[:2])
-    assert circle.from_place(3, 99) == (*circle.members[3:], *circle.members[:3])
+    assert circle.clockwise_from(7, 4) == (*circle.members[7:], *circle.members[:2])
+    assert circle.clockwise_from(3, 99) == (*circle.members[3:], *circle.members[:3])

@@ -72,7 +72,7 @@ def perform(one, step):
     try:
         if kind == "put":
             ref, start, end = arguments
-            return one.store.put_piece(ref, start, CONTENTS[ref.name][start:end])
+            return one.store.put_chunk(ref, start, CONTENTS[ref.name][start:end])
         if kind in ("reopen", "spoil"):
             return getattr(one, kind)(*arguments)
         answer = getattr(one.store, kind)(*arguments)

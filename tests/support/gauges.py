@@ -14,13 +14,13 @@ class UnboundedGauge:
     def is_over(self) -> bool:
         return False
 
-    def is_over_after(self, pickled_bytes: int) -> bool:
+    def should_spill_after(self, pickled_bytes: int) -> bool:
         return False
 
-    def has_room_again(self) -> bool:
+    def has_headroom(self) -> bool:
         return True
 
-    def note_spilled(self) -> None:
+    def record_spill(self) -> None:
         pass
 
     def growth(self) -> float:

@@ -134,7 +134,7 @@ class Node:
         # Tests clear this event to delay the node's responses.
         self.pause = self._may_answer = threading.Event()
         self.pause.set()
-        limits = ConnectionLimits(greeting_s_max=PATIENCE_S, frame_s_max=PATIENCE_S)
+        limits = ConnectionLimits(handshake_s_max=PATIENCE_S, frame_s_max=PATIENCE_S)
         self.transport = PyroTransport(
             TOKEN, request_handlers_max=FEW, bulk_handlers_max=FEW, limits=limits
         )

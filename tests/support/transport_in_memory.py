@@ -166,12 +166,14 @@ class MemoryTransport:
         silence.connected = True
         raise silence
 
-    def call_series(self, peer: Address, requests, goes_on, timeout_s: float) -> list[Message]:
+    def call_series(
+        self, peer: Address, requests, should_continue, timeout_s: float
+    ) -> list[Message]:
         """See the port."""
         replies = []
         for request in requests:
             replies.append(self.call(peer, request, timeout_s))
-            if not goes_on(replies[-1]):
+            if not should_continue(replies[-1]):
                 break
         return replies
 
@@ -190,7 +192,7 @@ class MemoryTransport:
             if self.closed:
                 exchange.ended.set()
         try:
-            hold.wake_by(exchange.ended.set)
+            hold.set_waker(exchange.ended.set)
             exchange.ended.wait(hold.hold_s)
         finally:
             hold.end()

@@ -7,7 +7,7 @@ import pytest
 
 from map_reduce import ServerInterface
 from map_reduce.errors import ConfigError
-from map_reduce.system import find_python, refuse_frozen_program
+from map_reduce.system import find_python, reject_frozen_program
 
 
 @pytest.mark.parametrize(
@@ -30,4 +30,4 @@ def test_a_frozen_program_starts_no_node(monkeypatch, tmp_path):
 def test_a_frozen_program_with_an_interpreter_is_not_refused(monkeypatch):
     monkeypatch.setattr(sys, "frozen", "macosx_app", raising=False)  # as py2app sets it
     monkeypatch.setattr(sys, "executable", "App.app/Contents/MacOS/python")
-    refuse_frozen_program()
+    reject_frozen_program()

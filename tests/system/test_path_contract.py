@@ -43,8 +43,8 @@ def test_no_relative_path_leads_to_another_drive():
 
 @pytest.mark.usefixtures("windows")
 def test_an_address_can_have_a_drive():
-    assert paths.path_in_address("/C:/a") == paths.path_in_address("C:\\a") == "C:/a"
-    assert paths.path_in_address("host/a") == ""
+    assert paths.path_from_file_url("/C:/a") == paths.path_from_file_url("C:\\a") == "C:/a"
+    assert paths.path_from_file_url("host/a") == ""
 
 
 @pytest.mark.usefixtures("windows")

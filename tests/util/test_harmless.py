@@ -10,7 +10,7 @@ from random import gauss
 
 import pytest
 
-from map_reduce.util.column_usage import FunctionNeeds
+from map_reduce.util.column_usage import ColumnUsageAnalysis
 from map_reduce.util.harmless import HarmlessValues, is_flat
 
 WORD = re.compile(r"\w+")
@@ -48,7 +48,7 @@ def closing_over(value):
 
 
 def is_harmless(value, others=None):
-    return HarmlessValues(lambda _: None, others).find_reach(value) is not None
+    return HarmlessValues(lambda _: None, others).find_reachable(value) is not None
 
 
 HARMLESS = {
@@ -97,7 +97,7 @@ def test_a_replaced_function_of_the_library_is_not_trusted(monkeypatch):
 
 
 def test_unproved_code_can_change_tables_and_variables():
-    others = FunctionNeeds([rebinds])
+    others = ColumnUsageAnalysis([rebinds])
     assert is_harmless(HARMLESS["cell"], others)
     assert not is_harmless(HARMLESS["helper"], others)
     assert not is_harmless(HARMLESS["tables"], others)

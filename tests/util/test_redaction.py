@@ -74,7 +74,7 @@ def error_text(data: object) -> str:
 def test_errors_and_logs_of_an_address(
     web: WebServer, link: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(timeouts, "PAUSES_S", (0.001,))
+    monkeypatch.setattr(timeouts, "RETRY_DELAYS_S", (0.001,))
     caplog.set_level("DEBUG")
     with refusing() as nobody:
         paths = ("missing", "busy", "reset", "circle", "moved", "echo", "echo/*.txt", "no/*.txt")

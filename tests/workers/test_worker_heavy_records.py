@@ -103,10 +103,10 @@ def test_one_part_of_a_split_is_stopped_without_the_other(scratch: Path, gate: G
             work = msgspec.structs.replace(whole.work, first=first, last=last)
             attempt = msgspec.structs.replace(whole.attempt, first=first)
             orders.append(msgspec.structs.replace(whole, work=work, attempt=attempt))
-        stopped, goes_on = (start(pool, one) for one in orders)
+        stopped, should_continue = (start(pool, one) for one in orders)
         pool.stop(*msgspec.structs.astuple(orders[0].attempt))
         Path(path).write_text("go on")
-        outcome = goes_on.outcome()
+        outcome = should_continue.outcome()
         assert isinstance(outcome, MapOutput), outcome
         assert stopped.is_empty
     assert files_in(scratch) == []

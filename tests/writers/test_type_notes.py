@@ -135,12 +135,12 @@ def test_a_frame_without_values_adds_no_places_to_the_others():
 @pytest.mark.parametrize("in_list", [False, True])
 @pytest.mark.parametrize(("value", "is_restored"), [(0.5, True), (0.1, False), (1e300, False)])
 def test_a_stale_note_does_not_round_floats(value, is_restored, in_list):
-    from map_reduce.writers.type_metadata import restore_batch, with_note
+    from map_reduce.writers.type_metadata import restore_batch, with_original_type
 
     own, kind = pa.float32(), pa.float64()
     if in_list:
         own, kind, value = pa.list_(own), pa.list_(kind), [value]
-    schema = pa.schema([with_note(pa.field("x", kind), own)])
+    schema = pa.schema([with_original_type(pa.field("x", kind), own)])
     column = restore_batch(pa.record_batch([pa.array([value], kind)], schema=schema))[0]
     assert (column.type, column.to_pylist()) == (own if is_restored else kind, [value])
 

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from map_reduce.execution.calls.journal import JournalRow, make_answer_id
+from map_reduce.execution.calls.journal import JournalRow, make_result_id
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
 
 try:
@@ -108,12 +108,12 @@ def hash_item(digest: bytes) -> int:
     return int.from_bytes(digest, "big") % _PRIME_32
 
 
-def identify_tokens(tokens: ObjectTokens) -> int:
+def token_set_id(tokens: ObjectTokens) -> int:
     """Return the id of a token set, which is the same in all files."""
-    return make_answer_id(_encode(tokens))
+    return make_result_id(_encode(tokens))
 
 
-def describe_row(row: JournalRow, answer_id: int, size_bytes: int) -> IndexRow:
+def build_index_row(row: JournalRow, answer_id: int, size_bytes: int) -> IndexRow:
     """Return the index entry for a successful call."""
     return IndexRow(
         hash_origin(row.digest, row.origin),

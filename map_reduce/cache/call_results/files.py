@@ -19,7 +19,7 @@ from map_reduce.cache.call_results.legacy_journals import JournalDecoder, index_
 from map_reduce.cache.store import CacheStore
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.cache import CacheEntry
-from map_reduce.messages.entry_names import AnswerFileName, holds_answers
+from map_reduce.messages.entry_names import ResultFileName, holds_call_results
 from map_reduce.system.files import discard_file
 
 FILE_BYTES_MAX = 16 << 20
@@ -27,12 +27,12 @@ FILE_BYTES_MAX = 16 << 20
 FILES_IN_LIMIT_MIN = 16
 """Minimum number of result files that fit in the cache, so that eviction can be gradual."""
 
-INDEXES_AT_ONCE = 64
+INDEXES_PER_BATCH = 64
 
 INDEX_ROW_BYTES = 28
 
 
-class AnswerFile(NamedTuple):
+class ResultFile(NamedTuple):
     """A cache entry with call results: a result file, or a journal from an earlier release."""
 
     entry: CacheEntry
@@ -50,28 +50,28 @@ def choose_file_bytes_max(store: CacheStore) -> int:
 
 def list_files(store: CacheStore, key: str) -> list[CacheEntry]:
     """Return the result files and journals that are stored under a cache key."""
-    return [entry for entry in store.find([key]).get(key, ()) if holds_answers(entry.name)]
+    return [entry for entry in store.find([key]).get(key, ()) if holds_call_results(entry.name)]
 
 
 def read_indexes(
     store: CacheStore, entries: Sequence[CacheEntry]
-) -> Iterator[tuple[AnswerFile, FileIndex | None]]:
+) -> Iterator[tuple[ResultFile, FileIndex | None]]:
     """Yield each readable file with its index, or with None if the index is damaged."""
-    for start in range(0, len(entries), INDEXES_AT_ONCE):
+    for start in range(0, len(entries), INDEXES_PER_BATCH):
         ranges = {}
-        for entry in entries[start : start + INDEXES_AT_ONCE]:
-            if name := AnswerFileName.parse(entry.name):
+        for entry in entries[start : start + INDEXES_PER_BATCH]:
+            if name := ResultFileName.parse(entry.name):
                 ranges[entry] = [(0, name.index_bytes)]
             elif (journal := store.read(entry)) is not None:
                 decoder, index = index_journal(entry.name, journal) or (None, None)
-                yield AnswerFile(entry, decoder), index
+                yield ResultFile(entry, decoder), index
         for entry, [data] in store.read_ranges(ranges).items():
             if (index := decode_index(data)) is None:
                 # Another copy of the file might be intact.
                 if not (again := store.read_ranges({entry: ranges[entry]}, best_copy=True)):
                     continue
                 index = decode_index(again[entry][0])
-            yield AnswerFile(entry), index
+            yield ResultFile(entry), index
 
 
 class FileBuilder:

@@ -15,7 +15,7 @@ from map_reduce.cache.call_results.file_format import (
     hash_item,
     hash_origin,
 )
-from map_reduce.cache.call_results.files import AnswerFile
+from map_reduce.cache.call_results.files import ResultFile
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.cache import CacheEntry
 from map_reduce.messages.call_cache import AnswerKey
@@ -50,7 +50,7 @@ class _HashTable:
         return slots
 
 
-class AnswerIndex:
+class CallResultIndex:
     """Maps lookup keys to call results, and results to their locations in files. Not thread-safe.
 
     Attributes:
@@ -58,8 +58,8 @@ class AnswerIndex:
         file_numbers, offsets, sizes: the location of each slot's row. A lost result has size 0.
     """
 
-    def __init__(self, indexes: Iterable[tuple[AnswerFile, FileIndex]]) -> None:
-        self.files: list[AnswerFile] = []
+    def __init__(self, indexes: Iterable[tuple[ResultFile, FileIndex]]) -> None:
+        self.files: list[ResultFile] = []
         self._numbers_by_entry: dict[CacheEntry, int] = {}
         self.token_sets: dict[int, ObjectTokens] = {}
         self.ids = array("Q")
@@ -83,7 +83,7 @@ class AnswerIndex:
         self._origin_groups: dict[int, array[int]] = {}
         self._item_groups: dict[int, array[int]] = {}
 
-    def _add_file(self, file: AnswerFile, index: FileIndex) -> int:
+    def _add_file(self, file: ResultFile, index: FileIndex) -> int:
         """Add a file to the index if it is new, and return the file's number.
 
         The file can already be known, because a merge deletes its input files one at a time.
@@ -105,7 +105,7 @@ class AnswerIndex:
             slots = self._by_origin.find(value)
             if len(slots) == 1 and self.sizes[slots[0]] and not (key.occurrence or key.rejected):
                 return slots[0]
-            slots = self._put_in_order(slots, value, self._origin_groups)
+            slots = self._sort_slots(slots, value, self._origin_groups)
         slot = self._pick(slots, key.occurrence, key.rejected)
         return slot if slot >= 0 else self._select_from_any_origin(key)
 
@@ -116,10 +116,10 @@ class AnswerIndex:
         groups = self._item_groups
         slots: Sequence[int] | None = groups.get(value)
         if slots is None:
-            slots = self._put_in_order(self._by_item.find(value), value, groups)
+            slots = self._sort_slots(self._by_item.find(value), value, groups)
         return self._pick(slots, 0, key.rejected)
 
-    def _put_in_order(
+    def _sort_slots(
         self, slots: Sequence[int], value: int, groups: dict[int, array[int]]
     ) -> Sequence[int]:
         """Return the slots sorted by rank, without duplicates and lost results."""
@@ -160,7 +160,7 @@ class AnswerIndex:
         self._item_groups.clear()
 
     def relocate(
-        self, slots: Iterable[int], indexes: Iterable[tuple[AnswerFile, FileIndex]]
+        self, slots: Iterable[int], indexes: Iterable[tuple[ResultFile, FileIndex]]
     ) -> None:
         """Point slots to the rows with the same ids in other files, and drop unmatched slots."""
         missing: dict[int, int] = {}

@@ -18,12 +18,12 @@ import msgspec
 from map_reduce.cache.call_results.file_format import (
     AnswerRow,
     FileIndex,
-    describe_row,
-    identify_tokens,
+    build_index_row,
     to_columns,
     to_row,
+    token_set_id,
 )
-from map_reduce.execution.calls.journal import JournalRow, make_answer_id
+from map_reduce.execution.calls.journal import JournalRow, make_result_id
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
 
 
@@ -68,10 +68,10 @@ def index_journal(name: str, data: bytes) -> tuple[JournalDecoder, FileIndex] | 
     kept_offsets = array("I")
     for position, (row, offset, size_bytes) in enumerate(in_order):
         if not row.has_failed:
-            answer_id = row.answer_id or make_answer_id(f"{name} {position}".encode())
-            described.append(describe_row(row, answer_id, size_bytes))
+            answer_id = row.answer_id or make_result_id(f"{name} {position}".encode())
+            described.append(build_index_row(row, answer_id, size_bytes))
             kept_offsets.append(offset)
-    token_set = identify_tokens(journal.tokens)
+    token_set = token_set_id(journal.tokens)
     decoder = JournalDecoder(token_set, array("I", sorted(map(crc32, journal.rows))))
     index = FileIndex._make([*to_columns(described), kept_offsets, {token_set: journal.tokens}])
     return decoder, index

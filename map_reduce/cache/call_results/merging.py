@@ -16,7 +16,7 @@ from map_reduce.cache.call_results.file_format import FileIndex, IndexRow, is_in
 from map_reduce.cache.call_results.files import FileBuilder, choose_file_bytes_max, read_indexes
 from map_reduce.cache.store import CacheStore
 from map_reduce.messages.cache import CacheEntry, derive_key
-from map_reduce.messages.entry_names import AnswerFileName, answer_age, has_answers_of_0_3
+from map_reduce.messages.entry_names import ResultFileName, call_results_age, has_results_from_0_3
 
 log = logging.getLogger("map_reduce.cache.answers.merging")
 
@@ -26,7 +26,7 @@ FAN_IN = 16
 FINAL_ROWS, FINAL_BYTES = 1024, 1 << 20
 """Number of rows and bytes at which a result file is no longer worth merging."""
 
-PARTS_MAX = 2048
+MERGE_INPUTS_MAX = 2048
 
 _Rows = list[tuple[IndexRow, memoryview]]
 
@@ -49,7 +49,7 @@ class Merger:
             batch
             for tier in tiers.values()
             if len(tier) >= FAN_IN
-            for own in self._divide_by_label(tier)
+            for own in self._group_by_label(tier)
             if len(own) >= FAN_IN
             for batch in _pack(own, bytes_max)
             if len(batch) > 1
@@ -60,7 +60,7 @@ class Merger:
             merges += 1
         return merges
 
-    def _divide_by_label(self, entries: Sequence[CacheEntry]) -> Iterable[list[CacheEntry]]:
+    def _group_by_label(self, entries: Sequence[CacheEntry]) -> Iterable[list[CacheEntry]]:
         """Group files by job name, because users can clear the cache by name."""
         by_label: defaultdict[str, list[CacheEntry]] = defaultdict(list)
         for entry, label in self._store.read_labels(entries).items():
@@ -90,13 +90,13 @@ class Merger:
             log.info("stored answers were not merged: %s", error)
             return False
         names = [part.name for part in parts]
-        name = AnswerFileName(
-            min(map(answer_age, names)),
+        name = ResultFileName(
+            min(map(call_results_age, names)),
             len(builder),
             index_bytes,
             # The names are in row order, so equal file names imply equal contents.
             derive_key(*names)[:16],
-            any(map(has_answers_of_0_3, names)),
+            any(map(has_results_from_0_3, names)),
         )
         return self._store.replace(parts, str(name), path)
 
@@ -120,7 +120,7 @@ class Merger:
 
 def _find_tier(entry: CacheEntry, bytes_max: int) -> int | None:
     """Return a file's merge tier, or None if the file must not be merged."""
-    if (name := AnswerFileName.parse(entry.name)) is None:
+    if (name := ResultFileName.parse(entry.name)) is None:
         # This is a journal, and the release that wrote it might still be using it.
         return None
     size_bytes = entry.size_bytes
@@ -137,8 +137,8 @@ def _pack(entries: Iterable[CacheEntry], bytes_max: int) -> Iterator[list[CacheE
     """Group files, from oldest to newest, into batches that each fit in one merged file."""
     batch: list[CacheEntry] = []
     size_bytes = 0
-    for entry in sorted(entries, key=lambda entry: answer_age(entry.name)):
-        if batch and (size_bytes + entry.size_bytes > bytes_max or len(batch) >= PARTS_MAX):
+    for entry in sorted(entries, key=lambda entry: call_results_age(entry.name)):
+        if batch and (size_bytes + entry.size_bytes > bytes_max or len(batch) >= MERGE_INPUTS_MAX):
             yield batch
             batch = []
             size_bytes = 0

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from map_reduce.cache.call_results.file_format import AnswerRow, FileIndex
-from map_reduce.cache.call_results.files import AnswerFile, list_files, read_indexes
-from map_reduce.cache.call_results.index import AnswerIndex
+from map_reduce.cache.call_results.files import ResultFile, list_files, read_indexes
+from map_reduce.cache.call_results.index import CallResultIndex
 from map_reduce.cache.store import CacheStore
 from map_reduce.messages.call_cache import AnswerKey, StoredAnswer
 
@@ -27,7 +27,7 @@ READS_MAX = 8
 """Maximum number of attempts to read a cached result before the call is repeated instead."""
 
 
-class AnswerReader:
+class CallResultReader:
     """Reads the call results that were stored under a cache key before the reader's first use.
 
     Results that are stored later are not found, so that equal items in one run do not receive each
@@ -38,7 +38,7 @@ class AnswerReader:
         self._store = store
         self._key = key
         self._lock = threading.Lock()
-        self._index: AnswerIndex | None = None
+        self._index: CallResultIndex | None = None
 
     @property
     def is_empty(self) -> bool:
@@ -73,12 +73,12 @@ class AnswerReader:
                 repeats = {positions[at]: key for at, key in again.items()}
             return answers
 
-    def _load(self) -> AnswerIndex:
+    def _load(self) -> CallResultIndex:
         if self._index is None:
-            self._index = AnswerIndex(self._read_indexes())
+            self._index = CallResultIndex(self._read_indexes())
         return self._index
 
-    def _read_indexes(self) -> Iterator[tuple[AnswerFile, FileIndex]]:
+    def _read_indexes(self) -> Iterator[tuple[ResultFile, FileIndex]]:
         """Yield each file under the cache key with its index, skipping damaged indexes."""
         seen: set[str] = set()
         for listing in range(LISTINGS_MAX):
@@ -91,7 +91,7 @@ class AnswerReader:
                     yield file, index
 
     def _find_once(
-        self, index: AnswerIndex, keys: Sequence[AnswerKey]
+        self, index: CallResultIndex, keys: Sequence[AnswerKey]
     ) -> tuple[list[StoredAnswer | None], dict[int, AnswerKey]]:
         """Return the results for a prefix of ``keys``, and the keys to retry, by position."""
         slots = []
@@ -118,7 +118,7 @@ class AnswerReader:
             answers.append(answer)
         return answers, repeats
 
-    def _read_rows(self, index: AnswerIndex, slots: Iterable[int]) -> dict[int, AnswerRow]:
+    def _read_rows(self, index: CallResultIndex, slots: Iterable[int]) -> dict[int, AnswerRow]:
         """Return the readable rows by slot, and update the index for rows that cannot be read."""
         rows, unread, damaged = self._read_slots(index, slots)
         for number in damaged:
@@ -134,7 +134,7 @@ class AnswerReader:
         return rows
 
     def _read_slots(
-        self, index: AnswerIndex, slots: Iterable[int], *, best_copy: bool = False
+        self, index: CallResultIndex, slots: Iterable[int], *, best_copy: bool = False
     ) -> tuple[dict[int, AnswerRow], set[int], set[int]]:
         """Return the intact rows, the numbers of unreadable files, and those of damaged files."""
         offsets = index.offsets
@@ -171,7 +171,7 @@ class AnswerReader:
                     rows[slot] = row
         return rows, unread, damaged
 
-    def _follow_merges(self, index: AnswerIndex) -> None:
+    def _follow_merges(self, index: CallResultIndex) -> None:
         """Relocate the results of deleted files to the merged files that replaced them."""
         listed = {entry.name for entry in list_files(self._store, self._key)}
         if not listed:
@@ -182,7 +182,7 @@ class AnswerReader:
             index.relocate(slots, self._read_indexes())
 
 
-def _join_ranges(index: AnswerIndex, slots: Iterable[int]) -> list[tuple[int, int]]:
+def _join_ranges(index: CallResultIndex, slots: Iterable[int]) -> list[tuple[int, int]]:
     """Coalesce adjacent rows of one file into ``(offset, length)`` ranges."""
     ranges: list[tuple[int, int]] = []
     offsets = index.offsets

@@ -10,23 +10,23 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from map_reduce.cache.call_results.file_format import (
-    describe_row,
+    build_index_row,
     encode_row,
-    identify_tokens,
     to_row,
+    token_set_id,
 )
 from map_reduce.cache.call_results.files import FileBuilder, choose_file_bytes_max, list_files
 from map_reduce.cache.call_results.legacy_journals import UndecodedJournal
 from map_reduce.cache.call_results.merging import FAN_IN, Merger
 from map_reduce.cache.store import CacheStore, EntryOwner
-from map_reduce.execution.calls.journal import JournalRow, make_answer_id
+from map_reduce.execution.calls.journal import JournalRow, make_result_id
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
-from map_reduce.messages.entry_names import AnswerFileName
+from map_reduce.messages.entry_names import ResultFileName
 
 log = logging.getLogger("map_reduce.cache.answers.writer")
 
 
-class AnswerWriter:
+class CallResultWriter:
     """Stores call results under a cache key.
 
     A full or unreachable cache is not an error. This class is thread-safe.
@@ -79,18 +79,18 @@ class AnswerWriter:
             log.debug("merged small files of answers")
 
     def _fill_files(self, tokens: ObjectTokens, rows: Iterable[JournalRow]) -> list[FileBuilder]:
-        token_set = identify_tokens(tokens)
+        token_set = token_set_id(tokens)
         bytes_max = choose_file_bytes_max(self._store)
         builders: list[FileBuilder] = []
         for row in rows:
             if row.has_failed:
                 continue
-            answer_id = row.answer_id or make_answer_id(os.urandom(16))
+            answer_id = row.answer_id or make_result_id(os.urandom(16))
             data = encode_row(to_row(row, answer_id, token_set))
             if not builders or builders[-1].size_bytes + len(data) > bytes_max:
                 builders.append(FileBuilder())
                 builders[-1].add_token_sets({token_set: tokens})
-            builders[-1].add(describe_row(row, answer_id, len(data)), data)
+            builders[-1].add(build_index_row(row, answer_id, len(data)), data)
         return builders
 
     def _put(self, builder: FileBuilder) -> bool:
@@ -100,7 +100,7 @@ class AnswerWriter:
             log.warning("answers of %s cannot be stored in the cache: %s", self._owner.label, error)
             return False
         now_us = time.time_ns() // 1000
-        name = AnswerFileName(now_us, len(builder), index_bytes, os.urandom(8).hex())
+        name = ResultFileName(now_us, len(builder), index_bytes, os.urandom(8).hex())
         is_stored = self._store.put(self._key, str(name), path, self._owner)
         if is_stored:
             self._has_stored = True

@@ -48,7 +48,7 @@ WORKER_VARIABLES = "MR_WORKER_VARIABLES"
 CONNECT_S_MAX = 5.0
 START_S_MAX = 120.0
 HANDOVER_S = 10.0
-END_S_MAX = 20.0
+EXIT_S_MAX = 20.0
 POLL_S = 0.05
 LOG_BYTES_MAX = 10 << 20
 
@@ -77,7 +77,7 @@ def read_certificates(folder: Path) -> dict[str, str]:
     return {path.name: path.read_text("ascii") for path in folder.glob("*.pem")}
 
 
-def find_closed(targets: Iterable[tuple[str, int]]) -> list[tuple[str, int, str]]:
+def find_closed_ports(targets: Iterable[tuple[str, int]]) -> list[tuple[str, int, str]]:
     """Return ``(address, port, reason)`` for each target that does not accept a connection."""
 
     def try_port(target: tuple[str, int]) -> tuple[str, int, str]:
@@ -154,7 +154,7 @@ def _list_processes() -> list[int]:
     return [int(name) for name in os.listdir("/proc") if name.isdigit()]
 
 
-def _end_earlier_agents(title: str) -> None:
+def _kill_earlier_agents(title: str) -> None:
     """Kill the agents of interrupted commands, which would undo this agent's work.
 
     An agent is identified by the process name that it sets.
@@ -224,7 +224,7 @@ class HostAgent:
         """
         if not Path("/proc/self/environ").exists():
             raise StepError("does not run Linux; start its node with map-reduce node")
-        _end_earlier_agents(f"{cluster_id} {name}")
+        _kill_earlier_agents(f"{cluster_id} {name}")
         connection = os.environ.get("SSH_CONNECTION", "").split()
         self._address = address or (connection[2] if len(connection) == 4 else "")
         if not self._address:
@@ -271,7 +271,7 @@ class HostAgent:
             self._listeners.append(listener)
 
     def try_ports(self, targets: list[tuple[str, int]]) -> list[tuple[str, int, str]]:
-        return find_closed(targets)
+        return find_closed_ports(targets)
 
     def install(self, release: str, files: dict[str, int]) -> bool:
         """Receive wheels and install them, and return whether the C extension works.
@@ -390,7 +390,7 @@ class HostAgent:
         if node := self._read_node("leaving.json"):
             handover_s = float(node["setup"]["environment"].get("MR_HANDOVER_S_MAX", HANDOVER_S))
             _send_signal(node["pid"], signal.SIGTERM)
-            _wait_until(lambda: not self._is_own(node["pid"]), 2 * handover_s + END_S_MAX)
+            _wait_until(lambda: not self._is_own(node["pid"]), 2 * handover_s + EXIT_S_MAX)
         self._kill_processes()
         (self._folder / "leaving.json").unlink(missing_ok=True)
 
@@ -421,7 +421,7 @@ class HostAgent:
                 _send_signal(pid, signal.SIGKILL)
             return not found
 
-        if not _wait_until(kill, END_S_MAX):
+        if not _wait_until(kill, EXIT_S_MAX):
             raise StepError("its node's processes did not exit; check its disks, or restart it")
 
 
@@ -429,7 +429,7 @@ def _reply(**fields: Any) -> None:
     print(f"\n{REPLY_MARK}{json.dumps(fields)}", flush=True)
 
 
-def answer_requests() -> None:
+def start_serving() -> None:
     """Serve requests until standard input is closed."""
     agent = HostAgent()
     for line in sys.stdin.buffer:
@@ -447,4 +447,4 @@ def answer_requests() -> None:
 
 
 if __name__ == "__main__":
-    answer_requests()
+    start_serving()

@@ -73,7 +73,7 @@ def take_down(
         else:
             fleet.for_each([name for name in fleet.usable if name in fleet.facts], stop)
             problems = []
-            _record_end(deployment, fleet, forget=delete_data or bool(names))
+            _record_shutdown(deployment, fleet, forget=delete_data or bool(names))
             if delete_data and not fleet.failures:
                 _delete_state()
         return [*fleet.describe_failures(), *problems]
@@ -114,7 +114,7 @@ def _remove_hosts(
     return []
 
 
-def _record_end(deployment: Deployment, fleet: Fleet, *, forget: bool) -> None:
+def _record_shutdown(deployment: Deployment, fleet: Fleet, *, forget: bool) -> None:
     """Save the deployment's state after a shutdown, and remove the cluster file.
 
     Hosts that failed stay in the deployment, so that the next ``down`` retries them.

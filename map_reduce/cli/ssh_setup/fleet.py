@@ -17,9 +17,9 @@ from map_reduce.cli.ssh_setup.ssh import HostUnreachableError, SshConnection
 from map_reduce.cli.ssh_setup.state import Deployment
 from map_reduce.util.ssh import make_printable
 
-HOSTS_AT_A_TIME = 64
+CONCURRENT_HOSTS_MAX = 64
 
-LOGINS_AT_A_TIME = 8
+CONCURRENT_LOGINS_MAX = 8
 """Maximum number of concurrent ssh logins. A jump host drops connections beyond ten."""
 
 
@@ -53,7 +53,7 @@ class Fleet:
 
     def connect(self) -> None:
         """Connect to all hosts, and collect their ``HostFacts``."""
-        self.for_each(self.usable, self._connect, LOGINS_AT_A_TIME)
+        self.for_each(self.usable, self._connect, CONCURRENT_LOGINS_MAX)
         self.running = {name for name, facts in self.facts.items() if facts.running}
         failed = [host for host in self._deployment.hosts if host.name in self.failures]
         listening = find_listening(self._deployment, failed, self.failures)
@@ -90,7 +90,10 @@ class Fleet:
         return self._connections[name].request(request, files, **arguments)
 
     def for_each(
-        self, names: Iterable[str], step: Callable[[str], None], at_a_time: int = HOSTS_AT_A_TIME
+        self,
+        names: Iterable[str],
+        step: Callable[[str], None],
+        at_a_time: int = CONCURRENT_HOSTS_MAX,
     ) -> None:
         """Run a step for several hosts concurrently. A HostError marks that host as failed."""
 

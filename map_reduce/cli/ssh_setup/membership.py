@@ -22,10 +22,10 @@ from map_reduce.util.user_folders import cluster_file_path
 
 POLL_S = 0.3
 
-TELL_INTERVAL_S = 5.0
+REPORT_INTERVAL_S = 5.0
 """Time after which a wait shows its reason, and minimum interval between further reasons."""
 
-RESTART_ADVICE = (
+RESTART_HINT = (
     "map-reduce ring shows more; to restart a node, run map-reduce down HOST and map-reduce up HOST"
 )
 """Hint for ring problems. It replaces the usual hint, which is for manually started nodes."""
@@ -50,7 +50,7 @@ def await_health(
     """
     addresses = [Address(host.address, deployment.port) for host in hosts]
     until_s = time.monotonic() + wait_s
-    report_at_s = time.monotonic() + TELL_INTERVAL_S
+    report_at_s = time.monotonic() + REPORT_INTERVAL_S
     reported = ""
     with contextlib.ExitStack() as stack:
         # All polls share one session, since opening it can require an ssh login.
@@ -72,7 +72,7 @@ def await_health(
             if not findings or time.monotonic() >= until_s:
                 return [*map(_describe, findings)]
             if time.monotonic() >= report_at_s and findings[0].description != reported:
-                report_at_s = time.monotonic() + TELL_INTERVAL_S
+                report_at_s = time.monotonic() + REPORT_INTERVAL_S
                 reported = findings[0].description
                 show(f"still waiting: {reported}")
             time.sleep(POLL_S)
@@ -87,7 +87,7 @@ def _open_session(deployment: Deployment, hosts: Sequence[SshHost]) -> Session:
 
 
 def _describe(finding: Finding) -> str:
-    advice = RESTART_ADVICE if finding.word in ("ring", "nodes") else finding.advice
+    advice = RESTART_HINT if finding.word in ("ring", "nodes") else finding.advice
     return "; ".join(filter(None, (finding.description, advice)))
 
 

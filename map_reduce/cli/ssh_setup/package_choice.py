@@ -30,19 +30,19 @@ from map_reduce.cli.ssh_setup.requirements import (
 )
 from map_reduce.errors import ConfigError
 
-INSTALL_ADVICE = "run pip install '.[certs]' in the clone of map-reduce"
+INSTALL_HINT = "run pip install '.[certs]' in the clone of map-reduce"
 
 try:
     from packaging.requirements import InvalidRequirement, Requirement
 except ImportError as error:
-    raise ConfigError(f"map-reduce up needs the package packaging; {INSTALL_ADVICE}") from error
+    raise ConfigError(f"map-reduce up needs the package packaging; {INSTALL_HINT}") from error
 
 NODE_EXTRAS = ("parquet", "excel", "zstd", "lz4", "s3", "gs", "http", "hdfs", "metrics", "joblib")
 """The extras that nodes use. All others are for clients, other engines or development."""
 
-PIPS_MAX = 4
+CONCURRENT_PIPS_MAX = 4
 
-PackageNeed = tuple[str, Requirement]
+PackageRequirement = tuple[str, Requirement]
 """A package's name, paired with one of the package's requirements."""
 
 
@@ -50,14 +50,12 @@ def find_dependencies(platform: HostPlatform) -> dict[str, Distribution]:
     """Return this library's installed dependencies, excluding those of its extras."""
     installed = installed_packages()
     found = {}
-    for _, requirement in _trace_needs("", installed, platform.markers()):
+    for _, requirement in _transitive_requirements("", installed, platform.markers()):
         if (name := normalize_name(requirement.name)) in installed:
             found[name] = installed[name]
         elif not requirement.marker:
             # Only unconditional requirements must be installed. The others are for other systems.
-            raise ConfigError(
-                f"{name} is not installed here, so it cannot be sent; {INSTALL_ADVICE}"
-            )
+            raise ConfigError(f"{name} is not installed here, so it cannot be sent; {INSTALL_HINT}")
     return found
 
 
@@ -98,15 +96,17 @@ class PackageChoice:
         """Select each extra that is installed here, with either all of its packages or none."""
         sent = []
         for extra in NODE_EXTRAS:
-            here = _name_needed(_trace_needs(extra, self._installed, {}))
+            here = _required_names(_transitive_requirements(extra, self._installed, {}))
             if not here or not here <= self._installed.keys():
                 continue
-            needs = [*_trace_needs(extra, self._installed | self._fetched, self._markers)]
+            needs = [
+                *_transitive_requirements(extra, self._installed | self._fetched, self._markers)
+            ]
             obstacles = [*self._find_conflicts(needs)]
             if not obstacles:
                 wheels, obstacles = self._fetch_missing(needs, f"extra-{extra}")
             if not obstacles:
-                names = _name_needed(needs) & self._installed.keys()
+                names = _required_names(needs) & self._installed.keys()
                 sources, obstacles = self._find_sources(names - self._required)
             if obstacles:
                 self.notes.append(f"the extra {extra} is not sent: {obstacles[0]}")
@@ -121,12 +121,15 @@ class PackageChoice:
         names = self._installed.keys() - self._required
         obstacles = []
         for name in sorted(names):
-            needs = [(name, need) for need in _read_needs(self._installed[name], "", self._markers)]
+            needs = [
+                (name, need)
+                for need in _direct_requirements(self._installed[name], "", self._markers)
+            ]
             if conflict := next(self._find_conflicts(needs), ""):
                 names.remove(name)
                 obstacles.append(conflict)
             else:
-                here = [*_read_needs(self._installed[name], "", {})]
+                here = [*_direct_requirements(self._installed[name], "", {})]
                 wheels, errors = self._fetch_missing([n for n in needs if n[1] not in here], name)
                 self.chosen |= wheels
                 self.notes += errors
@@ -140,7 +143,7 @@ class PackageChoice:
             f"the nodes get {count} of the {len(self._installed)} packages on this machine"
         )
 
-    def _find_conflicts(self, needs: Iterable[PackageNeed]) -> Iterator[str]:
+    def _find_conflicts(self, needs: Iterable[PackageRequirement]) -> Iterator[str]:
         """Yield a message for each requirement that conflicts with the requirements file."""
         for owner, need in needs:
             if (other := self._fetched.get(name := normalize_name(need.name))) is None:
@@ -156,7 +159,7 @@ class PackageChoice:
                 )
 
     def _fetch_missing(
-        self, needs: Iterable[PackageNeed], title: str
+        self, needs: Iterable[PackageRequirement], title: str
     ) -> tuple[dict[str, Path], list[str]]:
         """Download wheels for requirements that apply only on the hosts.
 
@@ -172,7 +175,7 @@ class PackageChoice:
             found = fetch_wheels(self._platform, wanted, None, self._downloads / "needs" / title)
         except HostError:
             owners = sorted({owner for owner, _ in missing})
-            names = sorted(_name_needed(missing))
+            names = sorted(_required_names(missing))
             return {}, [
                 f"{', '.join(owners)} needs {', '.join(names)} on the hosts only, and pip cannot "
                 "download that; check the package index, or add a wheel to --requirements"
@@ -182,14 +185,14 @@ class PackageChoice:
             *self._find_conflicts(
                 (name, need)
                 for name, wheel in wheels.items()
-                for need in _read_needs(_open_wheel(wheel), "", self._markers)
+                for need in _direct_requirements(_open_wheel(wheel), "", self._markers)
             )
         ]
         return ({}, conflicts) if conflicts else (wheels, [])
 
     def _find_sources(self, names: set[str]) -> tuple[dict[str, Distribution | Path], list[str]]:
         """Return a source for each available package, and a reason for each unavailable one."""
-        with ThreadPoolExecutor(PIPS_MAX) as pool:
+        with ThreadPoolExecutor(CONCURRENT_PIPS_MAX) as pool:
             found = dict(
                 zip(sorted(names), pool.map(self._find_source, sorted(names)), strict=True)
             )
@@ -217,7 +220,7 @@ class PackageChoice:
             return f"{title} {kind}, and {error}"
 
 
-def _read_needs(
+def _direct_requirements(
     package: Distribution, extra: str, markers: Mapping[str, str]
 ) -> Iterator[Requirement]:
     """Yield the requirements that an extra adds, or the base requirements if ``extra`` is ""."""
@@ -232,21 +235,21 @@ def _read_needs(
                 yield need
 
 
-def _trace_needs(
+def _transitive_requirements(
     extra: str, packages: Mapping[str, Distribution], markers: Mapping[str, str]
-) -> Iterator[PackageNeed]:
+) -> Iterator[PackageRequirement]:
     """Yield the direct and transitive requirements of one of this library's extras."""
     packages = {**packages, OWN_NAME: importlib.metadata.distribution(OWN_NAME)}
     parts = [(OWN_NAME, extra)]
     # This is a breadth-first search: the loop appends to the list that it iterates over.
     for owner, part in parts:
-        for need in _read_needs(packages[owner], part, markers):
+        for need in _direct_requirements(packages[owner], part, markers):
             yield owner, need
             if (name := normalize_name(need.name)) in packages:
                 parts += sorted({(name, other) for other in ("", *need.extras)} - {*parts})
 
 
-def _name_needed(needs: Iterable[PackageNeed]) -> set[str]:
+def _required_names(needs: Iterable[PackageRequirement]) -> set[str]:
     return {normalize_name(need.name) for _, need in needs}
 
 

@@ -118,7 +118,7 @@ def plan_host(facts: HostFacts, setup: NodeSetup, certificates: str) -> HostPlan
     )
 
 
-def lack_of_room(facts: HostFacts, installed_bytes: int) -> str:
+def describe_disk_shortage(facts: HostFacts, installed_bytes: int) -> str:
     """Return an error message if a host has too little disk space for the installation, or ""."""
     # Double the size to allow for the wheels and for Python's bytecode files.
     needed = 2 * installed_bytes + SPARE_BYTES
@@ -260,7 +260,7 @@ def choose_replaced(lost: Iterable[str], named: Collection[str], added: int) -> 
     return [name for name in lost if name not in named][:added]
 
 
-def describe_halt(upgraded: Sequence[str], waiting: Sequence[str]) -> str:
+def describe_aborted_upgrade(upgraded: Sequence[str], waiting: Sequence[str]) -> str:
     """Return the message for an aborted upgrade, which lists the hosts whose nodes are running."""
     groups = {"upgraded": upgraded, "running as before": waiting}
     states = "; ".join(f"{title}: {', '.join(names)}" for title, names in groups.items() if names)

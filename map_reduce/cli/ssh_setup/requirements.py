@@ -36,7 +36,7 @@ _LOCAL_PACKAGE = re.compile(
     r"^[ \t]*(?:(?:-e|--editable)[ =]*)?(?:[./]|\w[\w.-]*(?:/|\.whl\b|\.tar\.gz\b)|file:)|@ *file:",
     re.MULTILINE,
 )
-_PROJECT_AT_ADDRESS = re.compile(r"^(?:(?:-e|--editable)[ =]*)?(?:\w[^@]*@ *)?\w[\w+]*://")
+_PROJECT_AT_URL = re.compile(r"^(?:(?:-e|--editable)[ =]*)?(?:\w[^@]*@ *)?\w[\w+]*://")
 _INDEX_OPTION = re.compile(r"-[if]|--(?:(?:extra-)?index-url|find-links|no-index|trusted-host)")
 _CONFLICTING_PIN = re.compile(r"\(constraint\) (\S+)")
 
@@ -140,7 +140,7 @@ def fetch_one_wheel(platform: HostPlatform, name: str, version: str, downloads: 
                     f"pip found no wheel of it for {platform.machine}; check the package index, or "
                     "add another version to --requirements"
                 ) from error
-            _keep_only(wheels, kept)
+            _replace_cached_wheels(wheels, kept)
     return next(kept.glob("*.whl"))
 
 
@@ -169,7 +169,7 @@ def fetch_wheels(
             wheels = _resolve(platform, arguments, installed, Path(scratch), start)
             if not is_like_this_machine(platform):
                 _build_projects(platform, text, wheels, start)
-            _keep_only(wheels, kept)
+            _replace_cached_wheels(wheels, kept)
     found = {normalize_name(path.name.partition("-")[0]): path for path in kept.glob("*.whl")}
     found.pop(OWN_NAME, None)
     return found
@@ -179,7 +179,7 @@ def _name_platform(platform: HostPlatform) -> str:
     return "-".join(map(str, (*platform[:2], *platform.glibc)))
 
 
-def _keep_only(wheels: Path, kept: Path) -> None:
+def _replace_cached_wheels(wheels: Path, kept: Path) -> None:
     for older in kept.parent.iterdir():
         shutil.rmtree(older)
     os.replace(wheels, kept)
@@ -231,7 +231,7 @@ def _build_projects(platform: HostPlatform, text: str, wheels: Path, start: Path
     projects = [
         line
         for line in lines
-        if (_LOCAL_PACKAGE.search(line) or _PROJECT_AT_ADDRESS.match(line)) and ".whl" not in line
+        if (_LOCAL_PACKAGE.search(line) or _PROJECT_AT_URL.match(line)) and ".whl" not in line
     ]
     if not projects:
         return

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Collection, Sequence
 
-from map_reduce.cli.ssh_setup.agent import CONNECT_S_MAX, find_closed
+from map_reduce.cli.ssh_setup.agent import CONNECT_S_MAX, find_closed_ports
 from map_reduce.cli.ssh_setup.hosts import SshHost
 from map_reduce.cli.ssh_setup.state import Deployment
 from map_reduce.errors import NoNodeError
@@ -36,7 +36,9 @@ def find_listening(
         if master is not None:
             addresses = {host: Address(host.address, deployment.port) for host in hosts}
             return [host for host in hosts if master.accepts(addresses[host], CONNECT_S_MAX)]
-    closed = {address for address, *_ in find_closed((h.address, deployment.port) for h in hosts)}
+    closed = {
+        address for address, *_ in find_closed_ports((h.address, deployment.port) for h in hosts)
+    }
     return [host for host in hosts if host.address not in closed]
 
 

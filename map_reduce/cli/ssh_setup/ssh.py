@@ -26,11 +26,11 @@ from map_reduce.cli.ssh_setup.hosts import HostError, SshHost
 from map_reduce.cli.ssh_setup.state import Deployment
 from map_reduce.errors import ConfigError
 from map_reduce.util.ssh import (
-    RAISE_TIMEOUT,
-    begin_ssh_command,
-    explain_refusal,
+    CONNECT_TIMEOUT_HINT,
+    explain_login_failure,
     explain_timeout,
     find_cause,
+    ssh_command_prefix,
 )
 from map_reduce.util.ssh_config import HostConfig
 
@@ -102,7 +102,7 @@ def ssh_command(
     command = shlex.join(["/bin/sh", "-c", script, "sh", *pythons])
     options = (*OPTIONS, f"ConnectTimeout={timeout_s}")
     return [
-        *begin_ssh_command(deployment.ssh, deployment.ssh_config, options),
+        *ssh_command_prefix(deployment.ssh, deployment.ssh_config, options),
         *("-T", "--", host.name),
         _prepend_init(command) if host.init else command,
     ]
@@ -154,7 +154,7 @@ def explain_exit(deployment: Deployment, host: SshHost, status: int, output: str
         if host.init:
             hint += ", and that the Bash profile does not exit in a login shell without a terminal"
         return HostError(f"its command exited ({cause}); {hint}")
-    if refusal := explain_refusal(name, output, cause):
+    if refusal := explain_login_failure(name, output, cause):
         return HostError(refusal)
     hint = f"check that the host is on, and that ssh {name} works"
     if os.path.isfile(name):
@@ -231,7 +231,7 @@ class SshConnection:
         finally:
             timer.cancel()
         if reply is None:
-            raise self._explain_end(limit_s)
+            raise self._explain_disconnect(limit_s)
         if "error" in reply:
             raise HostError(reply["error"])
         return reply["result"]
@@ -248,25 +248,25 @@ class SshConnection:
                 shutil.copyfileobj(file, self._input)
         self._input.flush()
 
-    def _explain_end(self, limit_s: float) -> HostError:
+    def _explain_disconnect(self, limit_s: float) -> HostError:
         # Make later requests fail immediately too.
         self._replies.put(None)
-        if (status := self._await_end()) < 0:
+        if (status := self._wait_for_exit()) < 0:
             hint = ", and that its --init line finishes" if self._host.init else ""
             return self._explain_delay(f"no answer within {limit_s:g} s", hint)
         self._errors.seek(0)
         output = (self._errors.read() or self._last_output).decode(errors="replace")
         if status == SSH_FAILED_STATUS and (cause := explain_timeout(output, self._timeout_s)):
-            return self._explain_delay(cause, f"; {RAISE_TIMEOUT}")
+            return self._explain_delay(cause, f"; {CONNECT_TIMEOUT_HINT}")
         return explain_exit(self._deployment, self._host, status, output)
 
     def _explain_delay(self, cause: str, hint: str) -> HostError:
         return HostUnreachableError(
             f"cannot be reached ({cause}); check that the host is on, and that ssh "
-            f"{self._host.name} works{hint}{self._config.advise_on_masters()}"
+            f"{self._host.name} works{hint}{self._config.stale_master_hint()}"
         )
 
-    def _await_end(self) -> int:
+    def _wait_for_exit(self) -> int:
         try:
             return self._process.wait(CLOSE_S_MAX)
         except subprocess.TimeoutExpired:
@@ -276,7 +276,7 @@ class SshConnection:
     def close(self) -> None:
         """Close the connection, which terminates the agent. The node keeps running."""
         self._process.terminate()
-        self._await_end()
+        self._wait_for_exit()
         with contextlib.suppress(BrokenPipeError):
             self._input.close()
         self._errors.close()

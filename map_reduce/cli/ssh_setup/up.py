@@ -11,7 +11,7 @@ import msgspec
 
 from map_reduce._version import describe_this_build
 from map_reduce.cli.ssh_setup import planning
-from map_reduce.cli.ssh_setup.agent import digest_files, find_closed, read_certificates
+from map_reduce.cli.ssh_setup.agent import digest_files, find_closed_ports, read_certificates
 from map_reduce.cli.ssh_setup.certificates import issue_certificates
 from map_reduce.cli.ssh_setup.fleet import Fleet
 from map_reduce.cli.ssh_setup.hosts import HostError, SshHost, merge_hosts
@@ -67,7 +67,7 @@ class Rollout:
         fleet = self._fleet
         known = {host.name for host in self._deployment.hosts}
         fleet.connect()
-        if self._leave_out_taken_hosts() and not fleet.running:
+        if self._exclude_occupied_hosts() and not fleet.running:
             # The user is unlikely to want a second cluster next to the existing one.
             return ["nothing was changed"]
         self._check_addresses()
@@ -82,9 +82,9 @@ class Rollout:
         self._show("waiting until the ring is healthy")
         if problems := self._restart_outdated():
             return problems
-        if problems := self._await_health(complete=self._is_whole):
+        if problems := self._await_health(complete=self._all_nodes_running):
             return problems
-        if self._is_whole:
+        if self._all_nodes_running:
             # The ring might still expect hosts that were replaced or removed.
             accept_nodes(self._deployment, self._running_hosts())
         count = len(fleet.running)
@@ -94,7 +94,7 @@ class Rollout:
         )
         return []
 
-    def _leave_out_taken_hosts(self) -> bool:
+    def _exclude_occupied_hosts(self) -> bool:
         """Exclude the hosts whose port another cluster uses, and return whether there are any."""
         fleet = self._fleet
         errors = dict[str, HostError]()
@@ -128,7 +128,9 @@ class Rollout:
         def try_from_here(name: str) -> None:
             if name not in fleet.running:
                 fleet.request(name, "listen", ports=ports)
-            closed_here[name] = find_closed((fleet.hosts[name].address, port) for port in ports)
+            closed_here[name] = find_closed_ports(
+                (fleet.hosts[name].address, port) for port in ports
+            )
 
         def try_from_host(name: str) -> None:
             others = {
@@ -145,9 +147,9 @@ class Rollout:
         fleet.for_each(listening, try_from_host)
         for name, text in planning.blame_closed_ports(sorted(closed), fleet.running).items():
             fleet.fail(name, HostError(text))
-        self._choose_way({name: closed_here[name] for name in fleet.usable})
+        self._choose_route({name: closed_here[name] for name in fleet.usable})
 
-    def _choose_way(self, closed: dict[str, list[tuple[str, int, str]]]) -> None:
+    def _choose_route(self, closed: dict[str, list[tuple[str, int, str]]]) -> None:
         """If ports are closed to this machine, use an ssh tunnel, or else exclude their hosts."""
         fleet = self._fleet
         ports = self._deployment.ports
@@ -222,7 +224,7 @@ class Rollout:
         plan = planning.plan_host(facts, setup, digest_files(certificates))
         self._plans[name] = plan
         if plan.install:
-            if problem := planning.lack_of_room(facts, release.installed_bytes):
+            if problem := planning.describe_disk_shortage(facts, release.installed_bytes):
                 raise HostError(problem)
             fleet.say(name, f"installing map-reduce {describe_this_build()}")
             wheels = self._wheels[facts.platform]
@@ -296,7 +298,7 @@ class Rollout:
                 fleet.for_each([name], self._restart)
             if problems or name in fleet.failures:
                 waiting = [name for name in outdated[done:] if name in fleet.running]
-                return [*problems, planning.describe_halt(outdated[:done], waiting)]
+                return [*problems, planning.describe_aborted_upgrade(outdated[:done], waiting)]
         return []
 
     def _restart(self, name: str) -> None:
@@ -322,12 +324,12 @@ class Rollout:
         return [self._fleet.hosts[name] for name in names]
 
     @property
-    def _is_whole(self) -> bool:
+    def _all_nodes_running(self) -> bool:
         return len(self._fleet.running) == len(self._deployment.hosts)
 
     def _await_health(self, *, complete: bool) -> list[str]:
         hosts = self._running_hosts()
-        accept = self._is_whole
+        accept = self._all_nodes_running
         return await_health(
             self._deployment, hosts, self._wait_s, self._show, complete=complete, accept=accept
         )

@@ -123,11 +123,11 @@ def _list_package(name: str, package: Distribution) -> Contents:
             files[relative] = path
         elif relative not in made_on_host:
             is_script = relative[:4] == "bin/"
-            files[f"{name}.data/data/{relative}"] = _detach(path) if is_script else path
+            files[f"{name}.data/data/{relative}"] = _reset_shebang(path) if is_script else path
     return files
 
 
-def _detach(program: Path) -> Path | bytes:
+def _reset_shebang(program: Path) -> Path | bytes:
     """Return a script with its Python shebang reset to ``#!python``, as it was in its wheel."""
     with open(program, "rb") as file:
         first = file.readline(4096)

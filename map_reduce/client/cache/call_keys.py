@@ -13,7 +13,11 @@ from typing import Any, NamedTuple
 
 from map_reduce._version import PYTHON
 from map_reduce.cache.store import CacheStore, EntryOwner
-from map_reduce.client.cache.code_warnings import CachedCode, list_changed_parts, warn_of_new_start
+from map_reduce.client.cache.code_warnings import (
+    CachedCode,
+    list_changed_parts,
+    warn_of_starting_over,
+)
 from map_reduce.client.cache.feeds import ENTRY_FORMAT, CachedFeed
 from map_reduce.client.cache.last_run import FeedRun, load_last_run, load_note, save_note, save_run
 from map_reduce.client.cache.lookup import CacheLookup
@@ -35,13 +39,18 @@ STEP_NUMBERS = 64
 
 _VERSION_PART = "the version"
 
-_PARTS_BESIDE_VERSION = ("the version of Python", "the file ", "the folder ", "the declared values")
+_PARTS_NOT_COVERED_BY_VERSION = (
+    "the version of Python",
+    "the file ",
+    "the folder ",
+    "the declared values",
+)
 """Prefixes of the fingerprint parts that affect the key even if the step has a version.
 
 A change in one of these parts does not lead to a ``take_over`` offer.
 """
 
-_NOTED_HERE: set[str] = set()
+_KEYS_RUN_IN_PROCESS: set[str] = set()
 """The cache keys of the managed calls that this process has run."""
 
 LOOP_STAGE = 2
@@ -87,7 +96,7 @@ class CachedCalls(NamedTuple):
         """Warn if these calls have no cached results, but the last run's are still cached.
 
         This warns even about a code edit, because programs can turn the warning into an error to
-        avoid paying for the calls again. Call this before :meth:`note_run`.
+        avoid paying for the calls again. Call this before :meth:`record_run`.
         """
         last = load_last_run(store, job_name, self.feed)
         # A job's name changes with its action and its input length, so fall back to the function's
@@ -99,9 +108,11 @@ class CachedCalls(NamedTuple):
         last_keys = last.keys or [self._derive_key(last)]
         before = last.parts
         now = FeedRun.of(self.feed).parts
-        is_sweep = not _NOTED_HERE.isdisjoint(last_keys)
-        if (changed := _list_surprises(before, now, is_sweep=is_sweep)) and store.find(last_keys):
-            warn_of_new_start(job_name, before, now, changed)
+        is_sweep = not _KEYS_RUN_IN_PROCESS.isdisjoint(last_keys)
+        if (changed := _list_unexpected_changes(before, now, is_sweep=is_sweep)) and store.find(
+            last_keys
+        ):
+            warn_of_starting_over(job_name, before, now, changed)
 
     def _derive_key(self, last: FeedRun) -> str:
         """Reconstruct the last run's key, assuming that the declared dependencies were the same."""
@@ -122,16 +133,16 @@ class CachedCalls(NamedTuple):
             has_moved = last.parts.get(FOLDER_PART) != parts.get(FOLDER_PART)
             yield Namesake(digest, [key], {FOLDER_PART: b""} if has_moved else {})
 
-    def note_run(self, store: CacheStore, job_name: str, job_id: str) -> None:
+    def record_run(self, store: CacheStore, job_name: str, job_id: str) -> None:
         """Record the function's fingerprint, so that the next run can report what has changed."""
         owner = EntryOwner(job_id, job_name)
-        _NOTED_HERE.add(self.key)
+        _KEYS_RUN_IN_PROCESS.add(self.key)
         run = FeedRun.of(self.feed, [self.key])
         save_run(store, owner, self.feed, run)
         if self.function_name:
             save_note(store, owner, self._function_key, LAST_RUN_NOTE, run)
 
-    def note_columns(self, store: CacheStore, owner: EntryOwner, columns: Iterable[Any]) -> None:
+    def record_columns(self, store: CacheStore, owner: EntryOwner, columns: Iterable[Any]) -> None:
         """Record the columns of the rows that the function receives.
 
         Warns if the function has cached results, but has never been called with these columns.
@@ -152,7 +163,7 @@ class CachedCalls(NamedTuple):
         save_note(store, owner, key, LAST_RUN_NOTE, [*earlier, names])
 
 
-def _list_surprises(
+def _list_unexpected_changes(
     before: Mapping[str, bytes], now: Mapping[str, bytes], *, is_sweep: bool
 ) -> list[str]:
     """Return the changed fingerprint parts that the user should be warned about.
@@ -166,7 +177,7 @@ def _list_surprises(
     if _VERSION_PART in changed or any(UNKNOWN_PART in name for name in changed):
         return []
     if _VERSION_PART in now:
-        return [name for name in changed if name.startswith(_PARTS_BESIDE_VERSION)]
+        return [name for name in changed if name.startswith(_PARTS_NOT_COVERED_BY_VERSION)]
     is_other_callable = any(name.startswith(ROLE_PART) for name in changed)
     is_other_function = is_other_callable and before.keys() != now.keys()
     return [] if is_other_function or (is_other_callable and is_sweep) else changed

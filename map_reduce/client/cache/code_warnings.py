@@ -74,7 +74,7 @@ def list_changed_parts(before: Mapping[str, bytes], now: Mapping[str, bytes]) ->
     return [name for name in {**now, **before} if before.get(name) != now.get(name)]
 
 
-def warn_of_new_start(
+def warn_of_starting_over(
     job_name: str,
     before: Mapping[str, bytes],
     now: Mapping[str, bytes],

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from map_reduce import reducers
-from map_reduce.execution.functions import adds_up, assemble_functions, has_optional_combiner
+from map_reduce.execution.functions import assemble_functions, has_optional_combiner, sums_values
 from map_reduce.execution.map.counting import CountingMap
 from map_reduce.fingerprints import Fingerprint, fingerprint_code
 from map_reduce.job import Cache
-from map_reduce.messages.entry_names import ADDED_UP
+from map_reduce.messages.entry_names import SUMMED
 from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.shipping.functions import recognise_sum
 
@@ -46,7 +46,7 @@ def describe_combining(
         JobFunctions(None, recognise_sum(reduce), recognise_sum(combine), sort_values=sort_values)
     )
     counts = isinstance(functions.map, CountingMap)
-    sums = (ADDED_UP,) if adds_up(functions) and not counts else ()
+    sums = (SUMMED,) if sums_values(functions) and not counts else ()
     if functions.combine is None:
         return Combining(("", *sums))
     is_builtin = has_optional_combiner(functions)

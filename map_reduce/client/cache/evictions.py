@@ -19,7 +19,7 @@ class EvictionWatch:
 
     def __init__(self, store: CacheStore) -> None:
         self._store = store
-        self._count = store.count_answer_evictions()
+        self._count = store.count_result_evictions()
         self._checked_at_s = -math.inf
         self._has_warned = False
         self._full_disks: list[str] = []
@@ -39,7 +39,7 @@ class EvictionWatch:
         # Compare with the previous check, because the counter resets when the cache is cleared or
         # the entire ring restarts.
         before = self._count
-        self._count = self._store.count_answer_evictions()
+        self._count = self._store.count_result_evictions()
         if self._count > before:
             self._has_warned = True
             warn(

@@ -12,7 +12,7 @@ from map_reduce.client.cache.combiners import describe_combining
 from map_reduce.client.cache.feeds import CachedFeed, with_part
 from map_reduce.client.cache.lookup import CacheLookup, CacheUse
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
-from map_reduce.client.inputs.seeding import describe_job_places
+from map_reduce.client.inputs.seeding import describe_job_seed_paths
 from map_reduce.client.inputs.splitter import InputSplitter, SplitInput
 from map_reduce.client.inputs.stable.contents import format_for_keys
 from map_reduce.fingerprints import fingerprint_code
@@ -62,7 +62,7 @@ def _with_seed(
     feed: CachedFeed, job: Job, sources: Sequence[object], ends: Sequence[int]
 ) -> CachedFeed:
     """Return a feed whose keys also depend on the seed, and on the input of each split."""
-    inputs = describe_job_places(sources)
+    inputs = describe_job_seed_paths(sources)
     numbers = (bisect_right(ends, index) for index in range(len(feed.contents)))
     contents = [
         content and content.depending_on(number, inputs[number])

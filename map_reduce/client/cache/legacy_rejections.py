@@ -19,18 +19,18 @@ _MESSAGES = (b"Correct the address, or its storage_options", b"is archived, for 
 _EMPTY_ENTRY_BYTES_MAX = 4096
 
 
-def has_refusal(data: bytes) -> bool:
+def has_rejection(data: bytes) -> bool:
     """Return whether the data contains a bad record for a request that a remote store rejected."""
     return any(message in data for message in _MESSAGES)
 
 
-def without_refusals(ranges: Sequence[CachedRange], store: CacheStore) -> tuple[CachedRange, ...]:
+def without_rejections(ranges: Sequence[CachedRange], store: CacheStore) -> tuple[CachedRange, ...]:
     """Return a split's cached ranges, without any that a rejected request has made invalid."""
     trusted = []
     for cached in ranges:
         name = OutputName.parse(cached.entry.name)
         assert name is not None
-        if name.has_skipped and has_refusal(store.read(cached.entry) or b""):
+        if name.has_skipped and has_rejection(store.read(cached.entry) or b""):
             # Discard all ranges, because the split's later records have wrong numbers too.
             return ()
         if cached.first and cached.entry.size_bytes <= _EMPTY_ENTRY_BYTES_MAX:

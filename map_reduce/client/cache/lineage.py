@@ -75,7 +75,7 @@ class Lineage:
                 number,
                 key,
                 os.urandom(16).hex() if stored is None else stored.edition,
-                self._place(number),
+                self._skip_signature(number),
                 self._keeps_output(number),
                 tuple(stamp for content in contents for stamp in content.stamps),
                 stored,
@@ -166,7 +166,7 @@ class Lineage:
             key = derive_key(key)
         return key
 
-    def _place(self, number: int) -> str:
+    def _skip_signature(self, number: int) -> str:
         """Return a digest of the skip rule and step numbers that a stage's bad records depend on.
 
         An absolute limit on skipped records is not included, since the master also counts reused
@@ -178,15 +178,17 @@ class Lineage:
         key = derive_key(rule, stage.output.label.number, *numbers)
         # An open boundary alone is not enough for the suffix: by default, the stage may have reused
         # entries that are missing good items.
-        boundary = plan.find_border(stage.operations)
+        boundary = plan.find_skip_boundary(stage.operations)
         is_complete = boundary is not None and boundary.is_requested and boundary.rule == "open"
         return key + _COMPLETE if is_complete else key
 
     def _accepts_skips(self, number: int, stored: StoredStage) -> bool:
         """Return whether this run would skip the same bad records as the cached stage did."""
-        if stored.place.removesuffix(_COMPLETE) != self._place(number).removesuffix(_COMPLETE):
+        if stored.place.removesuffix(_COMPLETE) != self._skip_signature(number).removesuffix(
+            _COMPLETE
+        ):
             return False
-        boundary = plan.find_border(self._planned[number].operations)
+        boundary = plan.find_skip_boundary(self._planned[number].operations)
         return boundary is None or boundary.can_reuse(
             has_all_good_items=stored.place.endswith(_COMPLETE),
             has_separated_items=stored.tally.separated > 0,

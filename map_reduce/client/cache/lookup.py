@@ -12,7 +12,7 @@ from map_reduce.client.cache.code_warnings import (
     list_changed_parts,
     sample_keys,
     warn_of_code,
-    warn_of_new_start,
+    warn_of_starting_over,
 )
 from map_reduce.client.cache.feeds import (
     CachedFeed,
@@ -22,8 +22,8 @@ from map_reduce.client.cache.feeds import (
     measure_ranges,
 )
 from map_reduce.client.cache.last_run import FeedRun, load_last_run, save_run
-from map_reduce.client.cache.legacy_rejections import without_refusals
-from map_reduce.client.cache.renamed_functions import Namesakes
+from map_reduce.client.cache.legacy_rejections import without_rejections
+from map_reduce.client.cache.renamed_functions import NameResolver
 from map_reduce.client.cache.summary import FeedHistory, summarize_reuse
 from map_reduce.fingerprints.process import VARIABLE_PART
 from map_reduce.job import Options
@@ -118,7 +118,7 @@ class CacheLookup:
         store = session.cache
         self.is_inline = session.inline is not None
         self.cache = options.caching
-        self.names = Namesakes(store, options.caching)
+        self.names = NameResolver(store, options.caching)
         self.store = store
         self.job_name = job_name
         self._skips = options.skip is not None
@@ -126,14 +126,14 @@ class CacheLookup:
     def look_up(self, feeds: Sequence[CachedFeed]) -> CacheUse:
         return CacheUse(tuple(map(self._look_up_feed, feeds)))
 
-    def note_run(self, use: CacheUse, job_id: str, others: Iterable[CachedCode] = ()) -> None:
+    def record_run(self, use: CacheUse, job_id: str, others: Iterable[CachedCode] = ()) -> None:
         """Record the feeds, so that the next run can report what has changed.
 
         This also emits any warnings about the code of the feeds and of ``others``.
         """
         owner = EntryOwner(job_id, self.job_name)
         codes = [*(code for found in use.feeds for code in found.list_code()), *others]
-        self.names.note_run(owner, codes)
+        self.names.record_run(owner, codes)
         warn_of_code(self.store, owner, codes)
         for found in use.feeds:
             if found.run != found.last_run:
@@ -154,7 +154,7 @@ class CacheLookup:
         is_unnoticed = changed and all(name.startswith(VARIABLE_PART) for name in changed)
         if is_unnoticed and self.store.find(last.keys):
             hint = 'To keep results across such changes, pass Options(cache=Cache(version="1"))'
-            warn_of_new_start(self.job_name, last.parts, run.parts, changed, hint)
+            warn_of_starting_over(self.job_name, last.parts, run.parts, changed, hint)
 
     def _look_up_feed(self, feed: CachedFeed) -> FoundFeed:
         keys = feed.list_keys()
@@ -181,7 +181,7 @@ class CacheLookup:
             # All keys after the first come from earlier releases, whose entries can contain
             # rejected requests.
             for key in own_keys[1:] if content.files else ():
-                usable[key] = without_refusals(usable[key], self.store)
+                usable[key] = without_rejections(usable[key], self.store)
             key, ranges = max(usable.items(), key=lambda pair: measure_ranges(pair[1]))
             own = entries.get(key, ())
             splits.append(CachedSplit(key, content.place, ranges, content.stamps))

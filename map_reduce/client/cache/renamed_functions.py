@@ -84,7 +84,7 @@ class _Choice(NamedTuple):
     others: Sequence[Namesake] = ()
 
 
-class Namesakes:
+class NameResolver:
     """Chooses the digest that each versioned function's name uses in one run."""
 
     def __init__(self, store: CacheStore, cache: Cache) -> None:
@@ -123,7 +123,7 @@ class Namesakes:
                 warn(texts[-1], subject=f"earlier results for {choice.name.digest.hex()}")
         return texts
 
-    def note_run(self, owner: EntryOwner, codes: Iterable[CachedCode]) -> None:
+    def record_run(self, owner: EntryOwner, codes: Iterable[CachedCode]) -> None:
         """Store a member for each name in this run's code, and warn about results to take over."""
         for name, keys in _list_names(codes):
             if (choice := self._choices.get(name.exact)) is None:
@@ -156,7 +156,7 @@ class Namesakes:
             return [*filter(self._has_results, listed)]
 
         for other in list_others() if self._accepted else ():
-            if _make_code(name, other) in self._accepted:
+            if _derive_take_over_code(name, other) in self._accepted:
                 return _Choice(name, other.digest, True, own)
         if own is not None and own.is_taken_over:
             return _Choice(name, own.digest, True, own)
@@ -187,7 +187,7 @@ def _family_key(name: Name) -> str:
     return derive_key(ENTRY_FORMAT, "family", name.family)
 
 
-def _make_code(name: Name, other: Namesake) -> str:
+def _derive_take_over_code(name: Name, other: Namesake) -> str:
     return derive_key(name.exact, other.digest)[:CODE_DIGITS]
 
 
@@ -202,7 +202,9 @@ def _describe_offer(name: Name, others: Sequence[Namesake]) -> str:
     """Return the warning that offers to take over the results of the most similar members."""
     own = _describe(name, name.exact, [])
     differences: dict[str, list[str]] = {}
-    pairs = ((_list_differences(other, own), _make_code(name, other)) for other in others)
+    pairs = (
+        (_list_differences(other, own), _derive_take_over_code(name, other)) for other in others
+    )
     for found, code in sorted(pairs, key=lambda pair: len(pair[0]) or math.inf):
         # Several names can share the same results, so keep only the closest match.
         differences.setdefault(code, found)

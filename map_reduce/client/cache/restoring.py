@@ -9,12 +9,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.cache.stages import StageStore
-from map_reduce.client.cache.legacy_rejections import has_refusal
+from map_reduce.client.cache.legacy_rejections import has_rejection
 from map_reduce.execution.pipeline.side_inputs import adopt_earlier_tokens
 from map_reduce.messages import BlockRef, CachedStage, ObjectTokens
 
 
-class _Adoption:
+class _TokenRemapping:
     """An object that unpickles as an empty list of items, and maps old tokens to current ones.
 
     It is prepended to cached items whose pickles refer to the script's classes and markers by an
@@ -39,7 +39,9 @@ def restore_output(
     assert stored is not None
     if (entries := store.find_output(stored)) is None:
         return None
-    prefix = b"" if stored.tokens == tokens else pickle.dumps(_Adoption(stored.tokens, tokens))
+    prefix = (
+        b"" if stored.tokens == tokens else pickle.dumps(_TokenRemapping(stored.tokens, tokens))
+    )
     blocks = []
     for entry in entries:
         if (data := store.read(entry)) is None:
@@ -66,7 +68,7 @@ def restore_bad_records(
     blocks = []
     for entry in entries:
         data = store.read(entry)
-        if data is None or has_refusal(data) or any(token in data for token in earlier):
+        if data is None or has_rejection(data) or any(token in data for token in earlier):
             return None
         blocks.append(put(data))
     tally = replace(stored.tally, bad_blocks=tuple(blocks))

@@ -159,7 +159,7 @@ class FunctionCheck:
             return False
         return capacity.slots > 0 and capacity.gpus >= (self._options.gpus_per_worker or 0)
 
-    def list_lanes(self, readers: Sequence[Member]) -> list[Member]:
+    def list_count_slots(self, readers: Sequence[Member]) -> list[Member]:
         """Return the usable readers, each repeated for every line count it can run in parallel."""
         each = (
             min(self._session.capacity()[0], ENGINE_COUNTS_MAX) if self._session.uses_engine else 1

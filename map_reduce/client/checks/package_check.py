@@ -9,9 +9,9 @@ from weakref import WeakKeyDictionary
 
 from map_reduce.client.checks.required_modules import NeededModule
 from map_reduce.client.cluster.packages import (
-    ask_for_packages,
     describe_versions,
     list_nodes,
+    query_packages,
     read_origin,
 )
 from map_reduce.errors import ConfigError
@@ -32,7 +32,7 @@ _agreed: WeakKeyDictionary[Session, tuple[object, float]] = WeakKeyDictionary()
 _found: WeakKeyDictionary[Session, dict[tuple[object, str], float]] = WeakKeyDictionary()
 """For each session, the expiry time of the finding that a set of nodes all have a module."""
 
-_said: set[tuple[str, str]] = set()
+_warned: set[tuple[str, str]] = set()
 """The findings that this process has already warned about, each with its cluster's id."""
 
 
@@ -54,9 +54,9 @@ def check_packages(session: Session, modules: Collection[str], policy: str) -> f
 
     own = find_versions(modules)
     stamps = tuple((module, stamp) for module in own if (stamp := _stamp_if_on_path(module)))
-    responses = ask_for_packages(session, members, GetPackages(tuple(sorted(modules)), stamps))
+    responses = query_packages(session, members, GetPackages(tuple(sorted(modules)), stamps))
     nodes = {member: response for member, response in responses.items() if response.has_slots}
-    missing = _find_lacking(modules, own, nodes)
+    missing = _find_missing(modules, own, nodes)
     avoided = _choose_avoided(missing, nodes)
 
     versions = {member: _merge(response.modules) for member, response in nodes.items()}
@@ -99,12 +99,12 @@ def require_modules(session: Session, needs: Iterable[NeededModule]) -> frozense
         return frozenset()
     request = GetPackages(needed=tuple(wanted), script_path=tuple(import_path()))
     responsive = [member for member in members if not session.peers.is_silent(member.address)]
-    responses = ask_for_packages(session, responsive, request)
+    responses = query_packages(session, responsive, request)
     nodes = {member: response for member, response in responses.items() if response.has_slots}
     missing = {name: {node for node in nodes if name in nodes[node].absent} for name in wanted}
     if nodes and len(responses) == len(members):
         if absent := [wanted[name] for name in wanted if len(missing[name]) == len(nodes)]:
-            raise _refuse(absent, read_origin(responses))
+            raise _missing_modules_error(absent, read_origin(responses))
         until_s = now_s + AGREEMENT_VALID_S
         _found[session] = {key: end_s for key, end_s in found.items() if end_s > now_s} | {
             (members, name): until_s for name in wanted if not missing[name]
@@ -112,7 +112,7 @@ def require_modules(session: Session, needs: Iterable[NeededModule]) -> frozense
     return _choose_avoided(missing, nodes)
 
 
-def _refuse(absent: list[NeededModule], origin: hints.ClusterOrigin) -> ConfigError:
+def _missing_modules_error(absent: list[NeededModule], origin: hints.ClusterOrigin) -> ConfigError:
     packages = dict.fromkeys(need.package for need in absent)
     if "" in packages:
         here = "" if all(_has_module(need.module) for need in absent) else "install it here, and "
@@ -154,7 +154,7 @@ def _merge(modules: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
     return {name: version for found in modules.values() for name, version in found.items()}
 
 
-def _find_lacking(
+def _find_missing(
     modules: Collection[str], own: Collection[str], nodes: Mapping[Member, NodePackages]
 ) -> dict[str, set[Member]]:
     """Return, for each module, the nodes that cannot import it.
@@ -198,6 +198,6 @@ def _describe_borrowed(nodes: Mapping[Member, NodePackages]) -> list[str]:
 
 
 def _warn_once(session: Session, heading: str, findings: list[str], hint: str) -> None:
-    if new := [finding for finding in findings if (session.cluster_id, finding) not in _said]:
+    if new := [finding for finding in findings if (session.cluster_id, finding) not in _warned]:
         warn(f"{heading}: {'; '.join(new)}. {hint}")
-        _said.update((session.cluster_id, finding) for finding in new)
+        _warned.update((session.cluster_id, finding) for finding in new)

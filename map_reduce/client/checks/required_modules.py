@@ -118,21 +118,21 @@ def list_for_input(splits: Iterable[Split]) -> Iterator[NeededModule]:
     for compression, (module, suffixes) in _COMPRESSIONS.items():
         named = [file for file in files if file.path.lower().endswith(suffixes) and not file.start]
         largest = max(named, key=lambda file: file.file_size, default=None)
-        if largest is not None and _detect_packing(largest) == compression:
+        if largest is not None and _detect_compression(largest) == compression:
             yield NeededModule(module, module, f"to read {largest.path!r}")
 
 
-def _detect_packing(file: FileText) -> str:
+def _detect_compression(file: FileText) -> str:
     """Return the compression format that a reader would detect from the file's first bytes."""
     from map_reduce.readers.kinds import get_record_kind
     from map_reduce.readers.split_reader import open_split
-    from map_reduce.readers.storage.compressed_files import HEAD_BYTES, detect_packing
+    from map_reduce.readers.storage.compressed_files import HEAD_BYTES, detect_compression
 
     if not get_record_kind(file.format).unpacks:
         return ""
     try:
         with open_split(file) as opened:
-            return detect_packing(opened.read_at(0, min(HEAD_BYTES, file.file_size)), file.path)
+            return detect_compression(opened.read_at(0, min(HEAD_BYTES, file.file_size)), file.path)
     except InputError:
         # The file's task will report the error or skip the file.
         return ""

@@ -33,7 +33,7 @@ EXIT_STATUSES = {"ring": 1, "records": 3, "copies": 4, "disk": 5, "nodes": 6, "c
 WORST_FIRST = ("ring", "nodes", "records", "disk", "certificates", "copies")
 
 
-WAIT_ADVICE = (
+WAIT_HINT = (
     "wait a minute and look again; if the problem remains, read the logs of the nodes that it names"
 )
 
@@ -82,7 +82,7 @@ class Finding(NamedTuple):
     def advice(self) -> str:
         """A hint on how to fix the problem, or "" if the message already includes one."""
         if self.word == "ring":
-            return "" if self.node else WAIT_ADVICE
+            return "" if self.node else WAIT_HINT
         if self.missing and all(node.distrust for node in self.missing):
             # These nodes are running, and each is reported separately as a certificate problem.
             return ""
@@ -189,7 +189,7 @@ def _diagnose_broken_ring(report: RingReport) -> list[Finding]:
     """Return why a ring is broken. Unresponsive nodes explain all other flaws, and hide them."""
     if report.census.silent:
         return [*_diagnose_silence(report.census.silent)]
-    first, *others = *report.flaws, *map(without_rule, report.wrong)
+    first, *others = *report.flaws, *map(strip_rule_number, report.wrong)
     more = f"; map-reduce ring lists {len(others)} more" if others else ""
     return [Finding("ring", "", f"{first}{more}")]
 
@@ -238,7 +238,7 @@ def _reported_by(nodes: Mapping[Member, NodeStatus]) -> Iterator[Finding]:
                 yield Finding("certificates", str(lost.address), lost.distrust)
 
 
-def without_rule(violation: str) -> str:
+def strip_rule_number(violation: str) -> str:
     """Strip the rule number, such as "R1: ", from an invariant violation, to show it to users."""
     return re.sub(r"^R\d: ", "", violation)
 

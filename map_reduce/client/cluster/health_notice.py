@@ -17,25 +17,25 @@ if TYPE_CHECKING:
     from map_reduce.client.cluster import findings
 
 
-def tell_first_problems(session: Session) -> None:
+def report_initial_problems(session: Session) -> None:
     """Report the problems of a cluster that the script has just connected to.
 
     A job that starts immediately afterwards reuses the same responses. A large or slow ring is not
     queried until the first job.
     """
     if 0 < len(session.last_members) <= LISTED_MAX:
-        session.ask_nodes(session.last_members)
-        tell_new_problems(session)
+        session.query_capacities(session.last_members)
+        report_new_problems(session)
     elif not session.last_members and not session.peers.silences:
         # The node responds, but is not a member of any ring.
         from map_reduce.client.cluster import health
 
-        _tell_once(session, health.check_health(session).problems)
+        _report_once(session, health.check_health(session).problems)
 
 
-def tell_new_problems(session: Session) -> None:
+def report_new_problems(session: Session) -> None:
     """Report any new problems that the most recent query of the nodes revealed."""
-    if not session.is_quiet and (session.ill_nodes or session.dead_nodes):
+    if not session.is_quiet and (session.unhealthy_nodes or session.dead_nodes):
         from map_reduce.client.cluster import findings
         from map_reduce.dht.ring import census
 
@@ -43,10 +43,10 @@ def tell_new_problems(session: Session) -> None:
             census.SilentMember(member, str(error), isinstance(error, NotTrusted))
             for member, error in session.dead_nodes.items()
         ]
-        _tell_once(session, findings.diagnose_nodes(session.ill_nodes, dead))
+        _report_once(session, findings.diagnose_nodes(session.unhealthy_nodes, dead))
 
 
-def _tell_once(session: Session, problems: Iterable[findings.Finding]) -> None:
+def _report_once(session: Session, problems: Iterable[findings.Finding]) -> None:
     from map_reduce.client.cluster import findings
 
     new = []

@@ -9,7 +9,7 @@ from functools import partial
 
 import msgspec
 
-from map_reduce.client.progress import keep_counts
+from map_reduce.client.progress import commit_counts
 from map_reduce.dht.ring.placement import replica_group
 from map_reduce.errors import (
     ClusterError,
@@ -86,9 +86,9 @@ class JobPoller:
         deadline_s = time.monotonic() + BUSY_S_MAX
         while time.monotonic() < deadline_s:
             message = GetJob(self._job_id, first_part, tally, hold_s, begun, position)
-            status = self._ask_round(message)
+            status = self._poll_round(message)
             if status is not None:
-                self._progress = keep_counts(self._progress, status.progress)
+                self._progress = commit_counts(self._progress, status.progress)
                 return msgspec.structs.replace(status, progress=self._progress)
             pause.wait(pause_s)
             pause_s = min(1.5 * pause_s, RETRY_S_MAX)
@@ -97,7 +97,7 @@ class JobPoller:
             "in a few seconds"
         )
 
-    def _ask_round(self, message: GetJob) -> JobStatus | None:
+    def _poll_round(self, message: GetJob) -> JobStatus | None:
         """Query each candidate node once. Return None if they are still loading the job."""
         newest: JobStatus | None = None
         problems: list[str] = []
@@ -105,7 +105,7 @@ class JobPoller:
         named_masters: list[Address] = []
         for address in self._candidates(named_masters):
             try:
-                reply = self._ask_node(address, message)
+                reply = self._query_node(address, message)
             except ClusterError as error:
                 problems.append(str(error))
                 silent = silent or not isinstance(error, NotListening)
@@ -136,7 +136,7 @@ class JobPoller:
         error_type = Unreachable if silent else NotListening
         raise error_type(f"job {self._job_id}: {problem}; {'; '.join(problems)}")
 
-    def _ask_node(self, address: Address, message: GetJob) -> JobStatus | Busy | NoJob:
+    def _query_node(self, address: Address, message: GetJob) -> JobStatus | Busy | NoJob:
         may_hold = self._preferred_is_master and address == self._preferred
         if not may_hold:
             message = msgspec.structs.replace(message, hold_s=0.0)

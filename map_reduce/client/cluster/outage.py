@@ -52,14 +52,14 @@ class Outage:
     def __init__(self, session: Session, warn: Callable[[str], None] = log.warning) -> None:
         self._session = session
         self._warn = warn
-        self._began_s = self._failed_s = time.monotonic()
+        self._started_s = self._failed_s = time.monotonic()
         # When nodes were last found to be slow, and when the client was last found to be cut off.
         self._slow_s: float | None = None
         self._cut_off_s: float | None = None
 
     @property
     def length_s(self) -> float:
-        return time.monotonic() - self._began_s
+        return time.monotonic() - self._started_s
 
     def allows_retry(self, *, is_silent: bool, is_busy: bool = False) -> bool:
         """Record a failed request, and return whether to retry it.
@@ -82,11 +82,11 @@ class Outage:
             self._cut_off_s = time.monotonic()
         elif is_slow:
             self._slow_s = self._failed_s
-            if self._slow_s - (self._cut_off_s or self._began_s) > SLOW_S_MAX:
+            if self._slow_s - (self._cut_off_s or self._started_s) > SLOW_S_MAX:
                 return False
             if self.length_s > PROBE_AFTER_S:
-                self._session.tell_of_slow_nodes(self._warn)
-        since_s = max(self._cut_off_s or self._began_s, self._slow_s or self._began_s)
+                self._session.warn_of_slow_nodes(self._warn)
+        since_s = max(self._cut_off_s or self._started_s, self._slow_s or self._started_s)
         return time.monotonic() - since_s <= (CLUSTER_SILENT_S if is_silent else JOB_LOST_S)
 
     def describe_loss(self, job_id: str, cause: Exception) -> JobLostError:
@@ -102,7 +102,7 @@ class Outage:
         )
 
 
-class Blockage:
+class MissingNodesWait:
     """Tracks a job's wait for the nodes that store its state, starting when this object is created.
 
     The job's master cannot determine why these nodes do not respond, so the client probes them
@@ -115,9 +115,9 @@ class Blockage:
     def __init__(self, session: Session, warn: Callable[[str], None]) -> None:
         self._session = session
         self._warn = warn
-        self._began_s = self._probed_s = self._slow_s = time.monotonic()
+        self._started_s = self._probed_s = self._slow_s = time.monotonic()
 
-    def finds_nodes_lost(self, missing: Iterable[Address]) -> bool:
+    def should_report_lost(self, missing: Iterable[Address]) -> bool:
         """Return whether to report the ``missing`` nodes as lost now. Returns True at most once."""
         now_s = time.monotonic()
         if now_s - self._probed_s <= MISSING_S_MAX:
@@ -125,8 +125,8 @@ class Blockage:
         found = {_probe(self._session, node) for node in islice(missing, PROBED_NODES_MAX)}
         if _Probe.SLOW in found:
             self._slow_s = now_s
-            self._session.tell_of_slow_nodes(self._warn)
-            is_lost = now_s - self._began_s > SLOW_S_MAX
+            self._session.warn_of_slow_nodes(self._warn)
+            is_lost = now_s - self._started_s > SLOW_S_MAX
         elif _Probe.ANSWERED in found:
             # The node has caught up, or is a new node without the job's state. Recent timeouts of
             # any other request, such as one to the job's master, count as slowness too.
@@ -138,7 +138,7 @@ class Blockage:
         return is_lost
 
 
-def despite_outage(session: Session, call: Callable[[], T]) -> T:
+def retry_during_outage(session: Session, call: Callable[[], T]) -> T:
     """Return ``call()``, retrying while nodes are slow or remote nodes do not respond."""
     outage = None
     while True:
@@ -150,7 +150,7 @@ def despite_outage(session: Session, call: Callable[[], T]) -> T:
             outage = outage or Outage(session)
             is_silent = session.peers.silences > silences
             is_transient = session.peers.overdue_at_s > asked_s or (
-                is_silent and _is_elsewhere(session)
+                is_silent and _is_remote(session)
             )
             if not (is_transient and outage.allows_retry(is_silent=True)):
                 raise
@@ -158,14 +158,14 @@ def despite_outage(session: Session, call: Callable[[], T]) -> T:
         threading.Event().wait(RETRY_S)
 
 
-def _is_elsewhere(session: Session) -> bool:
+def _is_remote(session: Session) -> bool:
     is_local = session.is_embedded or all(entry.is_loopback for entry in session.entries)
     return session.is_tunnelled or not is_local
 
 
 def _is_cut_off(session: Session) -> bool:
     """Return whether the nodes' machines are unreachable, and do not even refuse connections."""
-    if not _is_elsewhere(session):
+    if not _is_remote(session):
         return False
     # The local end of an ssh tunnel accepts connections even if the network is down.
     nothing = (_Probe.NOTHING, _Probe.SLOW) if session.is_tunnelled else (_Probe.NOTHING,)

@@ -18,10 +18,10 @@ from map_reduce.util import hints
 
 log = logging.getLogger(__name__)
 
-ANSWER_S_MAX = 5.0
+RESPONSE_S_MAX = 5.0
 """Timeout for a package query. A node's first response is slow, as it reads package metadata."""
 
-REQUESTS_AT_ONCE = 16
+CONCURRENT_REQUESTS_MAX = 16
 NODES_NAMED_MAX = 4
 PACKAGES_NAMED_MAX = 12
 
@@ -47,7 +47,7 @@ class EnvironmentDifferences(NamedTuple):
     cure: str
 
 
-def ask_for_packages(
+def query_packages(
     session: Session, members: Sequence[Member], request: GetPackages
 ) -> dict[Member, NodePackages]:
     """Query the nodes for their packages in parallel, omitting nodes that do not respond."""
@@ -55,20 +55,20 @@ def ask_for_packages(
     def query(member: Member) -> NodePackages | None:
         try:
             return session.peers.request(
-                member.address, request, NodePackages, timeout_s=ANSWER_S_MAX
+                member.address, request, NodePackages, timeout_s=RESPONSE_S_MAX
             )
         except ClusterError as error:
             log.info("node %s did not report its packages: %s", member, error)
             return None
 
-    with ThreadPoolExecutor(REQUESTS_AT_ONCE, "packages") as threads:
+    with ThreadPoolExecutor(CONCURRENT_REQUESTS_MAX, "packages") as threads:
         responses = zip(members, threads.map(query, members), strict=True)
         return {member: response for member, response in responses if response is not None}
 
 
 def compare_environments(session: Session, members: Sequence[Member]) -> EnvironmentDifferences:
     """Compare all installed packages: between this process and the nodes, and among the nodes."""
-    responses = ask_for_packages(session, members, GetPackages(lists_all=True))
+    responses = query_packages(session, members, GetPackages(lists_all=True))
     own = _without_installers(list_distributions())
     nodes = {
         member: _without_installers(response.distributions)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from map_reduce.client.cluster.findings import without_rule
+from map_reduce.client.cluster.findings import strip_rule_number
 from map_reduce.client.cluster.health import ClusterHealth
 from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.client.reporting.formatting import address_column_width, format_cluster
@@ -161,7 +161,7 @@ def _format_suspicions(report: RingReport) -> list[str]:
 
 
 def _format_flaws(report: RingReport) -> list[str]:
-    lines = [f"broken: {without_rule(text)}" for text in report.wrong]
+    lines = [f"broken: {strip_rule_number(text)}" for text in report.wrong]
     lines += [f"problem: {text}" for text in report.flaws[:FLAWS_SHOWN_MAX]]
     if (more := len(report.flaws) - FLAWS_SHOWN_MAX) > 0:
         lines.append(f"problems: {more} more; --json lists them")

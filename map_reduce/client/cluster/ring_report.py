@@ -89,7 +89,7 @@ def collect_ring_report(session: Session, start: Sequence[Address]) -> RingRepor
     If a node of another cluster now listens at a former member's address, it counts as
     unresponsive.
     """
-    peers = session.patient_peers
+    peers = session.long_timeout_peers
     # The census also queries nodes that the ring considers dead, so use the longer timeout only for
     # a second attempt.
     ring_census = perform(census(start), session.peers.for_cluster(session.cluster_id).ask)

@@ -54,7 +54,7 @@ def fetch_node_statuses(
     Args:
         patient: whether to wait longer for busy nodes.
     """
-    peers = session.patient_peers if patient else session.peers
+    peers = session.long_timeout_peers if patient else session.peers
     nodes: dict[Member, NodeStatus] = {}
     silent: dict[Member, str] = {}
     members = (

@@ -3,7 +3,7 @@
 The cluster is queried only if a page requests data and the cached response has expired. So fifty
 open pages put the same load on the cluster as one, and there is no load without an open page. The
 more expensive a response is, the longer it is cached. This limits the queries to a small fraction
-(``SHARE_MAX``) of a processor, both in this process and on the responding node.
+(``CPU_FRACTION_MAX``) of a processor, both in this process and on the responding node.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ FRESH_S = 1.0
 """Minimum time for which a response is cached."""
 
 
-SHARE_MAX = 0.02
+CPU_FRACTION_MAX = 0.02
 
 
 CACHED_S_MAX = 5.0
 
 
-QUESTIONS_MAX = 200
+QUERIES_MAX = 200
 """Maximum number of queries whose responses are cached."""
 
 
-OPEN_S = 3.0
+PAGE_OPEN_S = 3.0
 """Time since its last request for which a page is assumed to be open and still polling."""
 
 
@@ -86,7 +86,7 @@ class _CacheEntry:
         self.values: Any = None
         self.fetched_s: float | None = None
         self.expires_s = 0.0
-        self.requested_s = -OPEN_S
+        self.requested_s = -PAGE_OPEN_S
         self.final_sent = threading.Event()
 
 
@@ -124,7 +124,7 @@ class ResponseCache:
             entry = self._entries.setdefault(question, _CacheEntry())
             entry.requested_s = self._now_s()
             self._entries.move_to_end(question)
-            if len(self._entries) > QUESTIONS_MAX:
+            if len(self._entries) > QUERIES_MAX:
                 self._entries.popitem(last=False)
         if entry.response is not None and not self._is_stale(entry):
             return entry.response
@@ -157,7 +157,7 @@ class ResponseCache:
             open_entries = [
                 entry
                 for entry in self._entries.values()
-                if self._now_s() - entry.requested_s < OPEN_S
+                if self._now_s() - entry.requested_s < PAGE_OPEN_S
             ]
         for entry in open_entries:
             entry.final_sent.wait(max(0.0, deadline_s - self._now_s()))
@@ -189,7 +189,7 @@ class ResponseCache:
         entry.response = _encode_response(entry.values, problem, gone)._replace(
             is_final=is_final, fetched_s=entry.fetched_s
         )
-        cache_s = (self._cpu_s() - before_s) / SHARE_MAX
+        cache_s = (self._cpu_s() - before_s) / CPU_FRACTION_MAX
         entry.expires_s = self._now_s() + min(CACHED_S_MAX, max(FRESH_S, cache_s))
 
 

@@ -23,7 +23,7 @@ from map_reduce.messages import ENDED
 from map_reduce.server.status_file import JobPrints, ReportedJob, ScriptJobs, read_status_files
 from map_reduce.util.user_folders import scripts_folder
 
-SEEN_MAX = 200
+REMEMBERED_JOBS_MAX = 200
 """Maximum number of jobs to remember, including those whose scripts have exited."""
 
 
@@ -129,7 +129,7 @@ class ScriptSource:
                 for prints in script.prints:
                     self._printed[prints.job_id] = prints
             for known in (self._jobs, self._printed):
-                for job_id in list(known)[:-SEEN_MAX]:
+                for job_id in list(known)[:-REMEMBERED_JOBS_MAX]:
                     del known[job_id]
         return [script for script in scripts if not script.ended]
 

@@ -105,7 +105,7 @@ class DashboardServer:
         self, source: DataSource, *, port: int = 0, reached_by: Sequence[str] = ()
     ) -> None:
         outside = [name for name in reached_by if "://" in name]
-        self._outside = f"{outside[0].rstrip('/')}/" if outside else ""
+        self._proxy_url = f"{outside[0].rstrip('/')}/" if outside else ""
         hosts = [name.partition("://")[2].partition("/")[0] for name in outside]
         plain = [name for name in reached_by if name not in outside]
         self._sessions = SessionStore(filter(None, [*map(host_name, hosts), *plain]))
@@ -126,7 +126,7 @@ class DashboardServer:
 
     def link(self) -> str:
         """Return a one-time link to the dashboard, which authorizes one browser."""
-        return f"{self._outside or self.address}#{self._sessions.new_key()}"
+        return f"{self._proxy_url or self.address}#{self._sessions.new_key()}"
 
     def close(self, timeout_s: float = 0.0) -> None:
         """Close the server, giving pages ``timeout_s`` to fetch the final state. Idempotent."""
@@ -190,7 +190,7 @@ class _Handler(BaseHTTPRequestHandler):
         elif not path.startswith("answers/"):
             self._send_text(HTTPStatus.NOT_FOUND, "there is no such page")
         elif self._check_session():
-            self._answer(path.removeprefix("answers/"))
+            self._send_data(path.removeprefix("answers/"))
 
     def do_POST(self) -> None:
         """Handle a POST request to ``/enter``, ``/link`` or ``/cancel``.
@@ -245,7 +245,7 @@ class _Handler(BaseHTTPRequestHandler):
             return None
         return self.rfile.read(int(length)).decode("utf-8", "replace")
 
-    def _answer(self, question: str) -> None:
+    def _send_data(self, question: str) -> None:
         try:
             response = self._cache.get(question)
         except KeyError:

@@ -1,7 +1,7 @@
 """Fetches the dashboard's data from a cluster, with as few requests as possible.
 
 The job list and the view of a large ring are built from the status of each node. Each polling round
-queries at most ``ASKED_MAX`` nodes, starting with those that were queried least recently. So the
+queries at most ``QUERIED_MAX`` nodes, starting with those that were queried least recently. So the
 view of a thousand-node ring combines the last few rounds. A job's details are requested only from
 its master.
 """
@@ -20,7 +20,7 @@ from map_reduce.client.cluster.health import ClusterHealth, explaining_outage
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import iter_job_lines, latest_job_lines
 from map_reduce.client.cluster.ring_report import RingReport, survey_ring
-from map_reduce.client.dashboard.cache import SHARE_MAX
+from map_reduce.client.dashboard.cache import CPU_FRACTION_MAX
 from map_reduce.client.dashboard.views import (
     job_entry,
     job_page_view,
@@ -33,7 +33,7 @@ from map_reduce.client.history.records import status_to_past_job
 from map_reduce.client.history.sources import (
     ClusterHistory,
     HistorySource,
-    can_go_on,
+    can_resume,
     find_past_job,
     list_past_lines,
 )
@@ -58,7 +58,7 @@ from map_reduce.messages.identifiers import Address, Member
 from map_reduce.scheduling.jobs.job_failures import SCRIPT_ABSENT
 from map_reduce.session.cluster import Session
 
-ASKED_MAX = 100
+QUERIED_MAX = 100
 
 
 ROUND_S_MAX = 2.0
@@ -94,7 +94,7 @@ LINE_MAX = 1000
 ON_TERMINAL = "they are printed on the terminal of the script"
 
 
-PAST_S = 5.0
+HISTORY_REFRESH_S = 5.0
 """Minimum interval between requests for the list of finished jobs."""
 
 
@@ -109,11 +109,11 @@ TOTALS_S_MAX = 20.0
 LIST_S_MAX = 5.0
 
 
-TOTALS_OLD_S = 3.0
+TOTALS_STALE_S = 3.0
 """Age of a job's counters and metrics beyond which the page shows when they were fetched."""
 
 
-MASTER_SHARE_MAX = 0.005
+MASTER_TIME_FRACTION_MAX = 0.005
 """Maximum fraction of a master's time to spend on requests for a job's totals, or its task list.
 
 Both requests take time in proportion to the number of tasks, so each is throttled to this fraction.
@@ -129,7 +129,7 @@ class NodeStatusCache:
         self.members: tuple[Member, ...] = ()
         self.nodes: dict[Member, NodeStatus] = {}
         self.silent: dict[Member, str] = {}
-        self._asked_s: dict[Member, float] = {}
+        self._queried_s: dict[Member, float] = {}
         # The earliest time for the next polling round.
         self._refresh_s = 0.0
 
@@ -145,12 +145,12 @@ class NodeStatusCache:
             if len(self.members) > SMALL_RING and time.monotonic() < self._refresh_s:
                 return
             self.members = members = self._session.recent_members()
-            for known in (self.nodes, self.silent, self._asked_s):
+            for known in (self.nodes, self.silent, self._queried_s):
                 for member in known.keys() - set(members):
                     del known[member]
-            peers = self._session.patient_peers
+            peers = self._session.long_timeout_peers
             start_s = time.monotonic()
-            for member in sorted(members, key=self._priority)[:ASKED_MAX]:
+            for member in sorted(members, key=self._priority)[:QUERIED_MAX]:
                 if time.monotonic() - start_s > ROUND_S_MAX:
                     break
                 try:
@@ -160,7 +160,7 @@ class NodeStatusCache:
                 else:
                     self.nodes[member] = node
                     self.silent.pop(member, None)
-                self._asked_s[member] = time.monotonic()
+                self._queried_s[member] = time.monotonic()
             self._refresh_s = time.monotonic() + REFRESH_S
 
     def snapshot(self) -> tuple[tuple[Member, ...], dict[Member, NodeStatus], dict[Member, str]]:
@@ -170,7 +170,7 @@ class NodeStatusCache:
 
     def _priority(self, member: Member) -> tuple[float, Address]:
         """Sort by last query time, then by address, to spread early rounds over the ring."""
-        return self._asked_s.get(member, 0.0), member.address
+        return self._queried_s.get(member, 0.0), member.address
 
 
 class PastJobsCache:
@@ -187,7 +187,7 @@ class PastJobsCache:
         with self._lock:
             if time.monotonic() >= self._until_s:
                 self._lines = list_past_lines(self.source, JOBS_SHOWN_MAX)
-                self._until_s = time.monotonic() + PAST_S
+                self._until_s = time.monotonic() + HISTORY_REFRESH_S
             return self._lines
 
     def other_runs(self, job: dict[str, Any]) -> list[dict[str, Any]]:
@@ -273,7 +273,7 @@ class ClusterSource:
             for line in self._past.lines()
             if line.job_id not in listed
             or line.progress.phase != "cancelled"
-            or not can_go_on(self._past.source, line.job_id)
+            or not can_resume(self._past.source, line.job_id)
         ]
         jobs = merge_with_past(jobs, past)
         return {
@@ -288,7 +288,7 @@ class ClusterSource:
     def _ring(self) -> dict[str, Any]:
         """Return the view of the ring, and update the cached health."""
         start_s = time.monotonic()
-        if (report := self._examine_small_ring()) is not None:
+        if (report := self._survey_small_ring()) is not None:
             view = ring_view(report)
             self._health = ClusterHealth.of_ring(report)
         else:
@@ -296,11 +296,11 @@ class ClusterSource:
             members, nodes, silent = self._survey.snapshot()
             view = large_ring_view(members, nodes, silent, self._session.cluster.replicas)
             self._health = ClusterHealth.of_nodes(nodes, silent)
-        pause_s = min(HEALTH_S_MAX, (time.monotonic() - start_s) / SHARE_MAX)
+        pause_s = min(HEALTH_S_MAX, (time.monotonic() - start_s) / CPU_FRACTION_MAX)
         self._next_health_s = time.monotonic() + max(REFRESH_S, pause_s)
         return view
 
-    def _examine_small_ring(self) -> RingReport | None:
+    def _survey_small_ring(self) -> RingReport | None:
         """Survey all nodes, even those that are cut off. Return None if the ring is too large.
 
         Raises ClusterError.
@@ -342,7 +342,7 @@ class LogTail:
 
     def view(self) -> dict[str, Any]:
         """Fetch any new lines, and return the latest ones for the page. Raises ClusterError."""
-        new = self._log.fetch_new(ASKED_MAX)
+        new = self._log.fetch_new(QUERIED_MAX)
         self._count += len(new)
         lines = sorted([*self._lines, *new], key=lambda line: line.time_s)
         self._lines = lines[-LINES_MAX:]
@@ -417,7 +417,7 @@ class JobViewCache:
         self._timeline = self._timeline if tasks is None else tasks.timeline
         job = status_to_past_job(status, self._command)
         job_view = job_page_view(job, tasks, replicas=self._replicas, status=status)
-        if self._totals_at_s and time.time() - self._totals_at_s > TOTALS_OLD_S:
+        if self._totals_at_s and time.time() - self._totals_at_s > TOTALS_STALE_S:
             job_view["totals_at_s"] = self._totals_at_s
         if status.waiting_for:
             members = [str(member) for member in self._session.last_members]
@@ -464,4 +464,4 @@ class JobViewCache:
 def _next_request_s(start_s: float, pause_s_max: float) -> float:
     """Return when to repeat a request sent at ``start_s``. Slower requests are repeated later."""
     now_s = time.monotonic()
-    return now_s + min(pause_s_max, (now_s - start_s) / MASTER_SHARE_MAX)
+    return now_s + min(pause_s_max, (now_s - start_s) / MASTER_TIME_FRACTION_MAX)

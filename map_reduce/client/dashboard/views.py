@@ -11,12 +11,12 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.client.cluster.findings import without_rule
+from map_reduce.client.cluster.findings import strip_rule_number
 from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.client.cluster.status import usage_fields
 from map_reduce.client.explain import Explanation, explain_measured
 from map_reduce.client.history.records import build_job_report
-from map_reduce.client.progress import JobProgress, format_position, is_open, list_shown
+from map_reduce.client.progress import JobProgress, format_position, is_open, list_visible_stages
 from map_reduce.client.reporting import step_table
 from map_reduce.client.reporting.progress_bar import format_counts
 from map_reduce.client.reporting.stage_table import COLUMNS, TEXT_COLUMNS, format_stage_cells
@@ -42,13 +42,13 @@ _FRAME = re.compile(r'  File "(?P<file>.*)", line (?P<line>\d+), in (?P<function
 _IN_USER_CODE = re.compile(r"  (?:in \w+, )?(?:at|near|after about) |  in .+ at .+:\d")
 
 
-_TRIES = re.compile(r"The same (has )?happened in |This was the last of ")
+_ATTEMPTS_LINE = re.compile(r"The same (has )?happened in |This was the last of ")
 
 
-_ON = re.compile(r"  on node ")
+_NODE_LINE = re.compile(r"  on node ")
 
 
-ADVICE: Mapping[str, str] = {
+HINTS: Mapping[str, str] = {
     "MapError": "Fix the line above, then run the job again. Or skip such records: "
     'on_bad_record="skip:1%".',
     "ReduceError": "Fix the line above, then run the job again. Or skip such keys: "
@@ -80,9 +80,9 @@ def failure_view(failure: Failure) -> JsonObject:
             frames[-1]["source"] = line.strip()
         elif _IN_USER_CODE.match(line) and not where:
             where = line.strip()
-        elif _ON.match(line) and not on:
+        elif _NODE_LINE.match(line) and not on:
             on = line.strip()
-        elif _TRIES.match(line):
+        elif _ATTEMPTS_LINE.match(line):
             tries.append(line)
         elif line.startswith("  ") or frames or on:
             notes.append(line.strip())
@@ -98,7 +98,7 @@ def failure_view(failure: Failure) -> JsonObject:
         "notes": notes,
         "output": failure.output,
         "replays": bool(failure.call),
-        "advice": ADVICE.get(failure.kind, ""),
+        "advice": HINTS.get(failure.kind, ""),
         "text": f"{failure.kind}: {failure.message}",
     }
 
@@ -177,8 +177,11 @@ def _pipeline_view(progress: JobProgress) -> JsonObject | None:
         "position": format_position(progress.stages),
         "current": progress.stage.label,
         "columns": [(column, column not in TEXT_COLUMNS) for column in COLUMNS],
-        "rows": [(stage.state, format_stage_cells(stage)) for stage in list_shown(progress.stages)],
-        "count": len(list_shown(progress.stages)),
+        "rows": [
+            (stage.state, format_stage_cells(stage))
+            for stage in list_visible_stages(progress.stages)
+        ],
+        "count": len(list_visible_stages(progress.stages)),
         "names": {str(stage.label): stage.name for stage in progress.stages if stage.tasks_total},
     }
 
@@ -190,7 +193,7 @@ def _steps_view(explanation: Explanation) -> JsonObject | None:
         return None
     return {
         "rows": [(step.share, step_table.format_step_cells(step)) for step in steps],
-        "gaps": step_table.describe_gaps(steps, has_reused=has_reused),
+        "gaps": step_table.list_footnotes(steps, has_reused=has_reused),
     }
 
 
@@ -289,7 +292,7 @@ def ring_view(report: RingReport) -> JsonObject:
     return {
         "nodes": sorted(nodes, key=lambda node: float(node["at"])),
         "whole": report.whole,
-        "flaws": [*map(without_rule, report.wrong), *report.flaws][:10],
+        "flaws": [*map(strip_rule_number, report.wrong), *report.flaws][:10],
         "replicas": min(report.replicas, len(report.health.arcs)),
         "blocks": sum(arc.blocks for arc in report.health.arcs),
         "short": report.health.short,

@@ -26,13 +26,13 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from map_reduce.client.loops.dependencies import CodeBytes, ItemNeeds, SharedBytes
+from map_reduce.client.loops.dependencies import BatchDependencies, CodeBytes, SharedBytes
 from map_reduce.errors import InputTypeError
 from map_reduce.execution.loops.submitted_calls import (
     PLAIN_TYPES,
     Buffers,
-    PackedCall,
-    PackedFunction,
+    SerializedCall,
+    SerializedFunction,
     find_definition,
     with_submit_time,
 )
@@ -75,7 +75,7 @@ class SharedFunction(NamedTuple):
     """
 
     function: Any
-    packed: PackedFunction
+    packed: SerializedFunction
     definitions: Definitions
     shared: tuple[SharedBytes, ...]
     parts: Mapping[int, Any]
@@ -105,7 +105,7 @@ class _JoinedBytes:
         return bytes.join, (b"", self._parts)
 
 
-class CallPacker:
+class CallSerializer:
     """Pickles the calls of one executor. This class is thread-safe.
 
     Args:
@@ -136,7 +136,7 @@ class CallPacker:
         # The most recently used shared files, which are kept alive even after their calls finish.
         self._latest: tuple[SharedBytes, ...] = ()
 
-    def pack(self, call: tuple[Any, ...]) -> tuple[PackedCall, ItemNeeds]:
+    def pack(self, call: tuple[Any, ...]) -> tuple[SerializedCall, BatchDependencies]:
         """Pickle a call in its current state, and return it with its dependencies.
 
         Raises:
@@ -146,9 +146,9 @@ class CallPacker:
         (head, *tail), pickler = _dump_or_explain(call, *values, kind=self._call_pickler)
         shared: dict[SharedBytes, None] = {}
         with self._lock:
-            source = self._keep_function(head, FUNCTION_BYTES_MAX, shared)
-            function: PackedFunction = source, [], False
-            arguments = [self._keep_inline(tail), self._keep_buffers(pickler, shared), True]
+            source = self._store_function(head, FUNCTION_BYTES_MAX, shared)
+            function: SerializedFunction = source, [], False
+            arguments = [self._store_inline(tail), self._store_buffers(pickler, shared), True]
             needs = self._find_needs(pickler.definitions, call[0], shared)
         return with_submit_time((function, arguments)), needs
 
@@ -157,16 +157,16 @@ class CallPacker:
         (data,), pickler = _dump_or_explain((function, (), {}), function, kind=self._map_pickler)
         shared: dict[SharedBytes, None] = {}
         with self._lock:
-            source = self._keep_function(data, 0, shared)
-            buffers = self._keep_buffers(pickler, shared)
+            source = self._store_function(data, 0, shared)
+            buffers = self._store_buffers(pickler, shared)
         is_reusable = _has_no_state(function)
-        parts = {} if is_reusable else _list_changeable(pickler)
+        parts = {} if is_reusable else _list_mutable_objects(pickler)
         packed = source, buffers, is_reusable
         return SharedFunction(function, packed, pickler.definitions, tuple(shared), parts)
 
     def pack_arguments(
         self, function: SharedFunction, arguments: tuple[Any, ...]
-    ) -> tuple[PackedCall, ItemNeeds]:
+    ) -> tuple[SerializedCall, BatchDependencies]:
         """Pickle one call of a shared function. This raises the same errors as :meth:`pack`."""
         call: tuple[Any, ...] = function.function, arguments, {}
         shared = dict.fromkeys(function.shared)
@@ -181,7 +181,7 @@ class CallPacker:
             # preserve that.
             return self.pack(call)
         with self._lock:
-            packed = [self._keep_inline(pickles), self._keep_buffers(pickler, shared), False]
+            packed = [self._store_inline(pickles), self._store_buffers(pickler, shared), False]
             definitions = {**function.definitions, **pickler.definitions}
             needs = self._find_needs(definitions, call[0], shared)
         return with_submit_time((function.packed, packed)), needs
@@ -191,13 +191,13 @@ class CallPacker:
         with self._lock:
             return [(bundle.definitions, bundle.code) for bundle in self._bundles.values()]
 
-    def _keep_function(self, data: bytes, bytes_max: int, shared: dict[SharedBytes, None]) -> Any:
+    def _store_function(self, data: bytes, bytes_max: int, shared: dict[SharedBytes, None]) -> Any:
         if len(data) <= bytes_max:
-            return self._keep_inline([data])
+            return self._store_inline([data])
         shared[kept := self._share(data)] = None
         return kept.name
 
-    def _keep_inline(self, parts: Sequence[bytes | memoryview]) -> bytes | _JoinedBytes:
+    def _store_inline(self, parts: Sequence[bytes | memoryview]) -> bytes | _JoinedBytes:
         """Join the parts for sending inline with their call, deduplicating the large ones."""
         if max(map(len, parts)) < COMPARED_BYTES_MIN:
             return b"".join(parts)
@@ -205,11 +205,11 @@ class CallPacker:
             [bytes(part) if len(part) < COMPARED_BYTES_MIN else self._share(part) for part in parts]
         )
 
-    def _keep_buffers(self, pickler: CallPickler, shared: dict[SharedBytes, None]) -> Buffers:
+    def _store_buffers(self, pickler: CallPickler, shared: dict[SharedBytes, None]) -> Buffers:
         buffers: Buffers = []
         for buffer in pickler.buffers:
             if buffer.nbytes < SHARED_BYTES_MIN or len(shared) >= SHARED_PER_CALL_MAX:
-                buffers.append(self._keep_inline([buffer]))
+                buffers.append(self._store_inline([buffer]))
             else:
                 shared[kept := self._share(buffer)] = None
                 buffers.append(kept.name)
@@ -217,9 +217,9 @@ class CallPacker:
 
     def _find_needs(
         self, definitions: Definitions, function: object, shared: dict[SharedBytes, None]
-    ) -> ItemNeeds:
+    ) -> BatchDependencies:
         self._latest = tuple(shared) or self._latest
-        return ItemNeeds(self._find_bundle(definitions, function).code, tuple(shared))
+        return BatchDependencies(self._find_bundle(definitions, function).code, tuple(shared))
 
     def _share(self, buffer: bytes | memoryview) -> SharedBytes:
         """Return a ``SharedBytes`` with the buffer's content, reusing an existing one if possible.
@@ -291,10 +291,10 @@ class CallPickler(ArrayPickler):
             return self._refer(value)
         reduced = super().reducer_override(value)
         if reduced is NotImplemented and isinstance(value, type | types.FunctionType):
-            self._note_package(value.__module__ or "")
+            self._record_package(value.__module__ or "")
         return reduced
 
-    def _note_package(self, module: str) -> None:
+    def _record_package(self, module: str) -> None:
         """Make the bundle import a module that is pickled by name, so nodes can preload it."""
         for package in select_packages(sys.modules.keys() & {module}, is_sent=lambda _: False):
             self.definitions.setdefault(package, {})[module] = sys.modules[module]
@@ -389,7 +389,7 @@ def _has_no_state(function: Any) -> bool:
     return isinstance(function, type) or _is_defined_by_script(function)
 
 
-def _list_changeable(pickler: CallPickler) -> dict[int, Any]:
+def _list_mutable_objects(pickler: CallPickler) -> dict[int, Any]:
     """Return the mutable objects that the pickler has pickled by value, keyed by ``id``."""
     constant = str, bytes, tuple, type, types.FunctionType, types.BuiltinFunctionType
     memo = pickler.memo.copy()
@@ -422,7 +422,7 @@ def _dump_or_explain(
 
 
 def _explain(call: tuple[Any, ...], error: Exception) -> str:
-    from map_reduce.shipping.unpicklable import advice_for_item, find_unpicklable
+    from map_reduce.shipping.unpicklable import find_unpicklable, hint_for_item
 
     function, arguments, keywords = call
     parts = {"the function": function}
@@ -430,6 +430,6 @@ def _explain(call: tuple[Any, ...], error: Exception) -> str:
     parts |= {f"the argument {name!r}": value for name, value in keywords.items()}
     for where, part in parts.items():
         if (sentence := find_unpicklable(part, lambda value: _dump(value)[0][0])) is not None:
-            hint = advice_for_item(sentence).replace("that map needs", "that the function needs")
+            hint = hint_for_item(sentence).replace("that map needs", "that the function needs")
             return f"{where} of the call cannot be sent to workers: {sentence} {hint}"
     return f"the call cannot be pickled: {error}"

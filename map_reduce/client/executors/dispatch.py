@@ -38,10 +38,10 @@ from map_reduce.client.executors.queued_calls import BaseDispatcher, CallRange
 from map_reduce.client.inputs.items.chunking import CHUNK_BYTES_TARGET
 from map_reduce.client.loops.batch_sizing import BatchPacer, choose_batch_s
 from map_reduce.client.loops.context import LoopContext
-from map_reduce.client.loops.dependencies import ItemNeeds
+from map_reduce.client.loops.dependencies import BatchDependencies
 from map_reduce.client.loops.run import LoopRun
-from map_reduce.client.progress import at_even_pace
-from map_reduce.client.reporting.job_warnings import left_out_subject
+from map_reduce.client.progress import extrapolate_progress
+from map_reduce.client.reporting.job_warnings import skipped_warning_subject
 from map_reduce.client.reporting.progress_bar import ProgressBar
 from map_reduce.errors import FunctionError, JobCancelledError, JobLostError, TaskTimeoutError
 from map_reduce.execution.loops.submitted_calls import count_call_bytes
@@ -59,7 +59,7 @@ BATCHES_PER_SLOT = 2
 BATCH_S = 0.01
 """Target duration of a batch of fast calls that each have their own future."""
 
-PACERS_MAX = 256
+SIZERS_MAX = 256
 
 TURN_S = 0.1
 """Polling interval at which the receiver checks for an abort and the progress bar is redrawn."""
@@ -69,7 +69,7 @@ class _CallQueue:
     """The queued calls of one kind. Each range is stored with its submission sequence number."""
 
     def __init__(self) -> None:
-        self.ranges: deque[tuple[int, CallRange, ItemNeeds]] = deque()
+        self.ranges: deque[tuple[int, CallRange, BatchDependencies]] = deque()
         self.calls = 0
         # The sizes of the next batches. They are equal, so that the slots finish together.
         self.shares: list[int] = []
@@ -78,7 +78,9 @@ class _CallQueue:
 class _SentCalls:
     """A batch of calls in flight. ``missing`` is the number of calls that have no outcome yet."""
 
-    def __init__(self, ranges: list[CallRange], needs: ItemNeeds, pacer: BatchPacer) -> None:
+    def __init__(
+        self, ranges: list[CallRange], needs: BatchDependencies, pacer: BatchPacer
+    ) -> None:
         self.ranges = ranges
         self.needs = needs
         self.pacer = pacer
@@ -94,7 +96,7 @@ class _SentCalls:
                 yield call_range.cut(max(0, start - offset), end - offset)
             offset += len(call_range.calls)
 
-    def list_unanswered(self) -> list[CallRange]:
+    def list_unfinished_calls(self) -> list[CallRange]:
         ranges = list[CallRange]()
         start = 0
         for first, end in (*sorted(self.answered), (self.count, self.count)):
@@ -122,7 +124,7 @@ class CallDispatcher(BaseDispatcher):
         self._job = job
         self._workers_max = pool.workers_max
         self._prints_here = pool.prints_here
-        self._go_singly = pool.preparation is not None and bool(pool.preparation.calls_max)
+        self._sends_singly = pool.preparation is not None and bool(pool.preparation.calls_max)
         self._bar = ProgressBar(job.name, context.show_progress)
         self._threads: list[threading.Thread] = []
         self._start_s = self._busy_since_s = 0.0
@@ -138,7 +140,7 @@ class CallDispatcher(BaseDispatcher):
         self._can_send = threading.Condition(lock)
         self._can_receive = threading.Condition(lock)
         self._queues: dict[Hashable, _CallQueue] = {}
-        self._pacers: dict[Hashable, BatchPacer] = {}  # same keys as _queues
+        self._sizers: dict[Hashable, BatchPacer] = {}  # same keys as _queues
         self._running: dict[int, _SentCalls] = {}  # keyed by the number of the first item
         self._added = self._ended = 0
         self._is_all_sent = self._is_interrupted = False
@@ -161,7 +163,7 @@ class CallDispatcher(BaseDispatcher):
         """
         return self._ended < self._added and self._abort_error is None
 
-    def add(self, calls: CallRange, needs: ItemNeeds, kind: str) -> None:
+    def add(self, calls: CallRange, needs: BatchDependencies, kind: str) -> None:
         """Queue calls. Calls of the same ``kind`` are expected to take about equally long."""
         with self._can_send:
             self.check_open()
@@ -219,7 +221,7 @@ class CallDispatcher(BaseDispatcher):
                     while thread.is_alive():
                         elapsed_s = time.monotonic() - self._start_s
                         items = ItemProgress(self._ended, self._added)
-                        bar.show(at_even_pace(items, elapsed_s))
+                        bar.show(extrapolate_progress(items, elapsed_s))
                         thread.join(TURN_S)
         except KeyboardInterrupt:
             self.abort()
@@ -247,9 +249,9 @@ class CallDispatcher(BaseDispatcher):
     def _take_batch(self) -> _SentCalls:
         """Build a batch from the oldest call and the calls behind it. The caller holds the lock."""
         key, queue = min(self._queues.items(), key=lambda pair: pair[1].ranges[0][0])
-        if len(self._pacers) > PACERS_MAX:
-            self._pacers.clear()
-        pacer = self._pacers.setdefault(key, BatchPacer())
+        if len(self._sizers) > SIZERS_MAX:
+            self._sizers.clear()
+        pacer = self._sizers.setdefault(key, BatchPacer())
         _, first, needs = queue.ranges[0]
         batch_s = BATCH_S
         if first.recipient.takes_long_batches:
@@ -260,7 +262,7 @@ class CallDispatcher(BaseDispatcher):
             queue.shares = queue.shares or [pacer.share(queue.calls, self._slots)] * self._slots
             share = queue.shares.pop()
         capacity = max(1, min(pacer.size(max(batch_s, 2 * self._round_trip_s)), share))
-        if self._go_singly:
+        if self._sends_singly:
             capacity = 1
         ranges = list[CallRange]()
         size_bytes = 0
@@ -318,7 +320,7 @@ class CallDispatcher(BaseDispatcher):
             )
             self._run = run
             first = run.items_added
-            batch.pacer.note_sent(len(calls), run.add(calls, batch.needs, batch.pacer.item_s))
+            batch.pacer.record_sent(len(calls), run.add(calls, batch.needs, batch.pacer.item_s))
             with self._can_receive:
                 self._running[first] = batch
                 self._can_receive.notify()
@@ -341,7 +343,7 @@ class CallDispatcher(BaseDispatcher):
                 self._abort_run(run, error)
         if run is not None and (state := run.finish()) is not None:
             # Do not warn about skipped calls, because their futures already hold the errors.
-            self._context.report_end(state, {left_out_subject(run.id)}, self._warn)
+            self._context.report_end(state, {skipped_warning_subject(run.id)}, self._warn)
 
     def _receive(self, run: LoopRun) -> None:
         received = run.receive(TURN_S)
@@ -372,7 +374,7 @@ class CallDispatcher(BaseDispatcher):
     def _interrupt_run(self, run: LoopRun) -> None:
         self._is_interrupted = False
         for index, batch in enumerate(self._close_run(run)):
-            first, *others = batch.list_unanswered()
+            first, *others = batch.list_unfinished_calls()
             # Only one batch per slot was running. The later ones were still waiting for a worker.
             interrupted = int(index < self._slots)
             if interrupted:
@@ -388,18 +390,18 @@ class CallDispatcher(BaseDispatcher):
         is_gone = isinstance(error, JobCancelledError | JobLostError) and not self._abort_error
         for batch in batches:
             has_other_code = batch.needs.code is not batches[0].needs.code
-            came_later = is_gone and run.was_cut_off_before(batch.sent_s)
+            came_later = is_gone and run.lost_contact_before(batch.sent_s)
             if came_later or (isinstance(error, FunctionError) and has_other_code):
-                self._send(_SentCalls(batch.list_unanswered(), batch.needs, batch.pacer))
+                self._send(_SentCalls(batch.list_unfinished_calls(), batch.needs, batch.pacer))
             else:
-                self._fail(batch.list_unanswered(), error)
+                self._fail(batch.list_unfinished_calls(), error)
 
     def _complete(self, outcomes: ItemOutcomes, values: list[Any]) -> None:
         # Take ``_run_lock`` too, because the sender may not have recorded this batch yet.
         with self._run_lock, self._can_send:
             first = max(first for first in self._running if first <= outcomes.first)
             batch = self._running[first]
-            batch.pacer.note_outcomes(outcomes)
+            batch.pacer.record_outcomes(outcomes)
             batch.answered.append(span := (outcomes.first - first, outcomes.end - first))
             batch.missing -= outcomes.end - outcomes.first
             self._ended += outcomes.end - outcomes.first

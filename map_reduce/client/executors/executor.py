@@ -21,12 +21,12 @@ from typing import Any, ParamSpec, TypeVar
 from msgspec.structs import replace
 
 from map_reduce.client.executors import interrupts
-from map_reduce.client.executors.call_pickling import CallPacker, Definitions, SharedFunction
+from map_reduce.client.executors.call_pickling import CallSerializer, Definitions, SharedFunction
 from map_reduce.client.executors.dispatch import CallDispatcher
 from map_reduce.client.executors.inline_dispatch import InlineDispatcher
 from map_reduce.client.executors.pool_arguments import PoolArguments, check_map_arguments
 from map_reduce.client.executors.queued_calls import CallRange, FutureRecipient, MapRecipient
-from map_reduce.client.inputs.items.chunking import keeps_its_items
+from map_reduce.client.inputs.items.chunking import is_standard_collection
 from map_reduce.client.loops.context import LoopContext, without_time_limit
 from map_reduce.client.loops.dependencies import CodeBytes
 from map_reduce.client.loops.functions import pickle_code
@@ -50,14 +50,22 @@ RANGE_CALLS = 4096
 _ARRAY_PACKAGES = frozenset(("array", "numpy", "pandas", "polars", "pyarrow"))
 """Packages whose arrays and columns hold all their items in memory, as a list does."""
 
-_REFUSED_OPTIONS = ("cache", "seed", "concurrency", "rate", "retry", "calls_max", "on_bad_record")
+_UNSUPPORTED_OPTIONS = (
+    "cache",
+    "seed",
+    "concurrency",
+    "rate",
+    "retry",
+    "calls_max",
+    "on_bad_record",
+)
 
 
 def check_call_options(options: Options | None, method: str) -> Options:
     """Return the options for an executor's job. Raise ConfigError if one is unsupported."""
     options = without_time_limit(options)
     defaults = Options()
-    for name in _REFUSED_OPTIONS:
+    for name in _UNSUPPORTED_OPTIONS:
         if getattr(options, name) != getattr(defaults, name):
             raise ConfigError(
                 f"{method} does not support the option {name}, because its calls are independent "
@@ -86,7 +94,7 @@ class ClusterExecutor(concurrent.futures.Executor):
         is_inline = context.session.inline is not None
         self._pool = pool = _without_process_settings(pool) if is_inline else pool
         self._create_job = create_job = partial(_create_job, name, options, pool)
-        self._packer = CallPacker(
+        self._packer = CallSerializer(
             partial(pickle_definitions, context.session, create_job, pool),
             shares_memmaps=shares_memmaps,
             is_inline=is_inline,
@@ -155,7 +163,7 @@ class ClusterExecutor(concurrent.futures.Executor):
         if ahead is not None:
             submitted = (self.submit(fn, *row) for row in rows)
             return _yield_buffered(deque(islice(submitted, ahead)), submitted, deadline_s)
-        at_a_time = RANGE_CALLS if all(map(keeps_its_items, iterables)) else 1
+        at_a_time = RANGE_CALLS if all(map(is_standard_collection, iterables)) else 1
         can_change_function = any(map(_can_run_user_code, iterables))
         function: SharedFunction | None = None
         while next_rows := [*islice(rows, at_a_time)]:
@@ -252,7 +260,7 @@ def _can_run_user_code(iterable: Iterable[Any]) -> bool:
     """Return whether iterating could modify the script's objects, as a generator can."""
     kind = type(iterable)
     is_array = isinstance(iterable, Sized) and kind.__module__.partition(".")[0] in _ARRAY_PACKAGES
-    return not (keeps_its_items(iterable) or is_array or kind in (repeat, count))
+    return not (is_standard_collection(iterable) or is_array or kind in (repeat, count))
 
 
 def _yield_buffered(

@@ -10,11 +10,11 @@ from concurrent.futures import BrokenExecutor
 
 from map_reduce.client.executors.queued_calls import BaseDispatcher, CallRange
 from map_reduce.client.loops.context import LoopContext
-from map_reduce.client.loops.dependencies import ItemNeeds
+from map_reduce.client.loops.dependencies import BatchDependencies
 from map_reduce.client.loops.run import LoopRun
 from map_reduce.client.reporting.tracebacks import remove_library_frames
 from map_reduce.errors import MapReduceError
-from map_reduce.execution.loops.submitted_calls import CallOutcome, PackedCall
+from map_reduce.execution.loops.submitted_calls import CallOutcome, SerializedCall
 from map_reduce.job import Job
 from map_reduce.pickling.own_objects import take_error
 from map_reduce.system import signals
@@ -34,7 +34,7 @@ class InlineDispatcher(BaseDispatcher):
         self._job = job
         self._idle_runs: list[LoopRun] = []
 
-    def add(self, calls: CallRange, needs: ItemNeeds, kind: str) -> None:
+    def add(self, calls: CallRange, needs: BatchDependencies, kind: str) -> None:
         """Run the calls, and deliver their outcomes to the recipient."""
         self.check_open()
         calls.recipient.begin()
@@ -72,7 +72,7 @@ class InlineDispatcher(BaseDispatcher):
         except IndexError:
             return None
 
-    def _make_call(self, call: PackedCall, needs: ItemNeeds) -> CallOutcome:
+    def _make_call(self, call: SerializedCall, needs: BatchDependencies) -> CallOutcome:
         run = None
         try:
             run = self._take_idle_run() or LoopRun(self._context.session, self._job)

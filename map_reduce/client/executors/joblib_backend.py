@@ -17,10 +17,14 @@ from map_reduce.errors import ConfigError
 from map_reduce.job import Options
 from map_reduce.util.user_warnings import warn
 
-_FOR_JOBLIB = ("prefer", "require", "verbose", "context")
+_HANDLED_BY_JOBLIB = ("prefer", "require", "verbose", "context")
 """Arguments that joblib has already handled, or that it adds itself."""
 
-_HONOURED = {"max_nbytes": (None, 1 << 20), "mmap_mode": (None, "r", "c"), "temp_folder": (None,)}
+_SUPPORTED_VALUES = {
+    "max_nbytes": (None, 1 << 20),
+    "mmap_mode": (None, "r", "c"),
+    "temp_folder": (None,),
+}
 """For each of joblib's large-array arguments, the values compatible with how we send arrays."""
 
 
@@ -61,7 +65,7 @@ class JoblibBackend(ParallelBackendBase):  # type: ignore[misc]
 
     def configure(self, n_jobs: int = -1, parallel: Any = None, **_: Any) -> int:
         """Delegate to a new backend for this ``Parallel``, as several can run concurrently."""
-        own = _BackendOfParallel(
+        own = _PerParallelBackend(
             context=self._context,
             options=self._options,
             nesting_level=self.nesting_level,
@@ -71,7 +75,7 @@ class JoblibBackend(ParallelBackendBase):  # type: ignore[misc]
         raise FallbackToBackend(own)
 
 
-class _BackendOfParallel(AutoBatchingMixin, JoblibBackend):  # type: ignore[misc]
+class _PerParallelBackend(AutoBatchingMixin, JoblibBackend):  # type: ignore[misc]
     """The backend for a single ``Parallel`` object. joblib configures it before each use."""
 
     def _new_executor(self) -> ClusterExecutor:
@@ -94,8 +98,10 @@ class _BackendOfParallel(AutoBatchingMixin, JoblibBackend):  # type: ignore[misc
             given.pop("inner_max_num_threads", self.inner_max_num_threads),
         )
         for name, value in given.items():
-            if name not in _FOR_JOBLIB and value not in _HONOURED.get(name, ()):
-                why = ", which gives each call its own copy of an array" * (name in _HONOURED)
+            if name not in _HANDLED_BY_JOBLIB and value not in _SUPPORTED_VALUES.get(name, ()):
+                why = ", which gives each call its own copy of an array" * (
+                    name in _SUPPORTED_VALUES
+                )
                 warn(f"{name}={value!r} has no effect with server.joblib_backend(){why}")
         self._executor = self._new_executor()
         self._callbacks: deque[Callable[[], object]] = deque()

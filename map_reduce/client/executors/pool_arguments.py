@@ -60,7 +60,7 @@ def check_pool_arguments(
 
     bound = None if initializer is None else partial(initializer, *initargs)
     preparation = Preparation(bound, max_tasks_per_child, threads)
-    return PoolArguments(max_workers, preparation, bound is not None and _names_sigint(bound))
+    return PoolArguments(max_workers, preparation, bound is not None and _mentions_sigint(bound))
 
 
 def _check_context(context: Any) -> None:
@@ -81,7 +81,7 @@ def _check_context(context: Any) -> None:
         )
 
 
-def _names_sigint(initializer: partial[object]) -> bool:
+def _mentions_sigint(initializer: partial[object]) -> bool:
     names = getattr(getattr(initializer.func, "__code__", None), "co_names", ())
     return "SIGINT" in names or any(value is signal.SIGINT for value in initializer.args)
 

@@ -26,13 +26,13 @@ from msgspec.structs import replace
 from map_reduce.client.executors.call_pickling import (
     SHARED_BYTES_MIN,
     CallBundle,
-    CallPacker,
     CallPickler,
+    CallSerializer,
     Definitions,
 )
 from map_reduce.client.executors.executor import create_loop_job, pickle_definitions
 from map_reduce.client.executors.pool_arguments import PoolArguments
-from map_reduce.client.loops.dependencies import CodeBytes, ItemNeeds, SharedBytes
+from map_reduce.client.loops.dependencies import BatchDependencies, CodeBytes, SharedBytes
 from map_reduce.execution.loops.submitted_calls import run_call
 from map_reduce.job import Job, Options
 from map_reduce.pickling import buffers
@@ -41,7 +41,7 @@ from map_reduce.session.cluster import Session
 from map_reduce.shipping.bundle import list_own_modules
 from map_reduce.shipping.large_values import SeparateBuffers
 from map_reduce.shipping.used_names import MISSING
-from map_reduce.workers.pool_calls import BufferFiles, PoolCalls, append_note
+from map_reduce.workers.pool_calls import BufferFiles, PoolCalls, append_trailer
 
 LARGE_FILES_MAX = 4
 """Maximum number of a bundle's buffers that get their own file.
@@ -50,7 +50,7 @@ Each file uses a descriptor in the worker, and a worker holds many bundles.
 """
 
 
-class PoolPacker(CallPacker):
+class PoolCallSerializer(CallSerializer):
     """Pickles the calls of a ``Pool``.
 
     The constructor takes a snapshot of the globals and pickles the initializer. It raises
@@ -76,14 +76,14 @@ class PoolPacker(CallPacker):
 
     def _find_needs(
         self, definitions: Definitions, function: object, shared: dict[SharedBytes, None]
-    ) -> ItemNeeds:
+    ) -> BatchDependencies:
         is_first = not self._bundles
         own = super()._find_needs(definitions, function, shared)
         # Attach the first bundle's imports, so that a node imports them once for all its workers.
         if is_first and own.code.imports:
             self._code.imports = own.code.imports
         files = dict.fromkeys((own.code, *own.code.buffer_files))
-        return ItemNeeds(self._code, tuple(files | shared), len(files))
+        return BatchDependencies(self._code, tuple(files | shared), len(files))
 
     def _create_bundle(self, needed: Definitions, function: object) -> CallBundle:
         present = _WatchedNamespace(self._main)
@@ -104,7 +104,7 @@ class PoolPacker(CallPacker):
         ):
             code = self._pickle_bundle(needed, function, separate)
         files = self._share_buffers(code, separate)
-        code.data = append_note(
+        code.data = append_trailer(
             code.data, [*later] if is_later else [], code.secrets, code.modules, files
         )
         bundle = CallBundle(needed, code)

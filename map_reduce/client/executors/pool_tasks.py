@@ -19,9 +19,9 @@ from typing import Any, TypeVar
 from map_reduce.client.executors.dispatch import CallDispatcher
 from map_reduce.client.executors.executor import ClusterExecutor, check_call_options, kind_of
 from map_reduce.client.executors.pool_arguments import CALLER_WAITS, PoolArguments
-from map_reduce.client.executors.pool_pickling import PoolPacker
+from map_reduce.client.executors.pool_pickling import PoolCallSerializer
 from map_reduce.client.executors.pool_warnings import PoolWarnings
-from map_reduce.client.executors.queued_calls import CallRange, open_outcome
+from map_reduce.client.executors.queued_calls import CallRange, unpickle_outcome
 from map_reduce.client.loops.context import LoopContext
 from map_reduce.client.reporting.tracebacks import WorkerTraceback
 from map_reduce.errors import JobCancelledError, UserCodeError
@@ -76,7 +76,7 @@ class PoolTasks:
             self._packer = self._executor._packer
             self._dispatcher = self._executor._dispatcher
         else:
-            self._packer = packer = self._pickle(PoolPacker, session, options, pool)
+            self._packer = packer = self._pickle(PoolCallSerializer, session, options, pool)
             if self.workers > slots:
                 warn(
                     f"only {slots} of the pool's {self.workers} processes can run at a time, "
@@ -255,7 +255,7 @@ class _ResultRecipient:
             self._tasks.changed.notify_all()
 
     def _set_outcome(self, result: Any, number: int, outcome: CallOutcome | BaseException) -> None:
-        value, is_error = open_outcome(outcome)
+        value, is_error = unpickle_outcome(outcome)
         if is_error and isinstance(cause := value.__cause__, WorkerTraceback):
             if isinstance(value, UserCodeError) and str(value).startswith(UNPICKLABLE_RESULT):
                 value = _standard.MaybeEncodingError(value, ...)

@@ -13,12 +13,12 @@ from map_reduce.client.reporting.tracebacks import (
     USER_ERRORS,
     ShortTraceback,
     WorkerTraceback,
-    name_cells,
     remove_library_frames,
+    replace_cell_file_names,
     with_short_traceback,
 )
 from map_reduce.errors import UserCodeError
-from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES, CallOutcome, PackedCall
+from map_reduce.execution.loops.submitted_calls import PLAIN_TYPES, CallOutcome, SerializedCall
 from map_reduce.shipping.items import unpickle
 from map_reduce.system import signals
 
@@ -71,7 +71,7 @@ class CallRange(NamedTuple):
 
     recipient: Recipient
     first: int
-    calls: Sequence[PackedCall]
+    calls: Sequence[SerializedCall]
 
     def cut(self, start: int, end: int | None = None) -> CallRange:
         return CallRange(self.recipient, self.first + start, self.calls[start:end])
@@ -105,7 +105,7 @@ class FutureRecipient:
         self._future.set_running_or_notify_cancel()
 
     def take(self, first: int, outcomes: Sequence[CallOutcome | BaseException]) -> None:
-        value, is_error = open_outcome(outcomes[0])
+        value, is_error = unpickle_outcome(outcomes[0])
         if is_error:
             self._future.set_exception(value)
         else:
@@ -176,13 +176,13 @@ class MapRecipient:
 
 
 def _get_result(outcome: CallOutcome | BaseException) -> Any:
-    value, is_error = open_outcome(outcome)
+    value, is_error = unpickle_outcome(outcome)
     if is_error:
         raise value
     return value
 
 
-def open_outcome(outcome: CallOutcome | BaseException) -> tuple[Any, bool]:
+def unpickle_outcome(outcome: CallOutcome | BaseException) -> tuple[Any, bool]:
     """Unpickle a call's outcome, and return its value and whether that is a raised exception."""
     if type(outcome) is not tuple:
         if isinstance(outcome, USER_ERRORS):
@@ -196,5 +196,7 @@ def open_outcome(outcome: CallOutcome | BaseException) -> tuple[Any, bool]:
         value.__cause__ = error
         is_error = True
     if traceback:
-        object.__setattr__(value, "__cause__", WorkerTraceback(name_cells(traceback.rstrip())))
+        object.__setattr__(
+            value, "__cause__", WorkerTraceback(replace_cell_file_names(traceback.rstrip()))
+        )
     return value, is_error

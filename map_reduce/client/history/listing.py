@@ -17,12 +17,17 @@ from map_reduce.client.cluster.jobs import JobInfo, list_cluster_jobs
 from map_reduce.client.history.sources import (
     ClusterHistory,
     HistorySource,
-    can_go_on,
+    can_resume,
     job_duration_s,
     list_past_lines,
     open_script_history,
 )
-from map_reduce.client.progress import format_calls, format_position, format_share_done, list_stages
+from map_reduce.client.progress import (
+    format_calls,
+    format_percent_done,
+    format_position,
+    list_stages,
+)
 from map_reduce.client.reporting.formatting import (
     format_duration,
     format_phase,
@@ -40,7 +45,7 @@ from map_reduce.session.cluster import Session
 LISTED_MAX = 50
 """Maximum number of finished jobs to list, unless the user asks for all of them."""
 
-CUT_WIDTHS = (("name", 24), ("owner", 8), ("name", 10))
+TRUNCATED_WIDTHS = (("name", 24), ("owner", 8), ("name", 10))
 """The columns to truncate if rows are too wide, in order, each with its minimum width."""
 
 COLUMN_GAP = "  "
@@ -65,7 +70,7 @@ def all_jobs(session: Session, past_max: float = math.inf) -> list[JobInfo]:
         ended = past.pop(job.id, None)
         # Prefer the history, because nodes other than the master may not know yet that the job has
         # finished.
-        if ended is not None and not (ended.phase == "cancelled" and can_go_on(source, job.id)):
+        if ended is not None and not (ended.phase == "cancelled" and can_resume(source, job.id)):
             job = replace(
                 job,
                 name=ended.name,
@@ -159,7 +164,7 @@ def _format_table(jobs: Sequence[JobInfo], width: int) -> str:
     """Format a row for each job with details below it, truncating names to fit ``width``."""
     cells = [_cells(job) for job in jobs]
     widths = {head: max(len(head), *(len(row[head]) for row in cells)) for head in cells[0]}
-    for head, width_min in CUT_WIDTHS:
+    for head, width_min in TRUNCATED_WIDTHS:
         excess = sum(widths.values()) + len(COLUMN_GAP) * (len(widths) - 1) - width
         widths[head] = min(widths[head], max(width_min, widths[head] - excess))
     lines = [_format_row({head: head for head in widths}, widths)]
@@ -198,7 +203,7 @@ def _details(job: JobInfo) -> str:
     details = [
         ""
         if job.fraction is None
-        else format_share_done(job.fraction, job.remaining_s, job.stages),
+        else format_percent_done(job.fraction, job.remaining_s, job.stages),
         format_position(job.stages),
         "" if job.calls is None else format_calls(job.calls),
         f"waits for {job.waits_for}" if job.waits_for else "",

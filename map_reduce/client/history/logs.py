@@ -64,14 +64,14 @@ class JobLog:
         self._session = session
         self._job_id = job_id
         self._upto: dict[Address, int] = {}
-        self._asked_s: dict[Address, float] = {}
+        self._queried_at_s: dict[Address, float] = {}
         self._duplicates = DuplicateLineFilter()
 
-    def fetch_new(self, asked_max: int | None = None) -> list[LogLine]:
+    def fetch_new(self, queried_max: int | None = None) -> list[LogLine]:
         """Return the lines that were written since the last call, sorted by time.
 
         Args:
-            asked_max: the maximum number of nodes to query, starting with the least recently
+            queried_max: the maximum number of nodes to query, starting with the least recently
                 queried.
 
         Raises:
@@ -80,15 +80,15 @@ class JobLog:
         fetched: list[tuple[float, Address, WrittenLine]] = []
         problems: list[str] = []
         self.silent = []
-        if asked_max is None:
+        if queried_max is None:
             # Request a fresh member list, to include nodes that have only just joined.
             members = self._session.members()
         else:
             members = self._session.recent_members()
-            by_age = sorted(members, key=lambda member: self._asked_s.get(member.address, 0.0))
-            members = tuple(by_age[:asked_max])
+            by_age = sorted(members, key=lambda member: self._queried_at_s.get(member.address, 0.0))
+            members = tuple(by_age[:queried_max])
         for member in members:
-            self._asked_s[member.address] = time.monotonic()
+            self._queried_at_s[member.address] = time.monotonic()
             try:
                 for line in self._fetch_from(member.address):
                     fetched.append((line.at_s, member.address, line))

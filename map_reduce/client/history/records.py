@@ -19,7 +19,7 @@ from map_reduce.client.history.replay import FailedCall, list_failed_calls
 from map_reduce.client.history.sources import (
     ClusterHistory,
     HistorySource,
-    can_go_on,
+    can_resume,
     find_past_job,
     job_duration_s,
     list_past_lines,
@@ -30,7 +30,7 @@ from map_reduce.client.progress import (
     JobProgress,
     StageInfo,
     format_calls,
-    format_share_done,
+    format_percent_done,
 )
 from map_reduce.client.reporting.failures import to_exception
 from map_reduce.client.reporting.formatting import (
@@ -55,7 +55,7 @@ CANDIDATES_MAX = 1000
 """Maximum number of past jobs to fetch for an id prefix. An error message lists some of them."""
 
 
-LEFT_OUT_SHOWN_MAX = 10
+SKIPPED_SHOWN_MAX = 10
 
 
 def status_to_past_job(status: JobStatus, command: str = "") -> PastJob:
@@ -155,7 +155,7 @@ class JobRecord:
         progress = self.progress
         rows += [("state", self.state)]
         if self.state in WORKING:
-            done = format_share_done(progress.fraction, progress.remaining_s, progress.stages)
+            done = format_percent_done(progress.fraction, progress.remaining_s, progress.stages)
             rows.append(("progress", done))
         rows += [(label, format_timestamp(at_s)) for label, at_s in times if at_s]
         rows += [("took", format_duration(self.time_s))] if self.time_s else []
@@ -173,7 +173,7 @@ class JobRecord:
                 rows.append(("", ", ".join(f"{count:,} × {kind}" for kind, count in errors)))
             rows += [
                 ("", f"{skipped.where}: {skipped.error}")
-                for skipped in self.skipped[:LEFT_OUT_SHOWN_MAX]
+                for skipped in self.skipped[:SKIPPED_SHOWN_MAX]
             ]
         lines = [f"{label:<11}{printable(text)}".rstrip() for label, text in rows]
         # For a successful job, the explanation below lists the stages.
@@ -241,7 +241,7 @@ def find_job_to_cancel(session: Session, prefix: str) -> str:
     except JobLostError:
         # If the history does not have the job either, re-raise the original error.
         with suppress(JobLostError):
-            if can_go_on(ClusterHistory(session), job_id := find_any_job(session, prefix)):
+            if can_resume(ClusterHistory(session), job_id := find_any_job(session, prefix)):
                 return job_id
         raise
 

@@ -28,7 +28,7 @@ from map_reduce.session.cluster import Session
 from map_reduce.util.redaction import redact_links
 from map_reduce.util.user_folders import history_folder
 
-ASKED_MAX = 3
+QUERIED_NODES_MAX = 3
 """Maximum number of nodes to query for past jobs. A node that has just started may miss some."""
 
 
@@ -60,7 +60,7 @@ class ClusterHistory:
         best: PastJobLines | None = None
         problems: list[str] = []
         addresses = [member.address for member in self._session.recent_members()]
-        remaining = ASKED_MAX if self._best_informed is None else 1
+        remaining = QUERIED_NODES_MAX if self._best_informed is None else 1
         for address in sorted(addresses, key=lambda address: address != self._best_informed):
             try:
                 reply = self._session.peers.request(address, message, PastJobLines)
@@ -140,7 +140,7 @@ def job_duration_s(job: PastJobLine | PastJob) -> float:
     return max(job.progress.elapsed_s, job.ended_at_s - job.submitted_at_s)
 
 
-def can_go_on(source: HistorySource, job_id: str) -> bool:
+def can_resume(source: HistorySource, job_id: str) -> bool:
     """Return whether a job is a loop that was stopped only because its script was unreachable."""
     past = find_past_job(source, job_id)
     return past is not None and past.failure == SCRIPT_ABSENT

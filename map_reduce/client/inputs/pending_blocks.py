@@ -12,7 +12,7 @@ from map_reduce.session.cluster import Session
 from map_reduce.util.hints import format_mib, mentions_full_disk
 
 WAITING_BYTES_MAX = 16 << 20
-WAITING_BLOCKS_MAX = 256
+BUFFERED_BLOCKS_MAX = 256
 
 UNCHECKED_BYTES_MAX = 1 << 20
 """Maximum amount of input to read and store while a node is still checking the job's functions."""
@@ -32,7 +32,7 @@ class PendingBlocks:
         self._check_error: Exception | None = None
         self.uploaded_bytes = 0
 
-    def begin_check(self, check: Callable[[], object]) -> None:
+    def start_check(self, check: Callable[[], object]) -> None:
         """Start checking the job's functions, concurrently with the upload if possible.
 
         If a concurrent check fails, the other methods raise its error.
@@ -68,7 +68,7 @@ class PendingBlocks:
         ref = BlockRef(name, len(data), self._session.blocks.digest_of(data))
         self._waiting[ref] = data
         self._waiting_bytes += len(data)
-        if self._waiting_bytes >= WAITING_BYTES_MAX or len(self._waiting) >= WAITING_BLOCKS_MAX:
+        if self._waiting_bytes >= WAITING_BYTES_MAX or len(self._waiting) >= BUFFERED_BLOCKS_MAX:
             self.flush()
         return ref
 

@@ -35,8 +35,8 @@ def seed_job(job: Job, sources: Sequence[Any]) -> Job:
             "depend on the cluster; remove Options(seed=), or use functions that take one record"
         )
     function = job.map
-    if not maps.is_ready_made(function):
-        function = SeededMap(function, Seeder(seed, "map"), describe_job_places(sources))
+    if not maps.is_builtin_map(function):
+        function = SeededMap(function, Seeder(seed, "map"), describe_job_seed_paths(sources))
     reduce, combine = seed_reduce(job.reduce, job.combine, Seeder(seed, "reduce"))
     sort_values = job.sort_values
     if callable(sort_values):
@@ -49,18 +49,18 @@ def seed_reduce(reduce: Any, combine: Any, seeder: Seeder) -> tuple[Any, Any]:
     if combine is reduce and isinstance(reduce, reducers.Reducer):
         return reduce, combine
     return (
-        SeededReduce(reduce, seeder) if _can_draw(reduce) else reduce,
-        WatchedFunction(combine, "combine") if _can_draw(combine) else combine,
+        SeededReduce(reduce, seeder) if _can_use_randomness(reduce) else reduce,
+        WatchedFunction(combine, "combine") if _can_use_randomness(combine) else combine,
     )
 
 
-def _can_draw(function: Any) -> bool:
+def _can_use_randomness(function: Any) -> bool:
     if isinstance(function, reducers.Reducer):
         return function.calls_functions
     return function is not None and not isinstance(recognise_sum(function), PlainSum)
 
 
-def describe_job_places(sources: Sequence[Any]) -> tuple[InputPlaces, ...]:
+def describe_job_seed_paths(sources: Sequence[Any]) -> tuple[InputPlaces, ...]:
     """Return, for each input of a job, the rule that assigns seed paths to its records."""
     return tuple(InputPlaces(find_folder(source), _is_keyed(source)) for source in sources)
 

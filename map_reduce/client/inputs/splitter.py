@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from map_reduce.client.inputs.inference.notices import (
     KINDS_WITH_PARTS,
     describe_guesses,
-    tell_recognised,
+    report_findings,
 )
 from map_reduce.client.inputs.items.chunking import SINGLE_TASK_CHUNKS, item_chunks
 from map_reduce.client.inputs.kinds import (
@@ -24,7 +24,7 @@ from map_reduce.client.inputs.kinds import (
     RingInput,
     collect_converters,
 )
-from map_reduce.dht.transport.threads import map_at_once
+from map_reduce.dht.transport.threads import map_concurrently
 from map_reduce.errors import ClusterError
 from map_reduce.messages import (
     BlockRef,
@@ -164,7 +164,7 @@ class InputSplitter:
         if source.format.rows.kind in KINDS_WITH_PARTS:
             from map_reduce.client.inputs.inference import selection_notices
 
-            selection_notices.tell_chosen_part(self._session, source)
+            selection_notices.report_selected_part(self._session, source)
         if not source.pipes:
             return source
         self._session.expect_work()
@@ -232,9 +232,9 @@ class InputSplitter:
         else:
             splits = tuple(self._split_sample(source))
         size_bytes = sum(map(get_split_bytes, splits))
-        return SplitInput(splits, (), size_bytes, contents=self._one_for_each(splits, contents))
+        return SplitInput(splits, (), size_bytes, contents=self._pad_contents(splits, contents))
 
-    def _one_for_each(
+    def _pad_contents(
         self, splits: Sequence[Split], contents: Sequence[SplitContent | None]
     ) -> tuple[SplitContent | None, ...]:
         """Pad ``contents`` with None to the number of splits. Return () for a job without a cache.
@@ -309,12 +309,12 @@ class InputSplitter:
             else:
                 # For any other input, the detected format was reported when the job started.
                 if lasting or files.pipes:
-                    tell_recognised(self._session, block.path, describe_guesses(block.format))
+                    report_findings(self._session, block.path, describe_guesses(block.format))
                 splits.append(self._store_text(block, lasting))
                 if self._stable:
                     contents.append(file_splits.describe_block(block))
         splits += _unread_splits(unread)
-        described = self._one_for_each(splits, contents)
+        described = self._pad_contents(splits, contents)
         return RingInput(tuple(splits), described, converters=files.converters)
 
     def _store_text(self, block: TextBlock, lasting: bool = False) -> BlockText:
@@ -331,7 +331,7 @@ class InputSplitter:
         else:
             from map_reduce.client.inputs.files import text_splits
 
-            cuts = text_splits.FileCuts(files, self._slots, self._file_bytes)
+            cuts = text_splits.FileSplitPlanner(files, self._slots, self._file_bytes)
             contents = ()
             readers = self._find_readers(cuts.stamps, cuts.parts())
             if readers.nodes and (readers.are_all or self._hides_splits):
@@ -345,12 +345,12 @@ class InputSplitter:
             from map_reduce.client.inputs.files import upload_policy
 
             if self._counter is not None:
-                upload_policy.tell_of_sending(self._session, files, readers.reason)
+                upload_policy.report_upload(self._session, files, readers.reason)
             self._check()
             return self._split_source(self._store_files(files))
         self._readers = readers.nodes
         splits = (*plan.splits, *_unread_splits(plan.unread))
-        contents = self._one_for_each(splits, contents)
+        contents = self._pad_contents(splits, contents)
         return SplitInput(splits, readers.nodes, plan.total_bytes, contents=contents)
 
     def _find_readers(self, stamps: tuple[FileStamp, ...], splits: Iterable[Split]) -> FileReaders:
@@ -358,7 +358,7 @@ class InputSplitter:
         session = self._session
         check = self._counter
         members = session.with_retries(session.listed_members)
-        responses = map_at_once(partial(self._ask_for, stamps), members)
+        responses = map_concurrently(partial(self._query_files, stamps), members)
         queried = zip(members, responses, strict=True)
         answers = {member: seen for member, seen in queried if seen is not None}
         seeing = {node for node, seen in answers.items() if seen.all_seen or seen.on_other_device}
@@ -374,12 +374,12 @@ class InputSplitter:
         from map_reduce.client.inputs.files import upload_policy
 
         eligible = [*filter(check.can_run_job, answers)]
-        reason = upload_policy.find_reason_to_send(session, splits, eligible, readers)
+        reason = upload_policy.find_upload_reason(session, splits, eligible, readers)
         if reason or self._stable or not (are_all or self._is_awaited):
             return FileReaders(reason=reason)
         return FileReaders(readers, are_all)
 
-    def _ask_for(self, stamps: tuple[FileStamp, ...], member: Member) -> FilesSeen | None:
+    def _query_files(self, stamps: tuple[FileStamp, ...], member: Member) -> FilesSeen | None:
         """Ask a node whether it sees all of these files. Return None if it does not respond."""
         worst = FilesSeen(True)
         for start in range(0, len(stamps), STAMPS_PER_MESSAGE_MAX):

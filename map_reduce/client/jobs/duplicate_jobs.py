@@ -21,7 +21,7 @@ from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.outage import Outage
 from map_reduce.client.reporting.formatting import short_id
 from map_reduce.client.reporting.progress_bar import print_notice
-from map_reduce.dht.transport.threads import map_at_once
+from map_reduce.dht.transport.threads import map_concurrently
 from map_reduce.errors import ClusterError, JobLostError, Refused, Unreachable
 from map_reduce.messages import CLAIM_PREFIX, ENDED, JobLine, NodeStatus
 from map_reduce.session.claims import Claim
@@ -127,7 +127,7 @@ def _find_predecessors(
     Raises ClusterError.
     """
     session.check_usable()
-    replies = map_at_once(session.ask_status, session.listed_members())
+    replies = map_concurrently(session.query_status, session.listed_members())
     nodes = [reply for reply in replies if isinstance(reply, NodeStatus)]
     if not nodes:
         raise Unreachable(f"no node answers: {'; '.join(map(str, replies))}")

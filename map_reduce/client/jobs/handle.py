@@ -237,7 +237,7 @@ class JobHandle(JobControl, Generic[K, V]):
                 "by= names a file for each key, so it does not work with mode= or single_file=; "
                 "use server.read(job).save(…, partition_by='key') instead"
             )
-        destinations.open_place(folder, storage_options, options).check()
+        destinations.open_location(folder, storage_options, options).check()
         status = self._await_unfetched(timeout_s)
         saved_as = "" if status is None else saved_format(status)
         # If no task ran, the status has no format, so fall back to the job's save_as.

@@ -25,7 +25,7 @@ from map_reduce.errors import ClusterError, MapReduceError
 from map_reduce.messages import ENDED, CancelJob
 from map_reduce.readers.storage.local import is_address
 from map_reduce.session.cluster import Session
-from map_reduce.util.redaction import redact_address
+from map_reduce.util.redaction import redact_url
 
 LISTED_JOBS_MAX = 5
 
@@ -131,7 +131,7 @@ def _format_save(
     storage_options: Mapping[str, Any] | None = None,
 ) -> str:
     """Return the command and the Python call that complete an interrupted ``save``."""
-    folder = redact_address(folder) if is_address(folder) else folder
+    folder = redact_url(folder) if is_address(folder) else folder
     words = ["--output", folder]
     arguments = [repr(folder)]
     if mode != "error":

@@ -23,7 +23,7 @@ from map_reduce.client.jobs.result_reader import ResultReader
 from map_reduce.client.jobs.submission import SubmittedJob
 from map_reduce.client.progress import JobProgress
 from map_reduce.client.reporting.failures import to_exception
-from map_reduce.client.reporting.task_output import tell_of_kept_lines
+from map_reduce.client.reporting.task_output import notify_of_stored_output
 from map_reduce.client.reporting.tracebacks import with_short_tracebacks
 from map_reduce.client.results.fetch import fetch_result
 from map_reduce.errors import JobError, JobTimeoutError, MapReduceError
@@ -121,7 +121,7 @@ class JobControl(StoredInput):
         # Replaces the default summary if the job is only one part of a larger run.
         self._summarize: Callable[[JobStatus, float], None] | None = None
         # The subjects of warnings that were already issued, starting with any from the submission.
-        self._told = {subject for subject, _ in warnings_so_far()}
+        self._warned_subjects = {subject for subject, _ in warnings_so_far()}
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name} {self.id}>"
@@ -428,7 +428,7 @@ class JobControl(StoredInput):
         """
         status = self._monitor.wait(start_s, timeout_s)
         if status.tally.has_printed:
-            tell_of_kept_lines(self._session, self.id)
+            notify_of_stored_output(self._session, self.id)
         if self._job is not None and (status.failure is not None or status.tally.skipped):
             from map_reduce.client.history import replay
 
@@ -446,23 +446,23 @@ class JobControl(StoredInput):
 
     def _warn(self, warnings: Iterable[tuple[str, str]]) -> None:
         for subject, text in warnings:
-            if subject not in self._told:
-                self._told.add(subject)
+            if subject not in self._warned_subjects:
+                self._warned_subjects.add(subject)
                 warn(text, subject=subject)
 
     def _share_warnings(self, told: set[str]) -> None:
         """Share the set of issued warnings with a run's other jobs, so that none is repeated."""
-        told |= self._told
-        self._told = told
+        told |= self._warned_subjects
+        self._warned_subjects = told
 
     def _hide_summary(self) -> None:
         self._summarize = lambda status, time_s: None
 
-    def _take_over_left_out(self) -> Tally:
+    def _wait_and_take_tally(self) -> Tally:
         """Wait for the job and return its tally. The caller must warn about skipped records."""
         from map_reduce.client.reporting import job_warnings
 
-        self._told.add(job_warnings.left_out_subject(self.id))
+        self._warned_subjects.add(job_warnings.skipped_warning_subject(self.id))
         self.wait()
         return self._monitor.status(tally=True).tally
 
@@ -495,7 +495,7 @@ class JobControl(StoredInput):
             bad_records = error
         return EarlierJob(self.counters, self.skipped, self.skipped_total, bad_records)
 
-    def _keep_bad_records(self) -> None:
+    def _prefetch_bad_records(self) -> None:
         """Fetch a successful job's bad records before they are deleted along with the job."""
         if self._bad_records is not None or self._monitor.is_released:
             return
@@ -509,7 +509,7 @@ class JobControl(StoredInput):
 
     def _finish(self) -> None:
         """Release the job, and show its report."""
-        self._keep_bad_records()
+        self._prefetch_bad_records()
         self.release()
         # A pinned job is not deleted yet, and ``map-reduce fetch`` never unpins its job.
         self._mark_fetched()
@@ -518,7 +518,7 @@ class JobControl(StoredInput):
     def _finish_saving(self, status: JobStatus) -> None:
         """Show the report, and leave the results in the cluster."""
         # Fetch the bad records now, so that they stay readable after the embedded node has stopped.
-        self._keep_bad_records()
+        self._prefetch_bad_records()
         self._mark_fetched()
         self._show_report("saved row", sum(part.records for part in self._reader.parts(status)))
 

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from map_reduce.client.cluster.job_poller import JobPoller
-from map_reduce.client.cluster.outage import Blockage, Outage
+from map_reduce.client.cluster.outage import MissingNodesWait, Outage
 from map_reduce.client.inputs.dataset import StoredInput
 from map_reduce.client.jobs.submission import SubmittedJob
 from map_reduce.client.progress import JobTimer
@@ -35,7 +35,7 @@ from map_reduce.session.cluster import Session
 
 log = logging.getLogger("map_reduce.client.monitor")
 
-POLL_S_MIN, POLL_S_MAX, POLL_SHARE = 0.001, 0.2, 0.05
+POLL_S_MIN, POLL_S_MAX, POLL_FRACTION = 0.001, 0.2, 0.05
 """Bounds of the polling interval, and its size as a fraction of the time waited so far.
 
 The interval applies if no node notifies the client when the job finishes. It lets short jobs
@@ -81,7 +81,7 @@ class JobMonitor:
         self._job_id = submitted.job_id
         self._name = name
         self._show_progress = show_progress
-        self._failures_told: set[str] = set()
+        self._reported_failures: set[str] = set()
         self._awaits_gpus = False
         self._inputs = list(inputs)
         self._poller = JobPoller(session, submitted.job_id, submitted.master)
@@ -172,15 +172,15 @@ class JobMonitor:
     ) -> JobStatus:
         """Wait for the job to finish while showing its progress, and return its final status.
 
-        Raises the same exceptions as :meth:`wait_for_news`.
+        Raises the same exceptions as :meth:`wait_for_update`.
         """
         with self.new_bar() as bar:
-            return self.wait_for_news(start_s, timeout_s, bar, stop=stop)
+            return self.wait_for_update(start_s, timeout_s, bar, stop=stop)
 
     def new_bar(self) -> ProgressBar:
-        return ProgressBar(self._name, self._show_progress, self._failures_told)
+        return ProgressBar(self._name, self._show_progress, self._reported_failures)
 
-    def wait_for_news(
+    def wait_for_update(
         self,
         start_s: float,
         timeout_s: float | None,
@@ -198,7 +198,7 @@ class JobMonitor:
         """
         deadline_s = math.inf if timeout_s is None else start_s + timeout_s
         outage: Outage | None = None
-        blockage: Blockage | None = None
+        blockage: MissingNodesWait | None = None
         check_interval_s = HOLD_S_MAX if stop is None else STOP_S_MAX
         if self._evictions is not None:
             check_interval_s = min(check_interval_s, EVICTION_S_MAX)
@@ -239,8 +239,8 @@ class JobMonitor:
                     if not status.waiting_for:
                         blockage = None
                     elif blockage is None:
-                        blockage = Blockage(self._session, partial(_warn, bar))
-                    elif blockage.finds_nodes_lost(status.waiting_for):
+                        blockage = MissingNodesWait(self._session, partial(_warn, bar))
+                    elif blockage.should_report_lost(status.waiting_for):
                         self._warn_of_missing_nodes(status, bar)
                     bar.show(status.progress)
                     self._session.follow_members()
@@ -250,7 +250,7 @@ class JobMonitor:
                 if stop is not None and stop.is_set():
                     raise self.timeout_error(now_s - start_s)
                 pause_s_max = min(POLL_S_MAX, deadline_s - now_s)
-                pause_s = min(max(POLL_S_MIN, (now_s - start_s) * POLL_SHARE), pause_s_max)
+                pause_s = min(max(POLL_S_MIN, (now_s - start_s) * POLL_FRACTION), pause_s_max)
                 waiter.pause(pause_s, pause_s_max)
 
     def _warn_of_evictions(self, *, has_ended: bool) -> None:

@@ -7,13 +7,13 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
 
-from map_reduce.client.cluster.outage import despite_outage
+from map_reduce.client.cluster.outage import retry_during_outage
 from map_reduce.client.jobs.monitor import JobMonitor
 from map_reduce.client.reporting.formatting import short_id
 from map_reduce.client.results.fetch import (
     ResultPairs,
-    fetch_ahead,
     open_parts,
+    prefetch_parts,
     read_part_pairs,
     saved_format,
 )
@@ -45,11 +45,11 @@ class ResultReader:
             count += len(parts)
             if count >= status.parts_total:
                 return
-            parts = despite_outage(self._session, partial(self._monitor.status, count)).parts
+            parts = retry_during_outage(self._session, partial(self._monitor.status, count)).parts
 
     def fetch_parts(self, status: JobStatus) -> Iterator[OutputPart]:
-        """Yield all output parts, prefetching their contents with :func:`fetch_ahead`."""
-        return fetch_ahead(self.parts(status), self._session)
+        """Yield all output parts, prefetching their contents with :func:`prefetch_parts`."""
+        return prefetch_parts(self.parts(status), self._session)
 
     def batches_by_part(self, status: JobStatus) -> Iterator[Iterator[ResultPairs]]:
         """Yield, for each part, an iterator over its batches of (key, value) pairs."""

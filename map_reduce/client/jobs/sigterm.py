@@ -24,7 +24,7 @@ Without a timeout it could deadlock, because it may have interrupted code that h
 _sessions: WeakSet[Session] = WeakSet()
 
 
-def keep_answers_at_sigterm(session: Session) -> None:
+def save_call_results_on_sigterm(session: Session) -> None:
     """Install the SIGTERM handler until the session closes. Works only in the main thread."""
     if session not in _sessions:
         _sessions.add(session)

@@ -36,7 +36,7 @@ import msgspec
 from map_reduce._version import PYTHON
 from map_reduce.client.checks.function_check import FunctionCheck
 from map_reduce.client.cluster.job_poller import JobPoller
-from map_reduce.client.inputs.files.line_numbers import asks_for_origins, needs_line_numbers
+from map_reduce.client.inputs.files.line_numbers import needs_line_numbers, uses_origins
 from map_reduce.client.inputs.kinds import (
     AnyInput,
     Converters,
@@ -56,7 +56,7 @@ from map_reduce.client.jobs.acceptance import await_acceptance
 from map_reduce.client.jobs.task_settings import (
     check_placement,
     describe_imports,
-    find_held_secrets,
+    find_embedded_secrets,
     make_task_rules,
 )
 from map_reduce.client.reporting.titles import make_title
@@ -191,7 +191,7 @@ def submit(
     if not session.is_embedded:
         from map_reduce.client.cluster import health_notice
 
-        health_notice.tell_new_problems(session)
+        health_notice.report_new_problems(session)
     lookup = None
     if job.options.caching is not None:
         from map_reduce.client.cache import jobs as cached_jobs
@@ -210,21 +210,21 @@ def submit(
     submission = session.with_retries(
         lambda: _Submission(session, sent, loads or {}, chained, converters)
     )
-    with submission.undone_on_failure():
+    with submission.rollback_on_failure():
         avoided = submission.check_packages(job if stages is None else stages.work)
         functions = submission.ship_functions()
         check = FunctionCheck(session, submission.job_id, functions, job.options, avoided)
         if stages is None:
             numbered = needs_line_numbers(sent, without_buffers(submission.pickled))
         else:
-            numbered = stages.numbered or asks_for_origins(job, without_buffers(submission.pickled))
+            numbered = stages.numbered or uses_origins(job, without_buffers(submission.pickled))
 
         is_cached = lookup is not None
         splitter = InputSplitter(
             session,
             slots,
             submission.put_input,
-            partial(submission.pending.begin_check, check.run),
+            partial(submission.pending.start_check, check.run),
             numbered=numbered,
             stable=is_cached,
             counter=check,
@@ -254,7 +254,7 @@ def submit(
                 # Imported lazily, because few jobs make calls.
                 from map_reduce.client.jobs import sigterm
 
-                sigterm.keep_answers_at_sigterm(session)
+                sigterm.save_call_results_on_sigterm(session)
             if stages.identify_code is not None:
                 submission.await_equal_jobs(stages.identify_code(split_input), split_input)
             cache = None
@@ -268,9 +268,11 @@ def submit(
             feed = use.feeds[0].feed
             if submission.await_equal_jobs(feed.fingerprint.digest.hex(), split_input):
                 use = lookup.look_up([feed])
-            lookup.note_run(use, submission.job_id)
+            lookup.record_run(use, submission.job_id)
             # Sort in one partition, because sampling the key ranges would map some records again.
-            partitions = 1 if job.sort or _reduces_alone(job) else use.count_partitions(slots)
+            partitions = (
+                1 if job.sort or _needs_single_reducer(job) else use.count_partitions(slots)
+            )
             return submission.submit(functions, split_input, partitions, cache=use.plan())
 
         partitions = _count_partitions(job, split_input, slots)
@@ -307,7 +309,7 @@ def submit_dataset(
     """
     session.check_usable()
     submission = session.with_retries(lambda: _Submission(session, job, loads or {}))
-    with submission.undone_on_failure():
+    with submission.rollback_on_failure():
         put = submission.put_dataset_block
         is_cached = bool(job.options.cache)
         stored = InputSplitter(session, slots, put, lambda: None, stable=is_cached).store(source)
@@ -318,13 +320,13 @@ def submit_dataset(
         return submitted, RingInput(submission.dataset_splits, stored.contents)
 
 
-def _reduces_alone(job: Job) -> bool:
+def _needs_single_reducer(job: Job) -> bool:
     return isinstance(job.reduce, PerTask) and job.reduce.alone
 
 
 def _count_partitions(job: Job, split_input: SplitInput, slots: int) -> int:
     splits = len(split_input.splits)
-    if _reduces_alone(job):
+    if _needs_single_reducer(job):
         return 1
     # More than one partition would require a sample of the keys.
     if job.sort and splits == 1:
@@ -365,7 +367,7 @@ class _Submission:
         else:
             self._lent = session.inline.lend(gather_functions(job, converters), job.options.caching)
             self.pickled = self._lent.token
-        self._secrets = find_held_secrets(self.pickled, session.is_private)
+        self._secrets = find_embedded_secrets(self.pickled, session.is_private)
         self._imports = self._modules = b""
         self._user = session.certificate_name or user_name()
         self._work_key = ""
@@ -515,7 +517,7 @@ class _Submission:
             if self._session.inline is not None:
                 self._session.inline.keep(self.job_id, self._lent)
             name = names.specification(self.job_id)
-            self._session.blocks.put(name, data, self._notify_owner, begins=self._certificate.first)
+            self._session.blocks.put(name, data, self._record_owner, begins=self._certificate.first)
             if await_acceptance(self._session, self._certificate, self._owner):
                 if self._work_key:
                     from map_reduce.client.jobs import duplicate_jobs
@@ -605,7 +607,7 @@ class _Submission:
         ref = self.pending.put(self._placement.choose(choices, len(stored)), stored)
         return msgspec.structs.replace(ref, plain_bytes=len(data)) if compressed else ref
 
-    def _notify_owner(self, ref: BlockRef, owner: Member) -> None:
+    def _record_owner(self, ref: BlockRef, owner: Member) -> None:
         """Record which node will start the job, while the specification is still being replicated.
 
         An embedded node is told explicitly to start the job. If that request fails, the job still
@@ -622,7 +624,7 @@ class _Submission:
             self._owner = owner
 
     @contextlib.contextmanager
-    def undone_on_failure(self) -> Iterator[None]:
+    def rollback_on_failure(self) -> Iterator[None]:
         """Delete the stored data if the submission fails.
 
         If the function check has failed too, its error takes precedence.

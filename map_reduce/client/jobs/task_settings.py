@@ -62,7 +62,7 @@ def describe_imports(
     return " ".join(sorted(packages)).encode(), modules and zlib.compress(modules, 1)
 
 
-def find_held_secrets(pickled: bytes, is_private: bool) -> Secrets:
+def find_embedded_secrets(pickled: bytes, is_private: bool) -> Secrets:
     """Return the secrets in pickled functions that are not in the workers' environment."""
     secrets = tuple(
         secret for secret in known_secrets() if not (is_private and secret[0] in os.environ)

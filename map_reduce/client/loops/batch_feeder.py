@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from map_reduce.client.loops.batch_sizing import BATCH_S_MIN, BatchPacer, choose_batch_s
-from map_reduce.client.loops.dependencies import ItemNeeds
+from map_reduce.client.loops.dependencies import BatchDependencies
 from map_reduce.client.loops.feeder import LoopInput, Outcomes
 from map_reduce.client.loops.run import LoopRun
 from map_reduce.errors import InputTypeError
@@ -17,11 +17,11 @@ from map_reduce.scheduling.loops.ledger import ItemOutcomes
 class BatchFeeder:
     """A ``Feeder`` that sends batches, and enlarges them if the items are fast to process."""
 
-    def __init__(self, items: LoopInput, run: LoopRun, needs: ItemNeeds) -> None:
+    def __init__(self, items: LoopInput, run: LoopRun, needs: BatchDependencies) -> None:
         self._input = items
         self._run = run
         self._needs = needs
-        self._pacer = BatchPacer()
+        self._sizer = BatchPacer()
         self._knows_speed = False
         self._start_s = time.monotonic()
 
@@ -37,12 +37,12 @@ class BatchFeeder:
             try:
                 self._send(batch, time.monotonic() - start_s)
             except InputTypeError as error:
-                self._input.end_before(self._run.items_added, error)
+                self._input.truncate_at(self._run.items_added, error)
         return ()
 
     def note(self, outcomes: ItemOutcomes) -> Iterable[Outcomes]:
         self._knows_speed = True
-        self._pacer.note_outcomes(outcomes)
+        self._sizer.record_outcomes(outcomes)
         return ()
 
     def finish(self) -> None:
@@ -55,10 +55,10 @@ class BatchFeeder:
         """Return the number of items for the next batch."""
         items = self._input
         latest = self._run.latest
-        pacer = self._pacer
+        pacer = self._sizer
         # A failure discards the results of the whole batch, so its earlier items would have to be
         # processed again.
-        if items.must_go_singly or self._run.is_inline:
+        if items.must_send_singly or self._run.is_inline:
             return 1
         # If batches were shorter than a round trip, workers would sit idle waiting for the network.
         batch_s = max(choose_batch_s(now_s - self._start_s), latest.round_trip_s)
@@ -79,7 +79,7 @@ class BatchFeeder:
         """
         half = len(batch) // 2
         try:
-            size_bytes = self._run.add(batch, self._needs, self._pacer.item_s)
+            size_bytes = self._run.add(batch, self._needs, self._sizer.item_s)
         except InputTypeError:
             if not half:
                 raise
@@ -88,4 +88,4 @@ class BatchFeeder:
             self._send(batch[:half], read_s / 2)
             self._send(batch[half:], read_s / 2)
         else:
-            self._pacer.note_sent(len(batch), size_bytes, read_s)
+            self._sizer.record_sent(len(batch), size_bytes, read_s)

@@ -13,13 +13,13 @@ BATCH_S_MIN = 0.08
 BATCH_S_MAX = 0.25
 """Maximum target duration of a batch, because a long batch delays its first results."""
 
-BATCH_SHARE = 0.25
+BATCH_TIME_FRACTION = 0.25
 """Target duration of a batch, as a fraction of the loop's elapsed time."""
 
 HANDOVER_S = 0.002
 """Approximate time to send a small batch to a worker and receive its results."""
 
-LAST_SHARE_S = 0.02
+FINAL_BATCH_S = 0.02
 """Remaining work per worker below which more batches would cost more than the load imbalance."""
 
 GROWTH = 8
@@ -28,16 +28,16 @@ GROWTH = 8
 ITEMS_MAX = 1 << 17
 """Maximum number of items per batch. The indexes of all skipped items must fit in one message."""
 
-MEMORY = 0.5
+AVERAGE_DECAY = 0.5
 """Decay factor of the moving averages: the weight of earlier batches relative to the latest."""
 
 
 def choose_batch_s(elapsed_s: float) -> float:
     """Return the target duration of a batch: a fraction of the elapsed time, within bounds."""
-    return min(max(BATCH_S_MIN, BATCH_SHARE * elapsed_s), BATCH_S_MAX)
+    return min(max(BATCH_S_MIN, BATCH_TIME_FRACTION * elapsed_s), BATCH_S_MAX)
 
 
-class _RecentMean:
+class _MovingAverage:
     """An exponential moving average per item, which gives recent batches the most weight."""
 
     def __init__(self) -> None:
@@ -46,8 +46,8 @@ class _RecentMean:
         self._items = 0.0
 
     def add(self, amount: float, items: int) -> None:
-        self._amount = MEMORY * self._amount + amount
-        self._items = MEMORY * self._items + items
+        self._amount = AVERAGE_DECAY * self._amount + amount
+        self._items = AVERAGE_DECAY * self._items + items
         self.value = self._amount / self._items
 
 
@@ -60,10 +60,10 @@ class BatchPacer:
 
     def __init__(self) -> None:
         self._items_max = 1
-        self._work_s = _RecentMean()
-        self._read_s = _RecentMean()
-        self._item_bytes = _RecentMean()
-        self._result_bytes = _RecentMean()
+        self._work_s = _MovingAverage()
+        self._read_s = _MovingAverage()
+        self._item_bytes = _MovingAverage()
+        self._result_bytes = _MovingAverage()
 
     @property
     def item_s(self) -> float:
@@ -86,7 +86,7 @@ class BatchPacer:
         Unless little work remains, half of the items are held back for the slots that finish first.
         """
         even = -(-items // slots)  # rounded up
-        if even > self.size(LAST_SHARE_S):
+        if even > self.size(FINAL_BATCH_S):
             return even // 2
         # The script dispatches batches sequentially. At this size, dispatching all of them takes as
         # long as running one, so using more slots would only delay completion. The size solves:
@@ -96,12 +96,12 @@ class BatchPacer:
         # A small remainder is not worth a separate batch.
         return items if 2 * (items - size) < size else size
 
-    def note_sent(self, items: int, size_bytes: int, read_s: float = 0.0) -> None:
+    def record_sent(self, items: int, size_bytes: int, read_s: float = 0.0) -> None:
         """Record the size of a batch that was sent, and the time taken to read its items."""
         self._read_s.add(read_s, items)
         self._item_bytes.add(size_bytes, items)
 
-    def note_outcomes(self, outcomes: ItemOutcomes) -> None:
+    def record_outcomes(self, outcomes: ItemOutcomes) -> None:
         items = outcomes.end - outcomes.first
         # Grow gradually, because a few fast items say little about the later ones.
         self._items_max = max(self._items_max, GROWTH * items)

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from map_reduce.client.inputs.items.snapshots import restore
-from map_reduce.client.loops.dependencies import ItemNeeds
+from map_reduce.client.loops.dependencies import BatchDependencies
 from map_reduce.client.loops.feeder import READ_BYTES_MAX, LoopInput, Outcomes, ReusedResults
 from map_reduce.client.loops.run import CallItem, LoopRun
 from map_reduce.errors import InputTypeError
@@ -25,7 +25,7 @@ from map_reduce.util.size_meter import SizeMeter
 if TYPE_CHECKING:
     from map_reduce.client.loops.dedupe import EqualItems
     from map_reduce.client.loops.loop_cache import LoopCache
-    from map_reduce.execution.calls.cached_results import FoundAnswer, Question
+    from map_reduce.execution.calls.cached_results import FoundCallResult, Question
 
 GROUP_ITEMS_MAX = 1024
 """Maximum number of items that are looked up together. ``READ_BYTES_MAX`` limits their size."""
@@ -51,7 +51,7 @@ class CallFeeder:
         self,
         items: LoopInput,
         run: LoopRun,
-        needs: ItemNeeds,
+        needs: BatchDependencies,
         cache: LoopCache | None,
         equal_items: EqualItems | None,
         stand_in: Any,
@@ -73,7 +73,7 @@ class CallFeeder:
 
     def feed(self) -> Iterable[Outcomes]:
         group = self._group or self._read_group()
-        found: Sequence[FoundAnswer | None] = [None] * len(group)
+        found: Sequence[FoundCallResult | None] = [None] * len(group)
         if self._cache is not None and group:
             found = self._cache.look_up([question for *_, question in group if question])
         # Cached items separate the calls into ranges.
@@ -99,10 +99,10 @@ class CallFeeder:
                 uncalled.append(ReusedResults(number, number + 1, [self._stand_in], 0))
             else:
                 if self._cache is not None and question is not None:
-                    self._cache.note_call(number, question)
+                    self._cache.record_call(number, question)
                 call_ranges[-1].append(CallItem(number, item, self._digest_to_store(question)))
                 if self._equal_items is not None:
-                    self._equal_items.note_call(first, number)
+                    self._equal_items.record_call(first, number)
         self._group = group[handled:]
         self._calls_saved = handled - sum(map(len, call_ranges))
         for index, calls in enumerate(call_ranges):
@@ -115,7 +115,7 @@ class CallFeeder:
         if self._cache is not None:
             self._cache.evictions.poll()
             if outcomes.stored_id is not None:
-                self._cache.note_used([outcomes.stored_id])
+                self._cache.record_used([outcomes.stored_id])
         if self._equal_items is None:
             return ()
         return self._count_copies(self._equal_items.note(outcomes, self._run.unpickle(outcomes)))
@@ -138,7 +138,7 @@ class CallFeeder:
         cache = self._cache
         equal_items = self._equal_items
         size = min(max(self._count_free_capacity(), 2 * self._calls_saved), GROUP_ITEMS_MAX)
-        if items.must_go_singly or (items.can_change and not (cache or equal_items)):
+        if items.must_send_singly or (items.can_change and not (cache or equal_items)):
             size = 1
         group: list[Any] = []
         deadline_s = time.monotonic() + GROUP_S_MAX
@@ -178,13 +178,13 @@ class CallFeeder:
                 self._send(calls[:half])
                 self._send(calls[half:])
             else:
-                self._input.end_before(calls[0].number, error)
+                self._input.truncate_at(calls[0].number, error)
                 self._group = []
 
-    def _reuse(self, reused: Sequence[tuple[int, int, FoundAnswer]]) -> list[ReusedResults]:
+    def _reuse(self, reused: Sequence[tuple[int, int, FoundCallResult]]) -> list[ReusedResults]:
         """Report the items with cached results to the run, and merge adjacent ones into ranges."""
         counters: Counter[str] = Counter()
-        runs: list[list[tuple[int, FoundAnswer]]] = []
+        runs: list[list[tuple[int, FoundCallResult]]] = []
         for number, first, answer in reused:
             if number >= self._input.count:
                 break
@@ -194,7 +194,7 @@ class CallFeeder:
                 runs.append([])
             runs[-1].append((number, answer))
         if runs:
-            self._run.note_reused(sum(map(len, runs)), counters)
+            self._run.record_reused(sum(map(len, runs)), counters)
         return [
             ReusedResults(
                 run[0][0],
@@ -208,5 +208,5 @@ class CallFeeder:
     def _count_copies(self, copies: Sequence[ItemOutcomes]) -> list[ItemOutcomes]:
         copies = [copy for copy in copies if copy.first < self._input.count]
         if copies:
-            self._run.note_copies(copies)
+            self._run.record_copies(copies)
         return copies

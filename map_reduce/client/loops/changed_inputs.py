@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, MappingView, Sequence
 from itertools import islice
 from typing import Any
 
-from map_reduce.client.inputs.items.chunking import keeps_its_items
+from map_reduce.client.inputs.items.chunking import is_standard_collection
 from map_reduce.client.inputs.items.lengths import count_items, has_exact_length
 from map_reduce.client.loops.feeder import LoopInput
 from map_reduce.util.plurals import format_count
@@ -18,17 +18,17 @@ from map_reduce.util.user_warnings import warn
 CURSOR_ROWS = 1 << 12
 """Number of rows to prefetch from a cursor. It matches the first window in ``windows.py``."""
 
-_ADVICE = "Pass a copy, as in list(items), and map any new items in another loop"
+_HINT = "Pass a copy, as in list(items), and map any new items in another loop"
 
 
 def read_ahead(items: Iterable[Any]) -> Iterator[Any]:
     """Return an iterator that reads a collection or cursor before the loop body can modify it."""
-    if keeps_its_items(items) and isinstance(items, list | dict | set | deque | MappingView):
+    if is_standard_collection(items) and isinstance(items, list | dict | set | deque | MappingView):
         return _read_copy(items)
     return _read_cursor(iter(items)) if _is_cursor(items) else iter(items)
 
 
-def watch_for_loss(name: str, inputs: Sequence[Any]) -> Callable[[int], None]:
+def watch_for_missed_items(name: str, inputs: Sequence[Any]) -> Callable[[int], None]:
     """Return a callback that warns if the input was modified so that items may have been missed.
 
     The callback takes the number of items that the loop had read when it finished.
@@ -44,7 +44,7 @@ def watch_for_loss(name: str, inputs: Sequence[Any]) -> Callable[[int], None]:
         if is_short or any(cursor.description is not columns for cursor, columns in queries):
             warn(
                 f"the input of {name} was changed during the loop, which ended after "
-                f"{format_count(count, 'item')} and may have missed others. {_ADVICE}"
+                f"{format_count(count, 'item')} and may have missed others. {_HINT}"
             )
 
     return check
@@ -58,7 +58,7 @@ def _read_copy(items: Any) -> Iterator[Any]:
     else:
         yield from copy
     if type(items) is list and len(items) > len(copy) and all(map(operator.is_, items, copy)):
-        warn(f"the list of server.map has grown, so its new items are called too. {_ADVICE}")
+        warn(f"the list of server.map has grown, so its new items are called too. {_HINT}")
         yield from islice(items, len(copy), None)
 
 

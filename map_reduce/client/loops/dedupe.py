@@ -53,7 +53,7 @@ class EqualItems:
         """Return whether this loop has already sent one of the group's items to a worker."""
         return group in self._waiting or group in self._outcomes
 
-    def note_call(self, group: int, number: int) -> None:
+    def record_call(self, group: int, number: int) -> None:
         self._calls[number] = group
         self._waiting[group] = []
 

@@ -10,7 +10,7 @@ from map_reduce.messages import names
 from map_reduce.messages.identifiers import UNCHECKED, Member
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.work import Functions, SideInput
-from map_reduce.pickling.cloudpickle_internals import find_lasting_classes
+from map_reduce.pickling.cloudpickle_internals import find_module_level_classes
 
 NAME_BYTES = 8
 
@@ -60,10 +60,10 @@ class CodeBytes(SharedBytes):
         self.imports = imports
         self.secrets = secrets
         self.modules = modules
-        self.classes = find_lasting_classes()
+        self.classes = find_module_level_classes()
 
 
-class ItemNeeds(NamedTuple):
+class BatchDependencies(NamedTuple):
     """The dependencies of a batch: its pickled functions, and the shared data that they read.
 
     Attributes:

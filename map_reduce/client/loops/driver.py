@@ -26,9 +26,9 @@ from msgspec.structs import replace
 from map_reduce.client.loops.dependencies import SharedBytes
 from map_reduce.client.loops.job_status import LoopIdentity, describe_loop, describe_progress
 from map_reduce.client.loops.node_links import (
-    LinkIsCleared,
+    LinkClearedError,
     LocalLink,
-    LoopIsOver,
+    LoopOverError,
     NodeLink,
     RemoteLink,
 )
@@ -52,13 +52,13 @@ log = logging.getLogger("map_reduce.client.items.driver")
 TICK_S = 0.1
 """Interval at which the scheduler checks its timers, and the progress is updated."""
 
-SHOW_S = 0.5
+STATUS_INTERVAL_S = 0.5
 """Interval at which the loop's state is sent to the node that lists the loop as a job."""
 
-FIRST_LINKS = 16
+INITIAL_LINKS = 16
 """Number of nodes that a loop uses initially. The limit doubles whenever all slots are busy."""
 
-SILENT_ROUNDS_MAX = 5
+UNRESPONSIVE_ROUNDS_MAX = 5
 """Maximum number of membership updates for which a node can be unresponsive before it is dropped.
 
 An unresponsive node that has left the ring is dropped immediately.
@@ -125,11 +125,11 @@ class LoopDriver:
         # The members in ring order, starting from the position of the loop's id.
         self._members: list[Member] = []
         self._links: dict[Member, NodeLink] = {}
-        self._links_max = FIRST_LINKS
+        self._links_max = INITIAL_LINKS
         self._link_numbers = itertools.count(1)
         # The nodes that were lost since the last membership update.
         self._lost: set[Member] = set()
-        self._silent_rounds: Counter[Member] = Counter()
+        self._unresponsive_rounds: Counter[Member] = Counter()
         # The nodes that have been chosen to list the loop as a job.
         self._hosts: list[Member] = []
         self._watch: RingWatch | None = None
@@ -160,20 +160,20 @@ class LoopDriver:
             storing_s = SETTLE_S_MAX + STORE_S_MAX if self._scheduler.has_cache else 0
             self._thread.join(END_S_MAX + storing_s + 1)
 
-    def note_capacity(self, link: NodeLink, capacity: LoopCapacity) -> None:
+    def record_capacity(self, link: NodeLink, capacity: LoopCapacity) -> None:
         self.call_soon(partial(self._on_capacity, link, capacity))
 
-    def note_events(self, link: NodeLink, events: list[LoopEvent]) -> None:
+    def record_events(self, link: NodeLink, events: list[LoopEvent]) -> None:
         self.call_soon(partial(self._on_events, link, events))
 
-    def note_end(self, link: NodeLink, error: Exception) -> None:
+    def record_end(self, link: NodeLink, error: Exception) -> None:
         self.call_soon(partial(self._on_end, link, error))
 
     def _run(self) -> None:
         try:
-            self._begin()
+            self._connect()
             while self._ending is None:
-                self._act()
+                self._step()
                 self._run_actions()
             if self._ending[0] == "failed" and self._scheduler.has_cache:
                 self._await_calls()
@@ -187,7 +187,7 @@ class LoopDriver:
             self.updates.put(ClusterError("the loop was closed"))
             self._session.loops.discard(self)
 
-    def _begin(self) -> None:
+    def _connect(self) -> None:
         session = self._session
         if not session.is_embedded:
             from map_reduce.client.loops.membership import RingWatch
@@ -209,7 +209,7 @@ class LoopDriver:
         while self._scheduler.has_calls_to_await and time.monotonic() < deadline_s:
             if self._is_aborted:
                 return
-            self._act()
+            self._step()
             self._run_actions()
 
     def _run_actions(self) -> None:
@@ -222,14 +222,14 @@ class LoopDriver:
             # Run one more action, because fetching events from the embedded node queues one.
             self._actions.get_nowait()()
 
-    def _act(self) -> None:
+    def _step(self) -> None:
         """Do the periodic work that is due, send the scheduler's orders, and publish its state."""
         scheduler = self._scheduler
         now_s = time.monotonic()
         if now_s - self._ticked_s >= TICK_S:
             self._ticked_s = now_s
             self._tick(now_s)
-        if now_s - self._shown_s >= SHOW_S and self._links:
+        if now_s - self._shown_s >= STATUS_INTERVAL_S and self._links:
             self._shown_s = now_s
             self._show("map", scheduler.ledger.failure)
         for member, order in scheduler.take_orders():
@@ -250,7 +250,7 @@ class LoopDriver:
             self._links_max *= 2
             self._open_links()
         if self._session.is_embedded:
-            scheduler.note_members(self._members)
+            scheduler.update_members(self._members)
 
     def _publish(self) -> None:
         """Send new outcomes and the scheduler's state to the user's thread."""
@@ -292,19 +292,21 @@ class LoopDriver:
                 self._scheduler.pending_nodes.add(member)
                 # Reusing the node's capacity from an earlier response saves a round trip.
                 if (capacity := session.loop_capacities.get(member)) is not None:
-                    self._scheduler.note_capacity(member, capacity, is_cached=True)
+                    self._scheduler.record_capacity(member, capacity, is_cached=True)
 
     def _on_members(self, members: Sequence[Member]) -> None:
         """Apply a membership update: drop unresponsive nodes, and retry nodes that were lost."""
         self._lost.clear()
         for member, link in [*self._links.items()]:
-            self._silent_rounds[member] = self._silent_rounds[member] + 1 if link.is_silent else 0
-            rounds_max = SILENT_ROUNDS_MAX if member in members else 0
-            if self._silent_rounds[member] > rounds_max:
+            self._unresponsive_rounds[member] = (
+                self._unresponsive_rounds[member] + 1 if link.is_silent else 0
+            )
+            rounds_max = UNRESPONSIVE_ROUNDS_MAX if member in members else 0
+            if self._unresponsive_rounds[member] > rounds_max:
                 self._lose(link, "it did not answer")
         self._set_members(members)
         awaited_gpus = self._scheduler.awaits_gpus
-        self._scheduler.note_members(members)
+        self._scheduler.update_members(members)
         if self._scheduler.awaits_gpus and not awaited_gpus:
             log.warning("%s", format_gpu_wait(self._identity.job_id, self._session.flags))
 
@@ -312,7 +314,7 @@ class LoopDriver:
         self.reached_s = max(self.reached_s, link.reached_s)
         if self._links.get(link.member) is link:
             self._session.loop_capacities[link.member] = capacity
-            self._scheduler.note_capacity(link.member, capacity)
+            self._scheduler.record_capacity(link.member, capacity)
             # Use the median, so that one distant node does not determine the size of all batches.
             times = sorted(one.round_trip_s for one in self._links.values() if one.round_trip_s)
             self._scheduler.round_trip_s = times[len(times) // 2] if times else 0.0
@@ -323,21 +325,21 @@ class LoopDriver:
             for event in events:
                 # The link has already displayed any printed lines.
                 if not isinstance(event, LinesPrinted):
-                    self._scheduler.note_event(link.member, event)
+                    self._scheduler.handle_event(link.member, event)
 
     def _on_end(self, link: NodeLink, error: Exception) -> None:
         """Handle a link's error. A loop survives the loss of any node except an embedded one."""
-        if isinstance(error, LoopIsOver):
+        if isinstance(error, LoopOverError):
             self._abort(JobCancelledError(str(error)))
         elif self._session.is_embedded or not isinstance(error, ClusterError):
             self._abort(error)
         elif self._links.get(link.member) is link:
-            if isinstance(error, LinkIsCleared):
+            if isinstance(error, LinkClearedError):
                 self._relink(link, error)
             else:
                 self._lose(link, str(error))
 
-    def _relink(self, link: NodeLink, cleared: LinkIsCleared) -> None:
+    def _relink(self, link: NodeLink, cleared: LinkClearedError) -> None:
         """Reconnect immediately to a node that cleared its link after losing the connection."""
         if cleared.calls_started is not None:
             self._scheduler.settle_calls(link.member, dict(cleared.calls_started))
@@ -348,7 +350,7 @@ class LoopDriver:
     def _lose(self, link: NodeLink, reason: str) -> None:
         member = link.member
         link.close(ends_loop=False)
-        del self._links[member], self._silent_rounds[member]
+        del self._links[member], self._unresponsive_rounds[member]
         self._lost.add(member)
         self._session.loop_capacities.pop(member, None)
         self._scheduler.lose(member, reason)

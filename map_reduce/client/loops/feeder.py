@@ -72,11 +72,11 @@ class LoopInput:
         # The items that the current or next read will return.
         self._batch: list[Any] = []
         # The iterator, repeated once for each item to take. See _take().
-        self._turns: list[Iterator[Any]] = []
+        self._pending_reads: list[Iterator[Any]] = []
         self._since_s = math.inf  # start time of the current read
 
     @property
-    def must_go_singly(self) -> bool:
+    def must_send_singly(self) -> bool:
         """Whether the next item must be sent before another one is read."""
         return self._start_singly and self.count < SINGLE_ITEMS
 
@@ -130,7 +130,7 @@ class LoopInput:
             # map() reads the items without a Python-level loop. It iterates over a list, so hurry()
             # can stop it after any item by clearing that list from another thread.
             turns: list[Iterator[Any]] = [self._items] * count
-            self._turns = turns
+            self._pending_reads = turns
             items += map(next, turns)
             if not turns:
                 return False
@@ -152,14 +152,14 @@ class LoopInput:
     def hurry(self) -> None:
         """Stop an overlong :meth:`read` after its current item. Can be called from any thread."""
         # Get the list before checking the time, so that it cannot belong to a later read.
-        turns = self._turns
+        turns = self._pending_reads
         if self.reading_s > READ_S_MAX:
             turns.clear()
 
     def close(self) -> None:
         """Stop reading. The user's iterator is left open."""
 
-    def end_before(self, number: int, error: Exception) -> None:
+    def truncate_at(self, number: int, error: Exception) -> None:
         """Truncate the input before item ``number``, which could not be sent due to ``error``."""
         self.count = number
         self.has_more = False

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from map_reduce.client.jobs.task_settings import describe_imports, find_held_secrets
+from map_reduce.client.jobs.task_settings import describe_imports, find_embedded_secrets
 from map_reduce.client.loops.dependencies import CodeBytes
 from map_reduce.errors import ClusterError
 from map_reduce.job import Job
@@ -62,7 +62,9 @@ def pickle_code(
             avoided |= others
     pickles = [data] if separate is None else [data, *separate.pickles]
     secrets = {
-        secret: None for part in pickles for secret in find_held_secrets(part, session.is_private)
+        secret: None
+        for part in pickles
+        for secret in find_embedded_secrets(part, session.is_private)
     }
     imports, modules = describe_imports(session, data, used, job, item_packages)
     return CodeBytes(data, imports, tuple(secrets), modules), avoided

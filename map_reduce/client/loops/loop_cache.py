@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
-from map_reduce.cache.call_results.reader import AnswerReader
+from map_reduce.cache.call_results.reader import CallResultReader
 from map_reduce.cache.store import EntryOwner
 from map_reduce.calls import CallPolicy
 from map_reduce.client.cache.call_keys import describe_loop
@@ -20,9 +20,9 @@ from map_reduce.client.cache.evictions import EvictionWatch
 from map_reduce.client.cache.last_run import warn_of_changed_limits
 from map_reduce.client.cache.lookup import CacheLookup
 from map_reduce.counters import Origin
-from map_reduce.execution.calls.cached_results import AnswerLookup, FoundAnswer, Question
+from map_reduce.execution.calls.cached_results import CallResultLookup, FoundCallResult, Question
 from map_reduce.execution.calls.outcomes import digest_origin
-from map_reduce.execution.calls.shared_results import UsedAnswers
+from map_reduce.execution.calls.shared_results import UsedResultIds
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.fingerprints.items import ItemDigester, digest_builtin_item
 from map_reduce.job import Job
@@ -57,23 +57,23 @@ class LoopCache:
         lookup = CacheLookup(session, job.name, job.options)
         calls = describe_loop(loop, policy.version, lookup)
         self.evictions = EvictionWatch(store)
-        lookup.note_run(lookup.look_up([]), run_id, [calls.code])
+        lookup.record_run(lookup.look_up([]), run_id, [calls.code])
         calls.warn_if_starting_over(store, job.name)
-        calls.note_run(store, job.name, run_id)
+        calls.record_run(store, job.name, run_id)
         self.evictions.check()
         self.key = calls.key
         self._loop = loop
         owner = EntryOwner(run_id, job.name)
-        self._note_columns = partial(calls.note_columns, store, owner)
+        self._record_columns = partial(calls.record_columns, store, owner)
         self._before_first_call: Callable[[], None] | None = partial(
             warn_of_changed_limits, store, owner, calls.feed
         )
         self._first_digests: set[bytes] = set()
         self._function_tokens = calls.fingerprint.tokens
-        self._used = None if policy.dedupe else UsedAnswers()
+        self._used = None if policy.dedupe else UsedResultIds()
         self._digester = ItemDigester(with_code=not loop.has_version, with_all_tokens=True)
-        self._reader = AnswerReader(store, calls.key)
-        self._answers = AnswerLookup(
+        self._reader = CallResultReader(store, calls.key)
+        self._answers = CallResultLookup(
             self._reader.find, self._digester, self._function_tokens, unpickle
         )
 
@@ -90,7 +90,7 @@ class LoopCache:
     def ask(self, item: Any, number: int) -> Question:
         """Build the cache query for an item."""
         if number == 0 and type(item) is dict:
-            self._note_columns(item)
+            self._record_columns(item)
         # With dedupe, a call's seed is derived from the worker's digest of the item.
         has_unknown_seed = self._loop.dedupes and digest_builtin_item([item]) is None
         values = self._loop.list_key_values(number, item, "its digest" if has_unknown_seed else "")
@@ -102,16 +102,16 @@ class LoopCache:
             return digest
         return SCRIPT_PREFIX + self._digester.digest(values)
 
-    def look_up(self, questions: Sequence[Question]) -> list[FoundAnswer | None]:
+    def look_up(self, questions: Sequence[Question]) -> list[FoundCallResult | None]:
         """Return the cached result for each query, or None for a miss.
 
         The list may cover only a prefix of the queries.
         """
         found = self._answers.look_up(questions)
-        self.note_used(answer.stored.id for answer in found if answer is not None)
+        self.record_used(answer.stored.id for answer in found if answer is not None)
         return found
 
-    def note_call(self, number: int, question: Question) -> None:
+    def record_call(self, number: int, question: Question) -> None:
         """Before a call is made for an item, warn if it may repeat an earlier paid call."""
         if self._before_first_call is not None:
             self._before_first_call()
@@ -126,7 +126,7 @@ class LoopCache:
                 "samples, no change is needed"
             )
 
-    def note_used(self, ids: Iterable[int]) -> None:
+    def record_used(self, ids: Iterable[int]) -> None:
         """Record which cached results were used, and warn if two items received the same one."""
         if self._used is not None:
             for subject, text in self._used.add(self._loop.label.text, ids):

@@ -35,7 +35,7 @@ INPUT_WAIT_S_MAX = 3.0
 FEED_S_MAX = 0.2
 """Maximum time spent adding items before the loop checks for results."""
 
-BAR_S = 0.2
+BAR_REFRESH_S = 0.2
 """Interval at which the progress bar is redrawn while the loop waits for results."""
 
 
@@ -142,7 +142,7 @@ class MapLoop:
             while waiting and (next_number in waiting or not ordered):
                 outcomes = waiting.pop(next_number) if ordered else waiting.pop(next(iter(waiting)))
                 next_number = outcomes.end
-                self._note_taken(outcomes)
+                self._record_taken(outcomes)
                 self._bar.make_room()
                 if skips is not None and (count := skips.count(outcomes, has_default)) is not None:
                     # Too many items were skipped. As in a plain loop, the results before the error
@@ -157,7 +157,7 @@ class MapLoop:
             if skips.is_exceeded:
                 raise run.fail(skips.describe())
 
-    def _note_taken(self, outcomes: Outcomes) -> None:
+    def _record_taken(self, outcomes: Outcomes) -> None:
         size_bytes = outcomes.memory_bytes
         self._waiting_bytes -= size_bytes
         self._taken_bytes += size_bytes
@@ -166,7 +166,7 @@ class MapLoop:
             self._report_taken()
 
     def _report_taken(self) -> None:
-        self._run.note_taken(self._taken)
+        self._run.record_taken(self._taken)
         self._taken = []
         self._taken_bytes = 0
 
@@ -197,8 +197,8 @@ class MapLoop:
             elif timeout_s != 0:
                 self._bar.restore()
             for outcomes in run.receive(timeout_s):
-                self._keep([outcomes])
-                self._keep(self._feeder.note(outcomes))
+                self._buffer_outcomes([outcomes])
+                self._buffer_outcomes(self._feeder.note(outcomes))
         self._bar.show(run.progress)
 
     def _feed(self) -> float | None:
@@ -209,23 +209,23 @@ class MapLoop:
             done = self._items_done
             # Reading the input can run user code, which can print.
             self._bar.make_room()
-            self._keep(self._feeder.feed())
+            self._buffer_outcomes(self._feeder.feed())
             self._items_fed = self._input.count
             # Results that needed no worker, such as cached ones, can be yielded immediately.
             if self._items_done > done:
                 return 0.0
             if (taken_s := time.monotonic() - start_s) > BATCH_S_MIN and self._has_capacity():
                 # The input is slow, so check for results before reading more of it.
-                return min(taken_s, BAR_S)
+                return min(taken_s, BAR_REFRESH_S)
             if start_s > deadline_s:
                 return 0.0
-        return BAR_S if self._bar.is_shown else signals.TURN_S
+        return BAR_REFRESH_S if self._bar.is_shown else signals.TURN_S
 
     def _has_capacity(self) -> bool:
         has_memory = self._waiting_bytes < WAITING_BYTES_MAX and self._run.has_memory_for_items
         return has_memory and not self._run.latest.is_failing and self._feeder.can_feed()
 
-    def _keep(self, received: Iterable[Outcomes]) -> None:
+    def _buffer_outcomes(self, received: Iterable[Outcomes]) -> None:
         for outcomes in received:
             self._waiting[outcomes.first] = outcomes
             self._items_done += outcomes.end - outcomes.first

@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from map_reduce.client.loops.dependencies import SharedBytes
-from map_reduce.client.reporting.task_output import tell_of_kept_lines
+from map_reduce.client.reporting.task_output import notify_of_stored_output
 from map_reduce.errors import ClusterError, NotListening, NotTrusted, Refused, Unreachable
 from map_reduce.messages import names
 from map_reduce.messages.base import AMOUNT_MAX, Busy, Done, Message, msgpack_decoder
@@ -56,7 +56,7 @@ from map_reduce.scheduling.loops.lender import get_results_block
 from map_reduce.session.cluster import Session
 from map_reduce.session.heartbeat import Attendance
 
-PIECE_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 """Chunk size for transferring data. A message is sent once its orders exceed twice this size."""
 
 HOLD_S = 10.0
@@ -74,11 +74,11 @@ _Reply = TypeVar("_Reply", bound=Message)
 _Outcome = TypeVar("_Outcome")
 
 
-class LoopIsOver(Refused):
+class LoopOverError(Refused):
     """A node reported that the loop was cancelled."""
 
 
-class LinkIsCleared(Refused):
+class LinkClearedError(Refused):
     """A node has discarded the state of a link after losing its connection to the script.
 
     ``calls_started`` is copied from the node's ``LinkCleared`` response.
@@ -92,11 +92,11 @@ class LinkIsCleared(Refused):
 class LinkListener(Protocol):
     """Receives the responses from links. Its methods are thread-safe and never block."""
 
-    def note_capacity(self, link: NodeLink, capacity: LoopCapacity) -> None: ...
+    def record_capacity(self, link: NodeLink, capacity: LoopCapacity) -> None: ...
 
-    def note_events(self, link: NodeLink, events: list[LoopEvent]) -> None: ...
+    def record_events(self, link: NodeLink, events: list[LoopEvent]) -> None: ...
 
-    def note_end(self, link: NodeLink, error: Exception) -> None:
+    def record_end(self, link: NodeLink, error: Exception) -> None:
         """Handle an error after which the link can no longer be used."""
 
     def call_soon(self, action: Callable[[], None]) -> None:
@@ -116,7 +116,7 @@ class NodeLink:
         reached_s: the time at which the latest accepted orders were sent, or 0 if there are none.
     """
 
-    _piece_bytes = PIECE_BYTES
+    _chunk_bytes = CHUNK_BYTES
 
     def __init__(
         self,
@@ -146,7 +146,7 @@ class NodeLink:
 
     def queue(self, order: LoopOrder) -> None:
         """Queue an order, preceded by any data that it needs. :meth:`flush` sends the queue."""
-        for name in _list_needs(order):
+        for name in _list_dependencies(order):
             if name not in self._data_sent:
                 self._data_sent.add(name)
                 self._queue.append(self._data[name])
@@ -196,16 +196,16 @@ class NodeLink:
                     return isinstance(reply, Done)
         return False
 
-    def _ask(self, message: Message, kind: type[_Reply]) -> _Reply:
+    def _request(self, message: Message, kind: type[_Reply]) -> _Reply:
         """Send a request and return the response. Raise Refused if it is not of type ``kind``."""
         reply = self._send(message)
         self.is_silent = False
         if isinstance(reply, kind):
             return reply
         if isinstance(reply, LoopOver):
-            raise LoopIsOver(reply.reason)
+            raise LoopOverError(reply.reason)
         if isinstance(reply, LinkCleared):
-            raise LinkIsCleared(reply)
+            raise LinkClearedError(reply)
         raise Refused("it was restarted" if isinstance(reply, NoJob) else str(reply))
 
     def _send(self, message: Message) -> Message:
@@ -221,11 +221,11 @@ class NodeLink:
                 return
             if not isinstance(order, SharedBytes):
                 yield order
-            elif not self._pass_on(order):
-                for start in range(0, len(order.data), self._piece_bytes):
-                    yield PutData(order.name, order.data[start : start + self._piece_bytes])
+            elif not self._upload_shared(order):
+                for start in range(0, len(order.data), self._chunk_bytes):
+                    yield PutData(order.name, order.data[start : start + self._chunk_bytes])
 
-    def _pass_on(self, shared: SharedBytes) -> bool:
+    def _upload_shared(self, shared: SharedBytes) -> bool:
         """Try to deliver data as an upload that nodes can fetch from each other.
 
         Return whether the node now has the data.
@@ -244,13 +244,13 @@ class NodeLink:
     def _order(self, orders: list[LoopOrder]) -> None:
         message = OrderLoop(self._job_id, self._number, self._ordered, tuple(orders))
         sent_s = time.monotonic()
-        capacity = self._ask(message, LoopCapacity)
+        capacity = self._request(message, LoopCapacity)
         taken_s = time.monotonic() - sent_s
         # The shortest time is closest to the latency. Longer ones include transfers and retries.
         self.round_trip_s = min(self.round_trip_s or taken_s, taken_s)
         self.reached_s = sent_s
         self._ordered += 1
-        self._listener.note_capacity(self, capacity)
+        self._listener.record_capacity(self, capacity)
 
     def _fetch_events(self, hold_s: float) -> list[LoopEvent]:
         """Fetch the next events, and download any results that are not inline.
@@ -259,9 +259,9 @@ class NodeLink:
         therefore stay buffered on the node.
         """
         message = GetLoopEvents(self._job_id, self._number, self._received, self._ordered, hold_s)
-        reply = self._ask(message, LoopEvents)
+        reply = self._request(message, LoopEvents)
         if reply.has_printed:
-            self._listener.call_soon(partial(tell_of_kept_lines, self._session, self._job_id))
+            self._listener.call_soon(partial(notify_of_stored_output, self._session, self._job_id))
         events = [*reply.events]
         for index, event in enumerate(events):
             if isinstance(event, BatchEnded):
@@ -293,9 +293,9 @@ class NodeLink:
     def _fetch(self, part: OutputPart) -> bytes:
         if (ref := part.ref) is None:
             return part.inline
-        size = min(3 * self._piece_bytes, ref.size_bytes)
+        size = min(3 * self._chunk_bytes, ref.size_bytes)
         return b"".join(
-            self._ask(GetLoopData(self._job_id, ref.name, offset, size), LoopData).data
+            self._request(GetLoopData(self._job_id, ref.name, offset, size), LoopData).data
             for offset in range(0, ref.size_bytes, size)
         )
 
@@ -304,7 +304,7 @@ class LocalLink(NodeLink):
     """A link to the embedded node. It needs no threads of its own."""
 
     # Within one process, splitting data into chunks would only add copies.
-    _piece_bytes = AMOUNT_MAX
+    _chunk_bytes = AMOUNT_MAX
 
     def open(self) -> None:
         self._wake = partial(self._listener.call_soon, partial(self._try, self._receive))
@@ -321,7 +321,7 @@ class LocalLink(NodeLink):
 
     def _receive(self) -> None:
         if events := self._fetch_events(0.0):
-            self._listener.note_events(self, events)
+            self._listener.record_events(self, events)
             # Fetch again. There may be more events, and the request lets the node delete these
             # ones.
             self._wake()
@@ -330,7 +330,7 @@ class LocalLink(NodeLink):
         try:
             action()
         except ClusterError as error:
-            self._listener.note_end(self, error)
+            self._listener.record_end(self, error)
 
 
 class RemoteLink(NodeLink):
@@ -367,7 +367,7 @@ class RemoteLink(NodeLink):
         try:
             work()
         except Exception as error:  # noqa: BLE001  otherwise the loop would wait for a dead thread
-            self._listener.note_end(self, error)
+            self._listener.record_end(self, error)
 
     def _send(self, message: Message) -> Message:
         timeout_s = TIMEOUT_S_MIN
@@ -394,7 +394,7 @@ class RemoteLink(NodeLink):
                 orders.append(order)
                 data = order.data if isinstance(order, PutData) else msgspec.msgpack.encode(order)
                 size_bytes += len(data)
-                if size_bytes > 2 * PIECE_BYTES:
+                if size_bytes > 2 * CHUNK_BYTES:
                     self._order(orders)
                     orders = []
                     size_bytes = 0
@@ -414,19 +414,19 @@ class RemoteLink(NodeLink):
                 hold_s = HOLD_S if attendance.renew() or not is_first else 0.0
                 is_first = False
                 if events := self._fetch_events(hold_s):
-                    self._listener.note_events(self, events)
+                    self._listener.record_events(self, events)
                 else:
                     # Avoid spinning, because a node with too many held requests responds
                     # immediately.
                     self._closed.wait(RETRY_S / 10)
-        except LoopIsOver:
-            attendance.await_answer()
+        except LoopOverError:
+            attendance.await_response()
             raise
         finally:
             attendance.drop()
 
 
-def _list_needs(order: LoopOrder) -> list[str]:
+def _list_dependencies(order: LoopOrder) -> list[str]:
     """Return the names of the data that an order refers to."""
     refs = []
     splits = []

@@ -70,7 +70,7 @@ def _release_at_start(results: Iterator[T], unread: list[Any]) -> Generator[T, N
         yield from results
 
 
-class _PassesForGenerator(type):
+class _GeneratorLookalikeMeta(type):
     """A metaclass that makes a class look like a generator to ABCs such as ``Sized``.
 
     These ABCs search ``__mro__`` for their methods.
@@ -81,7 +81,7 @@ class _PassesForGenerator(type):
         return GeneratorType.__mro__
 
 
-class _GeneratorWithLength(itertools.compress, metaclass=_PassesForGenerator):  # type: ignore[type-arg]
+class _GeneratorWithLength(itertools.compress, metaclass=_GeneratorLookalikeMeta):  # type: ignore[type-arg]
     """A proxy for a generator that adds ``len``. Its base class forwards the items at C speed."""
 
     __slots__ = ("__weakref__", "_generator", "_unread")

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from map_reduce.client.inputs.items.chunking import pickle_chunks
 from map_reduce.client.jobs.task_settings import check_placement, make_task_rules
-from map_reduce.client.loops.dependencies import ItemNeeds, SharedBytes
+from map_reduce.client.loops.dependencies import BatchDependencies, SharedBytes
 from map_reduce.client.loops.driver import LoopDriver, RunUpdate
 from map_reduce.client.loops.job_status import LoopIdentity
 from map_reduce.client.reporting.titles import make_title
@@ -30,7 +30,7 @@ from map_reduce.messages.history import PastJob
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.jobs import Progress
 from map_reduce.messages.splits import BlockItems, InlineItems
-from map_reduce.messages.timeouts import ALLOWANCE_LEASE_S
+from map_reduce.messages.timeouts import QUOTA_LEASE_S
 from map_reduce.messages.work import Failure
 from map_reduce.pickling.results import read_result_lists
 from map_reduce.scheduling.loops.batches import BatchScheduler
@@ -77,8 +77,8 @@ class LoopRun:
         length: the number of items, or None if it is unknown.
         avoided: the nodes that must not receive items.
         workers_max: the maximum number of concurrently running batches across all nodes.
-        untaken_bytes_max: the maximum size of the outcomes not yet reported to :meth:`note_taken`.
-            At this limit, only items that precede those outcomes are started.
+        untaken_bytes_max: the maximum size of the outcomes not yet reported to
+            :meth:`record_taken`. At this limit, only items that precede those outcomes are started.
         prints_here: whether to treat printed lines as the script's own output. They are then
             unlabelled, and are forwarded even from a cluster.
         sends_early_results: see :class:`LoopSettings`. Use it only for an executor's calls.
@@ -124,7 +124,7 @@ class LoopRun:
             session.plain_loops.add(self.id)
             rules = replace(rules, sends_lines=not session.is_embedded)
         # An embedded node cannot be disconnected from the script, so its quota need not expire.
-        lease_s = math.inf if session.is_embedded else ALLOWANCE_LEASE_S
+        lease_s = math.inf if session.is_embedded else QUOTA_LEASE_S
         settings = LoopSettings(
             job_id=self.id,
             rules=rules,
@@ -142,7 +142,7 @@ class LoopRun:
             # Imported lazily, because few loops use the cache.
             from map_reduce.client.jobs import sigterm
 
-            sigterm.keep_answers_at_sigterm(session)
+            sigterm.save_call_results_on_sigterm(session)
         self.latest = RunUpdate(batches_wanted=self._scheduler.batches_wanted)
         owner = session.certificate_name or user_name()
         title = make_title(job.name, ())
@@ -193,11 +193,11 @@ class LoopRun:
         """Make the current or next :meth:`receive` return immediately. Thread-safe."""
         self._driver.updates.put(None)
 
-    def was_cut_off_before(self, time_s: float) -> bool:
+    def lost_contact_before(self, time_s: float) -> bool:
         """Return whether nodes have accepted orders, but none that were sent since ``time_s``."""
         return 0 < self._driver.reached_s < time_s
 
-    def add(self, items: Sequence[Any], needs: ItemNeeds, item_s: float = 0.0) -> int:
+    def add(self, items: Sequence[Any], needs: BatchDependencies, item_s: float = 0.0) -> int:
         """Send a batch of items, and return their pickled size in bytes.
 
         Args:
@@ -211,7 +211,7 @@ class LoopRun:
         return sum(len(chunk.data) for chunk in chunks)
 
     def add_calls(
-        self, calls: Sequence[CallItem], needs: ItemNeeds, tokens: ObjectTokens = ()
+        self, calls: Sequence[CallItem], needs: BatchDependencies, tokens: ObjectTokens = ()
     ) -> int:
         """Send items of a loop with call limits, and return their pickled size in bytes.
 
@@ -230,13 +230,13 @@ class LoopRun:
         self._send(chunks, [call.digest for call in calls], needs, tokens=tokens)
         return sum(len(chunk.data) for chunk in chunks)
 
-    def note_taken(self, firsts: Sequence[int]) -> None:
+    def record_taken(self, firsts: Sequence[int]) -> None:
         """Record that the outcomes starting at the item numbers ``firsts`` have been consumed."""
-        self._driver.call_soon(partial(self._scheduler.ledger.note_taken, firsts))
+        self._driver.call_soon(partial(self._scheduler.ledger.record_taken, firsts))
 
-    def note_reused(self, count: int, counters: Mapping[str, int]) -> None:
+    def record_reused(self, count: int, counters: Mapping[str, int]) -> None:
         """Record ``count`` items that needed no call, and the counters of their cached results."""
-        self._driver.call_soon(partial(self._scheduler.ledger.note_reused, count, dict(counters)))
+        self._driver.call_soon(partial(self._scheduler.ledger.record_reused, count, dict(counters)))
 
     def end_call_range(self) -> None:
         """Record that a cached item follows the calls sent so far.
@@ -245,16 +245,16 @@ class LoopRun:
         """
         self._driver.call_soon(self._scheduler.end_call_range)
 
-    def note_copies(self, copies: Sequence[ItemOutcomes]) -> None:
+    def record_copies(self, copies: Sequence[ItemOutcomes]) -> None:
         """Record the duplicate items that received a copy of an equal item's outcome."""
         skipped = [bad for copy in copies for bad in copy.bad]
-        self._driver.call_soon(partial(self._scheduler.ledger.note_copies, len(copies), skipped))
+        self._driver.call_soon(partial(self._scheduler.ledger.record_copies, len(copies), skipped))
 
     def _send(
         self,
         chunks: Sequence[InlineItems],
         digests: Sequence[bytes],
-        needs: ItemNeeds,
+        needs: BatchDependencies,
         item_s: float = 0.0,
         tokens: ObjectTokens = (),
     ) -> None:
@@ -388,6 +388,6 @@ def _create_scheduler(
 ) -> LoopScheduler:
     if limits is None:
         return BatchScheduler(settings, time.monotonic)
-    from map_reduce.scheduling.loops.call_streams import LaneScheduler
+    from map_reduce.scheduling.loops.call_streams import CallStreamScheduler
 
-    return LaneScheduler(settings, limits, time.monotonic, has_answers=has_answers)
+    return CallStreamScheduler(settings, limits, time.monotonic, has_answers=has_answers)

@@ -16,15 +16,15 @@ from msgspec.structs import replace
 
 from map_reduce import maps
 from map_reduce.calls import CallPolicy
-from map_reduce.client.inputs.items.chunking import keeps_its_items, stable_items
+from map_reduce.client.inputs.items.chunking import is_standard_collection, stable_items
 from map_reduce.client.inputs.items.lengths import count_items
 from map_reduce.client.inputs.items.snapshots import ItemSnapshot
 from map_reduce.client.loops import map_loop
 from map_reduce.client.loops.batch_feeder import BatchFeeder
 from map_reduce.client.loops.call_feeder import CallFeeder
-from map_reduce.client.loops.changed_inputs import read_ahead, watch_for_loss
+from map_reduce.client.loops.changed_inputs import read_ahead, watch_for_missed_items
 from map_reduce.client.loops.context import LoopContext, without_time_limit
-from map_reduce.client.loops.dependencies import ItemNeeds
+from map_reduce.client.loops.dependencies import BatchDependencies
 from map_reduce.client.loops.feeder import SINGLE_ITEMS, LoopInput
 from map_reduce.client.loops.functions import pickle_code
 from map_reduce.client.loops.run import LoopRun
@@ -39,7 +39,7 @@ from map_reduce.execution.step_failures import StepLabel
 from map_reduce.job import Job, Options, Skip
 from map_reduce.messages.calls import CallLimits
 from map_reduce.session.cluster import Session
-from map_reduce.util.user_warnings import one_run, warnings_so_far
+from map_reduce.util.user_warnings import warning_scope, warnings_so_far
 
 REPEATED_BYTES_MIN = 1 << 20
 """Minimum size at which a repeated array is sent only once, instead of with every batch."""
@@ -74,11 +74,11 @@ def map_items(
     # running attempt.
     has_calls_on_engine = policy is not None and context.session.uses_engine
     needs_jobs = has_calls_on_engine or (
-        policy is None and (options.cache or maps.is_ready_made(function))
+        policy is None and (options.cache or maps.is_builtin_map(function))
     )
     if needs_jobs:
         if read_in_thread:
-            raise ConfigError(_describe_thread_refusal(name, function, has_calls_on_engine))
+            raise ConfigError(_describe_read_in_thread_error(name, function, has_calls_on_engine))
         from map_reduce.client.loops import windows
 
         step = windows.MapStep(name, function, {**limits, "default": default}, policy)
@@ -102,19 +102,21 @@ def map_items(
         stable_items(*iterables, read=read_ahead if options.cache or dedupes else iter),
         length,
         start_singly=_must_start_singly(iterables, length),
-        can_change=not all(map(keeps_its_items, iterables)),
+        can_change=not all(map(is_standard_collection, iterables)),
     )
-    loop_input.on_end = watch_for_loss(name, iterables)
+    loop_input.on_end = watch_for_missed_items(name, iterables)
     # The run starts when the first result is requested, and only if there is an item.
     start = partial(_start, context.session, job, loop, policy, loop_input, default)
     return map_loop.MapLoop(context, job, loop_input, start, default).results(ordered)
 
 
-def _describe_thread_refusal(name: str, function: Callable[..., Any], is_on_engine: bool) -> str:
+def _describe_read_in_thread_error(
+    name: str, function: Callable[..., Any], is_on_engine: bool
+) -> str:
     if is_on_engine:
         reason = "call limits on Dask, Ray or Spark"
         remedy = "use a map-reduce cluster"
-    elif maps.is_ready_made(function):
+    elif maps.is_builtin_map(function):
         reason = "a ready-made map"
         remedy = "pass your own function"
     else:
@@ -133,7 +135,11 @@ def _must_start_singly(iterables: Sequence[Iterable[Any]], length: int | None) -
     shared between those calls. A long collection that starts with plain values, such as numbers, is
     batched from the start.
     """
-    if length is None or length <= SINGLE_ITEMS + 1 or not all(map(keeps_its_items, iterables)):
+    if (
+        length is None
+        or length <= SINGLE_ITEMS + 1
+        or not all(map(is_standard_collection, iterables))
+    ):
         return True
     first = chain.from_iterable(islice(iterable, SINGLE_ITEMS) for iterable in iterables)
     return not PLAIN_TYPES.issuperset(map(type, first))
@@ -165,7 +171,7 @@ def _start(
     # because all results may be cached.
     if not job.options.cache:
         session.expect_work(items.length)
-    with one_run():
+    with warning_scope():
         if policy is not None and not job.options.cache:
             arguments.warn_of_unused_version(loop.label.text, policy)
         try:
@@ -191,7 +197,7 @@ def _start(
     )
     if policy is None:
         run = start_run()
-        return map_loop.StartedRun(run, BatchFeeder(items, run, ItemNeeds(code)), warned)
+        return map_loop.StartedRun(run, BatchFeeder(items, run, BatchDependencies(code)), warned)
     equal_items = None
     if policy.dedupe:
         from map_reduce.client.loops.dedupe import EqualItems
@@ -204,7 +210,7 @@ def _start(
     stand_in = default if policy.calls_max == 0 else ...
     run = start_run(limits=limits, has_answers=cache is not None and cache.has_answers)
     return map_loop.StartedRun(
-        run, CallFeeder(items, run, ItemNeeds(code), cache, equal_items, stand_in), warned
+        run, CallFeeder(items, run, BatchDependencies(code), cache, equal_items, stand_in), warned
     )
 
 

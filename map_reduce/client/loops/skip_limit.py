@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from map_reduce.client.loops.feeder import Outcomes
 from map_reduce.job import Skip
-from map_reduce.messages.tally import BAD_NAMED_MAX, EQUAL_ITEM_ERROR, BadRecord
+from map_reduce.messages.tally import BAD_RECORDS_SHOWN_MAX, EQUAL_ITEM_ERROR, BadRecord
 from map_reduce.messages.work import Failure
 from map_reduce.scheduling.jobs.job_failures import too_many_bad
 from map_reduce.util.plurals import format_count
@@ -15,7 +15,7 @@ ASSUMED_ITEMS_MIN = 4096
 A fraction of only a few items would be meaningless.
 """
 
-ASSUMED_TIMES = 4
+ASSUMED_LENGTH_FACTOR = 4
 """An input of unknown length is assumed to have at least this multiple of the items seen so far."""
 
 
@@ -50,7 +50,7 @@ class SkipLimit:
             self._equal_skipped = self._equal_skipped + 1
         else:
             self._skipped += len(outcomes.left_out)
-        self._examples += outcomes.bad[: BAD_NAMED_MAX - len(self._examples)]
+        self._examples += outcomes.bad[: BAD_RECORDS_SHOWN_MAX - len(self._examples)]
         if not self.is_exceeded:
             return None
         allowed = self._count_allowed() - before
@@ -75,5 +75,5 @@ class SkipLimit:
     def _count_allowed(self) -> int:
         if self._skip.share is None:
             return self._items if self._skip.up_to is None else self._skip.up_to
-        total = self.length or max(ASSUMED_ITEMS_MIN, ASSUMED_TIMES * self._items)
+        total = self.length or max(ASSUMED_ITEMS_MIN, ASSUMED_LENGTH_FACTOR * self._items)
         return int(self._skip.share * total)

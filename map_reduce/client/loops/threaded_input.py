@@ -32,7 +32,7 @@ class ThreadedInput(LoopInput):
         self._batch_size = 1
         # This lock guards the attributes below.
         self._lock = threading.Lock()
-        self._arrived: deque[Any] = deque()
+        self._buffer: deque[Any] = deque()
         self._is_requested = self._has_ended = self._is_closed = False
         self._read_error: BaseException | None = None
 
@@ -44,25 +44,25 @@ class ThreadedInput(LoopInput):
         threading.Thread(target=run, args=arguments, name="map-reduce-input", daemon=True).start()
         while not self.can_read():
             has_arrived.wait(signals.TURN_S)
-        return not (self._arrived or self.read(1))
+        return not (self._buffer or self.read(1))
 
     def peek(self) -> Any:
         with self._lock:
-            return self._arrived[0]
+            return self._buffer[0]
 
     def can_read(self) -> bool:
         with self._lock:
-            self.is_awaited = self.has_more and not (self._arrived or self._has_ended)
+            self.is_awaited = self.has_more and not (self._buffer or self._has_ended)
             if self.is_awaited and not self._is_requested:
                 self._is_requested = True
-                self._requests.put(1 if self.must_go_singly else self._batch_size)
+                self._requests.put(1 if self.must_send_singly else self._batch_size)
             return self.has_more and not self.is_awaited
 
     def read(self, size: int) -> list[Any]:
         self._batch_size = size
         with self._lock:
-            items = [self._arrived.popleft() for _ in range(min(size, len(self._arrived)))]
-            if self._has_ended and not self._arrived:
+            items = [self._buffer.popleft() for _ in range(min(size, len(self._buffer)))]
+            if self._has_ended and not self._buffer:
                 self.has_more = False
                 self.error = self._read_error
         self.count += len(items)
@@ -98,7 +98,7 @@ class ThreadedInput(LoopInput):
                 meter.add(item)
                 next_sample += meter.stride
             with self._lock:
-                self._arrived.append(item)
+                self._buffer.append(item)
                 self._announce()
             if self._is_closed or meter.size_bytes > READ_BYTES_MAX or has_snapshot(item):
                 return True

@@ -31,7 +31,7 @@ from map_reduce.client.inputs.stable.item_splits import stable_chunks
 from map_reduce.client.pipeline import pipeline
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.runner import PipelineRunner
-from map_reduce.client.progress import at_even_pace
+from map_reduce.client.progress import extrapolate_progress
 from map_reduce.client.reporting.progress_bar import ProgressBar, print_line
 from map_reduce.client.reporting.summary import RunSummary
 from map_reduce.errors import BadRecordsError, ConfigError
@@ -125,7 +125,7 @@ class WindowBar(ProgressBar):
             # Use the job's own estimate, which reflects its recent throughput and excludes cached
             # items.
             item_s = progress.left.likely_s / (window.stop - done)
-        super().show(at_even_pace(items, time.monotonic() - self._start_s, item_s))
+        super().show(extrapolate_progress(items, time.monotonic() - self._start_s, item_s))
 
     def add_job(self, job: JobStatus, time_s: float) -> None:
         """Add a window's finished job to the summary."""

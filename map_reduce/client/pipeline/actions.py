@@ -33,18 +33,18 @@ from map_reduce.client.pipeline.planning.compiler import compile_plan, has_limit
 from map_reduce.client.pipeline.planning.planner import BEST_ITEMS_MAX, Planned, SaveTarget
 from map_reduce.client.pipeline.planning.task_division import decide_division
 from map_reduce.client.pipeline.runner import PipelineRunner
-from map_reduce.client.reporting.iteration_errors import while_open
+from map_reduce.client.reporting.iteration_errors import iterate_while_open
 from map_reduce.client.reporting.tracebacks import with_short_tracebacks
 from map_reduce.errors import BadKeyError, ConfigError
 from map_reduce.execution.pipeline import plan
-from map_reduce.execution.pipeline.keys import as_written
+from map_reduce.execution.pipeline.keys import unwrap_key
 from map_reduce.execution.pipeline.outputs import choose_best
 from map_reduce.job import Options
 from map_reduce.readers.storage.local import is_address
 from map_reduce.util import key_type_warnings
 from map_reduce.util.ordering import IncomparableError
 from map_reduce.util.schema import UNKNOWN, Schema
-from map_reduce.util.user_warnings import one_run
+from map_reduce.util.user_warnings import warning_scope
 from map_reduce.writers.file_limits import NO_LIMITS, FileLimits
 from map_reduce.writers.formats import TASK_FORMATS, Header, check_format, check_header
 
@@ -96,11 +96,11 @@ class Actions(Generic[T_co]):
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:
-            from map_reduce.client.pipeline.method_hints import advise_on_method
+            from map_reduce.client.pipeline.method_hints import find_method_hint
 
             # A lookup of an unset _step also ends up here, and must not recurse.
             is_grouped = name != "_step" and isinstance(self._step, steps.GroupStep)
-            hint = advise_on_method(name, is_grouped=is_grouped)
+            hint = find_method_hint(name, is_grouped=is_grouped)
             raise AttributeError(f"'Pipeline' object has no attribute {name!r}{hint}")
 
     def collect(self) -> list[T_co]:
@@ -129,7 +129,7 @@ class Actions(Generic[T_co]):
         Args:
             ordered: if false, items are yielded as soon as they are ready.
         """
-        return while_open(self._runner.session, self._loop(ordered))
+        return iterate_while_open(self._runner.session, self._loop(ordered))
 
     def _loop(self, ordered: bool) -> Iterator[T_co]:
         handle = self._start_for_loop()
@@ -158,10 +158,10 @@ class Actions(Generic[T_co]):
             and count <= BEST_ITEMS_MAX
             and self._options.seed is None
         ):
-            return self._best(step.inputs[0], step, count, step.key, step.reverse, finished)
+            return self._take_best(step.inputs[0], step, count, step.key, step.reverse, finished)
         from map_reduce.client.pipeline import preview
 
-        with one_run():
+        with warning_scope():
             planned = self._plan(name_call("take", count), plan.StoreItems(limit=count))
             return preview.take_first(
                 self._runner, planned, self._options, count, self._start, finished
@@ -184,7 +184,7 @@ class Actions(Generic[T_co]):
             step = with_table_inputs(sort, self._runner.open_source)
             return Actions(self._runner, step, self._options).take(count)
         action = steps.Step(name_call("top", count, by), find_user_line(), ())
-        return self._best(self._step, action, count, by, reverse=True) if count else []
+        return self._take_best(self._step, action, count, by, reverse=True) if count else []
 
     def count(self) -> int:
         """Run the pipeline, and return the number of its items.
@@ -406,7 +406,7 @@ class Actions(Generic[T_co]):
         """
         from map_reduce.client.pipeline import estimate
 
-        with one_run():
+        with warning_scope():
             runs = not estimate.has_earlier_calls(self._step)
             planned = self._plan("estimate()", plan.StoreItems(), runs=runs)
             return estimate.estimate_calls(self._runner, planned, self._options)
@@ -437,7 +437,7 @@ class Actions(Generic[T_co]):
             return handle is not None and not session.is_embedded
 
         with saving.staging_in(folder, storage_options, options, header, job_continues) as staging:
-            limits = options.limits.with_room_for(header)
+            limits = options.limits.reserve_header(header)
             is_url = is_address(destinations.locate_folder(folder))
             handle = self._run_to_write(
                 format,
@@ -482,7 +482,7 @@ class Actions(Generic[T_co]):
         output = plan.WriteFiles(format, schema=typed, limits=limits)
         if partition_by:
             output = plan.WritePartitions(format, partition_by, schema=typed, limits=limits)
-        with one_run():
+        with warning_scope():
             if not format.startswith(("lines", "text")):
                 warn_if_table_is_read_as_lines(self._step)
             planned = self._plan(name_call("save", format), output)
@@ -502,7 +502,7 @@ class Actions(Generic[T_co]):
     def _start_to_stream(
         self, action: str, name: str = "", *, has_loop: bool = False, had_gpus: bool = False
     ) -> PipelineHandle[T_co]:
-        with one_run():
+        with warning_scope():
             planned = self._plan(action, plan.StoreItems())
             planned = planned._replace(
                 streams=True, has_loop=has_loop, had_gpus=had_gpus, is_awaited=False
@@ -515,7 +515,7 @@ class Actions(Generic[T_co]):
         The job is cancelled when the script exits, even if the iterator is never closed.
         """
         handle = self._start_to_stream("iteration", name, has_loop=True, had_gpus=had_gpus)
-        self._runner.end_with_script(handle)
+        self._runner.release_at_script_exit(handle)
         return handle
 
     def _start_as_job(self, save_as: str) -> PipelineHandle[T_co]:
@@ -547,7 +547,7 @@ class Actions(Generic[T_co]):
                 return before._take(step.count, finished) if runs else None
             if not runs:
                 return step.persisted.handle
-            return step.persisted.run_once(before._start_to_keep, finished)
+            return step.persisted.run_once(before._start_persisted, finished)
 
         planned = compile_plan(
             self._step,
@@ -563,18 +563,18 @@ class Actions(Generic[T_co]):
         )
         return planned._replace(earlier_jobs=tuple(finished))
 
-    def _start_to_keep(self) -> PipelineHandle[T_co]:
+    def _start_persisted(self) -> PipelineHandle[T_co]:
         planned = self._plan("persist()", plan.StoreItems(), persists=True)
-        handle = self._runner.start_to_keep(planned, self._options)
+        handle = self._runner.start_persisted(planned, self._options)
         handle._earlier_jobs = planned.earlier_jobs
         return handle
 
     def _run(self, action: str, output: plan.StageOutput) -> PipelineHandle[Any]:
-        with one_run():
+        with warning_scope():
             return self._start(self._plan(action, output))
 
     def _run_for_script(self, action: str, output: plan.StageOutput) -> PipelineHandle[Any]:
-        with one_run():
+        with warning_scope():
             return self._start(self._plan(action, output)._replace(is_for_script=True))
 
     def _start(
@@ -596,14 +596,14 @@ class Actions(Generic[T_co]):
         arrow_table.require_pyarrow()
         has_frames = isinstance(self._step.item_operation, plan.MapFrames)
         operations = [plan.KeepFrames()] if has_frames else []
-        with one_run():
+        with warning_scope():
             warn_if_table_is_read_as_lines(self._step)
             planned = self._plan(action, plan.StoreItems(), *operations)
             planned = planned._replace(is_for_table=not has_frames, is_for_script=True)
             handle = self._with_schema(self._start(planned))
         return handle.to_arrow(names) if has_frames else handle._take_table(names)
 
-    def _best(
+    def _take_best(
         self,
         last: steps.Step,
         action: steps.Step,
@@ -615,7 +615,7 @@ class Actions(Generic[T_co]):
         """Return the first ``count`` items in sorted order, by merging each task's best items."""
         output = plan.StoreBest(count, reverse)
         keys = plan.KeyItems(key, "top")
-        with one_run():
+        with warning_scope():
             rows = as_rows(last, key, self._runner.open_source)
             planned = Actions(self._runner, rows, self._options)._plan(action, output, keys)
             handle = self._start(planned._replace(is_for_script=True))
@@ -626,7 +626,7 @@ class Actions(Generic[T_co]):
             where = f"{action.name} at {action.place}"
             best = [*islice(pairs, key_type_warnings.KEYS_MAX)]
             # Check the key types here too, because each task may have seen too few keys.
-            key_type_warnings.check_best(best, as_written(key), where)
+            key_type_warnings.check_top_keys(best, unwrap_key(key), where)
         try:
             for pair in pairs:
                 best.append(pair)

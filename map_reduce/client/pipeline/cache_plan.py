@@ -44,7 +44,7 @@ PLACE_DIGITS = 8
 NOTHING_REUSED = "nothing is reused"
 
 
-class _Found(NamedTuple):
+class _FeedLookup(NamedTuple):
     """The cache lookup result for a feed that might have to run.
 
     ``is_known`` is true if the feed's splits are known before the run.
@@ -151,18 +151,18 @@ class PipelineCache:
         feeds = self._look_up(lineage, sources)
         use = CacheUse(tuple(feed.found for feed in feeds))
         owner = EntryOwner(job_id, self._job_name)
-        for feed in self._list_unanswered(use):
+        for feed in self._list_uncached_feeds(use):
             warn_of_changed_limits(self._lookup.store, owner, feed)
-        self._lookup.note_run(use, job_id, self._list_code(lineage))
+        self._lookup.record_run(use, job_id, self._list_code(lineage))
         sentences = _summarize(lineage, feeds, is_forecast=False)
         sentences += filter(None, map(self._describe_change, self._calls.values()))
         for calls in self._calls.values():
             calls.warn_if_starting_over(self._session.cache, self._job_name)
-            calls.note_run(self._session.cache, self._job_name, job_id)
+            calls.record_run(self._session.cache, self._job_name, job_id)
             call = self._plan.stages[calls.stage - 1].call
             for function, columns in self._call_columns:
                 if call is not None and call.function is function:
-                    calls.note_columns(self._session.cache, owner, columns)
+                    calls.record_columns(self._session.cache, owner, columns)
         stages = (restored.get(stage.edition, stage) for stage in lineage.list_recognisable())
         return CachePlan(
             tuple(feed.cached for feed in feeds),
@@ -210,7 +210,7 @@ class PipelineCache:
         known = Lineage(self._plan, self._codes, sources, self._store, self._skip)
         return step_shares, len(known.reused) / max(1, len(known.stages))
 
-    def _list_unanswered(self, use: CacheUse) -> Iterator[CachedFeed]:
+    def _list_uncached_feeds(self, use: CacheUse) -> Iterator[CachedFeed]:
         """Yield the feeds with an uncached split, and the call feeds with no cached results."""
         for found in use.feeds:
             is_missing = not all(split and split.ranges for split in found.cached.splits)
@@ -225,7 +225,7 @@ class PipelineCache:
     def _split_sources(self, slots: int) -> list[SourceSplits]:
         return _by_source(split_without_storing(self._session, self._inputs, slots))
 
-    def _look_ahead(self, sources: Sequence[SourceSplits]) -> tuple[Lineage, list[_Found]]:
+    def _look_ahead(self, sources: Sequence[SourceSplits]) -> tuple[Lineage, list[_FeedLookup]]:
         self._choose_names(sources)
         lineage = self._choose_stages(sources, lambda stage, is_needed: True)
         return lineage, self._look_up(lineage, sources)
@@ -283,7 +283,7 @@ class PipelineCache:
                 return lineage
             lost |= gone
 
-    def _look_up(self, lineage: Lineage, sources: Sequence[SourceSplits]) -> list[_Found]:
+    def _look_up(self, lineage: Lineage, sources: Sequence[SourceSplits]) -> list[_FeedLookup]:
         """Look up the cache entries of the feeds that might have to run.
 
         The feeds of reused stages are looked up too. That keeps their entries from being evicted,
@@ -302,7 +302,7 @@ class PipelineCache:
                     described = self._describe_feed(number, index, read, code, lineage, sources)
                     (own,) = self._lookup.look_up([described]).feeds
                     if number not in reused:
-                        found.append(_Found(own, read, not read.stage or read.stage in reused))
+                        found.append(_FeedLookup(own, read, not read.stage or read.stage in reused))
         return found
 
     def _describe_feed(
@@ -349,18 +349,18 @@ def _by_source(split_input: SplitInput) -> list[SourceSplits]:
     ]
 
 
-def _summarize(lineage: Lineage, feeds: Sequence[_Found], *, is_forecast: bool) -> list[str]:
+def _summarize(lineage: Lineage, feeds: Sequence[_FeedLookup], *, is_forecast: bool) -> list[str]:
     sentences = []
     if reused := [n for n, stored in lineage.reused.items() if stored.summary.phase == "done"]:
         labels = (str(lineage.label(number)) for number in reused)
         stages = f"stage{'s' if len(reused) > 1 else ''} {', '.join(labels)}"
         sentences.append(f"{'would reuse' if is_forecast else 'reused'} {stages}")
-    likely = _list_likely(lineage, feeds)
+    likely = _list_likely_feeds(lineage, feeds)
     sentences += dict.fromkeys(feed.found.summary(is_forecast=is_forecast) for feed in likely)
     return sentences
 
 
-def _list_likely(lineage: Lineage, feeds: Sequence[_Found]) -> Iterator[_Found]:
+def _list_likely_feeds(lineage: Lineage, feeds: Sequence[_FeedLookup]) -> Iterator[_FeedLookup]:
     """Yield the feeds that have splits, including only the likelier strategy of each join.
 
     If a join's small side has not run yet, assume a shuffle join if that has cache entries from an

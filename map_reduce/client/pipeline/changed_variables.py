@@ -51,7 +51,7 @@ class Variable:
         return None
 
 
-def note_variables(arguments: Any) -> tuple[Variable, ...]:
+def capture_variables(arguments: Any) -> tuple[Variable, ...]:
     """Return the variables that a step's functions read, directly or via other functions."""
     found: dict[object, Variable] = {}
     functions = [*_list_functions(arguments)]
@@ -99,7 +99,7 @@ def _list_variables(function: FunctionType) -> Iterator[Variable]:
 
 def warn_of_changed_variables(last: steps.Step) -> None:
     """Warn about each variable that has changed since a step that reads it was added."""
-    uses = [(step, used) for step in steps.in_running_order(last) for used in step.variables]
+    uses = [(step, used) for step in steps.topological_order(last) for used in step.variables]
     first_marks = defaultdict(set)
     for _, variable in uses:
         first_marks[variable.identity].add(variable.first_mark)

@@ -85,7 +85,7 @@ def estimate_calls(runner: PipelineRunner, planned: Planned, options: Options) -
 
     Raises the same exceptions as a real run.
     """
-    warnings = _offer_stored_answers(runner, planned, options)
+    warnings = _offer_cached_results(runner, planned, options)
     stages = dict(enumerate(planned.plan.stages, 1))
     needs: dict[int, set[int]] = {}
     limited: set[int] = set()
@@ -127,7 +127,7 @@ def estimate_calls(runner: PipelineRunner, planned: Planned, options: Options) -
     return estimate
 
 
-def _offer_stored_answers(runner: PipelineRunner, planned: Planned, options: Options) -> list[str]:
+def _offer_cached_results(runner: PipelineRunner, planned: Planned, options: Options) -> list[str]:
     """Return the warnings about adoptable call results that the real run would issue.
 
     The dry runs cannot produce them, because they have other job names and only some of the steps.
@@ -147,7 +147,7 @@ def _offer_stored_answers(runner: PipelineRunner, planned: Planned, options: Opt
 def has_earlier_calls(last: steps.Step) -> bool:
     """Return whether a ``limit`` or ``persist`` would make calls if it ran as a separate job."""
     after_calls: set[steps.Step] = set()
-    for step in steps.in_running_order(last):
+    for step in steps.topological_order(last):
         is_call = isinstance(step.item_operation, plan.CallItems)
         has_run = isinstance(step, steps.PersistStep) and step.persisted.handle is not None
         if (is_call or not after_calls.isdisjoint(step.inputs)) and not has_run:

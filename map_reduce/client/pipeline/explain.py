@@ -33,7 +33,7 @@ def describe_steps(last: steps.Step) -> str:
     """List a pipeline's steps. A step's inputs are shown unless it reads from the line above."""
     ordered = []
     whole = dict[steps.Step, steps.Step]()
-    for step in steps.in_running_order(last):
+    for step in steps.topological_order(last):
         whole[step] = whole[step.inputs[0]] if step.is_part and step.inputs else step
         ordered += [] if step.is_part else [step]
     names: dict[steps.Step, str] = {

@@ -14,14 +14,14 @@ from map_reduce.client.jobs.job_control import JobControl
 from map_reduce.client.jobs.result_reader import PREVIEW_BYTES_MAX
 from map_reduce.client.reporting.progress_bar import ProgressBar
 from map_reduce.client.reporting.tracebacks import ShortTraceback, with_short_tracebacks
-from map_reduce.client.results.fetch import fetch_ahead, read_part_lists, saved_format
+from map_reduce.client.results.fetch import prefetch_parts, read_part_lists, saved_format
 from map_reduce.client.results.ready_parts import PartOrder, take_ready
 from map_reduce.errors import ConfigError, JobError
 from map_reduce.messages import ENDED, JobStatus, OutputPart, StreamPosition, parts_to_splits
 from map_reduce.shipping.items import unpickle_next
 from map_reduce.util.gc_pause import gc_paused
 from map_reduce.util.schema import Schema
-from map_reduce.util.user_warnings import one_run
+from map_reduce.util.user_warnings import warning_scope
 from map_reduce.writers.formats import TASK_FORMATS, as_item_format, check_format, check_header
 
 T = TypeVar("T")
@@ -114,7 +114,7 @@ class PipelineHandle(JobControl, Generic[T]):
         from map_reduce.writers.items import items_to_table
 
         items = self.result(timeout_s)
-        with one_run():
+        with warning_scope():
             return items_to_table(items, names, TableTypes("frame", self._find_schema()))
 
     def to_pandas(self, names: Sequence[str] | None = None, timeout_s: float | None = None) -> Any:
@@ -161,7 +161,7 @@ class PipelineHandle(JobControl, Generic[T]):
         options = save_options.check_save_options(
             mode, partition_by, single_file, rows_per_file, bytes_per_file
         )
-        destinations.open_place(folder, storage_options, options).check()
+        destinations.open_location(folder, storage_options, options).check()
         with self._waiting(timeout_s) as start_s:
             status = None
             if self._results is None:
@@ -263,7 +263,7 @@ class PipelineHandle(JobControl, Generic[T]):
                     else:
                         batches.append(values)
             self._finish()
-        with one_run():
+        with warning_scope():
             return batches_to_table(batches, names, TableTypes("frame", self._find_schema()))
 
     def _await_items(self, start_s: float, timeout_s: float | None) -> JobStatus:
@@ -294,7 +294,9 @@ class PipelineHandle(JobControl, Generic[T]):
                 if self._session.inline is None:
                     bar.restore()
                 with self._waiting(timeout_s) as start_s:
-                    status = self._monitor.wait_for_news(start_s, timeout_s, bar, position=position)
+                    status = self._monitor.wait_for_update(
+                        start_s, timeout_s, bar, position=position
+                    )
                 bar.make_room()
                 # Still yield the parts that were ready before a failure. _await_items() below
                 # raises the error.
@@ -303,10 +305,12 @@ class PipelineHandle(JobControl, Generic[T]):
                 if status.progress.phase in ENDED:
                     break
                 position, ready = take_ready(status, position)
-                yield from fetch_ahead(order.add(ready), self._session)
+                yield from prefetch_parts(order.add(ready), self._session)
         with self._waiting(timeout_s) as start_s:
             status = self._await_items(start_s, timeout_s)
-        yield from fetch_ahead(order.rest_of(self._reader.parts(status)), self._session)
+        yield from prefetch_parts(
+            order.filter_undelivered(self._reader.parts(status)), self._session
+        )
 
     def _read_list(self, status: JobStatus) -> list[T]:
         items: list[T] = []

@@ -122,7 +122,7 @@ _NAMES = {
     },
 }
 
-ADVICE = {name: hint for names, hint in _NAMES.items() for name in names.split()}
+METHOD_HINTS = {name: hint for names, hint in _NAMES.items() for name in names.split()}
 """Maps method names from other libraries to the equivalent pipeline code."""
 
 _PER_GROUP_NAMES = ("first", "head", "nlargest", "nsmallest", "unique", "value_counts", "describe")
@@ -142,18 +142,20 @@ _SERVER_NAMES = {
     "textFile read_text": 'server.read("data.txt")',
 }
 
-SERVER_ADVICE = {name: hint for names, hint in _SERVER_NAMES.items() for name in names.split()}
+SERVER_METHOD_HINTS = {
+    name: hint for names, hint in _SERVER_NAMES.items() for name in names.split()
+}
 """Maps method names of pools, executors and Spark contexts to the equivalent ``server`` code."""
 
 
-def advise_on_method(name: str, *, is_grouped: bool) -> str:
+def find_method_hint(name: str, *, is_grouped: bool) -> str:
     """Return a hint for the error about a missing pipeline method, or "" if none is known."""
     if is_grouped and name in _PER_GROUP_NAMES:
         return ""
-    return f"; write {ADVICE[name]}" if name in ADVICE else ""
+    return f"; write {METHOD_HINTS[name]}" if name in METHOD_HINTS else ""
 
 
-def refuse_model_class(function: object) -> None:
+def reject_model_class(function: object) -> None:
     """Raise FunctionError for a model class whose instances take the batches, as in Ray Data.
 
     A class whose constructor can turn a batch into items is accepted like any other function.
@@ -171,7 +173,7 @@ def refuse_model_class(function: object) -> None:
         )
 
 
-def advise_on_keyword(name: str, value: object) -> str:
+def find_keyword_hint(name: str, value: object) -> str:
     """Return a hint for a keyword that ``server.map`` does not accept, or "" if none is known."""
     if name in ("chunksize", "batch_size"):
         return "remove it: the batch size adapts to how long the calls take"

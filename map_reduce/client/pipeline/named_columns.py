@@ -32,7 +32,7 @@ _PASS_THROUGH = steps.SampleStep | steps.ConcatStep | steps.RebalanceStep | step
 
 def warn_if_table_is_read_as_lines(last: steps.Step) -> None:
     """Warn if the items are the raw lines of a table that was given as a bare path."""
-    ordered = steps.in_running_order(last)
+    ordered = steps.topological_order(last)
     kinds = _PASS_THROUGH | steps.ReadStep | steps.PersistStep
     if not all(isinstance(step, kinds) for step in ordered):
         return

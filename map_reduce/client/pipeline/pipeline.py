@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from map_reduce import maps, reducers
 from map_reduce.calls import CallPolicy, Retry
 from map_reduce.client.inputs.describe import list_inputs
-from map_reduce.client.inputs.inference import with_only_reading
+from map_reduce.client.inputs.inference import with_binary_format
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.actions import Actions, Columns, KeyOf
 from map_reduce.client.pipeline.arguments import (
@@ -33,7 +33,7 @@ from map_reduce.client.pipeline.arguments import (
     merge_options,
     name_call,
 )
-from map_reduce.client.pipeline.changed_variables import note_variables
+from map_reduce.client.pipeline.changed_variables import capture_variables
 from map_reduce.client.pipeline.named_columns import ANY_COLUMN, as_rows, with_table_inputs
 from map_reduce.client.pipeline.operator_hints import WithOperatorHints
 from map_reduce.client.pipeline.planning.frames import on_frames
@@ -60,7 +60,7 @@ ValueOf = Callable[[U], Any] | str | int
 
 ReducerOrDict = Callable[[Any, list[Any]], Any] | Mapping[str, Any]
 
-FigureOf = ReducerOrDict | tuple[ValueOf[U], ReducerOrDict]
+AggregateOf = ReducerOrDict | tuple[ValueOf[U], ReducerOrDict]
 """One aggregate: a reducer for a group's rows, or a column paired with a reducer for its values."""
 
 AsyncItems = Coroutine[Any, Any, Iterable[U]] | AsyncIterator[U]
@@ -77,7 +77,7 @@ class _AnyFrame(Protocol):
     def shape(self) -> Any: ...
 
 
-LIST_ITEMS, FRAME_ROWS = 1000, 10_000
+DEFAULT_LIST_BATCH_SIZE, DEFAULT_FRAME_BATCH_SIZE = 1000, 10_000
 """Default batch sizes for lists and for data frames.
 
 Frames get larger batches, because even a small frame takes up to a millisecond to build.
@@ -91,7 +91,7 @@ def read(runner: PipelineRunner, data: Any, options: Options | None) -> Pipeline
         return Pipeline(data._runner, data._step, merge_options(data._options, options))
     if isinstance(data, list | tuple) and data and isinstance(data[0], Pipeline):
         return functools.reduce(Pipeline.concat, (read(runner, part, options) for part in data))
-    sources = tuple(runner.open_source(with_only_reading(part)) for part in list_inputs(data))
+    sources = tuple(runner.open_source(with_binary_format(part)) for part in list_inputs(data))
     name = f"read({', '.join(source.name for source in sources[:3])})"
     return Pipeline(runner, steps.ReadStep(name, find_user_line(), (), sources), options)
 
@@ -183,7 +183,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         )
         if isinstance(function, maps.Fields):
             return self._apply(name, plan.ApplyReadyMade(function))
-        if maps.is_ready_made(function):
+        if maps.is_builtin_map(function):
             raise FunctionError(
                 f"{name}: this function gives a list of pairs for each item; "
                 f"write {name_call('flat_map', function)}"
@@ -274,7 +274,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
             "flat_map", function, concurrency, rate, retry, version, dedupe, calls_max
         ):
             return self._apply(name, plan.CallItems(function, policy, "flat_map"))
-        if maps.is_ready_made(function):
+        if maps.is_builtin_map(function):
             return self._apply(name, plan.ApplyReadyMade(function))
         return self._apply(name, plan.FlatMapItems(function))
 
@@ -372,9 +372,9 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
                 items. ``dedupe`` implies it.
         """
         if isinstance(function, type):
-            from map_reduce.client.pipeline.method_hints import refuse_model_class
+            from map_reduce.client.pipeline.method_hints import reject_model_class
 
-            refuse_model_class(function)
+            reject_model_class(function)
         name = name_call("map_batches", function)
         policy = choose_step_policy(
             "map_batches", function, concurrency, rate, retry, version, dedupe, calls_max
@@ -384,7 +384,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         if per_item or dedupe:
             policy = replace(policy or CallPolicy(), per_item=True)
         if size is None:
-            size = LIST_ITEMS if format is None else FRAME_ROWS
+            size = DEFAULT_LIST_BATCH_SIZE if format is None else DEFAULT_FRAME_BATCH_SIZE
         size = check_count("the size of map_batches", size, 1)
         if format is not None:
             function = on_frames(function, format)
@@ -515,7 +515,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         elif not hasattr(seed, "__index__"):
             raise ConfigError(f"the seed of sample must be a whole number, got {shown(seed)}")
         operation = plan.SampleItems(fraction, int(seed))
-        return self._then(steps.SampleStep, name_call("sample", fraction), operation, has_seed)
+        return self._add_step(steps.SampleStep, name_call("sample", fraction), operation, has_seed)
 
     def concat(self, other: Pipeline[U]) -> Pipeline[T_co | U]:
         """Return a pipeline with the items of this one, followed by those of ``other``.
@@ -523,7 +523,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         >>> server.read([1, 2]).concat(server.read([3])).collect()
         [1, 2, 3]
         """
-        return self._then(steps.ConcatStep, "concat()", other=other)
+        return self._add_step(steps.ConcatStep, "concat()", other=other)
 
     def rebalance(self) -> Pipeline[T_co]:
         """Store and redistribute the items, so that all workers run the slow steps that follow.
@@ -533,7 +533,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         >>> server.read([3]).flat_map(range).rebalance().map(str).collect()
         ['0', '1', '2']
         """
-        return self._then(steps.RebalanceStep, "rebalance()")
+        return self._add_step(steps.RebalanceStep, "rebalance()")
 
     def limit(self, n: int) -> Pipeline[T_co]:
         """Keep the first ``n`` items. Earlier steps might never run on the remaining items.
@@ -542,7 +542,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         ['1', '2']
         """
         count = check_count("limit", n)
-        return self._then(steps.LimitStep, name_call("limit", count), count)
+        return self._add_step(steps.LimitStep, name_call("limit", count), count)
 
     def persist(self) -> Pipeline[T_co]:
         """Run the preceding steps only once, at the first action, and keep the items for reuse.
@@ -555,7 +555,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         """
         from map_reduce.client.pipeline.upstream_runs import Persisted
 
-        return self._then(steps.PersistStep, "persist()", Persisted())
+        return self._add_step(steps.PersistStep, "persist()", Persisted())
 
     def release(self) -> None:
         """Delete the items that :meth:`persist` stored. The next action recomputes them.
@@ -585,7 +585,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         [(3, ['one', 'two']), (5, ['three'])]
         """
         by = check_key("group_by", key)
-        return self._then(steps.GroupStep, name_call("group_by", by), by)
+        return self._add_step(steps.GroupStep, name_call("group_by", by), by)
 
     @overload
     def count_by(self, key: None = None) -> Pipeline[tuple[T_co, int]]: ...
@@ -603,7 +603,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         [('a', 1), ('b', 2)]
         """
         by = check_key("count_by", key)
-        return self._then(steps.CountStep, name_call("count_by", by), by)
+        return self._add_step(steps.CountStep, name_call("count_by", by), by)
 
     @overload
     def reduce_by_key(
@@ -645,7 +645,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         reduce = check_function("reduce_by_key", reducers.as_reducer(reduce))
         if combine is not None:
             check_combiner(reduce, check_function("combine", combine))
-        return self._then(steps.ReduceStep, name, reduce, combine)
+        return self._add_step(steps.ReduceStep, name, reduce, combine)
 
     def distinct(self, key: KeyOf[T_co] | None = None) -> Pipeline[T_co]:
         """Remove duplicates, keeping the first of the items that are equal or have equal keys.
@@ -656,13 +656,13 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         ['A', 'b']
         """
         by = check_key("distinct", key)
-        return self._then(steps.DistinctStep, name_call("distinct", by), by)
+        return self._add_step(steps.DistinctStep, name_call("distinct", by), by)
 
     def aggregate(
         self,
         /,
         by: KeyOf[T_co] | Mapping[str, ValueOf[T_co]] | None = None,
-        **figures: FigureOf[T_co],
+        **figures: AggregateOf[T_co],
     ) -> Pipeline[dict[str, Any]]:
         """Aggregate the rows into one dict per group, with the key columns and the aggregates.
 
@@ -704,7 +704,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
             from map_reduce.client.pipeline import row_steps
 
             return self._derive(row_steps.sort, by, reverse)
-        return self._then(steps.SortStep, name_call("sort", by), by, bool(reverse))
+        return self._add_step(steps.SortStep, name_call("sort", by), by, bool(reverse))
 
     @overload
     def join(
@@ -815,7 +815,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         name = name_call("join", keys[0])
         if not isinstance(merge, bool):
             raise ConfigError(f"merge must be True or False, got {shown(merge)}")
-        pairs = self._then(steps.JoinStep, name, keys, how, other=other)
+        pairs = self._add_step(steps.JoinStep, name, keys, how, other=other)
         if not merge or how in ("semi", "anti"):
             return pairs
         from map_reduce.execution.pipeline.merged_rows import MergeRows
@@ -833,15 +833,15 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         return merged
 
     def _apply(self, name: str, operation: plan.ItemOperation) -> Pipeline[Any]:
-        return self._then(steps.ItemStep, name, operation)
+        return self._add_step(steps.ItemStep, name, operation)
 
     def _derive(self, add_steps: Callable[..., steps.Step], *arguments: Any) -> Pipeline[Any]:
         """Return a new pipeline, extended by ``add_steps``, a function from ``row_steps.py``."""
         last = add_steps(self._step, *arguments, self._runner.open_source)
-        last = replace(last, variables=note_variables(arguments))
+        last = replace(last, variables=capture_variables(arguments))
         return Pipeline(self._runner, last, self._options)
 
-    def _then(
+    def _add_step(
         self, kind: Callable[..., steps.Step], name: str, *fields: Any, other: Any = ...
     ) -> Pipeline[Any]:
         """Return a new pipeline with one more step, whose optional second input is ``other``."""
@@ -858,7 +858,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
             inputs.append(other._step)
             options = merge_options(options, other._options)
         step = kind(
-            name, find_user_line(), tuple(inputs), *fields, variables=note_variables(fields)
+            name, find_user_line(), tuple(inputs), *fields, variables=capture_variables(fields)
         )
         return Pipeline(self._runner, with_table_inputs(step, self._runner.open_source), options)
 

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from map_reduce.client.inputs.files import text_splits
 from map_reduce.client.inputs.inference import table_warnings, warn_of_named_partitions
-from map_reduce.client.inputs.inference.notices import describe_guesses, tell_recognised
+from map_reduce.client.inputs.inference.notices import describe_guesses, report_findings
 from map_reduce.client.inputs.items.chunking import item_chunks
 from map_reduce.client.inputs.kinds import (
     AnyInput,
@@ -57,10 +57,10 @@ from map_reduce.scheduling.jobs.tally import JobTally
 from map_reduce.shipping.items import pickle_items
 from map_reduce.util.user_warnings import warn
 
-PIECE_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 """Size of the chunks in which a preview reads a file."""
 
-PIECES_MAX = 64
+ROUND_CHUNKS_MAX = 64
 """Maximum number of chunks per round. The script holds all of a round's chunks in memory."""
 
 ROUND_GROWTH = 4
@@ -98,7 +98,7 @@ def take_first(
             cleanup.callback(handle.release)
             preview.set_head(head, handle)
         items = preview.first(len(stages), count)
-        preview.warn_of_left_out(has_items=bool(items))
+        preview.warn_of_skipped(has_items=bool(items))
         if finished is not None:
             finished += [*planned.earlier_jobs, *preview.list_jobs()]
         return items
@@ -146,7 +146,7 @@ class _Preview:
     def _finish_round(self, stage: int, index: int, handle: JobControl) -> None:
         """Wait for a round's job and record its tally, replacing any from a previous attempt."""
         handle._hide_summary()
-        self._tallies[stage, index] = handle.id, handle._take_over_left_out()
+        self._tallies[stage, index] = handle.id, handle._wait_and_take_tally()
         if self._keeps_jobs:
             self._jobs[stage, index] = handle._as_earlier_job()
 
@@ -154,7 +154,7 @@ class _Preview:
         """Return the latest job of each round, ordered by stage and round."""
         return [self._jobs[key] for key in sorted(self._jobs)]
 
-    def warn_of_left_out(self, *, has_items: bool) -> None:
+    def warn_of_skipped(self, *, has_items: bool) -> None:
         """Warn once about records skipped in any round, naming the first job that skipped some."""
         total = JobTally()
         job_id = ""
@@ -206,17 +206,17 @@ class _Preview:
                 handle = self._submit(stage, round_, limit)
                 self._finish_round(number, index, handle)
                 if stage.call is not None:
-                    stage = _after_calls(stage, handle)
+                    stage = _charge_calls(stage, handle)
                 items = _first_items(handle, limit)
                 yield from items[yielded:]
                 if (yielded := len(items)) != limit:
                     break
             _, tally = self._tallies[number, index]
-            self._options = _with_skips_left(self._options, JobTally(tally).skipped)
+            self._options = _with_remaining_skips(self._options, JobTally(tally).skipped)
 
     def _call_once(self, number: int, call: CallItems) -> Iterator[Any]:
         """Yield the items of a stage with ``dedupe``. Each round makes calls only for new items."""
-        from map_reduce.client.pipeline.planning.dedupe import call_once, take_answers
+        from map_reduce.client.pipeline.planning.dedupe import call_once, take_call_results
         from map_reduce.execution.pipeline import equal_items
 
         stage = self._stages[number]
@@ -248,27 +248,29 @@ class _Preview:
                 split = _as_split(taken, request_origins, records)
                 handle = self._submit(calling, _Round(feed, (split,)), None)
                 self._finish_round(number, 2 * taken, handle)
-                calling = _after_calls(calling, handle)
+                calling = _charge_calls(calling, handle)
                 for response in _first_items(handle, None):
                     call_results.update(equal_items.split_answers(response) if size else [response])
                 _, tally = self._tallies[number, 2 * taken]
-                self._options = _with_skips_left(self._options, JobTally(tally).skipped)
+                self._options = _with_remaining_skips(self._options, JobTally(tally).skipped)
             if failed := [entry for entry in repeated if call_results[entry[0]] is None]:
                 # Run a job that turns the duplicates of failed items into bad records, so that
                 # they are counted and can be listed.
-                records = [equal_items.with_answer(item, None) for _, _, item in failed]
+                records = [equal_items.attach_call_result(item, None) for _, _, item in failed]
                 split = _as_split(taken, [origin for _, origin, _ in failed], records)
-                copies = Feed(feed.input, (take_answers(once),))
+                copies = Feed(feed.input, (take_call_results(once),))
                 handle = self._submit(
                     replace(calling, feeds=(copies,)), _Round(copies, (split,)), None
                 )
                 self._finish_round(number, 2 * taken + 1, handle)
-                self._options = _with_skips_left(self._options, handle.skipped_total)
+                self._options = _with_remaining_skips(self._options, handle.skipped_total)
                 handle.release()
             keeps_origins = stage.for_nodes().keeps_origins
             for digest, origin, item in zip(digests, origins, items, strict=True):
                 if (result := call_results[digest]) is not None or stage.has_default:
-                    outputs = take(equal_items.with_answer(item, result), call.rule, result is None)
+                    outputs = take(
+                        equal_items.attach_call_result(item, result), call.rule, result is None
+                    )
                     yield from ((origin, output) if keeps_origins else output for output in outputs)
 
     def _list_rounds(self, number: int) -> Iterator[_Round]:
@@ -282,7 +284,7 @@ class _Preview:
                 data = source.describe_beginning(self._options.skip is not None)
                 warn_of_named_partitions(data, feed, partial(self._is_copied, source))
                 feed, data = with_record_batches(*recognise_feed(self._runner.session, feed, data))
-                for pieces in _rounds(_pieces(data, stage.batch_size)):
+                for pieces in _rounds(_read_chunks(data, stage.batch_size)):
                     if isinstance(data, FileInput) and data.pipes:
                         # Pipes were not sampled in advance, so report their detected format now.
                         self._report_guesses(pieces)
@@ -291,7 +293,7 @@ class _Preview:
     def _report_guesses(self, pieces: tuple[Any, ...]) -> None:
         for piece in pieces:
             if isinstance(piece, text_splits.TextBlock):
-                tell_recognised(self._runner.session, piece.path, describe_guesses(piece.format))
+                report_findings(self._runner.session, piece.path, describe_guesses(piece.format))
 
     def _read_earlier(
         self, number: int, earlier: int
@@ -356,7 +358,7 @@ def _guess_needed(stage: PlannedStage, missing: int) -> int:
     return missing
 
 
-def _after_calls(stage: PlannedStage, handle: PipelineHandle[Any]) -> PlannedStage:
+def _charge_calls(stage: PlannedStage, handle: PipelineHandle[Any]) -> PlannedStage:
     """Wait for a round of calls, and return the stage with those calls charged to ``calls_max``."""
     handle.wait()
     call, (feed,) = stage.call, stage.feeds
@@ -374,7 +376,7 @@ def _first_items(handle: PipelineHandle[Any], count: int | None) -> list[Any]:
         handle.release()
 
 
-def _with_skips_left(options: Options, skipped: int) -> Options:
+def _with_remaining_skips(options: Options, skipped: int) -> Options:
     if options.skip is None or options.skip.up_to is None:
         return options
     return replace(options, on_bad_record=Skip(up_to=options.skip.up_to - skipped))
@@ -384,17 +386,17 @@ def _rounds(pieces: Iterator[Any]) -> Iterator[tuple[Any, ...]]:
     count = 1
     while chunks := tuple(islice(pieces, count)):
         yield chunks
-        count = min(ROUND_GROWTH * count, PIECES_MAX)
+        count = min(ROUND_GROWTH * count, ROUND_CHUNKS_MAX)
 
 
-def _pieces(data: AnyInput, batch_size: int) -> Iterator[text_splits.TextBlock | Split]:
+def _read_chunks(data: AnyInput, batch_size: int) -> Iterator[text_splits.TextBlock | Split]:
     """Yield the chunks of an input in order, reading the input lazily."""
     if isinstance(data, ItemInput):
         yield from item_chunks(replace(data, length=None, multiple=batch_size), slots=1)
     elif isinstance(data, FileInput):
         if data.format.rows.kind:
             table_warnings.warn_of_non_data_rows(data)
-        for block in text_splits.read_file_blocks(data, slots=1, block_bytes=PIECE_BYTES):
+        for block in text_splits.read_file_blocks(data, slots=1, block_bytes=CHUNK_BYTES):
             yield UnreadFiles((block,)) if isinstance(block, UnreadFile) else block
     else:
         yield from data.splits

@@ -17,7 +17,7 @@ from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.arguments import check_function, find_user_line, name_call
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.errors import FunctionError, InputError, JobError
-from map_reduce.execution.error_text import names_two_values
+from map_reduce.execution.error_text import has_binary_parameter_names
 from map_reduce.execution.pipeline import folding, plan
 from map_reduce.util.bytecode import is_same_function
 from map_reduce.util.user_warnings import warn
@@ -41,7 +41,7 @@ def add_fold(last: steps.Step, function: Any, initial: tuple[Any, ...]) -> steps
     """
     name = name_call("reduce", function)
     place = find_user_line()
-    if hint := _advise(function):
+    if hint := _find_fold_hint(function):
         raise FunctionError(
             f"{name} needs a function of two values, such as lambda a, b: a + b. {hint}"
         )
@@ -81,7 +81,7 @@ def check_not_a_fold(function: Any) -> None:
         raise FunctionError(f"the function of {name} {hint}")
     if (
         inspect.isfunction(function)
-        and names_two_values(function.__code__)
+        and has_binary_parameter_names(function.__code__)
         and any(is_same_function(function.__code__, fold.__code__) for fold in _SILENT_FOLDS)
     ):
         warn(
@@ -90,7 +90,7 @@ def check_not_a_fold(function: Any) -> None:
         )
 
 
-def _advise(function: Any) -> str:
+def _find_fold_hint(function: Any) -> str:
     """Return a hint if ``function`` is unsuitable for ``reduce``, or "" if it is suitable."""
     if function is sum:
         function = reducers.sum

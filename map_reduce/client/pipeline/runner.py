@@ -134,7 +134,7 @@ class PipelineRunner:
                 call_columns=planned.call_columns,
             )
 
-    def start_to_keep(self, planned: Planned, options: Options) -> PipelineHandle[Any]:
+    def start_persisted(self, planned: Planned, options: Options) -> PipelineHandle[Any]:
         """Submit a plan whose items are private to this script, and are kept until it exits."""
         if options.cache:
             # Later steps are cached per part. Dividing tasks by time would change the parts, so
@@ -144,10 +144,10 @@ class PipelineRunner:
         if options.cache:
             # The warning about idle workers would recommend the option that is ignored here.
             handle._monitor.idle_watch = None
-        self.end_with_script(handle)
+        self.release_at_script_exit(handle)
         return handle
 
-    def end_with_script(self, handle: PipelineHandle[Any]) -> None:
+    def release_at_script_exit(self, handle: PipelineHandle[Any]) -> None:
         """Cancel and delete a job when this script exits, even if the job runs on a cluster."""
         handle._outlives = False
         self._release_at_end(handle)
@@ -167,7 +167,7 @@ class PipelineRunner:
 
         names: dict[str, str] = {}
         inputs = [
-            _in_whole_batches(plan, number, source.describe(options.skip is not None, names))
+            _align_to_batches(plan, number, source.describe(options.skip is not None, names))
             for number, source in enumerate(sources)
         ]
         plan, inputs = recognise_plan(self.session, plan, inputs)
@@ -213,7 +213,7 @@ class PipelineRunner:
             tuple(stage.for_nodes() for stage in plan.stages),
             plan.needs_line_numbers,
             plan,
-            source_names=tuple(map(_shown_source, source_names[:STEPS_MAX])),
+            source_names=tuple(map(_format_source_name, source_names[:STEPS_MAX])),
             streams=streams,
             has_loop=has_loop,
             had_gpus=had_gpus,
@@ -224,7 +224,7 @@ class PipelineRunner:
             inputs = [with_few_chunks(data) for data in inputs]
         elif streams and len(plan.stages) == 1 and stages.stages[0].is_map_only:
             inputs = [_with_quick_start(data) for data in inputs]
-        inputs = [_in_whole_batches(plan, number, data) for number, data in enumerate(inputs)]
+        inputs = [_align_to_batches(plan, number, data) for number, data in enumerate(inputs)]
         with contextlib.ExitStack() as pins:
             for data in stored:
                 _pin(data, pins)
@@ -294,7 +294,7 @@ def _warn_of_unused_versions(plan: PipelinePlan) -> None:
             warn_of_unused_version(stage.call.label.text, stage.call.policy)
 
 
-def _shown_source(name: str) -> str:
+def _format_source_name(name: str) -> str:
     return printable(shortened(redact_links(name), NAME_CHARACTERS_MAX))
 
 
@@ -310,7 +310,7 @@ def _with_quick_start(data: Any) -> Any:
     return replace(data, begins_singly=True) if isinstance(data, ItemInput) else data
 
 
-def _in_whole_batches(plan: PipelinePlan, source: int, data: Any) -> Any:
+def _align_to_batches(plan: PipelinePlan, source: int, data: Any) -> Any:
     """Align the split boundaries of a list, or of whole files, with the batch size of its steps."""
     if isinstance(data, FileInput):
         feeds = (feed for stage in plan.stages for feed in stage.feeds if not feed.input.stage)

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from map_reduce.client.inputs.discovery.listing import encode_storage_options
 from map_reduce.client.results.destinations import locate_folder
-from map_reduce.client.results.fetch import fetch_ahead, open_parts
+from map_reduce.client.results.fetch import open_parts, prefetch_parts
 from map_reduce.client.results.publishing import Destination
 from map_reduce.client.results.save import NewFiles, finish_file
 from map_reduce.client.results.save_options import SaveOptions
@@ -26,7 +26,7 @@ from map_reduce.client.results.staged_files import (
 )
 from map_reduce.errors import ClusterError, JobLostError, NoNodeError, Unreachable
 from map_reduce.execution.pipeline import partitions
-from map_reduce.execution.pipeline.staging import StagedFile, Staging, to_other_header
+from map_reduce.execution.pipeline.staging import StagedFile, Staging, to_custom_header
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.messages import OutputPart, PartSpan, Storage
 from map_reduce.messages.base import msgpack_decoder
@@ -34,9 +34,9 @@ from map_reduce.readers.storage.local import is_address
 from map_reduce.session.cluster import Session
 from map_reduce.system.files import write_file
 from map_reduce.system.names import host_name
-from map_reduce.util.redaction import redact_address
+from map_reduce.util.redaction import redact_url
 from map_reduce.util.schema import UNKNOWN, Schema
-from map_reduce.util.user_warnings import one_run
+from map_reduce.util.user_warnings import warning_scope
 from map_reduce.writers.columns import JOB, PIPELINE
 from map_reduce.writers.file_limits import NO_LIMITS, FileLimits
 from map_reduce.writers.formats import (
@@ -45,10 +45,10 @@ from map_reduce.writers.formats import (
     look_up_format,
 )
 
-ITEMS_AT_FIRST = 1 << 6
-ITEMS_AT_A_TIME = 1 << 12
+FIRST_BATCH_ITEMS = 1 << 6
+BATCH_ITEMS_MAX = 1 << 12
 
-BYTES_AT_A_TIME = 16 << 20
+BATCH_BYTES_TARGET = 16 << 20
 
 
 @contextmanager
@@ -65,7 +65,7 @@ def staging_in(
     The staging area is removed on exit, unless the job keeps running without this script.
     """
     destination = locate_folder(folder)
-    has_secret = is_address(destination) and redact_address(destination) != destination
+    has_secret = is_address(destination) and redact_url(destination) != destination
     # A URL with credentials rules out staging, because the tasks' output parts would contain the
     # location.
     if options.single_file or has_secret:
@@ -73,7 +73,7 @@ def staging_in(
         return
     storage = Storage(options=encode_storage_options(storage_options))
     with open_staging(destination, storage, options.mode) as location:
-        staging = Staging(location, storage, to_other_header(header), host_name())
+        staging = Staging(location, storage, to_custom_header(header), host_name())
         continues = False
         try:
             yield staging if location else None
@@ -111,7 +111,7 @@ def save_parts(
     files = _open_files(filled, destination, format, header)
     staging_folders: set[str] = set()
     with files.saving():
-        for part in fetch_ahead(filled, session):
+        for part in prefetch_parts(filled, session):
             if not (part.is_staged or partitions.has_several_files(part)):
                 files.add_fetched(part, session)
                 continue
@@ -142,7 +142,7 @@ def _open_files(
     limits = partitions.written_limits(parts)
     joining = ArrangingDestination.for_divided_tasks(destination, format, limits)
     files = NewFiles(joining, format, header, rule)
-    files.on_add = joining.note_part
+    files.on_add = joining.record_part
     return files
 
 
@@ -161,10 +161,10 @@ def save_items(
     kind = look_up_format(format).kind
     schema = find_schema() if kind == "parquet" or (kind == "csv" and not first) else UNKNOWN
     files = NewFiles(destination, format, header, PIPELINE)
-    with one_run(), files.saving():
+    with warning_scope(), files.saving():
         if first and (partition_by or any(limits)):
             items = chain(first, items)
-            limits = limits.with_room_for(header)
+            limits = limits.reserve_header(header)
             with _write_partitions(items, format, partition_by, schema, limits) as output:
                 _add_partitions(files, output)
         else:
@@ -176,14 +176,14 @@ def save_items(
 
 def _write(items: Iterable[Any], encode: Callable[[Any], Any], writer: ResultWriter) -> None:
     encoded = map(encode, items)
-    count = ITEMS_AT_FIRST
+    count = FIRST_BATCH_ITEMS
     while values := list(islice(encoded, count)):
         bytes_before = writer.encoded_bytes
         writer.values += values
         writer.keys += [None] * len(values)
         writer.flush()
-        fitting = len(values) * BYTES_AT_A_TIME // max(1, writer.encoded_bytes - bytes_before)
-        count = max(1, min(fitting, ITEMS_AT_A_TIME))
+        fitting = len(values) * BATCH_BYTES_TARGET // max(1, writer.encoded_bytes - bytes_before)
+        count = max(1, min(fitting, BATCH_ITEMS_MAX))
 
 
 @contextmanager

@@ -32,7 +32,7 @@ def show_items(items: Sequence[Any], count: int) -> None:
     texts = [[*map(_format_cell, row)] for row in rows]
     columns = [*map(TableColumn, names)]
     for index, column in enumerate(columns):
-        column.fit([row[index] for row in texts], all(_fits_numbers(row[index]) for row in rows))
+        column.fit([row[index] for row in texts], all(_is_numeric_cell(row[index]) for row in rows))
     display = get_notebook_display()
     is_terminal = display is None and hasattr(sys.stdout, "isatty") and sys.stdout.isatty()
     omitted = _fit_terminal(columns, names) if is_terminal else []
@@ -89,7 +89,7 @@ def _fit(text: str, width: int) -> str:
     return text
 
 
-def _fits_numbers(cell: Any) -> bool:
+def _is_numeric_cell(cell: Any) -> bool:
     """Return whether a cell can be part of a right-aligned numeric column.
 
     Strings of digits stay left-aligned, which shows the user that the column is untyped.

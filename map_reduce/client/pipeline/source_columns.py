@@ -25,7 +25,7 @@ FILES_MAX = 8
 
 COMPARED_FILES_MAX = 64
 
-BEGINNING_BYTES = 1 << 13
+HEAD_BYTES = 1 << 13
 
 _ARROW_TYPES = {
     "int": ("integer",),
@@ -106,7 +106,7 @@ def _read_header(files: FileInput, path: str) -> tuple[str, ...]:
     """Return the column names in a file's header, or () if the file is an archive."""
     with (
         open_input(path, files) as (_, whole, _),
-        closing(read_text_streams(whole, BEGINNING_BYTES)) as texts,
+        closing(read_text_streams(whole, HEAD_BYTES)) as texts,
     ):
         text = next(texts, None)
         return text.format.rows.columns if text and text.path == whole.path else ()
@@ -143,7 +143,7 @@ def _read_file(files: FileInput, path: str, with_types: bool) -> Schema:
     with open_input(path, files) as (file, whole, _):
         if whole.end and get_record_kind(files.format).is_table:
             return _read_table(file, whole)
-    with closing(read_text_streams(whole, BEGINNING_BYTES)) as texts:
+    with closing(read_text_streams(whole, HEAD_BYTES)) as texts:
         for text in texts:
             if names := text.format.rows.columns:
                 is_typed = with_types and text.format.rows.kind == "csv"
@@ -196,7 +196,7 @@ def _from_file(field: Any) -> Column:
 def _from_arrow(field: Any) -> Column:
     import pyarrow as pa
 
-    from map_reduce.writers.type_metadata import without_note
+    from map_reduce.writers.type_metadata import without_original_type
 
     kind = field.type.value_type if pa.types.is_dictionary(field.type) else field.type
     if pa.types.is_null(kind):
@@ -206,7 +206,7 @@ def _from_arrow(field: Any) -> Column:
         for name, tests in _ARROW_TYPES.items()
         if any(getattr(pa.types, f"is_{test}", lambda _: False)(kind) for test in tests)
     )
-    arrow = _serialize(without_note(field))
+    arrow = _serialize(without_original_type(field))
     return Column(field.name, next(names, ""), arrow, bool(getattr(kind, "tz", None)))
 
 

@@ -13,7 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
-from map_reduce.client.inputs.describe import describe_input, searching_here
+from map_reduce.client.inputs.describe import describe_input, explaining_local_search
 from map_reduce.client.inputs.inference import list_inferred_types, with_columns, with_types
 from map_reduce.client.inputs.items.chunking import find_length, stable_items
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
@@ -72,7 +72,7 @@ class PipelineSource:
     def _find(
         self, skip_unreadable: bool, names: dict[str, str] | None = None
     ) -> ItemInput | FileInput:
-        with searching_here(has_cluster=self._has_cluster):
+        with explaining_local_search(has_cluster=self._has_cluster):
             return describe_input(self._data, skip_unreadable, names)
 
     def size_bytes(self) -> float:
@@ -139,12 +139,12 @@ class PipelineSource:
         with self._lock:
             self._check_not_lost()
             if self._rest is not None:
-                self._keep_in_cluster(chain(self._taken, self._rest), for_cache)
+                self._store_in_cluster(chain(self._taken, self._rest), for_cache)
             elif self.stored is None:
                 described = self._find(skip_unreadable, names)
                 if not (isinstance(described, FileInput) and described.pipes):
                     return described
-                self._keep_in_cluster(self._data, for_cache)
+                self._store_in_cluster(self._data, for_cache)
             assert self.stored is not None
             return _as_items(self.stored.as_source())
 
@@ -167,7 +167,7 @@ class PipelineSource:
             self._is_lost = True
             raise
 
-    def _keep_in_cluster(self, data: Any, for_cache: bool) -> None:
+    def _store_in_cluster(self, data: Any, for_cache: bool) -> None:
         # Set the flag first, because a failure while storing loses the items that were already
         # consumed.
         self._is_lost = True

@@ -105,9 +105,9 @@ def _plan_cache(
 
     Only call results are cached, because the other stages do not run the user's map function.
     """
-    lookup.note_run(lookup.look_up([]), job_id, [calls.code])
+    lookup.record_run(lookup.look_up([]), job_id, [calls.code])
     tokens = {token for content in filter(None, split_input.contents) for token in content.tokens}
     change = calls.describe_change(lookup.store, lookup.job_name)
     calls.warn_if_starting_over(lookup.store, lookup.job_name)
-    calls.note_run(lookup.store, lookup.job_name, job_id)
+    calls.record_run(lookup.store, lookup.job_name, job_id)
     return CachePlan((), tuple(sorted({*tokens, *calls.fingerprint.tokens})), change)

@@ -213,7 +213,7 @@ def list_sources(ordered: list[Step]) -> list[SourceFacts]:
     return [source for step in ordered if isinstance(step, ReadStep) for source in step.sources]
 
 
-def in_running_order(last: Step) -> list[Step]:
+def topological_order(last: Step) -> list[Step]:
     """Return ``last`` and all steps that it depends on, in topological order."""
     ordered: dict[Step, None] = {}
     # Use an explicit stack instead of recursion, because a loop can add thousands of steps.

@@ -113,7 +113,7 @@ def with_earlier_runs(
         get_items: returns the items of a ``persist`` or a ``limit``. If it returns None, the step
             remains part of the job, which is how ``explain`` shows it.
     """
-    ordered = steps.in_running_order(last)
+    ordered = steps.topological_order(last)
     consumers = Counter(earlier for step in ordered for earlier in step.inputs)
     needed = {last}
     found = {}

@@ -7,14 +7,14 @@ from collections.abc import Callable
 from typing import Any
 
 from map_reduce import errors
-from map_reduce.client.reporting.tracebacks import name_cells, shows_everything
+from map_reduce.client.reporting.tracebacks import replace_cell_file_names, wants_full_tracebacks
 from map_reduce.job import Job
 from map_reduce.messages import Failure
 from map_reduce.shipping.functions import pickle_functions
 from map_reduce.shipping.items import unpickle
 
 _ATTEMPT_LINES = r"\n(  on node \S+, .*attempt \d+|The same happened in attempt .*)"
-_FAILURES_OF_WORKERS = ("FunctionError", "TaskTimeoutError", "WorkerDiedError")
+_WORKER_FAILURES = ("FunctionError", "TaskTimeoutError", "WorkerDiedError")
 
 
 def to_exception(failure: Failure) -> errors.MapReduceError:
@@ -31,7 +31,9 @@ def to_exception(failure: Failure) -> errors.MapReduceError:
         cause = take_error(failure.exception)
         if cause is None:
             cause = _unpickle_cause(failure)
-        error = errors.with_type_of(error_type, name_cells(_describe(failure, cause)), cause)
+        error = errors.with_type_of(
+            error_type, replace_cell_file_names(_describe(failure, cause)), cause
+        )
         return error.with_traceback(getattr(cause, "__traceback__", None))
     return error_type(failure.message)
 
@@ -44,7 +46,7 @@ def check_picklable(function: Callable[..., Any], name: str) -> None:
         # Hide the exception's context, which is the job's pickling error and says the same thing.
         if error.__cause__ is not None:
             object.__setattr__(error.__cause__, "__suppress_context__", True)
-        text = name_cells(name + str(error).removeprefix("map"))
+        text = replace_cell_file_names(name + str(error).removeprefix("map"))
         raise errors.FunctionError(text) from error.__cause__
 
 
@@ -54,7 +56,7 @@ def _describe(failure: Failure, cause: BaseException | None) -> str:
     The job history and the dashboard always show these details.
     """
     is_resource_error = isinstance(cause, (OSError, ImportError, MemoryError))
-    if is_resource_error or failure.kind in _FAILURES_OF_WORKERS or shows_everything():
+    if is_resource_error or failure.kind in _WORKER_FAILURES or wants_full_tracebacks():
         return failure.message
     return re.sub(_ATTEMPT_LINES, "", failure.message)
 

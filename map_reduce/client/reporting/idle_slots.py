@@ -18,7 +18,7 @@ from map_reduce.session.cluster import Session
 SAMPLE_S = 2.5
 """Interval between progress samples. Two consecutive idle samples trigger the warning."""
 
-LEFT_S_MIN, LEFT_SHARE_MIN = 2.0, 0.2
+REMAINING_S_MIN, REMAINING_FRACTION_MIN = 2.0, 0.2
 """Minimum remaining time for a warning, in seconds and as a fraction of the elapsed time.
 
 Below either limit, the stage is considered nearly finished.
@@ -44,14 +44,14 @@ class Reason(NamedTuple):
 def find_job_reason(job: Job, progress: Progress) -> Reason | None:
     """Return why a ``startup`` job's map tasks are not divided, or None if they are."""
     # Imported lazily, to keep startup fast.
-    from map_reduce.execution.functions import reducers_show_borders
+    from map_reduce.execution.functions import reducers_depend_on_boundaries
 
     if progress.map_tasks_total == 1 and not (job.sort or job.options.cache):
         return Reason(
             "a job with one task returns its keys in input order",
             "If that order does not matter, pass the records to startup() as a list",
         )
-    if reducers_show_borders(job.reduce, job.combine):
+    if reducers_depend_on_boundaries(job.reduce, job.combine):
         return Reason(
             "the result of your combiner can depend on where tasks end",
             f"Use a plain reduce function without a combiner, and {PASS_OPTION} to startup()",
@@ -107,7 +107,9 @@ class IdleWatch:
         self._was_idle = is_idle
 
         left_s = progress.left.likely_s if progress.left else 0.0
-        if not stays_idle or left_s < max(LEFT_S_MIN, LEFT_SHARE_MIN * progress.elapsed_s):
+        if not stays_idle or left_s < max(
+            REMAINING_S_MIN, REMAINING_FRACTION_MIN * progress.elapsed_s
+        ):
             return ""
         reason = self._find_reason(progress)
         if reason is None or 2 * self._count_free_slots() <= self._slots:
@@ -130,7 +132,7 @@ def watch_idle_slots(
         return None
 
     def count_free_slots() -> int:
-        nodes = map(session.ask_status, session.last_members)
+        nodes = map(session.query_status, session.last_members)
         return sum(node.slots - node.slots_busy for node in nodes if isinstance(node, NodeStatus))
 
     return IdleWatch(slots, find_reason, count_free_slots)

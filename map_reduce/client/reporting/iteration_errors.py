@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def while_open(session: Session, results: Iterator[T]) -> Generator[T, None, None]:
+def iterate_while_open(session: Session, results: Iterator[T]) -> Generator[T, None, None]:
     """Yield the results, and raise a helpful error if closing the server aborts the run."""
     try:
         with ShortTraceback():

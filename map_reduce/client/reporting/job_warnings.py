@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections import Counter
 
 from map_reduce.client.reporting.formatting import short_id
-from map_reduce.client.reporting.tracebacks import name_cells
+from map_reduce.client.reporting.tracebacks import replace_cell_file_names
 from map_reduce.errors import shortened
 from map_reduce.messages.tally import EQUAL_ITEM_ERROR, Tally
 
 EXAMPLE_CHARACTERS_MAX = 400
 
 
-_OPENINGS = {
+_TOTAL_LOSS_PREFIXES = {
     "records": "every record that was tried failed: ",
     "keys": "every key that was tried failed: ",
     "items": "every record failed or produced no item, so nothing is left: ",
@@ -28,17 +28,17 @@ def list_warnings(job_id: str, tally: Tally, flags: str = "") -> list[tuple[str,
     if not (tally.records_skipped or tally.keys_skipped):
         return list(tally.warnings)
     text = (
-        f"{_OPENINGS.get(tally.total_loss, '')}{_count(tally)} {_describe_outcome(tally)}. "
+        f"{_TOTAL_LOSS_PREFIXES.get(tally.total_loss, '')}{_count(tally)} {_describe_outcome(tally)}. "
         f"{_describe_unread_files(tally)}"
         f"{_describe_most_frequent(tally)}. {_describe_lost_items(tally)}"
         f"To see the first ones: map-reduce show {short_id(job_id)}{flags}. "
         "For all: job.bad_records(), pipeline.start().bad_records(), "
         "or in the shell --bad-records FILE"
     )
-    return [(left_out_subject(job_id), text), *tally.warnings]
+    return [(skipped_warning_subject(job_id), text), *tally.warnings]
 
 
-def left_out_subject(job_id: str) -> str:
+def skipped_warning_subject(job_id: str) -> str:
     """Return the subject of a job's warning about skipped records.
 
     It includes the job id, because one run can read the results of other jobs.
@@ -95,5 +95,7 @@ def _describe_most_frequent(tally: Tally) -> str:
         return opening.rstrip(",") if kind else "Their errors are not known"
     ((error, _),) = Counter(bad.error for bad in examples).most_common(1)
     where = next(bad.where for bad in examples if bad.error == error)
-    example = shortened(f"{name_cells(where)}: {error}", EXAMPLE_CHARACTERS_MAX).rstrip(".")
+    example = shortened(
+        f"{replace_cell_file_names(where)}: {error}", EXAMPLE_CHARACTERS_MAX
+    ).rstrip(".")
     return f"{opening} for example at {example}" if kind else f"One of them is at {example}"

@@ -41,7 +41,7 @@ class ProgressBar:
     """
 
     def __init__(self, name: str, shown: bool | None, told: set[str] | None = None) -> None:
-        self._told = set() if told is None else told
+        self._reported = set() if told is None else told
         self._name = name
         # sys.stderr is None if standard error was closed.
         out = sys.stderr
@@ -72,8 +72,8 @@ class ProgressBar:
             return
         self._drawn_s = now_s
         if progress.items is not None:
-            self._tell_once("First retry", progress.items.failures.first_retried)
-            self._tell_once("First failure", progress.items.failures.first)
+            self._report_once("First retry", progress.items.failures.first_retried)
+            self._report_once("First failure", progress.items.failures.first)
         if self._display is not None:
             bundle = {"text/html": bar_html(self._name, progress), "text/plain": self._name}
             if self._bar is None:
@@ -108,9 +108,9 @@ class ProgressBar:
             self._bar.disable = False
             self._bar.display(self._line)
 
-    def _tell_once(self, kind: str, error: str) -> None:
-        if error and kind not in self._told:
-            self._told.add(kind)
+    def _report_once(self, kind: str, error: str) -> None:
+        if error and kind not in self._reported:
+            self._reported.add(kind)
             print_line(f"{kind}: {printable(error)}")
 
     def summarize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from map_reduce.client.progress import NOT_RUN, StageInfo, list_shown
+from map_reduce.client.progress import NOT_RUN, StageInfo, list_visible_stages
 from map_reduce.client.reporting.formatting import format_duration, format_size, printable
 
 COLUMNS = ("stage", "state", "tasks", "records in", "items out", "shuffled", "time", "steps")
@@ -33,7 +33,9 @@ def format_stage_cells(stage: StageInfo) -> tuple[str, ...]:
 
 def format_stage_lines(stages: Sequence[StageInfo]) -> list[str]:
     """Return the lines of the stage table, including its header."""
-    return align_columns([COLUMNS, *map(format_stage_cells, list_shown(stages))], TEXT_COLUMNS)
+    return align_columns(
+        [COLUMNS, *map(format_stage_cells, list_visible_stages(stages))], TEXT_COLUMNS
+    )
 
 
 def align_columns(rows: Sequence[Sequence[str]], text_columns: Sequence[str]) -> list[str]:

@@ -69,7 +69,7 @@ def format_step_cells(step: StepInfo) -> tuple[str, ...]:
     )
 
 
-def describe_gaps(steps: Sequence[StepInfo], *, has_reused: bool) -> list[str]:
+def list_footnotes(steps: Sequence[StepInfo], *, has_reused: bool) -> list[str]:
     """Return footnotes that explain which data is missing from the step table."""
     gaps = ["work that came from the cache is not counted"] if has_reused and steps else []
     if steps and steps[0].share is None:
@@ -84,5 +84,5 @@ def format_step_lines(steps: Sequence[StepInfo], *, has_reused: bool) -> list[st
     rows = [COLUMNS, *map(format_step_cells, steps)]
     if steps[0].share is None:
         rows = [(*row[:3], row[-1]) for row in rows]
-    gaps = describe_gaps(steps, has_reused=has_reused)
+    gaps = list_footnotes(steps, has_reused=has_reused)
     return [*align_columns(rows, ("name",)), *(f"({gap})" for gap in gaps)]

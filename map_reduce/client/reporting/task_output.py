@@ -111,7 +111,7 @@ def task_label(line: WrittenLine) -> str:
     return f"{stage}{phase} {line.task}{part}"
 
 
-def tell_of_kept_lines(session: Session, job_id: str) -> None:
+def notify_of_stored_output(session: Session, job_id: str) -> None:
     """Tell the user once how to see printed lines, even in quiet mode, as they can be results."""
     if "kept lines" not in session.notices:
         # Imported lazily, because only clusters keep printed lines on their nodes.

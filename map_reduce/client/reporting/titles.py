@@ -24,14 +24,14 @@ def make_title(name: str, splits: Sequence[Split], source_names: Sequence[str] =
     script = _script()
     if data and source_names:
         name = name.removeprefix(f"{source_names[0]}: ")
-    title = _cut(_shorten(name), NAME_LENGTH_MAX)
+    title = _truncate_middle(_shorten(name), NAME_LENGTH_MAX)
     if data and not name.startswith(data[:FILE_LENGTH_MAX]):
-        title += f" on {_cut(data, FILE_LENGTH_MAX)}"
-    title += f" ({_cut(script, FILE_LENGTH_MAX)})" if script else ""
+        title += f" on {_truncate_middle(data, FILE_LENGTH_MAX)}"
+    title += f" ({_truncate_middle(script, FILE_LENGTH_MAX)})" if script else ""
     return title.encode(errors="replace").decode()
 
 
-def _cut(text: str, length_max: int) -> str:
+def _truncate_middle(text: str, length_max: int) -> str:
     """Shorten a long string in the middle, because file names often differ only at the end."""
     half = length_max // 2
     return text if len(text) <= length_max else f"{text[: half - 3]}...{text[-half:]}"

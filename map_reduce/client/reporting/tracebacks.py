@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 USER_ERRORS = (UserCodeError, InputError, OutputError, ConfigError, CallLimitError)
 
-_PASSING_FUNCTIONS = ("call_public", "_get_result")
+_RERAISING_FUNCTIONS = ("call_public", "_get_result")
 """Names of the library functions that re-raise a user function's exception.
 
 The executor and ``Pool`` raise the user's original exception, which can have any type. Unlike a bug
@@ -36,7 +36,7 @@ class WorkerTraceback(Exception):
     """The formatted traceback from a worker, attached as the cause of a future's exception."""
 
 
-def shows_everything() -> bool:
+def wants_full_tracebacks() -> bool:
     """Return whether the user has requested full tracebacks, including nodes and attempts."""
     return os.environ.get("MAP_REDUCE_TRACEBACK") == "full"
 
@@ -46,7 +46,7 @@ def remove_library_frames(error: BaseException) -> None:
     # Imported lazily, because it is only needed after an error.
     from map_reduce.execution.error_text import exception_chain, user_frames
 
-    if shows_everything():
+    if wants_full_tracebacks():
         return
     for link in exception_chain(error):
         kept = None
@@ -79,7 +79,7 @@ class ShortTraceback:
             if entry.tb_frame.f_code.co_filename.startswith(PACKAGE_FOLDER):
                 innermost = entry.tb_frame.f_code.co_name
             entry = entry.tb_next
-        if is_user_error or innermost in _PASSING_FUNCTIONS:
+        if is_user_error or innermost in _RERAISING_FUNCTIONS:
             remove_library_frames(error)
             # Before Python 3.11, the with statement would restore the original traceback.
             if sys.version_info < (3, 11):
@@ -105,7 +105,7 @@ def with_short_traceback(method: Callable[P, T]) -> Callable[P, T]:
     return call_public
 
 
-def name_cells(text: str) -> str:
+def replace_cell_file_names(text: str) -> str:
     """Replace IPython's generated file names for cells with names such as ``In[8]``.
 
     Use this only for messages. In a step's label, the name would change every time the cell is run,

@@ -18,7 +18,7 @@ from operator import itemgetter
 from map_reduce.client.reporting.progress_bar import above_bars
 from map_reduce.client.reporting.tracebacks import WorkerTraceback
 from map_reduce.messages import WrittenLine
-from map_reduce.pickling.log_records import PackedRecord
+from map_reduce.pickling.log_records import SerializedLogRecord
 from map_reduce.pickling.log_settings import find_standard_stream
 
 COMPARED_RECORDS_MAX = 100_000
@@ -43,7 +43,7 @@ class RecordEmitter:
     def emit(self, job_id: str, line: WrittenLine) -> None:
         """Emit the log record contained in ``line``, unless it is a duplicate."""
         assert line.record is not None
-        packed = PackedRecord.from_bytes(line.record.data)
+        packed = SerializedLogRecord.from_bytes(line.record.data)
         if not self._is_new(_identify(job_id, line, packed), line.record.run):
             return
         record = packed.unpack(WorkerTraceback)
@@ -66,7 +66,7 @@ class RecordEmitter:
             return counts[run] > emitted
 
     def _handle(
-        self, handler: logging.Handler, record: logging.LogRecord, packed: PackedRecord
+        self, handler: logging.Handler, record: logging.LogRecord, packed: SerializedLogRecord
     ) -> None:
         stream = find_standard_stream(handler)
         is_filtered = packed.receivers.only is not None
@@ -94,7 +94,7 @@ class RecordEmitter:
                 handler.handle(record)
 
 
-def _identify(job_id: str, line: WrittenLine, packed: PackedRecord) -> int:
+def _identify(job_id: str, line: WrittenLine, packed: SerializedLogRecord) -> int:
     """Return a hash that identifies a log message together with the work that logged it."""
     assert line.record is not None
     work: object

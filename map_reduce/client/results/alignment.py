@@ -13,11 +13,11 @@ from pathlib import Path
 
 from map_reduce.client.results.staged_files import Outlines
 from map_reduce.errors import OutputError
-from map_reduce.execution.pipeline.staging import to_other_header
+from map_reduce.execution.pipeline.staging import to_custom_header
 from map_reduce.execution.reduce.csv_files import read_csv_header, rewrite_csv, unpack
 from map_reduce.execution.reduce.output_writer import PART_COLUMNS_MAX
 from map_reduce.messages import OutputPart
-from map_reduce.util.user_warnings import one_run
+from map_reduce.util.user_warnings import warning_scope
 from map_reduce.writers.columns import (
     ColumnRule,
     ResultColumn,
@@ -63,22 +63,22 @@ def _align_csv(
     outlines: Outlines,
 ) -> None:
     layouts = [layout for written in files.values() for layout in written.layouts]
-    names = _name_all(layouts, rule)
+    names = _name_all_columns(layouts, rule)
     first_row = choose_header(header, [*names.values()], has_rows=bool(layouts))
     for path, written in files.items():
         own_header = outlines[path].file.header if path in outlines else None
-        keeps_header = rule.has_header and own_header == to_other_header(header)
+        keeps_header = rule.has_header and own_header == to_custom_header(header)
         if not (keeps_header and written.layouts == [tuple(names)]):
             outlines.fetch(path)
             has_header = rule.has_header and own_header is not False
             rewrite_csv(path, format, written, names, first_row, has_header=has_header)
 
 
-def _name_all(
+def _name_all_columns(
     layouts: Collection[tuple[ResultColumn, ...]], rule: ColumnRule
 ) -> dict[ResultColumn, str]:
     if not rule.has_keys:
-        with one_run():
+        with warning_scope():
             warn_of_spellings(layouts)
     return name_columns(chain(*layouts, rule.least_columns), rule)
 
@@ -113,6 +113,6 @@ def _align_parquet(files: Mapping[Path, OutputPart], rule: ColumnRule, outlines:
         path: part.columns or columns_of_names(parquet.read_schema(path).names)
         for path, part in files.items()
     }
-    names = _name_all(layouts.values(), rule)
+    names = _name_all_columns(layouts.values(), rule)
     new_names = {path: [*map(names.get, layout)] for path, layout in layouts.items()}
     align_schemas([*files], new_names, [*names.values()], outlines.fetch)

@@ -12,9 +12,9 @@ from map_reduce.client.results.folder import FolderDestination
 from map_reduce.client.results.publishing import Destination, SavePlace
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.errors import InputError, OutputError
-from map_reduce.readers.storage.local import explain_broken_address, is_address
+from map_reduce.readers.storage.local import explain_broken_url, is_address
 from map_reduce.system.paths import real_path
-from map_reduce.util.redaction import redact_address
+from map_reduce.util.redaction import redact_url
 
 
 def open_destination(
@@ -32,7 +32,7 @@ def open_destination(
     Raises:
         OutputError: results cannot be saved at this location.
     """
-    place = open_place(folder, storage_options, options)
+    place = open_location(folder, storage_options, options)
     if options == SaveOptions():
         return place
     # Imported lazily, because the module imports csv.
@@ -41,12 +41,12 @@ def open_destination(
     return ArrangingDestination(place, format, options)
 
 
-def open_place(
+def open_location(
     folder: str | os.PathLike[str], storage_options: Mapping[str, Any] | None, options: SaveOptions
 ) -> SavePlace:
     """Return the location that a save writes to. It can be checked before the format is known."""
     name = os.fspath(folder)
-    if broken := explain_broken_address(name):
+    if broken := explain_broken_url(name):
         raise OutputError(broken)
     if not is_address(name):
         return _open_local(Path(name), options)
@@ -63,7 +63,7 @@ def open_place(
 
     if path.partition("://")[0].lower() not in (*store.OBJECT_STORES, *storage_hdfs.SCHEMES):
         raise OutputError(
-            f"results cannot be saved at {redact_address(path)!r}, only in folders or at s3://, "
+            f"results cannot be saved at {redact_url(path)!r}, only in folders or at s3://, "
             "gs:// and hdfs://; save them in a folder, and copy it"
         )
     address = path.rstrip("/")
@@ -74,7 +74,7 @@ def open_place(
 
 
 def locate_folder(folder: str | os.PathLike[str]) -> str:
-    """Return the absolute path or URL of a folder that :func:`open_place` has accepted."""
+    """Return the absolute path or URL of a folder that :func:`open_location` has accepted."""
     name = os.fspath(folder)
     path = local_path(name) if is_address(name) else name
     return path.rstrip("/") if is_address(path) else real_path(path)

@@ -18,7 +18,7 @@ from typing import Any, BinaryIO
 from msgspec.structs import replace
 
 from map_reduce.client.cluster.job_poller import JobPoller
-from map_reduce.client.cluster.outage import despite_outage
+from map_reduce.client.cluster.outage import retry_during_outage
 from map_reduce.errors import (
     BlockMissingError,
     ClusterError,
@@ -31,10 +31,10 @@ from map_reduce.system.files import DELETABLE, discard_file, remove_tree
 
 ResultPairs = list[tuple[Any, Any]]
 
-TOGETHER_BYTES_MAX = 16 << 20
+FETCH_BATCH_BYTES_MAX = 16 << 20
 
 
-def fetch_ahead(parts: Iterable[OutputPart], session: Session) -> Iterator[OutputPart]:
+def prefetch_parts(parts: Iterable[OutputPart], session: Session) -> Iterator[OutputPart]:
     """Yield the parts, with their blocks prefetched and inlined where possible.
 
     Many blocks are fetched in one round trip. If a block cannot be fetched, no error is raised
@@ -46,18 +46,18 @@ def fetch_ahead(parts: Iterable[OutputPart], session: Session) -> Iterator[Outpu
     together: list[OutputPart] = []
     size_bytes = 0
     for part in parts:
-        if size_bytes + part.size_bytes > TOGETHER_BYTES_MAX:
-            yield from _fetch_together(together, session)
+        if size_bytes + part.size_bytes > FETCH_BATCH_BYTES_MAX:
+            yield from _fetch_batch(together, session)
             together = []
             size_bytes = 0
         together.append(part)
         size_bytes += part.size_bytes
-    yield from _fetch_together(together, session)
+    yield from _fetch_batch(together, session)
 
 
-def _fetch_together(parts: list[OutputPart], session: Session) -> Iterator[OutputPart]:
-    refs = [part.ref for part in parts if part.ref and part.size_bytes <= TOGETHER_BYTES_MAX]
-    fetched = session.blocks.get_some(refs)
+def _fetch_batch(parts: list[OutputPart], session: Session) -> Iterator[OutputPart]:
+    refs = [part.ref for part in parts if part.ref and part.size_bytes <= FETCH_BATCH_BYTES_MAX]
+    fetched = session.blocks.try_get_many(refs)
     for part in parts:
         data = fetched.pop(part.ref, None) if part.ref else None
         yield part if data is None else replace(part, inline=data, ref=None)
@@ -84,7 +84,7 @@ def fetch_result(ref: BlockRef, path: Path, session: Session) -> Path:
         ClusterError: no reachable node has the results.
     """
     try:
-        return despite_outage(session, lambda: session.blocks.fetch(ref, path))
+        return retry_during_outage(session, lambda: session.blocks.fetch(ref, path))
     except BlockMissingError:
         # If the whole job is gone, the status request raises the more helpful JobLostError.
         with contextlib.suppress(ClusterError):

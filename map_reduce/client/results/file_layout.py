@@ -24,12 +24,12 @@ from map_reduce.messages import OutputPart
 from map_reduce.readers.storage.local import is_address
 from map_reduce.system.files import delete_file
 from map_reduce.writers.file_limits import FileLimits
-from map_reduce.writers.formats import can_join_exactly, file_ending, look_up_format
+from map_reduce.writers.formats import can_join_exactly, file_extension, look_up_format
 
 PARTS_MAX = 100_000
 """Maximum number of files per folder. Readers sort by name, so six digits would break the order."""
 
-WaitingFiles = list[tuple[str, Path]]
+PendingFiles = list[tuple[str, Path]]
 """The partition folder ("" or, say, ``year=2026/``) and temporary path of each new file."""
 
 
@@ -37,10 +37,10 @@ class ArrangingDestination:
     """A :class:`Destination` that merges, adapts and numbers files before it publishes them."""
 
     def __init__(self, place: SavePlace, format: str, options: SaveOptions) -> None:
-        self._place = place
+        self._location = place
         self._format = format
         self._options = options
-        self._files: WaitingFiles = []
+        self._files: PendingFiles = []
         self._paths: dict[str, Path] = {}
         self._outlines = Outlines()
         self._has_header = False
@@ -58,28 +58,28 @@ class ArrangingDestination:
         destination._limits = limits
         return destination
 
-    def note_part(self, name: str, part: OutputPart) -> None:
+    def record_part(self, name: str, part: OutputPart) -> None:
         """Record a file's split and row count. Call this either for all files or for none."""
         assert part.span is not None
         self._divided[self._paths[name]] = part.span.split, part.records
 
     def __str__(self) -> str:
-        return str(self._place)
+        return str(self._location)
 
     def check(self) -> None:
-        self._place.check()
-        self._check_endings()
+        self._location.check()
+        self._check_extensions()
 
     def __enter__(self) -> ArrangingDestination:
         self.check()
-        self._place.start()
+        self._location.start()
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._place.__exit__(*error)
+        self._location.__exit__(*error)
 
     def new(self, name: str) -> Path:
-        path = self._paths[name] = self._place.scratch()
+        path = self._paths[name] = self._location.scratch()
         self._files.append((_folder_of(name), path))
         return path
 
@@ -96,36 +96,36 @@ class ArrangingDestination:
         if self._options.mode != "error" and not self._options.single_file:
             # The part numbers and columns depend on the existing files, which must not change
             # meanwhile.
-            self._place.lock()
-            self._check_endings()
+            self._location.lock()
+            self._check_extensions()
         try:
             files, replaced = self._arrange()
             for name, (_, path) in zip(self._name(files, replaced), files, strict=True):
-                path.replace(self._place.new(name))
-                self._place.complete(name, staged=self._outlines.get(path))
+                path.replace(self._location.new(name))
+                self._location.complete(name, staged=self._outlines.get(path))
         except OSError as error:
             raise OutputError(
                 f"cannot save results in {self}: {error.strerror or error}"
             ) from error
-        return self._place.publish(replaced)
+        return self._location.publish(replaced)
 
-    def _arrange(self) -> tuple[WaitingFiles, Sequence[str]]:
+    def _arrange(self) -> tuple[PendingFiles, Sequence[str]]:
         """Return the files to publish, and the names of the existing files to delete."""
         if self._options.single_file:
             return [("", self._join_all())], ()
         if self._divided:
             folders = {path: folder for folder, path in self._files}
-            is_exact = can_join_exactly(self._format) and not is_address(str(self._place))
+            is_exact = can_join_exactly(self._format) and not is_address(str(self._location))
             joins = choose_joins(self._describe_files(), self._limits, joins_large=is_exact)
             self._files = [(folders[paths[0]], one) for paths in joins for one in self._join(paths)]
-        if self._options.mode == "append" and self._place.earlier:
+        if self._options.mode == "append" and self._location.earlier:
             try:
                 return self._append()
             except OutputError as error:
                 raise self._append_error(str(error)) from error
             except (ValueError, EOFError) as error:  # of pyarrow, or of a compressed stream
                 raise self._append_error(f"one of its files is damaged ({error})") from error
-        return self._files, self._place.earlier
+        return self._files, self._location.earlier
 
     def _describe_files(self) -> Iterator[TaskFile]:
         is_parquet = look_up_format(self._format).kind == "parquet"
@@ -138,7 +138,7 @@ class ArrangingDestination:
             yield TaskFile(path, (split, folder, frozenset(types)), rows, size_bytes)
 
     def _join_all(self) -> Path:
-        joined = self._place.scratch()
+        joined = self._location.scratch()
         splits = [[file.path for file in one] for one in group_by_source(self._describe_files())]
         file_merging.join_files(
             splits, joined, self._format, has_header=self._has_header, on_read=delete_file
@@ -151,7 +151,7 @@ class ArrangingDestination:
             return paths
         for path in paths:
             self._outlines.fetch(path)
-        joined = self._place.scratch()
+        joined = self._location.scratch()
         file_merging.join_files([paths], joined, self._format, has_header=self._has_header)
         if joined.stat().st_size > (self._limits.size_bytes or math.inf):
             return paths
@@ -159,21 +159,23 @@ class ArrangingDestination:
             delete_file(path)
         return [joined]
 
-    def _append(self) -> tuple[WaitingFiles, Sequence[str]]:
-        place, format = self._place, self._format
+    def _append(self) -> tuple[PendingFiles, Sequence[str]]:
+        place, format = self._location, self._format
         files = [file for file in self._files if self._has_rows(file[1])]
         if not files:
             return [], ()
         for name in place.earlier:
             if self._has_rows(model := place.fetch(name)):
-                return self._fit(files, name, model)
+                return self._adapt_to_existing(files, name, model)
         # The file has a single row, which could be either a header or data.
         if not file_merging.is_empty(model, format):
             try:
-                return self._fit(files, name, model)
+                return self._adapt_to_existing(files, name, model)
             except OutputError:
                 rows = (place.fetch(name) for name in place.earlier)
-                if not all(file_merging.has_names_of(path, files[0][1], format) for path in rows):
+                if not all(
+                    file_merging.has_compatible_header(path, files[0][1], format) for path in rows
+                ):
                     raise
         # The earlier runs had no results, so their files and columns can be replaced.
         return files, place.earlier
@@ -183,9 +185,9 @@ class ArrangingDestination:
         has_header = self._has_header and path not in self._outlines
         return not file_merging.is_empty(path, self._format, has_header=has_header)
 
-    def _fit(
-        self, files: WaitingFiles, name: str, model: Path
-    ) -> tuple[WaitingFiles, Sequence[str]]:
+    def _adapt_to_existing(
+        self, files: PendingFiles, name: str, model: Path
+    ) -> tuple[PendingFiles, Sequence[str]]:
         """Adapt the new files to the columns of ``model``, a copy of the existing file ``name``."""
         format = self._format
         if (old := _partitions_of(name)) != (new := _partitions_of(files[0][0])):
@@ -194,21 +196,21 @@ class ArrangingDestination:
             return self._append_parquet(files, model)
         if look_up_format(format).kind == "csv":
             paths = [path for _, path in files]
-            file_merging.fit_csv(
+            file_merging.match_csv_columns(
                 paths, model, format, self._outlines.fetch, has_header=self._has_header
             )
         return files, ()
 
     def _append_parquet(
-        self, files: WaitingFiles, model: Path
-    ) -> tuple[WaitingFiles, Sequence[str]]:
+        self, files: PendingFiles, model: Path
+    ) -> tuple[PendingFiles, Sequence[str]]:
         """Give the new Parquet files the same schema as the existing files.
 
         Readers expect the same types in all files. So if the new values need a wider type, such as
         a decimal with more digits, the existing files are rewritten.
         """
         paths = [path for _, path in files]
-        place = self._place
+        place = self._location
 
         def earlier() -> Iterator[Path]:
             return chain([model], map(place.fetch, place.earlier))
@@ -216,19 +218,19 @@ class ArrangingDestination:
         if files[0][0]:
             file_merging.check_partition_types(paths, earlier())
         schema, is_wider = file_merging.common_schema(paths, model, earlier, self._outlines.fetch)
-        replaced = self._place.earlier if is_wider else ()
-        files = [*((_folder_of(name), self._place.fetch(name)) for name in replaced), *files]
-        file_merging.fit_parquet([path for _, path in files], schema, self._outlines.fetch)
+        replaced = self._location.earlier if is_wider else ()
+        files = [*((_folder_of(name), self._location.fetch(name)) for name in replaced), *files]
+        file_merging.cast_parquet_files([path for _, path in files], schema, self._outlines.fetch)
         return files, replaced
 
-    def _name(self, files: WaitingFiles, replaced: Sequence[str]) -> list[str]:
+    def _name(self, files: PendingFiles, replaced: Sequence[str]) -> list[str]:
         """Return the final names of the files.
 
         In each folder, part numbers continue after the highest existing number. If the existing
         files are being replaced and enough lower numbers are free, they start at 0 instead.
         """
         taken: defaultdict[str, list[int]] = defaultdict(list)
-        for match in filter(None, map(PART.fullmatch, self._place.list_taken())):
+        for match in filter(None, map(PART.fullmatch, self._location.list_taken())):
             taken[match["folder"]].append(int(match["number"]))
         numbers = {}
         for folder, count in Counter(folder for folder, _ in files).items():
@@ -242,13 +244,13 @@ class ArrangingDestination:
                     f"{PARTS_MAX:,} in order. Raise rows_per_file or bytes_per_file"
                 )
             numbers[folder] = iter(range(first, first + count))
-        extension = file_ending(self._format)
+        extension = file_extension(self._format)
         return [f"{folder}part-{next(numbers[folder]):05}.{extension}" for folder, _ in files]
 
-    def _check_endings(self) -> None:
+    def _check_extensions(self) -> None:
         if self._options.mode == "append":
-            for name in self._place.earlier:
-                if not name.endswith(f".{file_ending(self._format)}"):
+            for name in self._location.earlier:
+                if not name.endswith(f".{file_extension(self._format)}"):
                     raise self._append_error(f"it has {name}, but the format is {self._format}")
 
     def _append_error(self, reason: str) -> OutputError:

@@ -52,7 +52,7 @@ def join_files(
         return
     packing = split_format(format)[1]
 
-    def read_pieces(paths: Sequence[Path]) -> Iterator[bytes]:
+    def read_chunks(paths: Sequence[Path]) -> Iterator[bytes]:
         """Yield fixed-size chunks across files, because isal's output depends on the chunking."""
         chunk = b""
         for path in paths:
@@ -69,7 +69,7 @@ def join_files(
 
     compressor = make_compressor(packing) if packing else None
     with open_for_writing(joined) as target:
-        for data in chain.from_iterable(map(read_pieces, splits)):
+        for data in chain.from_iterable(map(read_chunks, splits)):
             target.write(compressor.compress(data) if compressor else data)
         if compressor:
             target.write(compressor.flush())
@@ -88,7 +88,7 @@ def is_empty(path: Path, format: str, *, has_header: bool = False) -> bool:
         return not text.read(1)
 
 
-def fit_csv(
+def match_csv_columns(
     paths: Sequence[Path],
     model: Path,
     format: str,
@@ -115,7 +115,7 @@ def fit_csv(
             rewrite_csv(path, raw, written, columns_of_names(old), old, has_header=True)
 
 
-def has_names_of(path: Path, other: Path, format: str) -> bool:
+def has_compatible_header(path: Path, other: Path, format: str) -> bool:
     """Return whether a CSV file is empty, or its header is a subset or superset of ``other``'s."""
     if is_empty(path, format):
         return True
@@ -149,8 +149,8 @@ def common_schema(
     import pyarrow as pa
 
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS, exact_cast
-    from map_reduce.writers.column_types import can_become
-    from map_reduce.writers.type_metadata import OwnTypes
+    from map_reduce.writers.column_types import is_convertible
+    from map_reduce.writers.type_metadata import OriginalTypes
 
     def tables(files: Iterable[Path]) -> Iterator[Any]:
         for path in files:
@@ -160,7 +160,7 @@ def common_schema(
         common = parquet_files.unify_fields([field, other])
         if common is not None and common.type == field.type:
             return common
-        is_alike = can_become(other.type, field.type) or pa.types.is_null(field.type)
+        is_alike = is_convertible(other.type, field.type) or pa.types.is_null(field.type)
         if is_alike or common is None:
             # If the new values fit the existing type, the existing files need not be rewritten.
             with suppress(*CONVERSION_ERRORS):
@@ -186,7 +186,7 @@ def common_schema(
     old, new = (parquet_files.read_schema(file).remove_metadata() for file in (model, paths[0]))
     _check_same_names(old.names, new.names)
     schema = pa.schema([choose(field, new.field(field.name)) for field in old])
-    return OwnTypes([old, new]).note_in(schema), schema != old
+    return OriginalTypes([old, new]).annotate_schema(schema), schema != old
 
 
 def check_partition_types(paths: Iterable[Path], earlier: Iterable[Path]) -> None:
@@ -221,7 +221,7 @@ def _type_error(name: str, old: object, new: object) -> OutputError:
     )
 
 
-def fit_parquet(paths: Sequence[Path], schema: Any, fetch: Callable[[Path], None]) -> None:
+def cast_parquet_files(paths: Sequence[Path], schema: Any, fetch: Callable[[Path], None]) -> None:
     """Cast Parquet files to ``schema``. Raises OutputError if a value would change or be lost."""
     from pyarrow import parquet
 

@@ -19,7 +19,7 @@ from map_reduce.client.inputs.discovery.saved_folders import (
     parse_manifest,
 )
 from map_reduce.client.results import save_markers
-from map_reduce.client.results.publishing import PART, SavePlace, is_file_error
+from map_reduce.client.results.publishing import PART, SavePlace, path_is_file_error
 from map_reduce.errors import OutputError
 from map_reduce.readers.detection.names import is_system_file
 from map_reduce.system.files import (
@@ -99,7 +99,7 @@ class FolderDestination(SavePlace):
         be rejected.
         """
         if self._path.is_file():
-            raise is_file_error(self)
+            raise path_is_file_error(self)
         with self._translating_errors():
             # With ".." after a missing folder, the path can resolve to a folder that already
             # exists.

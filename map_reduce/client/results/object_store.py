@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 from map_reduce.client.inputs.discovery.saved_folders import STAGING
 from map_reduce.client.results import save_markers
-from map_reduce.client.results.publishing import SavePlace, is_file_error
-from map_reduce.client.results.single_file import check_replaceable, is_folder_error
+from map_reduce.client.results.publishing import SavePlace, path_is_file_error
+from map_reduce.client.results.single_file import check_replaceable, path_is_folder_error
 from map_reduce.client.results.store_manifest import HEARTBEAT, StoreManifest, contested
 from map_reduce.errors import InputError, OutputError
 from map_reduce.messages import Storage
@@ -28,7 +28,7 @@ from map_reduce.readers.storage.hdfs import is_unfinished
 from map_reduce.readers.storage.store import OBJECT_STORES, S3Store
 from map_reduce.readers.storage.store_errors import describe_store_error
 from map_reduce.system.files import delete_file
-from map_reduce.util.redaction import redact_address
+from map_reduce.util.redaction import redact_url
 
 if TYPE_CHECKING:
     from map_reduce.client.results.staged_files import ReachableFile
@@ -62,7 +62,7 @@ class StoreDestination(SavePlace):
         self._stopped = threading.Event()
 
     def __str__(self) -> str:
-        return redact_address(self._address)
+        return redact_url(self._address)
 
     def __exit__(self, *error: object) -> None:
         with self._cleanup:
@@ -117,14 +117,14 @@ class StoreDestination(SavePlace):
     def _commit_all(self) -> None:
         list(self._threads.map(self._commit, self._written))
         if not self._is_s3:
-            self._write_note()
+            self._write_marker_file()
 
     def _finish(self, replaced: Sequence[str]) -> list[str]:
         return [f"{self._address}/{name}" for name in self._written]
 
     def _find_unmarked(self, names: Sequence[str]) -> str | None:
         if not self._is_s3:
-            self._marked = self._read_note()
+            self._marked = self._read_marker_file()
         names = [name for name in names if self._marked.get(name) != self._stamps[name]]
         with ThreadPoolExecutor(conditional_writes.THREADS, "map-reduce-save") as threads:
             for name, is_marked in zip(names, threads.map(self._has_metadata, names), strict=True):
@@ -138,20 +138,22 @@ class StoreDestination(SavePlace):
             self._is_s3 and self._store.call("metadata", self._key(name)) == save_markers.METADATA
         )
 
-    def _read_note(self) -> dict[str, str]:
+    def _read_marker_file(self) -> dict[str, str]:
         # The marker file is stored next to the folder, which is impossible for the root of a
         # bucket.
         if "/" in self._path:
             with contextlib.suppress(FileNotFoundError, PermissionError, ValueError):
                 return dict(
-                    json.loads(self._store.call("cat_file", save_markers.note_of(self._path)))
+                    json.loads(
+                        self._store.call("cat_file", save_markers.marker_path_of(self._path))
+                    )
                 )
         return {}
 
-    def _write_note(self) -> None:
+    def _write_marker_file(self) -> None:
         """Write the marker file, with the stamps of the new files and of marked existing files."""
         try:
-            recorded = self._read_note() if self.earlier else {}
+            recorded = self._read_marker_file() if self.earlier else {}
             stamps = {
                 name: stamp
                 for name, stamp in self._list().items()
@@ -159,7 +161,9 @@ class StoreDestination(SavePlace):
             }
             if stamps and "/" in self._path:
                 self._store.call(
-                    "pipe_file", save_markers.note_of(self._path), json.dumps(stamps).encode()
+                    "pipe_file",
+                    save_markers.marker_path_of(self._path),
+                    json.dumps(stamps).encode(),
                 )
         except Exception as error:  # noqa: BLE001
             # The results are valid without the marker file.
@@ -231,7 +235,7 @@ class StoreDestination(SavePlace):
             # An error with a cause means that the bucket itself does not exist.
             raise
         if any(info["name"] == self._path and info["type"] == "file" for info in entries):
-            raise is_file_error(self)
+            raise path_is_file_error(self)
         # An object store can list all partitions in one pass. HDFS needs a request for each.
         is_recursive = False
         has_partitions = any("=" in info["name"].removeprefix(path) for info in entries)
@@ -295,7 +299,7 @@ class StoreFile(StoreDestination):
                 self._list_all()
                 return
             if info["type"] != "file":
-                raise is_folder_error(self)
+                raise path_is_folder_error(self)
             check_replaceable(self, overwrites=self._overwrites, is_ours=self._has_metadata(""))
 
     def publish(self, replaced: Sequence[str] = ()) -> list[Any]:

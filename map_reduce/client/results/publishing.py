@@ -285,7 +285,7 @@ class SavePlace(Destination):
     def _describe(self, error: Exception) -> str: ...
 
 
-def is_file_error(destination: Destination) -> OutputError:
+def path_is_file_error(destination: Destination) -> OutputError:
     return OutputError(
         f"{destination} is a file, but results are saved in a folder; name a folder, or pass "
         "single_file=True"

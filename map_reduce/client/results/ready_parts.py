@@ -27,22 +27,24 @@ class PartOrder:
 
     def __init__(self, *, ordered: bool) -> None:
         self._ordered = ordered
-        self._handed: set[tuple[int, int]] = set()
+        self._delivered: set[tuple[int, int]] = set()
         self._waiting: dict[tuple[int, int], OutputPart] = {}
         self._next = 0, 0
 
     def add(self, parts: Iterable[OutputPart]) -> Iterator[OutputPart]:
         """Add newly available parts, and yield every part that can now be delivered."""
         for part in parts:
-            if part.span is not None and part.span.place not in self._handed:
+            if part.span is not None and part.span.place not in self._delivered:
                 self._waiting[part.span.place] = part
         while self._waiting and (self._next in self._waiting or not self._ordered):
             part = self._waiting.pop(self._next if self._ordered else next(iter(self._waiting)))
             assert part.span is not None
-            self._handed.add(part.span.place)
-            self._next = part.span.next_place
+            self._delivered.add(part.span.place)
+            self._next = part.span.next_position
             yield part
 
-    def rest_of(self, parts: Iterable[OutputPart]) -> Iterator[OutputPart]:
+    def filter_undelivered(self, parts: Iterable[OutputPart]) -> Iterator[OutputPart]:
         """Yield the parts of the complete result that :meth:`add` has not yielded."""
-        return (part for part in parts if part.span is None or part.span.place not in self._handed)
+        return (
+            part for part in parts if part.span is None or part.span.place not in self._delivered
+        )

@@ -35,7 +35,7 @@ from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.columns import JOB, ColumnRule
 from map_reduce.writers.formats import (
     Header,
-    file_ending,
+    file_extension,
     look_up_format,
     result_encoder,
     split_format,
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 NAME_BYTES_MAX = 180
-_UNNAMABLE = re.compile(r'^[.~-]|[\x00-\x1f\x7f%/\\:*?"<>|\ud800-\udfff]|[ .]$')
+_UNSAFE_IN_FILE_NAME = re.compile(r'^[.~-]|[\x00-\x1f\x7f%/\\:*?"<>|\ud800-\udfff]|[ .]$')
 
 
 def save(
@@ -157,7 +157,7 @@ class NewFiles:
 
     def new_part(self, folder: str = "") -> str:
         """Create the next numbered part file, and return its name."""
-        name = f"{folder}part-{len(self.paths):05}.{file_ending(self.format)}"
+        name = f"{folder}part-{len(self.paths):05}.{file_extension(self.format)}"
         self.new(name)
         return name
 
@@ -271,7 +271,7 @@ def _divide_by_key(
             for pair in pairs:
                 groups.setdefault(str(by(pair[0])), []).append(pair)
             for text, group in groups.items():
-                name = f"{file_name(text)}.{file_ending(files.format)}"
+                name = f"{file_name(text)}.{file_extension(files.format)}"
                 if name not in waiting:
                     path = files.new(name)
                     waiting[name] = path.with_name(f".{path.name}.pairs.unfinished")
@@ -302,8 +302,8 @@ def file_name(text: str) -> str:
     Characters that some file systems or shells reject are percent-encoded as in URLs, such as
     ``%2F``.
     """
-    if len(text) > NAME_BYTES_MAX // 4 or _UNNAMABLE.search(text) or not text:
-        text = _UNNAMABLE.sub(_escape, text) or "%"
+    if len(text) > NAME_BYTES_MAX // 4 or _UNSAFE_IN_FILE_NAME.search(text) or not text:
+        text = _UNSAFE_IN_FILE_NAME.sub(_escape, text) or "%"
         data = text.encode()
         if len(data) > NAME_BYTES_MAX:
             digest = blake2b(data, digest_size=8).hexdigest()

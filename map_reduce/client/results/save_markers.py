@@ -29,7 +29,7 @@ METADATA = {"writer": "map-reduce"}
 _ATTRIBUTE = "user.map-reduce.saved"
 
 
-def note_of(path: str) -> str:
+def marker_path_of(path: str) -> str:
     """Return the path of the hidden marker file for an output file or folder."""
     parent, _, name = path.rpartition("/")
     return f"{parent}/.{name}.saved"
@@ -42,8 +42,8 @@ def mark(target: Path, written: Iterable[Path], earlier: Iterable[Path]) -> None
         if not write_attribute(path, _ATTRIBUTE, _stamp(path)):
             stamps.add(_stamp(path))
     if stamps:
-        stamps |= _read_note(target) & {_stamp(path) for path in earlier if path.exists()}
-        marker_path = _note(target)
+        stamps |= _read_marker_file(target) & {_stamp(path) for path in earlier if path.exists()}
+        marker_path = _marker_file(target)
         try:
             write_file(new := Path(f"{marker_path}.new"), b" ".join(stamps))
             replace_file(new, marker_path)
@@ -54,20 +54,20 @@ def mark(target: Path, written: Iterable[Path], earlier: Iterable[Path]) -> None
 
 def find_unmarked(target: Path, paths: Iterable[Path]) -> Path | None:
     """Return the first local file without a valid save marker, or None. Raises OSError."""
-    recorded = _read_note(target)
+    recorded = _read_marker_file(target)
     for path in paths:
         if (stamp := _stamp(path)) not in recorded and stamp != read_attribute(path, _ATTRIBUTE):
             return path
     return None
 
 
-def _note(target: Path) -> Path:
-    return Path(long_folder(note_of(real_path(target))))
+def _marker_file(target: Path) -> Path:
+    return Path(long_folder(marker_path_of(real_path(target))))
 
 
-def _read_note(target: Path) -> set[bytes]:
+def _read_marker_file(target: Path) -> set[bytes]:
     try:
-        return {*_note(target).read_bytes().split()}
+        return {*_marker_file(target).read_bytes().split()}
     except OSError:
         return set()
 

@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple, get_args
 
 from map_reduce.errors import ConfigError, did_you_mean, shown
 from map_reduce.writers.file_limits import FileLimits
-from map_reduce.writers.formats import file_ending, format_by_ending
+from map_reduce.writers.formats import file_extension, format_by_extension
 
 SaveMode = Literal["error", "overwrite", "append"]
 
@@ -101,15 +101,15 @@ def choose_format(
     Raises:
         ConfigError: a single file would get a misleading extension.
     """
-    by_extension = format_by_ending(path)
+    by_extension = format_by_extension(path)
     if options.single_file and not (format or by_extension) and os.path.splitext(path)[1]:
         raise ConfigError(
             f"no format matches the extension of {os.path.basename(path)!r}; use .csv, .jsonl, "
             ".parquet or .txt, or pass format="
         )
     if options.single_file and format and by_extension:
-        extension = file_ending(format)
-        if extension != file_ending(by_extension):
+        extension = file_extension(format)
+        if extension != file_extension(by_extension):
             raise ConfigError(
                 f"the format is {format}, but {os.path.basename(path)!r} has the extension of "
                 f"{by_extension}; use a name that ends with .{extension}"

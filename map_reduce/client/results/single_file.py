@@ -48,7 +48,7 @@ class LocalFile(FolderDestination):
     def _check_target(self) -> None:
         with self._translating_errors():
             if self._target.is_dir():
-                raise is_folder_error(self)
+                raise path_is_folder_error(self)
             if self._target.exists():
                 is_ours = not save_markers.find_unmarked(self._target, [self._target])
                 check_replaceable(self, overwrites=self._overwrites, is_ours=is_ours)
@@ -59,7 +59,7 @@ class LocalFile(FolderDestination):
             self._path.rmdir()
 
 
-def is_folder_error(place: Destination) -> OutputError:
+def path_is_folder_error(place: Destination) -> OutputError:
     return OutputError(
         f"{place} is a folder, but single_file=True needs the name of a file; delete the folder, "
         "or choose another name"

@@ -42,12 +42,12 @@ def choose_joins(
     """Yield, for each final file, the paths of the task files to merge into it."""
     for group in group_by_source(files):
         if joins_large or sum(file.size_bytes for file in group) < SMALL_FILE_BYTES * len(group):
-            yield from _fill(group, limits)
+            yield from _pack_within_limits(group, limits)
         else:
             yield from ([file.path] for file in group)
 
 
-def _fill(files: list[TaskFile], limits: FileLimits) -> Iterator[list[Path]]:
+def _pack_within_limits(files: list[TaskFile], limits: FileLimits) -> Iterator[list[Path]]:
     paths: list[Path] = []
     rows = size_bytes = 0
     for file in files:

@@ -64,7 +64,7 @@ class ReachableFile(NamedTuple):
             if is_address(file.folder):
                 _open_store(f"{file.folder}/{file.name}", self.storage).download(str(path))
             else:
-                _take(Path(long_folder(file.folder), file.name), path)
+                _link_or_move(Path(long_folder(file.folder), file.name), path)
         except (FileNotFoundError, InputError) as error:
             raise self.lost_error(getattr(error, "strerror", None) or str(error)) from None
         if (size_bytes := path.stat().st_size) != file.size_bytes:
@@ -86,7 +86,7 @@ class Outlines(dict[Path, ReachableFile]):
             self.pop(path).fetch(path)
 
 
-def _take(source: Path, target: Path) -> None:
+def _link_or_move(source: Path, target: Path) -> None:
     try:
         # A hard link leaves the staged file in place, so a failed save can be retried.
         os.link(source, target)
@@ -114,9 +114,9 @@ def open_staging(destination: str, storage: Storage, mode: str) -> Iterator[str]
         undo.callback(_remove_if_empty, missing)
         try:
             if is_address(folder):
-                _make_in_store(folder, storage, mode)
+                _create_in_store(folder, storage, mode)
             else:
-                _make_on_disk(folder, mode, locks)
+                _create_on_disk(folder, mode, locks)
         except Exception as error:  # noqa: BLE001
             # The script then writes the files itself, or reports why it cannot.
             log.info("tasks cannot write into %s: %s", destination, type(error).__name__)
@@ -133,7 +133,7 @@ def _remove_if_empty(folders: list[Path]) -> None:
             folder.rmdir()
 
 
-def _make_on_disk(path: str, mode: str, locks: contextlib.ExitStack) -> None:
+def _create_on_disk(path: str, mode: str, locks: contextlib.ExitStack) -> None:
     folder = Path(long_folder(path))
     folder.parent.mkdir(parents=True, exist_ok=True)
     for other in folder.parent.iterdir():
@@ -174,7 +174,7 @@ def _is_obsolete(name: str, mode: str) -> bool:
     return mode != "append" or time.time() - int(name.split("-")[1]) > ABANDONED_AFTER_S
 
 
-def _make_in_store(folder: str, storage: Storage, mode: str) -> None:
+def _create_in_store(folder: str, storage: Storage, mode: str) -> None:
     store = _open_store(folder, storage)
     destination = folder.rpartition("/")[0]
     store.call("pipe_file", f"{store.path}/{TOKEN}", b"map-reduce")

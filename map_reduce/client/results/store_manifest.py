@@ -64,8 +64,10 @@ class StoreManifest:
             # Another save has just started or finished.
             return False
         self._closed.clear()
-        self._heart = threading.Thread(target=self._beat, name="map-reduce-save", daemon=True)
-        self._heart.start()
+        self._heartbeat_thread = threading.Thread(
+            target=self._send_heartbeats, name="map-reduce-save", daemon=True
+        )
+        self._heartbeat_thread.start()
         return True
 
     def read(self) -> Collection[str]:
@@ -92,7 +94,7 @@ class StoreManifest:
 
     def close(self) -> None:
         self._closed.set()
-        self._heart.join()
+        self._heartbeat_thread.join()
 
     def check_held(self) -> None:
         """Raise OSError if another save has taken the manifest over."""
@@ -100,7 +102,7 @@ class StoreManifest:
             raise OSError(_LOST)
 
     def _take_over(self, files: Mapping[str, str]) -> bool:
-        version = self._ask_version()
+        version = self._fetch_version()
         names = parse_manifest(self._store.call("cat_file", self._key))
         until_s = time.monotonic() + ABANDONED_AFTER_S
         while time.monotonic() < until_s:
@@ -118,7 +120,7 @@ class StoreManifest:
         try:
             self._version = conditional_writes.write_if(self._store, self._key, text, version)
         except FileExistsError:
-            version = self._ask_version()
+            version = self._fetch_version()
             if not self._is_stored(text):
                 raise
             # The first attempt was applied, but its response was lost.
@@ -137,10 +139,10 @@ class StoreManifest:
             return text == self._text
         return head.startswith(first_line)
 
-    def _ask_version(self) -> str:
+    def _fetch_version(self) -> str:
         return strong_version(self._store.call("info", self._key))
 
-    def _beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         while not self._closed.wait(HEARTBEAT_S):
             try:
                 self.check_held()

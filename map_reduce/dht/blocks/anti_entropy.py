@@ -186,7 +186,7 @@ class ArcDifference(NamedTuple):
     only_there: tuple[BlockRef, ...]
 
 
-def answer_comparison(inventory: Inventory, message: CompareArc) -> Message:
+def handle_compare_arc(inventory: Inventory, message: CompareArc) -> Message:
     """Respond to CompareArc with a match, a list of blocks, or the digests of smaller arcs."""
     arc = Arc.read(message.after, message.upto)
     if arc is None:

@@ -22,14 +22,14 @@ from map_reduce.dht.blocks.writer import BlockWriter
 from map_reduce.dht.transport import Ask, T, translated
 from map_reduce.errors import MapReduceError
 from map_reduce.messages import BlockParts, BlockRef, BlocksBuilt, BuildBlocks, StillBuilding
-from map_reduce.messages.identifiers import PIECE_BYTES, Member
+from map_reduce.messages.identifiers import CHUNK_BYTES, Member
 from map_reduce.system.files import discard_file
 
 log = logging.getLogger("map_reduce.blocks.building")
 
 BuildSteps = Generator[Ask | UseDisk, Any, T]
 
-ORDERS_MAX = 1000
+BUILD_REQUESTS_MAX = 1000
 """Maximum number of build requests to remember. A killed script never collects its outcomes."""
 
 
@@ -49,7 +49,7 @@ class BlockBuilder:
         is_member: Callable[[Member], bool],
         start: Callable[[BuildSteps[None]], object],
         on_end: Callable[[str], None],
-        piece_bytes: int = PIECE_BYTES,
+        piece_bytes: int = CHUNK_BYTES,
     ) -> None:
         assert writer.kept is not None
         self._writer = writer
@@ -57,7 +57,7 @@ class BlockBuilder:
         self._is_member = is_member
         self._start = start
         self._on_end = on_end
-        self._piece_bytes = piece_bytes
+        self._chunk_bytes = piece_bytes
         self._lock = threading.Lock()
         self._outcomes: dict[str, BlocksBuilt | None] = {}
         self._progress = 0
@@ -69,7 +69,7 @@ class BlockBuilder:
                 return outcome
             is_new = order.name not in self._outcomes
             self._outcomes[order.name] = None
-            while len(self._outcomes) > ORDERS_MAX:
+            while len(self._outcomes) > BUILD_REQUESTS_MAX:
                 del self._outcomes[next(iter(self._outcomes))]
         # Start the build outside the lock, because the build acquires the lock when it finishes.
         if is_new:
@@ -102,27 +102,27 @@ class BlockBuilder:
             self._progress += 1
             if self._parts.ref_of(part.name) != part:
                 sources = [*filter(self._is_member, keepers)]
-                fetching = fetch(part, sources, silent, piece_bytes=self._piece_bytes)
+                fetching = fetch(part, sources, silent, piece_bytes=self._chunk_bytes)
                 yield from translated(fetching, self._translate)
             is_all = (part.size_bytes, part.digest) == (ref.size_bytes, ref.digest)
             if is_all and (yield from self._writer.write(ref, 0, partial(self._link, part, ref))):
                 return True
-            for start in range(0, part.size_bytes, self._piece_bytes):
-                read = partial(self._parts.read, part.name, start, self._piece_bytes)
+            for start in range(0, part.size_bytes, self._chunk_bytes):
+                read = partial(self._parts.read, part.name, start, self._chunk_bytes)
                 data, _ = yield UseDisk(read)
-                is_whole = yield from self._put_piece(ref, offset + start, data)
+                is_whole = yield from self._put_chunk(ref, offset + start, data)
             offset += part.size_bytes
         return is_whole
 
     def _translate(self, effect: TransferEffect) -> BuildSteps[object]:
         if isinstance(effect, StorePiece):
-            return (yield from self._put_piece(effect.ref, effect.offset, effect.data))
+            return (yield from self._put_chunk(effect.ref, effect.offset, effect.data))
         # Ignore Throttle effects, because transfers on behalf of users are not rate limited.
         return (yield effect) if isinstance(effect, Ask) else None
 
-    def _put_piece(self, ref: BlockRef, offset: int, data: bytes) -> BuildSteps[bool]:
+    def _put_chunk(self, ref: BlockRef, offset: int, data: bytes) -> BuildSteps[bool]:
         self._progress += 1
-        return self._writer.put_piece(ref, offset, data)
+        return self._writer.put_chunk(ref, offset, data)
 
     def _link(self, part: BlockRef, ref: BlockRef, store: BlockStore) -> bool:
         """Store a single-part block as a hard link to its part, and return whether that worked."""

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from map_reduce.dht.blocks.transfer import is_acknowledged, too_few_copies
 from map_reduce.dht.transport import Ask, refusal
 from map_reduce.dht.transport.peers import Peers
-from map_reduce.dht.transport.threads import CALLS_AT_ONCE, map_at_once
+from map_reduce.dht.transport.threads import CONCURRENT_CALLS_MAX, map_concurrently
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import (
     BlockRef,
@@ -30,7 +30,7 @@ from map_reduce.messages import (
     Pong,
     PutPiece,
 )
-from map_reduce.messages.identifiers import PIECE_BYTES, Member, digest_of
+from map_reduce.messages.identifiers import CHUNK_BYTES, Member, digest_of
 
 log = logging.getLogger("map_reduce.blocks.client_transfer")
 
@@ -65,14 +65,14 @@ class Upload:
     def __init__(self, peers: Peers, blocks: Sequence[OutgoingBlock], *, is_retry: bool) -> None:
         self._peers = peers
         self._blocks = blocks
-        self._threads_max = 1 if is_retry else CALLS_AT_ONCE
+        self._threads_max = 1 if is_retry else CONCURRENT_CALLS_MAX
         members = dict.fromkeys(member for block in blocks for member in block.group)
         silent = {member for member in members if peers.is_silent(member.address)}
         self._members = sorted(members, key=silent.__contains__)
         are_enough = all(
             is_acknowledged(block.group, [*set(block.group) - silent]) for block in blocks
         )
-        self._needless = silent if are_enough and not is_retry else set()
+        self._optional_members = silent if are_enough and not is_retry else set()
         self._stored = {at: {one.ref for one in blocks if at in one.holders} for at in members}
         self._problems: dict[Member, str] = {}
         self._is_abandoned = False
@@ -110,7 +110,7 @@ class Upload:
     def _send(self, members: Sequence[Member], *, begins: bool = False) -> None:
         try:
             for series in self._load_series(begins):
-                map_at_once(partial(self._send_series, series), members, self._threads_max)
+                map_concurrently(partial(self._send_series, series), members, self._threads_max)
         except BaseException:
             # Stop the other threads from sending more data, for example after Ctrl-C.
             self._is_abandoned = True
@@ -120,12 +120,12 @@ class Upload:
         series: dict[Member, list[PutPiece]] = defaultdict(list)
         size_bytes = 0
         for ref, load, group, _ in self._blocks:
-            for offset in _piece_offsets(ref):
+            for offset in _chunk_offsets(ref):
                 if size_bytes >= SERIES_BYTES_MAX:
                     yield series
                     series.clear()
                     size_bytes = 0
-                piece = PutPiece(ref, offset, load(offset, PIECE_BYTES), begins)
+                piece = PutPiece(ref, offset, load(offset, CHUNK_BYTES), begins)
                 size_bytes += len(piece.data)
                 for member in group:
                     series[member].append(piece)
@@ -139,9 +139,11 @@ class Upload:
         try:
             # This unresponsive node is not needed for a majority, so send it data only if it
             # responds to a ping.
-            if member in self._needless:
+            if member in self._optional_members:
                 self._peers.request(member.address, Ping(), Pong)
-            replies = self._peers.send_series(member.address, pieces, self._goes_on, BULK_TIMEOUT_S)
+            replies = self._peers.send_series(
+                member.address, pieces, self._should_continue, BULK_TIMEOUT_S
+            )
             for piece, reply in zip(pieces, replies, strict=False):
                 if not isinstance(reply, PieceStored):
                     raise refusal(Ask(member, piece), reply)
@@ -150,7 +152,7 @@ class Upload:
         except ClusterError as error:
             self._problems[member] = str(error)
 
-    def _goes_on(self, reply: Message) -> bool:
+    def _should_continue(self, reply: Message) -> bool:
         return isinstance(reply, PieceStored) and not self._is_abandoned
 
 
@@ -158,7 +160,7 @@ def download(peers: Peers, sources: Mapping[BlockRef, Member]) -> dict[BlockRef,
     """Request each block from its given node, and return the blocks that were received intact."""
     requests: dict[Member, list[GetPiece]] = defaultdict(list)
     for ref, member in sources.items():
-        requests[member] += (GetPiece(ref.name, at, PIECE_BYTES) for at in _piece_offsets(ref))
+        requests[member] += (GetPiece(ref.name, at, CHUNK_BYTES) for at in _chunk_offsets(ref))
     pieces: dict[str, list[bytes]] = {ref.name: [] for ref in sources}
 
     def fetch(member: Member) -> None:
@@ -172,11 +174,11 @@ def download(peers: Peers, sources: Mapping[BlockRef, Member]) -> dict[BlockRef,
             if isinstance(reply, Piece):
                 pieces[request.name].append(reply.data)
 
-    map_at_once(fetch, [*requests])
+    map_concurrently(fetch, [*requests])
     blocks = ((ref, b"".join(pieces.pop(ref.name))) for ref in sources)
     return {ref: data for ref, data in blocks if digest_of(data) == ref.digest}
 
 
-def _piece_offsets(ref: BlockRef) -> range:
+def _chunk_offsets(ref: BlockRef) -> range:
     """Return the offsets of a block's chunks. An empty block has one chunk."""
-    return range(0, ref.size_bytes or 1, PIECE_BYTES)
+    return range(0, ref.size_bytes or 1, CHUNK_BYTES)

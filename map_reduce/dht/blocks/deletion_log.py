@@ -24,7 +24,7 @@ from map_reduce.util.fs import make_storage_error
 FILE_NAME = "ended-jobs.jsonl"
 
 
-class EndedJobs(Protocol):
+class DeletionLog(Protocol):
     """Interface for a persistent, thread-safe log of the jobs that a node has deleted."""
 
     def known(self) -> tuple[tuple[EndedJob, float], ...]:
@@ -41,8 +41,8 @@ class _Entry(msgspec.Struct, frozen=True):
     job: EndedJob
 
 
-class DiskEndedJobs:
-    """An :class:`EndedJobs` log in a file in the data folder. A missing folder is created.
+class DiskDeletionLog:
+    """An :class:`DeletionLog` log in a file in the data folder. A missing folder is created.
 
     Args:
         wall_s: returns the Unix time. If the clock was set back, entries that appear to be from the

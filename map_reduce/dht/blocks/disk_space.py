@@ -21,15 +21,16 @@ from typing import NamedTuple
 from map_reduce.system.files import disk_bytes
 from map_reduce.util.hints import describe_full_disk, format_mib
 
-KEEP_SHARE_MAX = 0.1
+RESERVE_FRACTION_MAX = 0.1
 """Maximum fraction of a disk to keep in reserve. This limit matters only on small disks."""
 
-WARN_SHARE = 0.05
+WARN_FRACTION = 0.05
 
 WARN_BYTES_MAX = 2 << 30
 """Upper limit for the free space below which a disk is reported as nearly full.
 
-The threshold is ``WARN_SHARE`` of the disk, capped at this value, but at least twice the reserve.
+The threshold is ``WARN_FRACTION`` of the disk, capped at this value, but at least twice the
+reserve.
 """
 
 RESUME_FACTOR = 1.25
@@ -94,7 +95,7 @@ class DiskSpaceMonitor:
                     f"nothing can be written to {folder}: {error.strerror}; check that its disk "
                     "is mounted and working, then restart this node"
                 )
-            keep_bytes = self._kept_free(disk)
+            keep_bytes = self._reserved_bytes(disk)
             if folder in self._full:
                 keep_bytes = int(RESUME_FACTOR * keep_bytes)
             if disk.free_bytes - more_bytes < keep_bytes:
@@ -141,8 +142,8 @@ class DiskSpaceMonitor:
             return DiskSpace(0, 0)
 
     def _spare(self, disk: DiskSpace) -> int:
-        warn_bytes = min(int(WARN_SHARE * disk.total_bytes), WARN_BYTES_MAX)
-        return disk.free_bytes - max(warn_bytes, 2 * self._kept_free(disk))
+        warn_bytes = min(int(WARN_FRACTION * disk.total_bytes), WARN_BYTES_MAX)
+        return disk.free_bytes - max(warn_bytes, 2 * self._reserved_bytes(disk))
 
-    def _kept_free(self, disk: DiskSpace) -> int:
-        return min(self._keep_bytes, int(KEEP_SHARE_MAX * disk.total_bytes))
+    def _reserved_bytes(self, disk: DiskSpace) -> int:
+        return min(self._keep_bytes, int(RESERVE_FRACTION_MAX * disk.total_bytes))

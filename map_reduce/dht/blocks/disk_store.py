@@ -7,7 +7,7 @@ therefore complete, even after a crash.
 
 **Durability.** A store rediscovers its blocks when it is opened. Map outputs have no digest and are
 not synced to disk, so their consumers validate them (``scheduling/runner/restart_state.py``). Any
-other block counts as stored only once it is on disk: ``put_piece`` calls ``fsync`` on the file and
+other block counts as stored only once it is on disk: ``put_chunk`` calls ``fsync`` on the file and
 the folder before it confirms the block. Nothing is synced in a temporary folder, which is deleted
 when its node exits.
 
@@ -34,8 +34,8 @@ from map_reduce.dht.blocks.store import BlockStoreBase, has_digest
 from map_reduce.errors import BlockCorruptError, BlockMissingError
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import (
+    CHUNK_BYTES,
     DIGEST_BYTES,
-    PIECE_BYTES,
     new_digest,
 )
 from map_reduce.system.files import (
@@ -125,7 +125,7 @@ class DiskBlockStore(BlockStoreBase):
         with self._lock:
             return [name for name, ref in self._refs.items() if not ref.digest]
 
-    def put_piece(self, ref: BlockRef, offset: int, data: bytes) -> bool:
+    def put_chunk(self, ref: BlockRef, offset: int, data: bytes) -> bool:
         # A single lock for all blocks is enough, because writing a 1 MiB chunk to the page cache
         # takes a fraction of a millisecond.
         with self._lock:
@@ -184,7 +184,7 @@ class DiskBlockStore(BlockStoreBase):
     def adopt_bytes(self, ref: BlockRef, data: bytes) -> None:
         part = self._path(ref).with_name(_part_name(ref))
         self._make_folder()
-        if len(data) > PIECE_BYTES:
+        if len(data) > CHUNK_BYTES:
             with self._lock:
                 self._reserve(part, len(data))
         # Use buffered I/O, because an unbuffered write can be short without raising an error.
@@ -339,7 +339,7 @@ def digest_of_file(path: Path) -> bytes:
     """Return the digest of a file's contents, reading the file in chunks."""
     digest = new_digest()
     with open(path, "rb", buffering=0, opener=DELETABLE) as file:
-        while chunk := file.read(PIECE_BYTES):
+        while chunk := file.read(CHUNK_BYTES):
             digest.update(chunk)
     return digest.digest()
 

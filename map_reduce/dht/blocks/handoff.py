@@ -89,7 +89,7 @@ class HandoffPlan(NamedTuple):
         sends: the blocks to offer to other members, most urgent first.
         problems: the reasons why work will remain after this plan, if any.
         discards: the blocks that this member no longer needs to keep.
-        waiting_helps: whether a departing member should retry. This is true if any member reported
+        should_retry: whether a departing member should retry. This is true if any member reported
             its missing blocks, or if no other member was known, which changes as the ring settles.
     """
 
@@ -97,7 +97,7 @@ class HandoffPlan(NamedTuple):
     sends: tuple[PlannedSend, ...] = ()
     problems: tuple[str, ...] = ()
     discards: tuple[BlockRef, ...] = ()
-    waiting_helps: bool = False
+    should_retry: bool = False
 
 
 class _Holding(NamedTuple):
@@ -107,7 +107,7 @@ class _Holding(NamedTuple):
     line: tuple[Member, ...]
 
 
-def answer_missing(
+def handle_which_missing(
     inventory: Inventory, deletions: DeletedJobs, surplus: Collection[str], message: WhichMissing
 ) -> MissingBlocks:
     """Respond to WhichMissing. Blocks of deleted jobs are not reported as missing.
@@ -210,7 +210,7 @@ def plan_strays(
 def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[HandoffPlan]:
     """Plan the transfers that keep this member's blocks fully replicated after it leaves."""
     ended: dict[EndedJob, None] = {}
-    waiting_helps = False
+    should_retry = False
     ranked: list[tuple[int, PlannedSend]] = []
     problems: list[str] = []
     for refs, route in (yield from _holdings(me, inventory, problems)):
@@ -219,7 +219,7 @@ def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[
         answered = 0
         others = [member for member in route if member != me]
         if not others:
-            waiting_helps = True
+            should_retry = True
             problems.append(f"no other node is known that could store {len(refs)} blocks")
         for peer in replica_group(others, len(route)):
             if answered == replicas:
@@ -230,7 +230,7 @@ def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[
                 problems.append(str(error))
                 continue
             answered += 1
-            waiting_helps = True
+            should_retry = True
             ended.update(dict.fromkeys(missing.ended))
             for ref in missing.refs:
                 lacking[ref].append(peer)
@@ -242,7 +242,7 @@ def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[
             ranked += [(held, send) for send in planned]
     ranked.sort(key=lambda entry: entry[0])
     sends = tuple(send for _, send in ranked)
-    return HandoffPlan(tuple(ended), sends, tuple(problems), waiting_helps=waiting_helps)
+    return HandoffPlan(tuple(ended), sends, tuple(problems), should_retry=should_retry)
 
 
 def _holdings(me: Member, inventory: Inventory, problems: list[str]) -> Procedure[list[_Holding]]:

@@ -57,7 +57,7 @@ class ArcHealth(NamedTuple):
         blocks, size_bytes: the number and total size of the distinct blocks that any member holds.
         short: the number of these blocks that have too few copies in their replica group.
         exact: whether ``short`` is exact. Otherwise it is a lower bound.
-        short_names: the names of the under-replicated blocks, if ``short`` is exact.
+        under_replicated_names: the names of the under-replicated blocks, if ``short`` is exact.
     """
 
     owner: Member
@@ -65,7 +65,7 @@ class ArcHealth(NamedTuple):
     size_bytes: int
     short: int
     exact: bool
-    short_names: frozenset[str] = frozenset()
+    under_replicated_names: frozenset[str] = frozenset()
 
 
 class BlocksHealth(NamedTuple):
@@ -93,13 +93,17 @@ class BlocksHealth(NamedTuple):
             return self
         arcs = []
         for arc, before in zip(self.arcs, earlier.arcs, strict=True):
-            lasting = arc.short_names & before.short_names
+            lasting = arc.under_replicated_names & before.under_replicated_names
             are_named = arc.exact and before.exact
-            arcs.append(arc._replace(short=len(lasting), short_names=lasting) if are_named else arc)
+            arcs.append(
+                arc._replace(short=len(lasting), under_replicated_names=lasting)
+                if are_named
+                else arc
+            )
         return self._replace(arcs=tuple(arcs))
 
 
-def answer_summaries(inventory: Inventory, message: GetArcs) -> Message:
+def handle_get_arcs(inventory: Inventory, message: GetArcs) -> Message:
     """Respond to GetArcs with a summary of this member's blocks in each requested arc."""
     if len(message.arcs) > ARCS_MAX:
         return No(f"a request can cover at most {ARCS_MAX} arcs")
@@ -144,20 +148,22 @@ def count_block_copies(members: Sequence[Member], *, replicas: int) -> Procedure
         }
         blocks = max((summary.blocks for summary in summaries.values()), default=0)
         size_bytes = max((summary.size_bytes for summary in summaries.values()), default=0)
-        short = _short_at_least(group, summaries)
+        short = _under_replicated_lower_bound(group, summaries)
         exact = _is_fully_replicated(group, summaries)
         copies = sum(summary.blocks for summary in summaries.values())
-        short_names: frozenset[str] = frozenset()
+        under_replicated_names: frozenset[str] = frozenset()
         if not exact and listed + copies <= COUNTED_MAX:
             listed += copies
             try:
-                blocks, size_bytes, short_names = yield from _count(arc, group, summaries)
-                short = len(short_names)
+                blocks, size_bytes, under_replicated_names = yield from _count(
+                    arc, group, summaries
+                )
+                short = len(under_replicated_names)
                 exact = True
             except ClusterError as error:
                 problems.append(str(error))
         arc_healths.append(
-            ArcHealth(members[number], blocks, size_bytes, short, exact, short_names)
+            ArcHealth(members[number], blocks, size_bytes, short, exact, under_replicated_names)
         )
     return BlocksHealth(tuple(arc_healths), tuple(problems))
 
@@ -181,7 +187,9 @@ def _is_fully_replicated(group: Sequence[Member], summaries: Mapping[Member, Arc
     return len(inside) == 1 and None not in inside and not outside
 
 
-def _short_at_least(group: Sequence[Member], summaries: Mapping[Member, ArcSummary]) -> int:
+def _under_replicated_lower_bound(
+    group: Sequence[Member], summaries: Mapping[Member, ArcSummary]
+) -> int:
     """Return a lower bound on the number of under-replicated blocks in an arc.
 
     For ordinary blocks, this is the largest count of any member minus the smallest count in the

@@ -104,18 +104,20 @@ class Inventory:
 
     def digest(self, arc: Arc) -> bytes:
         """Return the XOR of the digests of all blocks in the arc, or zeros if it is empty."""
-        digests = map(self._digests.__getitem__, self._in(arc))
+        digests = map(self._digests.__getitem__, self._positions_in(arc))
         return functools.reduce(operator.xor, digests, 0).to_bytes(DIGEST_BYTES, "big")
 
     def refs(self, arc: Arc) -> tuple[BlockRef, ...]:
         """Return the blocks in the arc, in clockwise order."""
-        return tuple(map(self._refs.__getitem__, self._in(arc)))
+        return tuple(map(self._refs.__getitem__, self._positions_in(arc)))
 
     def clockwise(self, start: Identifier) -> list[tuple[Identifier, BlockRef]]:
         """Return all blocks with their ring positions, in clockwise order after ``start``."""
-        return [(position, self._refs[position]) for position in self._in(Arc(start, start))]
+        return [
+            (position, self._refs[position]) for position in self._positions_in(Arc(start, start))
+        ]
 
-    def _in(self, arc: Arc) -> Iterator[Identifier]:
+    def _positions_in(self, arc: Arc) -> Iterator[Identifier]:
         """Iterate over the positions of the blocks in the arc, in clockwise order."""
         spans = self._spans(arc)
         return itertools.chain.from_iterable(self._places[start:end] for start, end in spans)

@@ -20,7 +20,7 @@ from typing import Any, Protocol, TypeVar
 
 import msgspec
 
-from map_reduce.dht.blocks.deletion_log import EndedJobs
+from map_reduce.dht.blocks.deletion_log import DeletionLog
 from map_reduce.dht.blocks.deletions import DELETED_JOBS_MAX
 from map_reduce.dht.blocks.disk_space import DiskSpaceMonitor
 from map_reduce.dht.blocks.effects import (
@@ -65,7 +65,7 @@ LATE_INTERVALS = 5
 A failed repair is retried at least once per interval.
 """
 
-PIECE_TIMEOUT_S = 4.0
+CHUNK_TIMEOUT_S = 4.0
 """Timeout for one chunk during repair. It is shorter than a closing node waits for a thread."""
 
 NeighbourLookup = Callable[[], tuple[Member | None, tuple[Member, ...]]]
@@ -125,7 +125,7 @@ class BlockRepair:
         replicas: int,
         pace: RepairPace,
         end_job: Callable[[str, bool], object],
-        ended_jobs: EndedJobs | None = None,
+        ended_jobs: DeletionLog | None = None,
         deleted_jobs_max: int = DELETED_JOBS_MAX,
         changed: Callable[[str], None] = lambda name: None,
         room: DiskSpaceMonitor | None = None,
@@ -135,10 +135,10 @@ class BlockRepair:
         self._clock = clock
         self._ended_jobs = ended_jobs
         # Whether the last write to the log of deleted jobs succeeded.
-        self._can_store_ends = True
+        self._can_log_deletions = True
         self._store = store
         self._room = room
-        self._pace = pace
+        self._settings = pace
         self._end_job = end_job
         self._rate_limit = RateLimit(pace.bytes_per_s_max, clock)
         self._stop = threading.Event()
@@ -168,7 +168,7 @@ class BlockRepair:
         with self._inventory as inventory:
             refusal = self._planner.admit(ref)
             is_stored = inventory.named(ref.name) == ref
-        if refusal is None and not is_stored and (full := self._disk_refusal()):
+        if refusal is None and not is_stored and (full := self._disk_full_reason()):
             return No(full)
         return refusal
 
@@ -183,7 +183,7 @@ class BlockRepair:
         since_s = self._planner.behind_since_s
         problems = self._planner.problems
         late_s = 0.0 if since_s is None else self._clock.now_s() - since_s
-        if late_s <= LATE_INTERVALS * self._pace.interval_s or not problems:
+        if late_s <= LATE_INTERVALS * self._settings.interval_s or not problems:
             return ""
         return f"blocks have had too few copies for {late_s:.0f} s: {problems[0]}"
 
@@ -208,7 +208,7 @@ class BlockRepair:
         match effect:
             case Ask():
                 bulk = isinstance(effect.message, BULK)
-                return self._peers.ask(effect, PIECE_TIMEOUT_S if bulk else None)
+                return self._peers.ask(effect, CHUNK_TIMEOUT_S if bulk else None)
             case UseDisk(call):
                 return call()
             case Sleep(seconds):
@@ -235,7 +235,9 @@ class BlockRepair:
         Stop after ``handover_s_max``, and return the reasons why any blocks were not handed over.
         """
         self._stop.clear()
-        problems = yield from self._translated(self._planner.hand_over(self._pace.handover_s_max))
+        problems = yield from self._translated(
+            self._planner.hand_over(self._settings.handover_s_max)
+        )
         if problems:
             texts = "; ".join(problems[:5])
             log.info(
@@ -262,7 +264,7 @@ class BlockRepair:
             case LoadPiece(ref, offset, length_bytes):
                 return (yield UseDisk(partial(self._load, ref, offset, length_bytes)))
             case StorePiece(ref, offset, data):
-                return (yield UseDisk(partial(self._store_piece, ref, offset, data)))
+                return (yield UseDisk(partial(self._store_chunk, ref, offset, data)))
             case VerifyBlock(name):
                 return (yield UseDisk(partial(self._store.delete_if_damaged, name)))
             case DiscardBlock(ref):
@@ -279,14 +281,14 @@ class BlockRepair:
         if is_new and self._ended_jobs is not None:
             try:
                 self._ended_jobs.add(job)
-                self._can_store_ends = True
+                self._can_log_deletions = True
             except OSError as error:
                 # Warn only once, or a full disk would cause a log line for every job.
-                if self._can_store_ends:
+                if self._can_log_deletions:
                     log.warning(
                         "the list of ended jobs cannot be written to disk at the moment: %s", error
                     )
-                self._can_store_ends = False
+                self._can_log_deletions = False
         self._end_job(job.job_id, job.blocks)
 
     def _load(self, ref: BlockRef, offset: int, length_bytes: int) -> bytes:
@@ -295,14 +297,14 @@ class BlockRepair:
         except OSError as error:
             raise BlockMissingError(f"block {ref.name} cannot be read: {error}") from error
 
-    def _disk_refusal(self) -> str:
+    def _disk_full_reason(self) -> str:
         return "" if self._room is None else self._room.refusal()
 
-    def _store_piece(self, ref: BlockRef, offset: int, data: bytes) -> bool:
-        if full := self._disk_refusal():
+    def _store_chunk(self, ref: BlockRef, offset: int, data: bytes) -> bool:
+        if full := self._disk_full_reason():
             raise Refused(full)
         try:
-            whole = self._store.put_piece(ref, offset, data)
+            whole = self._store.put_chunk(ref, offset, data)
         except OSError as error:
             raise Refused(f"block {ref.name} could not be stored here: {error}") from error
         self.bytes_moved += len(data)

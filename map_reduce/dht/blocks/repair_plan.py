@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, islice
 from typing import NamedTuple, TypeVar
 
-from map_reduce.dht.blocks.anti_entropy import ArcPlan, PlannedSend, answer_comparison, plan_arc
+from map_reduce.dht.blocks.anti_entropy import ArcPlan, PlannedSend, handle_compare_arc, plan_arc
 from map_reduce.dht.blocks.deletions import DELETED_JOBS_MAX, DeletedJobs
 from map_reduce.dht.blocks.effects import (
     BlockProcedure,
@@ -30,12 +30,12 @@ from map_reduce.dht.blocks.effects import (
 )
 from map_reduce.dht.blocks.handoff import (
     HandoffPlan,
-    answer_missing,
+    handle_which_missing,
     plan_leave,
     plan_strays,
     query_missing,
 )
-from map_reduce.dht.blocks.health import answer_summaries
+from map_reduce.dht.blocks.health import handle_get_arcs
 from map_reduce.dht.blocks.inventory import Arc, Inventory
 from map_reduce.dht.blocks.repair_schedule import RepairSchedule, RingPosition
 from map_reduce.dht.blocks.scrubbing import ROUND_S, ScrubQueue
@@ -56,7 +56,7 @@ from map_reduce.messages import (
     No,
     WhichMissing,
 )
-from map_reduce.messages.identifiers import PIECE_BYTES, Member, identifier_of
+from map_reduce.messages.identifiers import CHUNK_BYTES, Member, identifier_of
 
 T = TypeVar("T")
 
@@ -112,16 +112,16 @@ class RepairPlanner:
         interval_s: float,
         unchecked: Iterable[str] = (),
         round_s: float = ROUND_S,
-        piece_bytes: int = PIECE_BYTES,
+        piece_bytes: int = CHUNK_BYTES,
         deleted_jobs_max: int = DELETED_JOBS_MAX,
     ) -> None:
         self.me = me
-        self._place = place
+        self._get_position = place
         self._inventory = inventory
         self._now_s = now_s
         self._replicas = replicas
         self._settle_s = settle_s
-        self._piece_bytes = piece_bytes
+        self._chunk_bytes = piece_bytes
         self._schedule = RepairSchedule(settle_s, interval_s, place(), now_s())
         self._checks = ScrubQueue(unchecked, now_s(), round_s)
         self.deletions = DeletedJobs(now_s, deleted_jobs_max)
@@ -140,12 +140,12 @@ class RepairPlanner:
             self._checks.suspect(message.ref.name)
             return Done()
         if isinstance(message, GetArcs):
-            return answer_summaries(self._inventory, message)
+            return handle_get_arcs(self._inventory, message)
         if self.leaving:
             return No(f"{self.me} is leaving the ring")
         if isinstance(message, CompareArc):
-            return answer_comparison(self._inventory, message)
-        reply = answer_missing(self._inventory, self.deletions, self._surplus, message)
+            return handle_compare_arc(self._inventory, message)
+        reply = handle_which_missing(self._inventory, self.deletions, self._surplus, message)
         if reply.missing and message.is_offer:
             # The peer is about to send the missing blocks, which might then need more copies.
             self._schedule.soon(self._now_s())
@@ -169,7 +169,7 @@ class RepairPlanner:
         """Verify some blocks against their digests, and run a repair pass if one is due."""
         replaced, not_replaced = yield from self._check_blocks()
         repair_pass = None
-        position = self._place()
+        position = self._get_position()
         if self._schedule.due(position, self._now_s()):
             repair_pass = yield from self._run_pass(*position)
             failed = bool(repair_pass.problems)
@@ -199,7 +199,7 @@ class RepairPlanner:
             yield from _collect_problem(problems, self._learn_deletions(peer, refs))
         silent: set[Member] = set()
         for ref, sources in plan.fetches:
-            fetching = fetch(ref, sources, silent, piece_bytes=self._piece_bytes)
+            fetching = fetch(ref, sources, silent, piece_bytes=self._chunk_bytes)
             yield from _collect_problem(problems, fetching)
         problems += yield from self._send(plan.sends)
         try:
@@ -273,7 +273,7 @@ class RepairPlanner:
             if ref not in missing.refs or self._inventory.named(ref.name) != ref:
                 continue
             try:
-                yield from send(ref, peer, piece_bytes=self._piece_bytes)
+                yield from send(ref, peer, piece_bytes=self._chunk_bytes)
             except BlockMissingError:
                 self._checks.suspect(ref.name)
             except Refused:
@@ -314,7 +314,7 @@ class RepairPlanner:
         try:
             route = yield from lookup(identifier_of(ref.name), [self.me])
             others = [member for member in route if member != self.me]
-            yield from fetch(ref, others, set(), piece_bytes=self._piece_bytes)
+            yield from fetch(ref, others, set(), piece_bytes=self._chunk_bytes)
         except ClusterError as error:
             return str(error)
         return None
@@ -331,12 +331,12 @@ class RepairPlanner:
             self.leaving = True
             end_s = self._now_s() + seconds_max
             reason = f"the time limit was reached: {seconds_max:g} s"
-            problems = yield from _until(end_s, self._now_s, reason, self._hand_over())
+            problems = yield from _with_deadline(end_s, self._now_s, reason, self._hand_over())
         self._has_handed_over = True
         return problems
 
     def _is_alone(self) -> bool:
-        return self._place()[1] in ((), (self.me,))
+        return self._get_position()[1] in ((), (self.me,))
 
     def _hand_over(self) -> BlockProcedure[tuple[str, ...]]:
         problems: list[str] = []
@@ -350,7 +350,7 @@ class RepairPlanner:
                 yield from self._end(job)
             problems = [*plan.problems, *(yield from self._send(plan.sends))]
             unchanged = digest_before == self._inventory.digest(whole_ring)
-            if not plan.waiting_helps or (unchanged and not (plan.sends or problems)):
+            if not plan.should_retry or (unchanged and not (plan.sends or problems)):
                 break
             if problems:
                 try:
@@ -373,7 +373,7 @@ def _collect_problem(
         problems.append(str(error))
 
 
-def _until(
+def _with_deadline(
     end_s: float, now_s: Callable[[], float], reason: str, procedure: BlockProcedure[T]
 ) -> BlockProcedure[T]:
     """Run a procedure with a deadline. After ``end_s``, its requests, sleeps and transfers fail."""

@@ -202,7 +202,7 @@ class RingBlocks:
             raise error
         log.info("storing a block failed and will be tried again: %s", error)
 
-    def get_some(self, refs: Sequence[BlockRef]) -> dict[BlockRef, bytes]:
+    def try_get_many(self, refs: Sequence[BlockRef]) -> dict[BlockRef, bytes]:
         """Download blocks to a client in one round trip, and return those that were received.
 
         Use :meth:`get` for the others. It tries more nodes, and reports what went wrong.

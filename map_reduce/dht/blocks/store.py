@@ -25,7 +25,7 @@ log = logging.getLogger("map_reduce.blocks.store")
 class BlockStore(Protocol):
     """Interface for the thread-safe storage of a node's blocks."""
 
-    def put_piece(self, ref: BlockRef, offset: int, data: bytes) -> bool:
+    def put_chunk(self, ref: BlockRef, offset: int, data: bytes) -> bool:
         """Store a chunk, and return whether the block is now complete.
 
         Chunks can be stored in any order, and more than once.
@@ -135,7 +135,7 @@ class BlockStoreBase:
 
     def delete_prefix(self, prefix: str) -> int:
         with self._lock:
-            names = self._names.beginning_with(prefix)
+            names = self._names.starting_with(prefix)
             for name in names:
                 self._remove(name)
         return len(names)
@@ -159,7 +159,7 @@ class MemoryBlockStore(BlockStoreBase):
         self._partial_bytes = 0
         self._partial: dict[str, tuple[BlockRef, bytearray, ReceivedRanges]] = {}
 
-    def put_piece(self, ref: BlockRef, offset: int, data: bytes) -> bool:
+    def put_chunk(self, ref: BlockRef, offset: int, data: bytes) -> bool:
         with self._lock:
             if ref.name in self._whole:
                 return True

@@ -28,15 +28,15 @@ class TieredBlockStore:
         self._memory_bytes_max = memory_bytes_max
         self._demotion = threading.Lock()
 
-    def put_piece(self, ref: BlockRef, offset: int, data: bytes) -> bool:
+    def put_chunk(self, ref: BlockRef, offset: int, data: bytes) -> bool:
         # All chunks of a block go to the tier that received its first chunk.
         with self._demotion:
             if not self._memory.knows(ref.name):
                 free_bytes = self._memory_bytes_max - self._memory.held_bytes
                 small = ref.size_bytes <= min(SMALL_BYTES_MAX, free_bytes)
                 if not small or self._disk.knows(ref.name):
-                    return self._disk.put_piece(ref, offset, data)
-            return self._memory.put_piece(ref, offset, data)
+                    return self._disk.put_chunk(ref, offset, data)
+            return self._memory.put_chunk(ref, offset, data)
 
     def adopt_file(self, ref: BlockRef, path: Path) -> None:
         self._disk.adopt_file(ref, path)
@@ -64,7 +64,7 @@ class TieredBlockStore:
             if whole is not None:
                 ref, data = whole
                 if has_digest(ref):
-                    self._disk.put_piece(ref, 0, data)
+                    self._disk.put_chunk(ref, 0, data)
                 else:
                     self._disk.adopt_bytes(ref, data)
                 self._memory.discard(name)

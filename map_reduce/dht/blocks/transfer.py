@@ -62,7 +62,7 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import (
-    PIECE_BYTES,
+    CHUNK_BYTES,
     Member,
     new_digest,
 )
@@ -86,7 +86,7 @@ class LocalDiskFull(Refused):
     """This node has no space for a chunk, so fetching it from another peer would not help."""
 
 
-def send(ref: BlockRef, peer: Member, *, piece_bytes: int = PIECE_BYTES) -> BlockProcedure[None]:
+def send(ref: BlockRef, peer: Member, *, piece_bytes: int = CHUNK_BYTES) -> BlockProcedure[None]:
     """Send a local block to a peer, and return once the peer has verified and stored it.
 
     Raises:
@@ -108,7 +108,7 @@ def send(ref: BlockRef, peer: Member, *, piece_bytes: int = PIECE_BYTES) -> Bloc
 
 
 def receive(
-    ref: BlockRef, source: Member, *, piece_bytes: int = PIECE_BYTES
+    ref: BlockRef, source: Member, *, piece_bytes: int = CHUNK_BYTES
 ) -> BlockProcedure[bool]:
     """Fetch a block from a peer and store it locally. Return whether it is now complete.
 
@@ -121,7 +121,7 @@ def receive(
     """
     offset = 0
     digest = new_digest()
-    whole: bool = ref.size_bytes == 0 and (yield from _store_piece(ref, 0, b""))
+    whole: bool = ref.size_bytes == 0 and (yield from _store_chunk(ref, 0, b""))
     while offset < ref.size_bytes and not whole:
         length_bytes = min(piece_bytes, ref.size_bytes - offset)
         yield Throttle(length_bytes)
@@ -132,14 +132,14 @@ def receive(
         if not reply.data or len(reply.data) > length_bytes:
             raise BlockCorruptError(f"{source} has a different length for block {ref.name}")
         digest.update(reply.data)
-        whole = yield from _store_piece(ref, offset, reply.data)
+        whole = yield from _store_chunk(ref, offset, reply.data)
         offset += len(reply.data)
     if not whole and digest.digest() != ref.digest:
         raise BlockCorruptError(f"{source} has different data for block {ref.name}")
     return whole
 
 
-def _store_piece(ref: BlockRef, offset: int, data: bytes) -> BlockProcedure[bool]:
+def _store_chunk(ref: BlockRef, offset: int, data: bytes) -> BlockProcedure[bool]:
     try:
         whole: bool = yield StorePiece(ref, offset, data)
     except Refused as error:
@@ -152,7 +152,7 @@ def fetch(
     sources: Sequence[Member],
     silent: set[Member],
     *,
-    piece_bytes: int = PIECE_BYTES,
+    piece_bytes: int = CHUNK_BYTES,
     stores: bool = True,
 ) -> BlockProcedure[None]:
     """Fetch a block from the first of ``sources`` that has an intact copy, and store it locally.
@@ -211,7 +211,7 @@ def read_local_copy(ref: BlockRef, me: Member) -> BlockProcedure[bool]:
 
 
 def read(
-    ref: BlockRef, line: Sequence[Member], *, piece_bytes: int = PIECE_BYTES
+    ref: BlockRef, line: Sequence[Member], *, piece_bytes: int = CHUNK_BYTES
 ) -> BlockProcedure[None]:
     """Read a block into the local buffer chunk by chunk. A chunk at offset 0 resets the buffer.
 
@@ -236,7 +236,7 @@ def store(
     replicas: int,
     me: Member | None = None,
     silent: Collection[Member] = (),
-    piece_bytes: int = PIECE_BYTES,
+    piece_bytes: int = CHUNK_BYTES,
 ) -> BlockProcedure[StoreResult]:
     """Store the locally buffered data as a block on its replica group.
 

@@ -28,7 +28,7 @@ PARTS_MAX = 4096
 """Maximum number of cached parts. A script can upload for days, and each write scans all parts."""
 
 
-class KeptParts:
+class UploadCache:
     """A thread-safe cache of the parts of large uploads, which evicts them from ``store``.
 
     Args:

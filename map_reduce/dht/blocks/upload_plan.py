@@ -49,7 +49,7 @@ class SpreadResult(NamedTuple):
     sent_bytes: int
 
 
-class Spreader:
+class BlockUploader:
     """Uploads a script's large blocks, and remembers which nodes have cached their parts.
 
     Several of its procedures can run concurrently.

@@ -12,7 +12,7 @@ from map_reduce.errors import MapReduceError, Refused
 from map_reduce.messages import BlockRef, No, names
 
 if TYPE_CHECKING:
-    from map_reduce.dht.blocks.upload_cache import KeptParts
+    from map_reduce.dht.blocks.upload_cache import UploadCache
 
 
 class BlockWriter(NamedTuple):
@@ -24,15 +24,15 @@ class BlockWriter(NamedTuple):
     store: BlockStore
     refuses: Callable[[BlockRef], No | None]
     deletions: DeletedJobs
-    kept: KeptParts | None
+    kept: UploadCache | None
 
     def store_of(self, name: str) -> BlockStore:
         return self.kept.store if self.kept and names.is_kept(name) else self.store
 
-    def put_piece(self, ref: BlockRef, offset: int, data: bytes) -> Generator[UseDisk, Any, bool]:
+    def put_chunk(self, ref: BlockRef, offset: int, data: bytes) -> Generator[UseDisk, Any, bool]:
         """Store a chunk, and return whether the block is complete. Raises Refused on failure."""
         missing_bytes = ref.size_bytes - offset
-        return self.write(ref, missing_bytes, lambda store: store.put_piece(ref, offset, data))
+        return self.write(ref, missing_bytes, lambda store: store.put_chunk(ref, offset, data))
 
     def write(
         self, ref: BlockRef, missing_bytes: int, put: Callable[[BlockStore], bool]

@@ -122,7 +122,7 @@ class DiskRecordStore:
                 self._file.append(data)
                 self._held.pop(held.name, None)
                 self._live_bytes -= self._sizes.pop(held.name, 0)
-                if not held.is_nothing:
+                if not held.is_empty:
                     self._held[held.name] = held
                     self._live_bytes += len(data)
                     self._sizes[held.name] = len(data)

@@ -48,7 +48,7 @@ class RecordsHealth(NamedTuple):
     jobs: frozenset[str] = frozenset()
 
 
-def answer_list(me: Replica, held: Iterable[Held], message: ListRecords) -> Message:
+def handle_list_records(me: Replica, held: Iterable[Held], message: ListRecords) -> Message:
     """Respond to ListRecords with the next page of this replica's records."""
     lines = [
         RecordLine(entry.name, entry.state.epoch, entry.state.configs)
@@ -73,7 +73,7 @@ def records_health(
     problems: list[str] = []
     for member in members:
         try:
-            replica, lines = yield from _lines_of(member)
+            replica, lines = yield from _list_records(member)
         except ClusterError as error:
             problems.append(str(error))
             continue
@@ -102,7 +102,7 @@ def records_health(
     return RecordsHealth(records, tuple(short), tuple(blocked), tuple(problems), jobs)
 
 
-def _lines_of(member: Member) -> Procedure[tuple[Replica, list[RecordLine]]]:
+def _list_records(member: Member) -> Procedure[tuple[Replica, list[RecordLine]]]:
     lines: list[RecordLine] = []
     for _ in range(ASKS_MAX):
         reply = yield Ask(member, ListRecords(lines[-1].name if lines else ""))

@@ -118,7 +118,7 @@ def _decode_entries(data: bytes) -> tuple[dict[str, Held], int]:
     while (entry := _unframed(data, offset, len(data))) is not None:
         record_entry = msgpack_decoder(Held).decode(entry)
         held.pop(record_entry.name, None)
-        if not record_entry.is_nothing:
+        if not record_entry.is_empty:
             held[record_entry.name] = record_entry
         offset += _FRAME.size + len(entry)
     return held, offset

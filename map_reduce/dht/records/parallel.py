@@ -19,7 +19,7 @@ from functools import partial
 from typing import Generic, TypeVar
 
 from map_reduce.dht.transport import Posted
-from map_reduce.dht.transport.peer_queues import LaneCall, LaneExecutor
+from map_reduce.dht.transport.peer_queues import PeerCall, PeerQueueExecutor
 from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import Message
@@ -49,10 +49,10 @@ class ParallelRequester:
         here: Address | None = None,
         place_of: Callable[[Member | Replica], Address] | None = None,
     ) -> None:
-        self._place_of = place_of or _address_of
+        self._resolve_address = place_of or _address_of
         self._peers = peers
         self._here = here
-        self._lanes = LaneExecutor(
+        self._lanes = PeerQueueExecutor(
             name, threads_max=threads_max, per_lane_max=lambda peer: PER_PEER_MAX
         )
         self._lock = threading.Lock()
@@ -74,11 +74,11 @@ class ParallelRequester:
         already enough replies.
         """
         collector = _Replies[P](len(messages), enough, timeout_s, for_all=for_all)
-        inline: list[LaneCall] = []
-        remote: dict[P, tuple[Address, LaneCall]] = {}
+        inline: list[PeerCall] = []
+        remote: dict[P, tuple[Address, PeerCall]] = {}
         for peer, message in messages.items():
-            address = self._place_of(peer)
-            call: LaneCall = partial(self._ask, collector, peer, address, message, timeout_s)
+            address = self._resolve_address(peer)
+            call: PeerCall = partial(self._ask, collector, peer, address, message, timeout_s)
             if address == self._here or len(messages) == 1:
                 inline.append(call)
             else:
@@ -96,7 +96,7 @@ class ParallelRequester:
             raise
         if not collector.wait(timeout_s):
             # Report the timeout now, because the pool's threads would detect it only later.
-            self._peers.note_silence(timeout_s)
+            self._peers.record_no_response(timeout_s)
         return collector.replies
 
     def close(self) -> None:
@@ -111,7 +111,7 @@ class ParallelRequester:
         self,
         posted: dict[P, Posted],
         messages: Mapping[P, Message],
-        remote: Mapping[P, tuple[Address, LaneCall]],
+        remote: Mapping[P, tuple[Address, PeerCall]],
         timeout_s: float,
     ) -> bool:
         """Send each request over an idle connection. Return False once a peer has none."""
@@ -127,7 +127,7 @@ class ParallelRequester:
         self,
         collector: _Replies[P],
         posted: dict[P, Posted],
-        remote: Mapping[P, tuple[Address, LaneCall]],
+        remote: Mapping[P, tuple[Address, PeerCall]],
     ) -> None:
         """Read replies in the calling thread until there are enough, or the timeout expires."""
         if not posted:
@@ -185,7 +185,7 @@ class ParallelRequester:
         self,
         collector: _Replies[P],
         posted: dict[P, Posted],
-        remote: Mapping[P, tuple[Address, LaneCall]],
+        remote: Mapping[P, tuple[Address, PeerCall]],
     ) -> None:
         """Use the thread pool to read replies to sent requests, and to send the others."""
         for peer, (address, call) in remote.items():
@@ -195,7 +195,7 @@ class ParallelRequester:
             self._lanes.run(address, call)
 
     def _take_or_ask(
-        self, collector: _Replies[P], peer: P, request: Posted, call: LaneCall
+        self, collector: _Replies[P], peer: P, request: Posted, call: PeerCall
     ) -> bool:
         return not self._take(collector, peer, request) and call()
 

@@ -116,7 +116,7 @@ HINTS_MAX = 10_000
 OWN_WRITES_MAX = 256
 """Maximum number of records for which a proposer caches its last write. The oldest go first."""
 
-BEGUN_MAX = 10_000
+FAST_FIRST_WRITES_MAX = 10_000
 """Maximum number of unburied records whose first write skipped the prepare phase (rule 8).
 
 Once a process reaches this limit, it runs the prepare phase for new records too.
@@ -143,7 +143,7 @@ class Held(msgspec.Struct, frozen=True, array_like=True):
     buried_s: int = 0
 
     @property
-    def is_nothing(self) -> bool:
+    def is_empty(self) -> bool:
         """Whether this entry has only default values, and is thus equivalent to having no entry."""
         return self == Held(self.name)
 
@@ -229,9 +229,9 @@ class Acceptor:
 
     def _put(self, new: Held) -> tuple[Persist, ...]:
         self._held.pop(new.name, None)
-        if not new.is_nothing:
+        if not new.is_empty:
             self._held[new.name] = new
-        if new.is_nothing or new.buried_s:
+        if new.is_empty or new.buried_s:
             self._unburied.discard(new.name)
         else:
             self._unburied.add(new.name)
@@ -302,7 +302,7 @@ class OwnWrite(NamedTuple):
     state: RecordState
 
 
-HeldAnswers = dict[Replica, RecordHeld]
+HeldReplies = dict[Replica, RecordHeld]
 
 
 class Proposer:
@@ -340,11 +340,11 @@ class Proposer:
             return record.buried
 
     def _read(self, record: Record) -> RecordProcedure[RecordState]:
-        answers: HeldAnswers = {}
+        answers: HeldReplies = {}
         if (yield from self._collect(record, None, answers, ())):
             accepted, state = self._latest(record, answers)
             agreeing = [replica for replica, reply in answers.items() if reply.accepted == accepted]
-            if self._is_quorum(agreeing, self._deciding(state)):
+            if self._is_quorum(agreeing, self._quorum_configs(state)):
                 return state
         return (yield from self._change(record, lambda state: None)).state
 
@@ -413,7 +413,7 @@ class Proposer:
     def _replace_members(self, record: Record, members: Config) -> RecordProcedure[RecordState]:
         state = yield from self._committed(record)
         if len(state.configs) == 2:
-            state = yield from self._move(record, state, self._way_out(state))
+            state = yield from self._move(record, state, self._configs_after_joint(state))
         if state.configs != (members,):
             state = yield from self._move(record, state, (state.configs[0], members))
             state = yield from self._move(record, state, (members,))
@@ -428,7 +428,7 @@ class Proposer:
         known = self._known.get(record.name) or MembersHint()
         self._remember(record, known._replace(members=known.members or members))
 
-    def also_ask(self, record: Record, replicas: Config) -> None:
+    def add_hints(self, record: Record, replicas: Config) -> None:
         """Add replicas to contact if the known members do not respond. A wrong hint is harmless."""
         known = self.known(record)
         both = distinct_members([replicas, known.members])
@@ -452,7 +452,7 @@ class Proposer:
         """Commit and return the current state, as the basis of a reconfiguration (rule 2)."""
         return (yield from self._change(record, lambda state: None)).state
 
-    def _way_out(self, joint: RecordState) -> tuple[Config, ...]:
+    def _configs_after_joint(self, joint: RecordState) -> tuple[Config, ...]:
         """Return the configuration that must follow a joint configuration (rule 3)."""
         return (joint.configs[1],)
 
@@ -486,7 +486,7 @@ class Proposer:
     def _attempt(
         self, record: Record, change: StateChange, sent_writes: dict[Ballot, RecordState]
     ) -> RecordProcedure[ChangeOutcome]:
-        if (outcome := (yield from self._write_at_once(record, change, sent_writes))) is not None:
+        if (outcome := (yield from self._try_fast_write(record, change, sent_writes))) is not None:
             return outcome
         backed_off = 0
         for _ in range(self._attempts_max):
@@ -515,7 +515,7 @@ class Proposer:
             "attempts; nothing was changed"
         )
 
-    def _write_at_once(
+    def _try_fast_write(
         self, record: Record, change: StateChange, sent_writes: dict[Ballot, RecordState]
     ) -> RecordProcedure[ChangeOutcome | None]:
         """Try to write in one round trip (rules 7 and 8). Return None if that does not succeed."""
@@ -524,7 +524,7 @@ class Proposer:
         if own is not None:
             read = own.state
             ballot = self._next_step(own.ballot)
-        elif self._may_begin(record):
+        elif self._can_skip_first_prepare(record):
             self._begun.add(record.name)
             read = record.initial_state
             ballot = Ballot(0, 0, self.me)
@@ -533,12 +533,12 @@ class Proposer:
         new = change(read)
         if new is None or new.configs != read.configs:
             return None
-        new = sent_writes[ballot] = _following(read, new, ballot)
+        new = sent_writes[ballot] = _with_next_version(read, new, ballot)
         accepted = yield from self._accept(record, ballot, read, new)
         return ChangeOutcome(new, True) if accepted else None
 
-    def _may_begin(self, record: Record) -> bool:
-        unused = record.name not in self._begun and len(self._begun) < BEGUN_MAX
+    def _can_skip_first_prepare(self, record: Record) -> bool:
+        unused = record.name not in self._begun and len(self._begun) < FAST_FIRST_WRITES_MAX
         return unused and record.first == self.me
 
     def _prepare(
@@ -553,23 +553,23 @@ class Proposer:
         Otherwise return the state that was read, the state to write, and the outcome to report if
         that write commits.
         """
-        answers: HeldAnswers = {}
+        answers: HeldReplies = {}
         extra_configs: tuple[Config, ...] = ()
         for _ in range(ROUNDS_MAX):
             if not (yield from self._collect(record, ballot, answers, extra_configs)):
                 return None
             _, read = self._latest(record, answers)
-            own = self._found_own(record, sent_writes, read)
+            own = self._find_own_write(record, sent_writes, read)
             new = change(read) if own is None else None
             if new is None:
                 return read, read, ChangeOutcome(own or read, own is not None)
-            new = _following(read, new, ballot)
-            if self._is_quorum(answers, self._deciding(new)):
+            new = _with_next_version(read, new, ballot)
+            if self._is_quorum(answers, self._quorum_configs(new)):
                 return read, new, ChangeOutcome(new, True)
-            extra_configs = self._deciding(new)
+            extra_configs = self._quorum_configs(new)
         return None
 
-    def _found_own(
+    def _find_own_write(
         self, record: Record, sent_writes: dict[Ballot, RecordState], read: RecordState
     ) -> RecordState | None:
         """Return an earlier attempt's write if the state that was read builds on it (rule 5)."""
@@ -588,7 +588,7 @@ class Proposer:
         self, record: Record, ballot: Ballot, read: RecordState, new: RecordState
     ) -> RecordProcedure[bool]:
         """Run the accept phase, and return whether ``new`` is definitely committed."""
-        configs = self._deciding(read) + self._deciding(new)
+        configs = self._quorum_configs(read) + self._quorum_configs(new)
 
         def enough(replies: Replies) -> bool:
             if _any_buried(replies):
@@ -609,10 +609,10 @@ class Proposer:
         if not self._is_quorum(accepting, configs):
             return False
         self._learn(record, new)
-        self._note_own(record, OwnWrite(ballot, new))
+        self._record_own_write(record, OwnWrite(ballot, new))
         return True
 
-    def _note_own(self, record: Record, write: OwnWrite) -> None:
+    def _record_own_write(self, record: Record, write: OwnWrite) -> None:
         own = self._own.pop(record.name, write)
         # By rule 4, the ballot can be reused only if its epoch is at least the state's epoch.
         if write.state.epoch <= write.ballot.epoch:
@@ -624,7 +624,7 @@ class Proposer:
         self,
         record: Record,
         ballot: Ballot | None,
-        answers: HeldAnswers,
+        answers: HeldReplies,
         extra_configs: tuple[Config, ...],
     ) -> RecordProcedure[bool]:
         """Query replicas and add their replies to ``answers``, until these form a quorum.
@@ -634,8 +634,8 @@ class Proposer:
         has a stale epoch, or if too few replicas responded.
         """
 
-        def deciding(known: HeldAnswers) -> tuple[Config, ...]:
-            return self._deciding(self._latest(record, known)[1]) + extra_configs
+        def deciding(known: HeldReplies) -> tuple[Config, ...]:
+            return self._quorum_configs(self._latest(record, known)[1]) + extra_configs
 
         def enough(replies: Replies) -> bool:
             if _any_buried(replies):
@@ -677,7 +677,7 @@ class Proposer:
                 return False
             replicas_to_ask |= dict.fromkeys(unasked)
 
-    def _latest(self, record: Record, answers: HeldAnswers) -> tuple[Ballot, RecordState]:
+    def _latest(self, record: Record, answers: HeldReplies) -> tuple[Ballot, RecordState]:
         """Return the highest accepted ballot and its state, defaulting to the initial state."""
         accepted = NO_BALLOT
         state = record.initial_state
@@ -687,7 +687,7 @@ class Proposer:
                 state = reply.state
         return accepted, state
 
-    def _is_stale(self, record: Record, ballot: Ballot | None, answers: HeldAnswers) -> bool:
+    def _is_stale(self, record: Record, ballot: Ballot | None, answers: HeldReplies) -> bool:
         """Return whether the ballot's epoch is older than the latest state's epoch (rule 4)."""
         return ballot is not None and self._latest(record, answers)[1].epoch > ballot.epoch
 
@@ -721,7 +721,7 @@ class Proposer:
             del self._known[oldest]
             self._names.discard(oldest)
 
-    def _deciding(self, state: RecordState) -> tuple[Config, ...]:
+    def _quorum_configs(self, state: RecordState) -> tuple[Config, ...]:
         """Return the configurations in each of which a state needs a majority (rule 1)."""
         return state.configs
 
@@ -729,7 +729,7 @@ class Proposer:
         return is_quorum(agreeing, configs)
 
 
-def _following(read: RecordState, new: RecordState, ballot: Ballot) -> RecordState:
+def _with_next_version(read: RecordState, new: RecordState, ballot: Ballot) -> RecordState:
     writers = (*read.writers[1 - WRITERS_MAX :], ballot)
     return msgspec.structs.replace(new, version=read.version + 1, writers=writers)
 
@@ -740,7 +740,7 @@ def _request(record: Record, replica: Replica, ballot: Ballot | None) -> Message
     return PrepareRecord(record.name, replica.identity, ballot)
 
 
-def _only_held(replies: Replies) -> HeldAnswers:
+def _only_held(replies: Replies) -> HeldReplies:
     return {r: reply for r, reply in replies.items() if isinstance(reply, RecordHeld)}
 
 

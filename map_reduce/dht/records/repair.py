@@ -53,7 +53,7 @@ PAUSE_S = 0.02
 """Delay after each record that is moved or read, which limits repair to 50 records per second."""
 
 WITHIN_S = 4.0
-LEAVE_WITHIN_S = 1.0
+LEAVE_TIMEOUT_S = 1.0
 
 PROBE_AGE_S_MAX = 30.0
 """Seconds after which a node in the ring is probed again, to confirm its replica's identity."""
@@ -109,7 +109,7 @@ class RecordRepair:
         nodes_expected: Callable[[], float] = lambda: math.inf,
     ) -> None:
         self._nodes_expected = nodes_expected
-        self._place_of = place_of
+        self._resolve_address = place_of
         self._execute = carry_out
         self._own = own
         self._ring = ring
@@ -165,7 +165,7 @@ class RecordRepair:
     def _probe_members(
         self, entries: Iterable[Held], ring: dict[Address, Member]
     ) -> RecordSteps[None]:
-        self._tracker.begin_round()
+        self._tracker.start_round()
         me = self._own.me
         now_s = self._clock.now_s()
         # A dict serves as a set with a deterministic order.
@@ -178,13 +178,13 @@ class RecordRepair:
                 co_members.update(dict.fromkeys(members))
         co_members.pop(me, None)
         self._tracker.keep([*(replica.address for replica in co_members), me.address])
-        self._tracker.saw(me, away=self._place_of(me) != me.address)
+        self._tracker.saw(me, away=self._resolve_address(me) != me.address)
         unsure = [replica for replica in co_members if not self._is_fresh(replica, ring, now_s)]
         self._rng.shuffle(unsure)
         responders = yield ProbeReplicas(unsure[:PROBES_MAX])
         displaced = False
         for replica in unsure[:PROBES_MAX]:
-            address = self._place_of(replica)
+            address = self._resolve_address(replica)
             responder = responders.get(replica)
             if responder is not None and responder.identity == replica.identity:
                 self._tracker.saw(replica, away=address != replica.address)
@@ -214,7 +214,7 @@ class RecordRepair:
         member, seen_s = self._last_probes.get(replica, (None, 0.0))
         return (
             member is not None
-            and ring.get(self._place_of(replica)) == member
+            and ring.get(self._resolve_address(replica)) == member
             and now_s - seen_s < PROBE_AGE_S_MAX
         )
 
@@ -238,7 +238,7 @@ class RecordRepair:
         assert held.state is not None
         route = yield FindOwners(identifier_of(names.job_of(held.name)))
         count = self._members_max + len(distinct_members(held.state.configs))
-        own_address = self._place_of(self._own.me)
+        own_address = self._resolve_address(self._own.me)
         members = tuple(
             member
             for member in replica_group(route, count)
@@ -253,7 +253,7 @@ class RecordRepair:
     def _reconfigure(self, held: Held, members: Config) -> RecordSteps[bool]:
         assert held.state is not None
         record = Record(held.name, held.state.born)
-        within_s = LEAVE_WITHIN_S if self._own.leaving else WITHIN_S
+        within_s = LEAVE_TIMEOUT_S if self._own.leaving else WITHIN_S
         try:
             yield MoveRecord(record, members, within_s)
         except ClusterError as error:

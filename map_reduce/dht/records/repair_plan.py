@@ -59,18 +59,18 @@ class ReplicaTracker:
         self._now_s = now_s
         self._gone_after_s = gone_after_s
         self._pause_s_max = pause_s_max
-        self._round_began_s = now_s()
+        self._round_started_s = now_s()
         self._identities: dict[Address, int] = {}
         self._unseen_since_s: dict[Address, float] = {}
         # Replicas that respond at a different address than their recorded one.
         self._away: set[Replica] = set()
 
-    def begin_round(self) -> None:
+    def start_round(self) -> None:
         """Start a round of probes, resetting the absence timers if this node was suspended."""
         now_s = self._now_s()
-        if now_s - self._round_began_s > self._pause_s_max:
+        if now_s - self._round_started_s > self._pause_s_max:
             self._unseen_since_s.clear()
-        self._round_began_s = now_s
+        self._round_started_s = now_s
 
     def saw(self, replica: Replica, *, away: bool = False) -> None:
         """Record a replica's response. ``away`` means that it came from a different address."""

@@ -62,9 +62,9 @@ class LocalReplica:
             return self._refusal() or ReplicaIs(self.me)
         if isinstance(message, ListRecords):
             # Import lazily, because this module is needed only when someone inspects the ring.
-            from map_reduce.dht.records.health import answer_list
+            from map_reduce.dht.records.health import handle_list_records
 
-            return answer_list(self.me, self.all_entries(), message)
+            return handle_list_records(self.me, self.all_entries(), message)
         replies: list[Message] = []
         if not self._execute(lambda: self._acceptor.handle(message) or (), replies):
             return self._refusal()

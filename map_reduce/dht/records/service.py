@@ -43,7 +43,7 @@ from map_reduce.dht.records.record import Record
 from map_reduce.dht.records.replica import LocalReplica
 from map_reduce.dht.ring.placement import replica_group
 from map_reduce.dht.transport import Clock
-from map_reduce.dht.transport.effects import AskAll, never_enough
+from map_reduce.dht.transport.effects import AskAll, wait_for_all_replies
 from map_reduce.dht.transport.peers import Peers, perform
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import Message, names
@@ -69,7 +69,7 @@ WITHIN_S = 10.0
 BACK_OFF_S = 0.005
 BACK_OFF_S_MAX = 0.5
 
-LOOK_UP_AT = 2
+LOOKUP_AFTER_ATTEMPTS = 2
 """Number of failed attempts after which the nodes at the record's ring position are tried too."""
 
 THREADS_MAX = 32
@@ -135,7 +135,7 @@ class Records:
         )
 
     @property
-    def _ask_s(self) -> float:
+    def _request_timeout_s(self) -> float:
         """The current timeout for one request to replicas, in seconds."""
         return math.inf if self._alone else self._timeout_s + self._peers.allowance_s
 
@@ -160,7 +160,7 @@ class Records:
         with self._lock:
             members = self._proposer.known(record).members
         ask = {member: GetRecord(record.name, member.identity) for member in members}
-        replies = self._parallel.ask(ask, self._ask_s, never_enough)
+        replies = self._parallel.ask(ask, self._request_timeout_s, wait_for_all_replies)
         answering = [member for member, reply in replies.items() if isinstance(reply, RecordHeld)]
         known = {**self.last_addresses, **self._places}
         return tuple(known.get(m.identity, m.address) for m in members if m not in answering)
@@ -244,7 +244,7 @@ class Records:
         with self._lock:
             known = {m: self._replicas[m] for m in members if m in self._replicas}
         ask = {member: GetReplica() for member in members if member not in known}
-        replies = self._parallel.ask(ask, self._ask_s, never_enough)
+        replies = self._parallel.ask(ask, self._request_timeout_s, wait_for_all_replies)
         new = {m: reply.replica for m, reply in replies.items() if isinstance(reply, ReplicaIs)}
         with self._lock:
             self._replicas.update(new)
@@ -275,7 +275,7 @@ class Records:
         omitted.
         """
         ask: dict[Replica, Message] = {replica: GetReplica() for replica in replicas}
-        replies = self._parallel.ask(ask, self._ask_s, never_enough)
+        replies = self._parallel.ask(ask, self._request_timeout_s, wait_for_all_replies)
         return {
             asked: reply.replica if isinstance(reply, ReplicaIs) else None
             for asked, reply in replies.items()
@@ -306,7 +306,7 @@ class Records:
             return ask_all(effect) if isinstance(effect, AskAll) else back_off(effect)
 
         def ask_all(ask: AskAll) -> Replies:
-            timeout_s = min(self._ask_s, left_s())
+            timeout_s = min(self._request_timeout_s, left_s())
             if timeout_s <= 0:
                 return {}
             # Send writes to all replicas. If one missed a write, the next reader might have to
@@ -315,7 +315,7 @@ class Records:
             return self._parallel.ask(ask.messages, timeout_s, ask.enough, for_all=writes)
 
         def back_off(wait: BackOff) -> Replies:
-            if wait.attempt == LOOK_UP_AT and left_s() > 0:
+            if wait.attempt == LOOKUP_AFTER_ATTEMPTS and left_s() > 0:
                 self._look_up(record)
             delay_s_max = min(BACK_OFF_S * 2.0**wait.attempt, BACK_OFF_S_MAX)
             self._closing.wait(max(0.0, min(self._rng.uniform(0, delay_s_max), left_s())))
@@ -332,7 +332,7 @@ class Records:
             log.info("record %s could not be searched for on the ring: %s", record.name, error)
             return
         with self._lock:
-            self._proposer.also_ask(record, nearby)
+            self._proposer.add_hints(record, nearby)
 
 
 def _forget_oldest(known: dict[Any, Any]) -> None:

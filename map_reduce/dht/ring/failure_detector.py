@@ -57,7 +57,7 @@ from map_reduce.messages.timeouts import (
     CLEAN_ROUNDS,
     CONFIRMATIONS,
     FAILURES_MIN,
-    ILL_HEALTH_MAX,
+    HEALTH_MULTIPLIER_MAX,
     ISOLATED_FACTOR,
     PAUSE_S_MIN,
     SILENCE_S_PER_LOG10,
@@ -131,7 +131,7 @@ class FailureDetector:
 
     def tick(self) -> Collection[Member]:
         """Start a round, and return the members that are newly declared dead."""
-        self._note_own_activity()
+        self._record_own_activity()
         self._ticks_until_verdicts = max(0, self._ticks_until_verdicts - 1)
         if not self._health_was_lowered:
             self._ill_health = max(0, self._ill_health - 1)
@@ -151,24 +151,24 @@ class FailureDetector:
             not suspicion.dead
             and suspicion.failures >= self._failures_min
             and silent_s >= self._dead_after_s
-            and self.may_judge()
+            and self.can_declare_deaths()
             and silent_s >= self.patience_s(member)
         )
 
-    def note_alive(self, member: Member) -> None:
+    def record_alive(self, member: Member) -> None:
         """Record that a reply or request was received from this incarnation of the member."""
-        now_s = self._note_own_activity()
+        now_s = self._record_own_activity()
         if self._suspicions:
             self._suspicions.pop(member, None)
         if member not in self._last_contact_s:
-            self._mark_ended(member.address, member.incarnation - 1)
+            self._mark_terminated(member.address, member.incarnation - 1)
             _evict_oldest(self._last_contact_s)
         self._last_contact_s[member] = now_s
         self._alone_since_s = None
 
     def failed(self, member: Member, *, refused: bool = False) -> None:
         """Record a failed request. ``refused`` means that the connection was refused."""
-        now_s = self._note_own_activity()
+        now_s = self._record_own_activity()
         if (suspicion := self._suspicions.get(member)) is None:
             _evict_oldest(self._suspicions)
             suspicion = self._suspicions[member] = _Suspicion(now_s)
@@ -179,14 +179,14 @@ class FailureDetector:
 
     def left(self, member: Member) -> None:
         """Permanently mark a member as gone, because it is leaving or reports being in no ring."""
-        self._mark_ended(member.address, member.incarnation)
+        self._mark_terminated(member.address, member.incarnation)
 
-    def note_account(self, witness: Member, account: Account) -> None:
+    def record_witness_report(self, witness: Member, account: Account) -> None:
         """Record a witness's report about another member."""
         self._abstaining.pop(witness, None)
         member = account.member
         if account.ended:
-            self._mark_ended(member.address, member.incarnation)
+            self._mark_terminated(member.address, member.incarnation)
         if (suspicion := self._suspicions.get(member)) is None:
             return
         ago_s = math.inf if account.ago_s is None else account.ago_s * (1 + CLOCK_ERROR)
@@ -199,7 +199,7 @@ class FailureDetector:
         else:
             suspicion.confirmed.pop(witness.address, None)
 
-    def note_abstention(self, witness: Member) -> None:
+    def record_abstention(self, witness: Member) -> None:
         """Record that a witness cannot report on suspects, because it is not in a ring itself."""
         _evict_oldest(self._abstaining)
         self._abstaining[witness] = None
@@ -213,7 +213,7 @@ class FailureDetector:
         if member in self._suspicions:
             self._suspicions[member] = _Suspicion(self._now_s())
 
-    def note_own_fault(self) -> None:
+    def record_local_problem(self) -> None:
         """Lower the local health: a witness did not respond, or this member was declared dead."""
         self._lower_health()
 
@@ -266,7 +266,7 @@ class FailureDetector:
         if not self._suspicions:
             return False
         suspicion = self._suspicions.get(member)
-        return suspicion is not None and suspicion.dead and self.may_judge()
+        return suspicion is not None and suspicion.dead and self.can_declare_deaths()
 
     def living(self, members: Iterable[Member]) -> list[Member]:
         if self._suspicions:
@@ -274,7 +274,7 @@ class FailureDetector:
         ended = self._ended
         return [m for m in members if ended.get(m.address, -1) < m.incarnation]
 
-    def may_judge(self) -> bool:
+    def can_declare_deaths(self) -> bool:
         """Return whether this process has run without a pause long enough to declare deaths."""
         ran_s = self._now_s() - self._ran_at_s
         return self._ticks_until_verdicts == 0 and ran_s <= self._pause_s_max
@@ -306,7 +306,7 @@ class FailureDetector:
         able = (m for m in known if m not in self._suspicions and m not in self._abstaining)
         return sum(1 for _ in islice(able, upto))
 
-    def _note_own_activity(self) -> float:
+    def _record_own_activity(self) -> float:
         """Record that this process is running, detect local pauses, and return the current time."""
         now_s = self._now_s()
         gap_s = now_s - self._ran_at_s
@@ -321,10 +321,10 @@ class FailureDetector:
         return now_s
 
     def _lower_health(self) -> None:
-        self._ill_health = min(ILL_HEALTH_MAX, self._ill_health + 1)
+        self._ill_health = min(HEALTH_MULTIPLIER_MAX, self._ill_health + 1)
         self._health_was_lowered = True
 
-    def _mark_ended(self, address: Address, incarnation: int) -> None:
+    def _mark_terminated(self, address: Address, incarnation: int) -> None:
         if incarnation > self._ended.get(address, -1):
             _evict_oldest(self._ended)
             self._ended[address] = incarnation

@@ -24,7 +24,7 @@ GOLDEN_RATIO = 0.6180339887498949
 """Stride for choosing gossip partners, as a fraction of the list. It spreads visits evenly."""
 
 
-class Acquaintances:
+class KnownPeers:
     """A member's membership view, plus the addresses of its seeds and of dropped members."""
 
     def __init__(self, me: Member, members_max: int = MEMBERS_MAX) -> None:

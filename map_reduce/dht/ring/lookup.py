@@ -75,7 +75,7 @@ def lookup(target: Identifier, start: Sequence[Member | Address]) -> Procedure[t
             if isinstance(reply, Route):
                 search.answered(peer, reply.members)
             else:
-                search.failed(peer, describe_refusal(reply))
+                search.failed(peer, describe_unexpected_reply(reply))
         if (owner := search.find_owner()) is not None:
             if isinstance(owner, Member):
                 return (owner, *search.successors_of(owner))
@@ -83,11 +83,11 @@ def lookup(target: Identifier, start: Sequence[Member | Address]) -> Procedure[t
             pong = yield Ask(owner, Ping())
             if isinstance(pong, Pong):
                 return (pong.member, *search.successors_of(pong.member))
-            search.failed(owner, describe_refusal(pong))
+            search.failed(owner, describe_unexpected_reply(pong))
     raise Unreachable(search.format_error())
 
 
-def describe_refusal(reply: object) -> str:
+def describe_unexpected_reply(reply: object) -> str:
     """Describe an unexpected reply to a lookup request, for use in an error message."""
     if isinstance(reply, No):
         return reply.reason
@@ -143,11 +143,11 @@ class _Search:
         after = self._after()
         if after not in self._answers or self._before() not in self._answers:
             return None
-        if not self._is_target_spanned() and not self._is_all_of_a_small_ring():
+        if not self._is_target_spanned() and not self._has_queried_whole_small_ring():
             return None
         return self._candidates[after] or after
 
-    def _is_all_of_a_small_ring(self) -> bool:
+    def _has_queried_whole_small_ring(self) -> bool:
         return len(self._answers) == len(self._alive) and len(self._candidates) <= SMALL_RING_MAX
 
     def _is_target_spanned(self) -> bool:

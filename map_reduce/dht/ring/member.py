@@ -79,7 +79,7 @@ from itertools import islice
 from map_reduce.dht.ring.failure_detector import FailureDetector
 from map_reduce.dht.ring.fingers import FingerTable
 from map_reduce.dht.ring.join import find_join_position
-from map_reduce.dht.ring.known_peers import Acquaintances
+from map_reduce.dht.ring.known_peers import KnownPeers
 from map_reduce.dht.ring.lookup import lookup
 from map_reduce.dht.ring.successors import covers_whole_ring, truncate_successors
 from map_reduce.dht.ring.view import MEMBERS_MAX
@@ -118,7 +118,7 @@ from map_reduce.messages.identifiers import (
 )
 from map_reduce.messages.timeouts import DEAD_AFTER_S, PAUSE_S_MIN, SILENT_AFTER_S
 
-ASKED_ABOUT_MAX = 8
+WITNESS_PINGS_MAX = 8
 """Maximum number of members that are queued for a ping because other members suspect them."""
 
 NAMED_MAX = 16
@@ -130,7 +130,7 @@ DENSITY_SAMPLE = 16
 DENSITY_ERROR_MAX = 4
 """Maximum factor by which the estimated size of the ring is allowed to be off."""
 
-CLOSEST_MAX = 16
+NEXT_HOPS_MAX = 16
 """Maximum number of next hops in a lookup response, which matches the successor list's length.
 
 With only four, one lookup in thirty finds no path if half of the ring is dead.
@@ -161,10 +161,10 @@ SUSPECTS_MAX = 8
 INQUIRIES_MAX = 6
 """Maximum total number of witnesses to query per round."""
 
-_NAMES_ITSELF = (Pong, Neighbours)
+_SELF_IDENTIFYING_REPLIES = (Pong, Neighbours)
 """Response types that identify the member that sent them."""
 
-LAST_RESORTS_MAX = 64
+FALLBACK_MEMBERS_MAX = 64
 """Maximum number of other members to try if all successors are dead."""
 
 REUNITE_S_MIN, REUNITE_S_MAX = 1.0, 30.0
@@ -211,7 +211,7 @@ class RingState:
         # All other members if the last successor list covered the whole ring, or else empty.
         self._whole_ring: tuple[Member, ...] = ()
         self.fingers = FingerTable(me)
-        self.acquaintances = Acquaintances(me, view_max)
+        self.acquaintances = KnownPeers(me, view_max)
         self.detector = detector or FailureDetector(
             now_s,
             dead_after_s=dead_after_s,
@@ -220,7 +220,7 @@ class RingState:
             others=self.acquaintances.view,
         )
         # Members that other members suspect, which this member will ping as a witness.
-        self._asked_about: dict[Member, None] = {}
+        self._witness_pings: dict[Member, None] = {}
         self._successors_max = successors_max
         self._stabilizing = False
         self._failed_this_round: set[Member] = set()
@@ -296,9 +296,9 @@ class RingState:
         if member == self.me:
             # A member's replies to itself do not show that it can reach anyone else.
             return
-        self.detector.note_alive(member)
+        self.detector.record_alive(member)
         if self.acquaintances.members.is_gone(member) and not self.detector.ended(member):
-            self.acquaintances.members.note_alive(member, self._now_s())
+            self.acquaintances.members.record_alive(member, self._now_s())
 
     def failed(self, member: Member, error: Exception | None = None) -> None:
         self._failed_this_round.add(member)
@@ -334,7 +334,7 @@ class RingState:
             believed, self._now_s(), self.detector.heard_s, news=news
         ):
             if member == self.me:
-                self.detector.note_own_fault()
+                self.detector.record_local_problem()
             else:
                 self.detector.refuted(member)
 
@@ -346,17 +346,17 @@ class RingState:
             case Ping():
                 return Pong(self.me)
             case Gossip():
-                return self._answer_gossip(message, sender)
+                return self._handle_gossip(message, sender)
             case Notify(member):
                 return self._rectify(member)
             case FindSuccessor(target):
-                return self._refusal() or self._route(Identifier(int.from_bytes(target, "big")))
+                return self._rejection() or self._route(Identifier(int.from_bytes(target, "big")))
             case HeardOf(members):
-                return self._answer_inquiry(members)
+                return self._handle_inquiry(members)
             case Leaving():
                 return self._handle_leaving(message)
             case GetPlace():
-                return self._place()
+                return self._report_state()
             case _:
                 return None
 
@@ -365,7 +365,7 @@ class RingState:
             return Neighbours(self.me, None, ())
         return Neighbours(self.me, self.predecessor, self.successors)
 
-    def _place(self) -> Place:
+    def _report_state(self) -> Place:
         """Return this member's full ring state for an outside observer, even during a change."""
         known = [*self.successors, *self.acquaintances.view()]
         known += [self.predecessor] if self.predecessor is not None else []
@@ -381,7 +381,7 @@ class RingState:
             contacts=self.contacts(),
         )
 
-    def _refusal(self) -> No | None:
+    def _rejection(self) -> No | None:
         """Return a rejection that explains why this member is not serving, or None if it is."""
         if not self.joined:
             ever = "yet" if self.standing is MemberStatus.OUTSIDE else "any more"
@@ -403,7 +403,7 @@ class RingState:
     def _rectify(self, notifier: Member) -> Message:
         """Handle a notification (Zave's ``Rectify``). The ping is left to :meth:`probe`."""
         if not self.joined:
-            return self._refusal() or Done()
+            return self._rejection() or Done()
         self.heard_from(notifier)
         if self.believed_dead(notifier):
             return No(f"{notifier} has left the ring, or has since restarted")
@@ -426,7 +426,7 @@ class RingState:
         self._learn(named)
         return Done()
 
-    def _answer_inquiry(self, members: Iterable[Member]) -> Accounts:
+    def _handle_inquiry(self, members: Iterable[Member]) -> Accounts:
         """Report when this member last heard from each of ``members``, and queue pings to them.
 
         A member that is not in a ring can report only on incarnations at its own address.
@@ -441,11 +441,11 @@ class RingState:
             if not self.joined:
                 continue
             accounts.append(self.detector.account(member))
-            if len(self._asked_about) < ASKED_ABOUT_MAX:
-                self._asked_about[member] = None
+            if len(self._witness_pings) < WITNESS_PINGS_MAX:
+                self._witness_pings[member] = None
         return Accounts(tuple(accounts))
 
-    def _answer_gossip(self, message: Gossip, asker: Member | None) -> Gossiped:
+    def _handle_gossip(self, message: Gossip, asker: Member | None) -> Gossiped:
         """Merge the sender's membership updates, and return those it is missing (``view.py``)."""
         now_s = self._now_s()
         members = self.acquaintances.members
@@ -485,7 +485,7 @@ class RingState:
             next_hops = {m for m in (*known, *self.fingers.members()) if not suspects(m)}
             next_hops = next_hops or set(listed)
             nearest = sorted(((target - m.identifier) % RING_SIZE, m) for m in next_hops)
-            members = [member for _, member in nearest[:CLOSEST_MAX]]
+            members = [member for _, member in nearest[:NEXT_HOPS_MAX]]
             if before is not None and before != self.me and not self.believed_dead(before):
                 members.append(before)
         return Route(False, tuple(dict.fromkeys(members)))
@@ -514,9 +514,9 @@ class PeerMaintenance(RingState):
         """Run one round of failure detection."""
         if not self.joined:
             return
-        asked_about = list(self._asked_about)[:PROBES_MAX]
+        asked_about = list(self._witness_pings)[:PROBES_MAX]
         for peer in asked_about:
-            del self._asked_about[peer]
+            del self._witness_pings[peer]
         yield from self._ping_silent_predecessor()
         for peer in asked_about:
             yield from self._ping_unless_failed(peer)
@@ -587,9 +587,9 @@ class PeerMaintenance(RingState):
             reply = yield from self._ask(witness, HeardOf(tuple(questions[witness])))
             if isinstance(reply, Accounts):
                 for account in reply.accounts:
-                    self.detector.note_account(witness, account)
+                    self.detector.record_witness_report(witness, account)
                 if len(reply.accounts) < len(questions[witness]):
-                    self.detector.note_abstention(witness)
+                    self.detector.record_abstention(witness)
 
     def _witnesses(self, suspect: Member) -> list[Member]:
         """Return the nearest unsuspected members that follow the suspect on the ring."""
@@ -631,9 +631,9 @@ class PeerMaintenance(RingState):
             self.failed(peer, error)
             if isinstance(message, HeardOf) and not isinstance(error, NotListening):
                 # The witness was not a suspect, so its silence suggests that we might be cut off.
-                self.detector.note_own_fault()
+                self.detector.record_local_problem()
             return None
-        answered = reply.member if isinstance(reply, _NAMES_ITSELF) else peer
+        answered = reply.member if isinstance(reply, _SELF_IDENTIFYING_REPLIES) else peer
         self.heard_from(answered)
         if answered != peer:
             # Another incarnation responded, so the detector already knows that ``peer`` is gone.
@@ -684,7 +684,7 @@ class RingMember(PeerMaintenance):
         detector: a replacement for the default failure detector.
     """
 
-    _stabilized_place: tuple[Member | None, tuple[Member, ...]] = (None, ())
+    _stabilized_position: tuple[Member | None, tuple[Member, ...]] = (None, ())
     _reconnect_rotation = 0
     _reunite_s = REUNITE_S_MIN
     _next_reunion_s: float | None = None
@@ -764,8 +764,8 @@ class RingMember(PeerMaintenance):
         elif self.cut_off and not self.believed_dead(self.successor):
             self.cut_off = False
         position = (self.predecessor, self.successors)
-        self.settled = position == self._stabilized_place
-        self._stabilized_place = position
+        self.settled = position == self._stabilized_position
+        self._stabilized_position = position
 
     def _stabilize(self) -> Procedure[None]:
         if not self.alone and self.believed_dead(self.successor):
@@ -833,7 +833,7 @@ class RingMember(PeerMaintenance):
             self.successors = tuple(rest)
             yield from self._notify_successor()
             return
-        for member in self._last_resorts():
+        for member in self._fallback_members():
             if (yield from self._adopt(member)):
                 return
         if self._is_last_of_its_ring():
@@ -854,14 +854,14 @@ class RingMember(PeerMaintenance):
         yield from self._ping_candidate(others[self._reconnect_rotation])
         yield from self._ask_remembered()
 
-    def _last_resorts(self) -> list[Member]:
+    def _fallback_members(self) -> list[Member]:
         """Return the members to try if all successors are dead, in clockwise order."""
         known = {*self.acquaintances.view(), *self.fingers.members()}
         if self.predecessor is not None:
             known.add(self.predecessor)
         alive = [m for m in known if m != self.me and not self.suspects(m)]
         return nsmallest(
-            LAST_RESORTS_MAX, alive, key=lambda m: distance(self.me.identifier, m.identifier)
+            FALLBACK_MEMBERS_MAX, alive, key=lambda m: distance(self.me.identifier, m.identifier)
         )
 
     def _is_last_of_its_ring(self) -> bool:

@@ -19,7 +19,7 @@ from map_reduce.dht.transport.peers import Peers, perform
 from map_reduce.errors import ClusterError, MapReduceError
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Identifier, Member
-from map_reduce.messages.timeouts import GREETING_S_MAX
+from map_reduce.messages.timeouts import HANDSHAKE_TIMEOUT_S
 
 log = logging.getLogger("map_reduce.ring.service")
 
@@ -110,7 +110,7 @@ class RingService:
             except ClusterError as error:
                 if self._peers.overdue_at_s > overdue_at_s:
                     limit_s = SLOW_JOIN_S_MAX
-                    timeout_s = max(timeout_s, min(2 * timeout_s, GREETING_S_MAX))
+                    timeout_s = max(timeout_s, min(2 * timeout_s, HANDSHAKE_TIMEOUT_S))
                 if self._clock.now_s() - started_s > limit_s or self._closing.is_set():
                     raise
                 log.info("not joined yet: %s", error)

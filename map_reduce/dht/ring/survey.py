@@ -10,13 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from map_reduce.dht.ring.lookup import describe_refusal, format_failure
+from map_reduce.dht.ring.lookup import describe_unexpected_reply, format_failure
 from map_reduce.dht.transport import Ask, Procedure
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import FindSuccessor, Route, identifier_bytes
 from map_reduce.messages.identifiers import Address, Member, between, distance
 
-SURVEY_ASKS_MAX = 10_000
+SURVEY_REQUESTS_MAX = 10_000
 """Maximum number of members to query in one survey of the ring."""
 
 
@@ -45,7 +45,7 @@ def _walk_ring(first_list: tuple[Member, ...]) -> Procedure[tuple[Member, ...]]:
     at = first
     ahead = _select_ahead(first, first, rest)
     asks = 0
-    while ahead and asks < SURVEY_ASKS_MAX:
+    while ahead and asks < SURVEY_REQUESTS_MAX:
         known.update((member.address, member) for member in ahead)
         if any(member.address == first.address for member in rest):
             # The list has wrapped around to the first member.
@@ -89,4 +89,4 @@ def _ask_successors(peer: Member | Address) -> Procedure[tuple[Member, ...]]:
     if isinstance(reply, Route):
         # The peer does not know its predecessor yet, so it does not claim its own identifier.
         raise Unreachable(f"{peer} has not finished joining the ring")
-    raise Unreachable(describe_refusal(reply))
+    raise Unreachable(describe_unexpected_reply(reply))

@@ -56,7 +56,7 @@ SECTOR_BITS = RING_BITS - SECTORS.bit_length() + 1
 NEWS_MAX = 32
 """Maximum number of recent membership changes in one gossip message."""
 
-ANSWER_MAX = 256
+RESPONSE_SIGHTINGS_MAX = 256
 """Maximum number of sightings in one gossip response, in addition to the recent changes."""
 
 NEAREST_SENT = 16
@@ -160,7 +160,7 @@ class MembershipView:
                 continue
             tombstone = self._tombstones.get(member.address)
             if tombstone is None or tombstone.member.incarnation < member.incarnation:
-                self._add_living(member, self._version_before(member))
+                self._add_living(member, self._forgotten_version(member))
 
     def forget(self, member: Member) -> None:
         """Remove a member from the view without declaring it gone.
@@ -179,25 +179,25 @@ class MembershipView:
     def gone(self, member: Member, since_s: float, *, left: bool = False) -> None:
         """Record that a member died or ``left``. ``since_s`` is the time when it fell silent."""
         known = self.sighting(member.address, 0.0)
-        version = self._version_before(member)
+        version = self._forgotten_version(member)
         if known is not None and known.member == member:
             version = known.version
         if self._add_tombstone(_Tombstone(member, version, since_s, left)):
             self._add_news(member.address)
 
-    def _version_before(self, member: Member) -> int:
+    def _forgotten_version(self, member: Member) -> int:
         """Return the version that the member had when it was removed by :meth:`forget`, or 0."""
         forgotten, version = self._forgotten.get(member.address, (None, 0))
         return version if forgotten == member else 0
 
-    def _was_later(self, address: Address, rank: tuple[int, int, bool]) -> bool:
+    def _forgot_newer_version(self, address: Address, rank: tuple[int, int, bool]) -> bool:
         """Return whether :meth:`forget` retained a newer incarnation or version than ``rank``."""
         if (forgotten := self._forgotten.get(address)) is None:
             return False
         member, version = forgotten
         return rank < (member.incarnation, version, False)
 
-    def note_alive(self, member: Member, now_s: float) -> None:
+    def record_alive(self, member: Member, now_s: float) -> None:
         """Record a message from the member, which refutes any earlier report that it is gone."""
         tombstone = self._tombstones.get(member.address)
         if tombstone is not None and tombstone.member == member and tombstone.since_s < now_s:
@@ -296,7 +296,7 @@ class MembershipView:
             wanted += self._sightings_in(differ, now_s)
         elif not mine or not digests:
             wanted += self._sightings[:NEAREST_SENT]
-        return tuple(wanted[:ANSWER_MAX])
+        return tuple(wanted[:RESPONSE_SIGHTINGS_MAX])
 
     def sighting(self, address: Address, now_s: float) -> Sighting | None:
         if address == self._me.address:
@@ -308,7 +308,7 @@ class MembershipView:
     def _sightings_in(self, wanted: Sequence[bool], now_s: float) -> list[Sighting]:
         """Return the sightings in the wanted sectors, including this member's own.
 
-        Tombstones are added only if there are fewer than ``ANSWER_MAX`` live sightings.
+        Tombstones are added only if there are fewer than ``RESPONSE_SIGHTINGS_MAX`` live sightings.
         """
         mine = _sector(self._me)
         sightings = [Sighting(self._me, self.version, False, 0.0)] if wanted[mine] else []
@@ -321,7 +321,7 @@ class MembershipView:
             begin = end
         if wanted[mine]:
             sightings += self._sightings[begin:]
-        if len(sightings) < ANSWER_MAX:
+        if len(sightings) < RESPONSE_SIGHTINGS_MAX:
             gone = (t for t in self._tombstones.values() if wanted[_sector(t.member)])
             sightings += (_make_gone_sighting(tombstone, now_s) for tombstone in gone)
         return sightings
@@ -338,7 +338,9 @@ class MembershipView:
         """Add a live member unless a newer sighting is known, and return whether it was added."""
         known = self.sighting(member.address, 0.0)
         rank = (member.incarnation, version, False)
-        if (known is not None and _rank(known) >= rank) or self._was_later(member.address, rank):
+        if (known is not None and _rank(known) >= rank) or self._forgot_newer_version(
+            member.address, rank
+        ):
             return False
         away = distance(self._here, member.identifier)
         at = bisect_left(self._distances, away)
@@ -362,7 +364,9 @@ class MembershipView:
         address = tombstone.member.address
         known = self.sighting(address, 0.0)
         rank = (tombstone.member.incarnation, tombstone.version, True)
-        if (known is not None and _rank(known) >= rank) or self._was_later(address, rank):
+        if (known is not None and _rank(known) >= rank) or self._forgot_newer_version(
+            address, rank
+        ):
             return False
         if address in self._by_address:
             self._remove(self._index_of(tombstone.member))

@@ -59,7 +59,7 @@ class Hold(Protocol):
 
     hold_s: float
 
-    def wake_by(self, wake: Callable[[], object]) -> None:
+    def set_waker(self, wake: Callable[[], object]) -> None:
         """Register ``wake`` to be called once, as soon as there is an update.
 
         If there already is an update, it is called immediately. ``wake`` can be called from any
@@ -144,15 +144,16 @@ class Transport(Protocol):
         self,
         peer: Address,
         requests: Sequence[Request],
-        goes_on: Callable[[Message], bool],
+        should_continue: Callable[[Message], bool],
         timeout_s: float,
     ) -> list[Message]:
         """Send pipelined requests of one type, and return their replies in order.
 
         The requests must not be long polls. A request can be sent before the previous reply is
-        received, so either the requests or the replies must be small. Once ``goes_on`` returns
-        False for a reply, no more requests are sent. ``timeout_s`` applies to each request and each
-        reply separately, so a slow network is not an error. Raises the same errors as :meth:`call`.
+        received, so either the requests or the replies must be small. Once ``should_continue``
+        returns False for a reply, no more requests are sent. ``timeout_s`` applies to each request
+        and each reply separately, so a slow network is not an error. Raises the same errors as
+        :meth:`call`.
         """
 
     def post(self, peer: Address, request: Request, timeout_s: float) -> Posted | None:

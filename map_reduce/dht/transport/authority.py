@@ -41,7 +41,7 @@ END_OF_CERTIFICATE = b"-----END CERTIFICATE-----\n"
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 
-def make_authority(folder: Path) -> None:
+def create_authority(folder: Path) -> None:
     """Create the certificate authority for a new cluster.
 
     Raises:
@@ -53,7 +53,7 @@ def make_authority(folder: Path) -> None:
             "or replace the authority with map-reduce certs roll-over"
         )
     authority = new_authority()
-    _make_folder(folder)
+    _create_folder(folder)
     _write(folder / AUTHORITY_KEY_NAME, authority.key)
     _write(folder / AUTHORITIES_NAME, authority.certificate)
 
@@ -83,7 +83,7 @@ def issue_to(
     if role is Role.NODE and not hosts:
         raise ConfigError("a node's certificate needs its addresses; pass --host for each address")
     issued = issue(authority, role, name, hosts, days)
-    _make_folder(target)
+    _create_folder(target)
     _write(target / AUTHORITIES_NAME, (folder / AUTHORITIES_NAME).read_bytes())
     # A node that reloads the files between these two writes finds a key that does not match the
     # certificate. It keeps using the old pair until its next reload.
@@ -92,7 +92,7 @@ def issue_to(
     return target
 
 
-def renew_due(folder: Path, within_days: float, days: int) -> list[Path]:
+def renew_expiring(folder: Path, within_days: float, days: int) -> list[Path]:
     """Renew all certificates that have expired or will expire within ``within_days``.
 
     The new certificates are valid for ``days``. Returns their folders.
@@ -188,7 +188,7 @@ def _read_authority(folder: Path) -> CertificateAndKey:
     return CertificateAndKey(certificate, (folder / AUTHORITY_KEY_NAME).read_bytes())
 
 
-def _make_folder(folder: Path) -> None:
+def _create_folder(folder: Path) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     except OSError as error:

@@ -116,7 +116,7 @@ class Outbox(Generic[P, T]):
             self._ready.pop(peer, None)
         return True
 
-    def wants_sender(self) -> bool:
+    def needs_sender(self) -> bool:
         """Return whether the caller should start another sender, which must then call :meth:`take`.
 
         Call this repeatedly until it returns False.
@@ -164,14 +164,14 @@ class Outbox(Generic[P, T]):
         self._ready.clear()
 
 
-AnswerCallback = Callable[[Answer | ClusterError], None]
+ResponseCallback = Callable[[Answer | ClusterError], None]
 """Callback for an item's response or error. It runs in a sender thread or the caller's thread."""
 
 
 class _QueuedRequest(NamedTuple):
     # Items for other nodes are already encoded.
     item: Any
-    on_answer: AnswerCallback
+    on_answer: ResponseCallback
 
 
 class BatchSender(Generic[Item]):
@@ -195,7 +195,7 @@ class BatchSender(Generic[Item]):
             items_max=ITEMS_MAX, bytes_max=BYTES_MAX, senders_max=SENDERS_MAX
         )
 
-    def put(self, peer: Address, key: Hashable, item: Item, on_answer: AnswerCallback) -> None:
+    def put(self, peer: Address, key: Hashable, item: Item, on_answer: ResponseCallback) -> None:
         """Queue an item for the next :meth:`flush`. An item for this node is delivered directly."""
         if peer == self._peers.member.address:
             self._deliver(peer, (_QueuedRequest(item, on_answer),))
@@ -215,7 +215,7 @@ class BatchSender(Generic[Item]):
         """Start sending the queued items. A batch waits for its peer's previous reply."""
         with self._lock:
             senders = 0
-            while self._outbox.wants_sender():
+            while self._outbox.needs_sender():
                 senders += 1
         for _ in range(senders):
             self._threads.run(self._send)
@@ -251,11 +251,11 @@ class BatchSender(Generic[Item]):
 
     def _deliver(self, peer: Address, submissions: Sequence[_QueuedRequest]) -> None:
         """Send a batch, and pass each item's response to its callback."""
-        answers = self._ask(peer, submissions)
+        answers = self._request(peer, submissions)
         for submission, answer in zip(submissions, answers, strict=True):
             run_logging_errors(partial(submission.on_answer, answer), self._name)
 
-    def _ask_one_by_one(
+    def _request_individually(
         self, peer: Address, submissions: Sequence[_QueuedRequest]
     ) -> Sequence[Answer | ClusterError]:
         answers: list[Answer | ClusterError] = []
@@ -265,10 +265,10 @@ class BatchSender(Generic[Item]):
                 # timeout.
                 answers.append(answers[-1])
             else:
-                answers += self._ask(peer, (submission,))
+                answers += self._request(peer, (submission,))
         return answers
 
-    def _ask(
+    def _request(
         self, peer: Address, submissions: Sequence[_QueuedRequest]
     ) -> Sequence[Answer | ClusterError]:
         """Send the items in one request, and return a response or an error for each item."""
@@ -283,7 +283,7 @@ class BatchSender(Generic[Item]):
         except (ProtocolError, Refused) as error:
             if len(submissions) > 1:
                 log.info("sending the requests one by one, because the batch failed: %s", error)
-                return self._ask_one_by_one(peer, submissions)
+                return self._request_individually(peer, submissions)
             return (error,)
         except ClusterError as error:
             return (error,) * len(submissions)
@@ -294,12 +294,12 @@ class BatchSender(Generic[Item]):
             return (ClusterError(problem),) * len(submissions)
 
 
-def answer_each(items: Sequence[Item], answer: Callable[[Item], Answer]) -> Answers:
+def handle_each(items: Sequence[Item], answer: Callable[[Item], Answer]) -> Answers:
     """Handle each item of a batch separately, so that one exception does not fail the others."""
-    return Answers(tuple(_answer_safely(item, answer) for item in items))
+    return Answers(tuple(_handle_safely(item, answer) for item in items))
 
 
-def _answer_safely(item: Item, answer: Callable[[Item], Answer]) -> Answer:
+def _handle_safely(item: Item, answer: Callable[[Item], Answer]) -> Answer:
     try:
         return answer(item)
     except Exception as error:

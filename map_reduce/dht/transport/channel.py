@@ -39,7 +39,7 @@ from map_reduce.errors import BlockCorruptError, ProtocolError
 from map_reduce.util.compression import compress, decompress
 
 BODY_BYTES_MAX = MESSAGE_BYTES_MAX + CALL_NAMES_BYTES_MAX
-FIRST_STEP_BYTES = 256 * 1024
+INITIAL_BUFFER_BYTES = 256 * 1024
 
 JOINED_BYTES_MAX = 16 * 1024
 """Maximum size of a frame whose parts are concatenated, so that TLS sends a single record."""
@@ -77,7 +77,7 @@ class Channel:
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
-        self._was_cut = False
+        self._was_aborted = False
         # The deadline that the socket's current timeout was computed from, and when it was set.
         self._deadline = self._timeout_set_at = 0.0
         self._allowed_flags = 0
@@ -118,7 +118,7 @@ class Channel:
             self._deadline = 0.0
             # A concurrent cut() has no effect while wrap_socket() is detaching the old socket
             # object, so check for it here.
-            if self._was_cut:
+            if self._was_aborted:
                 raise ConnectionLost("closed by this process", midway=False)
             self._set_deadline(deadline, "the TLS handshake")
             wrapped.do_handshake()
@@ -220,7 +220,7 @@ class Channel:
         """
         header = bytearray(_HEADER_BYTES)
         first = self._receive_some(memoryview(header), deadline, midway=False)
-        self.frame_begins()
+        self.on_frame_start()
         if frame_s_max is not None:
             deadline = time.monotonic() + frame_s_max
         self._receive_all(memoryview(header)[first:], deadline)
@@ -245,7 +245,7 @@ class Channel:
             body = _decompress_frame(body, body_bytes_max)
         return Frame(frame.type, frame.seq, body)
 
-    def frame_begins(self) -> None:
+    def on_frame_start(self) -> None:
         """Hook for subclasses, called as soon as the first byte of a frame has been received."""
 
     def is_quiet(self) -> bool:
@@ -263,13 +263,13 @@ class Channel:
         return False
 
     @property
-    def was_cut(self) -> bool:
+    def was_aborted(self) -> bool:
         """Whether the connection was shut down locally."""
-        return self._was_cut
+        return self._was_aborted
 
     def cut(self) -> None:
         """Shut down the connection. A thread that is blocked on it gets :class:`ConnectionLost`."""
-        self._was_cut = True
+        self._was_aborted = True
         # The shutdown fails if the socket is already disconnected.
         with contextlib.suppress(OSError):
             # Bypass SSLSocket.shutdown(), after which the socket would continue unencrypted.
@@ -281,7 +281,7 @@ class Channel:
         self.sock.close()
 
     def _receive_body(self, size: int, deadline: float) -> bytearray:
-        body = bytearray(min(size, FIRST_STEP_BYTES))
+        body = bytearray(min(size, INITIAL_BUFFER_BYTES))
         filled = 0
         while True:
             with memoryview(body) as view:

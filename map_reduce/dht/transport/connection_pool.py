@@ -6,13 +6,13 @@ shorter than the server's idle timeout. Before a connection is reused, one syste
 whether the peer has closed it.
 
 Each pooled connection occupies a thread on the peer. If every node stayed connected to every other
-node, the number of threads would grow with the ring. So a node keeps only ``lasting_max``
+node, the number of threads would grow with the ring. So a node keeps only ``long_lived_max``
 connections for the full idle timeout, and closes the rest after ``SURPLUS_IDLE_S_MAX``.
 
 A peer that accepts a connection but does not complete the handshake in time is overloaded or
 frozen. More connections would only add to its load, and each would time out before it became
 usable. So a single thread performs a *background handshake*, with the longer timeout
-``GREETING_S_MAX``, and adds the connection to the pool. In the meantime, callers open no
+``HANDSHAKE_TIMEOUT_S``, and adds the connection to the pool. In the meantime, callers open no
 connections to that peer. They wait for the handshake instead, each until its own deadline. If the
 peer's process exits, the OS resets the connection, and the callers continue immediately.
 
@@ -42,12 +42,12 @@ from map_reduce.dht.transport import wire
 from map_reduce.dht.transport.channel import Channel, ConnectionLost, Frame
 from map_reduce.dht.transport.credentials import Credentials
 from map_reduce.dht.transport.frame_body import METHOD, OBJECT_ID, call_head, read_result
-from map_reduce.dht.transport.handshake import CONTROL, BulkPlane, greet_daemon
+from map_reduce.dht.transport.handshake import CONTROL, BulkPlane, handshake_with_daemon
 from map_reduce.dht.transport.resolver import Resolver
 from map_reduce.errors import MapReduceError, ProtocolError, Unreachable
 from map_reduce.messages import Message, Request
 from map_reduce.messages.identifiers import Address
-from map_reduce.messages.timeouts import GREETING_S_MAX, SIGN_OF_LIFE_S
+from map_reduce.messages.timeouts import HANDSHAKE_TIMEOUT_S, HOLD_HEARTBEAT_S
 from map_reduce.system.processes import at_fork
 
 log = logging.getLogger("map_reduce.transport")
@@ -59,15 +59,15 @@ PEERS_REMEMBERED_MAX = 4096
 CONNECTION_S_MAX = 3600.0
 
 SURPLUS_IDLE_S_MAX = 10.0
-"""Idle timeout for the connections beyond ``lasting_max``.
+"""Idle timeout for the connections beyond ``long_lived_max``.
 
 It is long enough that consecutive stages or jobs do not have to repeat their TLS handshakes.
 """
 
-PATIENT_CONNECT_S_MAX = 1.0
+BACKGROUND_CONNECT_S_MAX = 1.0
 """Connect timeout for a background handshake. Even a slow peer's kernel accepts immediately."""
 
-UNANSWERED_MAX, UNANSWERED_BYTES_MAX = 128, 2 << 20
+PIPELINED_REQUESTS_MAX, PIPELINED_BYTES_MAX = 128, 2 << 20
 """Maximum number and total size of pipelined requests that are awaiting their replies.
 
 Two chunks of a block fill ssh's window, and more would only delay other requests on a slow network.
@@ -82,7 +82,7 @@ class Connection(Channel):
         self.address = address
         self.opened_at = self.used_at = time.monotonic()
         # The number of requests sent and replies received so far.
-        self._sent = self._answered = 0
+        self._sent = self._received = 0
         self.welcome = ""
 
     def ask(self, data: bytes, deadline: float, hold_s: float = 0.0) -> memoryview:
@@ -96,12 +96,15 @@ class Connection(Channel):
             TimeoutError, ConnectionLost: the channel failed. The connection cannot be reused.
             ProtocolError: the received frame is not a valid reply.
         """
-        silence_s_max = deadline - time.monotonic() + SIGN_OF_LIFE_S if hold_s else 0.0
+        silence_s_max = deadline - time.monotonic() + HOLD_HEARTBEAT_S if hold_s else 0.0
         self.post(data, deadline)
         return self.read_reply(deadline, hold_s, silence_s_max)
 
-    def ask_series(
-        self, requests: Sequence[Request], goes_on: Callable[[Message], bool], timeout_s: float
+    def request_series(
+        self,
+        requests: Sequence[Request],
+        should_continue: Callable[[Message], bool],
+        timeout_s: float,
     ) -> list[Message]:
         """Send pipelined requests, and return their replies. See ``Transport.call_series``.
 
@@ -114,13 +117,13 @@ class Connection(Channel):
         # The sizes of the requests that are still awaiting their replies.
         sizes: deque[int] = deque()
         while unsent or sizes:
-            if unsent and len(sizes) < UNANSWERED_MAX and sum(sizes) < UNANSWERED_BYTES_MAX:
+            if unsent and len(sizes) < PIPELINED_REQUESTS_MAX and sum(sizes) < PIPELINED_BYTES_MAX:
                 data = wire.encode_request(unsent.popleft())
                 sizes.append(self.post(data, time.monotonic() + timeout_s))
             else:
                 replies.append(wire.decode_reply(self.read_reply(time.monotonic() + timeout_s)))
                 sizes.popleft()
-                if not goes_on(replies[-1]):
+                if not should_continue(replies[-1]):
                     unsent.clear()
         return replies
 
@@ -144,9 +147,9 @@ class Connection(Channel):
             frame = self._receive_held(deadline + hold_s, silence_s_max)
         else:
             frame = self.receive((message.MSG_RESULT,), deadline)
-        self._answered += 1
-        if frame.sequence != self._answered & 0xFFFF:
-            raise ProtocolError(f"reply {frame.sequence} to request {self._answered & 0xFFFF}")
+        self._received += 1
+        if frame.sequence != self._received & 0xFFFF:
+            raise ProtocolError(f"reply {frame.sequence} to request {self._received & 0xFFFF}")
         reply = read_result(frame.body)
         self.used_at = time.monotonic()
         return reply
@@ -176,7 +179,7 @@ class Dialer(Protocol):
         """Release the dialer's resources."""
 
 
-class _PatientGreeting:
+class _BackgroundHandshake:
     """A handshake with a slow peer, which runs in a background thread."""
 
     def __init__(self, greet: Callable[[], None], address: Address) -> None:
@@ -203,7 +206,7 @@ class ConnectionPool:
         self._dialer = dialer or DirectDialer()
         self._idle_max = idle_connections_max
         self._idle_s_max = idle_s_max
-        self.lasting_max = idle_connections_max
+        self.long_lived_max = idle_connections_max
         self._reset()
         _POOLS.add(self)
 
@@ -214,7 +217,7 @@ class ConnectionPool:
         self._idle: OrderedDict[int, Connection] = OrderedDict()  # least recently used first
         self._busy: set[Connection] = set()
         self._planes: dict[Address, BulkPlane] = {}
-        self._greetings: dict[Address, _PatientGreeting] = {}
+        self._handshakes: dict[Address, _BackgroundHandshake] = {}
         self._closed = False
 
     def take(self, address: Address) -> Connection | None:
@@ -246,27 +249,27 @@ class ConnectionPool:
         Raises:
             TimeoutError: connecting and the handshake did not complete before the deadline.
             OSError: nothing is listening at the address, or the connection was closed.
-            NotTrusted, GreetingRefused: the handshake failed (see ``handshake.py``).
+            NotTrusted, HandshakeRejected: the handshake failed (see ``handshake.py``).
             ProtocolError: the listening process does not speak our protocol.
         """
         self._reset_after_fork()
-        if connection := self._await_patient_greeting(address, deadline):
+        if connection := self._await_background_handshake(address, deadline):
             return connection
         with self._dialer.dial(address, deadline) as sock:
             try:
-                return self._greet(Connection(address, sock), plane, deadline)
+                return self._handshake(Connection(address, sock), plane, deadline)
             except TimeoutError:
-                self._begin_patient_greeting(address, plane)
+                self._start_background_handshake(address, plane)
                 raise
 
-    def _await_patient_greeting(self, address: Address, deadline: float) -> Connection | None:
+    def _await_background_handshake(self, address: Address, deadline: float) -> Connection | None:
         """Wait for a background handshake with the peer, and return the resulting connection.
 
         Returns None if no such handshake is running, if it failed, or if another caller took the
         connection.
         """
         with self._lock:
-            greeting = self._greetings.get(address)
+            greeting = self._handshakes.get(address)
             if greeting is None:
                 return None
             greeting.is_wanted = True
@@ -274,29 +277,33 @@ class ConnectionPool:
             raise TimeoutError("it accepts connections, but has not sent its greeting yet")
         return self.take(address)
 
-    def _begin_patient_greeting(self, address: Address, plane: str) -> None:
+    def _start_background_handshake(self, address: Address, plane: str) -> None:
         with self._lock:
-            if self._closed or address in self._greetings:
+            if self._closed or address in self._handshakes:
                 return
-            greeting = _PatientGreeting(partial(self._greet_patiently, address, plane), address)
+            greeting = _BackgroundHandshake(
+                partial(self._run_background_handshake, address, plane), address
+            )
             try:
                 greeting.thread.start()
             except RuntimeError as error:
                 log.warning("%s: cannot start a thread: %s", greeting.thread.name, error)
             else:
-                self._greetings[address] = greeting
+                self._handshakes[address] = greeting
 
-    def _greet_patiently(self, address: Address, plane: str) -> None:
+    def _run_background_handshake(self, address: Address, plane: str) -> None:
         """Retry the handshake until it succeeds, the peer is gone, or no caller needs it."""
         with self._lock:
-            greeting = self._greetings[address]
+            greeting = self._handshakes[address]
         try:
             while greeting.is_wanted:
                 greeting.is_wanted = False
-                with self._dialer.dial(address, time.monotonic() + PATIENT_CONNECT_S_MAX) as sock:
-                    deadline = time.monotonic() + GREETING_S_MAX
+                with self._dialer.dial(
+                    address, time.monotonic() + BACKGROUND_CONNECT_S_MAX
+                ) as sock:
+                    deadline = time.monotonic() + HANDSHAKE_TIMEOUT_S
                     try:
-                        self.give(self._greet(Connection(address, sock), plane, deadline))
+                        self.give(self._handshake(Connection(address, sock), plane, deadline))
                         return
                     except TimeoutError as error:
                         log.debug("%s has still not greeted: %s", address, error)
@@ -305,17 +312,17 @@ class ConnectionPool:
             log.debug("%s cannot be greeted: %s", address, error)
         finally:
             with self._lock:
-                del self._greetings[address]
+                del self._handshakes[address]
             greeting.ended.set()
 
-    def _greet(self, connection: Connection, plane: str, deadline: float) -> Connection:
+    def _handshake(self, connection: Connection, plane: str, deadline: float) -> Connection:
         address = connection.address
         try:
             with self._lock:
                 self._busy.add(connection)
                 if self._closed:
                     raise ConnectionLost("this node's own transport was closed", midway=False)
-            connection.welcome = greet_daemon(
+            connection.welcome = handshake_with_daemon(
                 connection, self._credentials, address, plane, deadline
             )
             if plane != CONTROL:
@@ -379,18 +386,18 @@ class ConnectionPool:
                 self._idle.popitem()[1].close()
             for connection in self._busy:
                 connection.cut()
-            threads = [greeting.thread for greeting in self._greetings.values()]
+            threads = [greeting.thread for greeting in self._handshakes.values()]
         self._dialer.close()
         for thread in threads:
             if thread is not threading.current_thread():
-                thread.join(GREETING_S_MAX)
+                thread.join(HANDSHAKE_TIMEOUT_S)
 
     def _evict_idle(self) -> None:
         now = time.monotonic()
         while self._idle:
             oldest = next(iter(self._idle))
             idle_s = now - self._idle[oldest].used_at
-            count_max = self._idle_max if idle_s < SURPLUS_IDLE_S_MAX else self.lasting_max
+            count_max = self._idle_max if idle_s < SURPLUS_IDLE_S_MAX else self.long_lived_max
             if len(self._idle) <= count_max and idle_s < self._idle_s_max:
                 return
             self._idle.pop(oldest).close()

@@ -44,7 +44,7 @@ KEY_NAME = "key.pem"
 ROLE_URI = "urn:map-reduce:role:"
 TOKEN_BYTES = 32
 FILE_BYTES_MAX = 1 << 20
-EVERY_ADDRESS = ("0.0.0.0", "::")
+WILDCARD_ADDRESSES = ("0.0.0.0", "::")
 HOW_TO_GET_CERTIFICATES = (
     "map-reduce certs init, then map-reduce certs issue NAME --host {host}; then set "
     "MR_CERTS_FOLDER to the folder that they print"
@@ -103,7 +103,7 @@ class Token:
                 "only, because it runs the code that it receives. To create certificates: "
                 + HOW_TO_GET_CERTIFICATES.format(
                     host="ADDRESS, the address at which other nodes reach this node"
-                    if address.host in EVERY_ADDRESS
+                    if address.host in WILDCARD_ADDRESSES
                     else address.host
                 )
             )
@@ -163,7 +163,7 @@ class Certificates:
                 f"{self.folder / CERTIFICATE_NAME} is for {own}; to run a node, create its "
                 f"certificate with map-reduce certs issue NAME --host {address.host}"
             )
-        if address.host in EVERY_ADDRESS:
+        if address.host in WILDCARD_ADDRESSES:
             raise ConfigError(
                 f"cannot listen on {address}: other nodes know a node by the address that it "
                 "listens on, so use the address or host name at which they reach it"
@@ -201,8 +201,8 @@ def load(folder: Path) -> LoadedCertificates:
     )
     for path in (authorities, certificate, key):
         check_file(path, private=path is key)
-    server = _make_context(ssl.PROTOCOL_TLS_SERVER, authorities, certificate, key)
-    client = _make_context(ssl.PROTOCOL_TLS_CLIENT, authorities, certificate, key)
+    server = _create_context(ssl.PROTOCOL_TLS_SERVER, authorities, certificate, key)
+    client = _create_context(ssl.PROTOCOL_TLS_CLIENT, authorities, certificate, key)
     client.hostname_checks_common_name = False
     # Without session tickets, each connection does a full handshake, and no ticket shows up later
     # as unexpected data.
@@ -284,7 +284,9 @@ def check_file(path: Path, *, private: bool) -> None:
         )
 
 
-def _make_context(protocol: int, authorities: Path, certificate: Path, key: Path) -> ssl.SSLContext:
+def _create_context(
+    protocol: int, authorities: Path, certificate: Path, key: Path
+) -> ssl.SSLContext:
     """Create a TLS 1.3 context that requires a peer certificate from one of these authorities."""
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3

@@ -5,11 +5,11 @@ its CPU with a hundred others, or its interpreter with a hundred threads, is slo
 and to read responses. Such delays must not count as failures.
 
 A node's periodic threads know when they should have woken up, and record their scheduling delay
-(:class:`LoadAllowance`). The node adds a multiple of this delay to its timeouts, because a response
+(:class:`LoadExtension`). The node adds a multiple of this delay to its timeouts, because a response
 passes through several threads. The same delay determines how long its masters' leases must be.
 
 A client has no periodic threads, and the nodes that it calls can be busier than it is. So it
-measures its response times (:class:`ResponseTimeAllowance`), as TCP does for packets (RFC 6298).
+measures its response times (:class:`ResponseTimeExtension`), as TCP does for packets (RFC 6298).
 Consecutive timeouts double the next timeout, and responses reduce it again. An isolated timeout
 changes nothing, because a single node may have frozen.
 
@@ -27,11 +27,11 @@ from map_reduce.dht.transport import Clock
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import TASKS_SILENT_S
 
-ALLOWANCE_S_MAX = 10.0
+EXTENSION_S_MAX = 10.0
 """Maximum number of seconds that are added to a timeout."""
 
 
-class TimeoutAllowance(Protocol):
+class TimeoutExtension(Protocol):
     """A policy that decides how much to extend the timeout of the next request."""
 
     @property
@@ -45,7 +45,7 @@ class TimeoutAllowance(Protocol):
         """Record that a request timed out after ``waited_s`` seconds."""
 
 
-class LoadAllowance:
+class LoadExtension:
     """Extends request timeouts while this node's own threads wake up late. Thread-safe."""
 
     WAITS_PER_REQUEST = 8
@@ -61,7 +61,7 @@ class LoadAllowance:
         self._clock = clock
         self._lock = threading.Lock()
         self._delay_s = 0.0
-        self._noted_s = clock.now_s()
+        self._recorded_s = clock.now_s()
 
     def note(self, late_s: float) -> None:
         """Record that a thread woke up ``late_s`` seconds later than scheduled."""
@@ -69,7 +69,7 @@ class LoadAllowance:
             now_s = self._clock.now_s()
             if late_s >= self._decayed_delay_s(now_s):
                 self._delay_s = late_s
-                self._noted_s = now_s
+                self._recorded_s = now_s
 
     @property
     def allowance_s(self) -> float:
@@ -77,10 +77,10 @@ class LoadAllowance:
             late_s = self._decayed_delay_s(self._clock.now_s())
         if late_s < self.DELAY_S_MIN:
             return 0.0
-        return min(self.WAITS_PER_REQUEST * late_s, ALLOWANCE_S_MAX)
+        return min(self.WAITS_PER_REQUEST * late_s, EXTENSION_S_MAX)
 
     def _decayed_delay_s(self, now_s: float) -> float:
-        return self._delay_s * max(0.0, 1 - (now_s - self._noted_s) / self.DECAY_S)
+        return self._delay_s * max(0.0, 1 - (now_s - self._recorded_s) / self.DECAY_S)
 
     def answered(self, took_s: float) -> None:
         """Do nothing, because other nodes' response times say little about this node's load."""
@@ -112,7 +112,7 @@ class SlowPeerAllowance:
         The larger of the two is used.
         """
         extra_s = min(max(4 * took_s, 0.9 * self.allowance_s(peer)), self.EXTRA_S_MAX)
-        if extra_s < 4 * LoadAllowance.DELAY_S_MIN:
+        if extra_s < 4 * LoadExtension.DELAY_S_MIN:
             self._extra_s.pop(peer, None)
         else:
             self._set(peer, extra_s)
@@ -127,7 +127,7 @@ class SlowPeerAllowance:
         self._extra_s[peer] = extra_s
 
 
-class ResponseTimeAllowance:
+class ResponseTimeExtension:
     """Extends a client's request timeouts while nodes respond slowly. Thread-safe."""
 
     AVERAGE_MULTIPLE = 8
@@ -143,19 +143,19 @@ class ResponseTimeAllowance:
         self._timeout_s = timeout_s
         self._average_s = 0.0
         # The number of timeouts since the last response.
-        self._silences = 0
+        self._consecutive_timeouts = 0
 
     @property
     def allowance_s(self) -> float:
         return min(
-            max(0.0, self.AVERAGE_MULTIPLE * self._average_s - self._timeout_s), ALLOWANCE_S_MAX
+            max(0.0, self.AVERAGE_MULTIPLE * self._average_s - self._timeout_s), EXTENSION_S_MAX
         )
 
     def answered(self, took_s: float) -> None:
         self._average_s += self.WEIGHT * (took_s - self._average_s)
-        self._silences = 0
+        self._consecutive_timeouts = 0
 
     def silent(self, waited_s: float) -> None:
-        self._silences += 1
-        if self._silences > 1:
+        self._consecutive_timeouts += 1
+        if self._consecutive_timeouts > 1:
             self._average_s = max(self._average_s, 2 * waited_s / self.AVERAGE_MULTIPLE)

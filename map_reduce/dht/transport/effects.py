@@ -63,7 +63,7 @@ class Ask(msgspec.Struct, frozen=True):
         return not self.kinds or isinstance(reply, self.kinds)
 
 
-def never_enough(replies: dict[Any, Message]) -> bool:
+def wait_for_all_replies(replies: dict[Any, Message]) -> bool:
     """Return False, so that :class:`AskAll` waits for all replies or for its timeout."""
     return False
 
@@ -85,7 +85,7 @@ class AskAll(NamedTuple):
 
     messages: Mapping[Any, Message]
     timeout_s: float | None = None
-    enough: Callable[[dict[Any, Message]], bool] = never_enough
+    enough: Callable[[dict[Any, Message]], bool] = wait_for_all_replies
 
 
 class WakeEvent(Protocol):

@@ -18,12 +18,12 @@ from map_reduce.errors import ProtocolError
 SERIALIZER_ID = 77
 """The id of our frame format. It cannot clash with Pyro4's serializers, which use 1 to 8."""
 
-GREETING_BYTES_MAX = 512
+HANDSHAKE_BYTES_MAX = 512
 CALL_NAMES_BYTES_MAX = 64
 OBJECT_ID = "map_reduce"
 METHOD = "rpc"
 RESULT_HEAD = b"b"
-GREETING_HEAD = b"h"
+HANDSHAKE_HEAD = b"h"
 
 
 def call_head(obj: str, method: str) -> bytes:
@@ -47,9 +47,9 @@ def read_result(body: bytes | bytearray) -> memoryview:
     return memoryview(body)[1:]
 
 
-def read_greeting(body: bytes | bytearray) -> str:
+def read_handshake(body: bytes | bytearray) -> str:
     """Return the text of a handshake frame. Raises ProtocolError for any other frame."""
-    if body[:1] != GREETING_HEAD:
+    if body[:1] != HANDSHAKE_HEAD:
         raise ProtocolError("the frame holds no greeting")
     return _ascii(bytes(body[1:]))
 

@@ -50,7 +50,7 @@ from map_reduce.dht.transport.credentials import (
     explain_handshake_error,
     identify_caller,
 )
-from map_reduce.dht.transport.frame_body import GREETING_BYTES_MAX, GREETING_HEAD, read_greeting
+from map_reduce.dht.transport.frame_body import HANDSHAKE_BYTES_MAX, HANDSHAKE_HEAD, read_handshake
 from map_reduce.dht.transport.protocol_version import (
     PROTOCOL,
     REFUSAL,
@@ -72,11 +72,11 @@ PYRO4_TAG = b"PYRO"
 _TOKEN_HOLDER = Caller(Role.NODE, "of this user")
 
 
-class GreetingRefused(ConnectionError):
+class HandshakeRejected(ConnectionError):
     """The handshake reached the wrong daemon, or the daemon rejected this caller."""
 
 
-class OtherProtocol(GreetingRefused):
+class ProtocolMismatch(HandshakeRejected):
     """The node at this address uses an incompatible protocol version."""
 
     def __init__(self, protocol: int, version: str) -> None:
@@ -135,10 +135,10 @@ def authenticate_caller(
         raise CallerRejected("this node requires the token of its user, or runs another version")
     challenge = secrets.token_hex(NONCE_CHARACTERS // 2)
     transcript = (hello, challenge, _format_endpoint(channel.sock.getsockname()))
-    response = f"{PROTOCOL} {challenge} {_make_proof(credentials, 'daemon', transcript)}"
+    response = f"{PROTOCOL} {challenge} {_compute_proof(credentials, 'daemon', transcript)}"
     send_text(channel, message.MSG_CONNECTOK, response, deadline)
     proof = receive_text(channel, (message.MSG_CONNECT,), deadline)
-    if not hmac.compare_digest(proof, _make_proof(credentials, "caller", transcript)):
+    if not hmac.compare_digest(proof, _compute_proof(credentials, "caller", transcript)):
         raise CallerRejected(
             "wrong token: this node belongs to another user, or was started with another token"
         )
@@ -182,7 +182,7 @@ def _check_hello(hello: str, plane: str, words_max: int) -> str:
     return words[2] if len(words) == 3 else ""
 
 
-def greet_daemon(
+def handshake_with_daemon(
     channel: Channel, credentials: Credentials, address: Address, plane: str, deadline: float
 ) -> str:
     """Perform the client side of the handshake with the daemon named ``plane`` at ``address``.
@@ -191,7 +191,7 @@ def greet_daemon(
 
     Raises:
         NotTrusted: one end does not accept the other's credentials.
-        GreetingRefused: the daemon reports that it is not the requested one.
+        HandshakeRejected: the daemon reports that it is not the requested one.
         TimeoutError, ConnectionError, ProtocolError: the channel failed.
     """
     try:
@@ -236,33 +236,33 @@ def _introduce_by_token(
     if len(words) != 3 or words[0] != PROTOCOL or len(words[1]) != NONCE_CHARACTERS:
         raise ProtocolError("not the greeting of a node of this version")
     transcript = (hello, words[1], _format_endpoint(channel.sock.getpeername()))
-    if not hmac.compare_digest(words[2], _make_proof(token, "daemon", transcript)):
+    if not hmac.compare_digest(words[2], _compute_proof(token, "daemon", transcript)):
         raise NotTrusted(
             f"{address}: it does not have this user's token: it belongs to another user, or was "
             "started with another MAP_REDUCE_TOKEN_FILE"
         )
-    send_text(channel, message.MSG_CONNECT, _make_proof(token, "caller", transcript), deadline)
+    send_text(channel, message.MSG_CONNECT, _compute_proof(token, "caller", transcript), deadline)
 
 
 def _receive_welcome(channel: Channel, deadline: float) -> str:
     kinds = (message.MSG_CONNECTOK, message.MSG_CONNECTFAIL)
-    frame = channel.receive(kinds, deadline, body_bytes_max=GREETING_BYTES_MAX)
-    text = read_greeting(frame.body)
+    frame = channel.receive(kinds, deadline, body_bytes_max=HANDSHAKE_BYTES_MAX)
+    text = read_handshake(frame.body)
     if frame.kind == message.MSG_CONNECTFAIL:
         if other := find_other_protocol(text):
-            raise OtherProtocol(*other)
-        raise GreetingRefused(f"it refused the greeting: {text[:200]!r}")
+            raise ProtocolMismatch(*other)
+        raise HandshakeRejected(f"it refused the greeting: {text[:200]!r}")
     return text
 
 
 def send_text(channel: Channel, kind: int, text: str, deadline: float) -> None:
     """Send one handshake message."""
-    channel.send(kind, 0, GREETING_HEAD, text.encode(), deadline)
+    channel.send(kind, 0, HANDSHAKE_HEAD, text.encode(), deadline)
 
 
 def receive_text(channel: Channel, kinds: tuple[int, ...], deadline: float) -> str:
     """Receive one handshake message. Raises the same errors as ``Channel.receive``."""
-    return read_greeting(channel.receive(kinds, deadline, body_bytes_max=GREETING_BYTES_MAX).body)
+    return read_handshake(channel.receive(kinds, deadline, body_bytes_max=HANDSHAKE_BYTES_MAX).body)
 
 
 def _format_endpoint(name: tuple[object, ...]) -> str:
@@ -270,6 +270,6 @@ def _format_endpoint(name: tuple[object, ...]) -> str:
     return f"{name[0]} {name[1]}"
 
 
-def _make_proof(token: Token, speaker: str, transcript: tuple[str, str, str]) -> str:
+def _compute_proof(token: Token, speaker: str, transcript: tuple[str, str, str]) -> str:
     text = "\n".join((PROTOCOL, speaker, *transcript))
     return hmac.new(token.secret, text.encode(), hashlib.sha256).hexdigest()

@@ -16,11 +16,11 @@ from functools import partial
 from map_reduce.dht.transport.threads import DaemonThreadPool, run_logging_errors
 from map_reduce.messages.identifiers import Address
 
-LaneCall = Callable[[], bool]
+PeerCall = Callable[[], bool]
 """A queued call. It returns True to run again after the peer's other queued calls."""
 
 
-class LaneExecutor:
+class PeerQueueExecutor:
     """Runs calls in a thread pool, with a queue and a concurrency limit per peer. Thread-safe.
 
     Args:
@@ -36,21 +36,21 @@ class LaneExecutor:
         self._name = name
         self._threads = DaemonThreadPool(name, threads_max=threads_max)
         self._threads_max = threads_max
-        self._per_lane_max = per_lane_max
+        self._per_peer_max = per_lane_max
         self._lock = threading.Lock()
         self._running: dict[Address, int] = {}
         self._running_total = 0
         # The queues, in round-robin order.
-        self._waiting: dict[Address, deque[LaneCall]] = {}
+        self._waiting: dict[Address, deque[PeerCall]] = {}
         self._closed = False
 
-    def run(self, peer: Address, call: LaneCall) -> None:
+    def run(self, peer: Address, call: PeerCall) -> None:
         """Schedule ``call`` on the peer's queue. After :meth:`close`, the call is discarded."""
         with self._lock:
-            if not self._has_room(peer):
+            if not self._has_capacity(peer):
                 self._waiting.setdefault(peer, deque()).append(call)
                 return
-            self._begin(peer)
+            self._mark_started(peer)
         self._threads.run(partial(self._work, peer, call))
 
     def waiting(self, peer: Address) -> int:
@@ -65,9 +65,9 @@ class LaneExecutor:
             self._waiting.clear()
         self._threads.close()
 
-    def _work(self, peer: Address, call: LaneCall) -> None:
+    def _work(self, peer: Address, call: PeerCall) -> None:
         """Run ``call`` in the current thread, and then queued calls until none can start."""
-        following: tuple[Address, LaneCall] | None = (peer, call)
+        following: tuple[Address, PeerCall] | None = (peer, call)
         while following is not None:
             peer, call = following
             again = self._call_once(call)
@@ -81,14 +81,14 @@ class LaneExecutor:
             if further is not None:
                 self._threads.run(partial(self._work, *further))
 
-    def _call_once(self, call: LaneCall) -> bool:
+    def _call_once(self, call: PeerCall) -> bool:
         # The list stays empty if the call raises an exception.
         results: list[bool] = []
         run_logging_errors(lambda: results.append(call()), self._name)
         return results == [True]
 
-    def _take_next(self) -> tuple[Address, LaneCall] | None:
-        peer = next(filter(self._has_room, self._waiting), None)
+    def _take_next(self) -> tuple[Address, PeerCall] | None:
+        peer = next(filter(self._has_capacity, self._waiting), None)
         if peer is None:
             return None
         calls = self._waiting.pop(peer)
@@ -96,14 +96,14 @@ class LaneExecutor:
         if calls:
             # Reinserting the queue moves it to the end of the round-robin order.
             self._waiting[peer] = calls
-        self._begin(peer)
+        self._mark_started(peer)
         return peer, call
 
-    def _has_room(self, peer: Address) -> bool:
+    def _has_capacity(self, peer: Address) -> bool:
         has_free_thread = self._running_total < self._threads_max
-        return has_free_thread and self._running.get(peer, 0) < self._per_lane_max(peer)
+        return has_free_thread and self._running.get(peer, 0) < self._per_peer_max(peer)
 
-    def _begin(self, peer: Address) -> None:
+    def _mark_started(self, peer: Address) -> None:
         self._running[peer] = self._running.get(peer, 0) + 1
         self._running_total += 1
 

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager
 from typing import Any, TypeVar, overload
 
 from map_reduce.dht.transport import NOT_SHARED, Ask, Handler, Posted, Transport, refusal
-from map_reduce.dht.transport.deadlines import SlowPeerAllowance, TimeoutAllowance
+from map_reduce.dht.transport.deadlines import SlowPeerAllowance, TimeoutExtension
 from map_reduce.errors import NotListening, NotTrusted, Refused, Unreachable
 from map_reduce.messages import (
     BULK,
@@ -36,10 +36,10 @@ _SLOW_REQUESTS: tuple[type[Message], ...] = (*BULK, *HELD)
 _TO_MASTERS = (ReportAttempts, AttemptsRunning)
 """Requests that all nodes of a job send to its master, and retry until it responds."""
 
-SLOW_ANSWER_S = 1.0
+SLOW_RESPONSE_S = 1.0
 """Response time above which network latency cannot explain the delay."""
 
-SILENT_MAX = 100
+UNRESPONSIVE_PEERS_MAX = 100
 """Maximum number of unresponsive peers to track."""
 
 
@@ -65,7 +65,7 @@ class Peers:
         me: Member | None = None,
         handler: Handler | None = None,
         here: Address | None = None,
-        deadlines: TimeoutAllowance | None = None,
+        deadlines: TimeoutExtension | None = None,
     ) -> None:
         self._transport = transport
         self.timeout_s = timeout_s
@@ -78,8 +78,8 @@ class Peers:
         """Number of requests that got no reply in time from a peer that may still be running."""
         self.overdue_at_s = -math.inf
         """Monotonic time of the last timeout on a connection that the peer had accepted."""
-        self.slow_answer_at_s = -math.inf
-        """Monotonic time at which a control request last took longer than ``SLOW_ANSWER_S``."""
+        self.slow_reply_at_s = -math.inf
+        """Monotonic time at which a control request last took longer than ``SLOW_RESPONSE_S``."""
         self._silent: set[Address] = set()
         self._slow_masters = SlowPeerAllowance()
 
@@ -146,7 +146,7 @@ class Peers:
         self,
         peer: Address,
         messages: Sequence[Message],
-        goes_on: Callable[[Message], bool],
+        should_continue: Callable[[Message], bool],
         timeout_s: float,
     ) -> list[Message]:
         """Send pipelined requests to a peer in another process, and return the replies.
@@ -155,7 +155,7 @@ class Peers:
         """
         requests = [Request(self.cluster_id, self.me, message) for message in messages]
         return self._receive_replies(
-            peer, lambda: self._transport.call_series(peer, requests, goes_on, timeout_s)
+            peer, lambda: self._transport.call_series(peer, requests, should_continue, timeout_s)
         )
 
     def _receive_reply(self, peer: Address, read: Callable[[], Message]) -> Message:
@@ -167,7 +167,7 @@ class Peers:
         except Unreachable as error:
             if error.is_overdue:
                 self.overdue_at_s = time.monotonic()
-            if len(self._silent) < SILENT_MAX:
+            if len(self._silent) < UNRESPONSIVE_PEERS_MAX:
                 self._silent.add(peer)
             raise
         self._silent.discard(peer)
@@ -212,15 +212,15 @@ class Peers:
         except (NotListening, NotTrusted):
             raise
         except Unreachable:
-            self.note_silence(timeout_s)
+            self.record_no_response(timeout_s)
             raise
         end_s = time.monotonic()
         self._deadlines.answered(end_s - start_s)
-        if end_s - start_s > SLOW_ANSWER_S:
-            self.slow_answer_at_s = end_s
+        if end_s - start_s > SLOW_RESPONSE_S:
+            self.slow_reply_at_s = end_s
         return reply
 
-    def note_silence(self, waited_s: float) -> None:
+    def record_no_response(self, waited_s: float) -> None:
         """Record a timeout after ``waited_s`` seconds from a peer that may still be running."""
         self.silences += 1
         if self._deadlines is not None:

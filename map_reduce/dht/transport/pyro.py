@@ -51,13 +51,17 @@ from map_reduce.dht.transport.credentials import Credentials, Token
 from map_reduce.dht.transport.handshake import (
     CONTROL,
     BulkPlane,
-    GreetingRefused,
-    OtherProtocol,
+    HandshakeRejected,
+    ProtocolMismatch,
 )
 from map_reduce.dht.transport.protocol_version import PROTOCOL
 from map_reduce.dht.transport.pyro_server import ConnectionLimits, NodeDaemon, get_hold_s
 from map_reduce.dht.transport.resolver import Resolver, is_own_address
-from map_reduce.dht.transport.threads import CALLS_AT_ONCE, map_at_once, try_start_thread
+from map_reduce.dht.transport.threads import (
+    CONCURRENT_CALLS_MAX,
+    map_concurrently,
+    try_start_thread,
+)
 from map_reduce.errors import (
     ConfigError,
     MapReduceError,
@@ -69,7 +73,7 @@ from map_reduce.errors import (
 )
 from map_reduce.messages import BULK, Message, Request
 from map_reduce.messages.identifiers import Address
-from map_reduce.messages.timeouts import SIGN_OF_LIFE_S
+from map_reduce.messages.timeouts import HOLD_HEARTBEAT_S
 from map_reduce.system import IS_MACOS
 
 T = TypeVar("T")
@@ -85,7 +89,7 @@ LOOKUP_S_MAX = 5.0
 
 CONNECT_AHEAD_S_MAX = 3.0
 
-LASTING_CONNECTIONS_MAX = 12
+LONG_LIVED_CONNECTIONS_MAX = 12
 """Maximum number of connections that a node keeps for the full idle timeout.
 
 This is enough for the control and bulk connections to its neighbours. A client keeps all its
@@ -194,13 +198,13 @@ class PyroTransport:
         with self._lock:
             if not self._daemons or self._loops or self._closed:
                 raise ConfigError("call serve() once, after listen() and before close()")
-            self._pool.lasting_max = min(self._pool.lasting_max, LASTING_CONNECTIONS_MAX)
+            self._pool.long_lived_max = min(self._pool.long_lived_max, LONG_LIVED_CONNECTIONS_MAX)
             # The data that a node sends has already been compressed by workers and scripts.
             self._pool.compresses = False
             for daemon in self._daemons:
                 sock = daemon.transportServer.sock
                 _accept_connections(sock, self._released.get(sock), self._address)
-                daemon.answer_with(handler, to_hold)
+                daemon.set_handler(handler, to_hold)
                 name = f"{daemon.transportServer.name} loop"
                 loop = threading.Thread(target=daemon.requestLoop, name=name, daemon=True)
                 loop.start()
@@ -233,7 +237,7 @@ class PyroTransport:
 
         Each peer gets one bulk connection, and two control connections for two concurrent requests.
         """
-        for peer in peers[:CALLS_AT_ONCE]:
+        for peer in peers[:CONCURRENT_CALLS_MAX]:
             name = f"map-reduce connection to {peer}"
             thread = threading.Thread(target=self._connect, args=[peer], name=name, daemon=True)
             if try_start_thread(thread):
@@ -242,11 +246,11 @@ class PyroTransport:
     def _connect(self, peer: Address) -> None:
         deadline = time.monotonic() + CONNECT_AHEAD_S_MAX
         calls: list[Callable[[], None]] = [
-            lambda: self._ask_bulk(peer, lambda opened: None, deadline),
+            lambda: self._exchange_bulk(peer, lambda opened: None, deadline),
             lambda: self._pool.give(self._open(peer, CONTROL, deadline)),
         ]
         try:
-            map_at_once(lambda call: call(), calls)
+            map_concurrently(lambda call: call(), calls)
         except (OSError, MapReduceError) as error:
             # The first real request will run into the same error and report it.
             log.debug("%s cannot be connected to: %s", peer, error)
@@ -269,7 +273,7 @@ class PyroTransport:
         self,
         peer: Address,
         requests: Sequence[Request],
-        goes_on: Callable[[Message], bool],
+        should_continue: Callable[[Message], bool],
         timeout_s: float,
     ) -> list[Message]:
         """Pipeline the requests over one connection, and return the replies."""
@@ -278,7 +282,7 @@ class PyroTransport:
             requests[0],
             timeout_s,
             time.monotonic() + timeout_s,
-            lambda opened: opened.ask_series(requests, goes_on, timeout_s),
+            lambda opened: opened.request_series(requests, should_continue, timeout_s),
         )
 
     def _call(
@@ -305,18 +309,18 @@ class PyroTransport:
             if isinstance(request.body, BULK):
                 if peer in self._connecting:
                     self._connecting[peer].join(timeout_s / 2)
-                return self._ask_bulk(peer, exchange, deadline)
-            return self._ask(peer, CONTROL, exchange, deadline)
+                return self._exchange_bulk(peer, exchange, deadline)
+            return self._exchange(peer, CONTROL, exchange, deadline)
         except TimeoutError as error:
             within = f"within {timeout_s:.2g} s"
             if get_hold_s(request.body):
-                within = f"and no sign of life for {timeout_s + SIGN_OF_LIFE_S:g} s"
+                within = f"and no sign of life for {timeout_s + HOLD_HEARTBEAT_S:g} s"
             timed_out = Unreachable(f"{peer}: no reply to {name} {within} ({error})")
             timed_out.connected = timed_out.is_overdue = not isinstance(error, NotConnected)
             raise timed_out from error
         except ConnectionRefusedError as error:
             raise NotListening(f"{peer}: no program listens there (connection refused)") from error
-        except OtherProtocol as error:
+        except ProtocolMismatch as error:
             mismatch = Unreachable(f"{peer}: {error}")
             mismatch.other_protocol = error.protocol
             raise mismatch from error
@@ -338,21 +342,21 @@ class PyroTransport:
         posted = PyroPostedRequest(self._pool, pooled, peer, time.monotonic() + timeout_s)
         return posted if posted.send(data) else None
 
-    def _ask(
+    def _exchange(
         self, address: Address, plane: str, exchange: Callable[[Connection], T], deadline: float
     ) -> T:
         """Run ``exchange`` on a pooled connection, or on a new one if that is missing or closed."""
         pooled = self._pool.take(address)
         if pooled is not None:
             try:
-                return self._ask_over(pooled, exchange)
+                return self._exchange_on(pooled, exchange)
             except ConnectionLost as error:
                 if error.midway or self._closed or time.monotonic() >= deadline:
                     raise
                 self._pool.drop_idle(address)
-        return self._ask_over(self._open(address, plane, deadline), exchange)
+        return self._exchange_on(self._open(address, plane, deadline), exchange)
 
-    def _ask_over(self, connection: Connection, exchange: Callable[[Connection], T]) -> T:
+    def _exchange_on(self, connection: Connection, exchange: Callable[[Connection], T]) -> T:
         try:
             reply = exchange(connection)
         except BaseException:
@@ -362,12 +366,14 @@ class PyroTransport:
         self._pool.give(connection)
         return reply
 
-    def _ask_bulk(self, peer: Address, exchange: Callable[[Connection], T], deadline: float) -> T:
+    def _exchange_bulk(
+        self, peer: Address, exchange: Callable[[Connection], T], deadline: float
+    ) -> T:
         plane = self._pool.bulk_plane(peer)
         if plane is not None:
             try:
-                return self._ask(plane.at(peer), plane.instance, exchange, deadline)
-            except (ConnectionRefusedError, GreetingRefused, NotTrusted, ProtocolError) as error:
+                return self._exchange(plane.at(peer), plane.instance, exchange, deadline)
+            except (ConnectionRefusedError, HandshakeRejected, NotTrusted, ProtocolError) as error:
                 log.debug("%s: its port for bulk data is no longer %d: %s", peer, plane.port, error)
             except TimeoutError:
                 # The port may now belong to another process that never responds.
@@ -376,7 +382,7 @@ class PyroTransport:
         self._pool.give(self._open(peer, CONTROL, deadline))
         plane = self._pool.bulk_plane(peer)
         assert plane is not None
-        return self._ask(plane.at(peer), plane.instance, exchange, deadline)
+        return self._exchange(plane.at(peer), plane.instance, exchange, deadline)
 
     def _open(self, address: Address, plane: str, deadline: float) -> Connection:
         """Open a connection. For a control daemon, also cache the bulk port that it announces."""

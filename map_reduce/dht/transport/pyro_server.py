@@ -20,7 +20,7 @@ reset crashes it. Our server follows these rules:
   callers do not wait for the reply.
 - Each connection has its own thread, and an error affects only that connection.
 - There are at most ``connections_max`` connections in total, ``connections_per_address_max`` per
-  address, and ``greetings_per_address_max`` unauthenticated ones per address. At a limit, a new
+  address, and ``handshakes_per_address_max`` unauthenticated ones per address. At a limit, a new
   connection evicts the least important one (from the same address, if that address is at its
   limit). Connections in the handshake go first, then idle ones, then those that are sending a
   request, then those that are not reading their reply. Within a stage, the connection that entered
@@ -35,7 +35,7 @@ reset crashes it. Our server follows these rules:
   reply.
 
 During a long poll (``scheduling/master/long_poll.py``), the connection's thread waits for an
-update. Every ``SIGN_OF_LIFE_S``, it checks that the caller is still connected, and sends an empty
+update. Every ``HOLD_HEARTBEAT_S``, it checks that the caller is still connected, and sends an empty
 PING frame as a heartbeat. The caller thus detects a frozen or partitioned node long before the poll
 expires. It detects a killed node immediately, because the OS closes the node's sockets.
 """
@@ -72,7 +72,7 @@ from map_reduce.dht.transport.wire import AwaitRequest, answer, request_hold
 from map_reduce.errors import ProtocolError
 from map_reduce.messages import HELD, Message, Request
 from map_reduce.messages.identifiers import Address
-from map_reduce.messages.timeouts import GREETING_S_MAX, SIGN_OF_LIFE_S
+from map_reduce.messages.timeouts import HANDSHAKE_TIMEOUT_S, HOLD_HEARTBEAT_S
 
 log = logging.getLogger("map_reduce.transport")
 
@@ -91,8 +91,8 @@ class ConnectionLimits:
     connections_max: int = 256
     # By default this equals the total limit, because all peers on loopback share one address.
     connections_per_address_max: int = 256
-    greetings_per_address_max: int = 256
-    greeting_s_max: float = GREETING_S_MAX
+    handshakes_per_address_max: int = 256
+    handshake_s_max: float = HANDSHAKE_TIMEOUT_S
     idle_s_max: float = 60.0
     frame_s_max: float = 10.0
     # Maximum age of a connection. After that, the client must reconnect.
@@ -108,7 +108,7 @@ class ConnectionLimits:
         """
         if address.is_loopback:
             return cls()
-        return cls(connections_per_address_max=128, greetings_per_address_max=32)
+        return cls(connections_per_address_max=128, handshakes_per_address_max=32)
 
 
 class ConnectionStage(enum.IntEnum):
@@ -145,7 +145,7 @@ class ServedChannel(Channel):
         """Record the new stage and the current time, which determine the eviction order."""
         self.stage_since = (stage, time.monotonic())
 
-    def frame_begins(self) -> None:
+    def on_frame_start(self) -> None:
         if self.stage_since[0] is ConnectionStage.IDLE:
             self.enter(ConnectionStage.RECEIVING)
 
@@ -290,7 +290,7 @@ class ConnectionServer:
             is_address_at_limit = (
                 hosts.count(channel.host) >= self.limits.connections_per_address_max
                 or others.count((channel.host, ConnectionStage.GREETING))
-                >= self.limits.greetings_per_address_max
+                >= self.limits.handshakes_per_address_max
             )
             if is_address_at_limit:
                 if not self._evict_one(channel.host):
@@ -351,7 +351,7 @@ def get_hold_s(request: Message) -> float:
     return request.hold_s if isinstance(request, HELD) else 0.0
 
 
-def await_news(channel: ServedChannel, sequence: int, hold: Hold, send_s_max: float) -> None:
+def await_long_poll(channel: ServedChannel, sequence: int, hold: Hold, send_s_max: float) -> None:
     """Block until a long poll has an update or expires, sending heartbeats in the meantime.
 
     The hold is always ended before this function returns.
@@ -364,9 +364,9 @@ def await_news(channel: ServedChannel, sequence: int, hold: Hold, send_s_max: fl
     channel.enter(ConnectionStage.HELD)
     channel.news.clear()
     try:
-        hold.wake_by(channel.news.set)
-        while not channel.was_cut and (left_s := until_s - time.monotonic()) > 0:
-            if channel.news.wait(min(left_s, SIGN_OF_LIFE_S)):
+        hold.set_waker(channel.news.set)
+        while not channel.was_aborted and (left_s := until_s - time.monotonic()) > 0:
+            if channel.news.wait(min(left_s, HOLD_HEARTBEAT_S)):
                 break
             if not channel.is_quiet():
                 raise ConnectionLost(
@@ -376,7 +376,7 @@ def await_news(channel: ServedChannel, sequence: int, hold: Hold, send_s_max: fl
             channel.send(message.MSG_PING, sequence, b"", b"", deadline)
     finally:
         hold.end()
-    if channel.was_cut:
+    if channel.was_aborted:
         raise ConnectionLost("closed by this node", midway=False)
     channel.enter(ConnectionStage.HANDLING)
 
@@ -434,7 +434,7 @@ class NodeDaemon(core.Daemon):  # type: ignore[misc]
     def transportServer(self, offered: object) -> None:
         """Keep our server, ignoring Pyro4's assignments of its own at startup and None at close."""
 
-    def answer_with(self, handler: Handler, to_hold: ToHold | None) -> None:
+    def set_handler(self, handler: Handler, to_hold: ToHold | None) -> None:
         """Expose the handler to callers.
 
         This bypasses ``register``, which would also configure every serializer in this process to
@@ -445,7 +445,7 @@ class NodeDaemon(core.Daemon):  # type: ignore[misc]
 
     def _handshake(self, conn: ServedChannel, denied_reason: str | None = None) -> bool:
         """Authenticate a new connection, and return whether it was accepted."""
-        deadline = time.monotonic() + self._limits.greeting_s_max
+        deadline = time.monotonic() + self._limits.handshake_s_max
         try:
             conn.caller = authenticate_caller(conn, self._credentials, self._plane, deadline)
         except CallerRejected as error:
@@ -497,7 +497,8 @@ class NodeDaemon(core.Daemon):  # type: ignore[misc]
         conn.enter(ConnectionStage.IDLE)
 
     def _wait(self, conn: ServedChannel, sequence: int, request: Request) -> None:
-        """Block while the request is a pending long poll. Raises the errors of ``await_news``."""
+        """Block while the request is a pending long poll. Raises the errors of
+        ``await_long_poll``."""
         hold = request_hold(self._to_hold, request)
         if hold is not None:
-            await_news(conn, sequence, hold, self._limits.frame_s_max)
+            await_long_poll(conn, sequence, hold, self._limits.frame_s_max)

@@ -42,7 +42,7 @@ from map_reduce.messages.identifiers import DIGEST_BYTES
 WARN_DAYS = 14
 """Nodes warn this many days before a certificate expires."""
 
-_ABOUT_A_JOB = (
+_JOB_REQUESTS = (
     *(SubmitJob, GetJob, GetTasks, CancelJob, ReleaseJob, MarkFetched),
     *(OrderLoop, TakeLoopData, GetLoopEvents, GetLoopData, AttendLoop, AwaitLoopAnswers),
 )
@@ -95,11 +95,11 @@ def explain_denial(caller: Caller, request: Request) -> str | None:
     if not isinstance(body, ClientRequest):
         return f"only nodes can send {type(body).__name__}, and {caller} is not a node"
     if isinstance(body, PutPiece):
-        return _block_refusal(body.ref)
+        return _explain_block_denial(body.ref)
     if isinstance(body, BuildBlocks):
         refs = (ref for block in body.blocks for ref in (block.ref, *dict(block.parts)))
-        return next(filter(None, map(_block_refusal, refs)), None)
-    if isinstance(body, _ABOUT_A_JOB):
+        return next(filter(None, map(_explain_block_denial, refs)), None)
+    if isinstance(body, _JOB_REQUESTS):
         if names.is_job_id(body.job_id):
             return None
         return f"{body.job_id[:80]!r} is not the id of a job"
@@ -119,7 +119,7 @@ def with_caller_name(request: Request, caller: Caller) -> Request:
     return replace(request, body=replace(request.body, by=caller.name if has_certificate else ""))
 
 
-def _block_refusal(ref: BlockRef) -> str | None:
+def _explain_block_denial(ref: BlockRef) -> str | None:
     """Return a human-readable reason why a client may not store this block, or None if it may."""
     if not names.is_block(ref.name) or len(ref.digest) != DIGEST_BYTES:
         return f"{ref.name[:80]!r} is not the name of a block, or its digest is invalid"

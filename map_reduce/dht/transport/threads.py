@@ -21,7 +21,7 @@ from map_reduce.errors import MapReduceError
 log = logging.getLogger("map_reduce.transport.threads")
 CLOSE_TIMEOUT_S = 5.0
 JITTER = 0.2
-CALLS_AT_ONCE = 16
+CONCURRENT_CALLS_MAX = 16
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -178,8 +178,8 @@ def run_logging_errors(call: Callable[[], object], name: str) -> None:
         log.exception("%s: unexpected error", name)
 
 
-def map_at_once(
-    call: Callable[[T], R], items: Sequence[T], threads_max: int = CALLS_AT_ONCE
+def map_concurrently(
+    call: Callable[[T], R], items: Sequence[T], threads_max: int = CONCURRENT_CALLS_MAX
 ) -> list[R]:
     """Apply ``call`` to all items concurrently, and return the results in order.
 

@@ -33,8 +33,8 @@ from map_reduce.execution.cache.output_file import (
 from map_reduce.execution.cache.outputs import (
     OutputJoiner,
     PairJoiner,
-    PieceOutput,
-    PieceWriter,
+    PartialOutput,
+    PartialOutputWriter,
     SegmentJoiner,
 )
 from map_reduce.execution.functions import LoadedFunctions
@@ -43,7 +43,7 @@ from map_reduce.execution.progress import ProgressTracker, return_none
 from map_reduce.execution.skipping.record_file import BadRecordFile
 from map_reduce.execution.work_stealing import RecordWindow
 from map_reduce.messages.cache import CachedRange, CachedSplit
-from map_reduce.messages.entry_names import ADDED_UP, OutputName
+from map_reduce.messages.entry_names import SUMMED, OutputName
 from map_reduce.messages.local_files import LocalEntry, LocalInput
 from map_reduce.messages.splits import SplitGroup, get_split_block, get_split_bytes
 from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX, Tally, rank_errors
@@ -57,11 +57,11 @@ from map_reduce.util.user_warnings import join_warnings
 PIECE_S = 4.0
 """Mapping time after which a partial output is ended and stored in the cache."""
 
-PIECE_S_SOON = 0.1
+PARTIAL_OUTPUT_S_SHORT = 0.1
 """Mapping time after which a partial output is stored, if the work has ``stores_soon`` set."""
 
 
-class MappedPiece(NamedTuple):
+class MappedPartialOutput(NamedTuple):
     """The result of mapping the records of one partial output.
 
     Attributes:
@@ -75,12 +75,12 @@ class MappedPiece(NamedTuple):
     is_storable: bool = True
 
 
-class PieceMapper(Protocol):
+class PartialOutputMapper(Protocol):
     """Maps a range of records in the same way as an attempt without a cache."""
 
     def __call__(
         self, work: MapWork, block: Path | None, functions: LoadedFunctions, output: Path
-    ) -> MappedPiece:
+    ) -> MappedPartialOutput:
         """Map the records in the tracker's window. Raises the same errors as any attempt.
 
         ``block`` is the file that contains the split, if the split is a block.
@@ -98,7 +98,7 @@ class CachedAttempt:
         small: bytearray | None,
         tracker: ProgressTracker,
         functions: LoadedFunctions,
-        map_piece: PieceMapper,
+        map_piece: PartialOutputMapper,
         bad_file: BadRecordFile,
     ) -> None:
         assert work.cache is not None
@@ -128,7 +128,7 @@ class CachedAttempt:
         else:
             writer = functions.open_writer(output, local.digests)
             self._joiner = PairJoiner(output, writer, work.partitions)
-            self._functions = functions._replace(open_writer=_open_piece_writer)
+            self._functions = functions._replace(open_writer=_open_partial_output_writer)
 
     def run(self) -> tuple[MapOutput, Path | None]:
         """Return the attempt's outcome, and its file if it has one."""
@@ -136,7 +136,7 @@ class CachedAttempt:
             if isinstance(self._work.split, SplitGroup):
                 self._add_group(self._work.split)
             else:
-                self._add_pieces()
+                self._add_partial_outputs()
             joined = self._joiner.finish()
         counts = replace(self._counts, records_out=joined.values, bytes_out=joined.size_bytes)
         tally = _add_tallies(self._tallies)
@@ -165,7 +165,7 @@ class CachedAttempt:
         path.write_bytes(self._block.read_bytes()[self._member.start : self._member.stop])
         return path
 
-    def _add_pieces(self) -> None:
+    def _add_partial_outputs(self) -> None:
         position = self._work.first
         for cached, entry in zip(self._cache.split.ranges, self._entries, strict=True):
             if cached.first >= self._work.first:
@@ -184,7 +184,7 @@ class CachedAttempt:
         assert name is not None
         entry = None if entry is None else reveal_entry(entry)
         summary = None if entry is None else read_summary(entry)
-        if entry is None or summary is None or not self._suits(name, summary):
+        if entry is None or summary is None or not self._is_reusable(name, summary):
             self._count(entries_unusable=int(summary is None))
             block = self._block_of_split()
             position: int | None = cached.first
@@ -198,14 +198,14 @@ class CachedAttempt:
         as_ones = isinstance(self._functions.map, CountingMap) and not name.combiner
         bad = summary.size_bytes, summary.tally.records_skipped
         self._bad_file.restore(entry, *bad, has_other_tokens=summary.tokens != tokens)
-        self._joiner.add(PieceOutput(entry, summary.size_bytes, is_current, as_ones))
+        self._joiner.add(PartialOutput(entry, summary.size_bytes, is_current, as_ones))
         self._tallies.append(summary.tally)
         records = summary.records
         self._count(records_in=records, records_reused=records, bytes_in=summary.bytes_in)
 
-    def _suits(self, name: OutputName, summary: OutputSummary) -> bool:
+    def _is_reusable(self, name: OutputName, summary: OutputSummary) -> bool:
         """Return whether a cache entry contains the output that this attempt would produce."""
-        if self._work.again and name.combiner == ADDED_UP:
+        if self._work.again and name.combiner == SUMMED:
             return False
         boundary = self._functions.border
         if boundary is None or not name.has_skipped:
@@ -231,10 +231,10 @@ class CachedAttempt:
         tracker = self._tracker
         path = self._output.with_name("piece")
         window = RecordWindow(first, last, patience_s, get_split_bytes(self._work.split))
-        piece_s = PIECE_S_SOON if self._work.stores_soon else PIECE_S
-        window.make_piece(piece_s, tracker.window.rest, self._counts.bytes_in)
+        piece_s = PARTIAL_OUTPUT_S_SHORT if self._work.stores_soon else PIECE_S
+        window.limit_to_partial_output(piece_s, tracker.window.rest, self._counts.bytes_in)
         tracker.window = window
-        self._bad_file.begin_piece()
+        self._bad_file.start_partial_output()
         work = replace(self._work, first=first, last=last)
         piece = self._map_piece(work, block, self._functions, path)
         # Stop reporting restarts, because that would hide the lines that later partial outputs
@@ -246,7 +246,7 @@ class CachedAttempt:
         kept = piece.output.kept
         if kept is not None and kept.part.ref is None:
             path.write_bytes(kept.part.inline)
-        has_sums = self._joiner.add(PieceOutput(LocalEntry(path), counts.bytes_out))
+        has_sums = self._joiner.add(PartialOutput(LocalEntry(path), counts.bytes_out))
         self._tallies.append(piece.output.tally)
         self._count(
             records_in=counts.records_in,
@@ -259,7 +259,7 @@ class CachedAttempt:
         return end
 
     def _store(
-        self, piece: MappedPiece, path: Path, first: int, last: int | None, has_sums: bool
+        self, piece: MappedPartialOutput, path: Path, first: int, last: int | None, has_sums: bool
     ) -> None:
         """Pass a partial output to the node as a cache entry, or delete it if uncacheable."""
         counts = piece.output.counts
@@ -273,15 +273,15 @@ class CachedAttempt:
         if last == first or not piece.is_storable or not all(map(is_unchanged, split.stamps)):
             delete_file(path)
             return
-        combiner = ADDED_UP if has_sums else ""
+        combiner = SUMMED if has_sums else ""
         if self._functions.combine is not None:
             combiner = self._cache.combiner
         has_skipped = tally.records_skipped > 0
-        place = split.place if has_skipped or self._tracker.has_told_origin else None
+        place = split.place if has_skipped or self._tracker.was_origin_queried else None
         partitions = self._work.partitions
         name = OutputName(first, last, partitions, combiner, has_skipped, place)
         sizes = counts.bytes_out, self._usual_partitions, records, counts.bytes_in
-        bad_bytes = self._bad_file.append_piece_to(path, tally.records_skipped)
+        bad_bytes = self._bad_file.append_partial_output_to(path, tally.records_skipped)
         boundary = self._functions.border
         summary = OutputSummary(
             *sizes,
@@ -297,11 +297,11 @@ class CachedAttempt:
         counts = self._counts
         sums = {name: getattr(counts, name) + value for name, value in more.items()}
         self._counts = replace(counts, **sums)
-        self._tracker.begin_piece(self._counts.records_in, self._counts.bytes_in)
+        self._tracker.start_partial_output(self._counts.records_in, self._counts.bytes_in)
 
 
-def _open_piece_writer(path: Path, digests: bool) -> PieceWriter:
-    return PieceWriter(path, digests=False)
+def _open_partial_output_writer(path: Path, digests: bool) -> PartialOutputWriter:
+    return PartialOutputWriter(path, digests=False)
 
 
 def _add_tallies(tallies: list[Tally]) -> Tally:

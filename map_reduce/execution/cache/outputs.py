@@ -25,7 +25,7 @@ HELD_BYTES_MAX = 1 << 20
 """Maximum output size to join in memory. Creating a file would take longer than a small task."""
 
 
-class PieceOutput(NamedTuple):
+class PartialOutput(NamedTuple):
     """A partial output, which occupies the first ``size_bytes`` of a cache entry.
 
     Attributes:
@@ -52,7 +52,7 @@ class JoinedOutput(NamedTuple):
 class OutputJoiner(Protocol):
     """Joins partial outputs, which are added in the order of their records."""
 
-    def add(self, piece: PieceOutput) -> bool:
+    def add(self, piece: PartialOutput) -> bool:
         """Append a partial output. Return whether its ints were summed without a combiner."""
 
     def finish(self) -> JoinedOutput: ...
@@ -72,7 +72,7 @@ class SegmentJoiner:
         self._sizes = [0] * partitions
         self._values = self._held_bytes = 0
 
-    def add(self, piece: PieceOutput) -> bool:
+    def add(self, piece: PartialOutput) -> bool:
         has_sums = False
         for header, data in read_segments(piece.entry, piece.size_bytes):
             has_sums = has_sums or header.added
@@ -134,7 +134,7 @@ class PairJoiner:
         self._writer = writer
         self._partitions = partitions
 
-    def add(self, piece: PieceOutput) -> bool:
+    def add(self, piece: PartialOutput) -> bool:
         for keys, values in read_pairs(piece.entry, piece.size_bytes):
             self._writer.keys.extend(keys)
             self._writer.values.extend(values)
@@ -151,7 +151,7 @@ class PairJoiner:
         self._writer.close()
 
 
-class PieceWriter(ResultWriter):
+class PartialOutputWriter(ResultWriter):
     """Writes the pairs of a partial output in the format that :class:`PairJoiner` reads."""
 
     def _explain_unpicklable(

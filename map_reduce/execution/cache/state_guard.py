@@ -36,7 +36,7 @@ class StateGuard:
 
     def __init__(self, functions: JobFunctions) -> None:
         self._functions = [part for given in functions for part in _list_keyed_parts(given)]
-        self._parts = self._take_parts()
+        self._parts = self._compute_digests()
         # Whether the script has run nothing but attempts since the last check.
         self._is_waiting = False
 
@@ -44,7 +44,7 @@ class StateGuard:
         """Raise FunctionError if the script has changed the functions. Call before each attempt."""
         if self._is_waiting:
             return
-        if change := describe_change(self._parts, self._take_parts()):
+        if change := describe_change(self._parts, self._compute_digests()):
             raise FunctionError(
                 f'{change} since this run began. With ServerInterface("inline") its functions see '
                 "that change, so the cache would store their answers under the wrong key. Make the "
@@ -55,10 +55,10 @@ class StateGuard:
     def end_wait(self) -> None:
         """Take a snapshot of the functions before control returns to the user's script."""
         if self._is_waiting:
-            self._parts = self._take_parts()
+            self._parts = self._compute_digests()
             self._is_waiting = False
 
-    def _take_parts(self) -> dict[str, bytes]:
+    def _compute_digests(self) -> dict[str, bytes]:
         """Return the named digests of the functions' code and state.
 
         Source files are omitted, because editing them does not affect loaded code. Values that

@@ -13,7 +13,7 @@ from decimal import MAX_PREC, Context, Decimal
 from itertools import chain, islice, product
 from typing import Any
 
-FILE_PLACES = (9, 18, 28)
+FILE_SCALES = (9, 18, 28)
 """The numbers of decimal places with which release 0.5.0 saved Decimals."""
 
 FORMS_MAX = 128
@@ -38,13 +38,13 @@ def list_other_forms(item: Any) -> Iterator[Any]:
     _replace_decimals(item, lambda column, value: columns[column].append(value))
     if not columns:
         return
-    choices = {column: _list_places(values) for column, values in columns.items()}
+    choices = {column: _list_scales(values) for column, values in columns.items()}
     all_changed = product(*(places or [None] for places in choices.values()))
     some_changed = product(*([None, *places] for places in choices.values()))
     tried = chain(islice(all_changed, FORMS_MAX // 2), islice(some_changed, FORMS_MAX // 2))
     for form in dict.fromkeys(tried):
         if any(places is not None for places in form):
-            yield _with_places(item, dict(zip(choices, form, strict=True)))
+            yield _with_scales(item, dict(zip(choices, form, strict=True)))
 
 
 def _can_have_decimals(item: Any) -> bool:
@@ -62,22 +62,22 @@ def _can_have_decimals(item: Any) -> bool:
     return False
 
 
-def _list_places(values: list[Decimal]) -> list[int | None]:
+def _list_scales(values: list[Decimal]) -> list[int | None]:
     """Return the other numbers of decimal places that a column with these values may have had."""
-    own = max(map(_count_places, values))
-    if own in FILE_PLACES:
-        needed = max(_count_places(value.normalize(_EXACT)) for value in values)
+    own = max(map(_get_scale, values))
+    if own in FILE_SCALES:
+        needed = max(_get_scale(value.normalize(_EXACT)) for value in values)
         return [*range(needed, own)]
-    larger: list[int | None] = [places for places in FILE_PLACES if places > own]
+    larger: list[int | None] = [places for places in FILE_SCALES if places > own]
     is_uint64 = not own and 1 << 63 <= max(values) < 1 << 64
     return [*larger[:1], _AS_INTS] if is_uint64 else larger[:1]
 
 
-def _count_places(value: Decimal) -> int:
+def _get_scale(value: Decimal) -> int:
     return max(0, -int(value.as_tuple().exponent))
 
 
-def _with_places(item: Any, by_column: dict[ColumnPath, int | None]) -> Any:
+def _with_scales(item: Any, by_column: dict[ColumnPath, int | None]) -> Any:
     def change(column: ColumnPath, value: Decimal) -> Decimal | int:
         if (places := by_column[column]) is None:
             return value

@@ -33,23 +33,23 @@ from map_reduce.execution.calls.function import FailedItem, ManagedFunction, Not
 from map_reduce.execution.calls.inline import ScriptInvoker, temporary_event_loop
 from map_reduce.execution.calls.invocation import CallTimeoutError, Invoker, get_event_loop
 from map_reduce.execution.calls.journal import JournalIndex, JournalWriter
-from map_reduce.execution.calls.lookup_channel import AnswerChannel
+from map_reduce.execution.calls.lookup_channel import LookupChannel
 from map_reduce.execution.calls.outages import looks_like_outage
 from map_reduce.execution.calls.outcomes import RecordCall, is_final
-from map_reduce.execution.calls.partial_outputs import PieceCutter
+from map_reduce.execution.calls.partial_outputs import PartialOutputSplitter
 from map_reduce.execution.calls.previous_outcomes import EarlierCalls
 from map_reduce.execution.calls.printing import divert_streams, write_printed
 from map_reduce.execution.calls.rate_limiter import Pacer
 from map_reduce.execution.calls.read_ahead import RecordGroups
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
-from map_reduce.execution.calls.shared_results import UsedAnswers
+from map_reduce.execution.calls.shared_results import UsedResultIds
 from map_reduce.execution.error_causes import interrupts_script
 from map_reduce.execution.error_text import format_error, sanitize_text
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.placed import without_place
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.skipping.batch_search import BadItemSearch
-from map_reduce.execution.skipping.record_steps import SEPARATION_ADVICE
+from map_reduce.execution.skipping.record_steps import SEPARATION_HINT
 from map_reduce.fingerprints.stage_items import StageDigester
 from map_reduce.messages.calls import FailureStreak
 from map_reduce.messages.local_files import LocalInput
@@ -61,7 +61,7 @@ from map_reduce.util.user_warnings import Warnings, context_for_warnings, join_w
 JOURNAL_S = 2.0
 """Interval at which the journal of call outcomes is passed to the node."""
 
-JOURNAL_S_SOON = 0.25
+JOURNAL_S_AFTER_FAILURE = 0.25
 """Interval at which the journal is passed to the node after an earlier attempt has failed."""
 
 TRACED_ATTEMPT = 2
@@ -106,8 +106,9 @@ class AttemptCalls:
     """Manages the calls of one map attempt. ``run_attempt`` describes the arguments.
 
     Attributes:
-        can_end_piece: returns whether the output so far can be passed to the node.
-        piece_end: the record before which the current partial output has ended, or 0 if it is open.
+        can_end_partial_output: returns whether the output so far can be passed to the node.
+        partial_output_end: the record before which the current partial output has ended, or 0 if it
+            is open.
     """
 
     def __init__(
@@ -141,17 +142,17 @@ class AttemptCalls:
         self._extra_failed = 0
         # Increments for the fields of Counts since the last partial output.
         self._counts: Counter[str] = Counter()
-        self._answers = UsedAnswers()
+        self._answers = UsedResultIds()
         self._warnings: Warnings = ()
         self._streak = FailureStreak()
         self._streak_since_s = 0.0
         end = count_split_records(order.work.split) if order.work.last is None else order.work.last
         self._records = range(order.work.first, end or 0)
-        self._cutter = PieceCutter(self._records, self._calls.pieces_max, self._buffer)
+        self._cutter = PartialOutputSplitter(self._records, self._calls.pieces_max, self._buffer)
         # The numbers of calls that earlier partial outputs have already reported.
         self._started = self._retried = 0
-        self.can_end_piece: Callable[[], bool] = lambda: False
-        self.piece_end = 0
+        self.can_end_partial_output: Callable[[], bool] = lambda: False
+        self.partial_output_end = 0
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -180,7 +181,7 @@ class AttemptCalls:
                 digester = _digesters.get()[self._order.attempt.stage]
                 stack.enter_context(digester.attempt())
             thread = stack.enter_context(ThreadPoolExecutor(1, "read-ahead"))
-            channel = stack.enter_context(closing(AnswerChannel(self._tracker)))
+            channel = stack.enter_context(closing(LookupChannel(self._tracker)))
             earlier = EarlierCalls(
                 self._managed,
                 journals,
@@ -194,9 +195,9 @@ class AttemptCalls:
                 stack.enter_context(temporary_event_loop()) if is_in_script() else get_event_loop()
             )
             self._tracker.call_status = lambda: replace(dispatcher.status(), streak=self._streak)
-            self._buffer.on_room = partial(loop.call_soon_threadsafe, dispatcher.wake)
+            self._buffer.on_capacity = partial(loop.call_soon_threadsafe, dispatcher.wake)
             self._managed.take_result = self._take_result
-            stack.enter_context(providing_origins(self._tell_origin))
+            stack.enter_context(providing_origins(self._query_origin))
             run = dispatcher.run(self._restore_groups(earlier), thread, self._needs_call)
             # Use a fresh context, because pausing the clock in this thread's context would pause
             # the map loop's clock.
@@ -216,7 +217,7 @@ class AttemptCalls:
             self._calls.allowance,
             records=len(self._records),
             timeout_s=order.rules.timeout_s,
-            journal_s=JOURNAL_S_SOON if order.careful else JOURNAL_S,
+            journal_s=JOURNAL_S_AFTER_FAILURE if order.careful else JOURNAL_S,
             stops_at_error=order.skipping is None,
         )
         invoker = ScriptInvoker(self._buffer.hand_over) if is_in_script() else _state.invoker
@@ -299,7 +300,7 @@ class AttemptCalls:
         if call.is_restored:
             return False
         if (stand_in := self._managed.stand_in) is not None:
-            call.leave_uncalled(stand_in())
+            call.set_substitute_result(stand_in())
             return False
         if self._managed.is_dry:
             call.result = NotCalled(call.item)
@@ -328,10 +329,10 @@ class AttemptCalls:
         self._last_errors = [call.error]
         self._counts["extra_items"] += call.length - 1
         if self._calls.pieces_max and (call.error is None or self._order.skipping is not None):
-            self._end_piece_if_due(number + 1)
+            self._end_partial_output_if_due(number + 1)
         if call.error is not None:
             if isinstance(call, BatchCall) and len(call.parts) > 1 and self._order.skipping:
-                hint = SEPARATION_ADVICE if self._managed.fails_whole else _NO_SEARCH
+                hint = SEPARATION_HINT if self._managed.fails_whole else _NO_SEARCH
                 warn(
                     f"{self._calls.limits.step}: a batch of {len(call.parts):,} items failed as a "
                     f"whole, and each such batch is one bad record. {hint}",
@@ -349,29 +350,31 @@ class AttemptCalls:
         self._counts["items_reused"] += call.count_cached()
         limits = self._calls.limits
         if limits.cache_key and not (self._managed.dedupes or self._warnings):
-            self._warnings = self._answers.add(limits.step, call.list_answer_ids())
+            self._warnings = self._answers.add(limits.step, call.list_result_ids())
         self._streak = FailureStreak(self._streak.successes + 1)
         return call.result
 
-    def _end_piece_if_due(self, following: int) -> None:
+    def _end_partial_output_if_due(self, following: int) -> None:
         stops = self._order.skipping is None
-        if self.can_end_piece() and self._cutter.ends_before(following, stops_at_error=stops):
-            self._tracker.window.end_piece()
-            self.piece_end = self._tracker.window.last or 0
+        if self.can_end_partial_output() and self._cutter.ends_before(
+            following, stops_at_error=stops
+        ):
+            self._tracker.window.end_partial_output()
+            self.partial_output_end = self._tracker.window.last or 0
 
-    def begin_next_piece(self) -> None:
+    def start_next_partial_output(self) -> None:
         """Let the map loop continue with the records after the finished partial output."""
-        self._tracker.window.begin_next_piece(self._work.last)
-        self._cutter.begin_piece(self.piece_end)
-        self.piece_end = 0
+        self._tracker.window.start_next_partial_output(self._work.last)
+        self._cutter.start_partial_output(self.partial_output_end)
+        self.partial_output_end = 0
 
-    def _tell_origin(self) -> Origin | None:
+    def _query_origin(self) -> Origin | None:
         if threading.get_ident() != self._thread_id and not self._is_serial:
             raise UserCodeError(
                 "origin() was called in a thread that user code started, and several records are "
                 "in flight: call it in the function itself, and pass it to the thread"
             )
-        return self._tracker.tell_origin()
+        return self._tracker.query_origin()
 
     def _mark_if_final(self, failure: UserCodeFailure) -> None:
         error = failure.original
@@ -380,7 +383,7 @@ class AttemptCalls:
             if isinstance(error, CallTimeoutError):
                 failure.kind = TaskTimeoutError
 
-    def note_failure(self, failure: UserCodeFailure) -> None:
+    def record_failure(self, failure: UserCodeFailure) -> None:
         """Mark a skippable record's failure as final if it is, and update the streak of failures.
 
         Raises:
@@ -388,7 +391,7 @@ class AttemptCalls:
                 (``scheduling/jobs/circuit_breaker.py``).
         """
         self._mark_if_final(failure)
-        if not failure.is_final or failure.is_further_item:
+        if not failure.is_final or failure.is_additional_item:
             return
         assert failure.original is not None
         before = self._streak
@@ -432,5 +435,5 @@ class AttemptCalls:
         self._started = status.started
         self._retried = status.retried
         self._counts.clear()
-        self._answers = UsedAnswers()
+        self._answers = UsedResultIds()
         return replace(output, counts=counts, tally=tally, streak=self._streak)

@@ -30,7 +30,7 @@ class BatchCall(RecordCall):
     def __post_init__(self) -> None:
         self.parts = self.missing = [RecordCall(self.number, self.origin, one) for one in self.item]
 
-    def ask_for(self, missing: list[RecordCall]) -> bool:
+    def restrict_to(self, missing: list[RecordCall]) -> bool:
         """Restrict the call to the ``missing`` parts. Return True if no call is needed."""
         self.missing = missing
         self.item = [part.item for part in missing]
@@ -42,18 +42,18 @@ class BatchCall(RecordCall):
     def select(self, parts: list[RecordCall]) -> BatchCall:
         """Return a new call for a subset of the missing parts, which get its outcome."""
         call = BatchCall(self.number, self.origin, [], self.digest, set_seeds=self.set_seeds)
-        call.ask_for(parts)
+        call.restrict_to(parts)
         return call
 
     def keep_good_parts(self) -> None:
         """Replace the batch's error with the results of its parts, unless all parts have failed."""
         if not all(type(part.result) is FailedItem for part in self.parts):
-            self.ask_for([])
+            self.restrict_to([])
 
-    def leave_uncalled(self, result: Any) -> None:
+    def set_substitute_result(self, result: Any) -> None:
         for part in self.missing:
-            part.leave_uncalled(result)
-        self.is_restored = self.ask_for([])
+            part.set_substitute_result(result)
+        self.is_restored = self.restrict_to([])
 
     def split_result(self, whole: RecordCall) -> bool:
         """Adopt a batch result that was cached without ``per_item``. Return False if invalid."""
@@ -112,7 +112,7 @@ class BatchCall(RecordCall):
     def count_cached(self) -> int:
         return super().count_cached() or sum(part.is_cached for part in self.parts)
 
-    def list_answer_ids(self) -> list[int]:
+    def list_result_ids(self) -> list[int]:
         return [call.answer_id for call in (self, *self.parts) if call.answer_id]
 
     def to_rows(self) -> list[JournalRow]:

@@ -15,9 +15,14 @@ from msgspec.structs import replace
 from map_reduce.execution.calls.alternate_keys import list_other_forms
 from map_reduce.fingerprints.generated_classes import GeneratedClassDigester
 from map_reduce.fingerprints.items import ItemDigester
-from map_reduce.fingerprints.legacy_items import PassedOnDigester
+from map_reduce.fingerprints.legacy_items import LegacyItemDigester
 from map_reduce.messages.base import ObjectTokens
-from map_reduce.messages.call_cache import AnswerKey, FindAnswers, StoredAnswer, is_script_digest
+from map_reduce.messages.call_cache import (
+    AnswerKey,
+    FindCallResults,
+    StoredAnswer,
+    is_script_digest,
+)
 from map_reduce.pickling.aliases import find_aliases, load_with_aliases
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.util.secret_values import reveal
@@ -35,7 +40,7 @@ class Question(NamedTuple):
     values: Sequence[Any]
 
 
-class FoundAnswer(NamedTuple):
+class FoundCallResult(NamedTuple):
     """A cache hit: the unpickled result, its stored form, and the digest that matched."""
 
     result: Any
@@ -43,7 +48,7 @@ class FoundAnswer(NamedTuple):
     digest: bytes
 
 
-class AnswerLookup:
+class CallResultLookup:
     """Looks up the cached call results of one function.
 
     Args:
@@ -56,7 +61,7 @@ class AnswerLookup:
 
     def __init__(
         self,
-        find: FindAnswers,
+        find: FindCallResults,
         digester: ItemDigester,
         tokens: ObjectTokens,
         unpickle: Callable[[bytes], Any],
@@ -67,13 +72,13 @@ class AnswerLookup:
         self._digester = digester
         self._asker = asker or digester
         self._fallback = fallback
-        self._passed_on = PassedOnDigester()
+        self._passed_on = LegacyItemDigester()
         self._generated = [GeneratedClassDigester(has_imported=way) for way in (False, True)]
         self._tokens = tokens
         self._unpickle = unpickle
         self._aliases: dict[ObjectTokens, dict[str, str]] = {}
 
-    def look_up(self, questions: Sequence[Question]) -> list[FoundAnswer | None]:
+    def look_up(self, questions: Sequence[Question]) -> list[FoundCallResult | None]:
         """Return the cached result for each query, or None for an item that needs a call.
 
         To limit memory use, the list can cover only the first queries, but it always covers at
@@ -91,7 +96,7 @@ class AnswerLookup:
         linked = dict(
             zip(targets, self._find([*targets.values()]) if targets else (), strict=False)
         )
-        found: list[FoundAnswer | None] = []
+        found: list[FoundCallResult | None] = []
         for index, (key, row) in enumerate(zip(keys, stored, strict=False)):
             if row is None or index not in targets:
                 found.append(self._load(key, row))
@@ -125,7 +130,7 @@ class AnswerLookup:
             if (digest := digester.digest(question.values)) != question.key.digest:
                 yield digest
 
-    def _follow_other_links(self, key: AnswerKey, link: StoredAnswer) -> FoundAnswer | None:
+    def _follow_other_links(self, key: AnswerKey, link: StoredAnswer) -> FoundCallResult | None:
         """Try an item's remaining links, after ``link`` has led to no usable result."""
         tried = {link.pickled}
         while len(key.rejected) < REJECTED_MAX:
@@ -145,7 +150,7 @@ class AnswerLookup:
             yield from (stored := self._find(keys))
             keys = keys[len(stored) :]
 
-    def _load(self, key: AnswerKey, stored: StoredAnswer | None) -> FoundAnswer | None:
+    def _load(self, key: AnswerKey, stored: StoredAnswer | None) -> FoundCallResult | None:
         """Unpickle a cached result, trying the next if it is invalid or has a changed secret."""
         while stored is not None and len(key.rejected) < REJECTED_MAX:
             if (aliases := self._aliases.get(stored.tokens)) is None:
@@ -153,7 +158,7 @@ class AnswerLookup:
                 aliases = self._aliases[stored.tokens] = find_aliases(stored.tokens, current)
             try:
                 result = load_with_aliases(self._unpickle, reveal(stored.pickled), aliases)
-                return FoundAnswer(result, stored, key.digest)
+                return FoundCallResult(result, stored, key.digest)
             except MemoryError:
                 raise
             except Exception as error:  # noqa: BLE001  user classes can raise anything

@@ -18,12 +18,12 @@ import random
 import time
 from collections.abc import Callable
 
-from map_reduce.counters import serve_call
+from map_reduce.counters import bind_call_context
 from map_reduce.execution.calls.backoff import choose_wait_s
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.inline import ScriptInvoker
 from map_reduce.execution.calls.invocation import Invoker
-from map_reduce.execution.calls.outcomes import RecordCall, is_about_the_job
+from map_reduce.execution.calls.outcomes import RecordCall, is_job_wide_error
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
 from map_reduce.execution.progress import CALL_NUMBER, ProgressTracker
@@ -116,7 +116,7 @@ class CallRunner:
         raise NotImplementedError
 
     @property
-    def _has_share(self) -> bool:
+    def _has_quota(self) -> bool:
         return len(self._admitted) < min(self._allowance[0].calls, self._calls_max)
 
     async def _await_change(self, timeout_s: float = CHECK_S) -> None:
@@ -179,7 +179,7 @@ class CallRunner:
             if self._is_ending or self._tracker.is_stopped:
                 return False
             call.counters = {}
-            serve_call(call.counters, call.tell_origin)
+            bind_call_context(call.counters, call.query_origin)
             if call.set_seeds is not None:
                 call.set_seeds()
             self._in_flight += 1
@@ -209,11 +209,11 @@ class CallRunner:
                 turn = asyncio.Event()
                 self._paced.add(call.number, failures, turn.set)
                 await turn.wait()
-            await self._pacer.await_turn(self._usable_allowance)
+            await self._pacer.await_turn(self._usable_quota)
         finally:
             self._waiting -= 1
 
-    def _usable_allowance(self) -> tuple[Allowance, float]:
+    def _usable_quota(self) -> tuple[Allowance, float]:
         """Return the quota and the time it was received. An exhausted quota has a rate of zero."""
         quota, received_s = self._allowance
         if quota.total is not None and self._started >= quota.total:
@@ -223,6 +223,6 @@ class CallRunner:
     def _retry_wait_s(self, error: BaseException, failures: int) -> float | None:
         """Return the delay before the next retry, or None if the call should not be retried."""
         retry = self._managed.retry
-        if retry is None or failures >= retry.attempts or is_about_the_job(error):
+        if retry is None or failures >= retry.attempts or is_job_wide_error(error):
             return None
         return choose_wait_s(retry, failures, error) if retry.covers(error) else None

@@ -19,7 +19,7 @@ from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.inline import ScriptInvoker
 from map_reduce.execution.calls.invocation import Invoker
 from map_reduce.execution.calls.journal import JournalWriter
-from map_reduce.execution.calls.outcomes import RecordCall, is_about_the_job
+from map_reduce.execution.calls.outcomes import RecordCall, is_job_wide_error
 from map_reduce.execution.calls.rate_limiter import Pacer
 from map_reduce.execution.calls.read_ahead import ReadAhead, RecordGroups
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
@@ -143,8 +143,8 @@ class Dispatcher(CallRunner):
             return False
         # A restored outcome uses no quota, so it can be admitted early even if calls cannot.
         if call.is_restored:
-            return not self._buffer.is_closed or self._buffer.has_room_for(call.number)
-        return self._has_share and self._buffer.has_room_for(call.number)
+            return not self._buffer.is_closed or self._buffer.has_capacity_for(call.number)
+        return self._has_quota and self._buffer.has_capacity_for(call.number)
 
     def _admit(self, call: RecordCall, needs_call: Callable[[RecordCall], bool]) -> None:
         self._unread -= 1
@@ -182,7 +182,7 @@ class Dispatcher(CallRunner):
     def _deliver(self, call: RecordCall) -> None:
         for row in call.to_rows():
             self._journal.add(row)
-        if call.error is not None and (self._rules.stops_at_error or is_about_the_job(call.error)):
+        if call.error is not None and (self._rules.stops_at_error or is_job_wide_error(call.error)):
             self._is_admitting = False
         self._finished += call.length
         if failed := call.count_failed():

@@ -49,7 +49,7 @@ class JournalRow(msgspec.Struct, frozen=True, array_like=True):
     answer_id: int = 0
 
 
-def make_answer_id(unique: bytes) -> int:
+def make_result_id(unique: bytes) -> int:
     """Derive the 63-bit id of a call result from bytes that are unique to that result."""
     return int.from_bytes(digest_of(unique)[:8], "big") >> 1
 
@@ -216,7 +216,7 @@ def _read(path: Path) -> Iterable[tuple[object, ...]]:
         return
     for index, row in enumerate(sorted(rows, key=lambda row: row.number)):
         is_free = not (row.has_failed or row.needs_origin)
-        answer_id = row.answer_id or make_answer_id(f"{path.name} {index}".encode())
+        answer_id = row.answer_id or make_result_id(f"{path.name} {index}".encode())
         try:
             encoded = msgspec.msgpack.encode(
                 msgspec.structs.replace(row, pickled=reveal(row.pickled), answer_id=answer_id)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from map_reduce.errors import MapReduceError
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.messages.base import ObjectTokens, msgpack_decoder
-from map_reduce.messages.call_cache import AnswerKey, FindAnswers, StoredAnswer
+from map_reduce.messages.call_cache import AnswerKey, FindCallResults, StoredAnswer
 
 log = logging.getLogger("map_reduce.execution.calls.answer_channel")
 
@@ -30,7 +30,7 @@ class _Reply(msgspec.Struct, frozen=True, array_like=True):
     error: str = ""
 
 
-def build_reply(find: FindAnswers, request: bytes) -> list[bytes]:
+def build_reply(find: FindCallResults, request: bytes) -> list[bytes]:
     """Handle a worker's lookup request, and return the reply in chunks. The last chunk is empty."""
     try:
         keys = msgpack_decoder(list[AnswerKey]).decode(request)
@@ -52,7 +52,7 @@ def _share_tokens(answers: list[StoredAnswer | None]) -> _Reply:
     return _Reply(shared, list(indexes))
 
 
-class AnswerChannel:
+class LookupChannel:
     """The worker's end of an attempt's lookup channel. Calls of :meth:`find` must not overlap."""
 
     def __init__(self, tracker: ProgressTracker) -> None:
@@ -60,13 +60,13 @@ class AnswerChannel:
         self._is_closed = False
 
     def find(self, keys: Sequence[AnswerKey]) -> list[StoredAnswer | None]:
-        """Request cached results from the node, and wait for its reply. See ``FindAnswers``.
+        """Request cached results from the node, and wait for its reply. See ``FindCallResults``.
 
         Raises:
             OSError: the node cannot read the cache.
             EOFError: the channel is closed.
         """
-        self._tracker.ask_for_answers(msgspec.msgpack.encode(keys))
+        self._tracker.request_cached_results(msgspec.msgpack.encode(keys))
         parts = []
         while not self._is_closed and (part := self._tracker.reply_parts.get()):
             parts.append(part)

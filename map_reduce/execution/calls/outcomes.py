@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from map_reduce.counters import Origin
 from map_reduce.errors import CounterError, FunctionError, shown
-from map_reduce.execution.calls.journal import JournalRow, make_answer_id
+from map_reduce.execution.calls.journal import JournalRow, make_result_id
 from map_reduce.execution.calls.printing import Printed
 from map_reduce.execution.error_causes import Fault, classify, interrupts_script
 from map_reduce.execution.error_text import (
@@ -28,7 +28,7 @@ from map_reduce.util.environment import known_secrets
 from map_reduce.util.secret_values import conceal
 
 if TYPE_CHECKING:
-    from map_reduce.execution.calls.cached_results import FoundAnswer
+    from map_reduce.execution.calls.cached_results import FoundCallResult
 
 log = logging.getLogger(__name__)
 
@@ -73,11 +73,11 @@ class RecordCall:
     def origin_digest(self) -> bytes:
         return digest_origin(self.origin)
 
-    def tell_origin(self) -> Origin:
+    def query_origin(self) -> Origin:
         self.needs_origin = True
         return self.origin
 
-    def leave_uncalled(self, result: Any) -> None:
+    def set_substitute_result(self, result: Any) -> None:
         """Set a substitute result, which is never journaled because the function was not called."""
         self.result = result
         self.is_restored = True
@@ -102,7 +102,7 @@ class RecordCall:
         error = format_error(self.error)
         return BadRecord("", sanitize_text(item), sanitize_text(error)).line
 
-    def list_answer_ids(self) -> list[int]:
+    def list_result_ids(self) -> list[int]:
         """Return the ids of the stored call results that make up this record's result."""
         return [self.answer_id] if self.answer_id else []
 
@@ -121,7 +121,7 @@ class RecordCall:
         pickled = conceal(pickled, known_secrets())
         identity = self.number, self.digest, self.origin_digest, self.needs_origin
         outcome = self.error is not None, pickled, self.counters, printed
-        self.answer_id = make_answer_id(os.urandom(16))
+        self.answer_id = make_result_id(os.urandom(16))
         return [JournalRow(*identity, *outcome, self.answer_id)]
 
     def restore(self, row: JournalRow) -> bool:
@@ -141,7 +141,7 @@ class RecordCall:
         self.printed = [(name, text.decode(errors="surrogatepass")) for name, text in row.printed]
         return True
 
-    def take_answer(self, found: FoundAnswer) -> None:
+    def set_cached_result(self, found: FoundCallResult) -> None:
         """Set the outcome to a result that was found in the cache."""
         self.result = found.result
         stored = found.stored
@@ -166,7 +166,7 @@ def _pickle_result(result: Any) -> bytes:
         return b""
 
 
-def is_about_the_job(error: BaseException) -> bool:
+def is_job_wide_error(error: BaseException) -> bool:
     """Return whether an error affects the whole job, so that retries and skips cannot help."""
     if (
         not isinstance(error, Exception)
@@ -183,4 +183,4 @@ def is_final(error: BaseException) -> bool:
 
     It is not final if another node or process might have something that is missing here.
     """
-    return not is_about_the_job(error) and classify(error) is not Fault.RESOURCE
+    return not is_job_wide_error(error) and classify(error) is not Fault.RESOURCE

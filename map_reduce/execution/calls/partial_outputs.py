@@ -15,14 +15,14 @@ from pathlib import Path
 import msgspec
 
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
-from map_reduce.messages.local_files import PIECE_FILE, PIECE_RESULTS_FILE
-from map_reduce.messages.work import MapOutput, get_piece_span
+from map_reduce.messages.local_files import PARTIAL_OUTPUT_FILE, PARTIAL_RESULTS_FILE
+from map_reduce.messages.work import MapOutput, get_partial_output_span
 
-PIECE_S = 0.1
+PARTIAL_OUTPUT_S = 0.1
 """Minimum duration of a partial output, so that fast calls do not produce many small outputs."""
 
 
-class PieceCutter:
+class PartialOutputSplitter:
     """Chooses the boundaries between an attempt's partial outputs.
 
     The first half of the ``pieces_max`` outputs end as soon as their minimum duration has passed.
@@ -40,11 +40,11 @@ class PieceCutter:
         self._buffer = buffer
         self._end_min = records.start
         self._due_s = math.inf
-        self.begin_piece(records.start)
+        self.start_partial_output(records.start)
 
-    def begin_piece(self, first: int) -> None:
+    def start_partial_output(self, first: int) -> None:
         self._end_min = first + 1
-        self._due_s = time.monotonic() + PIECE_S
+        self._due_s = time.monotonic() + PARTIAL_OUTPUT_S
         if self._pieces_left <= self._even_pieces:
             self._end_min = first + (self._records.stop - first) // (self._pieces_left + 1)
 
@@ -64,12 +64,12 @@ class PieceCutter:
         return ends
 
 
-def hand_over_piece(
+def submit_partial_output(
     output: MapOutput, path: Path, has_file: bool, take: Callable[[str, Path], None]
 ) -> None:
     """Pass a partial output to the node: first its results file, if any, and then its metadata."""
-    first = get_piece_span(output).first
+    first = get_partial_output_span(output).first
     if has_file:
-        take(f"{PIECE_RESULTS_FILE}-{first}", path)
+        take(f"{PARTIAL_RESULTS_FILE}-{first}", path)
     path.write_bytes(msgspec.msgpack.encode(output))
-    take(f"{PIECE_FILE}-{first}", path)
+    take(f"{PARTIAL_OUTPUT_FILE}-{first}", path)

@@ -9,15 +9,15 @@ from typing import Any, NamedTuple
 
 from map_reduce.counters import Origin
 from map_reduce.execution.calls.batch_calls import BatchCall
-from map_reduce.execution.calls.cached_results import AnswerLookup, FoundAnswer, Question
+from map_reduce.execution.calls.cached_results import CallResultLookup, FoundCallResult, Question
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.journal import JournalIndex
 from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.messages.base import ObjectTokens
-from map_reduce.messages.call_cache import AnswerKey, FindAnswers
+from map_reduce.messages.call_cache import AnswerKey, FindCallResults
 
-QUESTIONS_MAX = 2048
+QUERIES_MAX = 2048
 """Maximum number of items in one cache lookup."""
 
 
@@ -57,7 +57,7 @@ class EarlierCalls:
         self,
         managed: ManagedFunction,
         journals: JournalIndex | None,
-        find: FindAnswers | None,
+        find: FindCallResults | None,
         tokens: ObjectTokens,
         *,
         has_cache: bool,
@@ -68,13 +68,15 @@ class EarlierCalls:
         self._journals = journals
         self._has_cache = has_cache
         self._digester = digester or ItemDigester(with_code=not managed.has_version)
-        self._lookup: AnswerLookup | None = None
+        self._lookup: CallResultLookup | None = None
         if find is not None:
             # Use a separate digester, so that this process's tokens do not conflict with the job's.
             own = ItemDigester(with_code=not managed.has_version)
             # Releases up to 0.7.0 cached results under the state that each attempt started with.
             fallback = ItemDigester(with_code=True) if digester else None
-            self._lookup = AnswerLookup(find, own, tokens, pickle.loads, self._digester, fallback)
+            self._lookup = CallResultLookup(
+                find, own, tokens, pickle.loads, self._digester, fallback
+            )
         self._origin: Origin | None = None
         # The number of equal records from `_origin` so far, by digest.
         self._occurrences: dict[bytes, int] = {}
@@ -93,7 +95,7 @@ class EarlierCalls:
             search = searches.popleft()
             for missing in search.missing:
                 if (found := next(results, None)) is not None:
-                    missing.take_answer(found)
+                    missing.set_cached_result(found)
             if search.by_item:
                 self._complete_batch(search)
             yield search.call
@@ -148,17 +150,17 @@ class EarlierCalls:
             key = AnswerKey(call.digest, call.origin_digest, occurrence)
             if (found := next(self._look_up([Question(key, search.values)]), None)) is not None:
                 whole = RecordCall(call.number, call.origin, call.item, call.digest)
-                whole.take_answer(found)
+                whole.set_cached_result(found)
                 call.is_restored = call.split_result(whole)
                 call.size_bytes += whole.size_bytes
         call.size_bytes += sum(part.size_bytes for part in call.parts if part.is_restored)
-        call.is_restored = call.is_restored or call.ask_for(missing)
+        call.is_restored = call.is_restored or call.restrict_to(missing)
 
-    def _look_up(self, questions: list[Question]) -> Iterator[FoundAnswer | None]:
+    def _look_up(self, questions: list[Question]) -> Iterator[FoundCallResult | None]:
         """Yield the cached result or None for each query. Yield nothing if the cache is empty."""
         first = 0
         while self._lookup is not None and first < len(questions):
-            results = self._lookup.look_up(questions[first : first + QUESTIONS_MAX])
+            results = self._lookup.look_up(questions[first : first + QUERIES_MAX])
             first += len(results)
             yield from results
 

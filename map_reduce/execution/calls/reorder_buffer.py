@@ -20,15 +20,15 @@ class ReorderBuffer:
         is_draining: whether calls can no longer run ahead, because the attempt is releasing
             records.
         is_awaited: whether the map loop is waiting for an outcome.
-        on_room: called when a record becomes admissible and is needed immediately. In other cases,
-            the event loop notices free capacity in its next iteration.
+        on_capacity: called when a record becomes admissible and is needed immediately. In other
+            cases, the event loop notices free capacity in its next iteration.
     """
 
     def __init__(self, ahead_from: float) -> None:
         self.ahead_from = ahead_from
         self.is_draining = False
         self.is_awaited = False
-        self.on_room: Callable[[], object] = lambda: None
+        self.on_capacity: Callable[[], object] = lambda: None
         self._changed = threading.Condition()
         self._calls: dict[int, RecordCall] = {}
         self._size_bytes = 0
@@ -42,7 +42,7 @@ class ReorderBuffer:
         """Whether the buffer accepts only the record that the map loop is waiting for."""
         return self.is_draining or self._size_bytes >= BUFFER_BYTES_MAX
 
-    def has_room_for(self, number: int) -> bool:
+    def has_capacity_for(self, number: int) -> bool:
         """Return whether the calls for record ``number`` can start."""
         return number <= self._needed or (self._needed >= self.ahead_from and not self.is_closed)
 
@@ -81,7 +81,7 @@ class ReorderBuffer:
         ``until_s``.
         """
         with self._changed:
-            if number not in self._calls and self.has_room_for(number):
+            if number not in self._calls and self.has_capacity_for(number):
                 self._changed.wait_for(lambda: number in self._calls, until_s - time.monotonic())
             return self._calls.get(number)
 
@@ -92,7 +92,7 @@ class ReorderBuffer:
             begins_ahead = self._needed < self.ahead_from <= number
             self._needed = number
             if begins_ahead or (is_held_back and number not in self._calls):
-                self.on_room()
+                self.on_capacity()
             while number not in self._calls:
                 if self._error is not None:
                     raise self._error

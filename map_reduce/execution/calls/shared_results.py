@@ -6,8 +6,8 @@ result has a random id, and an id that is used twice triggers a warning::
 
     an attempt ──Tally.answers──▶ the job's tally ──Tally.answers──▶ a run of several jobs
 
-Each of these three levels has a :class:`UsedAnswers`. If there are too many ids, every level keeps
-the smallest ids, so that all levels track the same sample of the results.
+Each of these three levels has a :class:`UsedResultIds`. If there are too many ids, every level
+keeps the smallest ids, so that all levels track the same sample of the results.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ JOB_IDS_MAX = 4096
 """The maximum number of ids that are stored when a job ends."""
 
 
-class UsedAnswers:
+class UsedResultIds:
     """The ids of the call results that items have received so far."""
 
     def __init__(self) -> None:

@@ -16,7 +16,7 @@ from map_reduce import reducers
 from map_reduce.counters import PerTask, TaskFunction, no_final_pairs
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.loops.early_results import EarlyResults
-from map_reduce.execution.loops.function import LoopFunction, place_of_item
+from map_reduce.execution.loops.function import LoopFunction, seed_path_of_item
 from map_reduce.execution.pipeline.outputs import ItemWriter
 from map_reduce.execution.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.step_failures import StepFailure, StepLabel
@@ -35,7 +35,7 @@ def select_for_batch(
 ) -> LoadedFunctions:
     """Return the functions for an attempt that processes a batch of a loop's items."""
     if tracker.note is not None:
-        tracker.note = partial(_note_with_label, tracker.note, loop.label)
+        tracker.note = partial(_trace_with_label, tracker.note, loop.label)
     function = loop.function if loop.seeder is None else partial(_call_seeded, loop, tracker)
     limit = _ResultLimit(tracker)
     mapper = _ItemMap(function, loop.label, limit)
@@ -57,16 +57,16 @@ class _ResultLimit:
         """Sample the size of a result, and return the number of results until the next sample."""
         self._meter.add(result)
         if self._meter.size_bytes > UNPICKLED_BYTES_MAX:
-            self._give_back()
+            self._release_remaining()
         return self._meter.stride
 
-    def note_pickled(self, size_bytes: int) -> None:
+    def record_pickled(self, size_bytes: int) -> None:
         """Record that all results so far have been pickled, into a total of ``size_bytes``."""
         self._meter = SizeMeter()
         if size_bytes > PICKLED_BYTES_MAX:
-            self._give_back()
+            self._release_remaining()
 
-    def _give_back(self) -> None:
+    def _release_remaining(self) -> None:
         self._tracker.window.give_back(time.monotonic(), is_full=True)
 
 
@@ -79,7 +79,7 @@ class _LimitedWriter(ItemWriter):
 
     def flush(self) -> None:
         super().flush()
-        self._limit.note_pickled(self.encoded_bytes)
+        self._limit.record_pickled(self.encoded_bytes)
 
 
 class _ItemMap(PerTask):
@@ -125,11 +125,11 @@ class _ItemMap(PerTask):
 def _call_seeded(loop: LoopFunction, tracker: ProgressTracker, item: Any) -> Any:
     """Call the loop's function, seeded by the item's number so that batch sizes do not matter."""
     assert loop.seeder is not None
-    loop.seeder.prepare(loop.function, place_of_item(tracker.locate()[2]))
+    loop.seeder.prepare(loop.function, seed_path_of_item(tracker.locate()[2]))
     return loop.function(item)
 
 
-def _note_with_label(
+def _trace_with_label(
     note: TraceRecord, label: StepLabel, phase: str, position: int, where: str, record: str
 ) -> None:
     note(phase, position, f"{where}, in {label.text}", record)

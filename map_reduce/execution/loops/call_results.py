@@ -39,7 +39,7 @@ _ONE_RESULT = Counts(records_in=1, records_out=1)
 _NO_RESULT = Counts(records_in=1)
 
 
-class FedItem(NamedTuple):
+class ReceivedItem(NamedTuple):
     """An item that was sent to a call stream. A large item's pickle is in the file ``path``."""
 
     item: LaneItem
@@ -54,8 +54,9 @@ class FedItem(NamedTuple):
         return next(read_batches(self.item.split, self.path))
 
 
-class ItemAnswerer:
-    """Builds the responses for a call stream's items. ``run_lane`` describes the arguments."""
+class ResponseBuilder:
+    """Builds the responses for a call stream's items. ``run_call_stream`` describes the
+    arguments."""
 
     def __init__(
         self,
@@ -72,10 +73,10 @@ class ItemAnswerer:
         self._node = node
         self._writer = ItemWriter(output, digests=False)
 
-    def conclude(self, fed: FedItem, call: RecordCall) -> ItemOutcome:
+    def conclude(self, fed: ReceivedItem, call: RecordCall) -> ItemOutcome:
         """Return an item's result, its failure, or a report that it was skipped. Raises OSError."""
         if call.error is not None:
-            failure = self._point_at(fed).step_failure(
+            failure = self._create_cursor(fed).step_failure(
                 StepFailure(self._loop.label, fed.read().values[0], call.error)
             )
             failure.is_final = is_final(call.error)
@@ -86,14 +87,14 @@ class ItemAnswerer:
             return self._store(fed, call.result)
         except UserCodeFailure as unpicklable:
             cause = unpicklable.headline, unpicklable.original
-            failure = self._point_at(fed).failure(BadPairError, *cause)
+            failure = self._create_cursor(fed).failure(BadPairError, *cause)
             failure.is_final = True
             return self._fail(fed, failure)
 
-    def describe_unreadable(self, fed: FedItem, error: MapReduceError) -> Failed:
+    def describe_unreadable(self, fed: ReceivedItem, error: MapReduceError) -> Failed:
         return to_failed_outcome(error, self._name_attempt(fed), self._node)
 
-    def _store(self, fed: FedItem, result: object) -> bytes | MapOutput:
+    def _store(self, fed: ReceivedItem, result: object) -> bytes | MapOutput:
         data = self._writer.encode_part([None], [result])
         if len(data) <= INLINE_BYTES_MAX:
             return data
@@ -102,12 +103,12 @@ class ItemAnswerer:
         part = OutputPart(1, b"", BlockRef("", len(data), UNCHECKED))
         return MapOutput("", (), _ONE_RESULT, kept=KeptOutput(part))
 
-    def _point_at(self, fed: FedItem) -> SplitCursor:
+    def _create_cursor(self, fed: ReceivedItem) -> SplitCursor:
         cursor = SplitCursor(fed.item.split, iter(()), ProgressTracker(), None, self._loop.label)
         cursor.batch = fed.read()
         return cursor
 
-    def _fail(self, fed: FedItem, failure: UserCodeFailure) -> MapOutput | Failed:
+    def _fail(self, fed: ReceivedItem, failure: UserCodeFailure) -> MapOutput | Failed:
         if self._order.skipping is None or not failure.is_final:
             return failure.failed(self._name_attempt(fed), self._node)
         error = failure.original
@@ -120,5 +121,5 @@ class ItemAnswerer:
             streak = FailureStreak(failures=1, outages=int(is_outage), error=bad.error)
         return MapOutput("", (), _NO_RESULT, tally, streak=streak)
 
-    def _name_attempt(self, fed: FedItem) -> AttemptId:
+    def _name_attempt(self, fed: ReceivedItem) -> AttemptId:
         return AttemptId(self._order.attempt.job_id, "map", fed.number, fed.item.failures)

@@ -39,10 +39,10 @@ from map_reduce.execution.calls.printing import divert_streams
 from map_reduce.execution.calls.rate_limiter import CHECK_S, Pacer
 from map_reduce.execution.error_text import format_error, format_value
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.loops.call_results import FedItem, ItemAnswerer
+from map_reduce.execution.loops.call_results import ReceivedItem, ResponseBuilder
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.loops.linked_calls import CallLinker, LinkedCall, read_item
-from map_reduce.execution.loops.outbox import LaneOutbox
+from map_reduce.execution.loops.outbox import CallStreamOutbox
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.task_view import TaskView
 from map_reduce.messages.base import msgpack_decoder
@@ -59,13 +59,13 @@ from map_reduce.util.user_warnings import context_for_warnings, logged_warnings
 IDLE_S_MAX = 1.0
 """Idle time after which a call stream frees its slot. Its process stays assigned to the loop."""
 
-_ReadItem = tuple[FedItem, RecordCall | MapReduceError]
+_ReadItem = tuple[ReceivedItem, RecordCall | MapReduceError]
 """An item together with its call, or with the error that prevented it from being unpickled."""
 
 _pacer = JobLocal(Pacer)
 
 
-def run_lane(
+def run_call_stream(
     order: StartAttempt,
     local: LocalInput,
     output: Path,
@@ -97,10 +97,10 @@ def run_lane(
 
             stack.enter_context(seeding.watching_concurrent_calls(loop.seeder, loop.function))
         journal_path = output.with_name("journal") if order.work.calls.limits.cache_key else None
-        outbox = LaneOutbox(order.attempt, tracker, journal_path, counters, answer)
-        answerer = ItemAnswerer(loop, order, output, tracker, node)
-        caller = _LaneCaller(loop, order, tracker, answerer, outbox)
-        stack.enter_context(providing_origins(_refuse_origin if concurrency else caller.origin))
+        outbox = CallStreamOutbox(order.attempt, tracker, journal_path, counters, answer)
+        answerer = ResponseBuilder(loop, order, output, tracker, node)
+        caller = _CallStreamRunner(loop, order, tracker, answerer, outbox)
+        stack.enter_context(providing_origins(_reject_origin if concurrency else caller.origin))
         tracker.call_status = caller.status
         answer(LaneAnswers(order.attempt))
         events = stack.enter_context(temporary_event_loop()) if is_in_script() else get_event_loop()
@@ -126,7 +126,7 @@ def _get_invoker(*, is_serial: bool) -> Invoker:
     return Invoker(is_serial=is_serial)
 
 
-def _refuse_origin() -> NoReturn:
+def _reject_origin() -> NoReturn:
     raise UserCodeError(
         "origin() was called in a thread that user code started, and several records are in "
         "flight: call it in the function itself, and pass it to the thread"
@@ -158,7 +158,7 @@ def _read_feed(
 ) -> Iterator[_ReadItem]:
     paths = iter(files)
     for item in feed.items:
-        fed = FedItem(item, None if isinstance(item.split, InlineItems) else next(paths))
+        fed = ReceivedItem(item, None if isinstance(item.split, InlineItems) else next(paths))
         number = fed.number
         try:
             call = LinkedCall(number, Origin("", number), read_item(fed, loop), item.digest)
@@ -181,7 +181,7 @@ def _read_feed(
         yield fed, call
 
 
-class _LaneCaller(CallRunner):
+class _CallStreamRunner(CallRunner):
     """Admits a call stream's items in order, and passes their outcomes to the stream's outbox.
 
     Attributes:
@@ -194,8 +194,8 @@ class _LaneCaller(CallRunner):
         loop: LoopFunction,
         order: StartAttempt,
         tracker: ProgressTracker,
-        answerer: ItemAnswerer,
-        outbox: LaneOutbox,
+        answerer: ResponseBuilder,
+        outbox: CallStreamOutbox,
     ) -> None:
         assert isinstance(order.work, LaneWork)
         calls = order.work.calls
@@ -214,7 +214,7 @@ class _LaneCaller(CallRunner):
         self._outside_calls = contextvars.copy_context()
         self._queue: deque[RecordCall] = deque()
         # The items that have no response yet.
-        self._items: dict[RecordCall, FedItem] = {}
+        self._items: dict[RecordCall, ReceivedItem] = {}
         self._latest: Origin | None = None
         self._worked_s = time.monotonic()
         self._is_aborted = False
@@ -240,7 +240,7 @@ class _LaneCaller(CallRunner):
         if feed.tokens is not None:
             self._outbox.tokens = feed.tokens
         if feed.recalls:
-            self._give_back()
+            self._release_queued()
         if feed.ends:
             self.end()
         for fed, call in items:
@@ -262,9 +262,9 @@ class _LaneCaller(CallRunner):
         self.end()
 
     async def run(self) -> None:
-        """Run calls until the stream ends. Raises the same errors as ``run_lane``."""
+        """Run calls until the stream ends. Raises the same errors as ``run_call_stream``."""
         try:
-            while self._outside_calls.run(self._tell_news):
+            while self._outside_calls.run(self._send_updates):
                 self._admit()
                 self.beats += 1
                 await self._await_change(min(CHECK_S, self._outbox.wait_s))
@@ -275,7 +275,7 @@ class _LaneCaller(CallRunner):
         if self._error is not None:
             raise self._error
 
-    def _tell_news(self) -> bool:
+    def _send_updates(self) -> bool:
         """Send the responses that are due, and return whether the call stream should continue."""
         quota, received_s = self._allowance = self._tracker.allowance or self._allowance
         now_s = time.monotonic()
@@ -284,7 +284,7 @@ class _LaneCaller(CallRunner):
         can_call = now_s - received_s <= quota.lease_s and not self._is_ending
         outbox.is_closing |= self._tracker.is_preempted or self._is_ending
         if outbox.is_closing or not can_call:
-            self._give_back()
+            self._release_queued()
         # If the queue is empty, send immediately, because the script sends more items only after it
         # has received responses.
         if not self._queue:
@@ -297,7 +297,7 @@ class _LaneCaller(CallRunner):
 
     def _admit(self) -> None:
         for _ in range(RECORDS_PER_ROUND):
-            if self._outbox.is_closing or not (self._queue and self._has_share):
+            if self._outbox.is_closing or not (self._queue and self._has_quota):
                 return
             call = self._queue.popleft()
             if call.is_restored:
@@ -308,11 +308,11 @@ class _LaneCaller(CallRunner):
                 self._begin(call)
         self.wake()
 
-    def _give_back(self) -> None:
+    def _release_queued(self) -> None:
         while self._queue:
             call = self._queue.pop()
             call.printed = []
-            self._outbox.note_end(call, has_result=False)
+            self._outbox.record_end(call, has_result=False)
             self._outbox.give_back(self._items.pop(call).number)
 
     def _count_admissible(self) -> int:
@@ -320,19 +320,19 @@ class _LaneCaller(CallRunner):
 
     def _deliver(self, call: RecordCall) -> None:
         try:
-            self._outside_calls.run(self._answer, call)
+            self._outside_calls.run(self._respond, call)
         except BaseException as error:  # noqa: BLE001  re-raised in the main thread
             self._error = self._error or error
             self.abort()
 
-    def _answer(self, call: RecordCall) -> None:
+    def _respond(self, call: RecordCall) -> None:
         fed = self._items.pop(call)
         outbox = self._outbox
         outbox.called_s += self._invoker.take_called_s()
         outbox.journal(call)
         outcome = self._answerer.conclude(fed, call)
         is_skipped = isinstance(outcome, MapOutput) and bool(outcome.tally.left_out)
-        outbox.note_end(call, has_result=not (is_skipped or isinstance(outcome, Failed)))
+        outbox.record_end(call, has_result=not (is_skipped or isinstance(outcome, Failed)))
         call.item = call.result = call.error = None
         if self._tracker.note is not None:
             self._tracker.note("", -1, "", "")

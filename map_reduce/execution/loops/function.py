@@ -58,7 +58,7 @@ class LoopFunction:
     def find_place(self, number: int, item: Any) -> str:
         """Return the seed path that determines the random numbers of an item's call."""
         if not self.dedupes:
-            return place_of_item(number)
+            return seed_path_of_item(number)
         # Imported lazily, because few loops have a seed.
         from map_reduce.execution.pipeline.equal_items import digest_item
         from map_reduce.fingerprints.items import digest_builtin_item
@@ -71,7 +71,7 @@ class LoopFunction:
         return self.function(*arguments)
 
 
-def place_of_item(number: int) -> str:
+def seed_path_of_item(number: int) -> str:
     """Return the seed path of a loop's item, which is the same as it would be in a pipeline."""
     # Imported lazily, because few loops have a seed.
     from map_reduce.execution.places import InputPlaces

@@ -15,10 +15,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from map_reduce.execution.calls.journal import JournalRow, make_answer_id
-from map_reduce.execution.calls.lookup_channel import AnswerChannel
+from map_reduce.execution.calls.journal import JournalRow, make_result_id
+from map_reduce.execution.calls.lookup_channel import LookupChannel
 from map_reduce.execution.calls.outcomes import RecordCall
-from map_reduce.execution.loops.call_results import FedItem
+from map_reduce.execution.loops.call_results import ReceivedItem
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.serialization import dumps
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-def read_item(fed: FedItem, loop: LoopFunction) -> Any:
+def read_item(fed: ReceivedItem, loop: LoopFunction) -> Any:
     """Unpickle an item for its call.
 
     If the item's digest is needed, it is converted to the form that it would have in a pipeline's
@@ -66,7 +66,7 @@ class LinkedCall(RecordCall):
         # The link is valid for any origin, because the result itself records whether it depends on
         # the origin.
         identity = self.number, self.script_digest, self.origin_digest, False
-        link = JournalRow(*identity, False, self.digest, {}, [], make_answer_id(os.urandom(16)))
+        link = JournalRow(*identity, False, self.digest, {}, [], make_result_id(os.urandom(16)))
         return [link, *rows]
 
 
@@ -79,7 +79,7 @@ class CallLinker:
         self._known_markers = loop.marker_tokens
         self._loop = loop
         self._has_answers = has_answers
-        self._channel = AnswerChannel(tracker)
+        self._channel = LookupChannel(tracker)
         self._tokens: ObjectTokens = ()
         self._digester: ItemDigester | None = None
 
@@ -132,7 +132,7 @@ class CallLinker:
         # Use a separate digester, so that this process's tokens do not conflict with the script's.
         find = self._channel.find
         digester = self._make_digester()
-        lookup = cached_results.AnswerLookup(
+        lookup = cached_results.CallResultLookup(
             find, digester, self._tokens, pickle.loads, self._digester
         )
         queries = [
@@ -143,7 +143,7 @@ class CallLinker:
             results = lookup.look_up(queries)
             for (call, _, _), found in zip(wanted, results, strict=False):
                 if found is not None:
-                    call.take_answer(found)
+                    call.set_cached_result(found)
                     # The result may have been found under the digest of another form of the item.
                     call.digest = found.digest
             del wanted[: len(results)], queries[: len(results)]

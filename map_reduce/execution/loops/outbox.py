@@ -31,7 +31,7 @@ GROUP_BYTES = 256 << 10
 """Size of the buffered results above which a message is sent immediately."""
 
 
-class LaneOutbox:
+class CallStreamOutbox:
     """The unsent responses of one call stream.
 
     Use an outbox from only one thread, and outside the context of any call.
@@ -74,8 +74,8 @@ class LaneOutbox:
         self._size_bytes = 0
         self._is_urgent = False
         self._sent_s = -math.inf
-        self._told_cpu_s = time.process_time()
-        self._told_s = time.monotonic()
+        self._reported_cpu_s = time.process_time()
+        self._reported_s = time.monotonic()
 
     @property
     def has_answers(self) -> bool:
@@ -103,14 +103,14 @@ class LaneOutbox:
             return
         for row in call.to_rows():
             if self._journal_tokens != self.tokens:
-                self._hand_over_journal()
+                self._flush_journal()
             if self._journal is None:
                 files = self._tracker.on_entry, self._tracker.open_journal
                 self._journal = JournalWriter(self._journal_path, self.tokens, *files)
                 self._journal_tokens = self.tokens
             self._journal.add(row)
 
-    def note_end(self, call: RecordCall, *, has_result: bool) -> None:
+    def record_end(self, call: RecordCall, *, has_result: bool) -> None:
         """Mark a registered call as finished, and add its counters if it has a result."""
         if has_result and call.counters:
             self._counters.update(call.counters)
@@ -132,20 +132,20 @@ class LaneOutbox:
         if self.wait_s <= 0:
             self.send()
 
-    def _hand_over_journal(self) -> None:
+    def _flush_journal(self) -> None:
         if (journal := self._journal) is not None:
             self._journal = None
             journal.flush()
 
     def send(self) -> None:
         """Send the buffered responses, released items and state changes, if any. Raises OSError."""
-        self._hand_over_journal()
+        self._flush_journal()
         if not (self._answers or self._given_back or self.is_closing != self._was_closing):
             return
         while next(iter(self._has_ended.values()), False):
             write_printed(self._has_ended.popitem(last=False)[0].printed)
         PROCESS.write_memmaps()
-        for watch in PROCESS.draw_watches:
+        for watch in PROCESS.rng_checks:
             watch()
         while self._thread_counters:
             self._counters.update(dict([self._thread_counters.popitem()]))
@@ -173,11 +173,11 @@ class LaneOutbox:
         now_s = time.monotonic()
         assert status is not None
         counts = Counts(
-            user_s=cpu_s - self._told_cpu_s,
-            wall_s=now_s - self._told_s,
+            user_s=cpu_s - self._reported_cpu_s,
+            wall_s=now_s - self._reported_s,
             calls_started=status.started,
             calls_retried=status.retried,
         )
-        self._told_cpu_s = cpu_s
-        self._told_s = now_s
+        self._reported_cpu_s = cpu_s
+        self._reported_s = now_s
         return counts

@@ -44,10 +44,10 @@ UNPICKLABLE_RESULT = "the result of the call cannot be pickled"
 Buffers = list[Any]
 """A pickle's out-of-band buffers, or their file names. See also :func:`with_submit_time`."""
 
-PackedFunction = tuple[bytes | str, Buffers, bool]
+SerializedFunction = tuple[bytes | str, Buffers, bool]
 """A serialized function: its pickle or file name, its buffers, and whether it is reusable."""
 
-PackedCall = tuple[PackedFunction, tuple[Any, ...] | list[Any]]
+SerializedCall = tuple[SerializedFunction, tuple[Any, ...] | list[Any]]
 """A serialized call: a function, and either a tuple of plain arguments or a list of three values.
 
 The list contains concatenated pickles, their buffers, and whether they continue the function's
@@ -64,14 +64,14 @@ The pickle contains the result or the exception. The traceback is empty unless t
 _reusable: dict[bytes | str, Callable[..., Any]] = {}
 
 
-def count_call_bytes(call: PackedCall) -> int:
+def count_call_bytes(call: SerializedCall) -> int:
     """Return the approximate size of a serialized call in its batch."""
     (function, buffers, _), arguments = call
     parts = arguments if type(arguments) is tuple else (arguments[0], *arguments[1])
     return sum(len(part) for part in (function, *buffers, *parts) if hasattr(part, "__len__"))
 
 
-def with_submit_time(call: PackedCall) -> PackedCall:
+def with_submit_time(call: SerializedCall) -> SerializedCall:
     """Return the call with the current time appended to its list of buffers.
 
     Unpickling never reads that element, so nodes that do not expect the time can still run the
@@ -83,7 +83,7 @@ def with_submit_time(call: PackedCall) -> PackedCall:
     return call[0], [arguments[0], [*arguments[1], time.time()], arguments[2]]
 
 
-def find_submit_time(call: PackedCall) -> float:
+def find_submit_time(call: SerializedCall) -> float:
     """Return the time at which a call was submitted, or infinity if the client did not send it."""
     (_, buffers, _), arguments = call
     buffers = buffers if type(arguments) is tuple else arguments[1]
@@ -95,7 +95,7 @@ def find_definition(token: Hashable) -> Any:
     raise pickle.UnpicklingError("only the worker of an executor can load this call")
 
 
-def run_call(definitions: Mapping[Hashable, Any], call: PackedCall) -> CallOutcome:
+def run_call(definitions: Mapping[Hashable, Any], call: SerializedCall) -> CallOutcome:
     """Run one submitted call, and return its outcome. Errors are returned instead of raised."""
     if (with_current_memmaps := pickling.PROCESS.with_current_memmaps) is None:
         return _make_call(definitions, call)
@@ -113,7 +113,7 @@ def run_chunk(function: Callable[..., Any], items: list[Any], spreads: bool) -> 
         raise
 
 
-def _make_call(definitions: Mapping[Hashable, Any], call: PackedCall) -> CallOutcome:
+def _make_call(definitions: Mapping[Hashable, Any], call: SerializedCall) -> CallOutcome:
     packed, arguments = call
     function = _reusable.get(packed[0]) if packed[2] else None
     keywords: dict[str, Any] = {}
@@ -139,7 +139,7 @@ def _make_call(definitions: Mapping[Hashable, Any], call: PackedCall) -> CallOut
 
 
 def _load_call(
-    definitions: Mapping[Hashable, Any], call: PackedCall, function: Any
+    definitions: Mapping[Hashable, Any], call: SerializedCall, function: Any
 ) -> tuple[Callable[..., Any], Any, dict[str, Any]]:
     """Unpickle a call's function, arguments and keywords. Pass ``function`` if already loaded."""
     (source, buffers, is_reusable), arguments = call

@@ -14,15 +14,17 @@ from typing import Any
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.map import column_groups
 from map_reduce.execution.map.collectors.contract import Collector
-from map_reduce.readers.columns.cells import FigureFields
-from map_reduce.reducers.columns import condense_figures
+from map_reduce.readers.columns.cells import AggregateFields
+from map_reduce.reducers.columns import condense_aggregates
 from map_reduce.reducers.figures import FiguresReducer
 
 
-class FigureGrouper(column_groups.ColumnGrouper):
+class AggregateGrouper(column_groups.ColumnGrouper):
     """Groups scanned rows that have any number of value columns."""
 
-    def __init__(self, fields: FigureFields, functions: LoadedFunctions, bound_bytes: int) -> None:
+    def __init__(
+        self, fields: AggregateFields, functions: LoadedFunctions, bound_bytes: int
+    ) -> None:
         super().__init__(fields, functions, bound_bytes)
         self._fields = fields
 
@@ -45,4 +47,4 @@ class FigureGrouper(column_groups.ColumnGrouper):
         if not (merges_parts and self._can_condense(keys)):
             return None
         assert isinstance(reducer, FiguresReducer)
-        return zip(keys, condense_figures(reducer, keys, self._groups), strict=True)
+        return zip(keys, condense_aggregates(reducer, keys, self._groups), strict=True)

@@ -35,13 +35,13 @@ from map_reduce.util.native import compiled, lines_of
 if TYPE_CHECKING:
     from map_reduce.execution.text_batches import TextChunk
 
-LINES_AT_FIRST, LINES_PER_CHECK_MAX = 1 << 10, 1 << 18
+FIRST_CHECK_LINES, LINES_PER_CHECK_MAX = 1 << 10, 1 << 18
 """Initial and maximum number of lines between two memory checks."""
 
 RARE_LINE_RATIO = 16
 """A literal counts as rare if at most one in this many lines contains it."""
 
-HEAVY_AFTER_S = 1.0
+SLOW_CHUNK_S_MIN = 1.0
 """Minimum time that a chunk's lines must take in total before they count as slow."""
 
 
@@ -62,7 +62,7 @@ class TextCounter:
         self.records = self.bytes_in = 0
         self._function = unwrap_map(functions)
         self._collector = collector
-        self._sizer = spiller.sizer(LINES_AT_FIRST, LINES_PER_CHECK_MAX)
+        self._sizer = spiller.sizer(FIRST_CHECK_LINES, LINES_PER_CHECK_MAX)
         self._tracker = tracker
 
     def run(self, chunks: Iterator[TextChunk | None]) -> None:
@@ -98,7 +98,7 @@ class TextCounter:
         start_s = time.monotonic()
         found = filter(matching.search, self._enter(chunk, lines))
         added = table.add_from(zip(found, repeat(1), strict=False))
-        heavy_s = max(HEAVY_AFTER_S, HEAVY_S * len(lines))
+        heavy_s = max(SLOW_CHUNK_S_MIN, HEAVY_S * len(lines))
         if not isinstance(added, int) or time.monotonic() - start_s > heavy_s:
             # Restart in the map loop, which can hand slow records over to other workers.
             raise RestartNeeded

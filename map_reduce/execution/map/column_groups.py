@@ -21,7 +21,7 @@ from map_reduce.execution.map.collectors.contract import Collector
 from map_reduce.execution.map.collectors.sums import SumDictCollector, SumTableCollector
 from map_reduce.execution.map.counting import CountingMap
 from map_reduce.maps import Fields
-from map_reduce.readers.columns.cells import FigureFields, ScannedRows, decode_cell
+from map_reduce.readers.columns.cells import AggregateFields, ScannedRows, decode_cell
 from map_reduce.reducers import Reducer
 from map_reduce.reducers.columns import condense
 from map_reduce.util.native import compiled, kinds_of
@@ -32,7 +32,7 @@ HELD_BYTES_MAX = 32 << 20
 SHARE_OF_BOUND = 64
 """The groups are also flushed when they use 1/N of the task's memory, where N is this value."""
 
-ROWS_AT_FIRST = 1 << 12
+FIRST_FLUSH_ROWS = 1 << 12
 """Number of rows that are flushed early if there is no combiner, so the collector can adapt."""
 
 ROWS_PER_KEY_MIN = 8
@@ -50,7 +50,7 @@ class ColumnGrouper:
     """
 
     def __init__(
-        self, fields: Fields | FigureFields, functions: LoadedFunctions, bound_bytes: int
+        self, fields: Fields | AggregateFields, functions: LoadedFunctions, bound_bytes: int
     ) -> None:
         assert compiled is not None
         tuple_length = 0 if fields.is_single else len(fields.fields)
@@ -70,7 +70,7 @@ class ColumnGrouper:
         """Add rows, and return whether the caller should now call :meth:`take_pairs`."""
         groups = self._groups
         groups.add(rows.cells, rows.start, rows.end)
-        if self._is_probed and len(groups) >= ROWS_AT_FIRST:
+        if self._is_probed and len(groups) >= FIRST_FLUSH_ROWS:
             self._is_probed = False
             return True
         return groups.held_bytes() >= self._bytes_max

@@ -27,7 +27,7 @@ from map_reduce.execution.batches import (
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import RecordLocation, UserCodeFailure
 from map_reduce.execution.placed import without_place
-from map_reduce.execution.progress import BatchProgress, ProgressTracker, RecordPlace, TraceRecord
+from map_reduce.execution.progress import BatchProgress, ProgressTracker, RecordSource, TraceRecord
 from map_reduce.execution.shuffle.memory import BatchSizer
 from map_reduce.execution.skipping.record_file import TaskInput
 from map_reduce.execution.step_failures import StepFailure, StepLabel
@@ -86,7 +86,7 @@ class SplitCursor:
             BatchEndedEarly: the caller did not consume all records of a batch.
         """
         window = self._tracker.window
-        self._clear_note()
+        self._clear_trace()
         for part in window.parts(self._batches, sizer):
             batch = part.batch
             values = iter(part.batch.values)
@@ -103,7 +103,7 @@ class SplitCursor:
                 BatchProgress(self.records, len(batch.values), remainder, name, *sizes)
             )
             yield keys, values
-            self._clear_note()
+            self._clear_trace()
             released, self.bytes_in = window.leave()
             self.records += len(batch.values) - released
             if len(batch.values) > released:
@@ -117,7 +117,7 @@ class SplitCursor:
         self._values = iter(())
         self._located = _NOT_LOCATED
 
-    def _clear_note(self) -> None:
+    def _clear_trace(self) -> None:
         if self._note is not None:
             self._note("", -1, "", "")
 
@@ -165,7 +165,7 @@ class SplitCursor:
             value = value.value
         return TaskInput(key, value, self.origin())
 
-    def locate(self) -> RecordPlace:
+    def locate(self) -> RecordSource:
         """Return the location of the current record.
 
         A record can produce many items that each need its location. So its number is cached until
@@ -210,7 +210,7 @@ class SplitCursor:
         failure.step = step
         if not batch.values:
             if step is not None and step.follows_batch and self._last is not None:
-                failure.where = f", at {self._describe_place(*self._last, step)}{failure.where}"
+                failure.where = f", at {self._describe_location(*self._last, step)}{failure.where}"
             failure.where = f"in {function}{failure.where}"
             # A step has failed on its last batch. Keep the call, so that another attempt can search
             # for the bad record.
@@ -224,13 +224,13 @@ class SplitCursor:
             key, value, _ = self.task_input()
             call = key, value
         record = format_value(value)
-        place = self._describe_place(batch, index, step)
+        place = self._describe_location(batch, index, step)
         failure.where = f"in {function}, at {place}: {record}{failure.where}"
         name = name if step is None else f"{name}, in {step.text}"
         failure.location = RecordLocation("map", self.position, name, record, call)
         return failure
 
-    def _describe_place(self, batch: Batch, index: int, step: StepLabel | None) -> str:
+    def _describe_location(self, batch: Batch, index: int, step: StepLabel | None) -> str:
         if batch.path:
             has_index = batch.unit not in ("", "line")
         else:

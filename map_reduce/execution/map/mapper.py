@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any
 
 from map_reduce.counters import TaskFunction
 from map_reduce.errors import BadPairError
-from map_reduce.execution.failures import ItemsEscaped, UserCodeFailure
+from map_reduce.execution.failures import ItemsAlreadyEmitted, UserCodeFailure
 from map_reduce.execution.map.collectors.contract import (
     Collector,
     CollectorContext,
@@ -46,13 +46,13 @@ from map_reduce.readers.columns.cells import ScannedRows
 if TYPE_CHECKING:
     from map_reduce.execution.map.column_groups import ColumnGrouper
 
-BATCH_RECORDS_AT_FIRST = 1 << 6
+FIRST_BATCH_RECORDS = 1 << 6
 """Number of records that are mapped before the first memory check."""
 
 BATCH_RECORDS_MAX = 1 << 14
 """Maximum number of records between two memory checks."""
 
-CHUNK_PAIRS_AT_FIRST = 1 << 10
+FIRST_CHUNK_PAIRS = 1 << 10
 """Number of pairs that are added from a stream before the first memory check."""
 
 CHUNK_PAIRS_MAX = 1 << 18
@@ -87,11 +87,11 @@ class Mapper:
         self._cursor = cursor
         self._collector = collector
         self._changes = context.changes
-        self._is_ready_made = context.may_skip_combiner
+        self._has_builtin_combiner = context.may_skip_combiner
         self._tracker = tracker
-        self._batch_sizer = context.spiller.sizer(BATCH_RECORDS_AT_FIRST, BATCH_RECORDS_MAX)
+        self._batch_sizer = context.spiller.sizer(FIRST_BATCH_RECORDS, BATCH_RECORDS_MAX)
         self._written_bytes = context.written_bytes
-        first_chunk = BATCH_RECORDS_AT_FIRST if self._written_bytes else CHUNK_PAIRS_AT_FIRST
+        first_chunk = FIRST_BATCH_RECORDS if self._written_bytes else FIRST_CHUNK_PAIRS
         self._chunk_sizer = context.spiller.sizer(first_chunk, CHUNK_PAIRS_MAX)
 
     def run(self) -> EncodedSegments:
@@ -178,7 +178,7 @@ class Mapper:
             self._checkpoint(sizer, count, new_pairs=count)
 
     def _choose_chunk_length(self) -> int:
-        may_combine_early = self._is_ready_made and type(self._collector) is GroupCollector
+        may_combine_early = self._has_builtin_combiner and type(self._collector) is GroupCollector
         pairs_max = self._chunk_sizer.size
         return min(pairs_max, EARLY_PAIRS_MIN) if may_combine_early else pairs_max
 
@@ -224,7 +224,7 @@ class Mapper:
         Raises:
             RestartNeeded: an earlier record has an invalid key, and must be reported instead.
         """
-        if isinstance(error, UserCodeFailure | RestartNeeded | ItemsEscaped):
+        if isinstance(error, UserCodeFailure | RestartNeeded | ItemsAlreadyEmitted):
             raise error
         cause = error.error if isinstance(error, StepFailure) else error
         if isinstance(cause, Exception) and not isinstance(cause, MemoryError):

@@ -52,7 +52,7 @@ SAMPLE_PAIRS_MAX = 1 << 16
 SAMPLE_RECORDS_MAX = 4096
 """Maximum number of records that are sampled from each input."""
 
-PAIRS_OF_RECORD_MAX = 1 << 12
+PAIRS_PER_RECORD_MAX = 1 << 12
 
 RecordCallback = Callable[[int, Batch, int], object]
 """Callback before a record is mapped. It receives the input number, the batch and the index."""
@@ -95,7 +95,7 @@ def sample_bounds(
     return Sampled(pickled, len(bounds), limit.is_over)
 
 
-class _TimeIsOver(BaseException):
+class _SampleTimeout(BaseException):
     """Interrupts user code at the time limit. ``except Exception`` does not catch it."""
 
 
@@ -108,10 +108,10 @@ class _TimeLimit:
     def __call__(self, *_: object) -> None:
         self.is_over = True
         if self._is_in_user_code:
-            raise _TimeIsOver
+            raise _SampleTimeout
 
     def call_interruptibly(self, call: Callable[..., list[Any]], *arguments: Any) -> list[Any]:
-        """Call a function, and let the time limit interrupt it with _TimeIsOver."""
+        """Call a function, and let the time limit interrupt it with _SampleTimeout."""
         self._is_in_user_code = True
         try:
             return call(*arguments)
@@ -160,7 +160,7 @@ def _map_sample(
         for task in tasks.values():
             if not limit.is_over:
                 sampled.take("the last one", task.end)
-    except _TimeIsOver:
+    except _SampleTimeout:
         pass
     return sampled.groups, sampled.origins
 
@@ -183,7 +183,7 @@ class _SampledPairs:
         self._limit = limit
 
     def take(self, record: Any, call: Callable[..., Any], *arguments: Any) -> None:
-        """Call the map function for a record, and add the emitted keys. Raises _TimeIsOver."""
+        """Call the map function for a record, and add the emitted keys. Raises _SampleTimeout."""
         groups = self.groups
         try:
             for key in self._limit.call_interruptibly(_emitted_keys, call, *arguments):
@@ -204,7 +204,7 @@ def _emitted_keys(call: Callable[..., Any], *arguments: Any) -> list[Any]:
     The keys are collected before any is used. A record that raises is skipped entirely, because its
     other keys may not be comparable with the rest.
     """
-    keys = [key for key, _ in islice(call(*arguments), PAIRS_OF_RECORD_MAX)]
+    keys = [key for key, _ in islice(call(*arguments), PAIRS_PER_RECORD_MAX)]
     for key in keys:
         hash(key)
         compare_with_itself(key)

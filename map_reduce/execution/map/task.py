@@ -47,7 +47,7 @@ from map_reduce.execution.skipping.policy import BadRecordFilter, Caution
 from map_reduce.maps import Fields
 from map_reduce.messages.splits import is_remote_file, without_columns
 from map_reduce.messages.work import MapWork, WholeWork
-from map_reduce.readers.columns.cells import FIELDS_MAX, FigureFields, WantedCells
+from map_reduce.readers.columns.cells import FIELDS_MAX, AggregateFields, WantedCells
 from map_reduce.util.native import compiled
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class MapPhase:
             OSError: spilling to disk failed.
         """
         if self._checks_pairs:
-            return self._map_generally()
+            return self._map_with_general_collector()
         first_passes = [self._count_text] if self._can_count_text() else []
         for fast_pass in [*first_passes, self._map_fast]:
             try:
@@ -113,7 +113,7 @@ class MapPhase:
             except RestartNeeded:
                 self._spiller.forget()
                 on_restart()
-        return self._map_generally()
+        return self._map_with_general_collector()
 
     def write(self, writer: ResultWriter) -> MappedSplit:
         """Map the split, and pass all pairs to the writer. Raises the errors of :meth:`run`."""
@@ -161,7 +161,7 @@ class MapPhase:
             function = function.map
         return self._map(collector, function, context)
 
-    def _map_generally(self) -> MappedSplit:
+    def _map_with_general_collector(self) -> MappedSplit:
         """Run the map loop with the general collector, which accepts any pair (pass 3)."""
         context = self._new_context()
         return self._map(GroupCollector(context), self._functions.map, context)
@@ -184,7 +184,7 @@ class MapPhase:
             self._work.split, self._read(wanted), self._tracker, note, self._functions.step
         )
         if self._bad_records is not None:
-            mapping = self._begin_skipping(function, cursor, collector, self._bad_records)
+            mapping = self._wrap_for_skipping(function, cursor, collector, self._bad_records)
         else:
             mapping = begin_task(function)
             if note is not None:
@@ -194,7 +194,7 @@ class MapPhase:
         segments = Mapper(mapping, cursor, collector, context, self._tracker, grouper).run()
         return MappedSplit(segments, cursor.records, cursor.bytes_in)
 
-    def _begin_skipping(
+    def _wrap_for_skipping(
         self,
         function: Callable[[Any, Any], Any],
         cursor: SplitCursor,
@@ -207,7 +207,7 @@ class MapPhase:
         functions = self._functions
         split = self._work.split
         tracker = self._tracker
-        steps = map_wrappers.begin_steps(function, has_batches=not self._checks_pairs)
+        steps = map_wrappers.start_steps(function, has_batches=not self._checks_pairs)
         if self._checks_pairs:
             groups = collector.groups if isinstance(collector, GroupCollector) else Groups()
             checks = {"sorts": functions.sorts, "pickling": bad_records.pickling}
@@ -219,7 +219,7 @@ class MapPhase:
         context = good_records.SkipContext(
             bad_records,
             tracker,
-            partial(map_wrappers.begin_steps, function, has_batches=False),
+            partial(map_wrappers.start_steps, function, has_batches=False),
             partial(rereading.Rereader, split, read, tracker, functions.step, sizer),
             self._is_narrow,
             functions.limit,
@@ -227,12 +227,12 @@ class MapPhase:
         )
         return single_pass.skip_bad_records(steps, cursor, context)
 
-    def _new_grouper(self, fields: Fields | FigureFields) -> ColumnGrouper:
+    def _new_grouper(self, fields: Fields | AggregateFields) -> ColumnGrouper:
         bound_bytes = self._spiller.gauge.bound_bytes
-        if isinstance(fields, FigureFields):
-            from map_reduce.execution.map.aggregate_groups import FigureGrouper
+        if isinstance(fields, AggregateFields):
+            from map_reduce.execution.map.aggregate_groups import AggregateGrouper
 
-            return FigureGrouper(fields, self._functions, bound_bytes)
+            return AggregateGrouper(fields, self._functions, bound_bytes)
         from map_reduce.execution.map.column_groups import ColumnGrouper
 
         return ColumnGrouper(fields, self._functions, bound_bytes)
@@ -240,7 +240,7 @@ class MapPhase:
     def _find_wanted_cells(self) -> WantedCells | None:
         """Return the columns that a built-in map reads, or None for any other map function."""
         function = unwrap_map(self._functions)
-        if type(function) not in (Fields, FigureFields):
+        if type(function) not in (Fields, AggregateFields):
             return None
         checks_keys = self._checks_pairs and self._functions.sorts
         needs_records = self._note is not None or checks_keys

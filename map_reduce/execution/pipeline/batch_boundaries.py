@@ -18,7 +18,7 @@ from map_reduce.execution.step_failures import StepLabel
 from map_reduce.fingerprints.fingerprint import fingerprint_items
 
 
-def cut_by_content(size: int, label: StepLabel, rest: ItemChain) -> ItemChain:
+def rebatch_by_content(size: int, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Return a chain that regroups lists of items into batches of at most ``size`` items."""
     held: list[Any] = []
 

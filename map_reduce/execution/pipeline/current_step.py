@@ -21,7 +21,7 @@ _PREFIX = "operation "
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
-def running_as(label: StepLabel, function: _Function) -> _Function:
+def with_step_label(label: StepLabel, function: _Function) -> _Function:
     """Return a copy of a function whose stack frames are named after an operation's label.
 
     Unlike a wrapper, the copy adds no overhead per call.

@@ -15,7 +15,7 @@ from map_reduce.execution.calls.function import FailedItem
 from map_reduce.execution.pipeline import fusion, placed_items, plan
 from map_reduce.execution.pipeline.keys import key_function
 from map_reduce.execution.placed import Placed, without_place
-from map_reduce.execution.progress import RecordPlace
+from map_reduce.execution.progress import RecordSource
 from map_reduce.fingerprints.fingerprint import fingerprint_items
 from map_reduce.pickling import dumps
 
@@ -34,7 +34,7 @@ class Occurrence(NamedTuple):
 
     position: int
     digest: str
-    origin: RecordPlace
+    origin: RecordSource
     item: Any
 
 
@@ -48,8 +48,8 @@ def make_digester(columns: plan.ItemKey) -> Callable[[Any], str]:
     return lambda item: digest_item(pick(without_place(item)))
 
 
-def make_marker(
-    operation: plan.DigestItems | plan.NumberOccurrences, locate: Callable[[], RecordPlace]
+def make_dedupe_function(
+    operation: plan.DigestItems | plan.NumberOccurrences, locate: Callable[[], RecordSource]
 ) -> fusion.ItemFunction:
     """Return the function for a ``dedupe`` operation that needs the record's location."""
     if isinstance(operation, plan.DigestItems):
@@ -58,7 +58,7 @@ def make_marker(
     return lambda digested: (digested[0], Occurrence(locate()[2], *digested))
 
 
-def make_question(first: Occurrence) -> tuple[RecordPlace, Placed]:
+def make_question(first: Occurrence) -> tuple[RecordSource, Placed]:
     """Return the origin and the input record for the call that a group of equal items shares.
 
     The item's digest serves as its seed path, and so determines the call's random numbers.
@@ -76,7 +76,9 @@ def split_answers(answered: Any) -> list[tuple[str, bytes]]:
     return [pair for pair in zip(answered.place.split(), answered.item, strict=True) if pair[1]]
 
 
-def make_answer(method: str, function: fusion.ItemFunction, item: Any) -> bytes | list[bytes]:
+def pickle_call_result(
+    method: str, function: fusion.ItemFunction, item: Any
+) -> bytes | list[bytes]:
     """Call the function, and return its pickled result, or one pickle per item for a batch."""
     result = function(item)
     if method == "map_batches":
@@ -88,7 +90,7 @@ def make_answer(method: str, function: fusion.ItemFunction, item: Any) -> bytes 
 
 def hand_out(
     group: tuple[str, Iterable[Any]], has_default: bool = False
-) -> Iterator[tuple[int, RecordPlace, Placed]]:
+) -> Iterator[tuple[int, RecordSource, Placed]]:
     """Yield each item of a group of equal items, together with the result of their shared call.
 
     The result is the group's first value. If it is missing, the call has failed, and the first item
@@ -98,18 +100,18 @@ def hand_out(
     first = next(values)
     answer = None if isinstance(first, Occurrence) else first
     if answer is None and has_default:
-        yield first.position, first.origin, with_answer(first.item, USE_DEFAULT)
+        yield first.position, first.origin, attach_call_result(first.item, USE_DEFAULT)
     for position, _, origin, item in values:
-        yield position, origin, with_answer(item, answer)
+        yield position, origin, attach_call_result(item, answer)
 
 
-def with_answer(item: Any, answer: bytes | None) -> Placed:
+def attach_call_result(item: Any, answer: bytes | None) -> Placed:
     """Attach a pickled call result to an item, such that error messages show only the item."""
     carried: Any = (item.place if type(item) is Placed else None, answer)
     return Placed(carried, without_place(item))
 
 
-def drop_position(handed: tuple[int, RecordPlace, Placed]) -> tuple[RecordPlace, Placed]:
+def drop_position(handed: tuple[int, RecordSource, Placed]) -> tuple[RecordSource, Placed]:
     return handed[1:]
 
 
@@ -129,6 +131,6 @@ class TakeAnswer(plan.PlanFunction, frozen=True):
         else:
             result = rule(item, pickle.loads(answer)) if rule else pickle.loads(answer)
         if self.method == "flat_map":
-            return result if place is None else [*placed_items.place_parts(place, result)]
+            return result if place is None else [*placed_items.with_child_seed_paths(place, result)]
         items = [result] if self.method != "filter" else [item] if result else []
         return items if place is None else [Placed(place, one) for one in items]

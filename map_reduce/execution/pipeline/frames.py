@@ -63,7 +63,7 @@ class FrameRecord(list[ArrowRows]):
     """The rows of one frame, which can span several record batches and several files."""
 
 
-def cut_into_frames(size: int, batches: Iterator[Batch]) -> Iterator[Batch]:
+def rebatch_into_frames(size: int, batches: Iterator[Batch]) -> Iterator[Batch]:
     """Regroup Arrow record batches into frames of ``size`` rows. The last frame can be shorter.
 
     A frame's key is the number of its last row, because error messages refer to "the batch that

@@ -22,8 +22,8 @@ from typing import Any, NamedTuple
 
 from map_reduce.counters import no_final_pairs, providing_origins
 from map_reduce.errors import shown, with_article
-from map_reduce.execution.error_causes import allow_retry, can_report_failure
-from map_reduce.execution.pipeline.current_step import running_as
+from map_reduce.execution.error_causes import allow_retry, may_signal_failure
+from map_reduce.execution.pipeline.current_step import with_step_label
 from map_reduce.execution.pipeline.lazy_rows import RowNarrower, skip_by_key
 from map_reduce.execution.shuffle.keys import PLAIN
 from map_reduce.execution.shuffle.values_in_use import can_change, objects_in_use, positions_with
@@ -82,7 +82,7 @@ AS_PAIRS = ItemChain(iter)
 
 AS_VALUES = ItemChain(lambda items: zip(repeat(None), items))
 
-AS_MARKS = ItemChain(
+AS_PLACEHOLDERS = ItemChain(
     lambda items: ((None, None) for _ in items),
     frame=lambda rows: repeat((None, None), len(rows)),
 )
@@ -96,7 +96,9 @@ def keyed_by(get_key: Callable[[], Any]) -> ItemChain:
     return ItemChain(lambda items: ((get_key(), item) for item in items))
 
 
-def _put_before(step: Callable[..., Iterator[Any]], label: StepLabel, rest: ItemChain) -> ItemChain:
+def _prepend_step(
+    step: Callable[..., Iterator[Any]], label: StepLabel, rest: ItemChain
+) -> ItemChain:
     """Return a new chain that runs the generator ``step(label, count, items)`` before ``rest``."""
     count = StepCount(label)
     many = rest.many
@@ -107,7 +109,7 @@ def _put_before(step: Callable[..., Iterator[Any]], label: StepLabel, rest: Item
 
 def transform(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Prepend a step that replaces each item with the function's result."""
-    return _put_before(partial(running_as(label, _transform), function), label, rest)
+    return _prepend_step(partial(with_step_label(label, _transform), function), label, rest)
 
 
 def _transform(
@@ -143,8 +145,8 @@ def select(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemCha
     The function sees every item. However, a lazy row is not fully decoded if the following join
     would drop it.
     """
-    step = partial(running_as(label, _select), function, RowNarrower(function), rest)
-    return _put_before(step, label, rest)
+    step = partial(with_step_label(label, _select), function, RowNarrower(function), rest)
+    return _prepend_step(step, label, rest)
 
 
 def _select(
@@ -190,9 +192,9 @@ def _select(
 
 def expand(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Prepend a step that replaces each item with all the items that the function returns."""
-    step = running_as(label, _expand)
+    step = with_step_label(label, _expand)
     if rest.frame is None:
-        return _put_before(partial(step, function, None), label, rest)
+        return _prepend_step(partial(step, function, None), label, rest)
     count = StepCount(label)
 
     def streams(items: Iterable[Any]) -> Iterator[ItemPairs]:
@@ -238,11 +240,11 @@ def _expand(
                 yield from results
             elif frames is None or (rows := _keep_in_arrow(results, label, item)) is None:
                 count.latest = 0
-                for some in _in_lists(results, label, item, count):
+                for some in _in_chunks(results, label, item, count):
                     count.latest += len(some)
                     passed += len(some)
                     yield from some
-                    # Drop this reference, or ``_in_lists`` would assume that the user's generator
+                    # Drop this reference, or ``_in_chunks`` would assume that the user's generator
                     # still holds the items.
                     del some
             elif rows:
@@ -281,8 +283,8 @@ class Lookup(NamedTuple):
 
 def probe(join: ItemFunction, lookup: Lookup, label: StepLabel, rest: ItemChain) -> ItemChain:
     """Like :func:`expand` with ``join``, but use ``lookup`` instead of a call where possible."""
-    quick = running_as(label, _probe)
-    general = running_as(label, _expand)
+    quick = with_step_label(label, _probe)
+    general = with_step_label(label, _expand)
 
     def step(label: StepLabel, count: StepCount, items: Iterable[Any]) -> Iterator[Any]:
         if (unchecked := lookup.count_unchecked()) == 0:
@@ -291,7 +293,7 @@ def probe(join: ItemFunction, lookup: Lookup, label: StepLabel, rest: ItemChain)
         checked = general(join, None, label, count, islice(remaining, unchecked))
         return chain(checked, quick(join, lookup, label, count, remaining))
 
-    return _put_before(step, label, rest)._replace(lookup=lookup)
+    return _prepend_step(step, label, rest)._replace(lookup=lookup)
 
 
 def _probe(
@@ -371,7 +373,7 @@ def _keep_in_arrow(results: Any, label: StepLabel, item: Any) -> Any:
         raise StepFailure(label, item, error) from error
 
 
-def _in_lists(results: Any, label: StepLabel, item: Any, count: StepCount) -> Iterator[list[Any]]:
+def _in_chunks(results: Any, label: StepLabel, item: Any, count: StepCount) -> Iterator[list[Any]]:
     """Yield a function's results for one item in chunks of bounded size.
 
     A generator can mutate an item after yielding it, and because of the buffering, the next step
@@ -464,7 +466,7 @@ def iterate_results(results: Any) -> Iterator[Any]:
             f"the function returned {shown(results)} instead of a list of items; for a single item "
             "return [item], for none []"
         )
-        raise allow_retry(error) if can_report_failure(results) else error
+        raise allow_retry(error) if may_signal_failure(results) else error
     return iter(results)
 
 
@@ -496,7 +498,7 @@ def over_batches(
 ) -> ItemChain:
     """Prepend a step that calls the function for each batch from ``fill``, and a final one."""
     expanded = expand(function, label, rest)
-    fill = running_as(label, fill)
+    fill = with_step_label(label, fill)
     batcher = Batcher(size, get_held, run := partial(_without_origin, expanded.one))
 
     def end() -> ItemPairs:
@@ -508,7 +510,7 @@ def over_batches(
     )
 
 
-def leading_to(rest: ItemChain) -> ItemChain:
+def terminal_chain_for(rest: ItemChain) -> ItemChain:
     """Return a terminal chain that emits items for ``rest``, or frames if it accepts them."""
     return ItemChain(iter, frame=None if rest.frame is None else lambda rows: (rows,))
 

@@ -47,7 +47,7 @@ def fuse_getters(
     return function
 
 
-def write_tuple(start: int, end: int) -> str:
+def tuple_expression(start: int, end: int) -> str:
     """Return the source code for a tuple of the values numbered from ``start`` to ``end - 1``."""
     return f"({''.join(f'value_{at}, ' for at in range(start, end))})"
 

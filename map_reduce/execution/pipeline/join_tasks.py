@@ -14,7 +14,7 @@ from typing import Any
 
 from map_reduce.execution.pipeline import joins, plan, side_columns
 from map_reduce.execution.pipeline.fusion import Lookup
-from map_reduce.execution.pipeline.keys import KeyFunction, as_written
+from map_reduce.execution.pipeline.keys import KeyFunction, unwrap_key
 from map_reduce.execution.pipeline.packing import unpack_item
 from map_reduce.execution.pipeline.side_inputs import read_sample, read_table
 from map_reduce.util import key_type_warnings
@@ -99,7 +99,7 @@ class BroadcastJoin:
     def _check_keys(self, operation: plan.ProbeBroadcast, seen: list[Any]) -> None:
         order = 1 if operation.is_left else -1
         lefts, rights = (seen, self._some_keys)[::order]
-        keys = (as_written(operation.key), self._key)[::order]
+        keys = (unwrap_key(operation.key), self._key)[::order]
         key_type_warnings.tell(
             key_type_warnings.check_join_keys(lefts, rights, keys, operation.label.text)
         )
@@ -126,7 +126,7 @@ class ShuffledJoin:
         for key in islice({*filter(has_empty_cell, lefts)}.intersection(rights), 1):
             self._warnings += key_type_warnings.describe_empty_match(key, keys[0], where)
         if output.known:
-            self._seen = [*map(side_columns.read_noted_columns, paths)]
+            self._seen = [*map(side_columns.read_sampled_columns, paths)]
 
     def begin_task(self, are_packed: Sequence[bool]) -> Callable[[Any, list[Any]], Iterable[Any]]:
         """Return the reduce function. ``are_packed`` has a flag for the left and the right side."""

@@ -8,7 +8,7 @@ from hashlib import blake2b
 from typing import Any
 
 from map_reduce.errors import did_you_mean, shortened, shown
-from map_reduce.execution.pipeline.getters import fuse_getters, write_tuple
+from map_reduce.execution.pipeline.getters import fuse_getters, tuple_expression
 from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
 from map_reduce.execution.shuffle.keys import FLAT
 from map_reduce.util.column_names import find_name
@@ -26,11 +26,11 @@ def key_function(key: ItemKey) -> KeyFunction:
     if key is None:
         return lambda item: item
     if isinstance(key, tuple):
-        return fuse_getters(key, [*map(_column_getter, key)], write_tuple(0, len(key)))
+        return fuse_getters(key, [*map(_column_getter, key)], tuple_expression(0, len(key)))
     return _column_getter(key) if isinstance(key, str | int) else key
 
 
-def as_written(key: Any) -> Any:
+def unwrap_key(key: Any) -> Any:
     """Return a key as the user specified it, without wrappers for seeding or direction."""
     while isinstance(key, PlanFunction) and hasattr(key, "key"):
         key = key.key

@@ -39,7 +39,7 @@ SLOW_ITEM_S, CHECK_S = 200e-6, 0.05
 STORING_ITEM_S = 20e-6
 """Time per item above which the steps count as slow if slots are idle. It covers storing one."""
 
-SPARE_S_MAX = 0.5
+TIME_CREDIT_S_MAX = 0.5
 """Maximum time credit that fast items can build up to offset slow ones.
 
 It is capped because, after a sort, all the slow items can come last.
@@ -108,26 +108,26 @@ class LaterStepsWriter(ResultWriter):
         if self._form.needs_copies:
             super().flush()
         else:
-            self._pass_on(self.keys, self.values)
+            self._run_steps(self.keys, self.values)
             self.keys.clear()
             self.values.clear()
 
     def _append(self, data: bytes) -> None:
-        self._pass_on(*load(data, "the results of a reduce"))
+        self._run_steps(*load(data, "the results of a reduce"))
 
-    def _pass_on(self, keys: list[Any], values: list[Any]) -> None:
+    def _run_steps(self, keys: list[Any], values: list[Any]) -> None:
         values = unpack_items(values) if self._form.is_packed else values
         self._count.items_out += len(values)
         items = zip(keys, values, strict=True) if self._form.has_keys else iter(values)
         if self._steps is not None:
-            pairs = self._steps.many(self._while_quick(items))
+            pairs = self._steps.many(self._yield_until_slow(items))
             try:
                 self._store(map(itemgetter(1), pairs), self._later.combiner)
             except StepFailure as failed:
                 raise _explain(failed) from failed.error
         self._store(map(Deferred, items), None)
 
-    def _while_quick(self, items: Iterator[Any]) -> Iterator[Any]:
+    def _yield_until_slow(self, items: Iterator[Any]) -> Iterator[Any]:
         """Yield items to the steps, and stop if the steps turn out to be slow."""
         now = time.perf_counter
         start_s = now() - self._spent_s
@@ -136,9 +136,9 @@ class LaterStepsWriter(ResultWriter):
             yield item
             count += 1
             if (spent_s := now() - start_s) > CHECK_S:
-                self._task.note_life()
+                self._task.signal_activity()
                 item_s = STORING_ITEM_S if self._task.has_idle_slots() else SLOW_ITEM_S
-                self._spare_s = min(SPARE_S_MAX, self._spare_s + count * item_s - spent_s)
+                self._spare_s = min(TIME_CREDIT_S_MAX, self._spare_s + count * item_s - spent_s)
                 if self._spare_s < 0:
                     self._steps = None
                     break
@@ -158,7 +158,7 @@ class LaterStepsWriter(ResultWriter):
             output.flush()
             fitting = count * PIECE_BYTES // max(1, output.bytes - bytes_before)
             self._results_at_a_time = max(1, min(8 * count, fitting, RESULTS_AT_A_TIME_MAX))
-            self._task.note_life()
+            self._task.signal_activity()
 
     def finish(self) -> OutputPart:
         if self._count.items_out + len(self.values) < self._later.items_min:

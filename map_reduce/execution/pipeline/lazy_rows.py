@@ -62,9 +62,9 @@ class RowNarrower:
             return False
         if not self._rows:
             # Imported lazily, because only this case needs bytecode analysis.
-            from map_reduce.util.column_usage import find_own_keys
+            from map_reduce.util.column_usage import find_accessed_keys
 
-            self._names = find_own_keys(self._function)
+            self._names = find_accessed_keys(self._function)
         drops_most = 2 * passed <= self._rows
         self._rows += length_hint(items)
         if self._names is None or not drops_most:

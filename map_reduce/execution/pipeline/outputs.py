@@ -109,17 +109,17 @@ class ReversingWriter(ItemWriter):
         super().__init__(path, **options)
         self._waiting_path = path.with_name(f"{path.name}.reversed")
         self._waiting: BinaryIO = open(self._waiting_path, "w+b")  # noqa: SIM115  see close()
-        self._pieces: list[tuple[int, int]] = []  # (offset, length) in the temporary file
+        self._chunks: list[tuple[int, int]] = []  # (offset, length) in the temporary file
 
     def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
         return super()._encode(keys, values[::-1])
 
     def _append(self, data: bytes) -> None:
-        self._pieces.append((self._waiting.tell(), self._waiting.write(data)))
+        self._chunks.append((self._waiting.tell(), self._waiting.write(data)))
 
     def finish(self) -> OutputPart:
         self.flush()
-        for offset, length in reversed(self._pieces):
+        for offset, length in reversed(self._chunks):
             self._waiting.seek(offset)
             super()._append(self._waiting.read(length))
         return super().finish()
@@ -146,7 +146,7 @@ class SamplingWriter(PairWriter):
         while (position := self._next_position()) < end:
             self._sampled.append(keys[max(0, position - self._seen)])
             if len(self._sampled) == SAMPLED_KEYS_MAX:
-                self._thin_out()
+                self._halve_sample()
         self._seen = end
         super().flush()
 
@@ -163,7 +163,7 @@ class SamplingWriter(PairWriter):
         number = len(self._sampled)
         return int(self._interval * (number + number * _GOLDEN_RATIO % 1))
 
-    def _thin_out(self) -> None:
+    def _halve_sample(self) -> None:
         pairs = range(len(self._sampled) // 2)
         self._sampled = [self._sampled[2 * at + round(at * _GOLDEN_RATIO % 1)] for at in pairs]
         self._interval *= 2
@@ -174,7 +174,7 @@ class SamplingWriter(PairWriter):
             data = dump_lists(self._sampled, [self._interval] * count)
             if len(data) <= SAMPLE_BYTES_MAX:
                 return OutputPart(count, data, None)
-            self._thin_out()
+            self._halve_sample()
 
 
 class CountingWriter(ResultWriter):
@@ -203,19 +203,19 @@ class BestWriter(ItemWriter):
         digests: bool = True,
     ) -> None:
         super().__init__(path, digests=digests)
-        self._look = look
-        self._looked_at = 0
+        self._inspect = look
+        self._inspected = 0
         self._count = count
         self._reverse = reverse
 
     def flush(self) -> None:
         if len(self.values) >= 2 * self._count:
-            self._drop_worse()
+            self._keep_best()
 
-    def _drop_worse(self) -> None:
-        if self._looked_at < KEYS_MAX:
-            self._looked_at += len(self.values)
-            self._look(self.values)
+    def _keep_best(self) -> None:
+        if self._inspected < KEYS_MAX:
+            self._inspected += len(self.values)
+            self._inspect(self.values)
         try:
             self.values[:] = choose_best(self.values, self._count, self._reverse)
         except IncomparableError as error:
@@ -223,7 +223,7 @@ class BestWriter(ItemWriter):
         del self.keys[len(self.values) :]
 
     def finish(self) -> OutputPart:
-        self._drop_worse()
+        self._keep_best()
         super().flush()
         return super().finish()
 

@@ -33,7 +33,7 @@ Large rows may share large values, which a single pickle of many rows stores onl
 ROWS_AT_A_TIME = 256
 
 _SIMPLE = SCALARS | {Decimal, date, datetime, time, timedelta}
-_ARRIVE_AS_BYTES = frozenset((bytes, memoryview))
+_BYTES_TYPES = frozenset((bytes, memoryview))
 _PICKLE = pickle.PROTO[0]
 
 _decode = msgpack.Decoder().decode
@@ -50,7 +50,7 @@ def pack_items(items: list[Any]) -> list[Any]:
             packed += rows
         else:
             packed += [
-                pickle.dumps(bytes(item), 5) if type(item) in _ARRIVE_AS_BYTES else item
+                pickle.dumps(bytes(item), 5) if type(item) in _BYTES_TYPES else item
                 for item in some
             ]
         size = ROWS_AT_A_TIME

@@ -12,7 +12,7 @@ from map_reduce.execution.pipeline.fusion import ItemChain, ItemPairs
 from map_reduce.readers.frames import DataFrameRows
 from map_reduce.writers.arrow_rows import ArrowRows
 
-_OTHER_CELL = "…"
+_DUMMY_CELL = "…"
 
 
 def pairs_by_partition(names: Sequence[str], end: ItemChain, rows: ArrowRows) -> ItemPairs:
@@ -29,7 +29,7 @@ def pairs_by_partition(names: Sequence[str], end: ItemChain, rows: ArrowRows) ->
     others = table.drop_columns(keys)
 
     def pairs_of_group(key: dict[str, Any], numbers: Any) -> ItemPairs:
-        [(_, (partition, _))] = end.one(dict.fromkeys(table.column_names, _OTHER_CELL) | key)
+        [(_, (partition, _))] = end.one(dict.fromkeys(table.column_names, _DUMMY_CELL) | key)
         group = ArrowRows(others.take(numbers))
         return chain(
             [(None, (partition, group))], repeat((None, (partition, None)), len(group) - 1)

@@ -25,7 +25,7 @@ from typing import Any, BinaryIO
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce.execution.pipeline.row_spool import WaitingRows
+from map_reduce.execution.pipeline.row_spool import RowSpool
 from map_reduce.execution.reduce.file_writers import open_file_writer
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.messages.base import msgpack_decoder
@@ -44,12 +44,12 @@ from map_reduce.writers.formats import as_item_format, item_encoder, look_up_for
 from map_reduce.writers.unwritable import unwritable_item_error
 from map_reduce.writers.values import to_scalar
 
-PIECE_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 
-_SIDE = "partition"
+_PARTITION_TAG = "partition"
 """Tag that marks the ``partition_by`` columns in ``OutputPart.columns``."""
 
-_LIMITS_SIDE = "limits"
+_LIMITS_TAG = "limits"
 """Tag of an extra entry in ``OutputPart.columns``, whose name is the ``FileLimits`` as JSON."""
 
 _LENGTH_BYTES = 8
@@ -144,9 +144,7 @@ class PartitionWriter(ResultWriter):
         self._file_path = path.with_name(f".{path.name}.file.unfinished")
         self._waiting_path = path.with_name(f".{path.name}.rows.unfinished")
         self._waiting: BinaryIO = open(self._waiting_path, "w+b")  # noqa: SIM115  see close()
-        self._rows: defaultdict[Partition, WaitingRows] = defaultdict(
-            partial(WaitingRows, self._waiting)
-        )
+        self._rows: defaultdict[Partition, RowSpool] = defaultdict(partial(RowSpool, self._waiting))
 
     def _write(self, keys: list[Any], values: list[Any]) -> None:
         if self._names:
@@ -165,9 +163,9 @@ class PartitionWriter(ResultWriter):
         listing = msgspec.msgpack.encode(files)
         self._append(listing + len(listing).to_bytes(_LENGTH_BYTES, "big"))
         form, packing = split_format(self._format)
-        columns = tuple((_SIDE, name) for name in self._names)
+        columns = tuple((_PARTITION_TAG, name) for name in self._names)
         if self._limits != NO_LIMITS:
-            columns += ((_LIMITS_SIDE, msgspec.json.encode(self._limits).decode()),)
+            columns += ((_LIMITS_TAG, msgspec.json.encode(self._limits).decode()),)
         return replace(super().finish(), form=form, packing=packing, columns=columns)
 
     def _add_files(self, partition: Partition) -> Iterator[PartitionFile]:
@@ -188,7 +186,7 @@ class PartitionWriter(ResultWriter):
             self._append(part.inline)
             if part.ref is not None:
                 with open(self._file_path, "rb") as file:
-                    while data := file.read(PIECE_BYTES):
+                    while data := file.read(CHUNK_BYTES):
                         self._append(data)
             described = replace(part, records=count, inline=b"", ref=None)
             yield PartitionFile(partition[0], part.size_bytes, described)
@@ -224,18 +222,18 @@ class PartitionWriter(ResultWriter):
 def partition_names(parts: Iterable[OutputPart]) -> tuple[str, ...]:
     """Return the ``partition_by`` columns with which these parts were written."""
     columns = next((part.columns for part in parts), ())
-    return tuple(name for side, name in columns if side == _SIDE)
+    return tuple(name for side, name in columns if side == _PARTITION_TAG)
 
 
 def written_limits(parts: Iterable[OutputPart]) -> FileLimits:
     """Return the file size limits with which these parts were written."""
-    text = dict(next((part.columns for part in parts), ())).get(_LIMITS_SIDE)
+    text = dict(next((part.columns for part in parts), ())).get(_LIMITS_TAG)
     return NO_LIMITS if text is None else FileLimits(*msgspec.json.decode(text))
 
 
 def has_several_files(part: OutputPart) -> bool:
     """Whether the part was written by a :class:`PartitionWriter`, and so can hold several files."""
-    return any(side in (_SIDE, _LIMITS_SIDE) for side, _ in part.columns)
+    return any(side in (_PARTITION_TAG, _LIMITS_TAG) for side, _ in part.columns)
 
 
 def list_files(output: BinaryIO) -> list[PartitionFile]:
@@ -251,5 +249,5 @@ def list_files(output: BinaryIO) -> list[PartitionFile]:
 def copy_file(file: PartitionFile, output: BinaryIO, path: Path) -> None:
     """Copy the file at the current position of a task's output to ``path``."""
     with open_for_writing(path) as copy:
-        for start in range(0, file.size_bytes, PIECE_BYTES):
-            copy.write(output.read(min(PIECE_BYTES, file.size_bytes - start)))
+        for start in range(0, file.size_bytes, CHUNK_BYTES):
+            copy.write(output.read(min(CHUNK_BYTES, file.size_bytes - start)))

@@ -16,8 +16,8 @@ from map_reduce.execution.pipeline.fusion import ItemFunction
 from map_reduce.execution.pipeline.joins import join_key_function
 from map_reduce.execution.pipeline.keys import key_function
 from map_reduce.execution.placed import Placed
-from map_reduce.execution.places import digest_text, place_of_key
-from map_reduce.execution.progress import RecordPlace
+from map_reduce.execution.places import digest_string, seed_path_of_key
+from map_reduce.execution.progress import RecordSource
 from map_reduce.execution.seeding import HarmlessSeeder, Seeder
 from map_reduce.util.harmless import is_flat
 
@@ -28,8 +28,8 @@ While the function is suspended, later steps run and reseed the same random numb
 """
 
 
-def make_placer(
-    operation: plan.PlacingOperation, locate: Callable[[], RecordPlace]
+def make_seed_path_tagger(
+    operation: plan.PlacingOperation, locate: Callable[[], RecordSource]
 ) -> ItemFunction:
     """Return a function that tags an item with the current record's seed path or batch number."""
     if isinstance(operation, plan.NumberBatches):
@@ -48,7 +48,7 @@ def make_placer(
 
 def place_by_key(pair: tuple[Any, Any]) -> Placed:
     """Attach a seed path to a (key, value) pair, derived from its key."""
-    return Placed(place_of_key(pair[0]), pair)
+    return Placed(seed_path_of_key(pair[0]), pair)
 
 
 def place_pair(pair: tuple[Any, ...]) -> Placed:
@@ -57,16 +57,16 @@ def place_pair(pair: tuple[Any, ...]) -> Placed:
     The pair can have a third element (``side_columns.py``).
     """
     places, items = zip(*(side or ("", None) for side in pair[:2]), strict=True)
-    return Placed(digest_text(repr(places)).hex(), items + pair[2:])
+    return Placed(digest_string(repr(places)).hex(), items + pair[2:])
 
 
 def make_batch(group: tuple[int, list[tuple[int, Any]]]) -> Placed:
     """Combine the items with the same batch number into one list with a seed path."""
     number, pairs = group
-    return Placed(_extend("", number), [item for _, item in pairs])
+    return Placed(_child_seed_path("", number), [item for _, item in pairs])
 
 
-def _extend(place: str, number: int) -> str:
+def _child_seed_path(place: str, number: int) -> str:
     """Return the seed path of an item's n-th child. Such paths sort in numerical order."""
     digits = f"{number:x}"
     return f"{place}\0{len(digits):x}{digits}"
@@ -124,15 +124,15 @@ def _expand(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> It
     items = fusion.iterate_results(results)
     if seeder is not None:
         items = _in_seeded_runs(items, function, seeder, place)
-    parts = place_parts(place, items)
+    parts = with_child_seed_paths(place, items)
     is_short_list = type(results) is list and len(results) < RESULTS_PER_SEED
     # Prefer a list, because the next step need not scan a list for items that can still be mutated.
     return [*parts] if is_short_list else parts
 
 
-def place_parts(place: str, items: Iterable[Any]) -> Iterator[Placed]:
+def with_child_seed_paths(place: str, items: Iterable[Any]) -> Iterator[Placed]:
     """Assign seed paths to the items that were produced from the item at ``place``."""
-    return (Placed(_extend(place, number), item) for number, item in enumerate(items, 1))
+    return (Placed(_child_seed_path(place, number), item) for number, item in enumerate(items, 1))
 
 
 def _in_seeded_runs(
@@ -163,7 +163,10 @@ def _try_batch(function: ItemFunction, seeder: Seeder | None, batch: Placed) -> 
         raise
     except Exception:  # noqa: BLE001  The bad item raises the error again when it is retried.
         numbered = enumerate(batch.item)
-        return [Placed(_extend(batch.place, at), _FromFailedBatch(item)) for at, item in numbered]
+        return [
+            Placed(_child_seed_path(batch.place, at), _FromFailedBatch(item))
+            for at, item in numbered
+        ]
     for name, amount in counts.items():
         counter(name).add(amount)
     return results

@@ -49,7 +49,7 @@ JOINED_BYTES = 128 << 10
 A smaller task would cost more than processing its items. Slow tasks are split again later.
 """
 
-RECUT_BYTES = 64 << 20
+REBATCH_BYTES = 64 << 20
 """Maximum number of stored bytes that one :class:`RecutBatches` task reads."""
 
 
@@ -296,7 +296,7 @@ class ResultRule(PlanFunction, frozen=True):
         return self(record, self.default())
 
 
-def find_border(operations: Iterable[ItemOperation]) -> BorderLabel | None:
+def find_skip_boundary(operations: Iterable[ItemOperation]) -> BorderLabel | None:
     """Return the label of the first operation whose bad items can be skipped individually."""
     return next((one.label for one in operations if isinstance(one.label, BorderLabel)), None)
 
@@ -613,7 +613,7 @@ class PlannedStage(msgspec.Struct, frozen=True):
         return any(map(has_default, self.operations))
 
     @property
-    def recuts_batches(self) -> bool:
+    def rebatches(self) -> bool:
         return any(isinstance(operation, RecutBatches) for operation in self.operations)
 
     def for_nodes(self) -> Stage:
@@ -624,9 +624,9 @@ class PlannedStage(msgspec.Struct, frozen=True):
             samples = (output.sample,) if isinstance(output, SortGroups) else output.sides
         # Use few, large tasks. Each task's end forces a batch boundary, which editing the input can
         # move.
-        if self.recuts_batches:
+        if self.rebatches:
             inputs = (self.feeds[0].input,)
-            return Stage(self.name, inputs, records_at_a_time=0, joined_bytes=RECUT_BYTES)
+            return Stage(self.name, inputs, records_at_a_time=0, joined_bytes=REBATCH_BYTES)
         stores = output if isinstance(output, StoreItems) else StoreItems()
         call = self.call
         is_quick = isinstance(output, Shuffle) and not output.calls_functions

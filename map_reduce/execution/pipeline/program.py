@@ -19,9 +19,9 @@ from map_reduce.counters import TaskFunction
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.pipeline import files, fusion, joins, outputs, plan, sampling, sorting
-from map_reduce.execution.pipeline.current_step import running_as
+from map_reduce.execution.pipeline.current_step import with_step_label
 from map_reduce.execution.pipeline.fusion import ItemChain
-from map_reduce.execution.pipeline.keys import as_written, flattened, frozen, key_function
+from map_reduce.execution.pipeline.keys import flattened, frozen, key_function, unwrap_key
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.execution.pipeline.result_rules import apply_rule, make_picker
 from map_reduce.execution.pipeline.step_meter import StepMap, StepMeter
@@ -39,7 +39,7 @@ from map_reduce.execution.skipping.record_steps import (
 from map_reduce.execution.stages import StagedFunctions, StageTask
 from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLabel
 from map_reduce.pickling.job_functions import JobFunctions
-from map_reduce.readers.columns.cells import FigureFields
+from map_reduce.readers.columns.cells import AggregateFields
 from map_reduce.util import key_type_warnings
 from map_reduce.util.user_warnings import Warnings
 from map_reduce.writers.columns import JOB, PIPELINE
@@ -95,7 +95,7 @@ class PipelineProgram(StagedFunctions):
     def _step_map(self) -> StepMap:
         return StepMap(self.plan)
 
-    def make_meter(self, task: StageTask) -> StepMeter:
+    def create_meter(self, task: StageTask) -> StepMeter:
         stage = self.plan.stages[task.stage - 1]
         feed = None if task.input is None else stage.feeds[task.input]
         return StepMeter(self._step_map, stage, feed)
@@ -106,7 +106,7 @@ class PipelineProgram(StagedFunctions):
         functions = self._stage.for_task(task)
         # When tracing a crash, leave saving to the last stage, which can identify the responsible
         # item.
-        if not self.saves_early or task.input is not None or task.note_step:
+        if not self.saves_early or task.input is not None or task.trace_step:
             return functions
         from map_reduce.execution.pipeline.early_save import find_saving_input
 
@@ -218,7 +218,9 @@ class _StageProgram:
                 mapper, reducers.first, None, open_writer=open_writer, limit=limit
             )
         if task.input is None and (later := self._stage.later) is not None:
-            functions = functions._replace(open_writer=partial(self._open_for_later, later, task))
+            functions = functions._replace(
+                open_writer=partial(self._open_later_steps_writer, later, task)
+            )
         if isinstance(output, plan.JoinGroups | plan.SortGroups):
             functions = functions._replace(growth_bytes_max=SHUFFLE_GROWTH_BYTES_MAX)
         if task.input is not None:
@@ -228,15 +230,17 @@ class _StageProgram:
                 unread=feed.unread,
                 batch_records=feed.batch_records,
                 has_batches=bool(batched),
-                border=plan.find_border(feed.operations),
+                border=plan.find_skip_boundary(feed.operations),
             )
             first = next(iter(feed.operations), None)
             if isinstance(first, plan.MapFrames) and first.counts_frames:
-                from map_reduce.execution.pipeline.frames import cut_into_frames
+                from map_reduce.execution.pipeline.frames import rebatch_into_frames
 
-                functions = functions._replace(recut=partial(cut_into_frames, first.size))
+                functions = functions._replace(recut=partial(rebatch_into_frames, first.size))
             if not (feed.input.stage and self._stages[feed.input.stage - 1].later):
-                functions = functions._replace(ready_made=_find_ready_made(feed.operations, output))
+                functions = functions._replace(
+                    ready_made=_find_builtin_map(feed.operations, output)
+                )
         if task.meter is not None:
             task.meter.has_shortcut = functions.ready_made is not None
         return functions._replace(
@@ -258,7 +262,7 @@ class _StageProgram:
             case plan.CollectGroups():
                 skipper = self._new_skipper(output.operations)
                 steps = self._fuse(output.operations, fusion.AS_VALUES, task, skipper=skipper)
-                one = _watched(fusion.transform(tuple, output.label, steps), task).one
+                one = _register_counts(fusion.transform(tuple, output.label, steps), task).one
                 functions = LoadedFunctions(
                     mapper,
                     lambda key, values: map(itemgetter(1), one((key, values))),
@@ -283,7 +287,7 @@ class _StageProgram:
         output = self._stage.output
         return isinstance(output, plan.SortGroups) and self._stages[output.sample - 1].packs
 
-    def _open_for_later(
+    def _open_later_steps_writer(
         self, later: plan.LaterSteps, task: StageTask, path: Path, digests: bool
     ) -> ResultWriter:
         """Return a writer that runs the steps after the shuffle on the reduce results.
@@ -294,8 +298,8 @@ class _StageProgram:
         from map_reduce.execution.pipeline import later_steps
 
         output = self._stage.output
-        end = fusion.AS_MARKS if later.is_counted else fusion.AS_VALUES
-        steps = None if task.note_step else self._fuse(later.operations, end, task)
+        end = fusion.AS_PLACEHOLDERS if later.is_counted else fusion.AS_VALUES
+        steps = None if task.trace_step else self._fuse(later.operations, end, task)
         form = later_steps.ReducedItems(
             has_keys=isinstance(output, plan.ReduceGroups | plan.CountGroups),
             is_packed=self._gets_packed_items,
@@ -316,9 +320,11 @@ class _StageProgram:
         bounds = None
         if task.input is not None:
             sample = task.samples[output.sample]
-            bounds = partial(self._once, 0, partial(sorting.find_bounds, sample, task.partitions))
+            bounds = partial(
+                self._get_cached, 0, partial(sorting.find_bounds, sample, task.partitions)
+            )
             key_type_warnings.tell(
-                self._once("warnings", partial(self._check_sort, output, sample))
+                self._get_cached("warnings", partial(self._check_sort, output, sample))
             )
         return LoadedFunctions(mapper, reduce, None, sorts=True, bounds=bounds)
 
@@ -334,7 +340,7 @@ class _StageProgram:
             # That earlier stage has selected the best items, so it has the user's key.
             stage = self._stages[output.sample - 2]
         keys = sorting.sampled_keys(sample)
-        key = _written_key(stage)
+        key = _user_key(stage)
         return key_type_warnings.check_ranking(
             key_type_warnings.spread(keys), key, output.label.text
         )
@@ -343,31 +349,31 @@ class _StageProgram:
         from map_reduce.execution.pipeline.join_tasks import ShuffledJoin
 
         sides = [self._stages[side - 1] for side in output.sides]
-        load = partial(ShuffledJoin, output, [*map(_written_key, sides)], task.samples)
-        return self._once("join", load).begin_task([side.packs for side in sides])
+        load = partial(ShuffledJoin, output, [*map(_user_key, sides)], task.samples)
+        return self._get_cached("join", load).begin_task([side.packs for side in sides])
 
     def _load_side(self, operation: plan.ProbeBroadcast, task: StageTask) -> BroadcastJoin:
         from map_reduce.execution.pipeline.join_tasks import BroadcastJoin
 
         stage = operation.stage
         side = self._stages[stage - 1]
-        load = partial(
-            BroadcastJoin, operation, _written_key(side), task.outputs[stage], side.packs
-        )
-        side_table: BroadcastJoin = running_as(operation.label, lambda: self._once(stage, load))()
+        load = partial(BroadcastJoin, operation, _user_key(side), task.outputs[stage], side.packs)
+        side_table: BroadcastJoin = with_step_label(
+            operation.label, lambda: self._get_cached(stage, load)
+        )()
         return side_table
 
     def _new_skipper(self, operations: tuple[plan.ItemOperation, ...]) -> ItemSkipper | None:
-        if (border := plan.find_border(operations)) is None:
+        if (border := plan.find_skip_boundary(operations)) is None:
             return None
         if border.rule != "checked":
             return ItemSkipper(border)
-        from map_reduce.execution.skipping.item_checks import can_encode, give_plain_totals
+        from map_reduce.execution.skipping.item_checks import can_encode, produces_plain_aggregates
 
         output = self._stage.output
         if isinstance(output, plan.ReduceGroups | plan.CountGroups):
             reducer = output.reduce if isinstance(output, plan.ReduceGroups) else reducers.sum
-            return ItemSkipper(border, partial(give_plain_totals, reducer))
+            return ItemSkipper(border, partial(produces_plain_aggregates, reducer))
         saving = self._stages[-1].output
         assert isinstance(saving, plan.WriteFiles)
         return ItemSkipper(border, partial(can_encode, _make_encoder(saving)))
@@ -385,7 +391,7 @@ class _StageProgram:
 
     def _probe(self, operation: plan.ProbeBroadcast, task: StageTask, rest: ItemChain) -> ItemChain:
         probe, lookup, check = self._load_side(operation, task).begin_task(operation)
-        if lookup is None or task.note_step:
+        if lookup is None or task.trace_step:
             chain = fusion.expand(_traced(probe, operation.label, task), operation.label, rest)
         else:
             chain = fusion.probe(probe, lookup, operation.label, rest)
@@ -413,7 +419,7 @@ class _StageProgram:
             return pair
 
         def many(items: Iterable[Any]) -> Iterator[Any]:
-            if not keys.has_room:
+            if not keys.has_capacity:
                 return fused.many(items)
             pairs = iter(fused.many(items))
             return itertools.chain(
@@ -459,10 +465,10 @@ class _StageProgram:
         end = self._end_of_feed(task)
         if rest:
             chains["rest"] = self._fuse(rest, end, task)
-            end = fusion.leading_to(chains["rest"])
+            end = fusion.terminal_chain_for(chains["rest"])
         if batched:
             chains["batched"] = self._fuse(batched, end, task, batchers=batchers)
-            end = fusion.leading_to(chains["batched"])
+            end = fusion.terminal_chain_for(chains["batched"])
         skipper = self._new_skipper(head)
         if self._managed is not None and self._managed.per_item:
             skipper = of_items = skipper or ItemSkipper()
@@ -521,9 +527,9 @@ class _StageProgram:
                 if batchers is not None and chain.batcher is not None:
                     batchers.append(chain.batcher)
             elif isinstance(operation, plan.RecutBatches):
-                from map_reduce.execution.pipeline.batch_boundaries import cut_by_content
+                from map_reduce.execution.pipeline.batch_boundaries import rebatch_by_content
 
-                chain = cut_by_content(operation.size, label, chain)
+                chain = rebatch_by_content(operation.size, label, chain)
             elif isinstance(operation, plan.KeepFrames):
                 chain = chain._replace(frame=chain.one)
             elif isinstance(operation, plan.ProbeBroadcast):
@@ -538,7 +544,7 @@ class _StageProgram:
                     function = placed_items.adapt(operation, function)
                 function = _traced(function, label, task, expands=put_before is fusion.expand)
                 chain = put_before(function, label, chain)
-        return _watched(chain, task)
+        return _register_counts(chain, task)
 
     def _allow_none(
         self, function: fusion.ItemFunction, operation: plan.ItemOperation
@@ -568,14 +574,16 @@ class _StageProgram:
             case plan.FlatMapItems() | plan.ApplyReadyMade():
                 return fusion.expand, operation.function
             case plan.CallOnce():
-                from map_reduce.execution.pipeline.equal_items import make_answer
+                from map_reduce.execution.pipeline.equal_items import pickle_call_result
 
                 assert self._managed is not None
-                return fusion.transform, partial(make_answer, operation.step_method, self._managed)
+                return fusion.transform, partial(
+                    pickle_call_result, operation.step_method, self._managed
+                )
             case plan.DigestItems() | plan.NumberOccurrences():
-                from map_reduce.execution.pipeline.equal_items import make_marker
+                from map_reduce.execution.pipeline.equal_items import make_dedupe_function
 
-                return fusion.transform, make_marker(operation, task.locate)
+                return fusion.transform, make_dedupe_function(operation, task.locate)
             case plan.CallItems():
                 assert self._managed is not None
                 function = apply_rule(operation, self._managed, has_failed)
@@ -587,7 +595,7 @@ class _StageProgram:
             case plan.PlaceRecords() | plan.NumberBatches():
                 from map_reduce.execution.pipeline import placed_items
 
-                return fusion.transform, placed_items.make_placer(operation, task.locate)
+                return fusion.transform, placed_items.make_seed_path_tagger(operation, task.locate)
             case plan.KeyItems():
                 return fusion.transform, _pair_function(operation)
             case plan.NumberTies():
@@ -600,12 +608,12 @@ class _StageProgram:
             return joins.make_pairs(operation)
         assert isinstance(operation, plan.RouteForJoin)
         left, right = (task.samples[side] for side in operation.sides)
-        hot = self._once(
+        hot = self._get_cached(
             0, partial(joins.find_hot_keys, operation.how, left, right, task.partitions)
         )
         return joins.make_router(operation, hot, task.partitions)
 
-    def _once(self, stage: int | str, read: Callable[[], _Value]) -> _Value:
+    def _get_cached(self, stage: int | str, read: Callable[[], _Value]) -> _Value:
         """Return the cached result of ``read``, and call ``read`` on first use.
 
         The cache key ``stage`` is the number of the stage whose output is read. For values that are
@@ -652,13 +660,13 @@ def _choose_batching(operation: plan.MapBatches) -> Callable[..., ItemChain]:
     return partial(frames.in_frames, reads_batches=operation.reads_batches)
 
 
-def _find_ready_made(
+def _find_builtin_map(
     operations: tuple[plan.ItemOperation, ...], output: plan.StageOutput
-) -> Callable[[Any, Any], Any] | FigureFields | None:
+) -> Callable[[Any, Any], Any] | AggregateFields | None:
     """Return a built-in map that emits the same pairs as the feed's operations, if one exists."""
     match operations, output:
         case (plan.MapItems(function=pairing),), plan.ReduceGroups():
-            return _find_figure_fields(pairing)
+            return _find_aggregate_fields(pairing)
         case (plan.ApplyReadyMade(ready_made=function),), plan.ReduceGroups():
             return function
         case (plan.KeyItems(key=key, purpose="count"),), plan.CountGroups():
@@ -668,7 +676,7 @@ def _find_ready_made(
     return None
 
 
-def _find_figure_fields(function: object) -> FigureFields | None:
+def _find_aggregate_fields(function: object) -> AggregateFields | None:
     """Return the columns that an ``aggregate`` reads, if they are all specified by name."""
     if not isinstance(function, plan.PlanFunction):
         return None
@@ -679,11 +687,11 @@ def _find_figure_fields(function: object) -> FigureFields | None:
     key: Any = function.key
     values: Any = function.sources
     is_single = not isinstance(key, tuple)
-    fields = FigureFields((key,) if is_single else key, is_single, values)
+    fields = AggregateFields((key,) if is_single else key, is_single, values)
     return fields if {*map(type, fields.all)} == {str} else None
 
 
-def _watched(chain: ItemChain, task: StageTask) -> ItemChain:
+def _register_counts(chain: ItemChain, task: StageTask) -> ItemChain:
     """Register the chain's item counts with the attempt's metrics, and return the chain."""
     if task.meter is not None:
         task.meter.watch(chain.counts)
@@ -700,17 +708,17 @@ def _traced(
     """
     if issubclass(type(function), plan.PlanFunction):
         function = function.direct  # type: ignore[attr-defined]
-    if (note_step := task.note_step) is None:
+    if (trace_step := task.trace_step) is None:
         return function
 
     def traced(item: Any) -> Any:
-        note_step(label, item)
+        trace_step(label, item)
         result = function(item)
         if not expands or type(result) is not GeneratorType:
             return result
 
         def resume() -> Any:
-            note_step(label, item)
+            trace_step(label, item)
             return next(result)
 
         return itertools.starmap(resume, itertools.repeat(()))
@@ -718,9 +726,9 @@ def _traced(
     return traced
 
 
-def _written_key(stage: plan.PlannedStage) -> Any:
+def _user_key(stage: plan.PlannedStage) -> Any:
     """Return the key by which a stage stores its items, as the user specified it."""
-    return as_written(getattr(stage.operations[-1], "key", None))
+    return unwrap_key(getattr(stage.operations[-1], "key", None))
 
 
 def _watch_groups(stage: plan.PlannedStage) -> key_type_warnings.GroupKeys | None:
@@ -732,7 +740,7 @@ def _watch_groups(stage: plan.PlannedStage) -> key_type_warnings.GroupKeys | Non
     pairing = getattr(last, "function", last)
     has_key = issubclass(type(pairing), plan.PlanFunction | plan.KeyItems)
     return key_type_warnings.GroupKeys(
-        as_written(getattr(pairing, "key", None)) if has_key else None, where
+        unwrap_key(getattr(pairing, "key", None)) if has_key else None, where
     )
 
 
@@ -758,7 +766,7 @@ def _end_of_chain(output: plan.StageOutput, task: StageTask) -> ItemChain:
     if isinstance(output, plan.CountGroups):
         return fusion.AS_KEYS
     if isinstance(output, plan.CountItems):
-        return fusion.AS_MARKS
+        return fusion.AS_PLACEHOLDERS
     if isinstance(output, plan.Shuffle | plan.StorePairs | plan.StoreAtOrigins):
         return fusion.AS_PAIRS
     if isinstance(output, plan.StoreItems) and output.with_origins:
@@ -807,7 +815,7 @@ def _choose_writer(
             writer = partial(open_file_writer, output.format, PIPELINE, schema=output.schema)
         case plan.StoreBest():
             look = partial(
-                key_type_warnings.check_best, key=_written_key(stage), where=output.label.text
+                key_type_warnings.check_top_keys, key=_user_key(stage), where=output.label.text
             )
             writer = partial(
                 outputs.BestWriter, count=output.count, reverse=output.reverse, look=look

@@ -11,7 +11,7 @@ from typing import Any, BinaryIO
 from map_reduce.writers.arrow_rows import ArrowRows
 
 
-class WaitingRows:
+class RowSpool:
     """A sequence of rows that is buffered in a file, which other instances can share.
 
     Each value is either a single row or an ``ArrowRows``.
@@ -37,14 +37,14 @@ class WaitingRows:
         rows: list[Any] = []
         for value in values:
             if type(value) is ArrowRows:
-                self._add_piece(rows)
-                self._add_piece(value)
+                self._add_chunk(rows)
+                self._add_chunk(value)
                 rows = []
             elif value is not None:
                 rows.append(value)
-        self._add_piece(rows)
+        self._add_chunk(rows)
 
-    def _add_piece(self, chunk: list[Any] | ArrowRows) -> None:
+    def _add_chunk(self, chunk: list[Any] | ArrowRows) -> None:
         if len(chunk):
             self._offsets.append(self._file.seek(0, os.SEEK_END))
             pickle.dump(chunk, self._file, pickle.HIGHEST_PROTOCOL)

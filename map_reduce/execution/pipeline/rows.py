@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import Any
 
 from map_reduce.errors import shown
-from map_reduce.execution.pipeline.getters import fuse_getters, write_tuple
+from map_reduce.execution.pipeline.getters import fuse_getters, tuple_expression
 from map_reduce.execution.pipeline.keys import KeyFunction, key_function, missing_column_error
 from map_reduce.execution.pipeline.plan import ItemKey, PlanFunction
 from map_reduce.util.column_names import AnySpellingRow, find_name
@@ -88,9 +88,9 @@ class KeyAndValues(PlanFunction, frozen=True, dict=True):
     @cached_property
     def direct(self) -> KeyFunction:
         parts = self.key if isinstance(self.key, tuple) else (self.key,)
-        key = write_tuple(0, len(parts)) if isinstance(self.key, tuple) else "value_0"
+        key = tuple_expression(0, len(parts)) if isinstance(self.key, tuple) else "value_0"
         sources = (*parts, *self.sources)
-        result = f"{key}, {write_tuple(len(parts), len(sources))}"
+        result = f"{key}, {tuple_expression(len(parts), len(sources))}"
         return fuse_getters(sources, [*map(key_function, sources)], result)
 
 
@@ -138,7 +138,7 @@ class WithoutColumns(PlanFunction, frozen=True):
     def __call__(self, row: Any) -> dict[str, Any]:
         new = _row_type("drop", row)(row)
         for name in self.names:
-            new.pop(name if name in new else _find_own("drop", name, row), None)
+            new.pop(name if name in new else _find_spelling("drop", name, row), None)
         return new
 
 
@@ -152,7 +152,7 @@ class RenameColumns(PlanFunction, frozen=True, dict=True):
         kind = _row_type("rename", row)
         renamed = self._renamed
         if not renamed.keys() <= row.keys():
-            renamed = {_find_own("rename", old, row): new for old, new in renamed.items()}
+            renamed = {_find_spelling("rename", old, row): new for old, new in renamed.items()}
         new = {renamed.get(name, name): value for name, value in row.items()}
         if len(new) < len(row):
             taken = next(name for name in self.new_names if name in row and name not in renamed)
@@ -182,7 +182,7 @@ def _no_row_error(method: str, item: Any) -> TypeError:
     )
 
 
-def _find_own(method: str, name: str, row: Mapping[Any, Any]) -> str:
+def _find_spelling(method: str, name: str, row: Mapping[Any, Any]) -> str:
     """Return a column name as the row spells it. Raises KeyError if there is no such column."""
     if (found := find_name(name, row)) is None:
         raise missing_column_error(name, [*map(str, row)], method)

@@ -12,13 +12,13 @@ from typing import Any
 
 from map_reduce.execution.pipeline.plan import SampleItems
 from map_reduce.execution.placed import Placed
-from map_reduce.execution.places import digest_text
-from map_reduce.execution.progress import RecordPlace
+from map_reduce.execution.places import digest_string
+from map_reduce.execution.progress import RecordSource
 
 _DIGEST_BYTES = 8
 
 
-def make_sampler(sample: SampleItems, locate: Callable[[], RecordPlace]) -> Callable[[Any], bool]:
+def make_sampler(sample: SampleItems, locate: Callable[[], RecordSource]) -> Callable[[Any], bool]:
     """Return a predicate that decides whether an item belongs to the sample."""
     threshold = sample.fraction * (1 << 8 * _DIGEST_BYTES)
     last_record = None
@@ -34,7 +34,7 @@ def make_sampler(sample: SampleItems, locate: Callable[[], RecordPlace]) -> Call
 
     def is_chosen(item: Any) -> bool:
         place = item.place if type(item) is Placed else find_place()
-        digest = digest_text(f"{sample.seed} {sample.depth} {place}", _DIGEST_BYTES)
+        digest = digest_string(f"{sample.seed} {sample.depth} {place}", _DIGEST_BYTES)
         return int.from_bytes(digest, "big") < threshold
 
     return is_chosen

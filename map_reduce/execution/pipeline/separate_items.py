@@ -14,7 +14,7 @@ from typing import Any
 
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.pipeline.fusion import ITEMS_AT_FIRST, ItemChain, choose_length
-from map_reduce.execution.skipping.buffer_limit import HoldingLimit
+from map_reduce.execution.skipping.buffer_limit import BufferLimit
 from map_reduce.execution.skipping.record_steps import ItemSkipper, count_other_items
 from map_reduce.execution.step_failures import StepFailure
 
@@ -25,7 +25,7 @@ def separate(rest: ItemChain, skipper: ItemSkipper, expands: bool) -> ItemChain:
     Args:
         expands: whether an item can fail after producing results, which must then be buffered.
     """
-    border = _Border(rest, skipper)
+    border = _SkipBoundary(rest, skipper)
 
     def many(items: Iterable[Any]) -> Iterator[Any]:
         must_wait = skipper.check or (expands and skipper.rule != "closed")
@@ -34,7 +34,7 @@ def separate(rest: ItemChain, skipper: ItemSkipper, expands: bool) -> ItemChain:
     return rest._replace(many=many)
 
 
-class _Border:
+class _SkipBoundary:
     def __init__(self, rest: ItemChain, skipper: ItemSkipper) -> None:
         self._rest = rest
         self._skipper = skipper
@@ -43,7 +43,7 @@ class _Border:
         self._counters: dict[str, int] = {}
 
     def stream_results(self, items: Iterable[Any]) -> Iterator[Any]:
-        remaining = self._note_counters(items)
+        remaining = self._snapshot_counters(items)
         while True:
             try:
                 yield from self._rest.many(remaining)
@@ -57,7 +57,7 @@ class _Border:
     def hold_results(self, items: Iterable[Any]) -> Iterator[Any]:
         many = self._rest.many
         length = min(ITEMS_AT_FIRST, self._skipper.limit or ITEMS_AT_FIRST)
-        for item in self._note_counters(items):
+        for item in self._snapshot_counters(items):
             try:
                 stream = many((item,))
                 held = [*islice(stream, length)]
@@ -77,7 +77,7 @@ class _Border:
         Results beyond the buffer limit are streamed, so an error among them fails the whole record.
         """
         length = ITEMS_AT_FIRST
-        limit = HoldingLimit(self._skipper.limit)
+        limit = BufferLimit(self._skipper.limit)
         while not limit.is_reached(len(held), held[-1]):
             start_s = time.perf_counter()
             if not (some := [*islice(stream, length)]):
@@ -86,7 +86,7 @@ class _Border:
             length = choose_length(some, start_s)
         return chain(held, stream)
 
-    def _note_counters(self, items: Iterable[Any]) -> Iterator[Any]:
+    def _snapshot_counters(self, items: Iterable[Any]) -> Iterator[Any]:
         counters = self._skipper.counters
         for item in items:
             if counters or self._counters:

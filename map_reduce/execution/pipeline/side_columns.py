@@ -19,7 +19,7 @@ from map_reduce.execution.pipeline.outputs import SamplingWriter
 from map_reduce.execution.pipeline.plan import KnownColumns
 from map_reduce.execution.pipeline.side_inputs import JoinTable, read_sample, read_table
 from map_reduce.execution.placed import Placed, without_place
-from map_reduce.execution.places import digest_text
+from map_reduce.execution.places import digest_string
 from map_reduce.execution.reduce.output_writer import PART_COLUMNS_MAX
 from map_reduce.execution.shuffle.serialization import dump_lists
 from map_reduce.execution.step_failures import StepLabel
@@ -63,12 +63,12 @@ class RowSamplingWriter(SamplingWriter):
         part = super().sample()
         names = sorted(map(ascii, self._blank))
         if len(names) > PART_COLUMNS_MAX:
-            names = [digest_text(" ".join(names)).hex()]
+            names = [digest_string(" ".join(names)).hex()]
         noted = dump_lists([_NotedNames(tuple(self._blank))], [0])
         return replace(part, inline=part.inline + noted, columns=columns_of_names(names))
 
 
-def read_noted_columns(sample: Path) -> BlankRow:
+def read_sampled_columns(sample: Path) -> BlankRow:
     """Return the column names that the tasks have recorded in their samples."""
     noted = (key.names for key, _ in read_sample(sample) if type(key) is _NotedNames)
     return dict.fromkeys(chain.from_iterable(noted))

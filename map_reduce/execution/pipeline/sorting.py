@@ -19,7 +19,7 @@ from map_reduce.execution.pipeline.side_inputs import read_sample
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.keys import PLAIN
 from map_reduce.execution.shuffle.ranges import sorted_keys
-from map_reduce.util.mirror_images import as_given
+from map_reduce.util.mirror_images import unmirror_key
 from map_reduce.util.ordering import IncomparableError, less
 
 
@@ -39,7 +39,7 @@ class PositionedKey:
         return PositionedKey, (self.key, self.position)
 
     def __repr__(self) -> str:
-        return repr(as_given(self.key))
+        return repr(unmirror_key(self.key))
 
     def __hash__(self) -> int:
         return self.position

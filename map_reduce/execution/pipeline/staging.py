@@ -46,12 +46,12 @@ log = logging.getLogger(__name__)
 
 TOKEN = "token"
 
-PIECE_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 
 UPLOAD_BYTES_MIN = 1 << 20
 """Minimum output size to upload directly. Importing a storage library takes about a second."""
 
-OtherHeader = tuple[str, ...] | Literal[False] | None
+CustomHeader = tuple[str, ...] | Literal[False] | None
 """A CSV file's custom header names, False for no header, or None for the default header."""
 
 _unreachable: set[str] = set()
@@ -68,7 +68,7 @@ class Staging(msgspec.Struct, frozen=True):
 
     folder: str
     storage: Storage
-    header: OtherHeader
+    header: CustomHeader
     host: str
 
     def program_for(self, pipeline: plan.PipelinePlan) -> StagingProgram:
@@ -88,11 +88,11 @@ class StagedFile(msgspec.Struct, frozen=True, array_like=True):
     size_bytes: int
     partition: str
     part: OutputPart
-    header: OtherHeader
+    header: CustomHeader
     outline: bytes
 
 
-def to_other_header(header: Header) -> OtherHeader:
+def to_custom_header(header: Header) -> CustomHeader:
     """Normalize the ``header`` argument of ``save``, so that headers can be compared."""
     if header is None or header is True:
         return None
@@ -155,7 +155,11 @@ class StagingWriter:
     def _stage(self, whole: OutputPart) -> list[StagedFile]:
         staging = self._staging
         path = self._output.with_name(f"{self._output.name}.staged")
-        destination = _StorePlace(staging) if is_address(staging.folder) else _FolderPlace(staging)
+        destination = (
+            _RemoteStagingFolder(staging)
+            if is_address(staging.folder)
+            else _LocalStagingFolder(staging)
+        )
         files = []
         try:
             for partition, written in self._cut(whole, path):
@@ -193,8 +197,8 @@ def link_or_copy(source: Path, target: Path) -> None:
 
 
 def _apply_header(
-    path: Path, part: OutputPart, header: OtherHeader
-) -> tuple[OutputPart, OtherHeader]:
+    path: Path, part: OutputPart, header: CustomHeader
+) -> tuple[OutputPart, CustomHeader]:
     """Rewrite a CSV file with the user's header, unless the number of columns differs.
 
     Returns the file's part, and the header that was applied, if any.
@@ -236,7 +240,7 @@ def _make_outline(path: Path, part: OutputPart) -> bytes:
     return compressor.compress(data) + compressor.flush()
 
 
-class _FolderPlace:
+class _LocalStagingFolder:
     """A staging folder on a file system. Its methods raise OSError.
 
     Staged files get the token's owner, mode and access control list, so that they match the files
@@ -286,7 +290,7 @@ class _FolderPlace:
         with open(path, "rb") as source, open(target, "xb") as copy:
             if not self._has_right_owner(target):
                 copy_owner(self._token, copy.fileno())
-            while data := source.read(PIECE_BYTES):
+            while data := source.read(CHUNK_BYTES):
                 running_task().keep_alive()
                 copy.write(data)
             # Sync the file, so that it survives a crash of this machine.
@@ -295,7 +299,7 @@ class _FolderPlace:
                 os.fsync(copy.fileno())
 
 
-class _StorePlace:
+class _RemoteStagingFolder:
     """A staging folder in remote storage. Its methods raise the storage library's exceptions."""
 
     def __init__(self, staging: Staging) -> None:
@@ -305,7 +309,7 @@ class _StorePlace:
         try:
             running_task().keep_alive()
             self._store = remote.open_store(staging.folder, staging.storage)
-            self._ask_owner(TOKEN)
+            self._get_owner(TOKEN)
         except Exception:
             _unreachable.add(staging.folder)
             raise
@@ -320,13 +324,13 @@ class _StorePlace:
         )
         try:
             # Check the token again, because the save may have finished during the upload.
-            owner = self._ask_owner(TOKEN)
-            if owner is not None and self._ask_owner(name) != owner:
+            owner = self._get_owner(TOKEN)
+            if owner is not None and self._get_owner(name) != owner:
                 raise PermissionError(f"{name} belongs to another user")
         except OSError:
             files.rm_file(key)
             raise
 
-    def _ask_owner(self, name: str) -> Any:
+    def _get_owner(self, name: str) -> Any:
         """Return a file's owner, or None if the storage system has no owners."""
         return self._store.ask("info", f"{self._store.path}/{name}").wait().get("owner")

@@ -56,7 +56,7 @@ class StepMap:
         self._continued: set[int] = set()
         # The parts that follow another part of the same step.
         self._continuing: set[int] = set()
-        self._name_steps(part for s in stages for part in _with(s.operations, s.output))
+        self._name_steps(part for s in stages for part in _list_parts(s.operations, s.output))
         ends: list[set[int]] = [set()]  # the last parts of each stage
         for stage in stages:
             last = set[int]().union(
@@ -78,9 +78,9 @@ class StepMap:
                 step = PRUNING
             elif not number.startswith("step "):
                 is_seeding = label.text.startswith("seeding at ")
-                step = SEEDING if is_seeding else StepFigures("write", 0, _shown(label.text))
+                step = SEEDING if is_seeding else StepFigures("write", 0, _display_name(label.text))
             elif (step := numbered.get(number, SEEDING)) is SEEDING:
-                step = numbered[number] = StepFigures("step", int(number[5:]), _shown(name))
+                step = numbered[number] = StepFigures("step", int(number[5:]), _display_name(name))
             self.steps[label.number] = step
 
     def _follow(self, last: set[int], parts: Iterable[_Part]) -> set[int]:
@@ -95,16 +95,16 @@ class StepMap:
 
     def _connect(self, stage: plan.PlannedStage) -> None:
         after_shuffle = getattr(stage.later or stage.output, "operations", ())
-        chains = [_with(feed.operations, stage.output) for feed in stage.feeds]
+        chains = [_list_parts(feed.operations, stage.output) for feed in stage.feeds]
         for parts in [*chains, (stage.output, *after_shuffle)]:
             for part, following in pairwise(parts):
-                self.entries[part.label.number] |= self.begun_by(following)
-        for part in _with(stage.operations, stage.output):
+                self.entries[part.label.number] |= self.steps_entered_at(following)
+        for part in _list_parts(stage.operations, stage.output):
             step = self.steps[part.label.number]
             if step.kind == "step" and part.label.number not in self._continued:
                 self.exits[part.label.number].add(step)
 
-    def begun_by(self, part: _Part) -> set[StepFigures]:
+    def steps_entered_at(self, part: _Part) -> set[StepFigures]:
         """Return ``{step}`` if items enter the part's step at this part, or an empty set."""
         step = self.steps[part.label.number]
         return set() if step.kind == "other" or part.label.number in self._continuing else {step}
@@ -113,15 +113,17 @@ class StepMap:
         """Return the step to which the time for reading a feed is attributed."""
         if not feed.input.stage:
             return StepFigures("read", feed.input.source, "read")
-        first = _with(feed.operations, stage.output)[0].label.number
+        first = _list_parts(feed.operations, stage.output)[0].label.number
         return self.steps[first] if first in self._continuing else BETWEEN_STAGES
 
 
-def _with(operations: Iterable[plan.ItemOperation], output: plan.StageOutput) -> tuple[_Part, ...]:
+def _list_parts(
+    operations: Iterable[plan.ItemOperation], output: plan.StageOutput
+) -> tuple[_Part, ...]:
     return (*operations, output)
 
 
-def _shown(name: str) -> str:
+def _display_name(name: str) -> str:
     name = shortened(redact_links(name), NAME_CHARACTERS_MAX)
     return name.encode("utf-8", "backslashreplace").decode()
 
@@ -154,14 +156,14 @@ class StepMeter:
         """Include these item counts in the attempt's metrics."""
         self._running.update(counts)
 
-    def keep_counts(self) -> None:
+    def commit_counts(self) -> None:
         """Commit the item counts, because the records processed so far are finished."""
         for count in self._running:
             self._kept[count.label.number] += count.items_out
-        self.forget_counts()
+        self.discard_counts()
 
-    def forget_counts(self) -> None:
-        """Discard the counts since :meth:`keep_counts`, because those records run again."""
+    def discard_counts(self) -> None:
+        """Discard the counts since :meth:`commit_counts`, because those records run again."""
         for count in self._running:
             count.items_out = 0
         # Each pass of a map task builds a new chain, with new counts.
@@ -188,7 +190,7 @@ class StepMeter:
 
         ``counts`` has the record counts for the same period.
         """
-        self.keep_counts()
+        self.commit_counts()
         items_in = Counter[StepFigures]()
         items_out = Counter[StepFigures]()
         output = self._stage.output
@@ -205,8 +207,8 @@ class StepMeter:
             if not feed.input.stage:
                 items_out[self._map.reader_of(self._stage, feed)] = records
             if not (feed.input.stage and self._map.stages[feed.input.stage - 1].later):
-                first = _with(feed.operations, output)[0]
-                items_in.update(dict.fromkeys(self._map.begun_by(first), records))
+                first = _list_parts(feed.operations, output)[0]
+                items_in.update(dict.fromkeys(self._map.steps_entered_at(first), records))
         for number, count in kept.items():
             items_in.update(dict.fromkeys(self._map.entries.get(number, ()), count))
             items_out.update(dict.fromkeys(self._map.exits.get(number, ()), count))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import dropwhile
 
-from map_reduce.execution.functions import reducers_show_borders
+from map_reduce.execution.functions import reducers_depend_on_boundaries
 from map_reduce.execution.pipeline import plan
 
 
@@ -26,7 +26,7 @@ def shows_borders(stages: Sequence[plan.PlannedStage]) -> bool:
 def has_user_combiner(stages: Sequence[plan.PlannedStage]) -> bool:
     """Whether any of these stages combines values with a user-defined function."""
     groups = (stage.output for stage in stages if isinstance(stage.output, plan.ReduceGroups))
-    return any(reducers_show_borders(output.reduce, output.combine) for output in groups)
+    return any(reducers_depend_on_boundaries(output.reduce, output.combine) for output in groups)
 
 
 def _keeps_batches(feed: plan.Feed, records_at_a_time: int) -> bool:

@@ -57,12 +57,12 @@ class MergeContext(NamedTuple):
 
     def is_memory_short(self, new_bytes: int) -> bool:
         """Whether memory is low after reading a segment, even after flushing the results."""
-        if not self.gauge.is_over_after(new_bytes):
+        if not self.gauge.should_spill_after(new_bytes):
             return False
         if self.results.is_empty:
             return True
         self.results.flush()
-        return not self.gauge.has_room_again()
+        return not self.gauge.has_headroom()
 
 
 def drain(segments: list[tuple[int, Segment]]) -> Segments:

@@ -35,7 +35,7 @@ BATCH_ROWS = 1 << 10
 _PLAIN_NAME = re.compile(r"\w[\w .-]*")
 
 
-def begin_csv(names: Sequence[str], format: str) -> tuple[str, Callable[[Sequence[Any]], str]]:
+def prepare_csv(names: Sequence[str], format: str) -> tuple[str, Callable[[Sequence[Any]], str]]:
     """Return the header line for a file with these columns, and a function that formats a row."""
     is_plain = all(map(_PLAIN_NAME.fullmatch, names))
     if split_format(format)[0] != "csv-raw":
@@ -78,7 +78,7 @@ def rewrite_csv(
     )
     temporary = path.with_name(f".{path.name}.csv.unfinished")
     writer = TextWriter(temporary, format, digests=digests)
-    header, format_row = begin_csv(names or (), format)
+    header, format_row = prepare_csv(names or (), format)
     try:
         if names:
             writer.add(0, encode_lines([header]))

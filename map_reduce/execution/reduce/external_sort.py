@@ -58,7 +58,7 @@ class SortedRuns:
         # Generation 0 has the original runs. Each later run merges FAN_IN runs of the previous one.
         self._generations: list[RunFile] = []
         self._ends: list[Any] = []  # the first and last key of each run
-        self._piece_pairs = 0  # maximum number of pairs per chunk
+        self._chunk_pairs = 0  # maximum number of pairs per chunk
 
     def __len__(self) -> int:
         return sum(runs.runs for runs in self._generations)
@@ -82,7 +82,7 @@ class SortedRuns:
             OSError: the file cannot be written.
         """
         chunk_pairs = max(1, pairs // (2 * FAN_IN))
-        self._piece_pairs = min(self._piece_pairs or chunk_pairs, chunk_pairs)
+        self._chunk_pairs = min(self._chunk_pairs or chunk_pairs, chunk_pairs)
         self._write(0, chunks)
 
     def settle(self) -> None:
@@ -102,7 +102,7 @@ class SortedRuns:
             self._generations.append(RunFile(path, FAN_IN))
         runs = self._generations[generation]
         before = runs.bytes
-        runs.add(encode_sorted_chunks(runs.runs, _rechunk(chunks, self._piece_pairs)))
+        runs.add(encode_sorted_chunks(runs.runs, _rechunk(chunks, self._chunk_pairs)))
         self.bytes += runs.bytes - before
 
     @property
@@ -218,7 +218,7 @@ def group_merged_blocks(
     key: Any = None
     for block, read_bytes in blocks:
         keys, lists = group_block(block)
-        filled = gauge.is_over_after(read_bytes)
+        filled = gauge.should_spill_after(read_bytes)
         if pending is not None:
             if keys[0] == key:
                 pending.extend(lists[0])
@@ -233,7 +233,7 @@ def group_merged_blocks(
             pending = DiskValuesBuilder(file)
             pending.extend(values)
             del values
-            gauge.note_spilled()
+            gauge.record_spill()
         yield keys, list(map(_view_if_on_disk, lists)), read_bytes
     if pending is not None:
         yield [key], [_view_if_on_disk(pending)], 0

@@ -102,14 +102,14 @@ class CsvWriter(TextWriter):
         self, layouts: Iterable[tuple[ResultColumn, ...]]
     ) -> Callable[[Sequence[Any]], str]:
         # Imported lazily, because it imports csv.
-        from map_reduce.execution.reduce.csv_files import begin_csv
+        from map_reduce.execution.reduce.csv_files import prepare_csv
 
         layouts = dict.fromkeys(layouts)
         warn_of_spellings(layouts)
         names = name_columns(chain.from_iterable(layouts), self._rule)
         self._header = tuple(names)
         self._union = ColumnUnion(names)
-        header, self._format_row = begin_csv([*names.values()], self._format)
+        header, self._format_row = prepare_csv([*names.values()], self._format)
         self.add(0, encode_lines([header]))
         return self._format_row
 

@@ -26,10 +26,10 @@ from map_reduce.execution.reduce.overflow import (
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.key_errors import to_key_failure
 from map_reduce.execution.shuffle.pairs import (
-    KEYS_SHARE_MIN,
+    DISTINCT_FRACTION_MIN,
     Pairs,
     UnorderedKeys,
-    are_mostly_different,
+    are_mostly_distinct,
 )
 from map_reduce.execution.shuffle.ranges import sorted_keys
 from map_reduce.execution.shuffle.segments import Segment
@@ -108,14 +108,14 @@ class GeneralMerger:
             if not (_has_different_keys(segment) and pairs.take(segment)):
                 return None, chain(drain(taken), segments)
             if self._context.is_memory_short(size_bytes):
-                are_different = are_mostly_different(pairs.keys)
+                are_different = are_mostly_distinct(pairs.keys)
                 if not _try_to_sort(pairs):
                     return None, chain(drain(taken), segments)
                 taken.clear()
                 self._overflow.spill_sorted(pairs)
                 if not are_different:
                     return None, segments
-        if are_mostly_different(pairs.keys) and _try_to_sort(pairs):
+        if are_mostly_distinct(pairs.keys) and _try_to_sort(pairs):
             return pairs, segments
         return None, drain(taken)
 
@@ -200,7 +200,9 @@ class GeneralMerger:
 
 
 def _has_different_keys(segment: Segment) -> bool:
-    return segment.counts is None or len(segment.keys) >= KEYS_SHARE_MIN * len(segment.values)
+    return segment.counts is None or len(segment.keys) >= DISTINCT_FRACTION_MIN * len(
+        segment.values
+    )
 
 
 def _try_to_sort(pairs: Pairs) -> bool:

@@ -22,7 +22,7 @@ from map_reduce.execution.reduce.batches import KeyBatch, MergeContext, Segments
 from map_reduce.execution.reduce.grouping import NEW_PARTITION, GeneralMerger, PartOfPartition
 from map_reduce.execution.reduce.totals import PartitionTotals
 from map_reduce.execution.shuffle.segments import Segment
-from map_reduce.execution.shuffle.tables import KEYS_AT_A_TIME, VALUES_AT_A_TIME, PackedPairs
+from map_reduce.execution.shuffle.tables import GROUP_BATCH_KEYS, GROUP_BATCH_VALUES, PackedPairs
 from map_reduce.util.native import compiled
 
 UNWRITTEN_VALUES_MAX = 1 << 17
@@ -61,7 +61,7 @@ def merge_sums(segments: Segments, context: MergeContext) -> Merging:
         rest = totals.add(segment) if context.may_add() else segment
         if rest is not None:
             return chain(totals.segments(), [(size_bytes, rest)], segments)
-        if context.gauge.is_over_after(size_bytes):
+        if context.gauge.should_spill_after(size_bytes):
             return chain(totals.segments(), segments)
     if context.sums_are_results:
         yield SumBatch(totals)
@@ -72,9 +72,9 @@ def merge_sums(segments: Segments, context: MergeContext) -> Merging:
     done = 0
     for _, segment in totals.segments():
         # Convert a few keys at a time, because lists need more memory than totals.
-        for first in range(0, len(segment.keys), KEYS_AT_A_TIME):
-            keys = segment.keys[first : first + KEYS_AT_A_TIME]
-            lists = [[value] for value in segment.values[first : first + KEYS_AT_A_TIME]]
+        for first in range(0, len(segment.keys), GROUP_BATCH_KEYS):
+            keys = segment.keys[first : first + GROUP_BATCH_KEYS]
+            lists = [[value] for value in segment.values[first : first + GROUP_BATCH_KEYS]]
             yield KeyBatch(keys, lists, done / total, (done + len(keys)) / total)
             done += len(keys)
     return None
@@ -100,7 +100,7 @@ def merge_packed(segments: Segments, context: MergeContext) -> Merging:
     unwritten = 0
     for total, done, keys, lists in groups:
         yield KeyBatch(keys, lists, done / total, (done + len(keys)) / total)
-        unwritten += VALUES_AT_A_TIME if len(keys) < KEYS_AT_A_TIME else 0
+        unwritten += GROUP_BATCH_VALUES if len(keys) < GROUP_BATCH_KEYS else 0
         if unwritten >= UNWRITTEN_VALUES_MAX:
             context.results.flush()
             unwritten = 0

@@ -45,7 +45,7 @@ from map_reduce.execution.shuffle.value_file import ValueFile
 PARTS = 32
 """The number of parts into which a partition is divided if it does not fit."""
 
-LARGE_SHARE = 8
+LARGE_GROUP_DIVISOR = 8
 """A key's values are moved to a file if they exceed 1/N of all values, where N is this value."""
 
 RANGE_LEVELS_MAX = 64
@@ -115,9 +115,9 @@ class PartitionOverflow:
         if is_last_level or not self.has_runs:
             self._move_values_to_disk(groups, all_keys=is_last_level or len(groups) <= FEW_KEYS)
             if is_last_level:
-                self._gauge.note_spilled()
+                self._gauge.record_spill()
                 return
-            if self._gauge.has_room_again():
+            if self._gauge.has_headroom():
                 return
         self.run(groups)
 
@@ -139,7 +139,7 @@ class PartitionOverflow:
         groups.irregular.update(irregular)
         if self.merging is not None:
             self.merging.settle()
-        self._gauge.note_spilled()
+        self._gauge.record_spill()
 
     def _add_to_sample(self, keys: Collection[Any]) -> None:
         if not self._sorts:
@@ -171,10 +171,10 @@ class PartitionOverflow:
                 keys.sort()
                 if self.merging.take(keys):
                     return keys
-        self._leave_merging()
+        self._abandon_merge_sort()
         return []
 
-    def _leave_merging(self) -> None:
+    def _abandon_merge_sort(self) -> None:
         """Abandon the merge sort, and redistribute the existing sorted runs into parts."""
         merging = self.merging
         self.merging = None
@@ -184,10 +184,10 @@ class PartitionOverflow:
         with closing(merging):
             for held_bytes, segment in merging.segments():
                 groups.take(*segment.lists)
-                if self._gauge.is_over_after(held_bytes):
+                if self._gauge.should_spill_after(held_bytes):
                     self._write_parts(groups)
                     groups.clear()
-                    self._gauge.note_spilled()
+                    self._gauge.record_spill()
         self._write_parts(groups)
         self._merged_bytes = merging.bytes
 
@@ -210,7 +210,7 @@ class PartitionOverflow:
         """
         self._add_to_sample(pairs.keys)
         if pairs.keys and self.merging is not None and not self.merging.take(pairs.keys):
-            self._leave_merging()
+            self._abandon_merge_sort()
         if pairs.keys and self.merging is not None:
             self.merging.add(iter([(pairs.keys, pairs.values)]), len(pairs))
         elif pairs.keys:
@@ -219,10 +219,10 @@ class PartitionOverflow:
         pairs.clear()
         if self.merging is not None:
             self.merging.settle()
-        self._gauge.note_spilled()
+        self._gauge.record_spill()
 
     def _move_values_to_disk(self, groups: Groups, *, all_keys: bool) -> None:
-        bound = 0 if all_keys else sum(map(len, groups.values())) // LARGE_SHARE
+        bound = 0 if all_keys else sum(map(len, groups.values())) // LARGE_GROUP_DIVISOR
         moved: dict[int, DiskValuesBuilder] = {}  # id of the original list -> its replacement
         # A DiskValuesBuilder accepts new values like a list, so it can replace one in the groups.
         entries: dict[Any, Any] = groups

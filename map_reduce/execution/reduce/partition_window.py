@@ -14,7 +14,7 @@ from map_reduce.messages.work import Rest
 SPLIT_REDUCE_S_MIN = 0.2
 """Minimum estimated duration of a reduce task for which splitting it is worthwhile."""
 
-JUDGED_AFTER_S = 0.05
+ESTIMATE_AFTER_S = 0.05
 """Minimum running time before a reduce task's speed is estimated.
 
 The first partition includes the time for imports, which would distort the estimate for the others.
@@ -45,9 +45,9 @@ class PartitionWindow:
         with self._lock:
             self._begun = 0
             self._start_s = time.monotonic()
-        return iter(self._begin_next, None)
+        return iter(self._start_next, None)
 
-    def _begin_next(self) -> int | None:
+    def _start_next(self) -> int | None:
         with self._lock:
             if not self.left:
                 return None
@@ -63,7 +63,7 @@ class PartitionWindow:
         """Release and return the unstarted partitions if the task is slow, or return None."""
         with self._lock:
             spent_s = now_s - self._start_s
-            if not (self.is_divisible and self._begun and self.left) or spent_s < JUDGED_AFTER_S:
+            if not (self.is_divisible and self._begun and self.left) or spent_s < ESTIMATE_AFTER_S:
                 return None
             each_s = spent_s / self._begun
             # Include the finished partitions in the estimate. Otherwise many fast keys would hide a

@@ -46,7 +46,7 @@ from map_reduce.reducers.ready_made import Reducer
 from map_reduce.util.native import compiled
 from map_reduce.util.user_warnings import warn
 
-KEYS_AT_FIRST = 1 << 10
+FIRST_CHECK_KEYS = 1 << 10
 """Number of keys that are reduced before the first memory check."""
 
 KEYS_AT_A_TIME_MAX = 1 << 14
@@ -110,7 +110,7 @@ class ReducePhase:
             # If a key fails anyway, the attempt is restarted.
             bad_records = None
         self._skips = bad_records is not None
-        self._sizer = BatchSizer(gauge, KEYS_AT_FIRST, KEYS_AT_A_TIME_MAX)
+        self._sizer = BatchSizer(gauge, FIRST_CHECK_KEYS, KEYS_AT_A_TIME_MAX)
         self._has_combiner = functions.combine is not None
         # Whether the current partition is known to contain only ints.
         self._has_only_ints = False
@@ -219,7 +219,7 @@ class ReducePhase:
             self.keys += len(keys)
             if self._sizer.advance(len(keys)):
                 self.results.flush()
-                self._context.gauge.has_room_again()
+                self._context.gauge.has_headroom()
             else:
                 self.results.settle()
             start = end
@@ -243,7 +243,7 @@ class ReducePhase:
         self._tracker.enter(progress)
         calls = map(self._function, remaining, lists)
         try:
-            results = [] if self._writes_lines else self._at_once(keys, lists) or list(calls)
+            results = [] if self._writes_lines else self._reduce_in_bulk(keys, lists) or list(calls)
             count = self._write_lines(keys, calls) if self._writes_lines else len(results)
         except UserCodeFailure:
             raise
@@ -258,7 +258,7 @@ class ReducePhase:
         if results and not self._flattens:
             self._keep(keys, lists, results)
 
-    def _at_once(self, keys: list[Any], lists: list[list[Any]]) -> list[Any] | None:
+    def _reduce_in_bulk(self, keys: list[Any], lists: list[list[Any]]) -> list[Any] | None:
         """Reduce all keys in one call if the reducer supports that. Otherwise return None."""
         function = self._function
         return function.reduce_at_once(keys, lists) if isinstance(function, Reducer) else None
@@ -289,7 +289,7 @@ class ReducePhase:
             return
         sums = totals.as_dict()
         keys = sorted_keys(sums) if self._context.sorts else sums
-        if self._group_keys is not None and self._group_keys.has_room:
+        if self._group_keys is not None and self._group_keys.has_capacity:
             self._group_keys.add([*keys])
         self.results.keys.extend(keys)
         self.results.values.extend(map(sums.__getitem__, keys))

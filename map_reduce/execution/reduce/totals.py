@@ -7,7 +7,7 @@ from typing import Any
 
 from map_reduce.execution.shuffle.keys import are_plain
 from map_reduce.execution.shuffle.segments import Segment
-from map_reduce.execution.shuffle.tables import KEYS_MOVED_MAX, SumTable, table_to_dict
+from map_reduce.execution.shuffle.tables import CONVERTED_KEYS_MAX, SumTable, table_to_dict
 from map_reduce.util.native import compiled
 
 _INT = frozenset((int,))
@@ -47,7 +47,7 @@ class PartitionTotals:
             if done is None:
                 return None
             segment = Segment(keys[done:], None, values[done:])
-            if len(self.table) > KEYS_MOVED_MAX:
+            if len(self.table) > CONVERTED_KEYS_MAX:
                 return segment
             self._sums = table_to_dict(self.table)
             self.table = None

@@ -38,7 +38,7 @@ from typing import Any, NoReturn, SupportsIndex
 
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.shuffle.serialization import count_that_fits
-from map_reduce.execution.shuffle.value_file import ValueFile, ValuePiece, ValuesVersion
+from map_reduce.execution.shuffle.value_file import ValueChunk, ValueFile, ValuesVersion
 
 VALUES_MAX = 1 << 13
 """Maximum number of values per chunk."""
@@ -46,26 +46,26 @@ VALUES_MAX = 1 << 13
 PIECE_BYTES_MAX = 1 << 19
 """Approximate size limit of a chunk. It is small because reading one value loads a whole chunk."""
 
-VALUES_AT_FIRST = 1 << 8
+INITIAL_BUFFER_VALUES = 1 << 8
 """Number of values to buffer before the first write, while their size is still unknown."""
 
 RUNS_MAX = 1 << 8
 """Maximum number of runs. A list that edits have fragmented further is loaded into memory."""
 
-SORTED_VALUES = 1 << 17
+SORT_BATCH_VALUES = 1 << 17
 """Maximum number of values that are sorted in memory at a time."""
 
-SORTED_BYTES = 8 << 20
+SORT_BATCH_BYTES = 8 << 20
 """Approximate limit on the pickled size of the values that are sorted in memory at a time."""
 
 FAN_IN = 16
 """Maximum number of sorted runs to merge at a time."""
 
-_Read = Callable[[ValuePiece, Any], Any]
+_Read = Callable[[ValueChunk, Any], Any]
 """A function that reads the value at an index of a chunk, or the values in a slice of it."""
 
 
-class _PieceList:
+class _ChunkList:
     """An append-only sequence of values that is stored as chunks in a file."""
 
     __slots__ = ("bytes", "ends", "file", "pieces", "version")
@@ -73,7 +73,7 @@ class _PieceList:
     def __init__(self, file: ValueFile) -> None:
         self.file = file
         self.version = ValuesVersion()
-        self.pieces: list[ValuePiece] = []
+        self.pieces: list[ValueChunk] = []
         # For each chunk, the cumulative number of values up to its end.
         self.ends: list[int] = []
         self.bytes = 0
@@ -87,7 +87,7 @@ class _PieceList:
         If this raises, no value is added. See :meth:`ValueFile.write` for ``pinned`` and the
         errors.
         """
-        new_chunks: list[tuple[ValuePiece, int]] = []
+        new_chunks: list[tuple[ValueChunk, int]] = []
         first = count = 0
         while first < len(values):
             count = count_that_fits(values, first, VALUES_MAX, PIECE_BYTES_MAX)
@@ -101,7 +101,7 @@ class _PieceList:
             self.bytes += chunk.place[1]
         return count
 
-    def find(self, position: int) -> tuple[ValuePiece, int, int]:
+    def find(self, position: int) -> tuple[ValueChunk, int, int]:
         """Return the chunk that holds a value, the value's index in it, and the chunk's length."""
         number = bisect_right(self.ends, position)
         before = self.ends[number - 1] if number else 0
@@ -117,38 +117,38 @@ class DiskValuesBuilder:
 
     def __init__(self, file: ValueFile, pinned: Container[int] = ()) -> None:
         self._pinned = pinned
-        self._pieces = _PieceList(file)
+        self._chunks = _ChunkList(file)
         self._in_memory: list[Any] = []
-        self._most = VALUES_AT_FIRST
+        self._buffer_max = INITIAL_BUFFER_VALUES
 
     def append(self, value: Any) -> None:
         self._in_memory.append(value)
-        if len(self._in_memory) >= self._most:
+        if len(self._in_memory) >= self._buffer_max:
             self._write()
 
     def extend(self, values: Iterable[Any]) -> None:
         values = iter(values)
-        while chunk := list(islice(values, self._most - len(self._in_memory))):
+        while chunk := list(islice(values, self._buffer_max - len(self._in_memory))):
             self._in_memory += chunk
-            if len(self._in_memory) >= self._most:
+            if len(self._in_memory) >= self._buffer_max:
                 self._write()
 
     def __len__(self) -> int:
-        return len(self._pieces) + len(self._in_memory)
+        return len(self._chunks) + len(self._in_memory)
 
     def view(self) -> DiskValues:
         """Return all values as a list for reduce. No values can be added afterwards."""
-        return _new_user_list(self._pieces.file, [self.finish()])
+        return _new_user_list(self._chunks.file, [self.finish()])
 
     def finish(self) -> _FileRange:
         """Flush the buffered values, and return the file range that covers all values."""
         self._write()
-        return _FileRange(self._pieces)
+        return _FileRange(self._chunks)
 
     def _write(self) -> None:
         if self._in_memory:
-            count = self._pieces.add(self._in_memory, self._pinned)
-            self._most = min(VALUES_MAX, max(VALUES_AT_FIRST // 8, 2 * count))
+            count = self._chunks.add(self._in_memory, self._pinned)
+            self._buffer_max = min(VALUES_MAX, max(INITIAL_BUFFER_VALUES // 8, 2 * count))
             self._in_memory.clear()
 
 
@@ -157,7 +157,7 @@ class _FileRange:
 
     __slots__ = ("pieces", "range")
 
-    def __init__(self, pieces: _PieceList, source: range | None = None) -> None:
+    def __init__(self, pieces: _ChunkList, source: range | None = None) -> None:
         self.pieces = pieces
         self.range = range(len(pieces)) if source is None else source
 
@@ -183,7 +183,7 @@ class _FileRange:
         values: list[Any] = read(chunk, slice(first, end if end >= 0 else None, step))
         return values
 
-    def grows_in(self, file: ValueFile) -> bool:
+    def can_extend_in(self, file: ValueFile) -> bool:
         """Return whether this range can be extended by appending to its chunks in ``file``."""
         is_last = self.range.step == 1 and self.range.stop == len(self.pieces)
         return is_last and self.pieces.file is file
@@ -213,9 +213,9 @@ class DiskValues:
     def _set(self, runs: list[_Run]) -> None:
         self._runs = [run for run in runs if len(run)]
         self._ends = list(accumulate(map(len, self._runs)))
-        self._changed()
+        self._on_change()
 
-    def _changed(self) -> None:
+    def _on_change(self) -> None:
         """Discard the values that iterators have read ahead, since the list has changed."""
         for values, iterator in list(self._readers.values()):
             del values[len(values) - operator.length_hint(iterator) :]
@@ -230,26 +230,28 @@ class DiskValues:
     def _lists(self, at: int = 0, read: _Read | None = None) -> Iterator[list[Any]]:
         """Yield the values in batches, starting at index ``at``."""
         while at < len(self):
-            chunk = self._chunk(at, VALUES_MAX, read)
+            chunk = self._read_batch(at, VALUES_MAX, read)
             yield chunk
             at += len(chunk)
 
-    def _chunk(self, at: int, most: int, read: _Read | None = None) -> list[Any]:
+    def _read_batch(self, at: int, most: int, read: _Read | None = None) -> list[Any]:
         run, at = self._find(at)
         if isinstance(run, list):
             return run[at : at + most]
         return run.read_chunk(at, most, read or self._file.cache.read)
 
-    def _chunk_before(self, at: int, most: int) -> list[Any]:
+    def _read_batch_backwards(self, at: int, most: int) -> list[Any]:
         """Read up to ``most`` values backwards, starting at index ``at``."""
-        runs = self._cut(range(at, max(-1, at - most), -1))
-        return DiskValues(self._file, runs)._chunk(0, most)
+        runs = self._slice_runs(range(at, max(-1, at - most), -1))
+        return DiskValues(self._file, runs)._read_batch(0, most)
 
     def _iterators(self, at: int, step: int) -> Iterator[Iterator[Any]]:
         """Yield an iterator for each batch of values. Modifying the list ends the current one."""
         most = VALUES_MAX
         while 0 <= at < len(self):
-            values = self._chunk(at, most) if step > 0 else self._chunk_before(at, most)
+            values = (
+                self._read_batch(at, most) if step > 0 else self._read_batch_backwards(at, most)
+            )
             iterator = iter(values)
             length = len(values)
             self._readers[id(values)] = values, iterator
@@ -276,7 +278,7 @@ class DiskValues:
         if not isinstance(index, slice):
             run, at = self._find(self._position(index, "list index out of range"))
             return run[at] if isinstance(run, list) else run.read_item(at)
-        runs = self._cut(range(len(self))[index])
+        runs = self._slice_runs(range(len(self))[index])
         if sum(run.bytes for run in runs if isinstance(run, _FileRange)) > PIECE_BYTES_MAX:
             return _new_user_list(self._file, runs)
         return [*DiskValues(self._file, runs)]
@@ -287,7 +289,7 @@ class DiskValues:
         except IndexError:
             raise IndexError(message) from None
 
-    def _cut(self, wanted: range) -> list[_Run]:
+    def _slice_runs(self, wanted: range) -> list[_Run]:
         """Return new runs that cover the indices in ``wanted``."""
         runs: list[_Run] = []
         ends = [0, *self._ends]
@@ -358,7 +360,7 @@ class DiskValues:
 
     def __str__(self) -> str:
         # Otherwise, json.dumps(values, default=str) would write all values as a single string.
-        _refuse()
+        _raise_needs_list()
 
     def __arrow_array__(self, type: Any = None) -> Any:
         # Only pyarrow calls this method, so the module is already imported.
@@ -378,7 +380,9 @@ class DiskValues:
 
     def _concatenate(self, *lists: Any) -> DiskValues:
         runs = [
-            source._cut(range(len(source))) if isinstance(source, DiskValues) else [source[:]]
+            source._slice_runs(range(len(source)))
+            if isinstance(source, DiskValues)
+            else [source[:]]
             for source in lists
         ]
         return _new_user_list(self._file, [*chain.from_iterable(runs)])
@@ -409,8 +413,8 @@ class DiskValues:
                 run[start - before : stop - before] = values
                 self._set(self._runs)
                 return
-        rest = self._cut(range(stop, len(self)))
-        self._set([*self._cut(range(start)), values, *rest])
+        rest = self._slice_runs(range(stop, len(self)))
+        self._set([*self._slice_runs(range(start)), values, *rest])
         if len(self._runs) > RUNS_MAX:
             self._load_all()
 
@@ -436,7 +440,7 @@ class DiskValues:
             return
         self._load_all()
         self._in_memory[index] = value
-        self._changed()
+        self._on_change()
 
     def __delitem__(self, index: Any) -> None:
         if not isinstance(index, slice):
@@ -478,7 +482,7 @@ class DiskValues:
         self._set([])
 
     def reverse(self) -> None:
-        self._set(self._cut(range(len(self))[::-1]))
+        self._set(self._slice_runs(range(len(self))[::-1]))
 
     def append(self, value: Any, /) -> None:
         self.extend((value,))
@@ -492,17 +496,17 @@ class DiskValues:
                 continue
             last += chunk
             self._ends[-1] += len(chunk)
-            self._changed()
+            self._on_change()
             if len(last) % VALUES_MAX < len(chunk):
-                self._write_last()
+                self._spill_last_run()
 
-    def _write_last(self) -> None:
+    def _spill_last_run(self) -> None:
         """Move the last run, which holds appended values, to disk if it can be pickled."""
         *runs, added = self._runs
         assert isinstance(added, list)
-        pieces = _PieceList(file := self._file.of_this_process())
+        pieces = _ChunkList(file := self._file.writable_file())
         first = 0
-        if runs and isinstance(before := runs[-1], _FileRange) and before.grows_in(file):
+        if runs and isinstance(before := runs[-1], _FileRange) and before.can_extend_in(file):
             runs.pop()
             pieces = before.pieces
             first = before.range.start
@@ -587,7 +591,7 @@ class DiskValues:
 
     def _sort_batch_size(self) -> int:
         size = sum(run.bytes for run in self._runs if isinstance(run, _FileRange))
-        return max(1, min(SORTED_VALUES, SORTED_BYTES * len(self) // max(1, size)))
+        return max(1, min(SORT_BATCH_VALUES, SORT_BATCH_BYTES * len(self) // max(1, size)))
 
 
 class DiskListValues(DiskValues, list[Any]):
@@ -596,8 +600,8 @@ class DiskListValues(DiskValues, list[Any]):
     __str__ = DiskValues.__repr__
     _placeholders = 0
 
-    def _changed(self) -> None:
-        super()._changed()
+    def _on_change(self) -> None:
+        super()._on_change()
         length = len(self)
         self._file.cache.references_left -= length - self._placeholders
         self._placeholders = length
@@ -634,7 +638,7 @@ def _is_in_place(frame: FrameType) -> bool:
     return is_in_place_addition(frame.f_code, frame.f_lasti)
 
 
-def _refuse(*_: object) -> NoReturn:
+def _raise_needs_list(*_: object) -> NoReturn:
     raise TypeError(
         "this key has too many values for memory, so they are read from disk, but the called "
         "function needs a list in memory: pass it list(values) if that fits, or read the values "
@@ -642,12 +646,14 @@ def _refuse(*_: object) -> NoReturn:
     )
 
 
-_REFUSED = (
+_REJECTED_METHODS = (
     *("lt", "le", "gt", "ge", "eq", "ne", "hash", "bool", "len", "iter", "getitem", "index"),
     *("add", "radd", "sub", "rsub", "mul", "rmul", "truediv", "rtruediv", "int", "float"),
     *("str", "repr", "format", "reduce_ex"),
 )
 _PLACEHOLDER = type(
-    "value on disk (pass list(values))", (), {f"__{name}__": _refuse for name in _REFUSED}
+    "value on disk (pass list(values))",
+    (),
+    {f"__{name}__": _raise_needs_list for name in _REJECTED_METHODS},
 )()
 """The dummy item that fills the underlying list of a ``DiskListValues``. Using it raises."""

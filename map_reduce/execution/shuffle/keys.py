@@ -51,9 +51,9 @@ from map_reduce.util.native import kinds_of
 PLAIN = frozenset((str, bytes, int, bool, date))
 """Types whose instances are always their own canonical form. Subclasses do not qualify."""
 
-_OWN_UNLESS_NAN = PLAIN | {float, Decimal, datetime}
+_CANONICAL_UNLESS_NAN = PLAIN | {float, Decimal, datetime}
 
-FLAT = _OWN_UNLESS_NAN | {type(None)}
+FLAT = _CANONICAL_UNLESS_NAN | {type(None)}
 """The common types of table cells. Their instances are scalars, and contain no nested keys."""
 
 PRIMES = (
@@ -247,7 +247,7 @@ def _form_of_frozenset(key: frozenset[Any]) -> Any:
     # Fast path for a set of tuples, such as the (column name, cell) pairs of a row.
     if kinds == _TUPLES:
         kinds = kinds_of(parts := [*chain.from_iterable(members)])
-        if kinds <= PLAIN or (kinds <= _OWN_UNLESS_NAN and all(map(eq, parts, parts))):
+        if kinds <= PLAIN or (kinds <= _CANONICAL_UNLESS_NAN and all(map(eq, parts, parts))):
             return key
     forms = list(map(canonical_form, members))
     return key if all(map(is_, forms, members)) else frozenset(forms)

@@ -8,7 +8,7 @@ large arrays that the functions use, are shared and do not count.
 Not all freed memory returns to the operating system, because the gaps between live objects can only
 be reused for new objects. User code can also hold a lot of memory itself. A process that is still
 over its limit after spilling everything must not spill again every few records. After each spill,
-the limit is therefore at least one step (``STEP_SHARE``) above the current usage.
+the limit is therefore at least one step (``STEPS_PER_LIMIT``) above the current usage.
 
 The limit is a fraction of the machine's memory, but other programs, such as more nodes or a
 browser, can use up the rest. If the machine is low on memory, a process also spills as soon as it
@@ -30,9 +30,9 @@ from map_reduce.system.machine import (
     memory_bytes,
     trim_heap,
 )
-from map_reduce.util.native import bytes_of_tables
+from map_reduce.util.native import table_memory_bytes
 
-STEP_SHARE = 8
+STEPS_PER_LIMIT = 8
 """Ratio of the memory limit to the step, which is the minimum growth between two spills.
 
 The step is capped at ``STEP_BYTES_MAX``.
@@ -40,16 +40,16 @@ The step is capped at ``STEP_BYTES_MAX``.
 
 STEP_BYTES_MAX = 256 << 20
 
-SHARE_OF_BOUND = 0.5
+WORKER_LIMIT_FRACTION = 0.5
 """Fraction of a worker's memory limit at which spilling starts.
 
 The rest is headroom for the spill itself, for resizing a dict, and for user code.
 """
 
-SHARE_OF_MACHINE = 0.5
+MACHINE_MEMORY_FRACTION = 0.5
 """Fraction of the machine's memory that all slots together can use before they spill."""
 
-GROWTH_IN_MEMORY = 32
+UNPICKLED_SIZE_RATIO = 32
 """Ratio of in-memory size to pickled size for small keys and values."""
 
 CHECKS_PER_MACHINE_CHECK = 16
@@ -74,16 +74,16 @@ class SpillGauge(Protocol):
     def is_over(self) -> bool:
         """Return whether it is time to spill. This measures the process, in up to 0.1 ms."""
 
-    def is_over_after(self, pickled_bytes: int) -> bool:
+    def should_spill_after(self, pickled_bytes: int) -> bool:
         """Record that ``pickled_bytes`` more were buffered, and return whether it is time to spill.
 
         Unlike :meth:`is_over`, this measures the process only if enough data has accumulated.
         """
 
-    def has_room_again(self) -> bool:
+    def has_headroom(self) -> bool:
         """Return whether usage is well below the limit again. Call this after freeing data."""
 
-    def note_spilled(self) -> None:
+    def record_spill(self) -> None:
         """Record that all spillable data was written to disk and freed."""
 
     def growth(self) -> float:
@@ -109,7 +109,7 @@ class MemoryGauge:
         is_short: Callable[[], bool] | None = None,
     ) -> None:
         self._measure = measure or choose_memory_probe()
-        self._is_short = is_short or is_machine_low_on_memory
+        self._is_machine_low = is_short or is_machine_low_on_memory
         self._checks = 0
         self._unmeasured_bytes = 0
         self._set_bound(bound_bytes)
@@ -119,8 +119,8 @@ class MemoryGauge:
 
     def _set_bound(self, bound_bytes: int) -> None:
         self.bound_bytes = bound_bytes
-        self._step_bytes = min(STEP_BYTES_MAX, max(1, bound_bytes // STEP_SHARE))
-        self._share = 1.0 / max(1, bound_bytes)
+        self._step_bytes = min(STEP_BYTES_MAX, max(1, bound_bytes // STEPS_PER_LIMIT))
+        self._inverse_bound = 1.0 / max(1, bound_bytes)
 
     def limit_growth(self, growth_bytes_max: int) -> None:
         self._set_bound(min(self.bound_bytes, _measure_once(self._measure) + growth_bytes_max))
@@ -129,28 +129,30 @@ class MemoryGauge:
         self._latest_bytes = used_bytes = self._measure()
         self._unmeasured_bytes = 0
         if self._baseline_bytes < 0:
-            self._begin_at(used_bytes)
+            self._reset_baseline(used_bytes)
         if used_bytes > self._spill_bytes:
             return True
         self._checks += 1
         if self._checks % CHECKS_PER_MACHINE_CHECK:
             return False
-        return used_bytes > self._spill_bytes_min and self._is_short()
+        return used_bytes > self._spill_bytes_min and self._is_machine_low()
 
-    def is_over_after(self, pickled_bytes: int) -> bool:
+    def should_spill_after(self, pickled_bytes: int) -> bool:
         self._unmeasured_bytes += pickled_bytes
-        return self._unmeasured_bytes * GROWTH_IN_MEMORY > self._step_bytes // 4 and self.is_over()
+        return (
+            self._unmeasured_bytes * UNPICKLED_SIZE_RATIO > self._step_bytes // 4 and self.is_over()
+        )
 
-    def has_room_again(self) -> bool:
+    def has_headroom(self) -> bool:
         trim_heap()
         self._baseline_bytes = self._latest_bytes = self._measure()
         return self._baseline_bytes <= self._spill_bytes - self._step_bytes
 
-    def note_spilled(self) -> None:
+    def record_spill(self) -> None:
         trim_heap()
-        self._begin_at(self._measure())
+        self._reset_baseline(self._measure())
 
-    def _begin_at(self, used_bytes: int) -> None:
+    def _reset_baseline(self, used_bytes: int) -> None:
         self._baseline_bytes = self._latest_bytes = used_bytes
         self._spill_bytes_min = used_bytes + self._step_bytes
         self._spill_bytes = max(self.bound_bytes, self._spill_bytes_min)
@@ -158,7 +160,7 @@ class MemoryGauge:
     def growth(self) -> float:
         before = self._baseline_bytes
         self._baseline_bytes = self._latest_bytes
-        return (self._baseline_bytes - before) * self._share
+        return (self._baseline_bytes - before) * self._inverse_bound
 
 
 class BatchSizer:
@@ -171,7 +173,7 @@ class BatchSizer:
     def __init__(self, gauge: SpillGauge, first: int, most: int) -> None:
         self.size = min(first, most)
         self._gauge = gauge
-        self._most = most
+        self._size_max = most
         self._done = 0
 
     def advance(self, done: int) -> bool:
@@ -186,7 +188,7 @@ class BatchSizer:
         over = self._gauge.is_over()
         growth = self._gauge.growth()
         if growth < 1 / 64:
-            self.size = min(2 * self.size, self._most)
+            self.size = min(2 * self.size, self._size_max)
         elif growth > 1 / 16:
             self.size = max(1, self.size // 4)
         return over
@@ -199,10 +201,10 @@ def spill_threshold(memory_mb_max: int, slots: int) -> int:
         memory_mb_max: the worker's memory limit in MiB, or 0 for no limit.
         slots: the number of workers that share the machine, or the node's part of it.
     """
-    slot_bytes = int(memory_of_machine() * SHARE_OF_MACHINE / max(1, slots))
+    slot_bytes = int(memory_of_machine() * MACHINE_MEMORY_FRACTION / max(1, slots))
     if not memory_mb_max:
         return slot_bytes
-    return min(slot_bytes, int((memory_mb_max << 20) * SHARE_OF_BOUND))
+    return min(slot_bytes, int((memory_mb_max << 20) * WORKER_LIMIT_FRACTION))
 
 
 @functools.cache
@@ -215,7 +217,7 @@ def memory_of_machine() -> int:
 def choose_memory_probe() -> Callable[[], int]:
     """Return a function that measures this process's memory usage in bytes."""
     return find_memory_probe() or (
-        lambda: sys.getallocatedblocks() * BYTES_PER_OBJECT + bytes_of_tables()
+        lambda: sys.getallocatedblocks() * BYTES_PER_OBJECT + table_memory_bytes()
     )
 
 

@@ -35,12 +35,12 @@ from map_reduce.util.ordering import PLAIN, choose_sort_key
 _SCALARS = PLAIN | {float}
 _KINDS = _SCALARS | {tuple}
 
-PICKED_MAX = 1 << 18
+INDEX_SORT_PAIRS_MAX = 1 << 18
 """Maximum number of pairs to sort by index. Beyond it, the indices need too much memory."""
 
 SAMPLE = 1 << 12
 
-KEYS_SHARE_MIN = 0.5
+DISTINCT_FRACTION_MIN = 0.5
 """Minimum fraction of distinct keys for sorting to be faster than grouping in a dict."""
 
 
@@ -81,7 +81,7 @@ class Pairs:
         """
         keys = self.keys
         try:
-            if len(keys) > PICKED_MAX:
+            if len(keys) > INDEX_SORT_PAIRS_MAX:
                 ordered = sorted(keys)
                 self.values.sort(key=partial(next, iter(keys)))
                 self.keys = ordered
@@ -114,7 +114,7 @@ def are_totally_ordered(keys: list[Any]) -> bool:
     return kinds <= _KINDS and choose_sort_key(keys, _SCALARS) is None
 
 
-def are_mostly_different(keys: Indexed) -> bool:
+def are_mostly_distinct(keys: Indexed) -> bool:
     """Estimate from a sample whether most keys are distinct, in which case a dict does not help.
 
     The chance that a repeated key meets its duplicate in the sample equals the sampling fraction.
@@ -123,7 +123,7 @@ def are_mostly_different(keys: Indexed) -> bool:
     step = max(1, len(keys) // SAMPLE)
     sample = [keys[at + hash((at,)) % step] for at in range(0, len(keys) - step + 1, step)]
     duplicates = len(sample) - len(set(sample))
-    return duplicates * len(keys) <= (1 - KEYS_SHARE_MIN) * len(sample) ** 2
+    return duplicates * len(keys) <= (1 - DISTINCT_FRACTION_MIN) * len(sample) ** 2
 
 
 def count_sorted_keys(keys: list[Any]) -> tuple[list[Any], list[int]]:

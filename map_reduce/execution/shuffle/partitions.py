@@ -71,12 +71,12 @@ def encode_groups(
     for partition in range(len(keys)):
         if not keys[partition]:
             continue
-        split_into_chunks = _cut_groups if listed else _cut_pairs
+        split_into_chunks = _chunk_groups if listed else _chunk_pairs
         key_payloads = (
             payloads[partition] if payloads else list(map(groups.__getitem__, keys[partition]))
         )
         for chunk in split_into_chunks(keys[partition], key_payloads):
-            yield partition, _encode_piece(partition, *chunk), len(chunk[2])
+            yield partition, _encode_chunk(partition, *chunk), len(chunk[2])
         keys[partition] = []
         if payloads:
             payloads[partition] = []
@@ -116,7 +116,7 @@ def encode_unsorted_pairs(pairs: Pairs, partitions: int) -> Iterator[tuple[int, 
     _distribute(pairs.keys, pairs.values, True, 0, keys, values)
     pairs.clear()
     for partition in range(partitions):
-        yield from encode_pieces(partition, _cut_pairs(keys[partition], values[partition]))
+        yield from encode_chunks(partition, _chunk_pairs(keys[partition], values[partition]))
         keys[partition] = values[partition] = []
 
 
@@ -124,8 +124,8 @@ def encode_sorted_pairs(pairs: Pairs, ranges: RangePartitioner) -> Iterator[tupl
     """Encode sorted pairs like :func:`encode_groups`. The reader sorts again and groups them."""
     boundaries = ranges.cuts(pairs.keys)
     for partition, (first, last) in enumerate(pairwise(boundaries)):
-        chunks = _cut_pairs(pairs.keys[first:last], pairs.values[first:last])
-        yield from encode_pieces(partition, chunks)
+        chunks = _chunk_pairs(pairs.keys[first:last], pairs.values[first:last])
+        yield from encode_chunks(partition, chunks)
 
 
 def encode_sorted_chunks(
@@ -133,15 +133,15 @@ def encode_sorted_chunks(
 ) -> Iterator[tuple[int, bytes]]:
     """Encode chunks of sorted keys and values, and yield (partition, segment) tuples."""
     for keys, values in chunks:
-        for subset, _, subset_values in _cut_pairs(keys, values):
-            yield partition, _encode_piece(partition, *count_sorted_keys(subset), subset_values)
+        for subset, _, subset_values in _chunk_pairs(keys, values):
+            yield partition, _encode_chunk(partition, *count_sorted_keys(subset), subset_values)
 
 
-_Piece = tuple[list[Any], list[int], list[Any]]
+_Chunk = tuple[list[Any], list[int], list[Any]]
 """The contents of one segment: the keys, the number of values per key, and the flat values."""
 
 
-def _cut_pairs(keys: list[Any], values: list[Any]) -> Iterator[_Piece]:
+def _chunk_pairs(keys: list[Any], values: list[Any]) -> Iterator[_Chunk]:
     """Split pairs into segment-sized chunks, in which each key has one value."""
     first = 0
     while first < len(keys):
@@ -158,7 +158,7 @@ def _cut_pairs(keys: list[Any], values: list[Any]) -> Iterator[_Piece]:
         first += values_max
 
 
-def _cut_groups(keys: list[Any], payloads: list[list[Any]]) -> Iterator[_Piece]:
+def _chunk_groups(keys: list[Any], payloads: list[list[Any]]) -> Iterator[_Chunk]:
     counts = list(map(len, payloads))
     ends = list(accumulate(counts))
     first = 0
@@ -180,11 +180,11 @@ def _cut_groups(keys: list[Any], payloads: list[list[Any]]) -> Iterator[_Piece]:
                 values,
             )
         else:
-            yield from _cut_by_values(keys[first:last], counts[first:last], values, values_max)
+            yield from _chunk_by_values(keys[first:last], counts[first:last], values, values_max)
         first = last
 
 
-def cut_flat_groups(keys: list[Any], counts: list[int], values: list[Any]) -> Iterator[_Piece]:
+def chunk_flat_groups(keys: list[Any], counts: list[int], values: list[Any]) -> Iterator[_Chunk]:
     """Split groups whose values are already in one flat list into segment-sized chunks."""
     values_max = count_that_fits(values, 0, VALUES_MAX)
     keys_max = count_that_fits(keys, 0, len(keys))
@@ -193,13 +193,13 @@ def cut_flat_groups(keys: list[Any], counts: list[int], values: list[Any]) -> It
     if len(values) <= values_max:
         yield keys, counts, values
     else:
-        yield from _cut_by_values(keys, counts, values, values_max)
+        yield from _chunk_by_values(keys, counts, values, values_max)
 
 
-def encode_pieces(partition: int, chunks: Iterable[_Piece]) -> Iterator[tuple[int, bytes, int]]:
+def encode_chunks(partition: int, chunks: Iterable[_Chunk]) -> Iterator[tuple[int, bytes, int]]:
     """Encode each chunk as a segment, and yield (partition, segment, number of values)."""
     for chunk in chunks:
-        yield partition, _encode_piece(partition, *chunk), len(chunk[2])
+        yield partition, _encode_chunk(partition, *chunk), len(chunk[2])
 
 
 def _concatenate(lists: list[list[Any]]) -> list[Any]:
@@ -207,9 +207,9 @@ def _concatenate(lists: list[list[Any]]) -> list[Any]:
     return list(chain.from_iterable(lists)) if joined is None else joined
 
 
-def _cut_by_values(
+def _chunk_by_values(
     keys: list[Any], counts: list[int], values: list[Any], values_max: int
-) -> Iterator[_Piece]:
+) -> Iterator[_Chunk]:
     """Split groups into chunks of at most ``values_max`` values. A key can span several chunks."""
     ends = list(accumulate(counts))
     first = 0
@@ -226,7 +226,7 @@ def _cut_by_values(
         start = end
 
 
-def _encode_piece(partition: int, keys: list[Any], counts: list[int], values: list[Any]) -> bytes:
+def _encode_chunk(partition: int, keys: list[Any], counts: list[int], values: list[Any]) -> bytes:
     try:
         return encode_segment(partition, keys, counts, values)
     except MemoryError:

@@ -89,7 +89,7 @@ class RangePartitioner:
         except IncomparableError as error:
             raise UnsortableKeys(error) from error
 
-    def cuts_of_one_type(self, ordered: Indexed) -> list[int] | None:
+    def boundaries_of_one_type(self, ordered: Indexed) -> list[int] | None:
         """Return the same indices as :meth:`cuts`, for keys that are all str or all int.
 
         Return None if a bound has a different type.
@@ -130,7 +130,7 @@ class UnsortableKeys(UserCodeFailure):
             "of the same types",
         )
 
-    def name_step(self, step: StepLabel | None) -> None:
+    def attribute_to_step(self, step: StepLabel | None) -> None:
         if step is not None:
             first, other = map(format_value, self.error.values)
             self.step, self.where = step, f"in {step.text}"

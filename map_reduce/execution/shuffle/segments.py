@@ -46,10 +46,10 @@ _END_BYTES = 2
 
 HEADER = struct.Struct("<4sIQQQQI")
 # The header fields that the checksum covers, in addition to the body.
-_COVERED = struct.Struct("<IQQQQ")
+_CHECKSUMMED_FIELDS = struct.Struct("<IQQQQ")
 FINGERPRINT_MODULUS = 1 << 64
 
-LONG_BYTES = 1 << 16
+FAST_CRC_BYTES_MIN = 1 << 16
 """Body size from which the CRC is computed with ``isal``, which is ten times faster than zlib."""
 
 
@@ -186,5 +186,5 @@ def decode_segment(header: SegmentHeader, body: bytes | memoryview, source: str)
 
 
 def _checksum(fields: tuple[int, ...], body: bytes | memoryview) -> int:
-    crc32 = zlib.crc32 if len(body) < LONG_BYTES else import_zlib().crc32
-    return crc32(body, zlib.crc32(_COVERED.pack(*fields)))
+    crc32 = zlib.crc32 if len(body) < FAST_CRC_BYTES_MIN else import_zlib().crc32
+    return crc32(body, zlib.crc32(_CHECKSUMMED_FIELDS.pack(*fields)))

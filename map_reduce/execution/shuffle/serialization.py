@@ -32,14 +32,14 @@ from map_reduce.util import hints
 from map_reduce.util.native import compiled
 
 SCALARS = frozenset((str, bytes, int, float, bool, type(None)))
-_TEXTS = frozenset((str, bytes))
+_STRING_TYPES = frozenset((str, bytes))
 
 PIECE_BYTES = 4 << 20
 """Approximate size limit of one pickle. A reader needs only a few times this much memory."""
 
 _SAMPLES = 16
 _CHECKED_MIN = 1 << 10
-_CHECKED_SHARE = 8
+_CHECKED_DIVISOR = 8
 
 
 def dump_lists(*lists: list[Any], apart: int = 0, unread: bool = False) -> bytes:
@@ -144,18 +144,18 @@ def pickling_error(value: Any) -> str:
 
 def _needs_memo(values: list[Any]) -> bool:
     """Return whether strings repeat among the values, as the column names of dict rows do."""
-    return len(values) > 1 and (type(values[0]) is dict or _repeats_texts(values))
+    return len(values) > 1 and (type(values[0]) is dict or _repeats_strings(values))
 
 
-def _repeats_texts(values: list[Any]) -> bool:
+def _repeats_strings(values: list[Any]) -> bool:
     """Estimate whether the same string objects occur often enough to need pickle's memo.
 
     Only a prefix of a long list is checked. The threshold is scaled by the checked fraction,
     because only about that fraction of the repeated objects has its duplicate within the prefix.
     """
-    if not values or type(values[0]) not in _TEXTS:
+    if not values or type(values[0]) not in _STRING_TYPES:
         return False
-    checked = max(min(len(values), _CHECKED_MIN), len(values) // _CHECKED_SHARE)
+    checked = max(min(len(values), _CHECKED_MIN), len(values) // _CHECKED_DIVISOR)
     repeats = checked - len(set(map(id, values[:checked])))
     return repeats / checked > 0.1 * checked / len(values)
 

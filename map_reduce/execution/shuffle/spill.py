@@ -56,7 +56,7 @@ class Spiller:
         """
         self.runs.add(self._encode(groups, plain, listed))
         groups.clear()
-        self.gauge.note_spilled()
+        self.gauge.record_spill()
 
     def forget(self) -> None:
         """Discard all spilled data, so that the map task can start over."""

@@ -16,11 +16,11 @@ from itertools import accumulate, pairwise
 from typing import Any
 
 from map_reduce.execution.shuffle.keys import PRIMES, plain_fingerprint
-from map_reduce.execution.shuffle.pairs import Pairs, are_mostly_different
+from map_reduce.execution.shuffle.pairs import Pairs, are_mostly_distinct
 from map_reduce.execution.shuffle.partitions import (
     VALUES_MAX,
-    cut_flat_groups,
-    encode_pieces,
+    chunk_flat_groups,
+    encode_chunks,
     encode_sorted_pairs,
 )
 from map_reduce.execution.shuffle.ranges import RangePartitioner
@@ -30,17 +30,17 @@ from map_reduce.util.native import compiled
 
 _SEED_BYTES = 16
 
-KEYS_MOVED_MAX = 1 << 18
+CONVERTED_KEYS_MAX = 1 << 18
 """Maximum number of keys in a table that is converted to a dict, which triples its memory."""
 
 LARGE_PAIR_BYTES = 64
 """Average pair size from which pairs are written without grouping them first."""
 
-ONCE_SHARE_MIN = 0.95
+DISTINCT_KEYS_FRACTION_MIN = 0.95
 """Fraction of pairs with a new key from which grouping in a table no longer pays off."""
 
-KEYS_AT_A_TIME = 1 << 10
-VALUES_AT_A_TIME = 1 << 14
+GROUP_BATCH_KEYS = 1 << 10
+GROUP_BATCH_VALUES = 1 << 14
 """Limits for a batch of groups, which should stay in the CPU cache until it is reduced."""
 
 GROUP_VALUES_MAX = 1 << 18
@@ -140,8 +140,10 @@ class GroupTable:
             if size:
                 key_counts = counts[first : first + size]
                 end = start + sum(key_counts)
-                chunks = cut_flat_groups(keys[first : first + size], key_counts, values[start:end])
-                yield from encode_pieces(partition, chunks)
+                chunks = chunk_flat_groups(
+                    keys[first : first + size], key_counts, values[start:end]
+                )
+                yield from encode_chunks(partition, chunks)
                 first = first + size
                 start = end
 
@@ -154,7 +156,7 @@ class GroupTable:
 
         All values must also be plain and contain no lists or dicts, which map might still modify.
         """
-        if len(self) < ONCE_SHARE_MIN * self.count_pairs():
+        if len(self) < DISTINCT_KEYS_FRACTION_MIN * self.count_pairs():
             return None
         pairs = Pairs()
         packed = PackedPairs(sorts=False)
@@ -194,7 +196,7 @@ class PackedPairs:
         return (
             bool(self._pairs)
             and self._pairs.item_bytes() < LARGE_PAIR_BYTES * len(self)
-            and not are_mostly_different(self._pairs)
+            and not are_mostly_distinct(self._pairs)
         )
 
     def encode(
@@ -208,7 +210,7 @@ class PackedPairs:
             ends = list(accumulate(pairs.deal(partitions, PRIMES[0]), initial=0))
         else:
             pairs.sort()
-            boundaries = ranges.cuts_of_one_type(pairs)
+            boundaries = ranges.boundaries_of_one_type(pairs)
             if boundaries is None:
                 yield from encode_sorted_pairs(self._as_lists(), ranges)
                 return
@@ -228,7 +230,7 @@ class PackedPairs:
 
     def to_table(self) -> GroupTable | None:
         """Return a copy as a ``GroupTable``, or None if few keys repeat or a pair is rejected."""
-        if not self._pairs or are_mostly_different(self._pairs):
+        if not self._pairs or are_mostly_distinct(self._pairs):
             return None
         table = GroupTable()
         for body, _ in self._pickled(0, len(self)):
@@ -273,7 +275,7 @@ class PackedPairs:
         done = 0
         while done < count:
             keys, lists = self._pairs.groups(
-                done, min(KEYS_AT_A_TIME, count - done), VALUES_AT_A_TIME
+                done, min(GROUP_BATCH_KEYS, count - done), GROUP_BATCH_VALUES
             )
             yield count, done, keys, lists
             done += len(keys)

@@ -35,7 +35,7 @@ from map_reduce.execution.shuffle.values_in_use import (
 )
 from map_reduce.system.files import read_at
 
-PIECES_KEPT = 8
+CACHED_CHUNKS_MAX = 8
 """Maximum number of chunks in memory, across all keys of a partition."""
 
 REFERENCE_BYTES = 8
@@ -97,7 +97,7 @@ class ValuesVersion:
             self.copies.add(other)
 
 
-class ValuePiece:
+class ValueChunk:
     """A chunk of values that are stored as one pickle.
 
     Attributes:
@@ -131,7 +131,7 @@ class ValuePiece:
         return values
 
 
-class PieceCache:
+class ValueChunkCache:
     """A cache of the loaded chunks. It is thread-safe, because user code can read from any thread.
 
     Args:
@@ -145,15 +145,15 @@ class PieceCache:
     def __init__(self, bound_bytes: int) -> None:
         self.references_left = bound_bytes // 2 // REFERENCE_BYTES
         self.lock = threading.RLock()
-        self._loaded: dict[ValuePiece, list[Any]] = {}  # oldest first
+        self._loaded: dict[ValueChunk, list[Any]] = {}  # oldest first
         # The loaded chunks that had pinned values when they were loaded.
-        self._had_pins: set[ValuePiece] = set()
-        self._with_pins: dict[ValuePiece, None] = {}
+        self._had_pins: set[ValueChunk] = set()
+        self._with_pins: dict[ValueChunk, None] = {}
         self._pins = 0
-        self._pins_max = PIECES_KEPT
+        self._pins_max = CACHED_CHUNKS_MAX
         self._singletons: Objects = {}
 
-    def read(self, chunk: ValuePiece, positions: Any) -> Any:
+    def read(self, chunk: ValueChunk, positions: Any) -> Any:
         """Return the chunk's value at an index, or its values in a slice.
 
         Raises:
@@ -164,42 +164,42 @@ class PieceCache:
             values = self._loaded.get(chunk)
             if values is None:
                 self._find_changes_of_copies(chunk.version)
-            _check_current(chunk.version)
+            _check_not_stale(chunk.version)
             return (self._load(chunk) if values is None else values)[positions]
 
-    def peek(self, chunk: ValuePiece, positions: Any) -> Any:
+    def peek(self, chunk: ValueChunk, positions: Any) -> Any:
         """Read like :meth:`read`, but without caching the chunk.
 
         Call :meth:`flush` first. The caller must not retain the values.
         """
         with self.lock:
-            _check_current(chunk.version)
+            _check_not_stale(chunk.version)
             return (self._loaded.get(chunk) or chunk.current())[positions]
 
     def flush(self) -> Objects:
         """Evict all chunks from memory, and return the pinned values. Raises OSError."""
         with self.lock:
             while self._loaded:
-                self._drop_oldest()
+                self._evict_oldest()
             pinned = (value for chunk in self._with_pins for value in chunk.pinned_values())
             return {id(value): value for value in pinned}
 
-    def pin(self, chunk: ValuePiece, values: list[Any], positions: list[int]) -> None:
+    def pin(self, chunk: ValueChunk, values: list[Any], positions: list[int]) -> None:
         """Pin the values at these indices in memory until user code no longer references them."""
         self._set_pins(chunk, values, positions)
         if self._pins > self._pins_max:
             self._release_pins()
 
-    def _load(self, chunk: ValuePiece) -> list[Any]:
-        while len(self._loaded) >= PIECES_KEPT:
-            self._drop_oldest()
+    def _load(self, chunk: ValueChunk) -> list[Any]:
+        while len(self._loaded) >= CACHED_CHUNKS_MAX:
+            self._evict_oldest()
         self._loaded[chunk] = values = chunk.current()
         if chunk.pinned:
             self._had_pins.add(chunk)
             self._set_pins(chunk, values, [])
         return values
 
-    def _drop_oldest(self) -> None:
+    def _evict_oldest(self) -> None:
         chunk, values = next(iter(self._loaded.items()))
         if can_change(values):
             self._mark_copies_if_changed(chunk, values)
@@ -207,7 +207,7 @@ class PieceCache:
         del self._loaded[chunk]
         self._had_pins.discard(chunk)
 
-    def _save(self, chunk: ValuePiece, values: list[Any]) -> list[int]:
+    def _save(self, chunk: ValueChunk, values: list[Any]) -> list[int]:
         """Write the chunk back if it has changed, and return the indices of the values to pin."""
         data = _try_to_pickle(values)
         if data is None:
@@ -224,7 +224,7 @@ class PieceCache:
         unique = {key: item for key, item in in_use.items() if key not in self._singletons}
         return positions_with(unique, values)
 
-    def _set_pins(self, chunk: ValuePiece, values: list[Any], positions: list[int]) -> None:
+    def _set_pins(self, chunk: ValueChunk, values: list[Any], positions: list[int]) -> None:
         self._pins += len(positions) - len(chunk.pinned)
         is_whole = len(positions) == len(values)
         chunk.pinned = values if is_whole else {at: values[at] for at in positions}
@@ -243,14 +243,14 @@ class PieceCache:
                 values = chunk.current()
                 self._set_pins(chunk, values, [])
                 self._set_pins(chunk, values, self._save(chunk, values))
-        self._pins_max = 2 * self._pins + PIECES_KEPT
+        self._pins_max = 2 * self._pins + CACHED_CHUNKS_MAX
 
     def _find_changes_of_copies(self, version: ValuesVersion) -> None:
         for chunk, values in self._loaded.items():
             if chunk.version in version.copies and can_change(values):
                 self._mark_copies_if_changed(chunk, values)
 
-    def _mark_copies_if_changed(self, chunk: ValuePiece, values: list[Any]) -> None:
+    def _mark_copies_if_changed(self, chunk: ValueChunk, values: list[Any]) -> None:
         """Mark the other versions as stale if the chunk's values were modified.
 
         Chunks that had pins are skipped, because all versions see a change to a pinned value.
@@ -273,7 +273,7 @@ class ValueFile:
     """
 
     def __init__(self, folder: Path, bound_bytes: int = sys.maxsize) -> None:
-        self.cache = PieceCache(bound_bytes)
+        self.cache = ValueChunkCache(bound_bytes)
         self._folder = folder
         self._storage = _Storage(folder)
 
@@ -287,13 +287,13 @@ class ValueFile:
         file.cache = self.cache
         return file
 
-    def of_this_process(self) -> ValueFile:
+    def writable_file(self) -> ValueFile:
         """Return a writable file: this one, or a new one if user code has forked the process."""
         return self if self._storage.is_writable else self.sibling()
 
     def write(
         self, values: list[Any], version: ValuesVersion, pinned: Container[int] = ()
-    ) -> ValuePiece:
+    ) -> ValueChunk:
         """Write the values to the file as one chunk.
 
         Args:
@@ -305,7 +305,7 @@ class ValueFile:
         """
         data = dump_lists(values)
         with self.cache.lock:
-            chunk = ValuePiece(self._storage, data, version)
+            chunk = ValueChunk(self._storage, data, version)
             if pinned and can_change(values):
                 positions = [at for at, value in enumerate(values) if id(value) in pinned]
                 self.cache.pin(chunk, values, positions)
@@ -321,7 +321,7 @@ def _try_to_pickle(values: list[Any]) -> bytes | None:
         return None
 
 
-def _check_current(version: ValuesVersion) -> None:
+def _check_not_stale(version: ValuesVersion) -> None:
     if version.is_stale:
         raise RuntimeError(
             "this key has too many values for memory, so a sorted copy of the list has copies of "

@@ -14,7 +14,7 @@ UNMEASURED_CHECKS = 2
 """Number of initial checks that do not measure the process's memory. Most buffers need no more."""
 
 
-class HoldingLimit:
+class BufferLimit:
     """The size limit for one buffer of items.
 
     The size of some objects cannot be estimated, so the growth of the process is monitored too.

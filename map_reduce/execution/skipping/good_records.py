@@ -21,14 +21,14 @@ from typing import Any, NamedTuple
 from map_reduce.execution.batches import UnreadableInput
 from map_reduce.execution.error_causes import Fault
 from map_reduce.execution.error_text import format_value
-from map_reduce.execution.failures import ItemsEscaped, UserCodeFailure
+from map_reduce.execution.failures import ItemsAlreadyEmitted, UserCodeFailure
 from map_reduce.execution.map.cursor import SplitCursor
 from map_reduce.execution.map.map_errors import map_failure
 from map_reduce.execution.pipeline.fusion import ITEMS_AT_FIRST, choose_length
 from map_reduce.execution.pipeline.lazy_rows import keep_lazy
 from map_reduce.execution.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.shuffle.values_in_use import can_change
-from map_reduce.execution.skipping.buffer_limit import HoldingLimit
+from map_reduce.execution.skipping.buffer_limit import BufferLimit
 from map_reduce.execution.skipping.map_wrappers import trace_head
 from map_reduce.execution.skipping.policy import BadRecordFilter, Caution, add_bad_item
 from map_reduce.execution.skipping.record_steps import DividedMap, ItemSkipper, count_other_items
@@ -181,16 +181,16 @@ class GoodRecords:
         failure = yield from self._map(cursor, inputs, run, rehearses)
         self.is_exhausted = run.is_exhausted
         if run.items:
-            bad_records.doubts.note_result("map")
+            bad_records.doubts.record_success("map")
             if not is_single and (enough is None or self._length < enough):
                 self._length = choose_length(run.items, start_s)
             yield run.items
         if failure is None:
-            self._note_items(cursor, run, is_repeated=False)
+            self._report_bad_items(cursor, run, is_repeated=False)
         elif self._needs_repeat(cursor, run, failure):
             yield from self._repeat(cursor, run.current, rehearses, has_failed=True)
         else:
-            self._note(cursor, failure, is_repeated=False)
+            self._report_failure(cursor, failure, is_repeated=False)
             yield self._list_defaults(run.current)
 
     def _map(
@@ -215,7 +215,7 @@ class GoodRecords:
             skipper.limit = self._context.limit
         stream = head(keep_lazy(inputs, run.feed(inputs, bad_records.counters)))
         length = run.wanted + ITEMS_AT_FIRST
-        limit = HoldingLimit(self._context.limit)
+        limit = BufferLimit(self._context.limit)
         while True:
             start_s = time.perf_counter()
             count = len(items)
@@ -233,7 +233,7 @@ class GoodRecords:
                 if not (is_full and bad_records.can_repeat):
                     continue
                 if rehearses:
-                    _rehearse(stream, run)
+                    _run_trial(stream, run)
             except BaseException as error:  # noqa: BLE001  the filter re-raises or records it
                 del stream
                 return self._fail(cursor, run, error)
@@ -261,7 +261,7 @@ class GoodRecords:
         if failure.is_out_of_memory or failure.affects_whole_job:
             raise failure
         if run.start < 0:
-            raise ItemsEscaped(failure)
+            raise ItemsAlreadyEmitted(failure)
         del run.items[run.start :]
         self._bad_records.restore_counters(run.counters)
         return failure
@@ -305,25 +305,27 @@ class GoodRecords:
         counted = [(count, count.items_out) for count in self._steps.counts]
         failure = yield from self._map(cursor, inputs, run, rehearses)
         if failure is None:
-            self._bad_records.doubts.note_result("map")
+            self._bad_records.doubts.record_success("map")
             yield run.items
-            self._note_items(cursor, run, is_repeated=has_failed)
+            self._report_bad_items(cursor, run, is_repeated=has_failed)
         else:
             # The first try has already counted these items.
             for count, items_out in counted:
                 count.items_out = items_out
-            self._note(cursor, failure, is_repeated=has_failed)
+            self._report_failure(cursor, failure, is_repeated=has_failed)
             yield self._list_defaults(given)
 
-    def _note_items(self, cursor: SplitCursor, run: _Run, is_repeated: bool) -> None:
+    def _report_bad_items(self, cursor: SplitCursor, run: _Run, is_repeated: bool) -> None:
         for failure in run.bad_items:
             failure.is_separated = True
             # The cache omits a record whose error can be transient. That is impossible here,
             # because the record's good items have already been emitted.
             self._bad_records.is_storable &= failure.fault is Fault.RECORD
-            self._note(cursor, failure, is_repeated)
+            self._report_failure(cursor, failure, is_repeated)
 
-    def _note(self, cursor: SplitCursor, failure: UserCodeFailure, is_repeated: bool) -> None:
+    def _report_failure(
+        self, cursor: SplitCursor, failure: UserCodeFailure, is_repeated: bool
+    ) -> None:
         bad_records = self._bad_records
         given = cursor.task_input()
         record = identify_record(cursor)
@@ -335,7 +337,7 @@ class GoodRecords:
         self._report(partial(bad_records.failed, "map", *details))
 
 
-def _rehearse(stream: Iterator[Any], run: _Run) -> None:
+def _run_trial(stream: Iterator[Any], run: _Run) -> None:
     """Run the current record to its end as a trial, and discard all of its items."""
     del run.items[run.start :]
     # A negative start makes the stream end after this record.

@@ -24,7 +24,7 @@ _TOTAL_TYPES = (Number, date, NoneType)
 _KEY_TYPES = (*_TOTAL_TYPES, str)
 
 
-def give_plain_totals(reducer: Callable[[Any, Any], Any], pairs: list[Any]) -> bool:
+def produces_plain_aggregates(reducer: Callable[[Any, Any], Any], pairs: list[Any]) -> bool:
     """Return whether a built-in reducer turns these pairs into values that any table can store."""
     groups: dict[Any, list[Any]] = {}
     try:

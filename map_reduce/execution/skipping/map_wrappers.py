@@ -19,17 +19,17 @@ from map_reduce.execution.shuffle.ranges import compare_with_itself
 from map_reduce.execution.shuffle.serialization import SCALARS, explain_unpicklable, pickling_error
 from map_reduce.execution.skipping.record_steps import DividedMap, DivisibleMap
 
-CHECKED_AT_A_TIME = 1 << 8
+CHECK_CHUNK_SIZE = 1 << 8
 
 MapCallable = Callable[[Any, Any], Any]
 
 
-def begin_steps(function: MapCallable, has_batches: bool) -> DividedMap:
+def start_steps(function: MapCallable, has_batches: bool) -> DividedMap:
     """Start a map function for a task that skips bad records. See :class:`DivisibleMap`."""
     if isinstance(function, DivisibleMap):
-        return function.begin_steps(has_batches)
+        return function.start_steps(has_batches)
     if isinstance(function, CountingMap) and isinstance(function.map, DivisibleMap):
-        steps = function.map.begin_steps(has_batches)
+        steps = function.map.start_steps(has_batches)
         rest = steps.rest or iter
         return steps._replace(
             rest=lambda items: with_ones(rest(items)), end=lambda: with_ones(steps.end())
@@ -73,11 +73,11 @@ class TracingMap:
         self._note = note
 
     def __call__(self, key: Any, record: Any) -> Any:
-        _note_record(self._note, self._cursor, record)
+        _trace_record(self._note, self._cursor, record)
         return self._function(key, record)
 
 
-def _note_record(note: TraceRecord, cursor: SplitCursor, record: Any) -> None:
+def _trace_record(note: TraceRecord, cursor: SplitCursor, record: Any) -> None:
     position = cursor.position
     name = cursor.name()
     # Trace the position first, because the record's repr is user code that can crash too.
@@ -91,7 +91,7 @@ def trace_head(
 ) -> Iterator[Any]:
     """Yield the head's items, tracing each record for crash reports while it is mapped."""
     for given in inputs:
-        _note_record(note, cursor, given[1] if steps.is_keyed else given)
+        _trace_record(note, cursor, given[1] if steps.is_keyed else given)
         try:
             yield from steps.head([given])
         finally:
@@ -134,10 +134,10 @@ class CheckedHead:
         steps, note = self._steps, self._note
         for given in inputs:
             if note is not None:
-                _note_record(note, self._cursor, given[1] if steps.is_keyed else given)
+                _trace_record(note, self._cursor, given[1] if steps.is_keyed else given)
             try:
                 results = steps.head([given])
-                while chunk := [*islice(results, CHECKED_AT_A_TIME)]:
+                while chunk := [*islice(results, CHECK_CHUNK_SIZE)]:
                     self._check(chunk)
                     yield from chunk
             finally:

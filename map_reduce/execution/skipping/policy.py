@@ -42,7 +42,7 @@ from map_reduce.execution.error_causes import Fault
 from map_reduce.execution.failures import UserCodeFailure, classify_library_error
 from map_reduce.execution.skipping.record_file import BadRecordFile, SkipReason, TaskInput
 from map_reduce.execution.skipping.record_steps import ItemSkipper
-from map_reduce.execution.skipping.unconfirmed_failures import DoubtfulRecords
+from map_reduce.execution.skipping.unconfirmed_failures import UnconfirmedFailureTracker
 from map_reduce.messages.tally import (
     BAD_RECORDS_KEPT_MAX,
     BadRecord,
@@ -82,7 +82,7 @@ def add_bad_item(
     if skipper.rule == "closed":
         skipper.warn_of_whole_record()
         return False
-    failure.is_further_item = bool(bad_items)
+    failure.is_additional_item = bool(bad_items)
     bad_items.append(failure)
     return True
 
@@ -118,7 +118,7 @@ class BadRecordFilter:
         can_repeat: bool,
         pickling: bool,
         singly_from: float = math.inf,
-        doubts: DoubtfulRecords | None = None,
+        doubts: UnconfirmedFailureTracker | None = None,
         on_unsettled: Callable[[], None] = lambda: None,
         on_failure: Callable[[UserCodeFailure], None] | None = None,
         on_skip: Callable[[int, BadRecord], None] = lambda count, bad: None,
@@ -130,8 +130,8 @@ class BadRecordFilter:
         self.counters = counters
         self.has_known = bool(skipping.known)
         self.is_looking_back = False
-        self.doubts = doubts or DoubtfulRecords(skipping)
-        self._on_unsettled = on_unsettled
+        self.doubts = doubts or UnconfirmedFailureTracker(skipping)
+        self._on_transient_failure = on_unsettled
         self._on_failure = on_failure
         self._on_skip = on_skip
         self._skips_left = skipping.left
@@ -155,7 +155,7 @@ class BadRecordFilter:
         self._errors: Counter[str] = Counter()
         self._reported: list[BadRecord] = []
         self._positions: list[int] = []
-        self._file.restart_piece()
+        self._file.restart_partial_output()
 
     @contextmanager
     def looking_back(self) -> Iterator[None]:
@@ -171,13 +171,13 @@ class BadRecordFilter:
         """Return the evidence from earlier attempts that this record or key is bad, or None."""
         known = self._known.get((phase, position))
         if known is not None:
-            self._note_unsettled()
+            self._record_transient_failure()
         return known
 
-    def _note_unsettled(self) -> None:
+    def _record_transient_failure(self) -> None:
         self.settled = self.tally(())
         self.is_storable &= not self.is_looking_back
-        self._on_unsettled()
+        self._on_transient_failure()
 
     def skip(self, phase: str, bad: BadRecord, given: TaskInput, reason: SkipReason) -> None:
         """Record that a record (phase "map") or key (phase "reduce") is omitted from the result.
@@ -189,7 +189,7 @@ class BadRecordFilter:
         # until the end of their batch.
         if isinstance(reason, Suspect):
             self.settled = self.tally(())
-        is_further = isinstance(reason, UserCodeFailure) and reason.is_further_item
+        is_further = isinstance(reason, UserCodeFailure) and reason.is_additional_item
         self._skipped["map" if is_further else phase] += 1
         self._further_items += is_further
         if isinstance(reason, UserCodeFailure):
@@ -223,7 +223,7 @@ class BadRecordFilter:
     def expect(self, failure: UserCodeFailure) -> None:
         """Signal that the current record has failed. :meth:`failed` can be called later."""
         if self.can_repeat and failure.fault is not Fault.RECORD:
-            self._on_unsettled()
+            self._on_transient_failure()
 
     def failed(
         self,
@@ -244,12 +244,12 @@ class BadRecordFilter:
         if self._on_failure is not None:
             self._on_failure(failure)
         if failure.is_final or failure.fault is not Fault.RECORD:
-            self._note_unsettled()
+            self._record_transient_failure()
         is_bad = is_confirmed or failure.is_final
         if is_bad or self.doubts.is_bad((phase, record), failure.fault, failure, number):
             self.skip(phase, failure.bad_record(), given, failure)
         elif self.doubts.keeps_output:
-            self._unconfirmed += not failure.is_further_item
+            self._unconfirmed += not failure.is_additional_item
             self.skip(phase, failure.bad_record(), given, failure)
 
     def is_bad_file(self, path: str, error: InputError, was_read: bool) -> bool:

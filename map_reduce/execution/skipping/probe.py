@@ -22,7 +22,7 @@ from map_reduce.execution.map.mapper import BATCH_RECORDS_MAX
 from map_reduce.execution.progress import ProgressTracker, return_none
 from map_reduce.execution.shuffle.memory import BatchSizer, SpillGauge
 from map_reduce.execution.skipping.good_records import identify_record
-from map_reduce.execution.skipping.map_wrappers import begin_steps
+from map_reduce.execution.skipping.map_wrappers import start_steps
 from map_reduce.execution.skipping.record_steps import DividedMap
 from map_reduce.execution.work_stealing import RecordWindow
 from map_reduce.messages.splits import Split
@@ -49,7 +49,7 @@ def probe_records(
     tracker.window = RecordWindow(min(numbers), max(numbers) + 1)
     batches = read_batches(split, block, keep_bad=True)
     cursor = SplitCursor(split, batches, tracker, None, functions.step)
-    steps = begin_steps(functions.map, has_batches=False)
+    steps = start_steps(functions.map, has_batches=False)
     sizer = BatchSizer(gauge, BATCH_RECORDS_MAX, BATCH_RECORDS_MAX)
     faults: dict[int, Fault] = {}
     locate = tracker.locate
@@ -57,7 +57,7 @@ def probe_records(
     tracker.locate = cursor.locate
     try:
         for key, record in _select(cursor, sizer, frozenset(numbers)):
-            fault = _find_doubtful_fault(steps, cursor, key, record)
+            fault = _find_unconfirmed_cause(steps, cursor, key, record)
             if fault is None:
                 break
             faults[hash(("map", identify_record(cursor)))] = fault
@@ -76,7 +76,7 @@ def _select(
                 yield key, record
 
 
-def _find_doubtful_fault(
+def _find_unconfirmed_cause(
     steps: DividedMap, cursor: SplitCursor, key: Any, record: Any
 ) -> Fault | None:
     """Map the current record. If it raises an error that needs confirmation, return the cause."""

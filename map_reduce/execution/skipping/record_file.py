@@ -64,15 +64,15 @@ class BadRecordFile:
         skipped_records.write_record(self._opened(), skipped)
         return skipped.error_type
 
-    def begin_piece(self) -> None:
+    def start_partial_output(self) -> None:
         self._piece_start = 0 if self._file is None else self._file.tell()
 
-    def restart_piece(self) -> None:
+    def restart_partial_output(self) -> None:
         """Discard the skipped records of the current partial output, before it is mapped again."""
         if self._file is not None:
             self._file.truncate(self._file.seek(self._piece_start))
 
-    def append_piece_to(self, entry: Path, count: int) -> int:
+    def append_partial_output_to(self, entry: Path, count: int) -> int:
         """Append the current section's first ``count`` records to a file. Return their size."""
         if not count:
             return 0

@@ -21,7 +21,7 @@ from map_reduce.util.user_warnings import warn
 
 ItemStream = Callable[[Iterable[Any]], Iterator[Any]]
 
-SEPARATION_ADVICE = (
+SEPARATION_HINT = (
     "To keep the good items, pass Options(separate_items=True). Each of them that fails in a later "
     "stage then counts against the limit of on_bad_record"
 )
@@ -94,7 +94,7 @@ class ItemSkipper:
         assert self._border is not None
         warn(
             f"An item failed after {self._border.text}, so any other items from the same row, "
-            f"group or batch were skipped with it, as one bad record. {SEPARATION_ADVICE}",
+            f"group or batch were skipped with it, as one bad record. {SEPARATION_HINT}",
             subject="whole rows skipped",
         )
 

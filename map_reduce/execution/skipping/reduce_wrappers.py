@@ -33,7 +33,7 @@ SKIPPED: Any = object()
 """Sentinel that is returned in place of the result of a skipped key."""
 
 
-FLATTENED_AT_A_TIME = 1 << 12
+FLATTEN_CHUNK_SIZE = 1 << 12
 
 
 class FlatteningReduce:
@@ -49,10 +49,10 @@ class FlatteningReduce:
         if items is SKIPPED:
             return
         rest = iter(items)
-        while chunk := list(islice(rest, FLATTENED_AT_A_TIME)):
+        while chunk := list(islice(rest, FLATTEN_CHUNK_SIZE)):
             results.values += chunk
             results.keys += [key] * len(chunk)
-            if len(results.keys) >= FLATTENED_AT_A_TIME:
+            if len(results.keys) >= FLATTEN_CHUNK_SIZE:
                 results.flush()
 
 
@@ -119,7 +119,7 @@ class SkippingReduce:
         original = values[:] if type(values) is list else None
         result, failure = self._try(key, values, original)
         if failure is None:
-            bad_records.doubts.note_result("reduce")
+            bad_records.doubts.record_success("reduce")
             self._report_items(key, values)
             return result
         position = key_position(key)
@@ -148,10 +148,10 @@ class SkippingReduce:
         for failure in self._bad_items:
             failure.is_separated = True
             # Store the values only once, since a copy for each bad item would take quadratic space.
-            given = TaskInput(key, None) if failure.is_further_item else _task_input(key, values)
+            given = TaskInput(key, None) if failure.is_additional_item else _task_input(key, values)
             self._bad_records.failed("reduce", key_position(key), failure, given)
 
-    def _call_with_borders(
+    def _call_with_boundaries(
         self, skipper: ItemSkipper, key: Any, values: list[Any], original: list[Any] | None
     ) -> Iterable[Any]:
         """Return a key's results without its bad items. Raise if there are only bad items."""
@@ -169,7 +169,7 @@ class SkippingReduce:
             skipper.check = partial(_check_pickling, key)
         skipper.counters = self._bad_records.counters
         rest = iter(self._function(key, values))
-        first = [*islice(rest, FLATTENED_AT_A_TIME if self._streams else None)]
+        first = [*islice(rest, FLATTEN_CHUNK_SIZE if self._streams else None)]
         has_returned = True
         if self._bad_items and not skipper.keeps([(key, item) for item in first]):
             raise self._bad_items[0]
@@ -185,11 +185,11 @@ class SkippingReduce:
             if self._skipper is None:
                 result = self._function(key, values)
             else:
-                result = self._call_with_borders(self._skipper, key, values, original)
+                result = self._call_with_boundaries(self._skipper, key, values, original)
             if self._streams:
                 rest = iter(result)
-                first = [*islice(rest, FLATTENED_AT_A_TIME)]
-                return first if len(first) < FLATTENED_AT_A_TIME else chain(first, rest), None
+                first = [*islice(rest, FLATTEN_CHUNK_SIZE)]
+                return first if len(first) < FLATTEN_CHUNK_SIZE else chain(first, rest), None
             if type(result) in SCALARS:
                 return result, None
             result = read_iterator(result)
@@ -242,7 +242,7 @@ def reduce_failure(
     failure = UserCodeFailure(
         ReduceError, f"in reduce, at {where}{hint}", headline, original, location=location
     )
-    failure.name_step(step)
+    failure.attribute_to_step(step)
     failure.items = items
     return failure
 

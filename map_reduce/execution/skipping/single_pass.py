@@ -23,12 +23,12 @@ from traceback import clear_frames
 from typing import Any
 
 from map_reduce.counters import TaskFunction
-from map_reduce.execution.failures import ItemsEscaped, UserCodeFailure
+from map_reduce.execution.failures import ItemsAlreadyEmitted, UserCodeFailure
 from map_reduce.execution.map.cursor import SplitCursor
 from map_reduce.execution.map.map_errors import map_failure
 from map_reduce.execution.pipeline.fusion import ITEMS_AT_A_TIME, ITEMS_AT_FIRST, choose_length
 from map_reduce.execution.progress import BATCH_PHASE
-from map_reduce.execution.skipping.buffer_limit import HoldingLimit
+from map_reduce.execution.skipping.buffer_limit import BufferLimit
 from map_reduce.execution.skipping.good_records import (
     GoodRecords,
     ItemLists,
@@ -117,7 +117,7 @@ class _Batched(_Unbatched):
 
     def map(self, cursor: SplitCursor, keys: Iterator[Any], records: Iterator[Any]) -> ItemLists:
         if self._group is None:
-            self._begin_group(cursor.number + 1)
+            self._start_group(cursor.number + 1)
         yield from super().map(cursor, keys, records)
         if self._must_stop(cursor):
             yield from self.finish(cursor)
@@ -131,11 +131,11 @@ class _Batched(_Unbatched):
         if self._group is not None:
             yield from self._end_group((yield from self._collect(cursor, self._steps.flush)))
 
-    def _begin_group(self, first: int) -> None:
+    def _start_group(self, first: int) -> None:
         self._group = range(first, first)
         self._items_in = 0
         self._results: list[Any] = []
-        self._limit = HoldingLimit(self._context.limit)
+        self._limit = BufferLimit(self._context.limit)
         # Whether any of the group's results or reports have already been emitted.
         self._has_escaped = False
         self._counters = self._bad_records.snapshot_counters()
@@ -145,9 +145,9 @@ class _Batched(_Unbatched):
         self._reports.append(report)
         if self._has_escaped or len(self._reports) > WAITING_REPORTS_MAX:
             self._has_escaped = True
-            self._make_reports()
+            self._flush_reports()
 
-    def _make_reports(self) -> None:
+    def _flush_reports(self) -> None:
         reports = self._reports
         self._reports = []
         for report in reports:
@@ -211,19 +211,19 @@ class _Batched(_Unbatched):
         if failure.affects_whole_job:
             raise failure
         if self._has_escaped:
-            raise ItemsEscaped(failure)
+            raise ItemsAlreadyEmitted(failure)
 
     def _end_group(self, is_good: bool) -> ItemLists:
         assert self._group is not None
         if is_good:
-            self._make_reports()
+            self._flush_reports()
             yield self._results
         else:
-            self._take_back()
+            self._roll_back()
             yield from self._search(self._group)
-        self._begin_group(self._group.stop)
+        self._start_group(self._group.stop)
 
-    def _take_back(self) -> None:
+    def _roll_back(self) -> None:
         """Roll back the results, reports and counters of the current group."""
         self._results = []
         self._reports = []

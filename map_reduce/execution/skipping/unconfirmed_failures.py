@@ -14,7 +14,7 @@ from __future__ import annotations
 from map_reduce.errors import MapReduceError
 from map_reduce.execution.error_causes import Fault
 from map_reduce.execution.failures import UserCodeFailure, to_failure
-from map_reduce.messages.tally import DOUBTFUL_MAX, Skipping
+from map_reduce.messages.tally import UNCONFIRMED_FAILURES_MAX, Skipping
 from map_reduce.messages.work import AttemptId, Failed, Rest, Unconfirmed
 from map_reduce.pickling import PROCESS
 from map_reduce.util.job_local import is_in_script
@@ -59,7 +59,7 @@ class UnconfirmedRecords(Exception):
         return Failed(failure, True, is_local=self.is_local, doubtful=self.doubtful, rest=rest)
 
 
-class DoubtfulRecords:
+class UnconfirmedFailureTracker:
     """Tracks the unconfirmed failures of one attempt.
 
     Attributes:
@@ -90,7 +90,7 @@ class DoubtfulRecords:
         is_unconfirmed = fault.is_temporary and hash(record) not in self._confirmed
         return is_unconfirmed and not (self._has_other_nodes or is_in_script())
 
-    def note_result(self, phase: str) -> None:
+    def record_success(self, phase: str) -> None:
         """Record a success, which shows that the process did not cause the earlier failures."""
         self._has_results = True
         self._trailing.pop(phase, None)
@@ -143,7 +143,7 @@ class DoubtfulRecords:
             return True
         self._first = self._first or error
         self._is_local = self._is_local or fault.is_local
-        if len(self._doubtful) > DOUBTFUL_MAX:
+        if len(self._doubtful) > UNCONFIRMED_FAILURES_MAX:
             raise UnconfirmedRecords(self._first, (), is_local=True)
         return False
 

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 from map_reduce.readers.columns.cells import ColumnRecords, WantedCells
 
 if TYPE_CHECKING:
-    from map_reduce.readers.text.lines import Lines, PieceAt
+    from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 
 
 def read_columns(
-    lines: Lines, chunks: Iterable[PieceAt], first_line: int, wanted: WantedCells
+    lines: Lines, chunks: Iterable[ChunkWithProgress], first_line: int, wanted: WantedCells
 ) -> Iterator[ColumnRecords] | None:
     """Read records like :meth:`RecordKind.read`, but yield simple rows as :class:`ScannedRows`.
 

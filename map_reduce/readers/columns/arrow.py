@@ -16,26 +16,26 @@ from pyarrow import types
 
 from map_reduce.readers.columns import cells
 from map_reduce.readers.columns.cells import ColumnRecords, ScannedRows, WantedCells
-from map_reduce.readers.tables.arrow_values import has_text_codes, simplify
-from map_reduce.readers.tables.plain_columns import has_valid_texts, is_extension
+from map_reduce.readers.tables.arrow_values import has_string_dictionary, simplify
+from map_reduce.readers.tables.plain_columns import has_valid_strings, is_extension
 from map_reduce.readers.tables.rows import ROWS_MAX, read_record_batches, to_dicts
 from map_reduce.readers.tables.unread_columns import drop_checked
-from map_reduce.readers.text.lines import Lines, PieceAt
+from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 from map_reduce.util.native import compiled
 
-PLACES_MAX = 38
+DECIMAL_PLACES_MAX = 38
 
 _INT_MIN = -(1 << 63)
 _INT_MAX = (1 << 63) - 1
 
 
 def scan_table(
-    lines: Lines, chunks: Iterable[PieceAt], number: int, wanted: WantedCells
+    lines: Lines, chunks: Iterable[ChunkWithProgress], number: int, wanted: WantedCells
 ) -> Iterator[ColumnRecords]:
     """Yield a table's rows, numbered from ``number``. Raises like the table reader."""
     for batch, bytes_in in read_record_batches(lines, chunks):
         has_all = {*wanted.names} <= {*batch.schema.names}
-        rows = batch.select(wanted.sole_names) if has_all and wanted.sole_names else batch
+        rows = batch.select(wanted.exclusive_names) if has_all and wanted.exclusive_names else batch
         scans = has_all and wanted.scans and _are_others_valid(rows, wanted.names)
         columns = _describe_columns(rows, wanted) if scans else None
         start = 0
@@ -69,13 +69,13 @@ def _describe_columns(batch: Any, wanted: WantedCells) -> tuple[Any, ...] | None
         field = batch.schema.field(name)
         column = batch.column(name)
         is_number = wanted.function.is_number and index == len(wanted.function.fields)
-        has_codes = has_text_codes(column)
+        has_codes = has_string_dictionary(column)
         column = column if has_codes else _to_plain_layout(column)
         values = column.dictionary if has_codes else column
         kind = _find_kind(values.type, is_number)
         if kind is None or is_extension(field):
             return None
-        if kind == cells.TEXT and not has_valid_texts(values):
+        if kind == cells.TEXT and not has_valid_strings(values):
             return None
         minimum = _INT_MIN
         maximum = len(values) - 1 if has_codes else _INT_MAX
@@ -119,7 +119,7 @@ def _find_kind(kind: Any, is_number: bool) -> int | None:
         return cells.TEXT
     if types.is_boolean(kind):
         return cells.BOOL
-    if types.is_decimal(kind) and kind.byte_width <= 16 and 0 <= kind.scale <= PLACES_MAX:
+    if types.is_decimal(kind) and kind.byte_width <= 16 and 0 <= kind.scale <= DECIMAL_PLACES_MAX:
         if is_number and not kind.scale:
             return cells.INT
         return cells.DECIMAL + int(kind.scale)

@@ -43,7 +43,7 @@ ColumnRecords = tuple[Sequence[int], Sequence[Any], int]
 """Like ``NumberedRecords``, but the records can be :class:`ScannedRows`."""
 
 
-class FigureFields(NamedTuple):
+class AggregateFields(NamedTuple):
     """The names of the columns that an ``aggregate`` reads. Scanners use it like :class:`Fields`.
 
     Attributes:
@@ -73,7 +73,7 @@ class WantedCells(NamedTuple):
             which rows are bad records.
     """
 
-    function: Fields | FigureFields
+    function: Fields | AggregateFields
     scans: bool
 
     @property
@@ -83,13 +83,13 @@ class WantedCells(NamedTuple):
         return tuple(dict.fromkeys(fields)) if all(type(name) is str for name in fields) else ()
 
     @property
-    def sole_names(self) -> tuple[str, ...]:
+    def exclusive_names(self) -> tuple[str, ...]:
         """The columns to keep if other Parquet and Arrow columns can be dropped without validation.
 
         This is empty for an ``aggregate``, where a value in any column can make a row a bad record,
         as it can in other steps.
         """
-        return () if isinstance(self.function, FigureFields) else self.names
+        return () if isinstance(self.function, AggregateFields) else self.names
 
     @property
     def roles(self) -> tuple[int, int]:

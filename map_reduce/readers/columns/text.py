@@ -19,7 +19,7 @@ from map_reduce.readers.columns.cells import (
 )
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.record_kind import NumberedRecords
-from map_reduce.readers.text.lines import Lines, PieceAt
+from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 from map_reduce.util.column_names import find_name
 from map_reduce.util.native import compiled, count_line_ends
 from map_reduce.util.native_columns import Scanned
@@ -43,7 +43,7 @@ class TextScanner(NamedTuple):
     """
 
     scan: Callable[[bytes, int], Scanned]
-    read: Callable[[Iterable[PieceAt], int], Iterator[NumberedRecords]]
+    read: Callable[[Iterable[ChunkWithProgress], int], Iterator[NumberedRecords]]
     find_end: Callable[[bytes, int, int], int] = _end_of_line
 
 
@@ -112,7 +112,7 @@ def _choose_csv_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None
     def scan(data: bytes, start: int) -> Scanned:
         cells, end = scan_csv(data, start, types)
         if end > start:
-            reader.note_rows()
+            reader.mark_rows_seen()
         return cells, end
 
     def find_end(data: bytes, start: int, size: int) -> int:
@@ -148,7 +148,7 @@ def _encode_types(
 
 
 def scan_text(
-    scanner: TextScanner, lines: Lines, chunks: Iterable[PieceAt], number: int
+    scanner: TextScanner, lines: Lines, chunks: Iterable[ChunkWithProgress], number: int
 ) -> Iterator[ColumnRecords]:
     """Yield records, numbering lines from ``number``. Raises like the regular reader."""
     before = unusual_bytes = 0

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.readers.csv.dialect import BYTE_ORDER_MARK
 from map_reduce.readers.text.cp1252 import find_contradiction
-from map_reduce.readers.text.lines import Lines, PieceAt
+from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 from map_reduce.util.native import CompiledCsvParser, compiled, count_line_ends
 
 BATCH_LINES = 1 << 9
@@ -42,7 +42,7 @@ class CsvBatch(NamedTuple):
 
 def read_csv_batches(
     lines: Lines,
-    chunks: Iterable[PieceAt],
+    chunks: Iterable[ChunkWithProgress],
     number: int,
     parser: CompiledCsvParser | None,
     is_in_row: Callable[[], bool],
@@ -107,7 +107,7 @@ def _divide(
     Yields each run with its end offset in ``data`` and whether it is parsed.
     """
     if parser is None or find_contradiction(data, lines.format):
-        yield _without_marks(lines.decoded(data)), len(data), False
+        yield _strip_byte_order_marks(lines.decoded(data)), len(data), False
         return
     # All lines of the chunk, decoded only when the first irregular row is found.
     texts: list[Any] = []
@@ -118,7 +118,7 @@ def _divide(
         if len(items) >= PLAIN_ROWS_MIN:
             unusual_bytes = UNUSUAL_BYTES_MIN
         if not (is_parsed := bool(items)):
-            texts = texts or _without_marks(lines.decoded(data))
+            texts = texts or _strip_byte_order_marks(lines.decoded(data))
             end = data.find(b"\n", start + unusual_bytes) + 1 or len(data)
             items = texts[line : line + count_line_ends(data, start, end - 1) + 1]
             unusual_bytes *= 4
@@ -129,7 +129,7 @@ def _divide(
         lines.skip_bytes(data)
 
 
-def _without_marks(lines: list[Any]) -> list[Any]:
+def _strip_byte_order_marks(lines: list[Any]) -> list[Any]:
     """Strip byte-order marks from the start of each line. Concatenated files contain them."""
     try:
         is_marked = BYTE_ORDER_MARK in "".join(lines)

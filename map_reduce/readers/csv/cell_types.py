@@ -23,7 +23,7 @@ from map_reduce.messages.splits import ColumnType
 from map_reduce.util.native import compiled
 from map_reduce.util.written_numbers import (
     EITHER,
-    NULL_TEXTS,
+    NULL_STRINGS,
     DecimalMarkError,
     parse_number,
     parse_plain_number,
@@ -32,7 +32,7 @@ from map_reduce.util.written_numbers import (
 ZONED = "zoned"
 """The ``ColumnType.form`` of inferred timestamps that have a time zone."""
 
-KNOWN_TEXTS_MAX = 1 << 13
+CACHED_CELLS_MAX = 1 << 13
 """Number of distinct cell values per column above which the conversion cache is cleared."""
 
 _EXACT = Context(prec=MAX_PREC, traps=[InvalidOperation])
@@ -44,7 +44,7 @@ _PLAIN_NUMBERS: dict[str, Callable[[str], Any]] = {
     "Decimal": _EXACT.create_decimal,
 }
 
-_TRUTHS = {
+_BOOLEANS = {
     **dict.fromkeys(("true", "t", "yes", "y", "1"), True),
     **dict.fromkeys(("false", "f", "no", "n", "0"), False),
 }
@@ -63,7 +63,7 @@ _UNUSUAL_NUMBER = re.compile(r"\n-?(?:0\d|\d{16})")
 """Matches a line that might be a code or ID: it has a leading zero, or at least 16 digits."""
 
 
-class Misfit(NamedTuple):
+class TypeMismatch(NamedTuple):
     """Marker for a cell that does not match its column's type.
 
     ``reason`` is a clause that completes the error message about the cell.
@@ -95,7 +95,7 @@ class CellReader:
         self._known: dict[str, Any] = {}
 
     def read(self, texts: list[str]) -> tuple[Sequence[Any], bool]:
-        """Return the converted cells, and whether they might include a :class:`Misfit`."""
+        """Return the converted cells, and whether they might include a :class:`TypeMismatch`."""
         # Converter results are not cached, so that each row gets its own object.
         if self._function is not None:
             return [self._call(self._function, text) for text in texts], True
@@ -110,36 +110,37 @@ class CellReader:
         known = self._known
         with suppress(KeyError):
             return list(map(known.__getitem__, texts)), False
-        if len(known) > KNOWN_TEXTS_MAX:
+        if len(known) > CACHED_CELLS_MAX:
             known.clear()
         unknown = [*{*texts}.difference(known)]
         converted = self._read_compiled(unknown) or map(self.read_cell, unknown)
         new = dict(zip(unknown, converted, strict=True))
         known.update(new)
         values = list(map(known.__getitem__, texts))
-        if has_misfits := Misfit in map(type, new.values()):
+        if has_misfits := TypeMismatch in map(type, new.values()):
             known.clear()
         return values, has_misfits
 
     def read_cell(self, text: str) -> Any:
-        """Convert one cell of a non-``str`` column. Return its value, None or a :class:`Misfit`."""
+        """Convert one cell of a non-``str`` column. Return its value, None or a
+        :class:`TypeMismatch`."""
         text = text.strip()
         kind = self._column.type
         form = self._column.form
-        if text in NULL_TEXTS or text in self._missing:
+        if text in NULL_STRINGS or text in self._missing:
             return None
         parse, description = _TYPES[kind]
         try:
-            if not self._is_inferred or _is_evident(text, kind, form):
+            if not self._is_inferred or _is_unambiguous(text, kind, form):
                 return parse(text, form)
         except DecimalMarkError as error:
-            return Misfit(f"{error} in Csv(…)")
+            return TypeMismatch(f"{error} in Csv(…)")
         except (ValueError, ArithmeticError):
             # The message below is the same whatever the cause.
             pass
         if self._is_inferred:
-            return Misfit(f"which does not fit the inferred type {kind}")
-        return Misfit(f"which is not {description}")
+            return TypeMismatch(f"which does not fit the inferred type {kind}")
+        return TypeMismatch(f"which is not {description}")
 
     def _is_absent(self, text: str) -> bool:
         """Return whether a cell is missing, in a column where ``NA`` can be a real value."""
@@ -153,10 +154,10 @@ class CellReader:
         except MemoryError:
             raise
         except Exception as error:  # noqa: BLE001  the user's function can raise anything
-            if text.strip() in NULL_TEXTS:
+            if text.strip() in NULL_STRINGS:
                 return None
             problem = shortened(f"{type(error).__name__}: {error}", 200)
-            return Misfit(f"for which {_name_function(function)} raises {problem}")
+            return TypeMismatch(f"for which {_name_function(function)} raises {problem}")
 
     def _read_compiled(self, texts: list[str]) -> list[Any] | None:
         """Return the values if the C extension can convert all cells; otherwise None."""
@@ -203,7 +204,7 @@ def encode_type(column: ColumnType) -> str:
 
 def infer_type(name: str, texts: Iterable[str], mark: str, missing: Iterable[str]) -> ColumnType:
     """Return the narrowest type that all cells unambiguously have, or str if all are missing."""
-    absent = NULL_TEXTS.union(missing)
+    absent = NULL_STRINGS.union(missing)
     cells = [text for text in texts if text.strip() not in absent]
     forms = (("int", mark), ("float", mark), ("date", ""), ("datetime", ""), ("datetime", ZONED))
     has_digits = re.search("[0-9]", "".join(cells))
@@ -211,7 +212,7 @@ def infer_type(name: str, texts: Iterable[str], mark: str, missing: Iterable[str
         return ColumnType(name, "str")
     for kind, form in forms if has_digits else (("bool", ""),):
         reader = CellReader(column := ColumnType(name, kind, form), is_inferred=True)
-        if type(reader.read_cell(cells[0])) is not Misfit and not reader.read(cells)[1]:
+        if type(reader.read_cell(cells[0])) is not TypeMismatch and not reader.read(cells)[1]:
             return column
     return ColumnType(name, "str")
 
@@ -246,21 +247,21 @@ def _number_pattern(mark: str, *, is_whole: bool) -> str:
     return rf"-?(?:{whole}(?:[eE][-+]\d+)?|{fraction}|(?i:nan|inf|infinity))"
 
 
-_EVIDENT_NUMBERS = {
+_UNAMBIGUOUS_NUMBERS = {
     (kind, mark): _number_pattern(mark, is_whole=kind == "int")
     for kind in ("int", "float")
     for mark in ("", ".", ",", EITHER)
 }
 
 
-def _is_evident(text: str, kind: str, form: str) -> bool:
+def _is_unambiguous(text: str, kind: str, form: str) -> bool:
     """Return whether a string is unambiguously of this type, and converts to it without loss."""
     if kind == "bool":
         return text.lower() in ("true", "false")
     if kind == "date":
         return True
     if kind != "datetime":
-        return bool(re.fullmatch(_EVIDENT_NUMBERS[kind, form], text, re.ASCII))
+        return bool(re.fullmatch(_UNAMBIGUOUS_NUMBERS[kind, form], text, re.ASCII))
     match = _DATETIME.fullmatch(text)
     if match is None or not match[5] or (match[8] or "")[6:].strip("0"):
         return False
@@ -291,7 +292,7 @@ def _parse_float(text: str, mark: str) -> float:
 
 
 def _parse_bool(text: str, form: str) -> bool:
-    if (truth := _TRUTHS.get(text.lower())) is None:
+    if (truth := _BOOLEANS.get(text.lower())) is None:
         raise ValueError("it is neither true nor false")
     return truth
 

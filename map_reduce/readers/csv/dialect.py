@@ -14,7 +14,7 @@ BYTE_ORDER_MARK = "\ufeff"
 """A byte-order mark, which some programs write twice."""
 
 
-NO_QUOTES_ADVICE = "If quotes are text in this file, pass Csv(…, quotes=False) or --no-quotes"
+NO_QUOTES_HINT = "If quotes are text in this file, pass Csv(…, quotes=False) or --no-quotes"
 
 
 END_SENTINEL = "\x1eend"

@@ -16,7 +16,7 @@ from map_reduce.messages.splits import TextFormat
 from map_reduce.readers.csv.dialect import (
     BYTE_ORDER_MARK,
     END_SENTINEL,
-    NO_QUOTES_ADVICE,
+    NO_QUOTES_HINT,
     csv_reader,
     long_fields,
 )
@@ -25,14 +25,14 @@ from map_reduce.readers.csv.separator import QUOTED_TO_END, SEPARATORS, detect_s
 from map_reduce.readers.csv.title import Title, find_title
 from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.line_endings import has_unambiguous_line_end, line_ends
-from map_reduce.readers.text.lines import Lines, PieceAt, decode_leniently
+from map_reduce.readers.text.lines import ChunkWithProgress, Lines, decode_leniently
 from map_reduce.readers.unique_names import name_columns, name_given_columns
 from map_reduce.util.user_warnings import warn
 
-DOUBTFUL_TITLE = "title or names"
+AMBIGUOUS_TITLE = "title or names"
 """Subject of the warning that either of two rows could be the header."""
 
-DOUBTFUL_PREAMBLE = "preamble or names"
+AMBIGUOUS_PREAMBLE = "preamble or names"
 """Subject of the ambiguous-header warning if the skipped lines look like a table themselves."""
 
 HEADER_LINES_MAX = 100
@@ -94,7 +94,7 @@ def detect_header(
     ends = line_ends(format)
     line_sizes: list[int] = []
 
-    def chunks_from(position: int) -> Iterable[PieceAt]:
+    def chunks_from(position: int) -> Iterable[ChunkWithProgress]:
         chunks = ((line, len(line)) for line in ends.lines(first[position:]))
         if not (rows.escape and rows.quoted):
             return chunks
@@ -140,7 +140,7 @@ def detect_header(
     if rows.guesses_title:
         with long_fields():
             title = find_title(sample, separator, rows.quoted)
-        _warn_of_doubt(title, sample, path, len(line_sizes) - 1)
+        _warn_if_ambiguous(title, sample, path, len(line_sizes) - 1)
         if title.lines:
             line = next(islice(remaining, title.lines - 1, None))
             sample = sample_lines()
@@ -184,7 +184,7 @@ def detect_header(
     return msgspec.structs.replace(format, rows=detected), start + size_bytes, lines
 
 
-def _warn_of_doubt(title: Title, sample: Sequence[str], path: str, first: int) -> None:
+def _warn_if_ambiguous(title: Title, sample: Sequence[str], path: str, first: int) -> None:
     """Warn if either of two rows could be the header.
 
     ``first`` is the line number at which ``sample`` starts in the file.
@@ -200,7 +200,7 @@ def _warn_of_doubt(title: Title, sample: Sequence[str], path: str, first: int) -
         f"the column names in {path!r} are taken from {used}{left_out}. To confirm that, pass "
         f"Csv(…, skip_lines={first + title.lines}) or --skip-lines {first + title.lines}. If "
         f"{other} has the names, pass skip_lines={first + title.other_lines}",
-        subject=DOUBTFUL_PREAMBLE if title.is_preamble else DOUBTFUL_TITLE,
+        subject=AMBIGUOUS_PREAMBLE if title.is_preamble else AMBIGUOUS_TITLE,
     )
 
 
@@ -274,11 +274,11 @@ def _read_header(lines: Iterable[str], separator: str, quoted: bool, where: str)
         raise InputUnreadableError(f"{where} is not a valid CSV row: {error}") from error
     if reader.line_num > HEADER_LINES_MAX or cells[-1].endswith(END_SENTINEL):
         raise InputUnreadableError(
-            f"{where} has a quoted field that does not end. {NO_QUOTES_ADVICE}"
+            f"{where} has a quoted field that does not end. {NO_QUOTES_HINT}"
         )
     if swallows_rows(cells, separator, 0):
         raise InputUnreadableError(
-            f"{where} has a quoted name that seems to contain rows. {NO_QUOTES_ADVICE}; "
+            f"{where} has a quoted name that seems to contain rows. {NO_QUOTES_HINT}; "
             "if it is a name, pass skip_lines= and header=[…]"
         )
     return tuple(cells)

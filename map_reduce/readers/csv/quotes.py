@@ -21,7 +21,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from map_reduce.messages.splits import TextFormat
 from map_reduce.readers.text.line_endings import line_ends, lines_backwards, quote_finder
-from map_reduce.readers.text.lines import PieceAt, decode_leniently
+from map_reduce.readers.text.lines import ChunkWithProgress, decode_leniently
 
 SHORT_ROWS_MIN = 5
 """Minimum number of lines that a cell needs for short lines to count as swallowed rows.
@@ -104,8 +104,8 @@ class QuotedFields:
 
 
 def with_doubled_quotes(
-    chunks: Iterable[PieceAt], format: TextFormat, separators: Iterable[str]
-) -> Iterator[PieceAt]:
+    chunks: Iterable[ChunkWithProgress], format: TextFormat, separators: Iterable[str]
+) -> Iterator[ChunkWithProgress]:
     """Rewrite escaped quotes as ``""``, which the csv module expects, in chunks of whole lines.
 
     Only quoted fields are changed, because Spark does not escape backslashes in unquoted fields.

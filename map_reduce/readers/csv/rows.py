@@ -28,7 +28,7 @@ from map_reduce.readers.csv.batches import create_parser, read_csv_batches
 from map_reduce.readers.csv.dialect import (
     BYTE_ORDER_MARK,
     END_SENTINEL,
-    NO_QUOTES_ADVICE,
+    NO_QUOTES_HINT,
     csv_reader,
     long_fields,
 )
@@ -43,7 +43,13 @@ from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 from map_reduce.readers.text.cp1252 import WINDOWS, guess_encoding
 from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.line_endings import quote_finder
-from map_reduce.readers.text.lines import Lines, PieceAt, Undecodable, bad_record, readable_text
+from map_reduce.readers.text.lines import (
+    ChunkWithProgress,
+    Lines,
+    Undecodable,
+    bad_record,
+    readable_text,
+)
 from map_reduce.util.column_names import AnySpellingRow
 from map_reduce.util.user_warnings import warn
 
@@ -56,7 +62,7 @@ ROW_BYTES_MAX = 64 << 20
 COLUMNS_IN_CODE_MAX = 200
 
 
-_END_OF_DOS = "\x1a"
+_DOS_EOF = "\x1a"
 """The end-of-file character that Windows' ``copy`` command appends to concatenated files."""
 
 
@@ -90,19 +96,21 @@ class CsvRows(RecordKind):
         return detect_header(first, format, start, path)
 
     def unwrapped(
-        self, lines: Lines, chunks: Iterable[PieceAt]
-    ) -> tuple[TextFormat, Iterable[PieceAt]]:
+        self, lines: Lines, chunks: Iterable[ChunkWithProgress]
+    ) -> tuple[TextFormat, Iterable[ChunkWithProgress]]:
         if not (self.rows.escape and self.rows.quoted):
             return lines.format, chunks
         rows = msgspec.structs.replace(self.rows, escape="")
         doubled = with_doubled_quotes(lines.whole(chunks), lines.format, [rows.separator or ","])
         return msgspec.structs.replace(lines.format, rows=rows), doubled
 
-    def whole(self, lines: Lines, chunks: Iterable[PieceAt]) -> Iterator[PieceAt]:
+    def whole(
+        self, lines: Lines, chunks: Iterable[ChunkWithProgress]
+    ) -> Iterator[ChunkWithProgress]:
         return whole_rows(lines, chunks) if self.rows.quoted else super().whole(lines, chunks)
 
     def read(
-        self, lines: Lines, chunks: Iterable[PieceAt], first_line: int
+        self, lines: Lines, chunks: Iterable[ChunkWithProgress], first_line: int
     ) -> Iterator[NumberedRecords]:
         return CsvReader(lines).read(chunks, first_line)
 
@@ -127,7 +135,7 @@ class CsvRows(RecordKind):
         return size_bytes, skipped
 
 
-def whole_rows(lines: Lines, chunks: Iterable[PieceAt]) -> Iterator[PieceAt]:
+def whole_rows(lines: Lines, chunks: Iterable[ChunkWithProgress]) -> Iterator[ChunkWithProgress]:
     """Yield the same bytes in chunks that end at row boundaries.
 
     Raises:
@@ -185,7 +193,9 @@ class CsvReader:
             self._skipped = unread - {rows.columns[0]} if unread >= {*rows.columns} else unread
         self._to_dicts = _dict_builder(self._columns, self._skipped)
 
-    def read(self, chunks: Iterable[PieceAt], first_line: int) -> Iterator[NumberedRecords]:
+    def read(
+        self, chunks: Iterable[ChunkWithProgress], first_line: int
+    ) -> Iterator[NumberedRecords]:
         """Yield batches of rows, as :meth:`RecordKind.read` does."""
         batches = self._read(chunks, first_line)
         if self._typed is not None:
@@ -202,7 +212,9 @@ class CsvReader:
             for numbers, rows, read in batches
         )
 
-    def _read(self, chunks: Iterable[PieceAt], first_line: int) -> Iterator[NumberedRecords]:
+    def _read(
+        self, chunks: Iterable[ChunkWithProgress], first_line: int
+    ) -> Iterator[NumberedRecords]:
         # Unparsed lines, whose first row might be incomplete.
         pending: list[Any] = []
         first = parsed_lines = characters = bytes_in = 0
@@ -249,7 +261,7 @@ class CsvReader:
             )
             raise InputUnreadableError(
                 f"line {first + 1} of {self._lines.path} has a quoted field that "
-                f"does not end{bound}: {shortened(str(pending[0]))!r}. {NO_QUOTES_ADVICE}; "
+                f"does not end{bound}: {shortened(str(pending[0]))!r}. {NO_QUOTES_HINT}; "
                 'if they are written as \\", pass '
                 "escape='\\\\' or --escape '\\'"
             )
@@ -258,7 +270,7 @@ class CsvReader:
         """Return the required type of each typed column, keyed by column name."""
         return {} if self._typed is None else self._typed.types
 
-    def note_rows(self) -> None:
+    def mark_rows_seen(self) -> None:
         """Record that a scanner has read valid rows from this stream."""
         self._has_rows = True
 
@@ -405,13 +417,13 @@ class CsvReader:
         if (
             not (any(row) or is_empty_cell or (len(row) > 1 and self._keeps_empty_row(number)))
             or row in (self._names, self._header)
-            or (len(row) == 1 < width and not row[0].strip(_END_OF_DOS).strip())
+            or (len(row) == 1 < width and not row[0].strip(_DOS_EOF).strip())
         ):
             return None
         if width and (any(row[width:]) or len(row) == 1 < width):
             reason = (
                 f"has a different number of columns than the {width} expected "
-                f"({shortened(', '.join(self._columns))}). {self._advice(row, number)}"
+                f"({shortened(', '.join(self._columns))}). {self._column_count_hint(row, number)}"
             )
             return bad_record(self._lines, number, text, reason)
         self._has_rows = True
@@ -434,10 +446,10 @@ class CsvReader:
             )
         return self._empty_rows != "skip"
 
-    def _advice(self, row: list[str], number: int) -> str:
+    def _column_count_hint(self, row: list[str], number: int) -> str:
         """Return a hint for the error about a row with the wrong number of columns."""
         if swallows_rows(row, self._separator, len(self._columns)):
-            return f"Quotes join it with the next lines. {NO_QUOTES_ADVICE}"
+            return f"Quotes join it with the next lines. {NO_QUOTES_HINT}"
         if self._has_rows or number > HEADER_LINES_MAX:
             cause = f"A column that contains {self._separator!r} needs quotes"
             hint = "It may be a comment" if len(row) == 1 else cause
@@ -472,7 +484,7 @@ def _warn_of_stray_quotes(path: str, first_line: int, last_line: int) -> None:
     counter(STRAY_QUOTES).add()
     warn(
         f"rows of CSV may be lost: stray quotes join lines {first_line + 1} to {last_line + 1} of "
-        f"{path} into one row, but they look like separate rows. {NO_QUOTES_ADVICE}",
+        f"{path} into one row, but they look like separate rows. {NO_QUOTES_HINT}",
         subject="stray quotes",
     )
 

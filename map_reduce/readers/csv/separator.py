@@ -26,7 +26,7 @@ SEPARATORS = ",;\t|"
 SAMPLE_ROWS = 200
 
 
-FIT_SHARE_MIN = 0.9
+FIT_RATIO_MIN = 0.9
 """Minimum fit, relative to the best separator, for a separator to remain a candidate.
 
 The tolerance prevents a few malformed rows from deciding the result.
@@ -57,7 +57,7 @@ class _Candidate(NamedTuple):
     is_readable: bool = False
     """Whether nearly all rows split without excess cells, and at least one row is complete."""
 
-    cuts_text: bool = False
+    splits_brackets: bool = False
     """Whether the separator occurs inside brackets or quotes in the first line."""
 
     has_decimal_commas: bool = False
@@ -91,7 +91,7 @@ def detect_separator(sample: Sequence[str], rows: Rows, path: str, number: int) 
     if (
         usual is None
         or usual not in (best, rival)
-        or (len(usual.first_row) == 1 and (len(rows.columns) > 1 or other.fit >= FIT_SHARE_MIN))
+        or (len(usual.first_row) == 1 and (len(rows.columns) > 1 or other.fit >= FIT_RATIO_MIN))
         or (other.has_decimal_commas and len(other.first_row) > 1 and not _has_header(rows))
     ):
         raise InputUnreadableError(f"{problem}; pass the right one, {hint}")
@@ -114,16 +114,18 @@ def _best_fitting(tried: list[_Candidate]) -> tuple[_Candidate, _Candidate | Non
         others = (
             candidate
             for candidate in candidates
-            if candidate.fit > FIT_SHARE_MIN / 2 and candidate.sign != ","
+            if candidate.fit > FIT_RATIO_MIN / 2 and candidate.sign != ","
         )
         return tried[SEPARATORS.index(",")], next(others, None)
     if not candidates:
         candidates = [candidate for candidate in tried if len(candidate.first_row) > 1]
     best_fit = max(candidate.fit for candidate in candidates)
     candidates = [
-        candidate for candidate in candidates if candidate.fit >= best_fit * FIT_SHARE_MIN
+        candidate for candidate in candidates if candidate.fit >= best_fit * FIT_RATIO_MIN
     ]
-    candidates = [candidate for candidate in candidates if not candidate.cuts_text] or candidates
+    candidates = [
+        candidate for candidate in candidates if not candidate.splits_brackets
+    ] or candidates
     best, *rivals = sorted(
         candidates, key=lambda candidate: (-len(candidate.first_row), candidate.is_punctuation)
     )
@@ -149,7 +151,7 @@ def _may_have_uneven_rows(usual: _Candidate, best: _Candidate) -> bool:
 
     A tab that fits better is always trusted, because cells rarely contain tabs.
     """
-    is_text = usual.cuts_text or usual.is_punctuation or best.has_decimal_commas
+    is_text = usual.splits_brackets or usual.is_punctuation or best.has_decimal_commas
     return usual.is_readable and not is_text and best.sign != "\t"
 
 
@@ -196,7 +198,7 @@ def _try_separator(sign: str, sample: Sequence[str], rows: Rows) -> _Candidate:
         table[0],
         columns,
         fit=(complete + short / 2) / max(1, len(data)),
-        is_readable=complete > 0 and readable >= len(data) * FIT_SHARE_MIN,
-        cuts_text=_breaks_cells(sign, sample[0]),
+        is_readable=complete > 0 and readable >= len(data) * FIT_RATIO_MIN,
+        splits_brackets=_breaks_cells(sign, sample[0]),
         has_decimal_commas=bool(with_commas) and all(map(_DECIMAL_COMMA.fullmatch, with_commas)),
     )

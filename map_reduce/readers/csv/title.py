@@ -19,7 +19,7 @@ from itertools import groupby, islice
 from typing import NamedTuple
 
 from map_reduce.readers.csv.dialect import csv_reader
-from map_reduce.readers.csv.separator import FIT_SHARE_MIN, SEPARATORS
+from map_reduce.readers.csv.separator import FIT_RATIO_MIN, SEPARATORS
 from map_reduce.util.written_numbers import UNKNOWN_VALUE
 
 TITLE_ROWS_MAX = 100
@@ -29,7 +29,7 @@ ROWS_COMPARED = 20
 HEADING_LINES_MAX = 3
 """Maximum number of lines in a heading. More lines of plain text could be a one-column table."""
 
-_FIGURE = re.compile(r"(?!(19|20)\d\d$)\W{0,3}\d[-+\d.,:/'\sTZeE]*\W{0,2}")
+_NUMERIC = re.compile(r"(?!(19|20)\d\d$)\W{0,3}\d[-+\d.,:/'\sTZeE]*\W{0,2}")
 """Matches a number, date or time. Years are excluded, because they can be column names."""
 
 _YEAR = re.compile(r"\b(19|20)\d\d\b")
@@ -88,11 +88,11 @@ class _Row(NamedTuple):
     @property
     def figures(self) -> list[bool]:
         """For each cell, whether it is a number, date or time."""
-        return [bool(_FIGURE.fullmatch(cell.strip())) for cell in self.cells]
+        return [bool(_NUMERIC.fullmatch(cell.strip())) for cell in self.cells]
 
     @property
-    def has_figure(self) -> bool:
-        return any(_FIGURE.fullmatch(cell.strip()) for cell in self.cells)
+    def has_number(self) -> bool:
+        return any(_NUMERIC.fullmatch(cell.strip()) for cell in self.cells)
 
 
 def find_title(sample: Sequence[str], separator: str, quoted: bool) -> Title:
@@ -101,11 +101,11 @@ def find_title(sample: Sequence[str], separator: str, quoted: bool) -> Title:
     # If a separator gives all lines the same width, assume that it is correct, and ignore titles
     # that only other separators would find.
     regular = [rows for rows in tables if _is_regular(rows[:ROWS_COMPARED])]
-    titles = [title for title in map(_find_names, regular or tables) if regular or title.lines]
+    titles = [title for title in map(_find_header, regular or tables) if regular or title.lines]
     title = min(titles, key=lambda title: title.lines, default=Title())
     if title.lines:
         return title
-    found = [one for one in map(_find_names_below_preamble, regular or tables) if any(one)]
+    found = [one for one in map(_find_header_below_preamble, regular or tables) if any(one)]
     if restored := [one for one in found if one.lines]:
         return min(restored)
     return title if any(title) else min(found, default=title)
@@ -127,11 +127,11 @@ def judge_sheet_title(sample: Sequence[tuple[int, list[str]]], index: int) -> Ti
     first = rows[0].line
     wide = [row for row in above if len(row.cells) > 1]
     filled = names._replace(cells=[*filter(str.strip, names.cells)])
-    if names.has_figure and any(not (row.is_marked or row.has_figure) for row in wide):
+    if names.has_number and any(not (row.is_marked or row.has_number) for row in wide):
         return Title(first, names.line)
     if not _has_table(wide, filled, names.follows_gap):
         return Title(names.line)
-    if not names.has_figure and _is_preamble(above, names, below):
+    if not names.has_number and _is_preamble(above, names, below):
         return Title(names.line, first)
     return Title(first, names.line)
 
@@ -153,7 +153,7 @@ def _parse(sample: Sequence[str], separator: str, quoted: bool) -> list[_Row]:
     return rows
 
 
-def _most(conditions: Iterable[bool]) -> bool:
+def _majority(conditions: Iterable[bool]) -> bool:
     listed = [*conditions]
     return 2 * sum(listed) > len(listed)
 
@@ -168,20 +168,20 @@ def _is_regular(rows: list[_Row]) -> bool:
         return False
     is_remark = rows[0].is_comment or (rows[0].is_prose and not rows[-1].is_prose)
     has_other_names = any(row.width == 1 and re.search("[;\t|]", row.cells[0]) for row in rows)
-    return (all if is_remark or has_other_names else _most)(
+    return (all if is_remark or has_other_names else _majority)(
         row.width == rows[0].width for row in rows
     )
 
 
-def _find_names(rows: list[_Row]) -> Title:
+def _find_header(rows: list[_Row]) -> Title:
     title = Title()
     for index, names in enumerate(rows[1:TITLE_ROWS_MAX], 1):
         above = rows[:index]
         below = rows[index + 1 : index + 1 + ROWS_COMPARED]
         is_apart = names.follows_gap and not all(row.follows_gap for row in below)
-        if not _can_name(names, below) or _has_table(above, names, is_apart):
+        if not _can_be_header(names, below) or _has_table(above, names, is_apart):
             continue
-        found = _judge(above, names, below, is_apart)
+        found = _classify_title(above, names, below, is_apart)
         if found.lines:
             title = found
         elif found.other_lines:
@@ -192,7 +192,7 @@ def _find_names(rows: list[_Row]) -> Title:
     return title
 
 
-def _find_names_below_preamble(rows: list[_Row]) -> Title:
+def _find_header_below_preamble(rows: list[_Row]) -> Title:
     """Find a header below a preamble that looks like a table. The result is always ambiguous."""
     widest = 0
     for index, names in enumerate(rows[1:TITLE_ROWS_MAX], 1):
@@ -202,7 +202,7 @@ def _find_names_below_preamble(rows: list[_Row]) -> Title:
         if widest >= len(names.cells) and not names.follows_gap:
             # This cheap check rules out most rows.
             continue
-        if _can_name(names, below) and _fits_above(above, names, below):
+        if _can_be_header(names, below) and _fits_above(above, names, below):
             if _is_preamble(above, names, below):
                 return Title(names.line, 0, is_preamble=True)
             # If the header is the first overlong row, the error for that row includes the hint.
@@ -214,19 +214,19 @@ def _find_names_below_preamble(rows: list[_Row]) -> Title:
 def _fits_above(above: list[_Row], names: _Row, below: list[_Row]) -> bool:
     """Return whether none of the rows above the candidate header could be the header instead."""
     rivals = [row for row in above if not _is_narrower(row, names, below)]
-    if len(names.cells) > 2 and _most(row.figures == below[0].figures for row in rivals[1:]):
+    if len(names.cells) > 2 and _majority(row.figures == below[0].figures for row in rivals[1:]):
         # These rows are the start of the table, rather than settings.
         return False
     return not rivals or (
         names.follows_gap
         and _stands_out(names, below)
-        and all(row.has_figure or row.cells[0].endswith(":") for row in rivals)
+        and all(row.has_number or row.cells[0].endswith(":") for row in rivals)
     )
 
 
 def _is_narrower(row: _Row, names: _Row, below: list[_Row]) -> bool:
     cells = len(row.cells)
-    return cells < len(names.cells) and _most(len(one.cells) > cells for one in below)
+    return cells < len(names.cells) and _majority(len(one.cells) > cells for one in below)
 
 
 def _is_preamble(above: list[_Row], names: _Row, below: list[_Row]) -> bool:
@@ -234,7 +234,7 @@ def _is_preamble(above: list[_Row], names: _Row, below: list[_Row]) -> bool:
 
     The alternative is that they are the first rows of a table that gains columns later.
     """
-    if _is_repeated(names, below) or _has_later_names(below):
+    if _is_repeated(names, below) or _has_later_header(below):
         return False
     stands_out = _stands_out(names, below)
     block = [row for row in above if len(row.cells) > 1]
@@ -250,29 +250,29 @@ def _is_preamble(above: list[_Row], names: _Row, below: list[_Row]) -> bool:
         # The header is repeated with additional columns.
         return False
     # A row that contains numbers is not a header.
-    if block[0].has_figure and stands_out:
+    if block[0].has_number and stands_out:
         return True
     # The rows below are a summary, or the file is double-spaced.
     if is_short or all(row.follows_gap for row in below):
         return False
     if stands_out:
         return any(row.follows_gap for row in (*above, names) if row.line > block[-1].line)
-    return names.follows_gap and any(row.has_figure for row in block)
+    return names.follows_gap and any(row.has_number for row in block)
 
 
-def _can_name(names: _Row, below: list[_Row]) -> bool:
+def _can_be_header(names: _Row, below: list[_Row]) -> bool:
     cells = [cell.strip() for cell in names.cells]
-    if len(cells) < 2 or not below or not all(cells[1:]) or below[0].is_comment or names.has_figure:
+    if len(cells) < 2 or not below or not all(cells[1:]) or below[0].is_comment or names.has_number:
         return False
     fitting = [row.width > 1 and len(row.cells) <= len(cells) for row in below]
     is_complete = any(row.width >= len(cells) for row in below)
-    return is_complete and fitting[0] and sum(fitting) >= FIT_SHARE_MIN * (len(below) - 1)
+    return is_complete and fitting[0] and sum(fitting) >= FIT_RATIO_MIN * (len(below) - 1)
 
 
-def _has_later_names(rows: list[_Row]) -> bool:
+def _has_later_header(rows: list[_Row]) -> bool:
     """Return whether most of the rows belong to another table that starts after a blank line."""
     return any(
-        row.follows_gap and not row.has_figure and _stands_out(row, rows[at + 1 :])
+        row.follows_gap and not row.has_number and _stands_out(row, rows[at + 1 :])
         for at, row in enumerate(rows[: len(rows) // 2])
     )
 
@@ -303,19 +303,19 @@ def _are_settings(rows: list[_Row], names: _Row) -> bool:
 
     Unlike the cells of a column, their values have mixed types.
     """
-    figures = sum(row.has_figure for row in rows)
-    is_mixed = rows[0].has_figure or 0 < 2 * figures <= len(rows)
+    figures = sum(row.has_number for row in rows)
+    is_mixed = rows[0].has_number or 0 < 2 * figures <= len(rows)
     return len(rows[0].cells) == 2 and is_mixed and rows[0].cells[0] != names.cells[0]
 
 
-def _judge(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) -> Title:
+def _classify_title(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) -> Title:
     """Decide whether the rows above ``names`` are a title, and whether that is ambiguous."""
     stands_out = _stands_out(names, below)
     rivals = [
         row
         for row in above
         if len(row.cells) >= len(names.cells)
-        or (len(row.cells) > 1 and _most(one.width <= len(row.cells) for one in below))
+        or (len(row.cells) > 1 and _majority(one.width <= len(row.cells) for one in below))
     ]
     unmarked = [row for row in above if not row.is_marked]
     is_heading = all(len(row.cells) == 1 or (is_apart and row.is_prose) for row in unmarked)
@@ -328,7 +328,7 @@ def _judge(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) ->
         is_prose = row.is_prose and not names.is_prose
         if row in rivals:
             # This row could also be the header.
-            is_remark = is_prose or (is_apart and (row.cells[0][-1:] == ":" or row.has_figure))
+            is_remark = is_prose or (is_apart and (row.cells[0][-1:] == ":" or row.has_number))
             is_set_off = is_apart or row.is_comment or row.has_year
             if not (is_remark and is_set_off and stands_out):
                 is_doubtful = (is_remark or row.is_comment) and (is_apart or stands_out)
@@ -339,7 +339,7 @@ def _judge(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) ->
                 is_title = stands_out or is_apart or (row.is_phrase and not names.is_prose)
             else:
                 # This could be a header in which some names are missing.
-                is_set_off = is_apart or row.has_year or row.has_figure or not all(row.cells)
+                is_set_off = is_apart or row.has_year or row.has_number or not all(row.cells)
                 is_title = is_set_off and (stands_out or (is_apart and names.cells[0] != ""))
             if not is_title:
                 return Title()
@@ -355,8 +355,8 @@ def _stands_out(names: _Row, below: list[_Row]) -> bool:
     for index, name in enumerate(names.cells):
         cells = [cell.strip() for row in below for cell in row.cells[index : index + 1]]
         is_word = not (re.fullmatch(UNKNOWN_VALUE, name.strip()) or _YEAR.fullmatch(name.strip()))
-        if is_word and _most(
-            bool(_FIGURE.fullmatch(cell) or _YEAR.fullmatch(cell)) for cell in cells if cell
+        if is_word and _majority(
+            bool(_NUMERIC.fullmatch(cell) or _YEAR.fullmatch(cell)) for cell in cells if cell
         ):
             return True
     return False

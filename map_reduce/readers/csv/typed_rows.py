@@ -23,7 +23,7 @@ from map_reduce.errors import (
 from map_reduce.messages.splits import CellRules, ColumnType
 from map_reduce.readers.csv.cell_types import (
     CellReader,
-    Misfit,
+    TypeMismatch,
     format_override,
     format_types,
     infer_type,
@@ -33,7 +33,7 @@ from map_reduce.readers.text.lines import Lines, bad_record
 from map_reduce.util.attempt_local import AttemptLocal
 from map_reduce.util.column_names import find_name
 from map_reduce.util.user_warnings import warn
-from map_reduce.util.written_numbers import EITHER, NULL_TEXTS
+from map_reduce.util.written_numbers import EITHER, NULL_STRINGS
 
 CONVERTERS: AttemptLocal[Mapping[int, Callable[[str], Any]]] = AttemptLocal(
     lambda: MapReduceError("the functions in types= can be called only from a task's thread")
@@ -130,7 +130,7 @@ class TypedRows:
         if not rows:
             return rows
         changed: dict[str, Sequence[Any]] = {}
-        misfits: dict[int, tuple[str, Misfit]] = {}
+        misfits: dict[int, tuple[str, TypeMismatch]] = {}
         for name, reader in self._readers.items():
             texts = list(map(itemgetter(name), rows))
             if name in self._unseen and any(texts):
@@ -139,9 +139,9 @@ class TypedRows:
             if values is not texts and name not in self._dropped:
                 changed[name] = values
             for at, value in enumerate(values) if can_have_misfits else ():
-                if type(value) is Misfit:
+                if type(value) is TypeMismatch:
                     misfits.setdefault(at, (name, value))
-        bad = {at: self._refuse(numbers[at], rows[at], *misfits[at]) for at in sorted(misfits)}
+        bad = {at: self._reject_row(numbers[at], rows[at], *misfits[at]) for at in sorted(misfits)}
         if self._selected:
             changed = {
                 name: changed.get(own) or list(map(itemgetter(own), rows))
@@ -160,7 +160,7 @@ class TypedRows:
 
     def _check_unseen(self, name: str, texts: list[str]) -> None:
         """Warn if a column that was empty in the sample turns out to contain typed values."""
-        absent = NULL_TEXTS.union(self._rules.missing)
+        absent = NULL_STRINGS.union(self._rules.missing)
         if not (cells := [text for text in texts if text.strip() not in absent]):
             return
         self._unseen.remove(name)
@@ -173,7 +173,7 @@ class TypedRows:
                 subject=f"the inferred type of {name!r}",
             )
 
-    def _refuse(self, number: int, row: dict[str, str], name: str, misfit: Misfit) -> Any:
+    def _reject_row(self, number: int, row: dict[str, str], name: str, misfit: TypeMismatch) -> Any:
         text = row[name]
         column = self._types[name]
         rules = self._rules

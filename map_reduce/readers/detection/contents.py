@@ -63,7 +63,7 @@ def format_of_text(beginning: str, path: str, columns: Collection[str] = ()) -> 
     if re.match(r'\[\s*([\[\]{]|$)|\[\s*"', beginning):
         return "json"
     if re.match(r'\{\s*["}]', beginning):
-        return "jsonl" if _begins_with_row(beginning, columns) else "json"
+        return "jsonl" if _starts_with_row(beginning, columns) else "json"
     if named == "json":
         # Assume JSON Lines with a corrupt first line.
         return "jsonl"
@@ -90,7 +90,7 @@ def _is_object(line: str) -> bool:
         return False
 
 
-def _begins_with_row(text: str, columns: Collection[str]) -> bool:
+def _starts_with_row(text: str, columns: Collection[str]) -> bool:
     """Return whether the first JSON object is a row, not a wrapper around an array of rows."""
     try:
         first, end = json.JSONDecoder().raw_decode(text)

@@ -39,32 +39,32 @@ class FileChoice:
 
     def __init__(self, kind: str) -> None:
         self._kind = kind
-        self._left_out: dict[str, list[str]] = {}
+        self._skipped: dict[str, list[str]] = {}
         self._readmes: list[str] = []
         self._unknown: list[str] = []
         self._has_table = False
 
-    def leave_out(self, name: str, reason: str) -> None:
+    def record_skipped(self, name: str, reason: str) -> None:
         """Record a skipped file for the warning."""
-        self._left_out.setdefault(reason, []).append(name)
+        self._skipped.setdefault(reason, []).append(name)
 
     def accepts(self, name: str, *, is_hidden: bool = False) -> bool:
         """Return whether to read a file. Not for empty files, which need no warning."""
         if self._kind not in _FORMATS:
-            self.note_read(name)
+            self.record_read(name)
             return True
         own, foreign = _FORMATS[self._kind]
         named = _format_of(name)
         if named in own:
             self._has_table = True
         elif named in foreign or is_document(name) or is_hidden:
-            self.leave_out(name, "of another kind")
+            self.record_skipped(name, "of another kind")
             return False
         elif not is_archive_name(name):
             self._unknown.append(name)
         return True
 
-    def note_read(self, name: str) -> None:
+    def record_read(self, name: str) -> None:
         """Record a file that is read regardless of its name.
 
         A README causes a warning, unless the records are plain lines.
@@ -72,17 +72,17 @@ class FileChoice:
         if self._kind in RECORD_KINDS and is_readme(name) and not format_of_name(name):
             self._readmes.append(name)
 
-    def describe_left_out(self) -> str:
+    def describe_skipped(self) -> str:
         """List the skipped files and the reasons, or return "" if there are none."""
-        return "; ".join(f"{_listed(names)} ({why})" for why, names in self._left_out.items())
+        return "; ".join(f"{_listed(names)} ({why})" for why, names in self._skipped.items())
 
     def warn(self, where: str, hint: str) -> None:
         """Warn about skipped files, and about files that are read but might not contain records."""
-        if count := sum(map(len, self._left_out.values())):
+        if count := sum(map(len, self._skipped.values())):
             warn(
                 f"{count} {'file' if count == 1 else 'files'} of {where} "
-                f"{'is' if count == 1 else 'are'} skipped: {self.describe_left_out()}. {hint}",
-                subject=f"files are left out: {', '.join(sorted(self._left_out))}",
+                f"{'is' if count == 1 else 'are'} skipped: {self.describe_skipped()}. {hint}",
+                subject=f"files are left out: {', '.join(sorted(self._skipped))}",
             )
         # Spark gives JSON Lines files the extension .json, so such files count as the tables if
         # there are no others.

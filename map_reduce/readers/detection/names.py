@@ -14,9 +14,9 @@ _FORMATS = {
     **dict.fromkeys(("parquet", "pq", "arrow", "feather"), "parquet"),
 }
 
-_ENDING = re.compile(r"\.(\w+?)(\.(gz|bz2|xz|zst|lz4))?$")
+_EXTENSION = re.compile(r"\.(\w+?)(\.(gz|bz2|xz|zst|lz4))?$")
 
-_DOCUMENT_ENDINGS = (".md", ".rst", ".htm", ".html", ".xml", ".yml", ".yaml")
+_DOCUMENT_EXTENSIONS = (".md", ".rst", ".htm", ".html", ".xml", ".yml", ".yaml")
 
 _README = re.compile(
     r"(^|/)((?i:read_?me)([-_.][^/]*)?|((?i:licen[cs]e)|COPYING|NOTICE|CHANGELOG)(\.txt|\.md)?)$"
@@ -62,7 +62,7 @@ def is_readme(path: str) -> bool:
 
 def is_document(path: str) -> bool:
     """Return whether a path names a README, a licence or another non-tabular document."""
-    return is_readme(path) or path.lower().endswith(_DOCUMENT_ENDINGS)
+    return is_readme(path) or path.lower().endswith(_DOCUMENT_EXTENSIONS)
 
 
 def is_archive_name(path: str) -> bool:
@@ -72,7 +72,7 @@ def is_archive_name(path: str) -> bool:
 
 def format_of_name(path: str) -> str:
     """Return the format that a file name such as ``a.csv.gz`` indicates, or ""."""
-    extension = _ENDING.search(path.lower())
+    extension = _EXTENSION.search(path.lower())
     return _FORMATS.get(extension[1], "") if extension else ""
 
 

@@ -18,7 +18,7 @@ from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.csv.title import ROWS_COMPARED, judge_sheet_title
 from map_reduce.readers.excel.workbooks import Sheet
 from map_reduce.readers.record_kind import ConvertedText, NumberedRecords, RecordKind
-from map_reduce.readers.text.lines import Lines, PieceAt
+from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 from map_reduce.readers.unique_names import column_letter, name_columns
 from map_reduce.util.column_names import AnySpellingRow
 from map_reduce.util.user_warnings import warn
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 SAMPLE_ROWS = 200
 """Number of non-empty rows to sample in order to locate the table in a sheet."""
 
-PIECE_BYTES = 1 << 16
+CHUNK_BYTES = 1 << 16
 
 LINES_RATIO_MAX = 1000
 """Maximum ratio of the converted text's size to the workbook's size.
@@ -55,7 +55,7 @@ class SheetRows(RecordKind):
     unit = "row"
 
     def read(
-        self, lines: Lines, chunks: Iterable[PieceAt], first_line: int
+        self, lines: Lines, chunks: Iterable[ChunkWithProgress], first_line: int
     ) -> Iterator[NumberedRecords]:
         decode = json.JSONDecoder(object_hook=_decode_time).decode
         row_type = AnySpellingRow if self.rows.any_spelling else dict
@@ -78,8 +78,8 @@ class Workbook(RecordKind):
     is_packed = True
 
     def unwrapped(
-        self, lines: Lines, chunks: Iterable[PieceAt]
-    ) -> tuple[TextFormat, Iterable[PieceAt]]:
+        self, lines: Lines, chunks: Iterable[ChunkWithProgress]
+    ) -> tuple[TextFormat, Iterable[ChunkWithProgress]]:
         all_chunks = [*chunks]
         data = b"".join(chunk for chunk, _ in all_chunks)
         if not data:
@@ -129,7 +129,7 @@ class _SheetText(ConvertedText):
                 self.findings.append(f"names in row {number + 1}, below a title (skip_lines=)")
         self._rows = chain(sample, filled)
 
-    def __iter__(self) -> Iterator[PieceAt]:
+    def __iter__(self) -> Iterator[ChunkWithProgress]:
         encode = json.JSONEncoder(default=_encode_time, separators=(",", ":")).encode
         bytes_max = max(ALWAYS_WRITTEN_BYTES, LINES_RATIO_MAX * self._size_bytes)
         chunk = bytearray()
@@ -145,7 +145,7 @@ class _SheetText(ConvertedText):
             total_bytes += len(line)
             if total_bytes > bytes_max:
                 raise self._sheet.parts.too_large(f"its rows take more than {bytes_max:,} bytes")
-            if len(chunk) >= PIECE_BYTES:
+            if len(chunk) >= CHUNK_BYTES:
                 yield bytes(chunk), self._size_bytes
                 chunk.clear()
         if chunk:

@@ -35,7 +35,7 @@ TEXT_BYTES_MAX = 4 << 20
 
 DEPTH_MAX = 100
 
-_PIECE_BYTES = 1 << 13
+_CHUNK_BYTES = 1 << 13
 """Read size for XML. Larger chunks are slower, because all their elements are alive together."""
 
 Element = tuple[str, str, dict[str, str], str]
@@ -99,7 +99,7 @@ class WorkbookParts:
         bytes_in_element = 0
         with self._archive.open(part) as file:
             # The parser rescans an unfinished tag with each chunk, so long tags get larger chunks.
-            while chunk := file.read(_PIECE_BYTES + bytes_in_element // 32):
+            while chunk := file.read(_CHUNK_BYTES + bytes_in_element // 32):
                 parser.Parse(chunk, False)
                 bytes_in_element = 0 if completed else bytes_in_element + len(chunk)
                 if bytes_in_element > TEXT_BYTES_MAX:
@@ -116,7 +116,7 @@ class WorkbookParts:
         tags_max = max(ALWAYS_READ_TAGS, TAGS_PER_BYTE_MAX * part.compress_size)
         if part.file_size > len("<a>") * tags_max:
             with self._archive.open(part) as file:
-                chunks = iter(lambda: file.read(_PIECE_BYTES), b"")
+                chunks = iter(lambda: file.read(_CHUNK_BYTES), b"")
                 if sum(chunk.count(b"<") for chunk in chunks) > tags_max:
                     raise self.too_large(f"{part.filename} has more than {tags_max:,} XML tags")
 

@@ -48,7 +48,7 @@ class Sheet:
                 f"to read Excel files, {hints.install('openpyxl')} ({error})"
             ) from error
         self._path = path
-        with _reporting_damage(path):
+        with _translating_errors(path):
             self.parts = WorkbookParts(data, path)
             self._cells = WorkbookCells(self.parts)
             sheets = self._cells.sheets
@@ -63,7 +63,7 @@ class Sheet:
 
     def rows(self) -> Iterator[NumberedRow]:
         """Yield the sheet's non-empty rows."""
-        with _reporting_damage(self._path):
+        with _translating_errors(self._path):
             yield from self._cells.rows(self._part)
 
 
@@ -81,7 +81,7 @@ def _check_is_workbook(data: bytes, path: str) -> None:
 
 
 @contextmanager
-def _reporting_damage(path: str) -> Iterator[None]:
+def _translating_errors(path: str) -> Iterator[None]:
     try:
         yield
     except (MapReduceError, MemoryError):

@@ -22,7 +22,7 @@ from map_reduce.messages.base import json_decoder
 ITEM_CHARACTERS_MAX = 256 << 20
 
 
-CUT_OFF_CHARACTERS = 64
+TRUNCATION_MARGIN_CHARACTERS = 64
 """A parse error within this distance of the buffer's end might be due to truncated input."""
 
 
@@ -168,7 +168,7 @@ class ArrayParser:
             _, end = self._decode(text, at)
         except json.JSONDecodeError as error:
             excerpt = text[at : at + EXCERPT_CHARACTERS]
-            is_near_end = error.pos + CUT_OFF_CHARACTERS > len(text)
+            is_near_end = error.pos + TRUNCATION_MARGIN_CHARACTERS > len(text)
             is_truncated = error.msg.startswith("Unterminated") or is_near_end
             if is_last or not is_truncated:
                 raise self._error(excerpt, f"is not valid JSON ({error.msg})") from error

@@ -20,14 +20,14 @@ from itertools import chain
 from map_reduce.errors import InputUnreadableError, did_you_mean, shortened
 from map_reduce.readers.detection.contents import has_object_lines
 from map_reduce.readers.json.array import (
-    CUT_OFF_CHARACTERS,
     ITEM_CHARACTERS_MAX,
     LINE_ENDS,
     REST_OF_NUMBER,
+    TRUNCATION_MARGIN_CHARACTERS,
     ArrayParser,
 )
 from map_reduce.readers.record_kind import ConvertedText
-from map_reduce.readers.text.lines import Lines, PieceAt
+from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 
 LOOK_AHEAD_CHARACTERS = 1 << 20
 """Maximum length of an object for it to be considered the first of several top-level values."""
@@ -53,7 +53,12 @@ class JsonItems(ConvertedText):
     """
 
     def __init__(
-        self, lines: Lines, chunks: Iterable[PieceAt], array: str, *, are_values: bool = False
+        self,
+        lines: Lines,
+        chunks: Iterable[ChunkWithProgress],
+        array: str,
+        *,
+        are_values: bool = False,
     ) -> None:
         super().__init__()
         self._text = _JsonText(lines, chunks)
@@ -64,7 +69,7 @@ class JsonItems(ConvertedText):
         # The JSON text of each skipped array, by key path.
         self._others: dict[str, str] = {}
 
-    def __iter__(self) -> Iterator[PieceAt]:
+    def __iter__(self) -> Iterator[ChunkWithProgress]:
         for lines in self._lines():
             yield lines.encode("utf-8", "surrogatepass"), self._text.bytes_in
 
@@ -196,14 +201,14 @@ class _JsonText:
         bytes_in: the number of the split's bytes read so far.
     """
 
-    def __init__(self, lines: Lines, chunks: Iterable[PieceAt]) -> None:
+    def __init__(self, lines: Lines, chunks: Iterable[ChunkWithProgress]) -> None:
         self.bytes_in = 0
         self._path = lines.path
         self._parts = self._decoded(lines, chunks)
         self._text = ""
         self._at = 0
 
-    def _decoded(self, lines: Lines, chunks: Iterable[PieceAt]) -> Iterator[str]:
+    def _decoded(self, lines: Lines, chunks: Iterable[ChunkWithProgress]) -> Iterator[str]:
         decoder = codecs.getincrementaldecoder(lines.format.encoding)(lines.format.errors)
         for data, bytes_in in chain(chunks, ((b"", -1),)):
             try:
@@ -268,7 +273,7 @@ class _JsonText:
             try:
                 _, end = _decode(self._text, self._at)
             except json.JSONDecodeError as error:
-                is_near_end = error.pos + CUT_OFF_CHARACTERS > len(self._text)
+                is_near_end = error.pos + TRUNCATION_MARGIN_CHARACTERS > len(self._text)
                 is_truncated = is_near_end or error.msg.startswith("Unterminated")
                 if is_truncated and len(self._text) - self._at >= length_max:
                     return 0
@@ -320,7 +325,7 @@ def has_values_without_lines(beginning: str) -> bool:
         _, end = _decode(text)
     except json.JSONDecodeError as error:
         # The object can be longer than the sample.
-        is_near_end = error.pos + CUT_OFF_CHARACTERS > len(text)
+        is_near_end = error.pos + TRUNCATION_MARGIN_CHARACTERS > len(text)
         is_truncated = error.msg.startswith("Unterminated") or is_near_end
         return is_truncated and re.match(r"\{\s*\n\s*\"", text) is not None
     except (RecursionError, ValueError):

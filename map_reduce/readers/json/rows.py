@@ -13,7 +13,7 @@ import msgspec
 
 from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
-from map_reduce.readers.text.lines import Lines, PieceAt, Undecodable, bad_record
+from map_reduce.readers.text.lines import ChunkWithProgress, Lines, Undecodable, bad_record
 
 _IGNORED_PREFIXES = "\ufeff\x1e\0"
 """Characters that are ignored before a JSON value.
@@ -26,7 +26,7 @@ the null bytes that a log contains after a crash, or after it was truncated whil
 _BLANK_CHARACTERS = " \t\r\n\x1a" + _IGNORED_PREFIXES
 """Characters that a blank line can contain. Windows' ``copy`` appends 0x1A to joined files."""
 
-_ONE_PER_LINE_ADVICE = (
+_ONE_PER_LINE_HINT = (
     "If it has several values, put each on its own line, for example with jq -c . FILE; "
     "JsonArray(…) reads objects without line breaks between them"
 )
@@ -53,7 +53,7 @@ class JsonLine(RecordKind):
         return format, start, 0
 
     def read(
-        self, lines: Lines, chunks: Iterable[PieceAt], first_line: int
+        self, lines: Lines, chunks: Iterable[ChunkWithProgress], first_line: int
     ) -> Iterator[NumberedRecords]:
         batches = self._read(lines, chunks, first_line)
         if not self.rows.partitions:
@@ -64,7 +64,7 @@ class JsonLine(RecordKind):
         return add_partitions(lines, batches)
 
     def _read(
-        self, lines: Lines, chunks: Iterable[PieceAt], number: int
+        self, lines: Lines, chunks: Iterable[ChunkWithProgress], number: int
     ) -> Iterator[NumberedRecords]:
         for data, bytes_in in lines.whole(chunks):
             numbers: Sequence[int]
@@ -95,8 +95,8 @@ class ArrayItems(JsonItem):
     is_scanned = True
 
     def unwrapped(
-        self, lines: Lines, chunks: Iterable[PieceAt]
-    ) -> tuple[TextFormat, Iterable[PieceAt]]:
+        self, lines: Lines, chunks: Iterable[ChunkWithProgress]
+    ) -> tuple[TextFormat, Iterable[ChunkWithProgress]]:
         # Imported lazily, because few jobs read JSON arrays.
         from map_reduce.readers.json.documents import JsonItems
 
@@ -142,7 +142,7 @@ def _parse_leniently(lines: Lines, number: int, text: str) -> Any:
         if error.args[0].startswith("Extra data") and rest == ",":
             reason += ". Remove the comma at its end, for example with sed 's/,$//' FILE"
         elif error.args[0].startswith("Extra data") and rest[0] in "{[":
-            reason += f". {_ONE_PER_LINE_ADVICE}"
+            reason += f". {_ONE_PER_LINE_HINT}"
         elif number and not rest:
             reason += ". It is cut off: perhaps the file is incomplete or is still being written"
         elif not rest and text.lstrip()[0] in "[{":

@@ -34,7 +34,7 @@ _MAGIC = (
 _BZ2_BLOCKS = (b"1AY&SY", b"\x17\x72\x45\x38\x50\x90")
 
 
-_IMAGE_ADVICE = (
+_IMAGE_HINT = (
     "for its bytes, pass WholeFiles(…, binary=True), with unpack=True if it is in an archive; to "
     "open it in map, pass the names as strings: [str(path) for path in …]"
 )
@@ -51,9 +51,9 @@ _BINARY_FORMATS = (
         "an old Excel or Word file",
         "save it as .xlsx, CSV or text",
     ),
-    (b"\x89PNG\r\n", "an image", _IMAGE_ADVICE),
-    (b"\xff\xd8\xff", "an image", _IMAGE_ADVICE),
-    (b"GIF89a", "an image", _IMAGE_ADVICE),
+    (b"\x89PNG\r\n", "an image", _IMAGE_HINT),
+    (b"\xff\xd8\xff", "an image", _IMAGE_HINT),
+    (b"GIF89a", "an image", _IMAGE_HINT),
     (b"%PDF-", "a PDF file", "turn it into text with pdftotext"),
     (b"7z\xbc\xaf\x27\x1c", "a 7z archive", "unpack it with 7z x, and pass its files"),
     (b"Rar!\x1a\x07", "a RAR archive", "unpack it with unrar x, and pass its files"),
@@ -64,7 +64,7 @@ _BINARY_FORMATS = (
 _FIRST_BYTES = {magic[0] for magic, *_ in (*_MAGIC, *_BINARY_FORMATS)}
 
 
-def detect_packing(head: bytes, path: str) -> str:
+def detect_compression(head: bytes, path: str) -> str:
     """Return the compression or archive format that a file's first bytes show, or "" for text.
 
     Raises:
@@ -75,15 +75,15 @@ def detect_packing(head: bytes, path: str) -> str:
         for magic, description, hint in _BINARY_FORMATS:
             if head.startswith(magic):
                 raise InputUnreadableError(f"{path!r} is {description}, which has no lines; {hint}")
-    return _find_packing(head)
+    return _match_magic(head)
 
 
-def detect_archive_packing(head: bytes, path: str) -> str:
-    """Like :func:`detect_packing`, for a file that must be a (possibly compressed) archive."""
+def detect_archive_format(head: bytes, path: str) -> str:
+    """Like :func:`detect_compression`, for a file that must be a (possibly compressed) archive."""
     # An empty tar archive consists only of null bytes.
     if head.startswith(bytes(HEAD_BYTES)):
         return "tar"
-    if packing := _find_packing(head):
+    if packing := _match_magic(head):
         return packing
     raise InputUnreadableError(
         f"{path!r} is not a tar or zip archive; to get the bytes of the file itself, omit "
@@ -91,7 +91,7 @@ def detect_archive_packing(head: bytes, path: str) -> str:
     )
 
 
-def _find_packing(head: bytes) -> str:
+def _match_magic(head: bytes) -> str:
     if head and head[0] in _FIRST_BYTES:
         for magic, packing in _MAGIC:
             if head.startswith(magic) and (packing != "bz2" or head[4:10] in _BZ2_BLOCKS):
@@ -106,17 +106,19 @@ def decompress(source: Any, packing: str, path: str) -> Stream:
         InputUnreadableError: the file is corrupt, or the required library is not installed. Reading
             from the stream can raise this error too.
     """
-    return _UnpackedStream(DECOMPRESSORS[packing](source, path), _DamageReporter(path, packing))
+    return _DecompressedStream(
+        DECOMPRESSORS[packing](source, path), _ErrorTranslator(path, packing)
+    )
 
 
 def has_members(source: Stream, path: str) -> bool:
     """Return whether a file is a (possibly compressed) archive. Return False if it is corrupt."""
     try:
         head = source.read(HEAD_BYTES)
-        packing = detect_packing(head, path)
+        packing = detect_compression(head, path)
         if packing in DECOMPRESSORS:
             text = decompress(PushbackStream(head, source), packing, path)
-            packing = detect_packing(text.read(HEAD_BYTES), path)
+            packing = detect_compression(text.read(HEAD_BYTES), path)
     except InputUnreadableError:
         return False
     return packing in ARCHIVE_READERS
@@ -132,13 +134,13 @@ def open_members(source: Any, packing: str, path: str) -> Iterator[tuple[str, St
         source: the archive, positioned at its start. For a zip archive, it must support ``seek``.
     """
     members = ARCHIVE_READERS[packing](source, path)
-    reporter = _DamageReporter(path, packing)
+    reporter = _ErrorTranslator(path, packing)
     while (member := reporter(lambda: next(members, None))) is not None:
         name, stream = member
-        yield name, None if stream is None else _UnpackedStream(stream, reporter)
+        yield name, None if stream is None else _DecompressedStream(stream, reporter)
 
 
-class _DamageReporter:
+class _ErrorTranslator:
     """Calls decompression code, and translates its exceptions into errors that name the file."""
 
     def __init__(self, path: str, packing: str) -> None:
@@ -174,10 +176,10 @@ class _DamageReporter:
             ) from error
 
 
-class _UnpackedStream:
+class _DecompressedStream:
     """A decompressed stream that still returns all data that precedes any corruption."""
 
-    def __init__(self, stream: Any, reporter: _DamageReporter) -> None:
+    def __init__(self, stream: Any, reporter: _ErrorTranslator) -> None:
         self._stream = DeferredErrorStream(stream) if hasattr(stream, "read1") else stream
         self._reporter = reporter
 

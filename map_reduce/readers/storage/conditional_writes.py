@@ -21,7 +21,7 @@ THREADS = 8
 KEYS_MAX = 1000
 """Maximum number of files that S3 deletes in one request."""
 
-_NOT_ACCEPTED = (400, 403, 405, 501)
+_UNSUPPORTED_STATUSES = (400, 403, 405, 501)
 """HTTP statuses with which a store rejects an unsupported feature.
 
 S3 also responds to ``If-Match`` with 403 if the user has no read permission.
@@ -80,13 +80,13 @@ def send_if(send: Callable[..., Any], **condition: Any) -> Any:
 
     Returns the response. Raises the same errors as :func:`write_if`.
     """
-    with if_accepted():
+    with suppress_unsupported():
         return send(**condition)
     return send()  # type: ignore[unreachable]
 
 
 @contextlib.contextmanager
-def if_accepted() -> Iterator[None]:
+def suppress_unsupported() -> Iterator[None]:
     """Suppress the error if S3 does not support, or forbids, a request in the ``with`` block.
 
     Raises FileExistsError if the request's condition does not hold.
@@ -98,7 +98,7 @@ def if_accepted() -> Iterator[None]:
         status = response.get("ResponseMetadata", {}).get("HTTPStatusCode")
         if status in (409, 412):
             raise FileExistsError("another program has just written there") from None
-        if status not in _NOT_ACCEPTED:
+        if status not in _UNSUPPORTED_STATUSES:
             raise
 
 
@@ -134,7 +134,7 @@ def _delete_together(store: RemoteStore, versions: Mapping[str, str | None]) -> 
         objects.append({"Key": name, "ETag": version} if version else {"Key": name})
     # If an ETag fails the whole request, the caller falls back to individual deletes, which also
     # try the ETag in quotes.
-    with contextlib.suppress(ParamValidationError, FileExistsError), if_accepted():
+    with contextlib.suppress(ParamValidationError, FileExistsError), suppress_unsupported():
         result = store.call("call_s3", "delete_objects", Bucket=bucket, Delete={"Objects": objects})
         return not result.get("Errors")
     return False

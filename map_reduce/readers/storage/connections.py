@@ -41,7 +41,7 @@ class PendingRequest(Generic[T]):
         self, future: Future[T], seconds: float = 0, progress: Callable[[], object] = bool
     ) -> None:
         self.cancel = future.cancel
-        self._answer = future
+        self._future = future
         self._seconds = seconds or timeouts.ANSWER_S_MAX
         self._progress = progress
         self._seen = progress()
@@ -49,13 +49,13 @@ class PendingRequest(Generic[T]):
 
     def wait(self) -> T:
         """Wait for the response. Raises TimeoutError, or any exception from the store's library."""
-        while not wait([self._answer], max(0, self._until_s - time.monotonic())).done:
+        while not wait([self._future], max(0, self._until_s - time.monotonic())).done:
             if (now := self._progress()) == self._seen:
                 self.cancel()
                 raise TimeoutError
             self._seen = now
             self._until_s = time.monotonic() + self._seconds
-        return self._answer.result()
+        return self._future.result()
 
 
 class StoreConnections:

@@ -13,12 +13,12 @@ from map_reduce.errors import InputUnreadableError
 from map_reduce.readers.storage.compressed_files import decompress
 from map_reduce.readers.storage.streams import Stream
 
-PIECE_BYTES = 1 << 18
+CHUNK_BYTES = 1 << 18
 """Number of bytes to read or decode at a time."""
 
 _ENCODINGS = {"gzip", "deflate", "zstd", "br", "compress"}
 _MAGIC = {"gzip": b"\x1f\x8b", "zstd": b"\x28\xb5\x2f\xfd"}
-_ENDINGS = {"gzip": (".gz", ".tgz"), "zstd": (".zst",), "br": (".br",), "compress": (".Z",)}
+_EXTENSIONS = {"gzip": (".gz", ".tgz"), "zstd": (".zst",), "br": (".br",), "compress": (".Z",)}
 
 
 def parse_encodings(header: str | None) -> tuple[str, ...]:
@@ -38,14 +38,14 @@ def needs_decoding(encodings: tuple[str, ...], name: str, *, is_text: bool) -> b
     """
     if is_text:
         return not _MAGIC.keys() >= set(encodings)
-    if len(encodings) == 1 and name.partition("?")[0].endswith(_ENDINGS.get(encodings[0], ())):
+    if len(encodings) == 1 and name.partition("?")[0].endswith(_EXTENSIONS.get(encodings[0], ())):
         return False
     return bool(encodings)
 
 
 def decode_content(source: Stream, encodings: tuple[str, ...], name: str) -> Iterator[bytes]:
     """Yield the decoded data in chunks. Raises InputUnreadableError if decoding fails."""
-    chunks: Iterator[bytes] = iter(lambda: source.read(PIECE_BYTES), b"")
+    chunks: Iterator[bytes] = iter(lambda: source.read(CHUNK_BYTES), b"")
     for encoding in reversed(encodings):
         chunks = _decode_once(chunks, encoding, name)
     return chunks
@@ -58,8 +58,8 @@ def _decode_once(chunks: Iterator[bytes], encoding: str, name: str) -> Iterator[
         # Either the store's library has already decoded the data, or the header is wrong.
         yield from chunks
     elif encoding in _MAGIC:
-        stream = decompress(_PieceStream(chunks), encoding, name)
-        while chunk := stream.read(PIECE_BYTES):
+        stream = decompress(_ChunkStream(chunks), encoding, name)
+        while chunk := stream.read(CHUNK_BYTES):
             yield chunk
     elif encoding == "deflate":
         has_header = first[0] & 0x0F == zlib.DEFLATED and int.from_bytes(first[:2], "big") % 31 == 0
@@ -78,7 +78,7 @@ def _inflate(chunks: Iterable[bytes], window_bits: int, name: str) -> Iterator[b
         for chunk in chunks:
             rest = chunk
             while rest and not inflater.eof:
-                if data := inflater.decompress(rest, PIECE_BYTES):
+                if data := inflater.decompress(rest, CHUNK_BYTES):
                     yield data
                 rest = inflater.unconsumed_tail
         yield inflater.flush()
@@ -90,7 +90,7 @@ def _inflate(chunks: Iterable[bytes], window_bits: int, name: str) -> Iterator[b
         )
 
 
-class _PieceStream:
+class _ChunkStream:
     """A readable stream over an iterator of byte chunks."""
 
     def __init__(self, chunks: Iterator[bytes]) -> None:

@@ -8,16 +8,16 @@ from typing import Any
 from map_reduce.readers.storage import s3
 from map_reduce.readers.storage.hdfs import (
     SCHEMES,
-    LibhdfsCorrections,
-    NativeCorrections,
-    WebHdfsCorrections,
+    LibhdfsMixin,
+    NativeHdfsMixin,
+    WebHdfsMixin,
 )
 from map_reduce.util.redaction import S3_SCHEMES
 
 _Seconds = tuple[float, float]  # (connect timeout, read timeout)
 
 
-class _PlainCorrections:
+class _RangeReadMixin:
     """A mixin for file systems that must open a file to read a range, such as Hugging Face's."""
 
     open: Any
@@ -59,15 +59,15 @@ def file_system_class(scheme: str) -> Any:
 
     base = fsspec.get_filesystem_class("s3" if scheme == "s3n" else scheme)
     if scheme in S3_SCHEMES:
-        correction: type = s3.S3Corrections
+        correction: type = s3.S3Mixin
     elif scheme not in SCHEMES:
         if base.async_impl or base.cat_file is not fsspec.AbstractFileSystem.cat_file:
             return base
-        correction = _PlainCorrections
+        correction = _RangeReadMixin
     elif scheme == "webhdfs":
-        correction = WebHdfsCorrections
+        correction = WebHdfsMixin
     elif base.__module__.startswith("hdfs_native"):
-        correction = NativeCorrections
+        correction = NativeHdfsMixin
     else:
-        correction = LibhdfsCorrections
+        correction = LibhdfsMixin
     return type(base.__name__, (correction, base), {})

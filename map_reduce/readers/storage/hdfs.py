@@ -45,7 +45,7 @@ class _FileSystem(Protocol):
     def rm_file(self, path: str) -> None: ...
 
 
-class _CommonCorrections:
+class _HdfsMixin:
     """Workarounds that all three HDFS clients need."""
 
     @classmethod
@@ -60,7 +60,7 @@ class _CommonCorrections:
         return super()._open(path, mode, **options)  # type: ignore[misc]
 
 
-class NativeCorrections(_CommonCorrections):
+class NativeHdfsMixin(_HdfsMixin):
     """Workarounds for hdfs-native. All options are passed on as Hadoop settings."""
 
     def __init__(self, host: str = "", port: int | None = None, **options: Any) -> None:
@@ -91,7 +91,7 @@ class NativeCorrections(_CommonCorrections):
         return {names[name]: value for name, value in options.items() if value and name in names}
 
 
-class LibhdfsCorrections(_CommonCorrections):
+class LibhdfsMixin(_HdfsMixin):
     """Workarounds for libhdfs, Hadoop's own client library."""
 
     def cat_file(self, path: str, start: int | None = None, end: int | None = None) -> bytes:
@@ -100,7 +100,7 @@ class LibhdfsCorrections(_CommonCorrections):
         return data
 
 
-class WebHdfsCorrections(_CommonCorrections):
+class WebHdfsMixin(_HdfsMixin):
     """Workarounds for the WebHDFS client."""
 
     _call: Any

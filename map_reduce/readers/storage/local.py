@@ -17,7 +17,7 @@ from map_reduce.util.redaction import redact_argument
 TAIL_BYTES = 256
 """Number of bytes at the end of a file that its checksum covers."""
 
-_ADDRESS = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
+_URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
 
 _ONE_SLASH = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/(?!/)")
 
@@ -58,10 +58,10 @@ class OpenFile(io.FileIO):
 
 def is_address(path: str) -> bool:
     """Return whether ``path`` is a URL (``scheme://…``) rather than a local path."""
-    return _ADDRESS.match(path) is not None
+    return _URL.match(path) is not None
 
 
-def explain_broken_address(path: str) -> str:
+def explain_broken_url(path: str) -> str:
     """Return a hint if ``path`` is a URL whose double slash ``Path`` has collapsed, or else ""."""
     path = with_slashes(path)
     if not _ONE_SLASH.match(path) or os.path.lexists(path.partition("/")[0]):

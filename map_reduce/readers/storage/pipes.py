@@ -15,31 +15,31 @@ STANDARD_INPUT = "/dev/stdin"
 PEEK_BYTES = 1 << 19
 
 
-class _Begun(NamedTuple):
+class _PeekedPipe(NamedTuple):
     first: bytes
     file: BinaryIO
 
 
-_begun: dict[tuple[int, int], _Begun] = {}
+_peeked_pipes: dict[tuple[int, int], _PeekedPipe] = {}
 """Pipes that have been peeked at, with their buffered first bytes, keyed by device and inode."""
 
 
 def peek_pipe(path: str) -> bytes:
     """Return a pipe's first bytes, which :func:`open_pipe` later replays. Raises OSError."""
     identity = _identify(path)
-    if identity not in _begun:
+    if identity not in _peeked_pipes:
         with ExitStack() as undo:
             file = undo.enter_context(_open(path))
-            _begun[identity] = _Begun(file.read(PEEK_BYTES), file)
+            _peeked_pipes[identity] = _PeekedPipe(file.read(PEEK_BYTES), file)
             undo.pop_all()
-    return _begun[identity].first
+    return _peeked_pipes[identity].first
 
 
 @contextmanager
 def open_pipe(path: str) -> Iterator[Stream]:
     """Open a pipe for reading, including any bytes that were only peeked at. Raises OSError."""
-    peeked = _begun.pop(_identify(path), None)
-    first, file = _Begun(b"", _open(path)) if peeked is None else peeked
+    peeked = _peeked_pipes.pop(_identify(path), None)
+    first, file = _PeekedPipe(b"", _open(path)) if peeked is None else peeked
     with file:
         yield file if peeked is None else _WholePipe(first, file)
 

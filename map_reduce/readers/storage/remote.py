@@ -13,7 +13,7 @@ from map_reduce.errors import InputUnreadableError
 from map_reduce.messages.splits import FileText, Rows, Storage, TextFormat
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.storage.connections import connections_for
-from map_reduce.readers.storage.content_encoding import PIECE_BYTES, decode_content, needs_decoding
+from map_reduce.readers.storage.content_encoding import CHUNK_BYTES, decode_content, needs_decoding
 from map_reduce.readers.storage.hdfs import NATIVE_SCHEMES
 from map_reduce.readers.storage.local import OpenFile
 from map_reduce.readers.storage.s3 import KEY_VARIABLES
@@ -21,7 +21,7 @@ from map_reduce.readers.storage.store import RemoteStore, S3Store
 from map_reduce.readers.storage.store_errors import read_error
 from map_reduce.readers.storage.web_store import WebStore
 from map_reduce.util import hints
-from map_reduce.util.redaction import S3_SCHEMES, WEB_SCHEMES, redact_address, split_address
+from map_reduce.util.redaction import S3_SCHEMES, WEB_SCHEMES, redact_url, split_url
 from map_reduce.util.scratch import temporary_path
 
 _PACKAGES = {
@@ -42,8 +42,8 @@ def open_store(address: str, storage: Storage) -> RemoteStore:
     """Connect to a URL's store. Raises InputUnreadableError if fsspec cannot connect."""
     scheme = address.partition("://")[0].lower()
     address = f"{scheme}{address[len(scheme) :]}"
-    credentials = split_address(address)[1]
-    name = redact_address(address)
+    credentials = split_url(address)[1]
+    name = redact_url(address)
     if credentials and scheme in S3_SCHEMES:
         raise InputUnreadableError(
             f"the address {name!r} cannot contain keys; pass them as storage_options="
@@ -61,10 +61,10 @@ def open_store(address: str, storage: Storage) -> RemoteStore:
     try:
         connections = connections_for(scheme, address, storage)
     except ImportError as error:
-        raise InputUnreadableError(_install_advice(scheme, address, error)) from None
+        raise InputUnreadableError(_install_hint(scheme, address, error)) from None
     except Exception as error:  # noqa: BLE001  error types vary by store
         if scheme in NATIVE_SCHEMES and re.search("libhdfs|libjvm", str(error)):
-            raise InputUnreadableError(_install_advice(scheme, address, error)) from None
+            raise InputUnreadableError(_install_hint(scheme, address, error)) from None
         failure = error
     else:
         if scheme in S3_SCHEMES:
@@ -80,12 +80,12 @@ def open_store_of(split: FileText) -> RemoteStore:
     return store
 
 
-def _install_advice(scheme: str, address: str, error: Exception) -> str:
+def _install_hint(scheme: str, address: str, error: Exception) -> str:
     remedy = hints.install(*list_packages(scheme).values())
     more = (
         "" if scheme in _PACKAGES else f", and the package that it needs for {scheme}:// ({error})"
     )
-    return f"to use {redact_address(address)!r}, {remedy}{more}"
+    return f"to use {redact_url(address)!r}, {remedy}{more}"
 
 
 def download_file(split: FileText) -> OpenFile:
@@ -111,7 +111,7 @@ def download_file(split: FileText) -> OpenFile:
 def read_remote_file(address: str) -> Iterator[bytes]:
     """Yield a whole remote file in chunks. Raises the same errors as :func:`download_file`."""
     as_bytes = TextFormat(rows=Rows(kind="bytes"))
-    split = FileText(redact_address(address), 0, 0, 0, 0, 0, as_bytes, storage=Storage(address))
+    split = FileText(redact_url(address), 0, 0, 0, 0, 0, as_bytes, storage=Storage(address))
     with download_file(split) as file:
-        while chunk := file.read(PIECE_BYTES):
+        while chunk := file.read(CHUNK_BYTES):
             yield chunk

@@ -23,7 +23,7 @@ LITERAL_KEYS = "literal_keys"
 """Option for keys from a listing, in which :data:`VERSION_MARK` is part of the literal name."""
 
 
-class S3Corrections:
+class S3Mixin:
     """A mixin that overrides and extends ``S3FileSystem``."""
 
     protocol = S3_SCHEMES

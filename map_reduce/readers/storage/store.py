@@ -32,7 +32,7 @@ from map_reduce.readers.storage.store_errors import (
     read_error,
     vanished_error,
 )
-from map_reduce.util.redaction import S3_SCHEMES, redact_address
+from map_reduce.util.redaction import S3_SCHEMES, redact_url
 from map_reduce.util.retry_after import read_retry_after_s
 
 log = logging.getLogger(__name__)
@@ -124,7 +124,7 @@ class RemoteStore:
         """
         start_s = time.monotonic()
         address = address or self.address
-        pauses_s = iter(timeouts.PAUSES_S[: 1 if self.retries_itself else None])
+        pauses_s = iter(timeouts.RETRY_DELAYS_S[: 1 if self.retries_itself else None])
         for tries in itertools.count(1):
             try:
                 return attempt()
@@ -134,7 +134,9 @@ class RemoteStore:
                 last_error = error
             remaining_s = start_s + timeouts.TRIES_S_MAX - time.monotonic()
             wanted_s = read_retry_after_s(last_error)
-            pause_s = max(wanted_s, timeouts.PAUSES_S[0]) if wanted_s else next(pauses_s, None)
+            pause_s = (
+                max(wanted_s, timeouts.RETRY_DELAYS_S[0]) if wanted_s else next(pauses_s, None)
+            )
             is_unreachable = is_timeout(last_error) or (tries > 1 and is_refused(last_error))
             if (
                 pause_s is None
@@ -145,7 +147,7 @@ class RemoteStore:
                 break
             log.info(
                 "requesting %s again: %s",
-                redact_address(address),
+                redact_url(address),
                 describe_store_error(last_error, self.storage, address),
             )
             time.sleep(pause_s)
@@ -212,7 +214,7 @@ class RemoteStore:
             raise self._folder_error()
 
     def _folder_error(self) -> FolderError:
-        folder = redact_address(self.address).rstrip("/")
+        folder = redact_url(self.address).rstrip("/")
         return FolderError(
             f"{folder!r} is a folder; for the files in it pass '{folder}/*', or '{folder}/**' "
             "to include subfolders"

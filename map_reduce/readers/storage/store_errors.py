@@ -24,7 +24,7 @@ from map_reduce.readers.storage import s3, timeouts
 from map_reduce.readers.storage.connections import decode_options
 from map_reduce.readers.storage.hdfs import plain_message
 from map_reduce.util import hints
-from map_reduce.util.redaction import redact_address, redact_store_error
+from map_reduce.util.redaction import redact_store_error, redact_url
 from map_reduce.util.retry_after import read_retry_after_s
 
 _PUBLIC_OPTIONS = frozenset(("endpoint_url", "region_name", "profile", "project", "host", "port"))
@@ -102,7 +102,7 @@ def vanished_error(path: str) -> InputMissingError:
     return InputMissingError(f"there is no file {path}, but it existed when the job was submitted")
 
 
-def _advise_access(name: str) -> str:
+def _access_hint(name: str) -> str:
     scheme = name.partition("://")[0].lower()
     machines = hints.on_machines()
     if scheme == "hdfs":
@@ -131,7 +131,7 @@ def read_error(
     Args:
         expiry_statuses: the HTTP statuses that mean that the credentials have expired.
     """
-    name = redact_address(address)
+    name = redact_url(address)
     status = _http_status(error)
     reason = describe_store_error(error, storage, address)
     code = s3.get_error_code(error)
@@ -141,12 +141,12 @@ def read_error(
     if has_expired or code in s3.BAD_CREDENTIALS or "Credential" in type(error).__name__:
         return CredentialsError(
             f"no access to {name!r}: {reason}. The credentials are missing, wrong or expired. "
-            f"{_advise_access(name)}"
+            f"{_access_hint(name)}"
         )
     if isinstance(error, FileNotFoundError) or status in (404, 410):
         return InputMissingError(f"no file {name!r}")
     if code == "InvalidObjectState":
-        return _refusal(
+        return _permanent_error(
             f"{name!r} is archived, for example in Glacier. Restore it first, for example with "
             "aws s3api restore-object, or pass a pattern that does not match it"
         )
@@ -158,9 +158,9 @@ def read_error(
             reason,
         )
     if isinstance(error, PermissionError) or status in (401, 403):
-        return _refusal(f"no access to {name!r}: {reason}. {_advise_access(name)}")
+        return _permanent_error(f"no access to {name!r}: {reason}. {_access_hint(name)}")
     if is_permanent(error):
-        return _refusal(
+        return _permanent_error(
             f"cannot read {name!r}: {reason}. Correct the address, or its storage_options"
         )
     if wanted_s := read_retry_after_s(error):
@@ -177,7 +177,7 @@ def read_error(
     )
 
 
-def _refusal(message: str) -> InputError:
+def _permanent_error(message: str) -> InputError:
     """Return the error for a file that a store permanently declines to send.
 
     The error's ``__cause__`` prevents the failure from being cached.

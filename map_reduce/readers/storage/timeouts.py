@@ -17,7 +17,7 @@ CONNECT_S_MAX = 30.0
 """Timeout for opening a connection."""
 
 
-PAUSES_S = (0.1, 0.4, 1.6, 6.4)
+RETRY_DELAYS_S = (0.1, 0.4, 1.6, 6.4)
 """Delays between retries. File systems with built-in retries get only two tries."""
 
 

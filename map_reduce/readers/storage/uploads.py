@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from map_reduce.readers.storage import conditional_writes, hdfs
-from map_reduce.readers.storage.s3 import S3Corrections
+from map_reduce.readers.storage.s3 import S3Mixin
 from map_reduce.readers.storage.store import RemoteStore
 
 PIECE_BYTES = 8 << 20
@@ -21,7 +21,7 @@ PIECE_BYTES = 8 << 20
 PIECES_MAX = 9_000
 """Maximum number of parts per upload. S3 allows slightly more, and GCS has no limit."""
 
-COPIED_PIECE_BYTES = 512 << 20
+COPY_PART_BYTES = 512 << 20
 """Part size for a server-side copy. S3 copies this amount in a few seconds."""
 
 
@@ -69,7 +69,7 @@ def move(
 
     ``options`` are the same as for an S3 upload.
     """
-    if isinstance(store.files, S3Corrections):
+    if isinstance(store.files, S3Mixin):
         return _S3Copy(store.files, source, key, size_bytes, on_part, **options)
     return _QuickMove(store, source, key)
 
@@ -81,13 +81,13 @@ def abort_uploads(
 
     ``should_abort`` receives each upload's name, and returns whether to abort it.
     """
-    if not isinstance(store.files, S3Corrections):
+    if not isinstance(store.files, S3Mixin):
         return
     bucket, prefix, _ = store.files.split_path(f"{folder}/")
     send = partial(store.call, "call_s3", Bucket=bucket)
     page: Any = {"IsTruncated": True, "NextKeyMarker": ""}
     # These requests need separate permissions, which the user might not have.
-    with conditional_writes.if_accepted():
+    with conditional_writes.suppress_unsupported():
         while page.get("IsTruncated"):
             page = send("list_multipart_uploads", Prefix=prefix, KeyMarker=page["NextKeyMarker"])
             for one in page.get("Uploads", ()):
@@ -133,24 +133,24 @@ class _S3Copy:
         bucket, name, _ = files.split_path(key)
         started = files.call_s3("create_multipart_upload", Bucket=bucket, Key=name, **options)
         self._where = {"Bucket": bucket, "Key": name, "UploadId": started["UploadId"]}
-        self._pieces: list[dict[str, Any]] = []
+        self._parts: list[dict[str, Any]] = []
         copied = {"Bucket": bucket, "Key": files.split_path(source)[1]}
         try:
-            for number, start in enumerate(range(0, size_bytes, COPIED_PIECE_BYTES), 1):
+            for number, start in enumerate(range(0, size_bytes, COPY_PART_BYTES), 1):
                 on_part()
                 part = {"CopySource": copied, "PartNumber": number}
                 # S3 rejects a copy range if the source object is small.
-                if size_bytes > COPIED_PIECE_BYTES:
-                    end = min(start + COPIED_PIECE_BYTES, size_bytes)
+                if size_bytes > COPY_PART_BYTES:
+                    end = min(start + COPY_PART_BYTES, size_bytes)
                     part["CopySourceRange"] = f"bytes={start}-{end - 1}"
                 result = files.call_s3("upload_part_copy", **self._where, **part)["CopyPartResult"]
-                self._pieces.append({"PartNumber": number, "ETag": result["ETag"]})
+                self._parts.append({"PartNumber": number, "ETag": result["ETag"]})
         except BaseException:
             self.discard()
             raise
 
     def commit(self) -> None:
-        parts = {"Parts": self._pieces}
+        parts = {"Parts": self._parts}
         self._files.call_s3("complete_multipart_upload", **self._where, MultipartUpload=parts)
 
     def discard(self) -> None:

@@ -22,14 +22,14 @@ _SECRET_HEADERS = ("authorization", "cookie", "proxy-authorization")
 _UNSENDABLE = re.compile(r"[^!-~]+|%(?![0-9A-Fa-f]{2})")
 
 
-class WebAnswer(NamedTuple):
+class WebResponse(NamedTuple):
     """An open aiohttp response, and its final URL if the request was redirected."""
 
     response: Any
     redirect: str
 
 
-async def send_request(files: Any, address: str, headers: dict[str, str]) -> WebAnswer:
+async def send_request(files: Any, address: str, headers: dict[str, str]) -> WebResponse:
     """Send a GET request with an fsspec file system's options. Propagates aiohttp's errors."""
     import aiohttp
 
@@ -45,7 +45,7 @@ async def send_request(files: Any, address: str, headers: dict[str, str]) -> Web
         )
         location = response.headers.get("Location")
         if not (follows and location and response.status in _REDIRECT_STATUSES):
-            return WebAnswer(response, str(response.url) if history else "")
+            return WebResponse(response, str(response.url) if history else "")
         response.release()
         history.append(response)
         if len(history) >= redirects_max:

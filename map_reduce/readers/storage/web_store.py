@@ -19,8 +19,8 @@ from map_reduce.readers.storage.file_status import StoredFile, strong_version, v
 from map_reduce.readers.storage.local import changed_error
 from map_reduce.readers.storage.store import RemoteStore
 from map_reduce.readers.storage.store_errors import describe_store_error
-from map_reduce.readers.storage.web_requests import WebAnswer, send_request
-from map_reduce.util.redaction import redact_address, split_address
+from map_reduce.readers.storage.web_requests import WebResponse, send_request
+from map_reduce.util.redaction import redact_url, split_url
 from map_reduce.util.retry_after import parse_http_date
 
 log = logging.getLogger(__name__)
@@ -107,7 +107,7 @@ class WebStore(RemoteStore):
         except Exception as error:  # noqa: BLE001  aiohttp raises many error types
             log.debug(
                 "no page %s: %s",
-                redact_address(address),
+                redact_url(address),
                 describe_store_error(error, self.storage, address),
             )
             return WebPage(address)
@@ -120,9 +120,7 @@ class WebStore(RemoteStore):
                 return WebPage(page_address)
             body = io.BytesIO(await response.read())
             data = b"".join(
-                decode_content(
-                    body, await self._pending_encodings(response), redact_address(address)
-                )
+                decode_content(body, await self._pending_encodings(response), redact_url(address))
             )
             try:
                 text = data.decode(response.charset or "utf-8", "replace")
@@ -147,7 +145,7 @@ class WebStore(RemoteStore):
 
     def is_pattern(self) -> bool:
         """Return whether the path contains ``*``. In a URL, ``?`` and ``[`` are not wildcards."""
-        return "*" in split_address(self.path)[2].partition("/")[2]
+        return "*" in split_url(self.path)[2].partition("/")[2]
 
     def range(self, start: int, end: int, split: FileText) -> PendingRequest[bytes]:
         """Request a byte range. If the server sends only part of it, request the remainder."""
@@ -205,7 +203,7 @@ class WebStore(RemoteStore):
 
     async def _request(
         self, address: str, byte_range: str = "", *, keep_alive: bool = True
-    ) -> WebAnswer:
+    ) -> WebResponse:
         """Send a request, and raise unless the response has data or rejects the range."""
         headers = {"Range": f"bytes={byte_range}"} if byte_range else {}
         if not keep_alive:

@@ -35,7 +35,7 @@ _VALUE_ERRORS = (ValueError, OverflowError, pa.ArrowNotImplementedError)
 _NANOSECONDS = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
 _DAY_NS = 24 * 60 * 60 * 10**9
 
-CODES_FEW = 1 << 12
+SMALL_DICTIONARY_SIZE = 1 << 12
 """Dictionary size up to which dictionary encoding is cheap, even for a batch with few rows."""
 
 PARSED_VALUES_MIN = 1 << 6
@@ -147,25 +147,25 @@ def simplify(rows: Any, *, keeps_codes: bool = False) -> Any:
     Dictionaries are decoded, and nanoseconds become microseconds in columns where that is lossless.
 
     Args:
-        keeps_codes: do not decode the columns for which :func:`has_text_codes` is true.
+        keeps_codes: do not decode the columns for which :func:`has_string_dictionary` is true.
     """
     fields = []
     columns = []
     for field, column in zip(rows.schema, rows.columns, strict=True):
         columns.append(
-            column if keeps_codes and has_text_codes(column) else simplify_column(column)
+            column if keeps_codes and has_string_dictionary(column) else simplify_column(column)
         )
         fields.append(field.with_type(columns[-1].type))
     return type(rows).from_arrays(columns, schema=pa.schema(fields))
 
 
-def has_text_codes(column: Any) -> bool:
+def has_string_dictionary(column: Any) -> bool:
     """Return whether an array is encoded with a small string dictionary that scanners can read."""
     if not types.is_dictionary(column.type):
         return False
     texts = column.dictionary
     is_text = types.is_string(texts.type) or types.is_large_string(texts.type)
-    is_small = len(texts) <= max(len(column), CODES_FEW)
+    is_small = len(texts) <= max(len(column), SMALL_DICTIONARY_SIZE)
     return bool(is_text and is_small and not texts.offset and not texts.null_count)
 
 

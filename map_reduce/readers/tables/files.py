@@ -27,7 +27,7 @@ from typing import Any
 
 from map_reduce.errors import InputUnreadableError, MapReduceError
 from map_reduce.messages.splits import FileText
-from map_reduce.readers.storage.compressed_files import detect_packing
+from map_reduce.readers.storage.compressed_files import detect_compression
 from map_reduce.readers.storage.local import OpenFile
 from map_reduce.readers.tables.chunk_reader import ChunkReader, RangeSource
 from map_reduce.readers.tables.partition_columns import parse_partition_columns
@@ -224,9 +224,9 @@ class TableFile:
         Columns that ``save`` wrote are restored to their original value types.
         """
         # Imported lazily, because the module needs pyarrow.
-        from map_reduce.writers.type_metadata import has_note, restore_batch
+        from map_reduce.writers.type_metadata import has_original_type, restore_batch
 
-        has_type_metadata = any(map(has_note, self.schema))
+        has_type_metadata = any(map(has_original_type, self.schema))
         for group, group_start, group_end in self._list_groups(start, end):
             rows = self.row_count(group)
             row = 0
@@ -396,13 +396,13 @@ def open_table(
     first = b"PAR1" if ends_as_parquet else file.read_at(0, 512)
     source = _PyarrowSource(file, size)
     import_pyarrow()
-    with reporting_damage(path):
+    with translating_arrow_errors(path):
         if first.startswith(b"PAR1"):
             table: _ParquetTable | _ArrowTable = _ParquetTable(source, size, columns, is_remote)
         elif first.startswith(b"ARROW1"):
             table = _ArrowTable(source, size, columns)
         else:
-            packing = detect_packing(first, path)
+            packing = detect_compression(first, path)
             hint = "if it is text, pass Csv(…)"
             if packing:
                 hint = f"it is compressed with {packing}; unpack it first"
@@ -429,7 +429,7 @@ def open_table(
 
 
 @contextmanager
-def reporting_damage(path: str) -> Iterator[None]:
+def translating_arrow_errors(path: str) -> Iterator[None]:
     """Convert pyarrow's exceptions to an InputUnreadableError that names the file."""
     try:
         yield

@@ -11,7 +11,7 @@ from pyarrow import ArrowInvalid, BaseExtensionType, types
 
 from map_reduce.util.native import compiled
 
-_PLACES_OF_UNITS = {"s": 0, "ms": 3, "us": 6}
+_DIGITS_BY_UNIT = {"s": 0, "ms": 3, "us": 6}
 
 
 def plain_values(column: Any) -> Sequence[Any] | None:
@@ -24,13 +24,13 @@ def plain_values(column: Any) -> Sequence[Any] | None:
         return None
     if (layout := _describe(column.type)) is None:
         return None
-    if layout[0] in "sv" and not has_valid_texts(column):
+    if layout[0] in "sv" and not has_valid_strings(column):
         return None
     valid, items, *texts = (b"" if buffer is None else buffer for buffer in column.buffers())
     return compiled.arrow_values(*layout, column.offset, len(column), valid, items, tuple(texts))
 
 
-def has_valid_texts(column: Any) -> bool:
+def has_valid_strings(column: Any) -> bool:
     """Return whether all strings in a column are valid UTF-8."""
     try:
         column.validate(full=True)
@@ -60,6 +60,6 @@ def _describe(kind: Any) -> tuple[str, int, int, type | None] | None:
         return "d", 4, 0, date
     if types.is_decimal(kind):
         return "D", kind.byte_width, kind.scale, Decimal
-    if types.is_timestamp(kind) and kind.tz is None and kind.unit in _PLACES_OF_UNITS:
-        return "t", 8, _PLACES_OF_UNITS[kind.unit], datetime
+    if types.is_timestamp(kind) and kind.tz is None and kind.unit in _DIGITS_BY_UNIT:
+        return "t", 8, _DIGITS_BY_UNIT[kind.unit], datetime
     return None

@@ -19,10 +19,10 @@ from map_reduce.readers.frames import bad_row_error, rows_of
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 from map_reduce.readers.storage.local import OpenFile
 from map_reduce.readers.tables.chunk_reader import RUN_BYTES_MAX, RangeSource
-from map_reduce.readers.tables.files import batch_bytes, open_table, reporting_damage
+from map_reduce.readers.tables.files import batch_bytes, open_table, translating_arrow_errors
 from map_reduce.readers.tables.partition_columns import parse_partition_columns, restore_types
 from map_reduce.readers.tables.pyarrow_import import import_pyarrow
-from map_reduce.readers.text.lines import Lines, PieceAt, Undecodable
+from map_reduce.readers.text.lines import ChunkWithProgress, Lines, Undecodable
 from map_reduce.util.column_names import find_name
 
 GROUP_PARTS_MAX = 8
@@ -85,7 +85,7 @@ class TableRows(RecordKind):
         chunk_bytes: int,
         needed: tuple[str, ...] | None = None,
         may_grow: bool = False,
-    ) -> Iterator[PieceAt]:
+    ) -> Iterator[ChunkWithProgress]:
         """Yield a split's rows as frames of about ``chunk_bytes`` or more.
 
         Args:
@@ -112,9 +112,9 @@ class TableRows(RecordKind):
         from map_reduce.readers.tables import arrow_values, unread_columns
 
         if self.rows.unread and not (is_narrow or self.batches):
-            checked = unread_columns.leave_out(table, columns, self.rows)
+            checked = unread_columns.record_skipped(table, columns, self.rows)
         if is_scanned and not self.batches:
-            unread_columns.keep_text_codes(table, columns or names)
+            unread_columns.keep_string_dictionaries(table, columns or names)
         partition_values = parse_partition_columns(
             split.path, columns or None, table.names, self.rows.texts
         )
@@ -140,7 +140,7 @@ class TableRows(RecordKind):
             rows_max = ROWS_MAX
         pending: list[Any] = []
         pending_bytes = pending_offset = offset = 0
-        with reporting_damage(split.path):
+        with translating_arrow_errors(split.path):
             if not isinstance(file, OpenFile):
                 # A sample needs little data, so it uses smaller requests.
                 run_bytes = RUN_BYTES_MAX if may_grow else chunk_bytes
@@ -171,7 +171,9 @@ class TableRows(RecordKind):
             if pending:
                 yield _encode_frame(pending), offset - split.start
 
-    def whole(self, lines: Lines, chunks: Iterable[PieceAt]) -> Iterator[PieceAt]:
+    def whole(
+        self, lines: Lines, chunks: Iterable[ChunkWithProgress]
+    ) -> Iterator[ChunkWithProgress]:
         """Yield complete frames. Data from a block is read in chunks of arbitrary size."""
         pending = bytearray()
         for data, bytes_in in chunks:
@@ -186,7 +188,7 @@ class TableRows(RecordKind):
                 del pending[:end]
 
     def read(
-        self, lines: Lines, chunks: Iterable[PieceAt], first_line: int
+        self, lines: Lines, chunks: Iterable[ChunkWithProgress], first_line: int
     ) -> Iterator[NumberedRecords]:
         number = first_line
         import_pyarrow()
@@ -219,7 +221,9 @@ class TableBatches(TableRows):
     batches = True
 
 
-def read_record_batches(lines: Lines, chunks: Iterable[PieceAt]) -> Iterator[tuple[Any, int]]:
+def read_record_batches(
+    lines: Lines, chunks: Iterable[ChunkWithProgress]
+) -> Iterator[tuple[Any, int]]:
     """Decode frames into record batches, and yield each with the number of split bytes read."""
     for frame, bytes_in in TableRows(lines.format.rows).whole(lines, chunks):
         for batch in _decode_frame(frame):

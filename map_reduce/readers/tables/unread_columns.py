@@ -16,7 +16,7 @@ from pyarrow import types
 
 from map_reduce.messages.splits import Rows
 from map_reduce.readers.tables.files import TableFile
-from map_reduce.readers.tables.plain_columns import has_valid_texts, is_extension, plain_values
+from map_reduce.readers.tables.plain_columns import has_valid_strings, is_extension, plain_values
 
 _FIRST_DAY, _LAST_DAY = -719_160, 2_932_894
 """The range of days since 1970 that fall within the years 1 to 9999 in every time zone."""
@@ -29,7 +29,7 @@ _ALWAYS_VALID = (
 )
 
 
-def leave_out(table: TableFile, columns: tuple[str, ...], rows: Rows) -> set[str]:
+def record_skipped(table: TableFile, columns: tuple[str, ...], rows: Rows) -> set[str]:
     """Prune a table's unused columns, and return those that are still read only for validation.
 
     Args:
@@ -45,11 +45,11 @@ def leave_out(table: TableFile, columns: tuple[str, ...], rows: Rows) -> set[str
         if unseen:
             table.select(tuple(name for name in names if name not in unseen))
         return set()
-    keep_text_codes(table, unseen)
+    keep_string_dictionaries(table, unseen)
     return {*unseen}
 
 
-def keep_text_codes(table: TableFile, names: Collection[str]) -> None:
+def keep_string_dictionaries(table: TableFile, names: Collection[str]) -> None:
     """Make a table keep these string columns dictionary-encoded, if that is faster."""
     fields = (field for field in table.schema if field.name in names)
     table.keep_dictionaries([field.name for field in fields if _is_text(field.type)])
@@ -79,7 +79,7 @@ def _are_valid(field: Any, column: Any) -> bool:
     if is_extension(field):
         return False
     if _is_text(kind):
-        return has_valid_texts(column)
+        return has_valid_strings(column)
     if types.is_dictionary(kind):
         return _are_valid(pa.field("", kind.value_type), column.dictionary)
     if _is_always_valid(field) or column.null_count == len(column):

@@ -15,9 +15,9 @@ from map_reduce.messages.splits import TextFormat
 
 WINDOWS = "cp1252"
 
-PLACES = 16
+SAMPLE_POSITIONS = 16
 
-PLACE_BYTES = 1 << 15
+SAMPLE_BYTES_PER_POSITION = 1 << 15
 
 _UTF_8 = re.compile(
     rb"[\xc2-\xc5\xce-\xd1\xd7-\xd9\xe0-\xf4](?:(?<=[\xc2-\xd9])[\x80-\xbf]"
@@ -49,8 +49,11 @@ def guess_encoding(sample: bytes, format: TextFormat) -> TextFormat:
 
 def is_windows_file(read_at: Callable[[int, int], bytes], size: int, first: bytes) -> bool:
     """Guess whether an uncompressed file is cp1252, from its ``first`` bytes and spaced samples."""
-    starts = (max(0, size * index // PLACES - PLACE_BYTES) for index in range(1, PLACES + 1))
-    chunks = [read_at(start, min(PLACE_BYTES, size - start)) for start in starts]
+    starts = (
+        max(0, size * index // SAMPLE_POSITIONS - SAMPLE_BYTES_PER_POSITION)
+        for index in range(1, SAMPLE_POSITIONS + 1)
+    )
+    chunks = [read_at(start, min(SAMPLE_BYTES_PER_POSITION, size - start)) for start in starts]
     lines = [chunk.partition(b"\n")[2] for chunk in chunks]
     whole = [*(chunk.rpartition(b"\n")[0] for chunk in (first, *lines[:-1])), lines[-1]]
     return _is_windows_text(b"\n".join(whole))

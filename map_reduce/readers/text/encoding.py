@@ -40,7 +40,7 @@ _OTHER_SCRIPT = re.compile(rb"[\x80-\xff]{3}")
 _DOS_LETTER = re.compile(rb"[A-Za-z][\x80-\x89\x8b\x8d-\x91\x93-\x99\x9b\x9d][a-z]")
 """Matches a byte inside a word that is a letter only in DOS and classic Mac code pages."""
 
-_ADVICE_BY_ENDING = {
+_HINTS_BY_EXTENSION = {
     (".orc",): "an ORC file; pass pyarrow.orc.read_table(path)",
     (".arrow",): "an Arrow stream; for a folder of save_to_disk, pass "
     "datasets.load_from_disk(folder), and otherwise pyarrow.ipc.open_stream(path).read_all()",
@@ -66,7 +66,7 @@ def detect_encoding(first: bytes, format: TextFormat, path: str) -> tuple[TextFo
                 return _with_line_end(first[len(mark) :], marked), len(mark)
     if format.encoding == "utf-8" and b"\0" not in first[:_NULL_SCAN_BYTES]:
         return _with_line_end(first, format), 0
-    return _with_line_end(first, _without_mark(first, format, path)), 0
+    return _with_line_end(first, _detect_without_bom(first, format, path)), 0
 
 
 def _with_line_end(first: bytes, format: TextFormat) -> TextFormat:
@@ -80,7 +80,7 @@ def _with_line_end(first: bytes, format: TextFormat) -> TextFormat:
     return old_mac if line_ends(old_mac).first(first) else format
 
 
-def _without_mark(first: bytes, format: TextFormat, path: str) -> TextFormat:
+def _detect_without_bom(first: bytes, format: TextFormat, path: str) -> TextFormat:
     name = line_ends(format).encoding
     if name == "utf-8-sig":
         return msgspec.structs.replace(format, encoding="utf-8")
@@ -119,11 +119,11 @@ def _wide_encoding(first: bytes) -> str:
     return ""
 
 
-def encoding_advice(path: str, error: UnicodeDecodeError) -> str:
+def encoding_hint(path: str, error: UnicodeDecodeError) -> str:
     """Return a hint for the error about a file that is not in the expected encoding."""
     around = error.object[max(0, error.start - _CONTEXT_BYTES) : error.start + _CONTEXT_BYTES]
     if len(around.translate(None, _CONTROLS)) < len(around):
-        for extensions, hint in _ADVICE_BY_ENDING.items():
+        for extensions, hint in _HINTS_BY_EXTENSION.items():
             if path.endswith(extensions):
                 return f"Its name suggests {hint}"
         return (

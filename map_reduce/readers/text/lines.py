@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 
 from map_reduce.errors import InputEncodingError, InputError, InputUnreadableError, shortened
 from map_reduce.messages.splits import TextFormat
-from map_reduce.readers.text.encoding import encoding_advice
+from map_reduce.readers.text.encoding import encoding_hint
 from map_reduce.readers.text.line_endings import line_ends
 from map_reduce.util.native import lines_of, split_lines
 
-PieceAt = tuple[bytes, int]
+ChunkWithProgress = tuple[bytes, int]
 """A chunk of bytes, and the number of the split's bytes read up to the end of that chunk."""
 
 
@@ -83,7 +83,7 @@ class Lines:
         if self.ends.is_stateful:
             self._decoder = codecs.getincrementaldecoder(format.encoding)(format.errors)
 
-    def read(self, chunks: Iterable[PieceAt]) -> Iterator[tuple[list[Any], int]]:
+    def read(self, chunks: Iterable[ChunkWithProgress]) -> Iterator[tuple[list[Any], int]]:
         """Yield lists of lines, each with the number of the split's bytes read so far.
 
         Raises:
@@ -94,7 +94,7 @@ class Lines:
             if lines:
                 yield lines, bytes_in
 
-    def whole(self, chunks: Iterable[PieceAt]) -> Iterator[PieceAt]:
+    def whole(self, chunks: Iterable[ChunkWithProgress]) -> Iterator[ChunkWithProgress]:
         """Yield the same bytes in chunks that end at line boundaries."""
         rest: list[bytes] = []
         bytes_in = 0
@@ -108,10 +108,10 @@ class Lines:
         if tail := b"".join(rest):
             yield tail, bytes_in
 
-    def _aligned(self, chunks: Iterable[PieceAt]) -> Iterable[PieceAt]:
+    def _aligned(self, chunks: Iterable[ChunkWithProgress]) -> Iterable[ChunkWithProgress]:
         """Align the chunks to code units, for encodings such as UTF-16 and UTF-32."""
         width = len(self.ends.mark)
-        return chunks if width == 1 else _cut_at_characters(chunks, width)
+        return chunks if width == 1 else _align_to_code_units(chunks, width)
 
     def decoded(self, data: bytes) -> list[Any]:
         """Decode the next chunk, which must consist of complete lines."""
@@ -169,7 +169,7 @@ class Lines:
         byte = error.object[error.start]
         offset = self._offset + error.start
         packed = " of its decompressed text" if self._packed else ""
-        hint = encoding_advice(self.path, error)
+        hint = encoding_hint(self.path, error)
         if self.format.rows.guesses_encoding:
             hint = (
                 f"{encoding} was a guess; pass the right one as encoding= or --encoding, or skip "
@@ -192,7 +192,9 @@ def bad_record(lines: Lines, number: int, data: str, reason: str) -> Undecodable
     raise InputUnreadableError(f"line {number + 1} of {lines.path}, {shortened(data)!r}, {reason}")
 
 
-def _cut_at_characters(chunks: Iterable[PieceAt], width: int) -> Iterator[PieceAt]:
+def _align_to_code_units(
+    chunks: Iterable[ChunkWithProgress], width: int
+) -> Iterator[ChunkWithProgress]:
     rest = b""
     bytes_in = 0
     for data, bytes_in in chunks:

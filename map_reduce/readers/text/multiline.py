@@ -17,8 +17,8 @@ from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 from map_reduce.readers.text.line_endings import has_unambiguous_line_end
 from map_reduce.readers.text.lines import (
+    ChunkWithProgress,
     Lines,
-    PieceAt,
     Undecodable,
     decode_leniently,
     readable_text,
@@ -44,7 +44,7 @@ class SeparatedRecords(RecordKind):
         return super().begin(first, format, start, path)
 
     def read(
-        self, lines: Lines, chunks: Iterable[PieceAt], first_line: int
+        self, lines: Lines, chunks: Iterable[ChunkWithProgress], first_line: int
     ) -> Iterator[NumberedRecords]:
         for numbers, texts, bytes_in in super().read(lines, chunks, first_line):
             if "" in texts:
@@ -70,11 +70,13 @@ class MultilineRecords(RecordKind):
         pattern = re.escape(rows.separator) + r"\Z" if self._separates else rows.begin
         self._match = re.compile(pattern).match
 
-    def whole(self, lines: Lines, chunks: Iterable[PieceAt]) -> Iterator[PieceAt]:
+    def whole(
+        self, lines: Lines, chunks: Iterable[ChunkWithProgress]
+    ) -> Iterator[ChunkWithProgress]:
         pending: list[bytes] = []
         before = 0
         for data, bytes_in in lines.whole(chunks):
-            cut = self._last_cut(lines, data)
+            cut = self._last_record_start(lines, data)
             if cut is not None and (cut or pending):
                 yield b"".join((*pending, data[:cut])), bytes_in if cut else before
                 pending = []
@@ -85,7 +87,7 @@ class MultilineRecords(RecordKind):
             yield rest, before
 
     def read(
-        self, lines: Lines, chunks: Iterable[PieceAt], first_line: int
+        self, lines: Lines, chunks: Iterable[ChunkWithProgress], first_line: int
     ) -> Iterator[NumberedRecords]:
         # The lines of a record that might continue in the next batch.
         pending: list[Any] = []
@@ -137,7 +139,7 @@ class MultilineRecords(RecordKind):
         text = decode_leniently(line, format).removesuffix(format.line_end)
         return self._match(text.removesuffix("\r")) is not None
 
-    def _last_cut(self, lines: Lines, data: bytes) -> int | None:
+    def _last_record_start(self, lines: Lines, data: bytes) -> int | None:
         """Return the offset of the last record start in ``data``, or None if there is none."""
         end = len(data)
         while end:

@@ -22,7 +22,7 @@ from map_reduce.scheduling.jobs.events import NodeSlots
 log = logging.getLogger("map_reduce.jobs.history.gossip")
 
 
-NEWS_S, NEWS_SOON_S = 10.0, 0.5
+POLL_S, FAST_POLL_S = 10.0, 0.5
 """Polling intervals. The short one applies while peers have new entries or were never polled."""
 
 
@@ -32,7 +32,7 @@ class HistoryGossip:
     def __init__(
         self, history: History, peers: Peers, nodes: Callable[[], Sequence[NodeSlots]]
     ) -> None:
-        self.pause_s = NEWS_SOON_S
+        self.pause_s = FAST_POLL_S
         self._history = history
         self._peers = peers
         self._nodes = nodes
@@ -41,12 +41,12 @@ class HistoryGossip:
 
     def step(self) -> None:
         """Poll the next peer. Detecting an unresponsive peer is left to its ring neighbours."""
-        self.pause_s = NEWS_S
+        self.pause_s = POLL_S
         others = [*fingers(self._peers.member, [node.member for node in self._nodes()])]
         self._cursors = {peer: cursor for peer, cursor in self._cursors.items() if peer in others}
         if not others:
             # This node may have just joined the ring, so try again soon.
-            self.pause_s = NEWS_SOON_S
+            self.pause_s = FAST_POLL_S
             return
         self._round += 1
         peer = others[self._round % len(others)]
@@ -59,7 +59,7 @@ class HistoryGossip:
         self._history.add(news.lines)
         self._cursors[peer] = news.cursor
         if news.cursor != cursor or len(self._cursors) < len(others):
-            self.pause_s = NEWS_SOON_S
+            self.pause_s = FAST_POLL_S
 
 
 class GossipCursor(NamedTuple):

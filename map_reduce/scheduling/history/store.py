@@ -176,7 +176,7 @@ class History:
         self._later = later
         self._command = command
         self._wall_s = wall_s
-        self._life = random.Random().getrandbits(40)
+        self._incarnation = random.Random().getrandbits(40)
         self._lock = threading.Lock()  # guards the files and the following attributes
         self._places: dict[str, _LinePlace] = {}
         self._order: list[tuple[float, str]] = []  # sorted (end time, job id) pairs
@@ -299,7 +299,7 @@ class History:
     def news(self, message: NewPastJobs) -> PastJobIds:
         """Return the ids of the jobs that were added since another node's last poll."""
         with self._lock, self._files():
-            after = message.upto if message.life == self._life else 0
+            after = message.upto if message.life == self._incarnation else 0
             later = []
             for job_id in reversed(self._places):
                 if self._places[job_id].number <= after:
@@ -307,7 +307,7 @@ class History:
                 later.append(job_id)
             job_ids = later[: -PAST_JOBS_MAX - 1 : -1]
             upto = self._places[job_ids[-1]].number if job_ids else after
-            return PastJobIds(self._life, upto, tuple(job_ids))
+            return PastJobIds(self._incarnation, upto, tuple(job_ids))
 
     @property
     def _oldest_s(self) -> float:

@@ -21,8 +21,8 @@ from itertools import count
 import msgspec
 
 from map_reduce.messages import Allowance, AttemptId, CallLimits, CallStatus
-from map_reduce.messages.timeouts import ALLOWANCE_RENEWAL_S, ALLOWANCE_TRANSIT_S
-from map_reduce.scheduling.jobs.call_rate import CallPace
+from map_reduce.messages.timeouts import QUOTA_RENEWAL_S, QUOTA_TRANSIT_S
+from map_reduce.scheduling.jobs.call_rate import AdaptiveRate
 
 STARTING_S = 2.0
 """How long an attempt that has made no calls keeps a full quota.
@@ -30,13 +30,13 @@ STARTING_S = 2.0
 After that, it is probably waiting for a slot or loading a model.
 """
 
-PACE_S = 1.0
+RATE_WINDOW_S = 1.0
 """The window over which an attempt's call rate is measured."""
 
 HEADROOM = 1.5
 """An attempt that is not being throttled keeps this multiple of its measured call rate."""
 
-TRICKLE = 0.02
+RATE_FRACTION_MIN = 0.02
 """Minimum fraction of its fair share of the rate limit that an attempt keeps, for retries."""
 
 RATE_STEP = 0.02
@@ -84,12 +84,12 @@ class _AttemptShare(msgspec.Struct):
         return max(1, self.status.wanted)
 
     def wanted_rate(self, now_s: float) -> float:
-        if self.is_starting(now_s) or now_s - self.waited_s < PACE_S:
+        if self.is_starting(now_s) or now_s - self.waited_s < RATE_WINDOW_S:
             return math.inf
         return HEADROOM * self.pace_per_s
 
 
-class CallShares:
+class CallQuotas:
     """Allocates concurrency and rate quotas to the attempts of one stage.
 
     Args:
@@ -107,13 +107,13 @@ class CallShares:
         self._versions = count(epoch * VERSIONS_PER_EPOCH)
         self._shares: dict[AttemptId, _AttemptShare] = {}
         # The quotas of abandoned attempts, each with the time at which it expires.
-        self._given_up: list[tuple[float, _AttemptShare]] = []
+        self._abandoned: list[tuple[float, _AttemptShare]] = []
         self._closed_until_s = -math.inf
         # Whether attempts that are no longer tracked may have made calls.
         self._has_history = False
-        self._pace = CallPace()
+        self._adaptive_rate = AdaptiveRate()
         # The adaptive rate limit (call_rate.py), divided by the number of admitted records.
-        self._pace_per_s = math.inf
+        self._rate_per_record = math.inf
 
     @property
     def is_limited(self) -> bool:
@@ -123,7 +123,7 @@ class CallShares:
 
     def held(self) -> tuple[int, float]:
         """Return the total concurrency and rate that attempts might currently be using."""
-        shares = [*self._shares.values(), *(share for _, share in self._given_up)]
+        shares = [*self._shares.values(), *(share for _, share in self._abandoned)]
         return sum(share.held_calls for share in shares), sum(share.held_rate for share in shares)
 
     def openings(self, wanted: int, now_s: float) -> int:
@@ -155,7 +155,7 @@ class CallShares:
             lane = next(lane for lane in count() if lane not in lanes)
             delay_s = (lane + self._has_history) / self._limits.rate_per_s
         allowance = Allowance(
-            next(self._versions), calls, rate, self._lease_s, delay_s, total, self._pace_per_s
+            next(self._versions), calls, rate, self._lease_s, delay_s, total, self._rate_per_record
         )
         self._shares[attempt] = _AttemptShare(
             allowance, calls, rate, lane, now_s, now_s, now_s, total=total
@@ -176,11 +176,11 @@ class CallShares:
         share = self._shares.pop(attempt)
         self._has_history = True
         if may_run and self.is_limited:
-            self._given_up.append((self._expiry_s(share.sent_s, now_s), share))
+            self._abandoned.append((self._expiry_s(share.sent_s, now_s), share))
 
     def settled_s(self, now_s: float) -> float:
         """Return the time by which the quotas of all abandoned attempts will have expired."""
-        return max([now_s, *(free_s for free_s, _ in self._given_up)])
+        return max([now_s, *(free_s for free_s, _ in self._abandoned)])
 
     def is_current(self, attempt: AttemptId, status: CallStatus) -> bool:
         """Return whether a status report confirms the attempt's latest quota."""
@@ -205,18 +205,20 @@ class CallShares:
             return self._confirm_adopted(share, status, now_s)
         # Without a concurrency limit, a rejected call blocks its whole worker anyway, so no
         # adaptive rate limit is needed.
-        if self._limits.concurrency and self._pace.note(before, status, now_s):
+        if self._limits.concurrency and self._adaptive_rate.note(before, status, now_s):
             admitted = sum(each.status.admitted for each in self._shares.values() if each.status)
-            self._pace_per_s = self._pace.per_s / (admitted or self._limits.concurrency)
+            self._rate_per_record = self._adaptive_rate.per_s / (
+                admitted or self._limits.concurrency
+            )
         is_confirmed = self.is_current(attempt, status)
         if is_confirmed:
             share.held_calls = max(share.allowance.calls, status.admitted)
             share.held_rate = share.allowance.rate_per_s
             share.is_known = True
-        if total != share.allowance.total or self._pace_per_s != share.allowance.pace_per_s:
+        if total != share.allowance.total or self._rate_per_record != share.allowance.pace_per_s:
             return self._allow(share, share.allowance.calls, share.allowance.rate_per_s, now_s)
         is_needed = not is_confirmed or math.isfinite(self._lease_s)
-        if is_needed and now_s - share.sent_s >= ALLOWANCE_RENEWAL_S:
+        if is_needed and now_s - share.sent_s >= QUOTA_RENEWAL_S:
             share.sent_s = now_s
             return share.allowance
         return None
@@ -257,7 +259,9 @@ class CallShares:
             return {}
         calls_soon = max(1.0, HANDOVER_S * sum(filter(math.isfinite, rates)))
         part_max = min(1.0, PREFERRED_CALLS_MAX / self._limits.concurrency)
-        ranked = sorted(enumerate(self._shares.items()), key=lambda each: _place(each[1][0]))
+        ranked = sorted(
+            enumerate(self._shares.items()), key=lambda each: _input_position(each[1][0])
+        )
         return {
             index: min(part_max, (share.status.wanted - share.status.admitted) / calls_soon)
             for index, (_, share) in ranked
@@ -277,7 +281,10 @@ class CallShares:
             wanted = [share.wanted_calls(now_s) for share in shares]
             calls = _round_parts(divide_by_claims(concurrency, wanted + newcomers, claims, 1))
         if rate := self._limits.rate_per_s:
-            wanted = [max(TRICKLE * rate / attempts, share.wanted_rate(now_s)) for share in shares]
+            wanted = [
+                max(RATE_FRACTION_MIN * rate / attempts, share.wanted_rate(now_s))
+                for share in shares
+            ]
             rates = divide_by_claims(rate, wanted + newcomers, claims, rate / max(1, concurrency))
         return zip(calls, rates, strict=True)
 
@@ -296,7 +303,13 @@ class CallShares:
     def _allow(self, share: _AttemptShare, calls: int, rate: float, now_s: float) -> Allowance:
         delay_s = 0.0 if share.allowance is None else share.allowance.delay_s
         share.allowance = Allowance(
-            next(self._versions), calls, rate, self._lease_s, delay_s, share.total, self._pace_per_s
+            next(self._versions),
+            calls,
+            rate,
+            self._lease_s,
+            delay_s,
+            share.total,
+            self._rate_per_record,
         )
         share.held_calls, share.held_rate = max(share.held_calls, calls), max(share.held_rate, rate)
         share.sent_s = now_s
@@ -304,7 +317,7 @@ class CallShares:
 
     def _free(self, now_s: float) -> tuple[float, float]:
         """Return the unallocated concurrency and rate. Each is infinite if it is unlimited."""
-        self._given_up = [entry for entry in self._given_up if entry[0] > now_s]
+        self._abandoned = [entry for entry in self._abandoned if entry[0] > now_s]
         calls, rate = self.held()
         limits = self._limits
         return (
@@ -324,13 +337,13 @@ class CallShares:
         If quotas have no lease, the message that stops the attempt cannot get lost.
         """
         end_s = sent_s + self._lease_s if math.isfinite(self._lease_s) else now_s
-        return end_s + ALLOWANCE_TRANSIT_S
+        return end_s + QUOTA_TRANSIT_S
 
 
 def _measure(share: _AttemptShare, status: CallStatus, now_s: float) -> None:
     if share.allowance is None:
         share.paced_s, share.paced_calls = now_s, status.started
-    elif now_s - share.paced_s >= PACE_S:
+    elif now_s - share.paced_s >= RATE_WINDOW_S:
         share.pace_per_s = max(0, status.started - share.paced_calls) / (now_s - share.paced_s)
         share.paced_s, share.paced_calls = now_s, status.started
     if status.waiting or (status.wanted and not status.admitted):
@@ -374,7 +387,7 @@ def divide_by_claims(
     return [parts[index] for index in range(len(wanted))]
 
 
-def _place(attempt: AttemptId) -> tuple[int, int]:
+def _input_position(attempt: AttemptId) -> tuple[int, int]:
     return attempt.task, attempt.first
 
 

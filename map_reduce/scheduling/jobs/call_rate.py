@@ -27,11 +27,11 @@ CUT = 0.8
 FIRST_RISE = 0.03
 RISE_GROWTH = 1.5
 
-FUTILE_CUTS = 6
-LIFTED_S = 60.0
+FUTILE_DECREASES_MAX = 6
+SUSPENSION_S = 60.0
 
 
-class CallPace:
+class AdaptiveRate:
     """The adaptive rate limit of one step.
 
     Attributes:
@@ -45,8 +45,8 @@ class CallPace:
         self._began_s: float | None = None
         self._rise = FIRST_RISE
         # Number of recent rate reductions. Each full round without a rejection subtracts one.
-        self._cuts = 0.0
-        self._lifted_until_s = -math.inf
+        self._decreases = 0.0
+        self._suspended_until_s = -math.inf
 
     def note(self, before: CallStatus, status: CallStatus, now_s: float) -> bool:
         """Count the calls between two reports of an attempt. Return whether a round finished."""
@@ -60,12 +60,12 @@ class CallPace:
         round_s = now_s - self._began_s
         if round_s < (ROUND_S_MIN if counts["started"] >= ROUND_CALLS else ROUND_S_MAX):
             return False
-        if now_s >= self._lifted_until_s:
+        if now_s >= self._suspended_until_s:
             self._adjust(round_s, **counts)
-        if self._cuts >= FUTILE_CUTS:
+        if self._decreases >= FUTILE_DECREASES_MAX:
             self.per_s = math.inf
-            self._cuts = 0
-            self._lifted_until_s = now_s + LIFTED_S
+            self._decreases = 0
+            self._suspended_until_s = now_s + SUSPENSION_S
         counts.clear()
         self._began_s = now_s
         return True
@@ -84,14 +84,14 @@ class CallPace:
         if is_busy and not all_retries_pass:
             # If only a few calls succeed, the rate may still be far too high and need more
             # reductions, so this one counts only half.
-            self._cuts += 0.5 if started / 2 < refused < started else 1
+            self._decreases += 0.5 if started / 2 < refused < started else 1
             self._rise = FIRST_RISE
             # If the service rejects every call, there is no accepted rate to adapt to.
             if (accepted := started - refused) > 0:
                 self.per_s = CUT * min(self.per_s, accepted / round_s)
             return
         if not refused and started >= ROUND_CALLS:
-            self._cuts = max(0, self._cuts - 1)
+            self._decreases = max(0, self._decreases - 1)
             # Add a constant too, since a low rate would take long to recover by percentages alone.
             self.per_s += 1 / round_s
         self.per_s *= 1 + self._rise

@@ -21,12 +21,12 @@ from map_reduce.messages import (
     add_counts,
 )
 from map_reduce.scheduling.jobs.call_budget import CallBudget
-from map_reduce.scheduling.jobs.call_quotas import CallShares
+from map_reduce.scheduling.jobs.call_quotas import CallQuotas
 from map_reduce.scheduling.jobs.call_tasks import (
-    can_prefer_first_lane,
+    can_prioritize_first_attempt,
     count_pieces,
     count_streamed_records,
-    divide_among_lanes,
+    divide_among_attempts,
 )
 from map_reduce.scheduling.jobs.circuit_breaker import CircuitBreaker
 from map_reduce.scheduling.jobs.effects import Allow
@@ -58,7 +58,7 @@ class CallStage:
     ) -> None:
         assert ledger.stage.calls is not None
         self.limits = ledger.stage.calls
-        self.shares = CallShares(self.limits, epoch, lease_s, can_change)
+        self.shares = CallQuotas(self.limits, epoch, lease_s, can_change)
         self.breaker = CircuitBreaker(self.limits.concurrency)
         self.budget = None if self.limits.calls_max is None else CallBudget(self.limits)
         self._can_change = can_change
@@ -83,12 +83,12 @@ class CallStage:
     @property
     def _is_awaited(self) -> bool:
         """Whether the stage has a concurrency limit, and streams its results to a loop."""
-        return self._ledger.stage.can_have_pieces and self._ledger.stage.has_loop
+        return self._ledger.stage.has_partial_outputs and self._ledger.stage.has_loop
 
     @property
     def has_short_tasks(self) -> bool:
         """Whether each task is shortened to :meth:`task_records` records when it starts."""
-        can_prefer = self._can_change and can_prefer_first_lane(self.limits, self._lanes)
+        can_prefer = self._can_change and can_prioritize_first_attempt(self.limits, self._lanes)
         return self._is_awaited and not can_prefer
 
     def task_records(self) -> int:
@@ -97,7 +97,7 @@ class CallStage:
     def divide_tasks(self) -> None:
         """Divide the pending tasks up front, in stages where slow calls do not divide them."""
         if self.limits.concurrency and not self.has_short_tasks:
-            divide_among_lanes(self._ledger, max(1, self._lanes))
+            divide_among_attempts(self._ledger, max(1, self._lanes))
 
     def take_over(self, calls_reserved: int, now_s: float) -> None:
         """Resume with the running attempts and committed tasks of a previous master."""
@@ -143,7 +143,11 @@ class CallStage:
         tokens = () if self._spec.cache is None else self._spec.cache.tokens
         is_repeat = task.is_repeat or self._is_taken_over
         calls = CallWork(self.limits, allowance, is_repeat, tokens, self._spec.name)
-        if self._ledger.stage.can_have_pieces and self._can_change and isinstance(task, MapTask):
+        if (
+            self._ledger.stage.has_partial_outputs
+            and self._can_change
+            and isinstance(task, MapTask)
+        ):
             calls = replace(calls, pieces_max=count_pieces(self._ledger, task))
         return replace(work, cache=None, calls=calls)
 
@@ -160,7 +164,7 @@ class CallStage:
         if (allowance := self.shares.note(attempt.id, status, now_s, total)) is not None:
             yield Allow(attempt.node.member, attempt.id, allowance)
 
-    def note_output(
+    def record_output(
         self, attempt: Attempt, output: MapOutput, pieces: Sequence[MapOutput], now_s: float
     ) -> None:
         """Count the calls that an attempt has made since its last status."""
@@ -172,7 +176,7 @@ class CallStage:
         if output.streak is not None:
             self.breaker.note(attempt.id, output.streak, now_s)
 
-    def note_failure(self, attempt: Attempt, started: int | None) -> None:
+    def record_failure(self, attempt: Attempt, started: int | None) -> None:
         """Count the calls that an attempt started before it failed, if their number is known."""
         self._count(attempt.id, started or 0, 0)
         self.settle(attempt, started)

@@ -22,10 +22,10 @@ from map_reduce.scheduling.jobs.tasks import MapTask
 JOINED_BYTES_MAX = 64 << 20
 """Maximum size of a joined split. It is limited because each attempt fetches its whole split."""
 
-LANE_RECORDS_MIN = 32
+TASK_RECORDS_MIN = 32
 """Minimum number of records that justifies an additional worker process."""
 
-PIECES_SHARE = 0.75
+PARTIAL_OUTPUTS_FRACTION = 0.75
 """Fraction of the ledger's capacity that partial outputs can use.
 
 The remainder is reserved for tasks that are divided after a failure or preemption.
@@ -41,7 +41,7 @@ With fewer rounds, the underused concurrency at the end of each task would cost 
 """
 
 
-def can_prefer_first_lane(limits: CallLimits, lanes: int) -> bool:
+def can_prioritize_first_attempt(limits: CallLimits, lanes: int) -> bool:
     """Return whether one attempt can get most of the concurrency while the others get one call."""
     return limits.concurrency > 2 * (lanes - 1)
 
@@ -66,19 +66,19 @@ def count_pieces(ledger: Ledger, task: MapTask) -> int:
     """Return how many partial outputs an attempt can produce without overfilling the ledger."""
     records_left = sum(head.records or 0 for head in ledger.maps) - ledger.records
     share = ((task.end or 0) - task.first) / max(1, records_left)
-    return int(PIECES_SHARE * ledger.room_for_parts(task) * min(1.0, share))
+    return int(PARTIAL_OUTPUTS_FRACTION * ledger.count_divisions_left(task) * min(1.0, share))
 
 
-def divide_among_lanes(ledger: Ledger, lanes: int) -> None:
+def divide_among_attempts(ledger: Ledger, lanes: int) -> None:
     """Divide the pending tasks so that each has about ``1 / lanes`` of the stage's records."""
     if not (step := ledger.stage.records_at_a_time):
         return
     total = sum(task.records or 0 for task in ledger.maps)
-    lane_records = max(LANE_RECORDS_MIN, total / lanes)
+    lane_records = max(TASK_RECORDS_MIN, total / lanes)
     for task in [task for task in ledger.map_tasks() if task.state is TaskState.PENDING]:
         first = task.first
         end = task.end or 0
-        parts = min(round((end - first) / lane_records), ledger.room_for_parts(task) + 1)
+        parts = min(round((end - first) / lane_records), ledger.count_divisions_left(task) + 1)
         for number in range(1, parts):
             at = first + math.ceil((end - first) * number / parts / step) * step
             if task.first < at < end:

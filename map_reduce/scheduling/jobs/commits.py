@@ -45,7 +45,7 @@ from map_reduce.scheduling.jobs.tasks import FinalTask, MapTask, Task
 GATHER_S = 0.5
 """Maximum time that an entry waits before its batch is due for writing."""
 
-GATHERED_MAX = 64
+BATCH_RESULTS_MAX = 64
 """Number of task results at which a batch is due for writing."""
 
 
@@ -57,7 +57,7 @@ class CommitBatcher:
         self._maps: dict[Task, None] = {}
         self._finals: dict[Task, None] = {}
         self._failed_tasks: dict[Task, None] = {}
-        self._cuts = False
+        self._has_new_boundaries = False
         self._calls_reserved = 0
         self._since_s = 0.0  # when the oldest unwritten entry was added
         self._number = 0
@@ -67,7 +67,9 @@ class CommitBatcher:
         """Whether all committed map outputs and the reduce task boundaries have been stored."""
         batch = self.in_flight
         return not (
-            self._maps or self._cuts or (batch and (batch.map_tasks or batch.cuts is not None))
+            self._maps
+            or self._has_new_boundaries
+            or (batch and (batch.map_tasks or batch.cuts is not None))
         )
 
     @property
@@ -76,15 +78,15 @@ class CommitBatcher:
         return len(self._maps) + len(self._finals)
 
     def won(self, task: Task, now_s: float) -> None:
-        self._note(now_s)
+        self._start_batch_timer(now_s)
         (self._maps if isinstance(task, MapTask) else self._finals)[task] = None
 
     def failed(self, task: Task, now_s: float) -> None:
         """Add a task's failure history to the next batch, after one of its attempts failed."""
-        self._note(now_s)
+        self._start_batch_timer(now_s)
         self._failed_tasks[task] = None
 
-    def _note(self, now_s: float) -> None:
+    def _start_batch_timer(self, now_s: float) -> None:
         if not (self._maps or self._finals or self._failed_tasks):
             self._since_s = now_s
 
@@ -94,7 +96,7 @@ class CommitBatcher:
 
     def cut(self) -> None:
         """Include the reduce task boundaries in the next batch, because they have changed."""
-        self._cuts = True
+        self._has_new_boundaries = True
 
     def reserve(self, calls: int) -> None:
         """Include a larger call reservation in the next batch."""
@@ -108,7 +110,7 @@ class CommitBatcher:
         self._maps.clear()
         self._finals.clear()
         self._failed_tasks.clear()
-        self._cuts = False
+        self._has_new_boundaries = False
         self._calls_reserved = 0
 
     def is_due(self, ledger: Ledger, ending: JobEnd | None, now_s: float) -> bool:
@@ -117,11 +119,11 @@ class CommitBatcher:
             return False
         if ending is not None or self._calls_reserved:
             return True
-        if not (self._maps or self._finals or self._failed_tasks or self._cuts):
+        if not (self._maps or self._finals or self._failed_tasks or self._has_new_boundaries):
             return False
         reducers_wait = not (ledger.maps_missing or self.maps_written)
         is_awaited = reducers_wait or (ledger.stage.streams and bool(self._maps))
-        return is_awaited or self.waiting >= GATHERED_MAX or now_s - self._since_s >= GATHER_S
+        return is_awaited or self.waiting >= BATCH_RESULTS_MAX or now_s - self._since_s >= GATHER_S
 
     def batch(self, ledger: Ledger, ending: JobEnd | None = None) -> Commit:
         """Build a Commit from the collected entries or the job's outcome, and mark it in flight."""
@@ -132,7 +134,7 @@ class CommitBatcher:
         # assume that a divided task's output covers all of its former partitions, so defer reduce
         # results to the next batch.
         later: tuple[dict[Task, None], dict[Task, None]] = {}, {}
-        if self._cuts and self._finals:
+        if self._has_new_boundaries and self._finals:
             later = self._finals, self._failed_tasks
             self._finals = {}
             self._failed_tasks = {}
@@ -159,7 +161,7 @@ class CommitBatcher:
         self.in_flight = Commit(
             number=self._number,
             shards=tuple(shards),
-            cuts=ledger.cuts if self._cuts else None,
+            cuts=ledger.cuts if self._has_new_boundaries else None,
             ending=ending,
             map_tasks=tuple(task.index for task in self._maps),
             calls_reserved=self._calls_reserved,

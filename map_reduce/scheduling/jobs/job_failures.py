@@ -29,7 +29,7 @@ NAMED_MAX = 8
 """Maximum number of nodes to list by name in an error message."""
 
 
-def gave_up(task: Task, last: Failure) -> Failure:
+def retries_exhausted(task: Task, last: Failure) -> Failure:
     """Return a task's last failure, extended with a list of its failed attempts."""
     if len(task.endings) == 1:
         return last
@@ -104,17 +104,17 @@ def lost_too_often(task: Task, last: str) -> Failure:
     return Failure(
         ClusterError.__name__,
         f"{task.phase} task {task.index} was lost {task.losses} times because of its nodes, the "
-        f"last time because {last}. {_advise_on_nodes(last)}",
+        f"last time because {last}. {_hint_for_node_failure(last)}",
     )
 
 
-def _advise_on_nodes(reason: str) -> str:
+def _hint_for_node_failure(reason: str) -> str:
     if mentions_full_disk(reason):
         return "Submit the job again when the disks have room."
     return "Check that the nodes stay up and can reach each other, then submit the job again."
 
 
-def with_needed_room(last: Failure, needed_bytes: float, nodes: int) -> Failure:
+def with_required_space(last: Failure, needed_bytes: float, nodes: int) -> Failure:
     """If a job failed because of full disks, append the space that it needs, if known."""
     if not (needed_bytes and nodes and mentions_full_disk(last.message)):
         return last
@@ -169,7 +169,7 @@ def all_nodes_refused(seconds: float, last_refusal: tuple[Member, str] | None) -
         last = f" The last to refuse was {node}: {reason or 'it gave no reason'}."
     return Failure(
         Refused.__name__,
-        f"for {seconds:g} s no node has accepted a task of the job.{last} {_advise_on_nodes(last)}",
+        f"for {seconds:g} s no node has accepted a task of the job.{last} {_hint_for_node_failure(last)}",
     )
 
 

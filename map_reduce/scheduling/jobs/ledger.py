@@ -94,7 +94,7 @@ class Ledger:
         # The end of each reduce task's partition range, by task index.
         self.cuts: tuple[int, ...] = ()
         # Sorted partition boundaries at which long reduce tasks are divided.
-        self._wide_cuts: tuple[int, ...] = ()
+        self._fine_boundaries: tuple[int, ...] = ()
         self.partition_bytes: list[int] = []  # summed over all committed map outputs
         self.tally = JobTally(stage.earlier)  # summed over all committed attempts
         self.records = 0  # input records mapped by committed attempts
@@ -141,7 +141,7 @@ class Ledger:
         must_shuffle = self.reduces_per_slot or self.reduce_planned or self.stage.number
         return self.maps_total == 1 and not must_shuffle and self._cache is None
 
-    def room_for_parts(self, task: MapTask, *, with_samples: bool = True) -> int:
+    def count_divisions_left(self, task: MapTask, *, with_samples: bool = True) -> int:
         """Return how many additional tasks can be split off from a map task.
 
         The partition sizes of all tasks must fit in memory, and the entries of the new tasks must
@@ -167,7 +167,7 @@ class Ledger:
         self.maps_total += 1
         return rest
 
-    def part_of(self, split: int, first: int, last: int | None) -> MapTask | None:
+    def task_for_range(self, split: int, first: int, last: int | None) -> MapTask | None:
         """Return the task for exactly this range of a split, dividing a larger task if necessary.
 
         Return None if the range spans several tasks, or lies inside a task that is running or has
@@ -190,22 +190,22 @@ class Ledger:
 
     def plan_reduce(self, slots: int) -> None:
         """Create reduce tasks based on the map output sizes. Create none if there are no pairs."""
-        self.plan_wide_cuts(slots)
+        self.plan_fine_boundaries(slots)
         per_slot = 0 if self.stage.begins_small else self.reduces_per_slot
-        self.cut_reduce(self._choose_cuts(slots, per_slot))
+        self.create_reduce_tasks(self._choose_boundaries(slots, per_slot))
 
-    def plan_wide_cuts(self, slots: int) -> None:
+    def plan_fine_boundaries(self, slots: int) -> None:
         """Precompute finer reduce task boundaries, in case a small job's keys prove slow."""
         if self.stage.begins_small and self.reduces_per_slot and slots > 1:
-            self._wide_cuts = self._choose_cuts(slots, self.reduces_per_slot)
+            self._fine_boundaries = self._choose_boundaries(slots, self.reduces_per_slot)
 
-    def _choose_cuts(self, slots: int, per_slot_min: int) -> tuple[int, ...]:
+    def _choose_boundaries(self, slots: int, per_slot_min: int) -> tuple[int, ...]:
         useful = reduce_tasks_max(sum(self.partition_bytes), slots, len(self.maps))
         ranges = group_partitions(self.partition_bytes, max(useful, per_slot_min * slots))
         return tuple(last for _, last in ranges)
 
-    def _wide_cuts_between(self, first: int, last: int) -> tuple[int, ...]:
-        cuts = self._wide_cuts
+    def _fine_boundaries_between(self, first: int, last: int) -> tuple[int, ...]:
+        cuts = self._fine_boundaries
         return cuts[bisect_right(cuts, first) : bisect_right(cuts, last - 1)]
 
     def divide_reduce(self, task: ReduceTask, at: int) -> list[ReduceTask]:
@@ -214,7 +214,7 @@ class Ledger:
         Return new tasks for the remaining partitions, largest first. They get new indices, so that
         no existing task is renumbered.
         """
-        ends = (*self._wide_cuts_between(at, task.last), task.last)
+        ends = (*self._fine_boundaries_between(at, task.last), task.last)
         rest = [
             ReduceTask(index, first=first, last=last)
             for index, (first, last) in enumerate(pairwise((at, *ends)), len(self.finals))
@@ -225,7 +225,7 @@ class Ledger:
         self.finals_missing += len(rest)
         return sorted(rest, key=self.size_bytes, reverse=True)
 
-    def cut_reduce(self, cuts: tuple[int, ...]) -> None:
+    def create_reduce_tasks(self, cuts: tuple[int, ...]) -> None:
         """Create one reduce task per boundary. Each task starts at the next lower boundary."""
         self.cuts = cuts
         starts = {last: first for first, last in pairwise((0, *sorted(cuts)))}
@@ -251,7 +251,7 @@ class Ledger:
         ranges = group_partitions(self.partition_bytes, PARTITIONS_PER_SLOT * slots)
         if len(ranges) <= len(tasks):
             return False
-        self.cut_reduce((0,) * len(self.finals) + tuple(last for _, last in ranges))
+        self.create_reduce_tasks((0,) * len(self.finals) + tuple(last for _, last in ranges))
         return True
 
     def finals_in_order(self) -> list[FinalTask]:
@@ -268,7 +268,9 @@ class Ledger:
         if isinstance(task, ReduceTask):
             sources = self._sources(task.first, task.last)
             work = ReduceWork.of(task.first, task.last, self.partitions, sources)
-            return replace(work, is_divisible=bool(self._wide_cuts_between(task.first, task.last)))
+            return replace(
+                work, is_divisible=bool(self._fine_boundaries_between(task.first, task.last))
+            )
         assert isinstance(task, MapTask)
         split = self.splits[task.index]
         input_ = bisect_right(self.stage.input_ends or self._input_ends, task.index)
@@ -426,7 +428,7 @@ class Ledger:
         running.
         """
         task = self.task_of(attempt)
-        return task is not None and task.winner == attempt and not self.stage.can_have_pieces
+        return task is not None and task.winner == attempt and not self.stage.has_partial_outputs
 
     def parts(self) -> tuple[OutputPart, ...]:
         """Return the parts of the result, in order."""

@@ -53,7 +53,7 @@ class LossTracker:
         task.losses += 1
         return lost_too_often(task, why) if task.losses > self._losses_max else None
 
-    def note_lost_sources(self, attempt: Attempt, sources: Sequence[Source]) -> str:
+    def record_lost_sources(self, attempt: Attempt, sources: Sequence[Source]) -> str:
         """Record that a reduce attempt could not use these sources, and return a description."""
         task = attempt.task
         member = attempt.node.member
@@ -83,7 +83,7 @@ class LossTracker:
                 lost = list(holder.outputs)
             yield holder, lost
 
-    def give_up(self, node: NodeState, tasks: Iterable[MapTask]) -> Iterator[MapTask]:
+    def abandon_outputs(self, node: NodeState, tasks: Iterable[MapTask]) -> Iterator[MapTask]:
         """Mark outputs as lost if a reduce task still needs them, and yield the tasks to rerun."""
         for task in tasks:
             if self._ledger.needs(task):
@@ -95,7 +95,7 @@ class LossTracker:
                     task.avoid |= {node.member}
                 yield task
 
-    def found_again(self) -> list[tuple[MapTask, NodeState]]:
+    def find_recovered_outputs(self) -> list[tuple[MapTask, NodeState]]:
         """Return a (task, node) pair for each lost output that a restarted node has recovered."""
         holders = {
             name: node for node in self._nodes for name, is_new in node.restored.items() if is_new

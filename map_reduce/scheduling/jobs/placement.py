@@ -36,7 +36,7 @@ SHORT_TASK_S = 0.05
 TASK_TIME_WEIGHT = 0.25
 
 
-_NOWHERE, _FREE, _SPARE, _RESTING = -1, 0, 2, 4
+_NOWHERE, _FREE, _SPARE, _IN_BACKOFF = -1, 0, 2, 4
 """Indices of the node groups. Readers are in ``_FREE + 1`` and ``_SPARE + 1``."""
 
 
@@ -57,7 +57,7 @@ class NodeTable:
         self._members: dict[Member, NodeState] = {}
         # Dicts serve as ordered sets, so that scheduling is deterministic.
         self._groups: tuple[dict[NodeState, None], ...] = ({}, {}, {}, {}, {})
-        self._usual_s: float | None = None  # moving average of task durations
+        self._average_task_s: float | None = None  # moving average of task durations
         self.has_short_tasks = False
         self.slots_total = 0
 
@@ -110,13 +110,13 @@ class NodeTable:
         steps = bisect_left(ring, node.member.identifier) - bisect_left(ring, identifier_of(block))
         return steps % len(ring) < copies_wanted(block, min(self._replicas, len(ring)))
 
-    def note_task_time(self, seconds: float) -> None:
+    def record_task_time(self, seconds: float) -> None:
         """Update the average task duration, which determines how many attempts are queued."""
-        usual_s = seconds if self._usual_s is None else self._usual_s
-        self._usual_s = usual_s + TASK_TIME_WEIGHT * (seconds - usual_s)
+        usual_s = seconds if self._average_task_s is None else self._average_task_s
+        self._average_task_s = usual_s + TASK_TIME_WEIGHT * (seconds - usual_s)
         # The threshold is higher once tasks count as short, so that the state does not flap.
         threshold_s = SHORT_TASK_S * (2 if self.has_short_tasks else 1)
-        are_short = self._usual_s < threshold_s
+        are_short = self._average_task_s < threshold_s
         if are_short != self.has_short_tasks:
             self.has_short_tasks = are_short
             for node in self:
@@ -128,7 +128,7 @@ class NodeTable:
 
     def place(self, node: NodeState) -> None:
         """Move a node to the group that matches its current state."""
-        if node.group == _RESTING:
+        if node.group == _IN_BACKOFF:
             return
         group = _NOWHERE
         if node.slots > 0 and node.member in self._members:
@@ -142,15 +142,15 @@ class NodeTable:
     def rest(self, node: NodeState, rest_s: float, now_s: float) -> None:
         """Assign no tasks to a node for the next ``rest_s`` seconds."""
         node.rest_until_s = now_s + rest_s
-        self._move(node, _RESTING)
+        self._move(node, _IN_BACKOFF)
 
     def wake(self, node: NodeState) -> None:
         """End a node's backoff, because it has expired or the node has capacity again."""
         self._move(node, _NOWHERE)
         self.place(node)
 
-    def wake_rested(self, now_s: float) -> None:
-        for node in [node for node in self._groups[_RESTING] if node.rest_until_s <= now_s]:
+    def end_expired_backoffs(self, now_s: float) -> None:
+        for node in [node for node in self._groups[_IN_BACKOFF] if node.rest_until_s <= now_s]:
             self.wake(node)
 
     def with_room(self, readers_only: bool, queueing: bool) -> list[NodeState]:
@@ -166,7 +166,7 @@ class NodeTable:
 
     def awake(self) -> Iterator[NodeState]:
         """Return all nodes that have slots and are not in backoff, even if they are full."""
-        return (node for node in self if node.slots > 0 and node.group != _RESTING)
+        return (node for node in self if node.slots > 0 and node.group != _IN_BACKOFF)
 
     def able(self, readers_only: bool) -> Iterator[NodeState]:
         """Return all nodes that could run a task, even if they are full or in backoff."""

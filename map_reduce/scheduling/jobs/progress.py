@@ -9,7 +9,7 @@ from __future__ import annotations
 from map_reduce.messages import Counts, Progress
 from map_reduce.scheduling.jobs.ledger import Ledger
 from map_reduce.scheduling.jobs.states import JobPhase
-from map_reduce.scheduling.jobs.time_left import TimeLeftEstimator, reduced_share
+from map_reduce.scheduling.jobs.time_left import TimeLeftEstimator, reduced_fraction
 
 
 class ProgressCounter:
@@ -54,11 +54,11 @@ class ProgressCounter:
         maps = ledger.maps_total
         total = self._input_bytes_total
         if maps and not ledger.maps_missing:
-            self._time_left.note_reduced(reduced_share(ledger), now_s)
+            self._time_left.record_reduce_progress(reduced_fraction(ledger), now_s)
         elif total:
-            self._time_left.note_mapped(self._bytes_done / total, now_s)
+            self._time_left.record_map_progress(self._bytes_done / total, now_s)
         elif maps:
-            self._time_left.note_mapped(1 - ledger.maps_missing / maps, now_s)
+            self._time_left.record_map_progress(1 - ledger.maps_missing / maps, now_s)
 
     @property
     def _bytes_done(self) -> int:

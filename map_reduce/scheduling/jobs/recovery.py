@@ -36,7 +36,7 @@ def restore(
     stage = ledger.stage.number
     ledger.cut(spec)
     for win in written.maps:
-        task = ledger.part_of(win.task, win.first, win.last)
+        task = ledger.task_for_range(win.task, win.first, win.last)
         if task is None:
             # This entry overlaps another one, which should never happen. Rerunning the task is
             # safe.
@@ -47,8 +47,8 @@ def restore(
         )
         ledger.commit(task, win.attempt(spec.job_id, stage), win.node, output)
     if written.cuts is not None:
-        ledger.cut_reduce(written.cuts)
-        ledger.plan_wide_cuts(nodes.slots_total)
+        ledger.create_reduce_tasks(written.cuts)
+        ledger.plan_fine_boundaries(nodes.slots_total)
     for won in written.finals:
         final = ledger.finals[won.task]
         final.step(TaskStep.STARTED)
@@ -111,12 +111,14 @@ def _find_map_task(ledger: Ledger, id_: AttemptId, end: int | None) -> MapTask |
     """Return a running attempt's current task, skipping its committed partial outputs."""
     first = id_.first
     task = ledger.task_of(id_)
-    while ledger.stage.can_have_pieces and isinstance(task, MapTask) and task.winner is not None:
+    while (
+        ledger.stage.has_partial_outputs and isinstance(task, MapTask) and task.winner is not None
+    ):
         if task.following is None or (end is not None and task.following.first >= end):
             return None
         task = task.following
         first = task.first
-    return ledger.part_of(id_.task, first, end)
+    return ledger.task_for_range(id_.task, first, end)
 
 
 def _running_attempts(event: TakenOver) -> Iterator[tuple[AttemptId, int | None, Member]]:

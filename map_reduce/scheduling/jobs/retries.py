@@ -30,11 +30,11 @@ from typing import TYPE_CHECKING, Protocol
 from map_reduce.errors import TaskTimeoutError
 from map_reduce.messages import BadRecord, Failed, Failure, Skipping, Suspect, TaskRules
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.tally import DOUBTFUL_MAX, Failures, furthest
+from map_reduce.messages.tally import UNCONFIRMED_FAILURES_MAX, Failures, furthest
 from map_reduce.messages.work import Probed
 from map_reduce.scheduling.jobs.job_failures import (
-    gave_up,
     repeated,
+    retries_exhausted,
     too_many_bad,
     too_many_counters,
     with_earlier_skips,
@@ -57,7 +57,7 @@ class HasTally(Protocol):
     tally: JobTally
 
 
-class AbleNodes(Protocol):
+class EligibleNodes(Protocol):
     """The interface through which the retry policy lists a job's or loop's nodes."""
 
     def able(self, readers_only: bool) -> Iterable[NodeState]:
@@ -72,7 +72,7 @@ class RetryPolicy:
     """
 
     def __init__(
-        self, rules: TaskRules, attempts_max: int, ledger: HasTally, nodes: AbleNodes
+        self, rules: TaskRules, attempts_max: int, ledger: HasTally, nodes: EligibleNodes
     ) -> None:
         self._nodes = nodes
         self._rules = rules
@@ -93,7 +93,7 @@ class RetryPolicy:
             return with_earlier_skips(failed.failure, self._ledger.tally.shown().skipped)
         node = attempt.node.member
         if failed.doubtful:
-            if self.note_doubts(attempt, failed):
+            if self.record_unconfirmed_failures(attempt, failed):
                 return None
         elif failed.is_local:
             task.avoid |= {node}
@@ -106,10 +106,10 @@ class RetryPolicy:
             return self._skip_record(task, suspect)
         if is_repeated_failure(task, failed):
             return with_unfit_nodes(task, repeated(task, failed.failure))
-        task.endings = (*task.own_endings, Ending(attempt.id, node, failed.failure.kind, suspect))
+        task.endings = (*task.own_failures, Ending(attempt.id, node, failed.failure.kind, suspect))
         task.avoid |= {node}
         if len(task.endings) >= self._attempts_max:
-            return with_unfit_nodes(task, gave_up(task, failed.failure))
+            return with_unfit_nodes(task, retries_exhausted(task, failed.failure))
         if suspect is not None:
             self._first_retried = self._first_retried or suspect.bad.line
         return None
@@ -119,7 +119,7 @@ class RetryPolicy:
         able = self._nodes.able(task.readers_only)
         return [node.member for node in able if node.member not in task.unfit]
 
-    def note_doubts(self, attempt: Attempt, failed: Failed | Probed) -> bool:
+    def record_unconfirmed_failures(self, attempt: Attempt, failed: Failed | Probed) -> bool:
         """Record an attempt's unconfirmed failures.
 
         Return False if this completes a round that confirmed no new records, which counts as a
@@ -133,7 +133,7 @@ class RetryPolicy:
         if not evidence.is_complete(self._fit_nodes(task)):
             return True
         task.evidence = evidence.concluded()
-        return len(evidence.confirmed) < len(task.evidence.confirmed) <= DOUBTFUL_MAX
+        return len(evidence.confirmed) < len(task.evidence.confirmed) <= UNCONFIRMED_FAILURES_MAX
 
     def _skip_record(self, task: Task, suspect: Suspect) -> Failure | None:
         task.endings = ()
@@ -217,7 +217,7 @@ def should_skip(task: Task, suspect: Suspect) -> bool:
 def is_repeated_failure(task: Task, failed: Failed) -> bool:
     """Return whether the same failure has occurred before, making another retry futile."""
     if failed.failure.kind == TaskTimeoutError.__name__:
-        return any(ending.kind == failed.failure.kind for ending in task.own_endings)
+        return any(ending.kind == failed.failure.kind for ending in task.own_failures)
     suspect = failed.suspect
     if suspect is None or not suspect.cause:
         return False

@@ -22,7 +22,7 @@ from map_reduce.scheduling.jobs.tasks import (
     Task,
 )
 
-TAKEN_S = 1.0
+OCCUPIED_S = 1.0
 """How long to treat a node as full after it reports that other jobs occupy all its slots."""
 
 
@@ -110,7 +110,7 @@ class RunningAttempts:
         attempt.counts = Counts(max(0, records), max(0, bytes_in))
         self._progress.add(attempt.counts)
 
-    def move_on(self, attempt: Attempt, rest: MapTask, piece: Counts) -> None:
+    def advance_to_next_task(self, attempt: Attempt, rest: MapTask, piece: Counts) -> None:
         """After a partial output, reassign an attempt to the task with its remaining records."""
         done = attempt.task
         counts = attempt.counts
@@ -128,7 +128,7 @@ class RunningAttempts:
 
     def behind_others(self, attempt: Attempt, now_s: float) -> None:
         """Record that an attempt is queued behind other jobs on its node."""
-        attempt.behind_others_s, attempt.node.taken_until_s = now_s, now_s + TAKEN_S
+        attempt.behind_others_s, attempt.node.taken_until_s = now_s, now_s + OCCUPIED_S
 
     def overdue(
         self, now_s: float, silence_s_max: float, unlisted_s_max: float

@@ -122,13 +122,13 @@ from map_reduce.messages import (
     Source,
     WholeWork,
     count_split_records,
-    get_piece_span,
+    get_partial_output_span,
 )
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.splits import SplitGroup
 from map_reduce.messages.timeouts import (
-    ALLOWANCE_LEASE_S,
     NO_NODE_S_MAX,
+    QUOTA_LEASE_S,
     TASK_UNLISTED_S,
     TASKS_SILENT_S,
     TASKS_SILENT_TIMES_MAX,
@@ -166,7 +166,7 @@ from map_reduce.scheduling.jobs.states import (
     TaskStep,
     next_state,
 )
-from map_reduce.scheduling.jobs.stats import InputFigures, compute_figures, estimate_room
+from map_reduce.scheduling.jobs.stats import InputMetrics, compute_metrics, estimate_disk_usage
 from map_reduce.scheduling.jobs.stored_state import JobEnd
 from map_reduce.scheduling.jobs.streaming import PartStream
 from map_reduce.scheduling.jobs.task_divider import TaskDivider, is_next_output
@@ -219,7 +219,7 @@ class SchedulerLimits(Struct, frozen=True, kw_only=True):
     losses_max: int = 20
     unlisted_s_max: float = TASK_UNLISTED_S
     sources_per_event_max: int = 1 << 17
-    allowance_lease_s: float = ALLOWANCE_LEASE_S
+    allowance_lease_s: float = QUOTA_LEASE_S
     reaches_attempts: bool = True
     replicas: int = 5
 
@@ -305,7 +305,7 @@ class JobScheduler:
                 lease_s=limits.allowance_lease_s,
                 can_change=limits.reaches_attempts,
             )
-        self._input_figures: InputFigures | None = None  # computed lazily by figures()
+        self._input_metrics: InputMetrics | None = None  # computed lazily by figures()
         self._effects: list[SchedulerEffect] = []
         self._stall_timeout = StallTimeout(spec, limits.no_node_s_max, now_s, elapsed_s, had_gpus)
         self._silence_s_max = limits.node_silence_s_max
@@ -323,7 +323,7 @@ class JobScheduler:
         self._real_s = max(self._real_s, now_s)
         match event:
             case AttemptTaken():
-                self._on_taken(event)
+                self._on_accepted(event)
             case AttemptsRunning():
                 self._on_heartbeat(event.node, event.running)
             case Committed():
@@ -337,18 +337,18 @@ class JobScheduler:
             case NodesKnown():
                 self._on_nodes_known(event)
             case WorkRestored() if event.stage == self.ledger.stage.number:
-                self._note_restored(event.node, event.work)
+                self._record_restored_work(event.node, event.work)
                 self._reclaim_outputs()
             case AttemptRefused():
-                self._on_refused(event)
+                self._on_rejected(event)
             case AttemptWithdrawn():
                 self._on_withdrawn(event)
             case RoomAgain():
-                self._on_room_again(event.node)
+                self._on_capacity_available(event.node)
             case GivenBack():
-                self._on_given_back(event)
+                self._on_records_released(event)
             case PiecesMade():
-                self._on_pieces(event)
+                self._on_partial_outputs(event)
             case Tick():
                 self._on_tick()
             case Cancel():
@@ -373,7 +373,7 @@ class JobScheduler:
             if self.calls is not None and (calls := self.calls.plan_reservation()) is not None:
                 self.commits.reserve(calls)
             if self._now_s >= self.timeline.next_mark_s:
-                self._mark()
+                self._sample_progress()
         self._commit()
         effects = tuple(self._effects)
         self._effects.clear()
@@ -404,16 +404,16 @@ class JobScheduler:
 
     def figures(self) -> Figures:
         """Return the metrics of the committed tasks. Takes linear time in the number of tasks."""
-        if self._input_figures is None:
-            self._input_figures = InputFigures.of(self.spec)
-        figures = compute_figures(
-            self._input_figures, self.spec.partitions, self.ledger, self.nodes, self.limits.replicas
+        if self._input_metrics is None:
+            self._input_metrics = InputMetrics.of(self.spec)
+        figures = compute_metrics(
+            self._input_metrics, self.spec.partitions, self.ledger, self.nodes, self.limits.replicas
         )
         if self.calls is None or self.calls.budget is None:
             return figures
         return replace(figures, calls_charged=self.calls.budget.charged)
 
-    def _mark(self) -> None:
+    def _sample_progress(self) -> None:
         ledger = self.ledger
         progress = self._progress
         missing = ledger.maps_missing + ledger.finals_missing
@@ -451,7 +451,7 @@ class JobScheduler:
         elif ledger.maps_missing or ledger.finals_missing:
             self._assign()
             if backs_up and self.calls is None:
-                self._back_up()
+                self._use_idle_slots()
         else:
             self._end(JobPhase.DONE, parts=ledger.parts())
 
@@ -462,7 +462,7 @@ class JobScheduler:
         reassigned.
         """
         self.nodes.update([node.for_job(self.spec.rules) for node in event.nodes], self._now_s)
-        self._stall_timeout.note_nodes(self.nodes)
+        self._stall_timeout.update_nodes(self.nodes)
         if self.spec.splits:
             from map_reduce.scheduling.jobs.recovery import adopt, restore
 
@@ -473,7 +473,7 @@ class JobScheduler:
                 self.calls.take_over(event.written.calls_reserved, self._now_s)
                 self.calls.divide_tasks()
             for member, holding in event.holdings.items():
-                self._note_restored(member, holding.restored)
+                self._record_restored_work(member, holding.restored)
             if self.stream is not None:
                 self.stream.restore()
             self._fill_queues()
@@ -482,7 +482,7 @@ class JobScheduler:
             if event.written.cuts:
                 self._job_step(JobStep.ALL_MAPPED)
 
-    def _note_restored(self, member: Member, work: RestoredWork) -> None:
+    def _record_restored_work(self, member: Member, work: RestoredWork) -> None:
         self.ledger.attempt_counts.add(work.begun)
         if (node := self.nodes.get(member)) is not None:
             for name in work.outputs:
@@ -490,7 +490,7 @@ class JobScheduler:
 
     def _reclaim_outputs(self) -> None:
         """Recommit the lost outputs that restarted nodes have found on disk (rule 6)."""
-        if self.ending is not None or not (found := self._losses.found_again()):
+        if self.ending is not None or not (found := self._losses.find_recovered_outputs()):
             return
         for task, node in found:
             self._stop_attempts(task)
@@ -514,7 +514,7 @@ class JobScheduler:
         self, phase: JobPhase, parts: tuple[OutputPart, ...] = (), failure: Failure | None = None
     ) -> None:
         """Decide the job's outcome, which is announced only after it has been written."""
-        self._mark()
+        self._sample_progress()
         self._progress.close(self._real_s)
         self.commits.ended()
         tally = self.ledger.final_tally(parts if phase is JobPhase.DONE else None)
@@ -533,8 +533,8 @@ class JobScheduler:
             if self.calls is not None:
                 started = max(figures.calls_started, self.calls.progress().started)
                 figures = replace(figures, calls_started=started)
-            needed_bytes = estimate_room(self.spec, figures, progress, self.limits.replicas)
-            failure = job_failures.with_needed_room(failure, needed_bytes, figures.nodes)
+            needed_bytes = estimate_disk_usage(self.spec, figures, progress, self.limits.replicas)
+            failure = job_failures.with_required_space(failure, needed_bytes, figures.nodes)
             # Items that this stage's map tasks kept from a bad record can only fail in its reduce
             # tasks.
             upstream = tally if self.ledger.reduce_planned else self.ledger.stage.earlier
@@ -604,7 +604,7 @@ class JobScheduler:
             return max(waiting, self.nodes.slots_total)
         return waiting
 
-    def _back_up(self) -> None:
+    def _use_idle_slots(self) -> None:
         """Use idle slots: move queued attempts to them, and start backups for stragglers."""
         if self._queue is NO_TASKS:
             return  # reduce tasks cannot start yet
@@ -639,7 +639,7 @@ class JobScheduler:
         task.withdrawn += 1
         self._drop(attempt, stop, kind="")
         if node is None:
-            self._back_to_pending(task)
+            self._requeue(task)
         else:
             task.step(TaskStep.ALL_ATTEMPTS_GONE)
             self._start(task, node)
@@ -703,10 +703,10 @@ class JobScheduler:
         can_probe = self.calls is None and not isinstance(self.spec.splits[task.index], SplitGroup)
         return replace(skipping, keeps_output=can_probe)
 
-    def _on_given_back(self, event: GivenBack) -> None:
+    def _on_records_released(self, event: GivenBack) -> None:
         attempt = self._running.find(event.attempt, event.node)
         if attempt is not None:
-            self._note_alive(attempt.node)
+            self._mark_healthy(attempt.node)
             if not event.rest.first:
                 self._repartition_reduce(attempt.task)
             elif isinstance(attempt.task, ReduceTask):
@@ -719,7 +719,7 @@ class JobScheduler:
         task = attempt.task
         if not isinstance(task, MapTask) or task.settled or rest.first <= task.first:
             self._drop(attempt, stop=True)
-            self._back_to_pending(task)
+            self._requeue(task)
             return False
         if (end := task.end) is not None and rest.first >= end:
             return True  # The task already ends at or before this record.
@@ -739,7 +739,7 @@ class JobScheduler:
         """
         if not task.first < last <= task.last:
             self._drop(attempt, stop=True)
-            self._back_to_pending(task)
+            self._requeue(task)
             return False
         if last < task.last:
             for rest in self.ledger.divide_reduce(task, last):
@@ -761,18 +761,18 @@ class JobScheduler:
         for attempt in list(self.attempts.values()):
             self._drop(attempt, stop=True)
         if isinstance(task, MapTask):
-            self._back_to_pending(task)
+            self._requeue(task)
         else:
             self._fill_queues()
             self.commits.cut()
 
-    def _on_taken(self, event: AttemptTaken) -> None:
+    def _on_accepted(self, event: AttemptTaken) -> None:
         attempt = self._running.find(event.attempt, event.node)
         if attempt is None:
             self._stop_unwanted(event.attempt, event.node)
             return
         attempt.taken = True
-        self._note_alive(attempt.node)
+        self._mark_healthy(attempt.node)
         if event.behind_others and not attempt.waits:
             self._running.behind_others(attempt, self._now_s)
 
@@ -785,7 +785,7 @@ class JobScheduler:
     def _on_heartbeat(self, member: Member, running: tuple[Running, ...]) -> None:
         node = self.nodes.get(member)
         if node is not None:
-            self._note_heard(node)
+            self._record_contact(node)
             node.memory_bytes = sum(status.memory_bytes for status in running)
         for status in running:
             attempt = self._running.find(status.attempt, member)
@@ -796,7 +796,7 @@ class JobScheduler:
             if self.calls is not None and status.calls is not None:
                 self._effects += self.calls.note(attempt, status.calls, self._now_s)
 
-    def _on_refused(self, event: AttemptRefused) -> None:
+    def _on_rejected(self, event: AttemptRefused) -> None:
         attempt = self._running.find(event.attempt, event.node)
         if attempt is None:
             return
@@ -811,21 +811,21 @@ class JobScheduler:
         else:
             self._stall_timeout.refused(node.member, event.reason)
         self.nodes.rest(node, node.refused(), self._now_s)
-        self._back_to_pending(attempt.task)
+        self._requeue(attempt.task)
 
-    def _on_room_again(self, member: Member) -> None:
+    def _on_capacity_available(self, member: Member) -> None:
         node = self.nodes.get(member)
         if node is not None:
-            self._note_alive(node)
+            self._mark_healthy(node)
             self.nodes.wake(node)
 
     def _on_ended(self, event: AttemptEnded) -> None:
-        if (attempt := self._on_pieces(event)) is None:
+        if (attempt := self._on_partial_outputs(event)) is None:
             return
         task = attempt.task
         outcome = event.outcome
         if isinstance(outcome, Failed) and outcome.lacks_files:
-            self._on_files_lacking(attempt)
+            self._on_files_missing(attempt)
             return
         if task.held is not None or isinstance(outcome, Probed):
             self._on_probe_ended(attempt, outcome)
@@ -840,9 +840,9 @@ class JobScheduler:
         if last and isinstance(task, ReduceTask) and not self._divide_reduce(attempt, task, last):
             return
         if self.calls is not None and isinstance(outcome, MapOutput):
-            self.calls.note_output(attempt, outcome, event.pieces, self._now_s)
+            self.calls.record_output(attempt, outcome, event.pieces, self._now_s)
         elif self.calls is not None and isinstance(outcome, Failed):
-            self.calls.note_failure(attempt, outcome.calls_started)
+            self.calls.record_failure(attempt, outcome.calls_started)
         kind = "failed" if isinstance(outcome, Failed) else task.phase
         self._drop(attempt, kind=kind, is_over=True)
         self.nodes.wake(attempt.node)
@@ -850,7 +850,7 @@ class JobScheduler:
             self._on_attempt_failed(attempt, outcome)
         elif isinstance(outcome, MapOutput | ReduceOutput) and self.ledger.fits(task, outcome):
             self.backups.note(attempt, self._now_s)
-            self.nodes.note_task_time(self._now_s - attempt.since_s)
+            self.nodes.record_task_time(self._now_s - attempt.since_s)
             if outcome.unconfirmed is None:
                 self._stop_attempts(task)
                 self._accept(task, attempt, outcome)
@@ -860,7 +860,7 @@ class JobScheduler:
             failure = job_failures.wrong_output(attempt.id, event.node, outcome)
             self._on_attempt_failed(attempt, Failed(failure, retry=True))
 
-    def _on_files_lacking(self, attempt: Attempt) -> None:
+    def _on_files_missing(self, attempt: Attempt) -> None:
         """Requeue an attempt's task, and send its node no more tasks that read files (rule 2)."""
         attempt.node.reader = False
         attempt.task.withdrawn += 1
@@ -868,7 +868,7 @@ class JobScheduler:
             self.calls.settle(attempt, 0)
         self._drop(attempt, kind="", is_over=True)
         self.nodes.wake(attempt.node)
-        self._back_to_pending(attempt.task)
+        self._requeue(attempt.task)
 
     def _hold(self, held: HeldOutput) -> None:
         """Hold an unconfirmed output for probing, or fail the attempt if it cannot be (rule 5)."""
@@ -879,8 +879,8 @@ class JobScheduler:
             self._on_attempt_failed(held.attempt, failed)
             return
         task.held = held
-        self.retry_policy.note_doubts(held.attempt, failed)
-        self._release_or_probe(task, held)
+        self.retry_policy.record_unconfirmed_failures(held.attempt, failed)
+        self._commit_or_probe(task, held)
 
     def _on_probe_ended(self, probe: Attempt, outcome: Outcome) -> None:
         """Handle the outcome of a probe (rule 5).
@@ -892,19 +892,19 @@ class JobScheduler:
         self._drop(probe, is_over=True)
         self.nodes.wake(probe.node)
         if held is None:
-            self._back_to_pending(task)
+            self._requeue(task)
             return
         self._stop_attempts(task)
         if isinstance(outcome, Probed) and {*outcome.doubtful} >= {*held.doubtful}:
-            self.retry_policy.note_doubts(probe, outcome)
-            self._release_or_probe(task, held)
+            self.retry_policy.record_unconfirmed_failures(probe, outcome)
+            self._commit_or_probe(task, held)
         else:
             self._progress.attempts_failed += 1
             task.held = None
             task.step(TaskStep.ALL_ATTEMPTS_GONE)
             self._start(task, probe.node)
 
-    def _release_or_probe(self, task: Task, held: HeldOutput) -> None:
+    def _commit_or_probe(self, task: Task, held: HeldOutput) -> None:
         """Commit a held output if it is confirmed and still available. Otherwise requeue its
         task."""
         if task.evidence.confirmed.issuperset(held.doubtful):
@@ -913,26 +913,26 @@ class JobScheduler:
             if self.nodes.get(node.member) is node and self.ledger.fits(task, held.output):
                 self._accept(task, held.attempt, held.output)
                 return
-        self._back_to_pending(task)
+        self._requeue(task)
 
     def _stop_attempts(self, task: Task) -> None:
         for attempt in task.attempts:
             self._drop(attempt, stop=True)
 
-    def _on_pieces(self, event: PiecesMade | AttemptEnded) -> Attempt | None:
+    def _on_partial_outputs(self, event: PiecesMade | AttemptEnded) -> Attempt | None:
         """Commit a report's new partial outputs (rule 13). Return its attempt if still in
         flight."""
         if (attempt := self._running.find(event.attempt, event.node)) is None:
             return None
-        self._note_alive(attempt.node)
+        self._mark_healthy(attempt.node)
         for piece in event.pieces:
             task = attempt.task
-            if get_piece_span(piece).end <= task.place[1]:
+            if get_partial_output_span(piece).end <= task.place[1]:
                 continue
-            if (rest := self.divider.cut_after_piece(task, piece)) is None:
+            if (rest := self.divider.divide_after_partial_output(task, piece)) is None:
                 self._lose(attempt, "a piece of its output does not fit", stop=True)
                 return None
-            self._running.move_on(attempt, rest, piece.counts)
+            self._running.advance_to_next_task(attempt, rest, piece.counts)
             attempt.piece_skips += piece.tally.records_skipped + piece.tally.extra_failed
             self._accept(task, attempt, piece)
             if self.ending is not None:
@@ -962,15 +962,15 @@ class JobScheduler:
             self._on_sources_lost(attempt, outcome.lost_sources)
         elif (failure := self.retry_policy.verdict(attempt, outcome)) is None:
             self.commits.failed(task, self._now_s)
-            self._back_to_pending(task)
+            self._requeue(task)
         elif self.stream and isinstance(task, MapTask) and self.stream.postpone(failure):
-            self._give_up_from(task)
-            if self.stream.cut_at_failure(task, outcome, self.map_queue):
-                self._back_to_pending(task)
+            self._abandon_from(task)
+            if self.stream.truncate_at_failure(task, outcome, self.map_queue):
+                self._requeue(task)
         else:
             self._fail(failure)
 
-    def _give_up_from(self, task: MapTask) -> None:
+    def _abandon_from(self, task: MapTask) -> None:
         """Abandon this task and all tasks with later input (rule 12)."""
         for attempt in list(self.attempts.values()):
             if attempt.task.place >= task.place:
@@ -981,7 +981,7 @@ class JobScheduler:
         slots_before = self.nodes.slots_total
         usable = [node.for_job(self.spec.rules) for node in event.nodes]
         gone = self.nodes.update(usable, self._now_s)
-        self._stall_timeout.note_nodes(self.nodes)
+        self._stall_timeout.update_nodes(self.nodes)
         for node in gone:
             for attempt in list(node.attempts.values()):
                 self._lose(attempt, f"{node.member} is gone", stop=False)
@@ -994,7 +994,7 @@ class JobScheduler:
 
     def _on_tick(self) -> None:
         now_s = self._now_s
-        self.nodes.wake_rested(now_s)
+        self.nodes.end_expired_backoffs(now_s)
         if self.phase is not JobPhase.WAITING:
             self._progress.sample(self.ledger, now_s)
         if self.calls is not None:
@@ -1016,15 +1016,15 @@ class JobScheduler:
 
     def _on_sources_lost(self, attempt: Attempt, sources: Sequence[Source]) -> None:
         """Handle a reduce attempt that could not fetch or use these map outputs."""
-        self._count_loss(attempt.task, self._losses.note_lost_sources(attempt, sources))
-        self._back_to_pending(attempt.task)
+        self._count_loss(attempt.task, self._losses.record_lost_sources(attempt, sources))
+        self._requeue(attempt.task)
         for node, tasks in self._losses.unusable(sources):
             self._lose_outputs(node, tasks)
         self._reclaim_outputs()
 
     def _lose_outputs(self, node: NodeState, tasks: Iterable[MapTask]) -> None:
         """Mark these outputs of a node as lost, and requeue the tasks that are still needed."""
-        for task in self._losses.give_up(node, tasks):
+        for task in self._losses.abandon_outputs(node, tasks):
             self._count_loss(task, f"its output on {node.member} is lost")
             # Queue the task last, since its node may come back with the output.
             self.map_queue.add(task)
@@ -1036,19 +1036,19 @@ class JobScheduler:
         self._progress.attempts_failed += 1
         self._drop(attempt, stop, kind="failed")
         self._count_loss(attempt.task, why)
-        self._back_to_pending(attempt.task)
+        self._requeue(attempt.task)
 
     def _count_loss(self, task: Task, why: str) -> None:
         if (failure := self._losses.count(task, why)) is not None:
             self._fail(failure)
 
-    def _note_alive(self, node: NodeState) -> None:
+    def _mark_healthy(self, node: NodeState) -> None:
         """Record that a node is healthy: it accepted or finished an attempt, or has capacity."""
-        self._note_heard(node)
+        self._record_contact(node)
         self._stall_timeout.served(self._now_s)
         node.refusals = 0
 
-    def _note_heard(self, node: NodeState) -> None:
+    def _record_contact(self, node: NodeState) -> None:
         """Record that a message was received from a node.
 
         If the node had timed out, it was merely slow, so raise the timeout for all nodes (rule 7).
@@ -1077,7 +1077,7 @@ class JobScheduler:
         if stop:
             self._effects.append(Stop(node.member, attempt.id))
 
-    def _back_to_pending(self, task: Task) -> None:
+    def _requeue(self, task: Task) -> None:
         if task.attempts or self.ending is not None:
             return
         task.step(TaskStep.ALL_ATTEMPTS_GONE)

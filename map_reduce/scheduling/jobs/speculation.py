@@ -37,7 +37,7 @@ BACKUP_AFTER_S_MIN = 1.0
 MOVE_AFTER_S = 1.0
 """How long an attempt waits for a slot of its node before it moves to an idle node."""
 
-MOVES_AT_ONCE = 4
+IMMEDIATE_MOVES = 4
 """How many times a task that is queued behind other jobs moves without any delay."""
 
 MOVE_AFTER_S_MAX = 16.0
@@ -51,10 +51,10 @@ START_S = 0.5
 PROGRESS_MIN = 0.05
 """Minimum progress from which an attempt's remaining time can be extrapolated."""
 
-SLOTS_SHARE = 0.25
+BACKUP_SLOTS_FRACTION = 0.25
 """Maximum fraction of the slots that backups can use. Two backups are always allowed."""
 
-TIMEOUT_SHARE = 0.5
+TIMEOUT_FRACTION = 0.5
 SIZES_KEPT_MAX = 501
 LAG_WEIGHT = 0.5
 
@@ -172,7 +172,7 @@ class BackupPolicy:
 
 def backups_max(slots: int) -> int:
     """Return the maximum number of concurrent backup attempts."""
-    return max(2, int(slots * SLOTS_SHARE))
+    return max(2, int(slots * BACKUP_SLOTS_FRACTION))
 
 
 def move_after_s(attempt: Attempt, now_s: float) -> float:
@@ -182,7 +182,7 @@ def move_after_s(attempt: Attempt, now_s: float) -> float:
     if attempt.behind_others_s < now_s:
         # The node's report is not current, so the attempt may have started since.
         return math.inf
-    pauses = attempt.task.moves - MOVES_AT_ONCE
+    pauses = attempt.task.moves - IMMEDIATE_MOVES
     return 0.0 if pauses < 0 else min(MOVE_AFTER_S_MAX, MOVE_AFTER_S * 2.0 ** min(pauses, 16))
 
 
@@ -192,7 +192,7 @@ def lag_s(attempt: Attempt, expected_s: float | None, timeout_s: float, now_s: f
     if elapsed_s < BACKUP_AFTER_S_MIN:
         return 0.0
     if expected_s is None:
-        return elapsed_s if elapsed_s >= TIMEOUT_SHARE * timeout_s else 0.0
+        return elapsed_s if elapsed_s >= TIMEOUT_FRACTION * timeout_s else 0.0
     size_bytes = attempt.size_bytes
     progress = min(1.0, attempt.bytes_done / size_bytes) if size_bytes else 0.0
     advances = now_s - attempt.progressed_s <= max(BACKUP_AFTER_S_MIN, expected_s)

@@ -75,7 +75,7 @@ def add_progress(
     )
 
 
-def add_figures(earlier: Figures, current: Figures, stored: InputSize) -> Figures:
+def add_metrics(earlier: Figures, current: Figures, stored: InputSize) -> Figures:
     """Add the current stage's metrics to the earlier stages' totals. Most are simply summed."""
     fullest = max(earlier, current, key=lambda figures: figures.stored_bytes)
     sums: Iterable[Any] = (

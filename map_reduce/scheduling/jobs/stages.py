@@ -66,7 +66,7 @@ from map_reduce.scheduling.jobs.tasks import NO_STAGE, StageTasks
 BROADCAST_BYTES_MAX = 64 << 20
 """Maximum size of a broadcast, which every node fetches and every worker unpickles."""
 
-BROADCAST_MEMORY_SHARE = 0.25
+BROADCAST_MEMORY_FRACTION = 0.25
 """Maximum fraction of a worker's data memory that one broadcast can use."""
 
 TABLE_BYTES_PER_BYTE = 6
@@ -339,7 +339,7 @@ class StageSequence:
             summary = replace(summary, is_broadcast=True)
         return StageEnd(
             ending.parts[::-1] if stage.reverses else ending.parts,
-            _thin_out(samples),
+            _downsample(samples),
             summary,
             self.progress(ending.progress),
             ending.tally,
@@ -437,7 +437,7 @@ class StageSequence:
                 current = replace(current, items_reused=needed if items is None else items)
             current = replace(current, calls_needed=needed, calls_reused=reused)
         earlier = self._ends[-1].figures
-        total = stage_totals.add_figures(earlier, current, self._stored_input)
+        total = stage_totals.add_metrics(earlier, current, self._stored_input)
         if self._is_hidden:
             calling = earlier if limits is None else current
             return replace(total, split_bytes=earlier.split_bytes, map_s=calling.map_s)
@@ -469,7 +469,7 @@ def _list_read_stages(readers: Iterable[Stage]) -> set[int]:
     return numbers
 
 
-def _thin_out(samples: tuple[OutputPart, ...]) -> tuple[OutputPart, ...]:
+def _downsample(samples: tuple[OutputPart, ...]) -> tuple[OutputPart, ...]:
     """Downsample to about ``SAMPLES_MAX`` samples, keeping the first one with each column."""
     interval = -(-len(samples) // SAMPLES_MAX)  # rounded up
     kept = []
@@ -490,5 +490,5 @@ def _fits_every_worker(ending: JobEnd, ledger: Ledger) -> bool:
     items = sum(part.records for part in ending.parts)
     table_bytes = TABLE_BYTES_PER_BYTE * size_bytes + TABLE_BYTES_PER_ITEM * items
     memories = (ledger.counts_of(task).memory_bytes_max for task in ledger.map_tasks())
-    fits = all(table_bytes <= BROADCAST_MEMORY_SHARE * memory for memory in memories)
+    fits = all(table_bytes <= BROADCAST_MEMORY_FRACTION * memory for memory in memories)
     return fits and size_bytes <= BROADCAST_BYTES_MAX

@@ -42,7 +42,7 @@ class StallTimeout:
         self._served_s = now_s
         self._is_new = False
 
-    def note_nodes(self, nodes: NodeTable) -> None:
+    def update_nodes(self, nodes: NodeTable) -> None:
         """Record whether the job has a node with the GPUs that it needs."""
         if self._spec.rules.gpus_per_worker and nodes.slots_total:
             self.had_gpus = True

@@ -15,7 +15,7 @@ from map_reduce.messages import (
     Spread,
     get_split_block,
     get_split_bytes,
-    get_split_pieces,
+    get_split_chunks,
     names,
 )
 from map_reduce.scheduling.jobs.ledger import Ledger
@@ -23,7 +23,7 @@ from map_reduce.scheduling.jobs.placement import NodeTable
 from map_reduce.scheduling.jobs.tasks import ReduceTask, Task
 
 
-class InputFigures(NamedTuple):
+class InputMetrics(NamedTuple):
     """Metrics of a job's input, which never change. Computing them is linear in the splits."""
 
     split_bytes: Spread
@@ -33,9 +33,9 @@ class InputFigures(NamedTuple):
     uploaded_bytes: int = 0
 
     @classmethod
-    def of(cls, spec: JobSpec) -> InputFigures:
+    def of(cls, spec: JobSpec) -> InputMetrics:
         refs = [ref for split in spec.splits if (ref := get_split_block(split)) is not None]
-        pieces = (piece for split in spec.splits for piece in get_split_pieces(split))
+        pieces = (piece for split in spec.splits for piece in get_split_chunks(split))
         refs += [piece for piece in pieces if isinstance(piece, BlockRef)]
         # Exclude blocks that belong to other jobs.
         refs = [ref for ref in refs if names.job_of(ref.name) == spec.job_id]
@@ -51,8 +51,8 @@ class InputFigures(NamedTuple):
         )
 
 
-def compute_figures(
-    input_figures: InputFigures, partitions: int, ledger: Ledger, nodes: NodeTable, replicas: int
+def compute_metrics(
+    input_figures: InputMetrics, partitions: int, ledger: Ledger, nodes: NodeTable, replicas: int
 ) -> Figures:
     """Return the metrics of the committed tasks. Takes linear time in the number of tasks."""
     outputs = [task.output for task in ledger.map_tasks() if task.output is not None]
@@ -110,20 +110,22 @@ def count_copied(size_bytes: int, intermediate_bytes: int, nodes: int, replicas:
     return size_bytes * (copies - 1) - intermediate_bytes * (copies - intermediate_copies(copies))
 
 
-def estimate_room(spec: JobSpec, figures: Figures, progress: Progress, replicas: int) -> float:
+def estimate_disk_usage(
+    spec: JobSpec, figures: Figures, progress: Progress, replicas: int
+) -> float:
     """Estimate the cluster's total disk usage at the end of a stage, in bytes.
 
     The estimate extrapolates from the finished tasks. It includes results only once the first
     result has been stored.
     """
 
-    def with_copies(of: InputFigures | Figures) -> int:
+    def with_copies(of: InputMetrics | Figures) -> int:
         copied = count_copied(of.stored_bytes, of.intermediate_bytes, figures.nodes, replicas)
         return of.stored_bytes + copied
 
     mapped = progress.mapped_fraction or 1.0
     written = progress.reduce_tasks_done / max(1, progress.reduce_tasks_total) or mapped
-    input_bytes = with_copies(InputFigures.of(spec))
+    input_bytes = with_copies(InputMetrics.of(spec))
     result_bytes = with_copies(figures) - input_bytes
     return input_bytes + figures.shuffle_moved_bytes / mapped + result_bytes / written
 

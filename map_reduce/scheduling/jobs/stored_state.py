@@ -59,7 +59,7 @@ KEPT_BYTES = 2 * (KEPT_INLINE_BYTES_MAX + 50)
 FAILURE_HISTORIES_BYTES_MAX = 32 << 10
 """Maximum total size of the failure histories in one shard."""
 
-ENDING_BYTES = 250
+FAILED_ATTEMPT_BYTES = 250
 """Approximate encoded size of a failed attempt (``Ending``), excluding its suspected record."""
 
 PARTS_BYTES_MAX = 96 << 10
@@ -120,7 +120,7 @@ class Ending(msgspec.Struct, frozen=True, array_like=True):
     def size_bytes(self) -> int:
         """The approximate encoded size of this entry."""
         suspect = 0 if self.suspect is None else suspect_bytes(self.suspect)
-        return ENDING_BYTES + len(self.kind) + suspect
+        return FAILED_ATTEMPT_BYTES + len(self.kind) + suspect
 
 
 class FailureHistory(msgspec.Struct, frozen=True, array_like=True):

@@ -72,7 +72,7 @@ class PartStream:
         self.failure = failure
         return True
 
-    def cut_at_failure(self, task: MapTask, failed: Failed, queue: TaskQueue) -> bool:
+    def truncate_at_failure(self, task: MapTask, failed: Failed, queue: TaskQueue) -> bool:
         """Truncate a permanently failed task before its bad record. Return whether to rerun it.
 
         An unserializable result is only detected after later records have been mapped, so its

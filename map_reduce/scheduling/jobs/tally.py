@@ -25,7 +25,7 @@ from map_reduce.messages.tally import AnswerIds, Failures, rank_errors
 from map_reduce.util.user_warnings import Warnings, join_warnings
 
 if TYPE_CHECKING:
-    from map_reduce.execution.calls.shared_results import UsedAnswers
+    from map_reduce.execution.calls.shared_results import UsedResultIds
     from map_reduce.scheduling.jobs.step_totals import StepTotals
 
 TaskPosition = tuple[int, int]
@@ -78,7 +78,7 @@ class JobTally:
         self._bad_blocks: dict[tuple[str, TaskPosition], tuple[BlockRef, ...]] = {}
         self._room = BAD_RECORDS_KEPT_MAX
         self._steps: StepTotals | None = None
-        self._answers: UsedAnswers | None = None
+        self._answers: UsedResultIds | None = None
         # The largest size that one task's step metrics take in a message.
         self.step_bytes_max = 0
         # The empty phase name sorts before all others.
@@ -126,7 +126,7 @@ class JobTally:
         if tally.warnings:
             self._add_warnings((phase, task), tally.warnings)
         if tally.answers is not None:
-            self._add_warnings((phase, task), self._add_answers(tally.answers))
+            self._add_warnings((phase, task), self._add_result_ids(tally.answers))
         if tally.bad_blocks:
             self._bad_blocks[phase, task] = tally.bad_blocks
         if kept := tally.skipped[: self._room]:
@@ -143,11 +143,11 @@ class JobTally:
         small = replace(tally, skipped=(), stacks=(), warnings=(), answers=None)
         return replace(small, counters=tuple(counters), steps=steps)
 
-    def _add_answers(self, answers: AnswerIds) -> Warnings:
+    def _add_result_ids(self, answers: AnswerIds) -> Warnings:
         # Imported lazily, because few jobs have cached calls.
         from map_reduce.execution.calls import shared_results
 
-        self._answers = self._answers or shared_results.UsedAnswers()
+        self._answers = self._answers or shared_results.UsedResultIds()
         return self._answers.add(answers.step, answers.ids)
 
     def _add_warnings(self, task: tuple[str, TaskPosition], warnings: Warnings) -> None:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 
-from map_reduce.messages import MapOutput, Rest, Split, get_piece_span
+from map_reduce.messages import MapOutput, Rest, Split, get_partial_output_span
 from map_reduce.messages.splits import is_remote_file
 from map_reduce.messages.work import HEAVY_S, SHARED_S_MIN
 from map_reduce.scheduling.jobs.ledger import Ledger
@@ -49,7 +49,7 @@ class TaskDivider:
         ledger = self._ledger
         if task.settled or not ledger.stage.records_at_a_time:
             return False
-        return not ledger.is_divided or ledger.room_for_parts(task) > 0
+        return not ledger.is_divided or ledger.count_divisions_left(task) > 0
 
     def slots_for(self, task: Task, slots: int) -> int:
         """Return how many of the job's ``slots`` can share a task, or 0 if too few are idle."""
@@ -80,7 +80,7 @@ class TaskDivider:
             return
         length = task.end - task.first
         waiting = len(queue) + 1
-        if records >= length or not (capacity := self._ledger.room_for_parts(task)):
+        if records >= length or not (capacity := self._ledger.count_divisions_left(task)):
             return
         records = max(records, length * waiting // capacity)
         records += -records % self._ledger.stage.records_at_a_time
@@ -100,12 +100,12 @@ class TaskDivider:
         batch_size = self._ledger.stage.records_at_a_time
         at = record - (record - task.first) % batch_size if batch_size else task.first
         is_inside = task.first < at and (task.end is None or at < task.end)
-        if not is_inside or task.settled or not self._ledger.room_for_parts(task):
+        if not is_inside or task.settled or not self._ledger.count_divisions_left(task):
             return False
         self._ledger.part(task, at, task.bytes_before(at))
         return True
 
-    def cut_after_piece(self, task: Task, piece: MapOutput) -> MapTask | None:
+    def divide_after_partial_output(self, task: Task, piece: MapOutput) -> MapTask | None:
         """Truncate a task at the end of a partial output, and return a new task for the remainder.
 
         Return None if the partial output is out of sequence, or if the ledger is full.
@@ -113,11 +113,11 @@ class TaskDivider:
         if not isinstance(task, MapTask) or len(task.attempts) > 1:
             return None
         ledger = self._ledger
-        end = get_piece_span(piece).end
+        end = get_partial_output_span(piece).end
         is_next = ledger.fits(task, piece) and is_next_output(task, piece) and end < (task.end or 0)
         # Partial outputs have no samples, which leaves space for counters that were unknown when
         # the attempt started.
-        if not (is_next and ledger.room_for_parts(task, with_samples=False)):
+        if not (is_next and ledger.count_divisions_left(task, with_samples=False)):
             return None
         return ledger.part(task, end, task.bytes_before(end))
 
@@ -160,7 +160,7 @@ class TaskDivider:
         records = max(1, end - task.first)
         worthwhile = int(records * rest.record_s / PART_S_MIN)
         # Reserve half of the ledger's capacity for dividing parts that turn out to be too long.
-        parts = max(1, min(parts_max, worthwhile, ledger.room_for_parts(task) // 2))
+        parts = max(1, min(parts_max, worthwhile, ledger.count_divisions_left(task) // 2))
         length = math.ceil(records / parts)
         length += -length % max(1, ledger.stage.records_at_a_time)
         part_bytes = task.size_bytes * length // records

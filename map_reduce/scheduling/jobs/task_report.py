@@ -11,12 +11,12 @@ from collections.abc import Sequence
 from map_reduce.messages import BARS_MAX, SLOW_TASKS_MAX, JobTasks, SlowTask, get_split_path
 from map_reduce.scheduling.jobs.scheduler import JobScheduler
 from map_reduce.scheduling.jobs.tasks import Attempt, ReduceTask
-from map_reduce.scheduling.jobs.time_left import reduced_share
+from map_reduce.scheduling.jobs.time_left import reduced_fraction
 
-QUIET_SHARE = 1 / 3
+SILENCE_FRACTION = 1 / 3
 """Fraction of the node timeout after which the report mentions an unresponsive node."""
 
-STILL_S = 2.0
+STALLED_S = 2.0
 """Time without progress after which the report describes an attempt as stalled."""
 
 LARGE = 2.0
@@ -39,12 +39,12 @@ def describe_tasks(scheduler: JobScheduler, now_s: float) -> JobTasks:
         epoch=scheduler.epoch,
         now_ms=round(1000 * (now_s - timeline.began_s)),
         timeline=timeline.snapshot([other for other in in_flight if not other.is_queued], now_s),
-        slow=tuple(_slow(scheduler, attempt, now_s) for attempt in slowest),
+        slow=tuple(_describe_slow_task(scheduler, attempt, now_s) for attempt in slowest),
         waiting=waiting,
         waits_for=_waits_for(scheduler) if waiting else "",
         partitions=bars,
         per_bar=per_bar,
-        reduced=reduced_share(ledger),
+        reduced=reduced_fraction(ledger),
     )
 
 
@@ -72,7 +72,7 @@ def _waits_for(scheduler: JobScheduler) -> str:
     return "all slots are busy"
 
 
-def _slow(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> SlowTask:
+def _describe_slow_task(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> SlowTask:
     index, first = attempt.task.place
     size_bytes = attempt.size_bytes
     return SlowTask(
@@ -83,23 +83,23 @@ def _slow(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> SlowTask:
         for_s=now_s - attempt.since_s,
         expected_s=scheduler.backups.expected_s(attempt),
         done=min(1.0, attempt.bytes_done / size_bytes) if size_bytes else None,
-        why=_why(scheduler, attempt, now_s),
+        why=_explain_delay(scheduler, attempt, now_s),
     )
 
 
-def _why(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> str:
+def _explain_delay(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> str:
     """Return the first applicable explanation for why an attempt has not finished yet."""
     task = attempt.task
     node = attempt.node
     for_s = now_s - attempt.since_s
     quiet_s = now_s - node.heard_s
-    if quiet_s > QUIET_SHARE * scheduler.limits.node_silence_s_max:
+    if quiet_s > SILENCE_FRACTION * scheduler.limits.node_silence_s_max:
         return f"its node has not answered for {quiet_s:.0f} s"
     if attempt.waits:
         return "waiting for a free slot on its node"
     if attempt.behind_others_s:
         return "waiting for a slot that another job is using on its node"
-    if not attempt.taken and for_s > STILL_S:
+    if not attempt.taken and for_s > STALLED_S:
         return "its node has not confirmed that it started"
     if others := [other.node.member for other in task.attempts if other is not attempt]:
         return f"also runs on {others[0]}, because it is slow; the first result counts"
@@ -112,7 +112,7 @@ def _why(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> str:
     if usual_bytes and attempt.size_bytes > LARGE * usual_bytes:
         return f"reads {attempt.size_bytes / usual_bytes:.1f} times as much as an average task"
     still_s = now_s - max(attempt.since_s, attempt.progressed_s)
-    if not isinstance(task, ReduceTask) and attempt.bytes_done and still_s > STILL_S:
+    if not isinstance(task, ReduceTask) and attempt.bytes_done and still_s > STALLED_S:
         return f"has processed at most a few records in {still_s:.0f} s"
     if expected_s and for_s > LARGE * expected_s:
         return f"takes {for_s / expected_s:.1f} times as long as others of its size"

@@ -39,7 +39,7 @@ STREAMED_TASK_S = 0.25
 """Maximum target duration of a streaming task, whose results are all delivered at its end."""
 
 
-READS_SHARE_MAX = 0.1
+SEEK_FRACTION_MAX = 0.1
 """Maximum fraction of a task's duration to spend on seeking to its first record."""
 
 
@@ -97,7 +97,7 @@ class TaskSizer:
         """
         if not self.is_heavy:
             return length
-        task_s = max(TASK_S_MIN, TASK_S_MIN_PER_SLOT * slots, self._read_s / READS_SHARE_MAX)
+        task_s = max(TASK_S_MIN, TASK_S_MIN_PER_SLOT * slots, self._read_s / SEEK_FRACTION_MAX)
         part = math.ceil(length * waiting / max(PARTS, PARTS_PER_SLOT * slots))
         if streams:
             part = min(part, int(STREAMED_TASK_S / self.record_s))

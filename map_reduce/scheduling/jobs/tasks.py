@@ -84,7 +84,7 @@ class StageTasks(NamedTuple):
     batched_items: int | None = None
 
     @property
-    def can_have_pieces(self) -> bool:
+    def has_partial_outputs(self) -> bool:
         """Whether the stage's attempts can deliver partial outputs while they run."""
         is_concurrent = self.calls is not None and self.calls.concurrency > 0
         return self.streams and is_concurrent and self.records_at_a_time == 1
@@ -187,7 +187,7 @@ class Task(msgspec.Struct, eq=False):
         self.state = next_state(self.transitions, self.state, step)
 
     @property
-    def own_endings(self) -> tuple[Ending, ...]:
+    def own_failures(self) -> tuple[Ending, ...]:
         """The task's failed attempts, excluding any inherited from the task it was split from."""
         return tuple(ending for ending in self.endings if ending.attempt.first == self.place[1])
 

@@ -22,7 +22,7 @@ adopted attempts.
 WATCHED_S_MIN = 2.0
 """Minimum time over which throughput is measured."""
 
-RECENT_SHARE = 0.3
+RECENT_FRACTION = 0.3
 """The most recent fraction of the elapsed time, over which current throughput is measured."""
 
 SAMPLES_MAX = 128
@@ -42,7 +42,7 @@ class _Sample(NamedTuple):
     gained: float
 
 
-class Pace:
+class PhaseThroughput:
     """Measures a phase's throughput. Lost work adds to the remainder, but not to the throughput."""
 
     def __init__(self) -> None:
@@ -82,7 +82,7 @@ class Pace:
         first = self._samples[0]
         if now_s - first.at_s < WATCHED_S_MIN or self._gained <= first.gained:
             return None
-        recent_s = max(WATCHED_S_MIN, 4 * step_s, RECENT_SHARE * (now_s - first.at_s))
+        recent_s = max(WATCHED_S_MIN, 4 * step_s, RECENT_FRACTION * (now_s - first.at_s))
         earlier = [sample for sample in self._samples if sample.at_s <= now_s - recent_s]
         # For each measurement window: its duration, and the ratio of the remaining work to the work
         # done in the window.
@@ -104,15 +104,15 @@ class TimeLeftEstimator:
 
     def __init__(self, reduces: bool) -> None:
         self._reduces = reduces
-        self._mapping = Pace()
-        self._reducing = Pace()
+        self._mapping = PhaseThroughput()
+        self._reducing = PhaseThroughput()
         self._mapped: float | None = 0.0  # None during the reduce phase
 
-    def note_mapped(self, share: float, now_s: float) -> None:
+    def record_map_progress(self, share: float, now_s: float) -> None:
         self._mapped = share
         self._mapping.note(share, now_s)
 
-    def note_reduced(self, share: float, now_s: float) -> None:
+    def record_reduce_progress(self, share: float, now_s: float) -> None:
         self._mapped = None
         self._reducing.note(share, now_s)
 
@@ -126,7 +126,7 @@ class TimeLeftEstimator:
         return TimeLeft(left.low_s, left.likely_s, left.high_s + reducing_s)
 
 
-def reduced_share(ledger: Ledger) -> float:
+def reduced_fraction(ledger: Ledger) -> float:
     """Return the fraction of the reduce input that finished and running tasks have processed."""
     total = done = 0.0
     for task in ledger.finals:

@@ -20,12 +20,12 @@ from itertools import chain
 import msgspec
 
 from map_reduce.messages import (
-    BRIEF_LANES_MAX,
     BRIEF_MARKS_MAX,
+    BRIEF_ROWS_MAX,
     BRIEF_SPANS_MAX,
-    LANES_MAX,
     MARKS_MAX,
     SPANS_MAX,
+    TIMELINE_ROWS_MAX,
     Lane,
     PaceMark,
     Span,
@@ -43,7 +43,7 @@ MARK_S = 0.1
 KINDS = ("map", "reduce", "stopped", "failed")
 """The kinds of spans. If merged attempts differ, the kind that is listed later wins."""
 
-MIXED_SHARE = 0.02
+MIXED_KINDS_FRACTION = 0.02
 """Once the resolution exceeds this fraction of the job's duration, different kinds merge too."""
 
 
@@ -69,7 +69,7 @@ class TimelineRecorder:
         began_s: float,
         *,
         spans_max: int = SPANS_MAX,
-        lanes_max: int = LANES_MAX,
+        lanes_max: int = TIMELINE_ROWS_MAX,
         marks_max: int = MARKS_MAX,
     ) -> None:
         self.began_s = began_s
@@ -149,7 +149,7 @@ class TimelineRecorder:
     def _make_coarser(self, now_s: float) -> None:
         while self._spans > self._spans_max // 2 and self._spans > len(self._lanes):
             self._resolution_s *= 2
-            mixed = self._resolution_s > MIXED_SHARE * (now_s - self.began_s)
+            mixed = self._resolution_s > MIXED_KINDS_FRACTION * (now_s - self.began_s)
             for lane in self._lanes.values():
                 runs, lane[:] = lane[:], []
                 for run in runs:
@@ -182,10 +182,10 @@ class TimelineRecorder:
     def brief(self, now_s: float) -> Timeline:
         """Return a condensed timeline that is small enough to store on every node."""
         short = TimelineRecorder(
-            self.began_s, spans_max=BRIEF_SPANS_MAX, lanes_max=BRIEF_LANES_MAX, marks_max=0
+            self.began_s, spans_max=BRIEF_SPANS_MAX, lanes_max=BRIEF_ROWS_MAX, marks_max=0
         )
         short._resolution_s, short._stages = self._resolution_s, self._stages
-        for key in sorted(self._lanes, key=_in_order)[:BRIEF_LANES_MAX]:
+        for key in sorted(self._lanes, key=_in_order)[:BRIEF_ROWS_MAX]:
             short._lanes[key] = [msgspec.structs.replace(run) for run in self._lanes[key]]
         short._spans = sum(map(len, short._lanes.values()))
         kept = sum(run.attempts for runs in short._lanes.values() for run in runs)

@@ -50,7 +50,7 @@ from map_reduce.scheduling.loops.scheduler import LoopScheduler, LoopSettings
 BATCHES_PER_SLOT = 4
 """Maximum number of running and queued attempts for each slot of a node."""
 
-PATIENCE = 4
+SLOWDOWN_FACTOR_MAX = 4
 """A batch is split once its items exceed their expected time by this factor."""
 
 PART_S = 0.05
@@ -98,7 +98,7 @@ class BatchScheduler(LoopScheduler):
         limit = self._settings.workers_max
         return limit if limit is not None and limit < max(2, self.slots) else math.inf
 
-    def note_event(self, member: Member, event: LoopEvent) -> None:
+    def handle_event(self, member: Member, event: LoopEvent) -> None:
         assert isinstance(event, BatchEvent)
         self._stop_unwanted()
         # Ignore events from attempts that have been stopped.
@@ -224,7 +224,7 @@ class BatchScheduler(LoopScheduler):
         id_ = AttemptId(
             self._settings.job_id, "map", task.index, task.attempts_begun, 1, task.first
         )
-        patience_s = PATIENCE * item_s or HEAVY_S
+        patience_s = SLOWDOWN_FACTOR_MAX * item_s or HEAVY_S
         work = MapWork(
             batch.split,
             1,

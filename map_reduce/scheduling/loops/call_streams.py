@@ -47,7 +47,7 @@ from map_reduce.messages.orders import AllowCalls
 from map_reduce.messages.tally import Failures, Suspect, Tally
 from map_reduce.messages.work import AttemptId, Counts, Failed, LaneWork, MapOutput
 from map_reduce.scheduling.jobs.call_budget import CallBudget
-from map_reduce.scheduling.jobs.call_quotas import CallShares
+from map_reduce.scheduling.jobs.call_quotas import CallQuotas
 from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, NodeState
 from map_reduce.scheduling.loops.ledger import LoopBatch
 from map_reduce.scheduling.loops.outages import OutageDetector
@@ -56,7 +56,7 @@ from map_reduce.scheduling.loops.scheduler import LoopScheduler, LoopSettings
 
 CRASHES_UNTRACED = 2
 
-FIRST_LANES = 2
+INITIAL_STREAMS = 2
 
 FEW_ITEMS = 256
 """Maximum length of a loop that opens all of its call streams immediately.
@@ -64,7 +64,7 @@ FEW_ITEMS = 256
 If its calls are slow, deferring streams would cause a noticeable delay in such a short loop.
 """
 
-LANE_COST_S = 0.05
+STREAM_COST_S = 0.05
 """Approximate cost of opening a call stream. One more is allowed per this much call time."""
 
 SLOW_ANSWER_S = 0.5
@@ -79,20 +79,20 @@ AHEAD_BYTES_MAX = 4 << 20
 RECALL_BYTES = 4 * AHEAD_BYTES_MAX
 """Excess prefetched items are recalled if their results are expected to exceed this size."""
 
-SIZE_MEMORY = 0.99
+SIZE_DECAY = 0.99
 """Factor by which the estimated maximum item or result size decays with each new sample."""
 
 FEED_ITEMS_MAX = 256
 """Maximum number of items per message to a call stream."""
 
-PACE_S = 0.5
+RATE_WINDOW_S = 0.5
 """Approximate window over which the rates of calls and results are averaged."""
 
 _UNTRACED = (WorkerDiedError.__name__, TaskTimeoutError.__name__)
 
 
 def _follow_size(known_bytes: float, size_bytes: int) -> float:
-    return max(known_bytes * SIZE_MEMORY, size_bytes)
+    return max(known_bytes * SIZE_DECAY, size_bytes)
 
 
 class _OpenLane(msgspec.Struct, eq=False):
@@ -127,7 +127,7 @@ class _OpenLane(msgspec.Struct, eq=False):
         return len(self.items) / max(1, self.calls)
 
 
-class LaneScheduler(LoopScheduler):
+class CallStreamScheduler(LoopScheduler):
     """Assigns single items to call streams, and divides the call limits among the streams."""
 
     def __init__(
@@ -139,17 +139,17 @@ class LaneScheduler(LoopScheduler):
         has_answers: bool = False,
     ) -> None:
         super().__init__(settings, now_s)
-        self._has_answers = has_answers
+        self._has_cached_results = has_answers
         self._limits = limits
-        self._shares = CallShares(limits, 1, settings.lease_s, can_change=True)
+        self._shares = CallQuotas(limits, 1, settings.lease_s, can_change=True)
         self._budget = None if limits.calls_max is None else CallBudget(limits)
         self._lanes: dict[AttemptId, _OpenLane] = {}
-        self._lanes_opened = 0
+        self._streams_opened = 0
         # Defer no streams if there is a rate limit or budget, since calls would then wait for the
         # unallocated part.
         needs_all = limits.rate_per_s or self._budget or (settings.length or math.inf) <= FEW_ITEMS
-        self._lanes_due: float = math.inf if needs_all else FIRST_LANES
-        self._held_back = 0
+        self._streams_allowed: float = math.inf if needs_all else INITIAL_STREAMS
+        self._deferred_streams = 0
         # When a call stream last sent results, or all streams were last idle.
         self._heard_s = now_s()
         self._tokens: ObjectTokens = ()
@@ -202,14 +202,14 @@ class LaneScheduler(LoopScheduler):
     def end_call_range(self) -> None:
         self._outages.end_range()
 
-    def note_event(self, member: Member, event: LoopEvent) -> None:
+    def handle_event(self, member: Member, event: LoopEvent) -> None:
         assert isinstance(event, LaneAnswers | LaneStatus | BatchEnded | BatchWithdrawn)
         id_ = event.lane if isinstance(event, LaneAnswers | LaneStatus) else event.attempt
         # Ignore events from call streams that were stopped or have finished.
         if (lane := self._lanes.get(id_)) is None:
             return
         if isinstance(event, LaneAnswers):
-            self._on_answers(lane, event)
+            self._on_results(lane, event)
         elif isinstance(event, BatchEnded):
             assert isinstance(event.outcome, MapOutput | Failed)
             self._on_end(lane, event.outcome)
@@ -223,7 +223,7 @@ class LaneScheduler(LoopScheduler):
         now_s = self._now_s()
         lanes = self._lanes.values()
         if (passed_s := now_s - self._ticked_s) > 0:
-            weight = min(1.0, passed_s / PACE_S)
+            weight = min(1.0, passed_s / RATE_WINDOW_S)
             calls = self.metrics.calls_started
             recent_per_s = (calls - self._ticked_calls) / passed_s
             self._calls_per_s += weight * (recent_per_s - self._calls_per_s)
@@ -239,14 +239,14 @@ class LaneScheduler(LoopScheduler):
         if all(lane.is_idle for lane in lanes):
             self._heard_s = now_s
         elif now_s - self._heard_s > SLOW_ANSWER_S:
-            self._lanes_due = math.inf
+            self._streams_allowed = math.inf
         self._rebalance()
         self._preempt_if_urgent()
         if self.ledger.peek() is None and not self._is_ending:
             if any(lane.takes_items and not lane.items for lane in lanes):
                 self._recall()
             elif (task := self._find_waiting()) is not None:
-                self._open_lanes(task)
+                self._open_streams(task)
 
     def _preempt_if_urgent(self) -> None:
         """Stop a call stream if an urgent item has waited too long (rule 7).
@@ -320,8 +320,8 @@ class LaneScheduler(LoopScheduler):
             if task.known_bad:
                 self._skip(task, task.known_bad[0])
                 continue
-            if (lane := self._choose_lane(task, capacities)) is None:
-                self._open_lanes(task)
+            if (lane := self._choose_stream(task, capacities)) is None:
+                self._open_streams(task)
                 break
             self.ledger.pop()
             batch = self.ledger.batches[task.index]
@@ -340,7 +340,9 @@ class LaneScheduler(LoopScheduler):
                 self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), is_idle=True))
             lane.is_idle = not lane.items
 
-    def _choose_lane(self, task: MapTask, capacities: Mapping[_OpenLane, int]) -> _OpenLane | None:
+    def _choose_stream(
+        self, task: MapTask, capacities: Mapping[_OpenLane, int]
+    ) -> _OpenLane | None:
         is_suspect = self._is_suspect(task)
         lanes = [
             lane
@@ -374,41 +376,44 @@ class LaneScheduler(LoopScheduler):
         """Return an item that would start sooner with an additional call stream, or None."""
         if (task := self.ledger.peek()) is not None:
             return task
-        if self._limits.concurrency and not self._held_back:
+        if self._limits.concurrency and not self._deferred_streams:
             return None
         queues = (islice(lane.items.values(), 1, None) for lane in self._lanes.values())
         return next(filter(self.ledger.is_open, chain.from_iterable(queues)), None)
 
-    def _count_missing_lanes(self, task: MapTask) -> int:
+    def _count_missing_streams(self, task: MapTask) -> int:
         free = sum(max(0, -node.queued) for node in self._choose_nodes(task))
-        items: float = max(len(self.ledger), len(self._lanes) + self._held_back)
+        items: float = max(len(self.ledger), len(self._lanes) + self._deferred_streams)
         # Plan for the loop's full length, so that the first stream does not get the entire quota.
-        if not self._lanes_opened:
+        if not self._streams_opened:
             items = self._settings.length or math.inf
         wanted = min(items, self._limits.concurrency or math.inf)
         return int(max(0, min(free, wanted - len(self._lanes))))
 
-    def _open_lanes(self, task: MapTask) -> None:
+    def _open_streams(self, task: MapTask) -> None:
         now_s = self._now_s()
         budget = self._budget
         is_isolated = self._is_suspect(task)
         # After a failure, an item may need an isolated stream or another node, so stop deferring
         # streams.
         if task.endings or self._crashes:
-            self._lanes_due = math.inf
-        for openings in range(self._shares.openings(self._count_missing_lanes(task), now_s), 0, -1):
-            if len(self._lanes) + 1 > self._lanes_due:
-                self._held_back = openings
+            self._streams_allowed = math.inf
+        for openings in range(
+            self._shares.openings(self._count_missing_streams(task), now_s), 0, -1
+        ):
+            if len(self._lanes) + 1 > self._streams_allowed:
+                self._deferred_streams = openings
                 return
-            self._held_back = min(self._held_back, openings - 1)
+            self._deferred_streams = min(self._deferred_streams, openings - 1)
             node = min(self._choose_nodes(task), key=attrgetter("load"))
-            id_ = AttemptId(self._settings.job_id, "map", self._lanes_opened, 0)
-            self._lanes_opened += 1
+            id_ = AttemptId(self._settings.job_id, "map", self._streams_opened, 0)
+            self._streams_opened += 1
             self._reserve()
             total = None if budget is None else budget.begin(id_, openings)
             allowance = self._shares.begin(id_, openings, now_s, total)
             work = LaneWork(
-                CallWork(self._limits, allowance, label=self._settings.label), self._has_answers
+                CallWork(self._limits, allowance, label=self._settings.label),
+                self._has_cached_results,
             )
             attempt = self._begin(id_, task, node, work, is_isolated=is_isolated)
             self._lanes[id_] = _OpenLane(
@@ -430,7 +435,7 @@ class LaneScheduler(LoopScheduler):
             self._reserve()
             total = self._budget.note(id_, status, is_current=self._shares.is_current(id_, status))
         if (allowance := self._shares.note(id_, status, self._now_s(), total)) is not None:
-            self._allow(lane, allowance)
+            self._send_quota(lane, allowance)
 
     def _count_calls(self, lane: _OpenLane, started: int, retried: int) -> None:
         started = max(started, lane.started)
@@ -441,13 +446,13 @@ class LaneScheduler(LoopScheduler):
         lane.retried = retried
         # Backoff delays between retries also occupy a stream, so stop deferring streams.
         if retried:
-            self._lanes_due = math.inf
+            self._streams_allowed = math.inf
 
     def _rebalance(self) -> None:
         task = self._find_waiting()
-        missing = self._held_back if task is None else self._count_missing_lanes(task)
+        missing = self._deferred_streams if task is None else self._count_missing_streams(task)
         for id_, allowance in self._shares.rebalance(missing, self._now_s()):
-            self._allow(self._lanes[id_], allowance)
+            self._send_quota(self._lanes[id_], allowance)
         if self._budget is not None and (failure := self._budget.verdict()) is not None:
             self.ledger.fail(failure)
             # In inline mode, the reader cannot end the stream, because the stream runs in its
@@ -455,7 +460,7 @@ class LaneScheduler(LoopScheduler):
             if self._settings.is_inline:
                 self.end_calls()
 
-    def _allow(self, lane: _OpenLane, allowance: Allowance) -> None:
+    def _send_quota(self, lane: _OpenLane, allowance: Allowance) -> None:
         lane.calls = allowance.calls
         self._order(lane.attempt.node, AllowCalls(lane.attempt.id, 1, allowance))
 
@@ -464,16 +469,18 @@ class LaneScheduler(LoopScheduler):
             if len(lane.items) > lane.calls:
                 self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), recalls=True))
 
-    def _on_answers(self, lane: _OpenLane, event: LaneAnswers) -> None:
+    def _on_results(self, lane: _OpenLane, event: LaneAnswers) -> None:
         lane.has_begun = True
         lane.takes_items = not event.is_closing
         lane.store_s = event.store_s
         lane.answered += len(event.answers)
         self._heard_s = self._now_s()
         if event.answers:
-            self._lanes_due += math.inf if event.called_s is None else event.called_s / LANE_COST_S
+            self._streams_allowed += (
+                math.inf if event.called_s is None else event.called_s / STREAM_COST_S
+            )
         self.ledger.count(event.tally)
-        self.metrics.add_lane_time(event.counts)
+        self.metrics.add_stream_time(event.counts)
         self._count_calls(lane, event.counts.calls_started, event.counts.calls_retried)
         for number in event.given_back:
             self.ledger.put_back(lane.items.pop(number))

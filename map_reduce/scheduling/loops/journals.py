@@ -17,7 +17,7 @@ from pathlib import Path
 
 import msgspec
 
-from map_reduce.cache.call_results.writer import AnswerWriter
+from map_reduce.cache.call_results.writer import CallResultWriter
 from map_reduce.execution.calls.journal import JournalRow, read_journal, read_open_journal
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens
 from map_reduce.messages.call_cache import is_script_digest
@@ -34,7 +34,7 @@ RESCUED_BYTES_MAX = 1 << 20
 This exceeds the total size of the small results that a call stream can buffer.
 """
 
-STORE_MEMORY = 0.9
+STORE_TIME_DECAY = 0.9
 """Factor by which the estimated maximum write time decays with each new write."""
 
 _Rows = list[tuple[ObjectTokens, JournalRow]]
@@ -50,7 +50,7 @@ class LoopJournals:
         store_s: the duration of the slowest recent write. Some writes also merge files.
     """
 
-    def __init__(self, job_id: str, open_writer: Callable[[], AnswerWriter]) -> None:
+    def __init__(self, job_id: str, open_writer: Callable[[], CallResultWriter]) -> None:
         self.job_id = job_id
         self.stored = threading.Event()
         self.store_s = 0.0
@@ -61,8 +61,8 @@ class LoopJournals:
         self._is_closed = False
         threading.Thread(target=self._run, name="map-reduce-answers", daemon=True).start()
 
-    def open_lane(self, lane: AttemptId) -> LaneJournal:
-        return LaneJournal(lane, self)
+    def open_stream_journal(self, lane: AttemptId) -> CallStreamJournal:
+        return CallStreamJournal(lane, self)
 
     def add(self, rows: _Rows, then: Callable[[], None]) -> None:
         """Queue rows for storage. ``then`` is called afterwards, even if storing them failed."""
@@ -113,7 +113,7 @@ class LoopJournals:
                     groups[tokens].append(row)
             start_s = time.monotonic()
             yield from groups.items()
-            self.store_s = max(self.store_s * STORE_MEMORY, time.monotonic() - start_s)
+            self.store_s = max(self.store_s * STORE_TIME_DECAY, time.monotonic() - start_s)
             for _, then in writes:
                 then()
 
@@ -125,7 +125,7 @@ class LoopJournals:
             return writes
 
 
-class LaneJournal:
+class CallStreamJournal:
     """Collects the journals of one call stream, in its slot's thread.
 
     A worker that dies can leave results that it has not sent. The script receives these rows, and

@@ -25,7 +25,7 @@ from map_reduce.messages.work import Failure, Functions, MapOutput, SideInput
 from map_reduce.scheduling.jobs.tally import NO_TALLY, JobTally
 from map_reduce.scheduling.jobs.tasks import MapTask
 
-TaskPlace = tuple[int, int]
+LoopTaskPosition = tuple[int, int]
 """A task's position: its batch index, and the index of its first item within that batch."""
 
 RESULT_BYTES = 64
@@ -91,7 +91,7 @@ class LoopLedger:
 
     Args:
         untaken_bytes_max: the memory limit for outcomes that the reader has not consumed. If it is
-            finite, the reader must call :meth:`note_taken`.
+            finite, the reader must call :meth:`record_taken`.
 
     Attributes:
         untaken_bytes: the memory used by unconsumed outcomes.
@@ -119,11 +119,11 @@ class LoopLedger:
         self._untaken: dict[int, int] = {}  # first item -> memory usage of its outcomes
         # A min-heap of the keys of _untaken. It can contain stale entries, but never at the top.
         self._untaken_firsts: list[int] = []
-        self._open: dict[TaskPlace, MapTask] = {}
+        self._open: dict[LoopTaskPosition, MapTask] = {}
         self._missing: dict[int, int] = {}  # batch index -> number of unfinished items
         # A min-heap of the waiting tasks' positions. It can contain tasks that have finished.
-        self._waiting: list[TaskPlace] = []
-        self._failure: tuple[TaskPlace, Failure] | None = None
+        self._waiting: list[LoopTaskPosition] = []
+        self._failure: tuple[LoopTaskPosition, Failure] | None = None
 
     def __len__(self) -> int:
         """Return the number of unfinished tasks."""
@@ -174,7 +174,7 @@ class LoopLedger:
         is_full = self.untaken_bytes >= self._untaken_bytes_max
         return is_full and self._untaken_firsts[0] < self.number_of(task)
 
-    def note_taken(self, firsts: Iterable[int]) -> None:
+    def record_taken(self, firsts: Iterable[int]) -> None:
         """Record that the reader has consumed the outcomes that start at these item indices.
 
         Outcomes that did not come from this ledger are ignored.
@@ -253,14 +253,14 @@ class LoopLedger:
         self.items_reused += 1
         self.outcomes[-1] = self.outcomes[-1]._replace(stored_id=stored_id)
 
-    def note_reused(self, count: int, counters: Mapping[str, int]) -> None:
+    def record_reused(self, count: int, counters: Mapping[str, int]) -> None:
         """Count cached items that needed no task, and add the counters stored with them."""
         self.items_reused += count
         self.items_done += count
         self.results += count
         self.count(Tally(tuple(sorted(counters.items()))))
 
-    def note_copies(self, count: int, skipped: Sequence[BadRecord]) -> None:
+    def record_copies(self, count: int, skipped: Sequence[BadRecord]) -> None:
         """Count items that received the outcome of an equal item, including skipped ones."""
         self.items_done += count
         self.items_copied += count
@@ -270,12 +270,12 @@ class LoopLedger:
             tally = Tally(records_skipped=len(skipped), skipped=(skipped[0],), errors=errors)
             self.count(tally, (self.batches_added, self.items_copied))
 
-    def count(self, tally: Tally, place: TaskPlace = (0, 0)) -> None:
+    def count(self, tally: Tally, place: LoopTaskPosition = (0, 0)) -> None:
         """Add a tally of counters, skipped items and warnings to the loop's total."""
         if tally != NO_TALLY:
             self.tally.add("map", place, tally)
 
-    def fail(self, failure: Failure, place: TaskPlace = (0, 0)) -> None:
+    def fail(self, failure: Failure, place: LoopTaskPosition = (0, 0)) -> None:
         """Record a failure, and cancel all tasks from position ``place`` onwards.
 
         This has no effect if an earlier task has failed, or if the loop's failure is already final.

@@ -56,7 +56,7 @@ from map_reduce.messages.loops import (
     PutData,
     ShowLoop,
     TakeLoopData,
-    name_attendance,
+    keep_alive_name,
 )
 from map_reduce.messages.orders import AllowCalls, StopAttempt
 from map_reduce.messages.splits import BlockItems, BlockRef, InlineItems
@@ -75,13 +75,13 @@ from map_reduce.messages.work import (
 from map_reduce.scheduling.jobs.job_failures import CANCELLED
 from map_reduce.scheduling.loops.job_listing import LoopBoard
 from map_reduce.system.files import discard_file
-from map_reduce.workers.call_channel import LaneLink
+from map_reduce.workers.call_channel import CallStreamLink
 from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
 
 if TYPE_CHECKING:
-    from map_reduce.cache.call_results.reader import AnswerReader
-    from map_reduce.cache.call_results.writer import AnswerWriter
-    from map_reduce.scheduling.loops.journals import LaneJournal, LoopJournals
+    from map_reduce.cache.call_results.reader import CallResultReader
+    from map_reduce.cache.call_results.writer import CallResultWriter
+    from map_reduce.scheduling.loops.journals import CallStreamJournal, LoopJournals
     from map_reduce.scheduling.loops.lent_loop import LentLoop
     from map_reduce.scheduling.loops.lookups import LoopLookups
 
@@ -134,8 +134,8 @@ class LenderHooks(NamedTuple):
     wrote: Callable[[str, Sequence[WrittenLine]], None]
     attempt_ended: Callable[[str, Outcome], None]
     loop_ended: Callable[[PastJob, bool], None]
-    open_writer: Callable[[str, CallWork], AnswerWriter]
-    open_reader: Callable[[str], AnswerReader]
+    open_writer: Callable[[str, CallWork], CallResultWriter]
+    open_reader: Callable[[str], CallResultReader]
     take_kept: Callable[[str, Path], bool] | None = None
     has_unseen: Callable[[str], bool] = lambda job_id: False
 
@@ -169,7 +169,7 @@ class Lender:
             GetLoopEvents: self._get_events,
             GetLoopData: self._get_data,
             AttendLoop: lambda message: Done(),
-            AwaitLoopAnswers: self._await_answers,
+            AwaitLoopAnswers: self._await_stored_results,
         }
 
     def stop_calls(self) -> None:
@@ -185,7 +185,7 @@ class Lender:
         if not _await_stored(journals, STORE_S_MAX):
             log.warning("the last answers of a loop were not stored, so calls may be repeated")
 
-    def _await_answers(self, message: AwaitLoopAnswers) -> Message:
+    def _await_stored_results(self, message: AwaitLoopAnswers) -> Message:
         self.end(message.job_id, LEFT, notifies_others=True)
         with self._lock:
             journals = [each for each in self._journals if each.job_id == message.job_id]
@@ -229,7 +229,7 @@ class Lender:
         with self._lock:
             loops = [*self._loops.values()]
         for loop in loops:
-            if loop.cleared is None and is_held(name_attendance(loop.job_id, loop.link)):
+            if loop.cleared is None and is_held(keep_alive_name(loop.job_id, loop.link)):
                 loop.last_seen_s = time.monotonic()
             elif time.monotonic() - loop.last_seen_s > SCRIPT_ABSENT_S:
                 with loop.ordering:
@@ -254,7 +254,9 @@ class Lender:
             kept = (name for _, results in loop.events for name in results)
             files = {name: loop.files[name] for name in kept if name in loop.files}
         if is_new:
-            loaded = load_results(events, files, CLEARED_BYTES_MAX) if loop.has_lanes else None
+            loaded = (
+                load_results(events, files, CLEARED_BYTES_MAX) if loop.has_call_streams else None
+            )
             with self._lock:
                 if loaded is None:
                     loop.drop_events()
@@ -330,7 +332,7 @@ class Lender:
             lookups.close()
         for path in files:
             discard_file(path)
-        self._hooks.on_events(name_attendance(loop.job_id, loop.link))
+        self._hooks.on_events(keep_alive_name(loop.job_id, loop.link))
         self._hooks.on_events(loop.job_id)
 
     def _is_current(self, loop: LentLoop) -> bool:
@@ -436,14 +438,14 @@ class Lender:
             raise Refused(f"{id_} does not belong to this loop")
         journal = None
         if isinstance(work, LaneWork):
-            loop.has_lanes = True
+            loop.has_call_streams = True
             if work.calls.limits.cache_key:
-                journal = self._get_journals(loop, work.calls).open_lane(id_)
-            link = LaneLink(
+                journal = self._get_journals(loop, work.calls).open_stream_journal(id_)
+            link = CallStreamLink(
                 work.calls.allowance,
                 time.monotonic,
                 lambda status: self._add_event(loop, LaneStatus(id_, status)),
-                partial(self._on_answers, loop, journal),
+                partial(self._on_results, loop, journal),
             )
         elif not (isinstance(work, MapWork) and isinstance(work.split, InlineItems | BlockItems)):
             raise Refused(f"{id_} has no items")
@@ -459,7 +461,7 @@ class Lender:
             task.wrote = partial(self._send_lines, loop)
         task.made_entry = partial(self._on_entry, loop, id_, journal)
         if journal is not None:
-            on_results = partial(self._on_answers, loop, journal)
+            on_results = partial(self._on_results, loop, journal)
             task.supervised = partial(
                 journal.supervising, lambda: id_ not in loop.attempts, on_results
             )
@@ -508,7 +510,12 @@ class Lender:
             self._pool.stop(*astuple(id_))
 
     def _on_entry(
-        self, loop: LentLoop, id_: AttemptId, journal: LaneJournal | None, name: str, path: Path
+        self,
+        loop: LentLoop,
+        id_: AttemptId,
+        journal: CallStreamJournal | None,
+        name: str,
+        path: Path,
     ) -> None:
         """Handle a file from a worker: a call stream's journal, or one item's large result.
 
@@ -552,7 +559,9 @@ class Lender:
         part = OutputPart(part.records, b"", BlockRef(path.stem, len(data), b""))
         self._add_event(loop, create_event(part), [path.stem])
 
-    def _on_answers(self, loop: LentLoop, journal: LaneJournal | None, event: LaneAnswers) -> None:
+    def _on_results(
+        self, loop: LentLoop, journal: CallStreamJournal | None, event: LaneAnswers
+    ) -> None:
         answers = [*event.answers]
         kept = []
         for index, answer in enumerate(answers):
@@ -582,7 +591,7 @@ class Lender:
         loop: LentLoop,
         event: LoopEvent,
         kept: Sequence[str] = (),
-        journal: LaneJournal | None = None,
+        journal: CallStreamJournal | None = None,
     ) -> None:
         """Queue an event for the script.
 

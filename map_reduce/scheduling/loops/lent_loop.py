@@ -15,7 +15,7 @@ import msgspec
 from map_reduce.messages.base import No
 from map_reduce.messages.loops import LinkCleared, LoopEvent
 from map_reduce.messages.work import AttemptId
-from map_reduce.workers.call_channel import LaneLink
+from map_reduce.workers.call_channel import CallStreamLink
 
 if TYPE_CHECKING:
     from map_reduce.scheduling.loops.journals import LoopJournals
@@ -43,8 +43,8 @@ class LentLoop:
         self.ordered = 0
         # The response to all further requests, once a command has failed.
         self.refusal: No | None = None
-        self.attempts: dict[AttemptId, LaneLink | None] = {}
-        self.has_lanes = False
+        self.attempts: dict[AttemptId, CallStreamLink | None] = {}
+        self.has_call_streams = False
         self.files: dict[str, Path] = {}
         # Created when the first cached call stream starts.
         self.journals: LoopJournals | None = None

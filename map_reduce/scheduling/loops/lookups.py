@@ -6,7 +6,7 @@ import threading
 from contextlib import closing
 from queue import SimpleQueue
 
-from map_reduce.cache.call_results.reader import AnswerReader
+from map_reduce.cache.call_results.reader import CallResultReader
 from map_reduce.execution.calls.lookup_channel import build_reply
 from map_reduce.workers.call_channel import CallLink
 
@@ -18,7 +18,7 @@ class LoopLookups:
     makes. The thread starts eagerly, since threads cannot be started while a script is exiting.
     """
 
-    def __init__(self, reader: AnswerReader) -> None:
+    def __init__(self, reader: CallResultReader) -> None:
         self._reader = reader
         self._requests: SimpleQueue[tuple[CallLink, bytes] | None] = SimpleQueue()
         threading.Thread(target=self._run, name="map-reduce-lookups", daemon=True).start()

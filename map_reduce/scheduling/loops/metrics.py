@@ -41,7 +41,7 @@ class LoopMetrics:
         self.attempts += 1
         self._counted += 1
 
-    def add_lane_time(self, counts: Counts) -> None:
+    def add_stream_time(self, counts: Counts) -> None:
         self._sums["user_s"] += counts.user_s
         self._sums["wall_s"] += counts.wall_s
 
@@ -49,7 +49,7 @@ class LoopMetrics:
         """Record the loop's progress. Cached results are excluded from the time estimate."""
         if self._length is not None and (needed := self._length - ledger.items_reused) > 0:
             share = (ledger.items_done - ledger.items_reused) / needed
-            self.time_left.note_mapped(min(1.0, share), now_s)
+            self.time_left.record_map_progress(min(1.0, share), now_s)
         if now_s >= self.timeline.next_mark_s:
             self.timeline.mark(
                 now_s,

@@ -14,7 +14,7 @@ from __future__ import annotations
 from operator import attrgetter
 
 from map_reduce.scheduling.jobs.tasks import MapTask
-from map_reduce.scheduling.loops.ledger import LoopLedger, TaskPlace
+from map_reduce.scheduling.loops.ledger import LoopLedger, LoopTaskPosition
 
 URGENT_WAIT_S = 1.0
 """How long an urgent task waits for a free slot before it preempts a later item."""
@@ -27,7 +27,7 @@ class PendingErrors:
         self._ledger = ledger
         self._skips = skips
         # The positions of the first and last item of each failed range.
-        self._spans: set[tuple[TaskPlace, TaskPlace]] = set()
+        self._spans: set[tuple[LoopTaskPosition, LoopTaskPosition]] = set()
 
     def __bool__(self) -> bool:
         return bool(self._spans) or self._ledger.is_failing

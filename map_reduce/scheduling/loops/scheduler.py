@@ -144,7 +144,7 @@ class LoopScheduler:
         for batch in batches:
             self.ledger.add(batch)
 
-    def note_capacity(
+    def record_capacity(
         self, member: Member, capacity: LoopCapacity, *, is_cached: bool = False
     ) -> None:
         """Record a node's capacity, which also shows that it accepts commands.
@@ -164,10 +164,10 @@ class LoopScheduler:
             if rules.gpus_per_worker and not is_cached:
                 self._had_gpus = True
 
-    def note_event(self, member: Member, event: LoopEvent) -> None:
+    def handle_event(self, member: Member, event: LoopEvent) -> None:
         raise NotImplementedError
 
-    def note_members(self, members: Collection[Member]) -> None:
+    def update_members(self, members: Collection[Member]) -> None:
         """Process a cluster's current member list, and fail the loop if no node can run it."""
         now_s = self._now_s()
         rules = self._settings.rules

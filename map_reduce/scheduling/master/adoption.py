@@ -30,13 +30,13 @@ from map_reduce.scheduling.jobs.events import (
 from map_reduce.scheduling.master.context import MasterContext
 from map_reduce.scheduling.master.journal import Journal
 
-ADOPTION_S = 0.5
+ADOPTION_TIMEOUT_S = 0.5
 """Time that a new master waits for the nodes' responses. It is extended if this node is lagging.
 
 Late responses are ignored, so the attempts on those nodes run again.
 """
 
-SILENCES_MAX = 10
+FAILED_QUERIES_MAX = 10
 """Number of failed queries after which a master stops asking a node for its restored work."""
 
 
@@ -73,7 +73,9 @@ def collect_holdings(
         )
         for node in nodes
     }
-    replies: dict[Member, Message] = yield AskAll(messages, ADOPTION_S + context.me.allowance_s)
+    replies: dict[Member, Message] = yield AskAll(
+        messages, ADOPTION_TIMEOUT_S + context.me.allowance_s
+    )
     holdings = {node: reply for node, reply in replies.items() if isinstance(reply, JobAdopted)}
     return TakenOver(nodes, written, holdings)
 
@@ -81,9 +83,9 @@ def collect_holdings(
 class RestoredWorkSearch:
     """Queries new nodes for the work that they have kept from before a restart.
 
-    Each node is queried until it gives one complete response, or fails to respond ``SILENCES_MAX``
-    times. Nodes that were present when the job started have no such work, and are skipped.
-    Thread-safe.
+    Each node is queried until it gives one complete response, or fails to respond
+    ``FAILED_QUERIES_MAX`` times. Nodes that were present when the job started have no such work,
+    and are skipped. Thread-safe.
 
     Args:
         first: the master's first event.
@@ -94,23 +96,23 @@ class RestoredWorkSearch:
         self._job_id = job_id
         self._on_event = on_event
         self._lock = threading.Lock()
-        self._is_asking = False
+        self._is_querying = False
         self._listed: set[Member] = set()
         # This maps each node that still has to be queried to its number of failed queries.
-        self._silences: dict[Member, int] = {}
+        self._failed_queries: dict[Member, int] = {}
         if isinstance(first, NodesKnown):
             self._listed = {node.member for node in first.nodes}
         elif isinstance(first, TakenOver):
             self._listed = {at for at, has in first.holdings.items() if has.restored.is_complete}
-            self.note_nodes(NodesKnown(first.nodes))
+            self.update_nodes(NodesKnown(first.nodes))
 
-    def note_nodes(self, event: NodesKnown) -> None:
+    def update_nodes(self, event: NodesKnown) -> None:
         members = [node.member for node in event.nodes]
         with self._lock:
-            self._silences = {
-                member: self._silences.get(member, 0)
+            self._failed_queries = {
+                member: self._failed_queries.get(member, 0)
                 for member in members
-                if member in self._silences or member not in self._listed
+                if member in self._failed_queries or member not in self._listed
             }
             self._listed = set(members)
 
@@ -120,22 +122,24 @@ class RestoredWorkSearch:
         Return None if no nodes remain, or if the previous round is still running.
         """
         with self._lock:
-            if self._is_asking or not self._silences:
+            if self._is_querying or not self._failed_queries:
                 return None
-            self._is_asking = True
-            return self._ask(list(self._silences), stage)
+            self._is_querying = True
+            return self._query(list(self._failed_queries), stage)
 
-    def _ask(self, members: list[Member], stage: int) -> Steps[None]:
+    def _query(self, members: list[Member], stage: int) -> Steps[None]:
         request = GetRestoredWork(self._job_id, stage)
-        replies = yield AskAll(dict.fromkeys(members, request), ADOPTION_S)
+        replies = yield AskAll(dict.fromkeys(members, request), ADOPTION_TIMEOUT_S)
         responses = {at: reply for at, reply in replies.items() if isinstance(reply, RestoredWork)}
         with self._lock:
-            self._is_asking = False
-            for member in self._silences.keys() & members:
+            self._is_querying = False
+            for member in self._failed_queries.keys() & members:
                 work = responses.get(member)
-                self._silences[member] += work is None
-                if self._silences[member] >= SILENCES_MAX or (work and work.is_complete):
-                    del self._silences[member]
+                self._failed_queries[member] += work is None
+                if self._failed_queries[member] >= FAILED_QUERIES_MAX or (
+                    work and work.is_complete
+                ):
+                    del self._failed_queries[member]
         for member, work in responses.items():
             if work.outputs or work.begun:
                 self._on_event(WorkRestored(member, stage, work))

@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol
 import msgspec
 
 from map_reduce.dht.transport import Clock
-from map_reduce.dht.transport.batching import AnswerCallback
+from map_reduce.dht.transport.batching import ResponseCallback
 from map_reduce.dht.transport.effects import Ask
 from map_reduce.dht.transport.threads import run_logging_errors
 from map_reduce.errors import ClusterError, Unreachable
@@ -45,10 +45,12 @@ class LocalPeer(Protocol):
         """Extra time that this node currently adds to its timeouts because of high load."""
 
 
-class OrderPost(Protocol):
+class OrderSender(Protocol):
     """Sends orders in batches, as :class:`~map_reduce.dht.transport.batching.BatchSender` does."""
 
-    def put(self, peer: Address, key: Hashable, item: Order, on_answer: AnswerCallback) -> None: ...
+    def put(
+        self, peer: Address, key: Hashable, item: Order, on_answer: ResponseCallback
+    ) -> None: ...
 
     def withdraw(self, peer: Address, key: Hashable) -> bool: ...
 
@@ -103,7 +105,7 @@ class MasterContext(msgspec.Struct, frozen=True):
     clock: Clock
     nodes: Callable[[], tuple[NodeSlots, ...]]
     alone: bool
-    orders: OrderPost
+    orders: OrderSender
     driver: Driver
     lease_s: float
     leases: LeasePolicy

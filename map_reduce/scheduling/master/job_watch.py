@@ -63,13 +63,13 @@ class JobWatch:
         """Whether the job has a master that is not known to be unresponsive."""
         return self.lease.master is not None and not self._silent
 
-    def note_answer(self, epoch: int, now_s: float) -> None:
+    def record_response(self, epoch: int, now_s: float) -> None:
         """Record that the known master has responded with the given epoch."""
         if epoch >= self.lease.epoch:
             self._changed_s = now_s
             self._silent = self._denied = False
 
-    def note_silence(self, denied: bool) -> None:
+    def record_no_response(self, denied: bool) -> None:
         """Record that the master has not confirmed its role.
 
         Args:
@@ -78,7 +78,7 @@ class JobWatch:
         self._silent = True
         self._denied = self._denied or denied
 
-    def note_record(self, lease: Lease, version: int, now_s: float) -> None:
+    def update_from_record(self, lease: Lease, version: int, now_s: float) -> None:
         """Update this view with the lease that was read from the job's record."""
         self._read_s = now_s
         # Ignore reads that show nothing new. A record that was never written has version 0.
@@ -91,7 +91,7 @@ class JobWatch:
         self.lease = lease
         self._changed_s = now_s
 
-    def note_other_master(self, lease: Lease, now_s: float) -> None:
+    def record_other_master(self, lease: Lease, now_s: float) -> None:
         """Record that another node holds the lease that this node held or tried to claim."""
         if lease.epoch >= self.lease.epoch:
             self.lease = lease

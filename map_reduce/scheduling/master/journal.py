@@ -74,7 +74,7 @@ WITHIN_S = 2.0
 REQUESTS_PER_CALL = 4
 """Number of sequential requests that a record operation allows for when its node is lagging."""
 
-RESIGN_WITHIN_S = 0.5
+RESIGN_TIMEOUT_S = 0.5
 """Timeout for resigning. It is short because all other nodes may be shutting down too."""
 
 CREATE_SHARDS_AFTER_S = 0.5
@@ -83,7 +83,7 @@ CREATE_SHARDS_AFTER_S = 0.5
 CREATE_SHARDS_RETRY_S = 5.0
 """Delay before the next try after a shard could not be created."""
 
-SHARDS_CREATED_AT_ONCE_MAX = 16
+SHARDS_PER_ROUND_MAX = 16
 """Maximum number of shards to create per write or lease renewal.
 
 At two renewals per second, creating the shards for 100,000 tasks takes 15 s.
@@ -101,7 +101,7 @@ class Fenced(ClusterError):
         self.lease = lease
 
 
-def call_limit_s(allowance_s: float) -> float:
+def record_timeout_s(allowance_s: float) -> float:
     """Return the timeout for a record operation, given the node's extra time per request.
 
     An operation that times out is retried from the start, so with too short a timeout it would
@@ -198,7 +198,7 @@ class Journal:
             raise Fenced(self.job_id, lease)
         self.epoch, self.lease_s = lease.epoch, lease.lease_s
         if seen_epoch:
-            self.lease.note_claim(lease.lease_s)
+            self.lease.record_claim(lease.lease_s)
         self.state = JobState.decode(lease.payload)
         self.had_gpus = self.state.had_gpus
         return self.state
@@ -279,20 +279,20 @@ class Journal:
         Other nodes can leave messages in that state, such as a cancellation.
         """
         yield from self._write_state(self.state)
-        self.lease.note_renewal()
+        self.lease.record_renewal()
         yield from self._create_shards()
         return self.state
 
     @with_journal_lock
     def resign(self) -> Steps[None]:
         """Release the lease so that another node can take over, and create pending shards now."""
-        yield from self._change("", resign_lease(self.epoch, self._me), RESIGN_WITHIN_S)
+        yield from self._change("", resign_lease(self.epoch, self._me), RESIGN_TIMEOUT_S)
         self._create_at_s = self._clock.now_s()
         # If another master has already taken over, it creates the remaining shards.
         with contextlib.suppress(Fenced):
-            yield from self._create_shards(RESIGN_WITHIN_S)
+            yield from self._create_shards(RESIGN_TIMEOUT_S)
 
-    def find_silent_members(self) -> Steps[tuple[Address, ...]]:
+    def find_unresponsive_members(self) -> Steps[tuple[Address, ...]]:
         """Return the members of the job's record that are currently not responding."""
         addresses: tuple[Address, ...] = yield FindSilentMembers(self._birth.record())
         return addresses
@@ -306,7 +306,7 @@ class Journal:
             return
         # Hold on to this list, because the next stage may replace the attribute in the meantime.
         uncreated = self._uncreated
-        for label in uncreated[: -SHARDS_CREATED_AT_ONCE_MAX - 1 : -1]:
+        for label in uncreated[: -SHARDS_PER_ROUND_MAX - 1 : -1]:
             try:
                 lease = yield from self._change(label, seal_record(self.epoch, self._me), within_s)
             except ClusterError as error:
@@ -358,11 +358,11 @@ class Journal:
     def _change(
         self, label: str, change: ValueChange, within_s: float | None = None
     ) -> Steps[Lease]:
-        within_s = within_s or call_limit_s(self._allowance_s())
+        within_s = within_s or record_timeout_s(self._allowance_s())
         began_s = self._clock.now_s()
         settled: ChangeOutcome = yield ChangeRecord(self._record(label), change, within_s)
         self.wrote_s = self._clock.now_s()
-        self.lease.note_write(self.wrote_s - began_s)
+        self.lease.record_write(self.wrote_s - began_s)
         if not label:
             self.renewed_s, self._members = self.wrote_s, settled.state.configs[-1]
         return Lease.decode(settled.state.value)

@@ -30,7 +30,7 @@ from map_reduce.messages.timeouts import (
 WRITES_PER_LEASE = 4
 """Minimum duration of a lease, as a multiple of the time that one of its writes takes."""
 
-STRETCH_KEPT = 0.9
+STRETCH_DECAY = 0.9
 """Factor by which a stretched lease shrinks at each renewal."""
 
 
@@ -83,11 +83,11 @@ class JobLease:
         """Return the lease duration for a takeover, given the previous master's lease duration."""
         return max(self.length_s, min(2 * previous_s, self._policy.stretched_s_max))
 
-    def note_claim(self, written_s: float) -> None:
+    def record_claim(self, written_s: float) -> None:
         """Record the lease duration with which this master took over the job."""
         self._stretched_s = max(self._stretched_s, written_s)
 
-    def note_write(self, took_s: float) -> None:
+    def record_write(self, took_s: float) -> None:
         """Stretch the lease according to the duration of a write.
 
         One write can at most double the lease, because the delay may be a rare pause.
@@ -95,9 +95,9 @@ class JobLease:
         self._needed_s = min(WRITES_PER_LEASE * took_s, self.length_after_s(self.length_s))
         self._stretched_s = max(self._stretched_s, self._needed_s)
 
-    def note_renewal(self) -> None:
-        self._stretched_s = max(STRETCH_KEPT * self._stretched_s, self._needed_s)
+    def record_renewal(self) -> None:
+        self._stretched_s = max(STRETCH_DECAY * self._stretched_s, self._needed_s)
 
-    def note_predecessor_gone(self) -> None:
+    def reset_stretch(self) -> None:
         """Undo the stretch from the takeover: the previous master was dead, not overloaded."""
         self._stretched_s = self._needed_s

@@ -33,7 +33,7 @@ from map_reduce.messages import (
     GetLoopEvents,
     Request,
 )
-from map_reduce.messages.loops import AttendLoop, name_attendance
+from map_reduce.messages.loops import AttendLoop, keep_alive_name
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX
 from map_reduce.scheduling.master.change_notifier import ChangeListeners
 from map_reduce.system.files import open_files_max
@@ -102,7 +102,7 @@ class LongPolls:
         if isinstance(body, AttendParts):
             return self._hold(body.script_id, body.hold_s, lambda: False, CUT_OFF_S_MAX)
         if isinstance(body, AttendLoop):
-            name = name_attendance(body.job_id, body.link)
+            name = keep_alive_name(body.job_id, body.link)
             return self._hold(
                 name, body.hold_s, partial(self._loop_has_events, body), CUT_OFF_S_MAX
             )
@@ -172,7 +172,7 @@ class LongPoll:
                 self._wake()
             self._news = True
 
-    def wake_by(self, wake: Callable[[], object]) -> None:
+    def set_waker(self, wake: Callable[[], object]) -> None:
         """Set the callback that wakes the transport, and call it if the response is ready."""
         with self._lock:
             self._wake = wake

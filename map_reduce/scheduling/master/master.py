@@ -98,7 +98,7 @@ from map_reduce.scheduling.master.leases import JobLease
 from map_reduce.scheduling.master.mailbox import Mailbox, MailboxFull
 from map_reduce.scheduling.master.orders import Orders, without_lease
 from map_reduce.scheduling.master.specification import read_specification
-from map_reduce.scheduling.master.stage_completion import StageEnder
+from map_reduce.scheduling.master.stage_completion import StageFinisher
 from map_reduce.scheduling.master.state import MasterState
 
 log = logging.getLogger("map_reduce.jobs.master.master")
@@ -142,7 +142,7 @@ class _StageStored(NamedTuple):
     end: StageEnd
 
 
-_Mail = Event | _Superseded | _Shutdown | _StageStored
+_QueueItem = Event | _Superseded | _Shutdown | _StageStored
 
 
 class JobMaster:
@@ -170,13 +170,13 @@ class JobMaster:
         self._seen_epoch = seen.epoch
         self._seen_master = seen.master
         self._on_leave = on_leave
-        self._mailbox: Mailbox[_Mail] = Mailbox(Tick(), EVENTS_MAX)
+        self._mailbox: Mailbox[_QueueItem] = Mailbox(Tick(), EVENTS_MAX)
         self._stopped = threading.Event()
         self._thread_id = 0  # the thread that is handling an event, or 0
         # These three are set while this node becomes the master.
         self._orders: Orders | None = None
         self._search: RestoredWorkSearch | None = None
-        self._ender: StageEnder | None = None
+        self._stage_finisher: StageFinisher | None = None
         self._cleanup = ExitStack()
         self._closing = threading.Event()
         self._lock = self.state.lock
@@ -187,7 +187,7 @@ class JobMaster:
         self._is_waiting = False  # whether the job's record is unreachable
         self._end_notice: EndJob | None = None
 
-    def put(self, event: _Mail) -> bool:
+    def put(self, event: _QueueItem) -> bool:
         """Queue an event. Return False if the queue is full."""
         try:
             needs_thread = self._mailbox.put(event)
@@ -206,7 +206,7 @@ class JobMaster:
             return NoJob(self.job_id)
         return Done() if self.put(report) else Busy()
 
-    def _put_and_work(self, event: _Mail) -> Steps[None]:
+    def _put_and_work(self, event: _QueueItem) -> Steps[None]:
         """Queue an event, and handle it in this thread unless another thread is active."""
         if self._mailbox.put(event, force=True):
             yield from self._work()
@@ -325,7 +325,7 @@ class JobMaster:
         self._stopped.set()
         self._thread_id = 0
 
-    def _next_event(self) -> _Mail | None:
+    def _next_event(self) -> _QueueItem | None:
         """Return the next event, or None, in which case another thread may start immediately."""
         self._thread_id = 0
         event = self._mailbox.take()
@@ -349,7 +349,7 @@ class JobMaster:
             self.state.stages = stages = StageSequence(spec, is_on_engine=context.has_engine)
             self.state.submitted_at_s = spec.submitted_at_s
             self.result_ttl_s = spec.rules.result_ttl_s
-        self._ender = StageEnder(context, spec, stages, self._is_wanted)
+        self._stage_finisher = StageFinisher(context, spec, stages, self._is_wanted)
         if not (yield from self._with_retries(partial(journal.claim, self._seen_epoch))):
             return False
         self._cancel = journal.state.cancel
@@ -384,7 +384,7 @@ class JobMaster:
                 return False
             first = taken_over = yield from collect_holdings(context, journal, written)
             if self._seen_master not in taken_over.holdings:
-                journal.lease.note_predecessor_gone()
+                journal.lease.reset_stretch()
         elapsed_s = max(0.0, self.state.elapsed_s(journal.epoch > 1) - stages.elapsed_s)
         scheduler = self._create_scheduler(spec, stage, elapsed_s)
         with self._lock:
@@ -416,14 +416,14 @@ class JobMaster:
 
     def _start_stage(self, first: Event) -> None:
         """Pass the first event to a new stage's scheduler."""
-        assert self._ender is not None
-        self._ender.delete_obsolete_data()
+        assert self._stage_finisher is not None
+        self._stage_finisher.delete_obsolete_data()
         self._handle(first)
         # Cancel right away, so that no tasks of a cancelled job are assigned.
         if self._cancel:
             self._handle(Cancel(self._cancel))
 
-    def _finish_stage(self, ender: StageEnder, end: StageEnd) -> None:
+    def _finish_stage(self, ender: StageFinisher, end: StageEnd) -> None:
         """Advance past a finished stage, after storing it in the cache if it is cacheable."""
 
         def store(stage: EndedStage) -> Steps[None]:
@@ -444,11 +444,11 @@ class JobMaster:
         journal = self.state.journal
         assert stages is not None
         assert journal is not None
-        assert self._ender is not None
+        assert self._stage_finisher is not None
         with self._lock:
             stages.advance(end, journal.state.stages[-1])
             self._replace_scheduler(stages, journal, 0.0)
-            self._ender.stage_end = None
+            self._stage_finisher.stage_end = None
         self._start_stage(NodesKnown(self._context.nodes()))
 
     def _restart(self, stages: StageSequence, ending: JobEnd) -> None:
@@ -501,8 +501,8 @@ class JobMaster:
     def _end(self) -> None:
         self.ended_s = self._context.clock.now_s()
         self._context.changes.note(self.job_id)
-        assert self._ender is not None
-        self._ender.delete_obsolete_data(has_ended=True)
+        assert self._stage_finisher is not None
+        self._stage_finisher.delete_obsolete_data(has_ended=True)
         past = self._add_to_history()
         with self._lock:
             self._end_notice = EndJob(self.job_id, blocks=False, past=past)
@@ -562,11 +562,11 @@ class JobMaster:
         assert self.state.journal is not None
         if not self._is_waiting:
             log.info("job %s waits for its record: %s", self.job_id, error)
-        silent = yield from self.state.journal.find_silent_members()
+        silent = yield from self.state.journal.find_unresponsive_members()
         with self._lock:
             self._is_waiting, self.state.waiting_for = True, silent
 
-    def _dispatch(self, event: _Mail, is_last: bool) -> bool:
+    def _dispatch(self, event: _QueueItem, is_last: bool) -> bool:
         """Handle an event from the mailbox, and return whether the master should keep running.
 
         Args:
@@ -588,17 +588,17 @@ class JobMaster:
         else:
             self._handle(event)
         if isinstance(event, NodesKnown | Tick):
-            self._ask_new_nodes(event)
+            self._query_new_nodes(event)
         if self.ended_s is not None or is_last or not self._mailbox:
             self._orders.flush()
         return self.ended_s is None
 
-    def _ask_new_nodes(self, event: NodesKnown | Tick) -> None:
+    def _query_new_nodes(self, event: NodesKnown | Tick) -> None:
         """Query newly joined nodes for map outputs that they kept from before a restart."""
         assert self._search is not None
         assert self.state.journal is not None
         if isinstance(event, NodesKnown):
-            self._search.note_nodes(event)
+            self._search.update_nodes(event)
         if (steps := self._search.next_round(self.state.journal.stage)) is not None:
             self._context.run(ThreadGroup.SENDERS, steps)
 
@@ -608,7 +608,7 @@ class JobMaster:
             journal = self.state.journal
             assert scheduler is not None
             assert journal is not None
-            assert self._ender is not None
+            assert self._stage_finisher is not None
             ready = scheduler.parts_ready
             awaited_gpus = scheduler.awaits_gpus
             effects = scheduler.handle(event, self._context.clock.now_s())
@@ -617,7 +617,7 @@ class JobMaster:
             # Set the final state under the same lock, so that no status shows a half-finished job.
             for effect in effects:
                 if isinstance(effect, Finish):
-                    self.state.ending = self._ender.job_end
+                    self.state.ending = self._stage_finisher.job_end
         if log.isEnabledFor(logging.DEBUG):
             decisions = "; ".join(map(_describe, effects)) or "nothing"
             log.debug("job %s: %s, so: %s", self.job_id, _describe(event), decisions)
@@ -632,7 +632,7 @@ class JobMaster:
 
     def _execute(self, effect: SchedulerEffect) -> None:
         scheduler = self.state.scheduler
-        ender = self._ender
+        ender = self._stage_finisher
         assert self._orders is not None
         assert scheduler is not None
         assert ender is not None

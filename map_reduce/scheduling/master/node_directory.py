@@ -76,7 +76,7 @@ class NodeDirectory:
         known[self._me.member] = self._me
         nodes = []
         for member in members:
-            node = known.get(member) or self._ask(member)
+            node = known.get(member) or self._query_slots(member)
             if node is not None:
                 nodes.append(node)
         if self._me not in nodes:
@@ -88,7 +88,7 @@ class NodeDirectory:
             self._nodes = new
         self._changed(new)
 
-    def _ask(self, member: Member) -> NodeSlots | None:
+    def _query_slots(self, member: Member) -> NodeSlots | None:
         try:
             node = self._peers.request(member.address, GetNode(), NodeStatus)
         except ClusterError as error:

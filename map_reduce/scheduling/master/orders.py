@@ -27,7 +27,7 @@ from map_reduce.messages.identifiers import Address, Member
 from map_reduce.scheduling.jobs.effects import Allow, Share, Start, Stop, Withdraw
 from map_reduce.scheduling.jobs.events import AttemptRefused, AttemptTaken, AttemptWithdrawn, Event
 from map_reduce.scheduling.jobs.tasks import NO_STAGE, StageTasks
-from map_reduce.scheduling.master.context import OrderPost
+from map_reduce.scheduling.master.context import OrderSender
 
 log = logging.getLogger("map_reduce.jobs.master.orders")
 
@@ -44,7 +44,7 @@ class Orders:
 
     def __init__(
         self,
-        post: OrderPost,
+        post: OrderSender,
         me: Address,
         spec: JobSpec,
         epoch: int,
@@ -76,7 +76,7 @@ class Orders:
             stage_label=stage.label,
             is_intermediate=stage.is_intermediate,
         )
-        on_response = partial(self._on_start_answer, effect.attempt, effect.node)
+        on_response = partial(self._on_start_response, effect.attempt, effect.node)
         self._post.put(effect.node.address, effect.attempt, order, on_response)
 
     def stop(self, effect: Stop) -> None:
@@ -88,7 +88,7 @@ class Orders:
         attempt = effect.attempt
         if not self._post.withdraw(node, attempt):
             order = StopAttempt(attempt, self._epoch)
-            self._post.put(node, order, order, partial(_on_stop_answer, effect))
+            self._post.put(node, order, order, partial(_on_stop_response, effect))
 
     def withdraw(self, effect: Withdraw) -> None:
         """Queue an order to stop an attempt only if it is still waiting for a slot."""
@@ -119,7 +119,7 @@ class Orders:
     def flush(self) -> None:
         self._post.flush()
 
-    def _on_start_answer(
+    def _on_start_response(
         self, attempt: AttemptId, node: Member, answer: Answer | ClusterError
     ) -> None:
         """Turn a node's response to a start order, or the request's failure, into an event."""
@@ -144,7 +144,7 @@ def without_lease(effect: Start) -> Start:
     return replace(effect, work=replace(work, calls=calls))
 
 
-def _on_stop_answer(effect: Stop, answer: Answer | ClusterError) -> None:
+def _on_stop_response(effect: Stop, answer: Answer | ClusterError) -> None:
     # A failed stop only occupies a slot for a while, since heartbeats list the attempt again.
     if not isinstance(answer, Done):
         log.info("%s did not stop %s: %s", effect.node, effect.attempt, answer)

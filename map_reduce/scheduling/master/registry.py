@@ -37,10 +37,10 @@ from map_reduce.scheduling.master.watcher import SpecificationStore, Watcher
 
 log = logging.getLogger("map_reduce.jobs.master.registry")
 
-COUNTING_JOBS_MAX = 100
+JOBS_WITH_COUNTERS_MAX = 100
 """Number of most recent jobs whose counters are included in the job list, to limit its size."""
 
-ENDED_LINES_MAX = 2000
+FINISHED_JOBS_LISTED_MAX = 2000
 """Maximum number of finished jobs in the list. A week's jobs might not fit into one reply."""
 
 TICK_S_MIN = 0.25
@@ -71,17 +71,17 @@ class MasterRegistry:
             store,
             retention=retention,
             is_mine=lambda job_id: self._job(job_id) is not None,
-            take_over=self._begin,
+            take_over=self._start_master,
         )
 
     def submit(self, job_id: str, spec: BlockRef) -> Message:
         if self._closed:
             return No("this node is leaving")
         if not self.watcher.has_ended(job_id):
-            self._begin(job_id, spec, Lease())
+            self._start_master(job_id, spec, Lease())
         return Done()
 
-    def _begin(self, job_id: str, spec: BlockRef, seen: Lease) -> None:
+    def _start_master(self, job_id: str, spec: BlockRef, seen: Lease) -> None:
         with self._lock:
             if job_id in self._jobs or self._closed:
                 return
@@ -179,9 +179,9 @@ class MasterRegistry:
     def lines(self) -> tuple[JobLine, ...]:
         with self._lock:
             jobs = list(self._jobs.values())
-        omitted = set([job for job in jobs if job.ended_s is not None][:-ENDED_LINES_MAX])
+        omitted = set([job for job in jobs if job.ended_s is not None][:-FINISHED_JOBS_LISTED_MAX])
         jobs = [job for job in jobs if job not in omitted]
-        oldest = len(jobs) - COUNTING_JOBS_MAX
+        oldest = len(jobs) - JOBS_WITH_COUNTERS_MAX
         return tuple(job.state.line(counters=at >= oldest) for at, job in enumerate(jobs))
 
     def _job(self, job_id: str) -> JobMaster | None:

@@ -23,7 +23,7 @@ from map_reduce.scheduling.master.context import EndedStage, MasterContext
 log = logging.getLogger("map_reduce.jobs.master.stage_ends")
 
 
-class StageEnder:
+class StageFinisher:
     """Determines the outcome of each of a job's stages, caches the stage, and cleans up after it.
 
     Args:

@@ -78,7 +78,7 @@ class MasterState:
                 epoch=self._epoch,
                 waiting_for=self.waiting_for,
                 tally=self._tally() if with_details else Tally(),
-                figures=self._figures() if with_details else Figures(),
+                figures=self._metrics() if with_details else Figures(),
                 owner=self.owner,
                 title=self.title,
                 spec=self._spec_ref,
@@ -138,7 +138,7 @@ class MasterState:
             return (written or self.ending).tally
         return Tally() if self.scheduler is None else self.scheduler.ledger.tally.shown()
 
-    def _figures(self) -> Figures:
+    def _metrics(self) -> Figures:
         if self.ending is not None:
             return self.ending.figures
         if self.scheduler is None or self.stages is None:

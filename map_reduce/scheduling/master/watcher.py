@@ -59,7 +59,7 @@ from map_reduce.scheduling.history.entries import entry_from_record
 from map_reduce.scheduling.jobs.stored_state import JobEnd, JobState, decode_parts, parts_from
 from map_reduce.scheduling.master.context import MasterContext, send_end_job
 from map_reduce.scheduling.master.job_watch import JobWatch, WatchStep
-from map_reduce.scheduling.master.journal import call_limit_s
+from map_reduce.scheduling.master.journal import record_timeout_s
 from map_reduce.scheduling.master.master import reported_job_id
 from map_reduce.scheduling.master.retention import Retention
 from map_reduce.scheduling.master.specification import read_specification
@@ -67,7 +67,7 @@ from map_reduce.scheduling.master.specification import read_specification
 log = logging.getLogger("map_reduce.jobs.master.watcher")
 
 
-ENDINGS_KEPT_MAX = 64
+FINAL_STATES_CACHED_MAX = 64
 """Maximum number of finished jobs whose final state is cached. The oldest entry is evicted."""
 
 
@@ -161,7 +161,7 @@ class _WatchedJob(msgspec.Struct):
     note: str = ""
 
 
-_SlowWork = Callable[[str, _WatchedJob, Birth], Steps[object]]
+_BackgroundOperation = Callable[[str, _WatchedJob, Birth], Steps[object]]
 """A slow operation for a watched job, which runs in a background thread."""
 
 
@@ -185,7 +185,7 @@ class Watcher:
         self._changed: deque[str] = deque()  # names of new and deleted blocks
         self._lock = threading.Lock()
         self._jobs: dict[str, _WatchedJob] = {}
-        self._endings: OrderedDict[str, JobEnd] = OrderedDict()
+        self._final_states: OrderedDict[str, JobEnd] = OrderedDict()
         for ref in store.refs():
             self.changed(ref.name)
 
@@ -202,7 +202,7 @@ class Watcher:
                 job.ended_s = self._context.clock.now_s()
             if blocks:
                 self._jobs.pop(job_id, None)
-                self._endings.pop(job_id, None)
+                self._final_states.pop(job_id, None)
 
     def left(self, job_id: str, lease: Lease | None, note: str) -> None:
         """Record that this node is not the job's master. ``lease`` names the master, if known."""
@@ -210,7 +210,7 @@ class Watcher:
             job = self._jobs.get(job_id)
             if job is not None and lease is not None:
                 job.note = note
-                job.watch.note_other_master(lease, self._context.clock.now_s())
+                job.watch.record_other_master(lease, self._context.clock.now_s())
 
     def status(self, message: GetJob) -> Message:
         """Return the locally known status of a job whose master is not on this node."""
@@ -220,9 +220,9 @@ class Watcher:
             if job is None:
                 return NoJob(message.job_id)
             lease = job.watch.lease
-            ending = self._endings.get(message.job_id)
+            ending = self._final_states.get(message.job_id)
             if ending is None and (job.ended_s is not None or job.birth is None):
-                self._start(message.job_id, job, self._load_ending)
+                self._start(message.job_id, job, self._load_final_state)
                 if not job.waiting_for:
                     return Busy()
             shown = ending or JobEnd(job.progress)
@@ -357,7 +357,7 @@ class Watcher:
         rank = self._rank(job_id, job.watch.lease.master)
         step = job.watch.step(now_s, rank, self._context.me.allowance_s)
         if step is WatchStep.READ:
-            self._start(job_id, job, self._load_ending)
+            self._start(job_id, job, self._load_final_state)
         elif step is WatchStep.TAKE:
             master = job.watch.lease.master
             epoch = job.watch.lease.epoch
@@ -414,13 +414,13 @@ class Watcher:
                     watch = JobWatch(self._context.lease_s, self._context.clock.now_s())
                     self._jobs[job_id] = _WatchedJob(ref, watch)
 
-    def _start(self, job_id: str, job: _WatchedJob, call: _SlowWork) -> None:
+    def _start(self, job_id: str, job: _WatchedJob, call: _BackgroundOperation) -> None:
         """Start a background operation for a job unless one is running. Call with the lock held."""
         if not job.busy:
             job.busy = True
             self._context.driver.start(ThreadGroup.WRITERS, self._work(job_id, job, call))
 
-    def _work(self, job_id: str, job: _WatchedJob, call: _SlowWork) -> Steps[None]:
+    def _work(self, job_id: str, job: _WatchedJob, call: _BackgroundOperation) -> Steps[None]:
         failed = False
         try:
             birth = yield from self._birth(job_id, job)
@@ -469,7 +469,7 @@ class Watcher:
         now_s = self._context.clock.now_s()
         with self._lock:
             job.waiting_for = ()
-            job.watch.note_record(lease, state.version, now_s)
+            job.watch.update_from_record(lease, state.version, now_s)
             if ending is None:
                 return None
             job.final_phase, job.next_read_s = ending.progress.phase, now_s + REREAD_S
@@ -479,20 +479,20 @@ class Watcher:
                 job.fetched_s = now_s - _age_s(job_state.fetched_at_s)
         return ending
 
-    def _load_ending(self, job_id: str, job: _WatchedJob, birth: Birth) -> Steps[None]:
+    def _load_final_state(self, job_id: str, job: _WatchedJob, birth: Birth) -> Steps[None]:
         """Read the job's record, and cache its final state and result parts for clients."""
         ending = yield from self._read_record(job_id, job, birth)
         if ending is None:
             return
         ending = yield from self._load_parts(ending)
         with self._lock:
-            self._endings[job_id] = ending
-            while len(self._endings) > ENDINGS_KEPT_MAX:
-                self._endings.popitem(last=False)
+            self._final_states[job_id] = ending
+            while len(self._final_states) > FINAL_STATES_CACHED_MAX:
+                self._final_states.popitem(last=False)
 
     @property
-    def _call_limit_s(self) -> float:
-        return call_limit_s(self._context.me.allowance_s)
+    def _record_timeout_s(self) -> float:
+        return record_timeout_s(self._context.me.allowance_s)
 
     def _read_state(self, record: Record) -> Steps[RecordState]:
         """Read a record's state.
@@ -501,7 +501,7 @@ class Watcher:
         respond.
         """
         try:
-            state: RecordState = yield ReadRecord(record, self._call_limit_s)
+            state: RecordState = yield ReadRecord(record, self._record_timeout_s)
         except ClusterError:
             value = self._context.final_value(record.name)
             if value is None:
@@ -525,7 +525,7 @@ class Watcher:
                 return None
             return msgspec.structs.replace(state, cancel=reason).encode()
 
-        yield ChangeRecord(birth.record(), change_payload(payload), self._call_limit_s)
+        yield ChangeRecord(birth.record(), change_payload(payload), self._record_timeout_s)
         with self._lock:
             job.cancel = ""
 
@@ -540,7 +540,7 @@ class Watcher:
             return msgspec.structs.replace(state, fetched_at_s=fetched_at_s).encode()
 
         try:
-            yield ChangeRecord(birth.record(), change_payload(payload), self._call_limit_s)
+            yield ChangeRecord(birth.record(), change_payload(payload), self._record_timeout_s)
         except ClusterError as error:
             # This is normal if the client has released the job in the meantime.
             log.info("job %s: cannot record that its results were fetched: %s", job_id, error)
@@ -570,9 +570,9 @@ class Watcher:
                 if epoch == OVER:
                     job.ended_s = now_s if job.ended_s is None else job.ended_s
                 elif epoch and epoch != CUT_OFF:
-                    job.watch.note_answer(epoch, now_s)
+                    job.watch.record_response(epoch, now_s)
                 else:
-                    job.watch.note_silence(denied=epoch == 0)
+                    job.watch.record_no_response(denied=epoch == 0)
 
 
 def _age_s(at_s: float) -> float:

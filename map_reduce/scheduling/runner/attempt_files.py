@@ -8,11 +8,15 @@ from typing import NamedTuple
 
 from map_reduce.messages import MapOutput
 from map_reduce.messages.base import msgpack_decoder
-from map_reduce.messages.local_files import BAD_RECORDS_FILE, PIECE_FILE, PIECE_RESULTS_FILE
+from map_reduce.messages.local_files import (
+    BAD_RECORDS_FILE,
+    PARTIAL_OUTPUT_FILE,
+    PARTIAL_RESULTS_FILE,
+)
 from map_reduce.system.files import discard_file
 
 
-class PieceFiles(NamedTuple):
+class PartialOutputFiles(NamedTuple):
     """The files that make up one partial output."""
 
     description: Path
@@ -28,14 +32,14 @@ class AttemptFiles:
     """Dispatches one attempt's files by name. One thread must add them, in order.
 
     Attributes:
-        take_piece: receives the files of each partial output
+        take_partial_output: receives the files of each partial output
             (``execution/calls/partial_outputs.py``).
         take_entry: receives journals and cache entries.
         bad_records: the file with the records that were skipped since the last partial output.
     """
 
     def __init__(self) -> None:
-        self.take_piece: Callable[[PieceFiles], None] = lambda piece: None
+        self.take_partial_output: Callable[[PartialOutputFiles], None] = lambda piece: None
         self.take_entry: Callable[[str, Path], None] = lambda name, path: discard_file(path)
         self.bad_records: Path | None = None
         self._results: Path | None = None
@@ -43,11 +47,11 @@ class AttemptFiles:
     def add(self, name: str, path: Path) -> None:
         if name.startswith(BAD_RECORDS_FILE):
             self.bad_records = path
-        elif name.startswith(PIECE_RESULTS_FILE):
+        elif name.startswith(PARTIAL_RESULTS_FILE):
             self._results = path
-        elif name.startswith(PIECE_FILE):
-            piece = PieceFiles(path, self._results, self.bad_records)
+        elif name.startswith(PARTIAL_OUTPUT_FILE):
+            piece = PartialOutputFiles(path, self._results, self.bad_records)
             self._results = self.bad_records = None
-            self.take_piece(piece)
+            self.take_partial_output(piece)
         else:
             self.take_entry(name, path)

@@ -19,7 +19,7 @@ from map_reduce.messages import AttemptId, BlockRef, CallWork, MapWork, names
 from map_reduce.messages.base import NOT_DECODABLE
 from map_reduce.messages.entry_names import journal_records
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
-from map_reduce.scheduling.runner.stage_call_cache import StageAnswers
+from map_reduce.scheduling.runner.stage_call_cache import StageCallResults
 from map_reduce.system.files import discard_file
 
 log = logging.getLogger("map_reduce.jobs.executor.call_journals")
@@ -47,15 +47,15 @@ class CallJournals:
         self._cache = cache
         self._scratch = scratch
 
-    def open_answers(self, job_id: str, calls: CallWork) -> StageAnswers:
+    def open_call_results(self, job_id: str, calls: CallWork) -> StageCallResults:
         """Open a stage's cached call results, without reading any yet."""
         owner = EntryOwner(job_id, calls.label)
-        return StageAnswers(self._cache, calls.limits.cache_key, owner, self._scratch)
+        return StageCallResults(self._cache, calls.limits.cache_key, owner, self._scratch)
 
     def put(
         self,
         attempt: AttemptId,
-        answers: StageAnswers | None,
+        answers: StageCallResults | None,
         is_wanted: Callable[[], bool],
         name: str,
         path: Path,

@@ -38,7 +38,7 @@ from map_reduce.messages import (
     StartAttempt,
     WholeWork,
     get_split_block,
-    get_split_pieces,
+    get_split_chunks,
     names,
 )
 from map_reduce.messages.identifiers import Address, digest_of
@@ -61,7 +61,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("map_reduce.jobs.executor.fetch")
 
-PIECE_IN_MEMORY_BYTES_MAX = 16 << 20
+BLOCK_IN_MEMORY_BYTES_MAX = 16 << 20
 """Maximum size of a block that is concatenated in memory. Larger blocks go through a file."""
 
 IsWanted = Callable[[StartAttempt], bool]
@@ -218,10 +218,10 @@ class NodeInputFetcher:
 
     def _find_gaps(self, order: StartAttempt, local: LocalInput) -> Iterator[LocalGap]:
         """Yield the blocks that :meth:`_join` has omitted from an attempt's files."""
-        files = dict(zip(local.side_inputs, map(self._list_pieces, order.side_inputs), strict=True))
+        files = dict(zip(local.side_inputs, map(self._list_chunks, order.side_inputs), strict=True))
         if isinstance(order.work, MapWork | WholeWork) and local.split is not None:
             block = get_split_block(order.work.split)
-            files[local.split] = get_split_pieces(order.work.split) if block is None else [block]
+            files[local.split] = get_split_chunks(order.work.split) if block is None else [block]
         for path, chunks in files.items():
             offset = 0
             for chunk in chunks:
@@ -241,7 +241,7 @@ class NodeInputFetcher:
             for piece in pieces:
                 if isinstance(piece, bytes):
                     file.write(piece)
-                elif self._is_needed(piece) and piece.content_bytes <= PIECE_IN_MEMORY_BYTES_MAX:
+                elif self._is_needed(piece) and piece.content_bytes <= BLOCK_IN_MEMORY_BYTES_MAX:
                     file.write(self._blocks.get(piece))
                 elif self._is_needed(piece):
                     fetched = self._blocks.fetch(piece, path.with_name("piece"))
@@ -285,7 +285,7 @@ class NodeInputFetcher:
     def _fetch_side_input(self, order: StartAttempt, side: SideInput) -> Path:
         """Concatenate the parts of a side input into one file, which later attempts reuse."""
         path = self._side_input_path(order.attempt.job_id, side)
-        return self._fetch_shared(order, path, lambda new: self._join(self._list_pieces(side), new))
+        return self._fetch_shared(order, path, lambda new: self._join(self._list_chunks(side), new))
 
     def _fetch_shared(self, order: StartAttempt, path: Path, write: Callable[[Path], Path]) -> Path:
         """Fetch a file once for all attempts of a job.
@@ -299,7 +299,7 @@ class NodeInputFetcher:
                 replace_file(write(self._make_folder(order) / "shared"), path)
         return path
 
-    def _list_pieces(self, side: SideInput) -> Sequence[bytes | BlockRef]:
+    def _list_chunks(self, side: SideInput) -> Sequence[bytes | BlockRef]:
         end = StageEnd.decode(self._blocks.get(side.end))
         return [part.ref or part.inline for part in (end.samples if side.is_sample else end.parts)]
 
@@ -338,7 +338,7 @@ class NodeInputFetcher:
         block = get_split_block(split)
         if block is not None and self._is_needed(block):
             return self._blocks.fetch(block, path)
-        return self._join(get_split_pieces(split), path)
+        return self._join(get_split_chunks(split), path)
 
     def _fetch_shared_split(self, order: StartAttempt, split: Split) -> Path:
         """Fetch a split once for all tasks that read a range of its records."""
@@ -367,7 +367,7 @@ class NodeInputFetcher:
 
     def _shared_split_path(self, attempt: AttemptId, split: Split) -> Path:
         """Return a shared split's path. It depends on the content, since a stage can be rerun."""
-        content = msgspec.msgpack.encode((get_split_block(split), get_split_pieces(split)))
+        content = msgspec.msgpack.encode((get_split_block(split), get_split_chunks(split)))
         name = f"split-{attempt.stage}-{digest_of(content).hex()}"
         return self._job_folder(attempt.job_id) / name
 
@@ -395,7 +395,7 @@ class NodeInputFetcher:
 
 
 def _is_stored(split: Split) -> bool:
-    return get_split_block(split) is not None or bool(get_split_pieces(split))
+    return get_split_block(split) is not None or bool(get_split_chunks(split))
 
 
 def fetch_failure(node: Address, order: StartAttempt, error: Exception) -> Failed:

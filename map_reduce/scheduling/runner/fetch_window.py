@@ -33,12 +33,12 @@ Smaller requests are also appropriate if the link is fast but the node is slow o
 
 from __future__ import annotations
 
-from map_reduce.messages.identifiers import PIECE_BYTES
+from map_reduce.messages.identifiers import CHUNK_BYTES
 
 BYTES_MIN = 64 << 10
 
 
-BYTES_MAX = PIECE_BYTES
+BYTES_MAX = CHUNK_BYTES
 
 
 IN_FLIGHT_MAX = 3
@@ -75,7 +75,7 @@ class FetchWindow:
         self.bytes_max = BYTES_MIN
         self.in_flight_max = 1
 
-    def note_answer(self, length_bytes: int, seconds: float) -> None:
+    def record_response(self, length_bytes: int, seconds: float) -> None:
         """Adjust the window to the time that a request of ``length_bytes`` took.
 
         Several requests are in flight concurrently, and all of them can be slow for the same

@@ -27,7 +27,7 @@ from map_reduce.messages import (
     StartAttempt,
     names,
 )
-from map_reduce.messages.identifiers import PIECE_BYTES, UNCHECKED, new_digest
+from map_reduce.messages.identifiers import CHUNK_BYTES, UNCHECKED, new_digest
 from map_reduce.scheduling.effects import PutFile, Steps, StoreBlock
 from map_reduce.scheduling.jobs.stored_state import KEPT_INLINE_BYTES_MAX
 from map_reduce.system.files import discard_file
@@ -114,7 +114,7 @@ class OutputStore:
         if not isinstance(outcome, MapOutput | ReduceOutput):
             return outcome
         kept = outcome.kept if isinstance(outcome, MapOutput) else None
-        end = 0 if kept is None else _piece_end(kept.part)
+        end = 0 if kept is None else _partial_output_end(kept.part)
         digest = _digest_file(path) if self.digests else UNCHECKED
         ref = BlockRef(names.bad_records(attempt, end), path.stat().st_size, digest)
         yield PutFile(ref, str(path))
@@ -182,17 +182,17 @@ class OutputStore:
 def _result_name(order: StartAttempt, part: OutputPart, choice: int = 0) -> str:
     if part.form and order.is_intermediate:
         return names.saved_result(order.attempt, choice)
-    end = _piece_end(part)
+    end = _partial_output_end(part)
     return names.result(order.attempt, choice, intermediate=order.is_intermediate, piece=end)
 
 
-def _piece_end(part: OutputPart) -> int:
+def _partial_output_end(part: OutputPart) -> int:
     return 0 if part.span is None else part.span.end
 
 
 def _digest_file(path: Path) -> bytes:
     digest = new_digest()
     with open(path, "rb") as file:
-        while chunk := file.read(PIECE_BYTES):
+        while chunk := file.read(CHUNK_BYTES):
             digest.update(chunk)
     return digest.digest()

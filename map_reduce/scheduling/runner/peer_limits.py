@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 
-from map_reduce.dht.transport.peer_queues import LaneCall, LaneExecutor
+from map_reduce.dht.transport.peer_queues import PeerCall, PeerQueueExecutor
 from map_reduce.messages.identifiers import Address
 from map_reduce.scheduling.runner.fetch_window import FetchWindow
 
@@ -29,11 +29,11 @@ class ShuffleLinks:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._windows: dict[Address, FetchWindow] = {}
-        self._lanes = LaneExecutor(
+        self._lanes = PeerQueueExecutor(
             "map-reduce-links", threads_max=THREADS_MAX, per_lane_max=self._in_flight_max
         )
 
-    def run(self, node: Address, call: LaneCall) -> None:
+    def run(self, node: Address, call: PeerCall) -> None:
         """Queue a call that sends a request to the node. It is dropped after :meth:`close`."""
         self._lanes.run(node, call)
 
@@ -46,10 +46,10 @@ class ShuffleLinks:
         with self._lock:
             return self._window(node).bytes_max
 
-    def note_answer(self, node: Address, length_bytes: int, seconds: float) -> None:
+    def record_response(self, node: Address, length_bytes: int, seconds: float) -> None:
         """Adjust the node's window to the time that a request took."""
         with self._lock:
-            self._window(node).note_answer(length_bytes, seconds)
+            self._window(node).record_response(length_bytes, seconds)
 
     def failed(self, node: Address, length_bytes: int) -> bool:
         """Reset the node's window after a timeout. Return whether to retry a smaller request."""

@@ -15,7 +15,7 @@ from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from map_reduce.dht.transport.batching import AnswerCallback
+from map_reduce.dht.transport.batching import ResponseCallback
 from map_reduce.dht.transport.effects import Ask
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import (
@@ -36,7 +36,7 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address
 from map_reduce.scheduling.effects import Driver, Steps, ThreadGroup, as_steps
 from map_reduce.scheduling.master.context import LocalPeer
-from map_reduce.scheduling.runner.state import ExecutorState
+from map_reduce.scheduling.runner.state import TaskRunnerState
 
 log = logging.getLogger("map_reduce.jobs.executor.reporter")
 
@@ -44,11 +44,11 @@ FindMaster = Callable[[str], Steps[JobStatus | JobOver | None]]
 """Callback that queries a job's watchers. It returns None if no node knows the job."""
 
 
-class ReportPost(Protocol):
+class ReportSender(Protocol):
     """Sends reports in batches, as :class:`~map_reduce.dht.transport.batching.BatchSender` does."""
 
     def put(
-        self, peer: Address, key: Hashable, item: AttemptReport, on_answer: AnswerCallback
+        self, peer: Address, key: Hashable, item: AttemptReport, on_answer: ResponseCallback
     ) -> None: ...
 
     def has(self, peer: Address, key: Hashable) -> bool: ...
@@ -69,7 +69,7 @@ class MasterContact(NamedTuple):
         is_over: returns whether a job is known to have finished.
     """
 
-    post: ReportPost
+    post: ReportSender
     find_master: FindMaster
     is_over: Callable[[str], bool]
 
@@ -87,7 +87,7 @@ class MasterReporter:
         me: LocalPeer,
         driver: Driver,
         masters: MasterContact,
-        state: ExecutorState,
+        state: TaskRunnerState,
         lock: threading.Lock,
         end_job: Callable[[str], None],
     ) -> None:
@@ -102,7 +102,7 @@ class MasterReporter:
     def report_rest(self, order: StartAttempt, rest: Rest) -> None:
         """Report that an attempt is returning unprocessed records for other attempts to map."""
         with self._lock:
-            self._state.note_rest(order, rest)
+            self._state.record_rest(order, rest)
         self._send_rests([order])
 
     def _send_rests(self, orders: Iterable[StartAttempt]) -> None:
@@ -115,35 +115,37 @@ class MasterReporter:
                 report = self._state.rest_report(order, self._me.member)
             if report is not None and not self._post.has(*report):
                 master, message = report
-                on_response = partial(self._on_rest_answer, message)
+                on_response = partial(self._on_rest_response, message)
                 self._post.put(master, message, message, on_response)
         self._post.flush()
 
-    def _on_rest_answer(self, message: GivenBack, answer: Answer | ClusterError) -> None:
+    def _on_rest_response(self, message: GivenBack, answer: Answer | ClusterError) -> None:
         if isinstance(answer, Done):
             with self._lock:
                 self._state.rest_reported(message)
 
-    def report_pieces(self, attempts: Iterable[AttemptId]) -> None:
+    def report_partial_outputs(self, attempts: Iterable[AttemptId]) -> None:
         """Report the attempts' unacknowledged partial outputs, replacing any unsent reports.
 
         If a master does not accept them, they are resent with the heartbeats.
         """
         for attempt in attempts:
             with self._lock:
-                report = self._state.piece_report(attempt, self._me.member)
+                report = self._state.partial_output_report(attempt, self._me.member)
             if report is not None:
                 master, message = report
-                on_response = partial(self._on_pieces_answer, message)
+                on_response = partial(self._on_partial_outputs_response, message)
                 self._post.put(master, (PiecesMade, attempt), message, on_response)
         self._post.flush()
 
-    def _on_pieces_answer(self, message: PiecesMade, answer: Answer | ClusterError) -> None:
+    def _on_partial_outputs_response(
+        self, message: PiecesMade, answer: Answer | ClusterError
+    ) -> None:
         if isinstance(answer, Done):
             with self._lock:
-                self._state.pieces_reported(message)
+                self._state.partial_outputs_reported(message)
 
-    def report_ends(self, orders: Iterable[StartAttempt]) -> None:
+    def report_outcomes(self, orders: Iterable[StartAttempt]) -> None:
         """Report the outcomes of finished attempts.
 
         If a master does not accept a report, it is resent with the heartbeats.
@@ -153,11 +155,13 @@ class MasterReporter:
                 report = self._state.report(order, self._me.member)
             if report is not None:
                 master, message = report
-                on_response = partial(self._on_end_answer, order.attempt, message.epoch)
+                on_response = partial(self._on_outcome_response, order.attempt, message.epoch)
                 self._post.put(master, order.attempt, message, on_response)
         self._post.flush()
 
-    def _on_end_answer(self, attempt: AttemptId, epoch: int, answer: Answer | ClusterError) -> None:
+    def _on_outcome_response(
+        self, attempt: AttemptId, epoch: int, answer: Answer | ClusterError
+    ) -> None:
         if isinstance(answer, Done):
             with self._lock:
                 self._state.reported(attempt, epoch)
@@ -197,13 +201,13 @@ class MasterReporter:
             unreported = [o for o in orders if o.attempt in self._state.unreported]
             with_rests = [o for o in orders if o.attempt in self._state.unreported_rests]
             with_pieces = list(self._state.pieces)
-        self.report_ends(
+        self.report_outcomes(
             order
             for order in unreported
             if not self._post.has(masters[order.attempt.job_id], order.attempt)
         )
         self._send_rests(with_rests)
-        self.report_pieces(with_pieces)
+        self.report_partial_outputs(with_pieces)
         self.invite(again=True)
         # Remember unresponsive masters, so that each causes at most one timeout per round.
         silent: dict[Address, ClusterError] = {}
@@ -234,7 +238,7 @@ class MasterReporter:
             yield from self._look_up_master(job_id, f"{master} does not know the job")
         else:
             with self._lock:
-                self._state.note_answer(job_id)
+                self._state.record_response(job_id)
 
     def _look_up_master(self, job_id: str, problem: str, *, is_slow: bool = False) -> Steps[None]:
         """Ask the watchers for a job's current master. Abandon a job that stays unknown."""
@@ -243,7 +247,7 @@ class MasterReporter:
                 return
         known = yield from self._find_master(job_id)
         with self._lock:
-            should_end = self._state.note_lookup(job_id, known, is_slow=is_slow)
+            should_end = self._state.record_lookup(job_id, known, is_slow=is_slow)
         if should_end:
             if known is None:
                 log.warning("job %s has no master any more: %s", job_id, problem)

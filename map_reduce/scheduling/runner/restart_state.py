@@ -41,7 +41,7 @@ UNKNOWN_S_MAX = 300.0
 It is long enough for the machines of a cluster to boot one after another.
 """
 
-ATTEMPTS_TOLD_MAX = 20_000
+ATTEMPTS_REPORTED_MAX = 20_000
 """Maximum number of recent attempts to report to a master. Its ledger has the earlier ones."""
 
 
@@ -144,7 +144,7 @@ class RestoredJobs:
     def is_empty(self) -> bool:
         return not self._jobs
 
-    def note_attempt(self, attempt: AttemptId) -> None:
+    def log_attempt(self, attempt: AttemptId) -> None:
         """Log an accepted attempt, so that the node still knows about it after a restart."""
         self._log.add(attempt)
 
@@ -158,7 +158,7 @@ class RestoredJobs:
             is_complete = not job.unchecked
         begun = tuple(
             AttemptsBegun(id_.phase, id_.task, id_.first, id_.epoch, id_.number + 1)
-            for id_ in job.attempts[-ATTEMPTS_TOLD_MAX:]
+            for id_ in job.attempts[-ATTEMPTS_REPORTED_MAX:]
             if id_.stage == stage
         )
         return RestoredWork(outputs, begun, is_complete)
@@ -169,7 +169,9 @@ class RestoredJobs:
             self._jobs.pop(job_id, None)
         self._log.delete(job_id)
 
-    def look_after(self, masters: MasterContact, is_served: Callable[[str], bool]) -> Steps[None]:
+    def verify_and_prune(
+        self, masters: MasterContact, is_served: Callable[[str], bool]
+    ) -> Steps[None]:
         """Verify the restored map outputs, and delete those of finished or unknown jobs.
 
         Only one thread may run these steps.

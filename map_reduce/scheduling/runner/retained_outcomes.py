@@ -22,7 +22,7 @@ KEPT_BYTES_MAX = 16 << 20
 NO_FUNCTIONS = Functions(b"", None, b"")
 
 
-class _Kept(NamedTuple):
+class _RetainedOutcome(NamedTuple):
     """A reported outcome that may have to be reported again.
 
     Attributes:
@@ -37,11 +37,11 @@ class _Kept(NamedTuple):
     outcome: bytes
 
 
-class KeptOutcomes:
+class RetainedOutcomes:
     """A size-limited store of reported outcomes. Not thread-safe: the owner must hold a lock."""
 
     def __init__(self) -> None:
-        self._kept: OrderedDict[AttemptId, _Kept] = OrderedDict()
+        self._kept: OrderedDict[AttemptId, _RetainedOutcome] = OrderedDict()
         self._bytes = 0
 
     def __len__(self) -> int:
@@ -54,7 +54,7 @@ class KeptOutcomes:
         """Retain a reported outcome, with the part of its order that is needed to resend it."""
         bare = msgspec.structs.replace(order, work=CheckWork(), functions=NO_FUNCTIONS)
         encoded = msgspec.msgpack.encode(outcome)
-        self._kept[order.attempt] = _Kept(bare, end, encoded)
+        self._kept[order.attempt] = _RetainedOutcome(bare, end, encoded)
         self._bytes += len(encoded)
         while self._bytes > KEPT_BYTES_MAX:
             self._drop(next(iter(self._kept)))
@@ -75,7 +75,7 @@ class KeptOutcomes:
         for attempt in [attempt for attempt in self._kept if attempt.job_id == job_id]:
             self._drop(attempt)
 
-    def _drop(self, attempt: AttemptId) -> _Kept:
+    def _drop(self, attempt: AttemptId) -> _RetainedOutcome:
         kept = self._kept.pop(attempt)
         self._bytes -= len(kept.outcome)
         return kept

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from map_reduce.messages import MapOutput, get_piece_span
+from map_reduce.messages import MapOutput, get_partial_output_span
 
 
-class KeptPieces:
+class RetainedPartialOutputs:
     """The stored partial outputs of one attempt. Not thread-safe: the owner must hold a lock.
 
     Args:
@@ -25,17 +25,19 @@ class KeptPieces:
         self._confirmed = 0, 0
 
     def add(self, piece: MapOutput) -> None:
-        self._early[get_piece_span(piece).first] = piece
+        self._early[get_partial_output_span(piece).first] = piece
         while (following := self._early.pop(self._next, None)) is not None:
             self.in_order.append(following)
-            self._next = get_piece_span(following).end
+            self._next = get_partial_output_span(following).end
 
     def unconfirmed(self, epoch: int) -> tuple[MapOutput, ...]:
         """Return the partial outputs that the master of this epoch has not acknowledged."""
         return tuple(
-            piece for piece in self.in_order if (epoch, get_piece_span(piece).end) > self._confirmed
+            piece
+            for piece in self.in_order
+            if (epoch, get_partial_output_span(piece).end) > self._confirmed
         )
 
     def confirm(self, epoch: int, last: MapOutput) -> None:
         """Record that the master of an epoch has received all partial outputs up to ``last``."""
-        self._confirmed = max(self._confirmed, (epoch, get_piece_span(last).end))
+        self._confirmed = max(self._confirmed, (epoch, get_partial_output_span(last).end))

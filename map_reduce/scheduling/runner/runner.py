@@ -28,7 +28,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from map_reduce.dht.transport import Clock
-from map_reduce.dht.transport.batching import answer_each
+from map_reduce.dht.transport.batching import handle_each
 from map_reduce.errors import MapReduceError
 from map_reduce.messages import (
     AdoptJob,
@@ -58,7 +58,7 @@ from map_reduce.messages import (
     WholeWork,
     WrittenLine,
     get_split_block,
-    get_split_pieces,
+    get_split_chunks,
     names,
 )
 from map_reduce.messages.base import NOT_DECODABLE
@@ -69,7 +69,7 @@ from map_reduce.scheduling.runner.checks import FunctionChecker
 from map_reduce.scheduling.runner.fetch import InputFetcher, IsWanted, fetch_failure
 from map_reduce.scheduling.runner.output_store import OutputStore, is_inline
 from map_reduce.scheduling.runner.reporter import MasterContact, MasterReporter
-from map_reduce.scheduling.runner.state import ExecutorState
+from map_reduce.scheduling.runner.state import TaskRunnerState
 from map_reduce.scheduling.runner.task_output import PrintedLines
 from map_reduce.scheduling.runner.work_totals import WorkCounter
 from map_reduce.system.files import discard_file
@@ -77,11 +77,11 @@ from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
 
 if TYPE_CHECKING:
     from map_reduce.cache.store import CacheStore
-    from map_reduce.scheduling.runner.attempt_files import AttemptFiles, PieceFiles
+    from map_reduce.scheduling.runner.attempt_files import AttemptFiles, PartialOutputFiles
     from map_reduce.scheduling.runner.call_journals import CallJournals
     from map_reduce.scheduling.runner.entry_uploads import EntryUploads
     from map_reduce.scheduling.runner.restart_state import RestoredJobs
-    from map_reduce.scheduling.runner.stage_call_cache import StageAnswers
+    from map_reduce.scheduling.runner.stage_call_cache import StageCallResults
 
 log = logging.getLogger("map_reduce.jobs.executor.executor")
 
@@ -89,7 +89,7 @@ JOURNALS_WAIT_S = 3.0
 """Time that a closing node or a new attempt waits for a stopped attempt's journal uploads."""
 
 
-class ExecutorSettings(NamedTuple):
+class TaskRunnerSettings(NamedTuple):
     """The settings of a task runner.
 
     Attributes:
@@ -140,7 +140,7 @@ class Executor:
         fetching: Callable[[IsWanted], InputFetcher],
         outputs: OutputStore,
         masters: MasterContact,
-        settings: ExecutorSettings,
+        settings: TaskRunnerSettings,
         observers: ExecutorObservers | None = None,
         cache: CacheStore | None = None,
         journals: Callable[[], CallJournals] | None = None,
@@ -161,9 +161,9 @@ class Executor:
         self._fetcher = fetching(self._is_wanted)
         # The lock protects ``_state``, ``_uploads`` and ``_answers``.
         self._lock = threading.Lock()
-        self._answers: dict[tuple[str, int], StageAnswers] = {}  # keyed by job id and stage
+        self._answers: dict[tuple[str, int], StageCallResults] = {}  # keyed by job id and stage
         self._uploads: WeakValueDictionary[AttemptId, EntryUploads] = WeakValueDictionary()
-        self._state = ExecutorState(
+        self._state = TaskRunnerState(
             now_s=clock.now_s,
             attempts_max=settings.attempts_max,
             give_up_s=settings.give_up_s,
@@ -180,7 +180,7 @@ class Executor:
 
     def handle_orders(self, message: OrderAttempts) -> Message:
         """Execute a batch of orders from masters, and return the responses."""
-        return answer_each(message.orders, self._handle_order)
+        return handle_each(message.orders, self._handle_order)
 
     def _handle_order(self, order: Order) -> Answer:
         if isinstance(order, AllowCalls):
@@ -197,7 +197,7 @@ class Executor:
                 response = Queued()
         if should_start:
             if self._restored is not None:
-                self._restored.note_attempt(order.attempt)
+                self._restored.log_attempt(order.attempt)
             local = self._local_input(order)
             if local is not None:
                 self._submit(order, local)
@@ -213,7 +213,7 @@ class Executor:
             response, to_resend = self._state.adopt(message)
         if to_resend:
             self._driver.start(
-                ThreadGroup.STORERS, as_steps(partial(self._reporter.report_ends, to_resend))
+                ThreadGroup.STORERS, as_steps(partial(self._reporter.report_outcomes, to_resend))
             )
         if isinstance(response, JobAdopted):
             return msgspec.structs.replace(response, restored=self.restored_work(message))
@@ -233,10 +233,10 @@ class Executor:
     def has_restored_jobs(self) -> bool:
         return self._restored is not None and not self._restored.is_empty
 
-    def look_after_restored(self) -> Steps[None]:
+    def verify_restored_jobs(self) -> Steps[None]:
         """Verify the map outputs from before a restart, and delete those of finished jobs."""
         if self._restored is not None:
-            yield from self._restored.look_after(self._masters, self._is_served)
+            yield from self._restored.verify_and_prune(self._masters, self._is_served)
 
     def _is_served(self, job_id: str) -> bool:
         with self._lock:
@@ -339,7 +339,7 @@ class Executor:
         work = order.work
         if not isinstance(work, MapWork | WholeWork) or get_split_block(work.split) is not None:
             return None
-        if get_split_pieces(work.split):
+        if get_split_chunks(work.split):
             return None
         if order.side_inputs or (isinstance(work, MapWork) and _reads_earlier_work(work)):
             return None
@@ -355,7 +355,7 @@ class Executor:
             self._await_journals()
         try:
             local = yield from self._fetcher.fetch(order)
-            if (answers := self._open_answers(order)) is not None:
+            if (answers := self._open_call_results(order)) is not None:
                 local = local._replace(has_answers=answers.has_any())
         except Exception as error:  # noqa: BLE001
             # Every error must be reported, because the master is waiting for an outcome.
@@ -368,7 +368,7 @@ class Executor:
         else:
             self._fetcher.forget(order.attempt)
 
-    def _open_answers(self, order: StartAttempt) -> StageAnswers | None:
+    def _open_call_results(self, order: StartAttempt) -> StageCallResults | None:
         """Return the cached call results for an attempt's stage, or None if it caches no calls."""
         calls = order.work.calls if isinstance(order.work, MapWork) else None
         if calls is None or not calls.limits.cache_key or self._journals is None:
@@ -377,11 +377,11 @@ class Executor:
         stage = (order.attempt.job_id, order.attempt.stage)
         with self._lock:
             if stage not in self._answers and self._state.is_wanted(order):
-                self._answers[stage] = journals.open_answers(order.attempt.job_id, calls)
+                self._answers[stage] = journals.open_call_results(order.attempt.job_id, calls)
             return self._answers.get(stage)
 
     def _submit(
-        self, order: StartAttempt, local: LocalInput, answers: StageAnswers | None = None
+        self, order: StartAttempt, local: LocalInput, answers: StageCallResults | None = None
     ) -> None:
         files: AttemptFiles | None = None
 
@@ -398,8 +398,8 @@ class Executor:
                 self._driver.start(ThreadGroup.STORERS, self._finish(order, outcome, output))
 
         try:
-            on_rest = partial(self._give_back, order)
-            wrote = partial(self._keep_lines, order)
+            on_rest = partial(self._return_records, order)
+            wrote = partial(self._store_printed_lines, order)
             local = local._replace(
                 digests=self._outputs.digests, compresses=self._outputs.compresses
             )
@@ -423,7 +423,9 @@ class Executor:
 
                 uploads = entry_uploads.EntryUploads(self._driver, put)
                 files.take_entry = uploads.add
-                files.take_piece = lambda piece: uploads.start(self._store_piece(order, piece))
+                files.take_partial_output = lambda piece: uploads.start(
+                    self._store_partial_output(order, piece)
+                )
                 if assignment.calls is not None:
                     assignment.supervised = uploads.expecting
                     with self._lock:
@@ -435,7 +437,7 @@ class Executor:
             failed = fetch_failure(self._me.member.address, order, error)
             self._driver.start(ThreadGroup.STORERS, self._finish(order, failed, None))
 
-    def _give_back(self, order: StartAttempt, rest: Rest) -> None:
+    def _return_records(self, order: StartAttempt, rest: Rest) -> None:
         """Report the records that an attempt leaves to other tasks, and share its split."""
         self._fetcher.share_split(order)
         self._reporter.report_rest(order, rest)
@@ -444,13 +446,13 @@ class Executor:
         with self._lock:
             return order.attempt in self._state.sharing
 
-    def _keep_lines(self, order: StartAttempt, lines: Sequence[WrittenLine]) -> None:
+    def _store_printed_lines(self, order: StartAttempt, lines: Sequence[WrittenLine]) -> None:
         """Store an attempt's printed lines, unless it is a probe, which only repeats lines."""
         if order.skipping is None or not order.skipping.probe:
             self._printed.add(order.attempt.job_id, lines)
 
     def _entry_storer(
-        self, order: StartAttempt, answers: StageAnswers | None
+        self, order: StartAttempt, answers: StageCallResults | None
     ) -> Callable[[str, Path], object] | None:
         """Return a callback that stores a running attempt's files, or None if it produces none."""
         work = order.work
@@ -471,7 +473,7 @@ class Executor:
         locate = work.cache.locate
         return lambda file_name, path: store.put(*locate(file_name), path, owner)
 
-    def _store_piece(self, order: StartAttempt, files: PieceFiles) -> Steps[None]:
+    def _store_partial_output(self, order: StartAttempt, files: PartialOutputFiles) -> Steps[None]:
         """Store and report a running attempt's partial output. On error, fail the attempt."""
         if not self._is_wanted(order):
             _delete_files(*files)
@@ -488,11 +490,11 @@ class Executor:
             yield from self._finish(order, piece, files.results)
             return
         with self._lock:
-            is_wanted = self._state.note_piece(order, piece)
+            is_wanted = self._state.record_partial_output(order, piece)
         if not is_wanted:
             self._outputs.discard(piece)
         self._totals.add_output(order.attempt.phase, piece)
-        self._reporter.report_pieces([order.attempt])
+        self._reporter.report_partial_outputs([order.attempt])
 
     def _store(
         self, order: StartAttempt, outcome: Outcome, output: OutputData, bad_records: Path | None
@@ -542,7 +544,7 @@ class Executor:
         if was_stopped:
             self._outputs.discard(outcome)
         self._totals.attempt_ended(order.attempt.phase, outcome)
-        self._reporter.report_ends([order])
+        self._reporter.report_outcomes([order])
 
     def close(self) -> None:
         with self._lock:

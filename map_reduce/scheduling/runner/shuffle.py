@@ -56,7 +56,7 @@ class LostSource(MapReduceError):
         self.source = source
 
 
-class _SilentSource(LostSource):
+class _SourceTimedOut(LostSource):
     """A map output cannot be fetched because the request to its node timed out."""
 
 
@@ -173,7 +173,7 @@ class ShuffleClient:
             begun_s = self._now_s()
             try:
                 data = self._request_run(fetch.plan, run)
-            except _SilentSource as silent:
+            except _SourceTimedOut as silent:
                 self._fail_waiting_fetches(silent, node, begun_s)
                 raise
             if data is None:
@@ -217,12 +217,12 @@ class ShuffleClient:
             gone = isinstance(error, NotListening | NotTrusted)
             if silent and not gone and self._links.failed(run.node, length_bytes):
                 return None
-            kind = _SilentSource if silent and not gone else LostSource
+            kind = _SourceTimedOut if silent and not gone else LostSource
             raise kind(plan.source(run.parts[0].number), error) from error
-        self._links.note_answer(run.node, length_bytes, self._now_s() - begun_s)
+        self._links.record_response(run.node, length_bytes, self._now_s() - begun_s)
         return reply.data
 
-    def _fail_waiting_fetches(self, silent: _SilentSource, node: Address, begun_s: float) -> None:
+    def _fail_waiting_fetches(self, silent: _SourceTimedOut, node: Address, begun_s: float) -> None:
         """Fail the other fetches that were queued for a node during a request that timed out.
 
         Otherwise each of them would run into the same timeout, one after another.

@@ -12,7 +12,7 @@ from map_reduce.errors import BlockMissingError
 from map_reduce.messages import FilePlace, FilePlaces, GetFiles, GetRanges, Message, NoBlock, Ranges
 from map_reduce.messages.identifiers import Address
 
-NOWHERE = FilePlace("", 0, 0, 0)
+NO_FILE = FilePlace("", 0, 0, 0)
 
 
 def read_ranges(store: BlockStore, message: GetRanges) -> Message:
@@ -40,13 +40,13 @@ def locate_files(store: BlockStore, me: Address, message: GetFiles) -> FilePlace
     """Handle a request for the paths of map outputs. Only a node on loopback reveals them."""
     if not me.is_loopback:
         return FilePlaces(())
-    return FilePlaces(tuple(_place(store, message.prefix + name) for name in message.names))
+    return FilePlaces(tuple(_locate_file(store, message.prefix + name) for name in message.names))
 
 
-def _place(store: BlockStore, name: str) -> FilePlace:
+def _locate_file(store: BlockStore, name: str) -> FilePlace:
     # Check for an output in memory first, because path_of() would write it to disk.
     if store.bytes_in_memory(name) is not None:
-        return NOWHERE
+        return NO_FILE
     path = store.path_of(name)
     try:
         file_stat = None if path is None else os.stat(path)
@@ -54,5 +54,5 @@ def _place(store: BlockStore, name: str) -> FilePlace:
         # The file has just been deleted.
         file_stat = None
     if file_stat is None:
-        return NOWHERE
+        return NO_FILE
     return FilePlace(str(path), file_stat.st_dev, file_stat.st_ino, file_stat.st_size)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from map_reduce.cache.call_results.reader import AnswerReader
-from map_reduce.cache.call_results.writer import AnswerWriter
+from map_reduce.cache.call_results.reader import CallResultReader
+from map_reduce.cache.call_results.writer import CallResultWriter
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.execution.calls.lookup_channel import build_reply
 from map_reduce.workers.call_channel import CallLink
 
 
-class StageAnswers:
+class StageCallResults:
     """The call results that are cached under a stage's key. Thread-safe.
 
     Workers only see results that were stored before the node's first attempt at the stage. If they
@@ -19,8 +19,8 @@ class StageAnswers:
     """
 
     def __init__(self, store: CacheStore, key: str, owner: EntryOwner, scratch: Path) -> None:
-        self._reader = AnswerReader(store, key)
-        self._writer = AnswerWriter(store, key, owner, scratch)
+        self._reader = CallResultReader(store, key)
+        self._writer = CallResultWriter(store, key, owner, scratch)
 
     def has_any(self) -> bool:
         """Return whether any results are cached. Call this before each attempt starts."""

@@ -62,15 +62,15 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.timeouts import INQUIRE_S, SLOW_S_MAX, TASKS_SILENT_S
+from map_reduce.messages.timeouts import MASTER_LOOKUP_INTERVAL_S, SLOW_S_MAX, TASKS_SILENT_S
 from map_reduce.scheduling.runner.admission import Admission
-from map_reduce.scheduling.runner.retained_outcomes import KeptOutcomes
+from map_reduce.scheduling.runner.retained_outcomes import RetainedOutcomes
 
 if TYPE_CHECKING:
     from map_reduce.scheduling.runner import retained_outputs
     from map_reduce.workers import call_channel
 
-HEARTBEATS_AT_ONCE_MAX = 50
+UNTHROTTLED_JOBS_MAX = 50
 """Number of jobs up to which every job gets a heartbeat in every round."""
 
 
@@ -95,7 +95,7 @@ class _ServedJob(msgspec.Struct):
     heartbeat_s: float = -math.inf  # when the last heartbeat was sent
 
 
-class _RefusedJob(NamedTuple):
+class _RejectedJob(NamedTuple):
     since_s: float
     priority: float
 
@@ -103,7 +103,7 @@ class _RefusedJob(NamedTuple):
         return self.priority * (now_s - self.since_s)
 
 
-class ExecutorState:
+class TaskRunnerState:
     """The task runner's state: its jobs, their attempts and the reports that are due.
 
     Not thread-safe: the owner holds one lock around each call. The attributes are read-only.
@@ -134,13 +134,13 @@ class ExecutorState:
         # These attempts have been told by their masters that slots are idle.
         self.sharing: set[AttemptId] = set()
         self.call_links: dict[AttemptId, call_channel.CallLink] = {}
-        self.pieces: dict[AttemptId, retained_outputs.KeptPieces] = {}
+        self.pieces: dict[AttemptId, retained_outputs.RetainedPartialOutputs] = {}
         # For attempts that have returned records, this is the first record that they returned.
         self._ends: dict[AttemptId, int] = {}
         self._jobs: dict[str, _ServedJob] = {}
-        self._refused: dict[str, _RefusedJob] = {}  # jobs rejected for lack of capacity
+        self._rejected: dict[str, _RejectedJob] = {}  # jobs rejected for lack of capacity
         self._invited: set[str] = set()  # recently invited jobs, whose orders are expected
-        self._kept = KeptOutcomes()
+        self._kept = RetainedOutcomes()
         self._admission = Admission()
         self._slots = slots
         self._now_s = now_s
@@ -158,10 +158,10 @@ class ExecutorState:
             # The order is a duplicate.
             return Done(), False
         self._invited.discard(order.attempt.job_id)
-        is_full = len(self.orders) >= self._attempts_max and self._has_its_share(order)
+        is_full = len(self.orders) >= self._attempts_max and self._has_fair_share(order)
         if is_full or (order.attempt.job_id not in self._admission and self._free_seats() <= 0):
-            refused = _RefusedJob(self._now_s(), order.rules.priority)
-            self._refused.setdefault(order.attempt.job_id, refused)
+            refused = _RejectedJob(self._now_s(), order.rules.priority)
+            self._rejected.setdefault(order.attempt.job_id, refused)
             return Busy(), False
         self._admission.admit(order.attempt.job_id, self._now_s())
         self.orders[order.attempt] = order
@@ -185,7 +185,7 @@ class ExecutorState:
         jobs = [attempt.job_id for attempt in self.orders if attempt not in self.unreported]
         return len(jobs) > slots and any(job_id != order.attempt.job_id for job_id in jobs)
 
-    def _has_its_share(self, order: StartAttempt) -> bool:
+    def _has_fair_share(self, order: StartAttempt) -> bool:
         """Return whether the order's job already has its fair share of this node's attempts."""
         jobs = Counter(attempt.job_id for attempt in self.orders)
         job_id = order.attempt.job_id
@@ -273,7 +273,7 @@ class ExecutorState:
         for attempt in [attempt for attempt in self.orders if attempt.job_id == job_id]:
             self.forget(attempt)
         self._jobs.pop(job_id, None)
-        self._refused.pop(job_id, None)
+        self._rejected.pop(job_id, None)
         self._invited.discard(job_id)
         self._kept.forget(job_id)
         self._admission.forget(job_id)
@@ -281,7 +281,7 @@ class ExecutorState:
     def is_wanted(self, order: StartAttempt) -> bool:
         return self.orders.get(order.attempt) is order
 
-    def note_rest(self, order: StartAttempt, rest: Rest) -> None:
+    def record_rest(self, order: StartAttempt, rest: Rest) -> None:
         if self.is_wanted(order):
             self.unreported_rests[order.attempt] = rest
             left_s = rest.record_s * max(1, rest.known - rest.first)
@@ -304,16 +304,18 @@ class ExecutorState:
         if job is not None and job.epoch == message.epoch and known:
             del self.unreported_rests[message.attempt]
 
-    def note_piece(self, order: StartAttempt, piece: MapOutput) -> bool:
+    def record_partial_output(self, order: StartAttempt, piece: MapOutput) -> bool:
         """Retain a stored partial output. Return False if its attempt is no longer needed."""
         from map_reduce.scheduling.runner import retained_outputs
 
         if is_wanted := self.is_wanted(order):
-            new = retained_outputs.KeptPieces(order.attempt.first)
+            new = retained_outputs.RetainedPartialOutputs(order.attempt.first)
             self.pieces.setdefault(order.attempt, new).add(piece)
         return is_wanted
 
-    def piece_report(self, attempt: AttemptId, me: Member) -> tuple[Address, PiecesMade] | None:
+    def partial_output_report(
+        self, attempt: AttemptId, me: Member
+    ) -> tuple[Address, PiecesMade] | None:
         """Return the master's address and the report of partial outputs, if one is due."""
         job = self._jobs.get(attempt.job_id)
         kept = self.pieces.get(attempt)
@@ -321,7 +323,7 @@ class ExecutorState:
             return None
         return job.master, PiecesMade(attempt, job.epoch, me, pieces)
 
-    def pieces_reported(self, message: PiecesMade) -> None:
+    def partial_outputs_reported(self, message: PiecesMade) -> None:
         if (kept := self.pieces.get(message.attempt)) is not None:
             kept.confirm(message.epoch, message.pieces[-1])
 
@@ -366,13 +368,13 @@ class ExecutorState:
         invitations = []
         now_s = self._now_s()
         capacity = self._attempts_max - len(self.orders) - len(self._invited)
-        for _ in range(min(capacity, len(self._refused))):
+        for _ in range(min(capacity, len(self._rejected))):
             has_seat = self._free_seats() > 0
-            waiting = [job for job in self._refused if has_seat or job in self._admission]
+            waiting = [job for job in self._rejected if has_seat or job in self._admission]
             if not waiting:
                 break
-            job_id = max(waiting, key=lambda job_id: self._refused[job_id].weighted_wait_s(now_s))
-            del self._refused[job_id]
+            job_id = max(waiting, key=lambda job_id: self._rejected[job_id].weighted_wait_s(now_s))
+            del self._rejected[job_id]
             self._invited.add(job_id)
             invitations.append((self._jobs[job_id].master, RoomAgain(job_id, me)))
         return invitations
@@ -383,7 +385,7 @@ class ExecutorState:
         If there are many jobs, only those that have waited long enough are due.
         """
         now_s = self._now_s()
-        excess_jobs = max(0, len(self._jobs) - HEARTBEATS_AT_ONCE_MAX)
+        excess_jobs = max(0, len(self._jobs) - UNTHROTTLED_JOBS_MAX)
         pause_s = min(HEARTBEAT_PAUSE_S_MAX, excess_jobs / HEARTBEATS_PER_S_MAX)
         due = {}
         for job_id, job in self._jobs.items():
@@ -400,7 +402,7 @@ class ExecutorState:
         """Return the master of each job that this node works for, even if it has no attempts."""
         return {job_id: job.master for job_id, job in self._jobs.items()}
 
-    def note_answer(self, job_id: str) -> None:
+    def record_response(self, job_id: str) -> None:
         """Record that a job's master has responded."""
         if (job := self._jobs.get(job_id)) is not None:
             job.known_s = job.looked_up_s = self._now_s()
@@ -412,13 +414,13 @@ class ExecutorState:
         serve its writes.
         """
         job = self._jobs.get(job_id)
-        pause_s = TASKS_SILENT_S if is_slow else INQUIRE_S
+        pause_s = TASKS_SILENT_S if is_slow else MASTER_LOOKUP_INTERVAL_S
         if job is None or self._now_s() - job.looked_up_s < pause_s:
             return False
         job.looked_up_s = self._now_s()
         return True
 
-    def note_lookup(
+    def record_lookup(
         self, job_id: str, known: JobStatus | JobOver | None, *, is_slow: bool = False
     ) -> bool:
         """Record the watchers' response. Return whether the job has finished or is abandoned.

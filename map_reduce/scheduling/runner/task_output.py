@@ -24,7 +24,7 @@ JOBS_BYTES_MAX = 32 << 20
 """Maximum size of the buffered output of all jobs together."""
 
 
-ANSWER_BYTES_MAX = 256 << 10
+RESPONSE_BYTES_MAX = 256 << 10
 
 
 LINE_CHARACTERS_MAX = 4000
@@ -77,7 +77,7 @@ class _JobOutput:
         start = max(0, upto - first_number)
         size_bytes = 0
         end = start
-        while end < len(lines) and size_bytes < ANSWER_BYTES_MAX:
+        while end < len(lines) and size_bytes < RESPONSE_BYTES_MAX:
             size_bytes += _size_of(lines[end])
             end += 1
         upto = first_number + end

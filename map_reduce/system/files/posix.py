@@ -153,7 +153,7 @@ def disk_bytes(folder: AnyPath) -> tuple[int, int]:
     return status.f_blocks * status.f_frsize, status.f_bavail * status.f_frsize
 
 
-def lasting_temporary_folder(folder: str) -> str:
+def durable_temporary_folder(folder: str) -> str:
     """Return a replacement for the temporary folder ``folder`` in which files can stay for days.
 
     macOS deletes files from the user's temporary folder after three days without access, but not
@@ -222,7 +222,7 @@ def is_open_to_others(path: AnyPath, status: os.stat_result, rights: int) -> boo
     return bool(status.st_mode & rights)
 
 
-def advise_closing(folder: AnyPath, mode: str) -> str:
+def make_private_command(folder: AnyPath, mode: str) -> str:
     """Return the shell command that makes a folder private. ``mode`` is the argument for chmod."""
     return f"chmod {mode} {folder}"
 

@@ -48,7 +48,7 @@ _SHARE_ALL = 7
 _CREATE_NEW, _CREATE_ALWAYS, _OPEN_EXISTING, _OPEN_ALWAYS, _TRUNCATE_EXISTING = range(1, 6)
 _OPEN_FOLDER = 0x02000000
 _OPEN_LINK = 0x00200000
-_LOCK_AT_ONCE = 1
+_LOCK_FAIL_IMMEDIATELY = 1
 _LOCK_EXCLUSIVE = 2
 _ACCESS_LIST = 4
 
@@ -143,7 +143,7 @@ def write_at(descriptor: int, data: bytes | memoryview, offset: int) -> int:
 
 
 def lock_file(descriptor: int, *, wait: bool = False) -> None:
-    flags = _LOCK_EXCLUSIVE if wait else _LOCK_EXCLUSIVE | _LOCK_AT_ONCE
+    flags = _LOCK_EXCLUSIVE if wait else _LOCK_EXCLUSIVE | _LOCK_FAIL_IMMEDIATELY
     overlapped = ctypes.byref(_Overlapped(offset=_LOCKED_OFFSET))
     if not _kernel.LockFileEx(msvcrt.get_osfhandle(descriptor), flags, 0, 1, 0, overlapped):
         if (error := _last_error()).winerror == _LOCK_VIOLATION:
@@ -174,7 +174,7 @@ def sync_path(path: AnyPath) -> None:
             raise
 
 
-def _pauses(seconds: float) -> Iterator[None]:
+def _backoff(seconds: float) -> Iterator[None]:
     """Yield immediately, and then with exponential backoff until ``seconds`` have passed."""
     end_s = time.monotonic() + seconds
     pause_s = 0.001
@@ -185,9 +185,9 @@ def _pauses(seconds: float) -> Iterator[None]:
         yield
 
 
-def _when_free(operation: Callable[..., None], *paths: AnyPath) -> None:
+def _retry_while_in_use(operation: Callable[..., None], *paths: AnyPath) -> None:
     """Run a file operation, and retry it for up to ``HELD_S_MAX`` while a file is in use."""
-    for _ in _pauses(HELD_S_MAX):
+    for _ in _backoff(HELD_S_MAX):
         try:
             return operation(*map(long_form, paths))
         except OSError as error:
@@ -200,7 +200,7 @@ def _when_free(operation: Callable[..., None], *paths: AnyPath) -> None:
 
 
 def replace_file(source: AnyPath, target: AnyPath) -> None:
-    _when_free(os.replace, source, target)
+    _retry_while_in_use(os.replace, source, target)
 
 
 def replace_equal_file(source: AnyPath, target: AnyPath) -> None:
@@ -212,12 +212,12 @@ def replace_equal_file(source: AnyPath, target: AnyPath) -> None:
                 raise
             discard_file(new)
 
-    _when_free(replace_or_keep, source, target)
+    _retry_while_in_use(replace_or_keep, source, target)
 
 
 def delete_file(path: AnyPath) -> None:
     with suppress(FileNotFoundError):
-        _when_free(os.unlink, path)
+        _retry_while_in_use(os.unlink, path)
 
 
 def discard_file(path: AnyPath) -> None:
@@ -232,7 +232,7 @@ def remove_tree(folder: AnyPath) -> None:
                 os.chmod(path, stat.S_IWRITE)
 
     root = long_folder(folder)
-    for _ in _pauses(TREE_HELD_S_MAX):
+    for _ in _backoff(TREE_HELD_S_MAX):
         shutil.rmtree(root, onerror=delete_read_only)
         if not os.path.lexists(root):
             return

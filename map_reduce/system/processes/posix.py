@@ -245,7 +245,7 @@ def count_children() -> int:
     if not IS_LINUX:
         from map_reduce.system import machine
 
-        return machine.count_children_at_times()
+        return machine.count_children_cached()
     from pathlib import Path
 
     # Linux lists the children of each thread separately.

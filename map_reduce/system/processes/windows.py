@@ -256,7 +256,7 @@ def lower_priority(niceness: int) -> None:
 def count_children() -> int:
     from map_reduce.system import machine
 
-    return machine.count_children_at_times()
+    return machine.count_children_cached()
 
 
 def socket_identity(number: int) -> object:

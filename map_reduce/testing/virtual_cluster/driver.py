@@ -156,9 +156,9 @@ class VirtualDriver:
         As in a real node (``dht/records/service.py``), no requests are sent after the deadline.
         """
         until_s = self._host.world.now_s() + within_s
-        return translated(procedure, partial(self._ask_replicas, until_s))
+        return translated(procedure, partial(self._query_replicas, until_s))
 
-    def _ask_replicas(
+    def _query_replicas(
         self, until_s: float, effect: AskAll | BackOff
     ) -> VirtualProcess[dict[Any, Any]]:
         left_s = until_s - self._host.world.now_s()

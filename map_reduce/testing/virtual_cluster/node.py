@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from map_reduce.dht.blocks.store import MemoryBlockStore
 from map_reduce.dht.records.paxos import Acceptor, Persist, Proposer
 from map_reduce.dht.transport import Ask
-from map_reduce.dht.transport.batching import AnswerCallback, Outbox
+from map_reduce.dht.transport.batching import Outbox, ResponseCallback
 from map_reduce.dht.transport.effects import Sleep
 from map_reduce.errors import ClusterError, MapReduceError, Unreachable
 from map_reduce.messages import (
@@ -52,7 +52,7 @@ from map_reduce.scheduling.master.watcher import SpecificationStore
 from map_reduce.scheduling.runner.output_store import OutputStore
 from map_reduce.scheduling.runner.reporter import MasterContact
 from map_reduce.scheduling.runner.restart_state import RestoredJobs
-from map_reduce.scheduling.runner.runner import Executor, ExecutorSettings
+from map_reduce.scheduling.runner.runner import Executor, TaskRunnerSettings
 from map_reduce.scheduling.runner.shuffle import LostSource
 from map_reduce.server.job_handlers import JobHandlers, PeriodicWork
 from map_reduce.testing.virtual_cluster.cluster import SimulatedCluster
@@ -122,7 +122,7 @@ class SimulatedDataFolder:
         return [name for name in made if self.store.bytes_in_memory(name) is not None]
 
 
-class _Me(NamedTuple):
+class _PeersStub(NamedTuple):
     """A stub with the attributes of ``Peers`` that masters and the task runner read."""
 
     member: Member
@@ -157,7 +157,7 @@ class SimulatedJobService:
         self._has_ended = False
         self.folder = folder = folder or SimulatedDataFolder()
         self._store = folder.store
-        me = _Me(host.sender, cluster.allowance_s)
+        me = _PeersStub(host.sender, cluster.allowance_s)
         clock = host.world
         attempts = Executor(
             me=me,
@@ -171,7 +171,7 @@ class SimulatedJobService:
                 find_master=partial(find_master, REPLICAS),
                 is_over=lambda job_id: self._has_ended,
             ),
-            settings=ExecutorSettings(attempts_max=8 * slots, give_up_s=JOB_UNKNOWN_S),
+            settings=TaskRunnerSettings(attempts_max=8 * slots, give_up_s=JOB_UNKNOWN_S),
             restored=RestoredJobs(folder.store, folder.outputs(), folder, clock.now_s),
         )
         context = MasterContext(
@@ -284,15 +284,15 @@ class SimulatedBatchSender:
     def __init__(self, host: Host, envelope: Callable[[tuple[Any, ...]], Message]) -> None:
         self._host = host
         self._envelope = envelope
-        self._outbox: Outbox[Address, tuple[Any, AnswerCallback]] = Outbox(
+        self._outbox: Outbox[Address, tuple[Any, ResponseCallback]] = Outbox(
             items_max=ITEMS_MAX, bytes_max=ITEMS_MAX, senders_max=SENDERS_MAX
         )
 
-    def put(self, peer: Address, key: Hashable, item: Any, on_answer: AnswerCallback) -> None:
+    def put(self, peer: Address, key: Hashable, item: Any, on_answer: ResponseCallback) -> None:
         self._outbox.put(peer, key, (item, on_answer), 1)
 
     def flush(self) -> None:
-        while self._outbox.wants_sender():
+        while self._outbox.needs_sender():
             self._host.world.begin(self._host, self._send())
 
     def has(self, peer: Address, key: Hashable) -> bool:

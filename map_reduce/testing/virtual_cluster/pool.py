@@ -27,7 +27,7 @@ from map_reduce.workers.interface import Assignment, OutputData, matches
 
 WORK_MS = (40, 900)
 
-SHARE_MS = (20, 200)
+DIVIDE_AFTER_MS = (20, 200)
 """Range of delays after which an attempt with slow records returns its unprocessed records."""
 
 RECORD_S = 0.05
@@ -90,7 +90,7 @@ class SimulatedPool:
             self._cluster.world.begin(self._node, self._run(assignment, run))
 
     def _run(self, assignment: Assignment, run: SimulatedAttempt) -> VirtualProcess[None]:
-        order, rest = yield from self._share(assignment, run)
+        order, rest = yield from self._divide_work(assignment, run)
         outcome = yield from self._compute(assignment, order, run)
         output: OutputData = None
         if isinstance(outcome, MapOutput):
@@ -116,7 +116,7 @@ class SimulatedPool:
         yield from ()
         return self._cluster.work.outcome(order, self._node.number)
 
-    def _share(
+    def _divide_work(
         self, assignment: Assignment, run: SimulatedAttempt
     ) -> VirtualProcess[tuple[StartAttempt, Rest | None]]:
         """Randomly return part of the work to the scheduler, and return the order that remains."""
@@ -129,7 +129,7 @@ class SimulatedPool:
             kept = msgspec.structs.replace(work, last_partition=at)
             return msgspec.structs.replace(order, work=kept), None
         if self._cluster.heavy and not isinstance(work, MapWork) and self._draws.chance(0.5):
-            yield Sleep(self._draws.within(*SHARE_MS) / 1000)
+            yield Sleep(self._draws.within(*DIVIDE_AFTER_MS) / 1000)
             if self._running.get(run.attempt) is run:
                 # A Rest that starts at 0 reports that the attempt's keys are slow to reduce.
                 assignment.gave_back(Rest(0, 0, 0, RECORD_S, 0.0))
@@ -145,7 +145,7 @@ class SimulatedPool:
         run.records = range(mapping.first, end)
         gives_back = self._cluster.heavy and math.isfinite(work.patience_s)
         while gives_back and len(run.records) > 1 and self._draws.chance(0.7):
-            yield Sleep(self._draws.within(*SHARE_MS) / 1000)
+            yield Sleep(self._draws.within(*DIVIDE_AFTER_MS) / 1000)
             if self._running.get(run.attempt) is not run:
                 break
             at = run.records[self._draws.within(1, len(run.records) - 1)]

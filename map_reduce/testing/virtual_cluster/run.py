@@ -52,7 +52,7 @@ SLOW_STEPS_MAX = 1000
 
 LATENCY_US = (1_000, 30_000)
 
-NOTICED_S = 1.5
+FAILURE_DETECTION_S = 1.5
 """Delay until a dead node disappears from the other nodes' member lists."""
 
 
@@ -119,7 +119,8 @@ class JobRun:
             node.masters.watcher.changed(birth.name)
 
     def listed(self) -> tuple[NodeSlots, ...]:
-        """Return the member list that all nodes see. Dead nodes remain in it for ``NOTICED_S``."""
+        """Return the member list that all nodes see. Dead nodes remain in it for
+        ``FAILURE_DETECTION_S``."""
         return tuple(
             NodeSlots(node.member, self.plan.slots)
             for node in self.nodes
@@ -165,8 +166,8 @@ class JobRun:
         if act.kind in ("crash", "vanish"):
             node.up = False
             node.vanished = act.kind == "vanish"
-            self.gone_s[node.number] = world.now_s() + NOTICED_S
-            world.after(NOTICED_S, self._notify_masters)
+            self.gone_s[node.number] = world.now_s() + FAILURE_DETECTION_S
+            world.after(FAILURE_DETECTION_S, self._notify_masters)
         elif act.kind == "pause":
             node.pause(act.duration_us)
         elif others != [node.number]:

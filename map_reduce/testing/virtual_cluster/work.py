@@ -104,7 +104,7 @@ class UserWork:
     ) -> None:
         self._load = load
         self._cut = cut
-        self._judge = judge
+        self._check_result = judge
         self._folder = folder
         self._loaded: dict[int, LoadedFunctions] = {}
         self._numbers = count()
@@ -181,4 +181,6 @@ class UserWork:
         return self.blocks[ref.name]
 
     def wrong(self, ending: JobEnd) -> str | None:
-        return self._judge([*map(self._read_part, ending.parts)], dict(ending.tally.counters))
+        return self._check_result(
+            [*map(self._read_part, ending.parts)], dict(ending.tally.counters)
+        )

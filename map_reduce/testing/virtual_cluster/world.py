@@ -363,21 +363,21 @@ class World(VirtualTime):
         if effect is None:
             return
         if isinstance(effect, Ask):
-            self._ask(host, process, effect)
+            self._send_request(host, process, effect)
         elif isinstance(effect, Sleep):
             delay_us = round(effect.seconds * SECOND_US)
             self._step_after(delay_us, host, self.resume, host, process)
         else:
-            self._ask_all(host, process, effect)
+            self._send_requests(host, process, effect)
 
-    def _ask(self, host: Host, process: VirtualProcess[Any], ask: Ask) -> None:
+    def _send_request(self, host: Host, process: VirtualProcess[Any], ask: Ask) -> None:
         number = self._number[ask.address]
         request = OpenRequest(host, process, number)
         request.ask = ask
         self._start_timeout(request)
         self._send(request, number, ask.message, None)
 
-    def _ask_all(self, host: Host, process: VirtualProcess[Any], effect: AskAll) -> None:
+    def _send_requests(self, host: Host, process: VirtualProcess[Any], effect: AskAll) -> None:
         request = OpenRequest(host, process, -1)
         request.replies = {}
         request.missing = set(effect.messages)
@@ -392,9 +392,9 @@ class World(VirtualTime):
         if self.meter is not None:
             self.meter.request(request.host.sender, message)
         for delay_us in self.network.draw_delays(request.host.number, number):
-            self._step_after(delay_us, None, self._arrive, request, number, message, key)
+            self._step_after(delay_us, None, self._deliver, request, number, message, key)
 
-    def _arrive(self, request: OpenRequest, number: int, message: Message, key: Any) -> None:
+    def _deliver(self, request: OpenRequest, number: int, message: Message, key: Any) -> None:
         target = self._hosts[number]
         asker = request.host
         if target is None or not target.up:
@@ -404,7 +404,7 @@ class World(VirtualTime):
             return
         if target.paused_until_us > self.now_us:
             wait_us = target.paused_until_us - self.now_us
-            self.at(wait_us, None, self._arrive, request, number, message, key)
+            self.at(wait_us, None, self._deliver, request, number, message, key)
             return
         self.trace.note(self.now_us, REQUESTED, asker.number, number)
         answer = target.handle(message, asker.sender)
@@ -413,17 +413,17 @@ class World(VirtualTime):
         if self.watched:
             target.stepped(message)
         if isinstance(answer, GeneratorType):
-            self.resume(target, self._answer_later(request, number, answer, key))
+            self.resume(target, self._reply_later(request, number, answer, key))
         elif answer is not None:
             self._reply(request, number, answer, key)  # type: ignore[arg-type]
 
-    def _answer_later(
+    def _reply_later(
         self, request: OpenRequest, number: int, answering: VirtualProcess[Any], key: Any
     ) -> VirtualProcess[None]:
         answer = yield from answering
         if answer is not None:
             if self.trace.lines is not None:
-                line = self.in_words(answer)
+                line = self.describe_message(answer)
                 self.tell(f"{self.name(number)} → {self.name(request.host.number)}  {line}")
             self._reply(request, number, answer, key)
 
@@ -451,16 +451,16 @@ class World(VirtualTime):
         replies = request.replies
         if replies is None:
             self.trace.note(self.now_us, REPLIED, request.host.number, request.peer)
-            self._resume_asker(request, reply)
+            self._resume_requester(request, reply)
         elif key in request.missing:
             request.missing.remove(key)
             if not isinstance(reply, ClusterError):
                 replies[key] = reply
             if not request.missing or request.enough(replies):
                 self.trace.note(self.now_us, REPLIED, request.host.number, len(replies))
-                self._resume_asker(request, replies)
+                self._resume_requester(request, replies)
 
-    def _resume_asker(self, request: OpenRequest, answer: Any) -> None:
+    def _resume_requester(self, request: OpenRequest, answer: Any) -> None:
         request.open = False
         if self.trace.lines is not None and isinstance(answer, ClusterError):
             who = f"{self.name(request.host.number)} → {self.name(request.peer)}"
@@ -507,9 +507,9 @@ class World(VirtualTime):
             address = self.addresses[request.peer]
             error = Unreachable(f"{address} gave no answer in time")
             error.is_overdue = bool(self.overload and self.host(request.peer))
-            self._resume_asker(request, error)
+            self._resume_requester(request, error)
         else:
-            self._resume_asker(request, request.replies)
+            self._resume_requester(request, request.replies)
 
     def tell(self, text: str) -> None:
         """Add a line to the human-readable trace, if that is enabled."""
@@ -518,14 +518,14 @@ class World(VirtualTime):
     def name(self, number: int) -> str:
         return self.addresses[number].host if number >= 0 else "client"
 
-    def in_words(self, message: object) -> str:
+    def describe_message(self, message: object) -> str:
         """Describe a message on one line, for the trace."""
         return type(message).__name__
 
     def _trace_request(self, asker: Host, number: int, message: Message, answer: object) -> None:
         later = isinstance(answer, GeneratorType)
-        line = f"{self.name(asker.number)} → {self.name(number)}  {self.in_words(message)}"
-        self.tell(line if later else f"{line};  {self.in_words(answer)}")
+        line = f"{self.name(asker.number)} → {self.name(number)}  {self.describe_message(message)}"
+        self.tell(line if later else f"{line};  {self.describe_message(answer)}")
 
 
 class Trace:
@@ -534,21 +534,21 @@ class Trace:
     def __init__(self, readable: bool) -> None:
         self._hash = hashlib.blake2b(digest_size=16)
         # The events that have not been hashed yet, as four numbers each.
-        self._noted: list[int] = []
+        self._unhashed: list[int] = []
         self.lines: list[str] | None = [] if readable else None
         self.events = 0
 
     def note(self, at_us: int, kind: int, node: int, other: int) -> None:
         """Count and hash one event. ``kind`` is a numeric event type, such as ``REQUESTED``."""
         self.events += 1
-        self._noted += (at_us, kind, node, other)
-        if len(self._noted) >= HASH_BATCH_SIZE:
-            self._hash_noted()
+        self._unhashed += (at_us, kind, node, other)
+        if len(self._unhashed) >= HASH_BATCH_SIZE:
+            self._hash_pending()
 
-    def _hash_noted(self) -> None:
-        text = "%d %d %d %d;" * (len(self._noted) // 4) % tuple(self._noted)
+    def _hash_pending(self) -> None:
+        text = "%d %d %d %d;" * (len(self._unhashed) // 4) % tuple(self._unhashed)
         self._hash.update(text.encode())
-        self._noted.clear()
+        self._unhashed.clear()
 
     def tell(self, at_us: int, text: str) -> None:
         """Add a line of text to the trace, if the human-readable log is enabled."""
@@ -557,9 +557,9 @@ class Trace:
 
     def seal(self, text: str) -> None:
         """Add ``text``, such as a dump of the final states, to the trace's hash."""
-        self._hash_noted()
+        self._hash_pending()
         self._hash.update(text.encode())
 
     def digest(self) -> str:
-        self._hash_noted()
+        self._hash_pending()
         return self._hash.hexdigest()

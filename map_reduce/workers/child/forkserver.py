@@ -28,14 +28,14 @@ import msgspec
 
 from map_reduce.system.machine import CgroupMemory, processor_share, read_process_memory
 from map_reduce.system.processes.posix import die_with, signal_group
-from map_reduce.util.environment import set_variables, set_worker_share
+from map_reduce.util.environment import set_variables, set_worker_resources
 from map_reduce.workers.child.preload import (
-    end_threads,
     import_optional_parts,
     import_pipeline_parts,
     is_fork_safe,
     preload_modules,
     reseed_generators,
+    stop_library_threads,
 )
 from map_reduce.workers.child.worker import LaunchOptions, run_worker
 from map_reduce.workers.exit_status import EXIT_HAS_THREADS, EXIT_START_FAILED
@@ -200,7 +200,7 @@ class ForkServerLoop:
             _exit_unless_fork_safe()
         handle = socket.socket(fileno=descriptors[0])
         handle.setblocking(False)
-        if not _is_silent(handle) or not self._fork(handle, *descriptors[1:]):
+        if not _is_request_live(handle) or not self._fork(handle, *descriptors[1:]):
             handle.close()
         for descriptor in descriptors[1:]:
             os.close(descriptor)
@@ -275,7 +275,7 @@ class ForkServerLoop:
                 self._workers.discard(worker)
 
 
-def _is_silent(handle: socket.socket) -> bool:
+def _is_request_live(handle: socket.socket) -> bool:
     """Return whether a fork request is still valid: its slot has neither sent KILL nor hung up."""
     try:
         handle.recv(MESSAGE_BYTES_MAX)
@@ -295,7 +295,7 @@ def _make_oom_guard() -> OomGuard:
 def _import_packages(names: str) -> int:
     """Import the space-separated modules in ``names``, and return the memory used, in bytes."""
     size_bytes = preload_modules(names.split())
-    end_threads()
+    stop_library_threads()
     _exit_unless_fork_safe()
     return size_bytes
 
@@ -322,7 +322,7 @@ def main() -> None:
     preloaded_bytes = 0
     if packages:
         # Packages read their thread limits at import time.
-        set_worker_share(processor_share(options.limits.slots))
+        set_worker_resources(processor_share(options.limits.slots))
         set_variables(msgspec.json.decode(variables), whole=False)
         preloaded_bytes = _import_packages(packages)
     ForkServerLoop(

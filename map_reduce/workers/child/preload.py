@@ -40,7 +40,7 @@ def preload_modules(names: Sequence[str]) -> int:
     return max(0, measure() - before_bytes)
 
 
-def end_threads() -> None:
+def stop_library_threads() -> None:
     """Fork once, which makes numeric libraries stop their threads."""
     if not (pid := os.fork()):
         os._exit(0)

@@ -66,11 +66,11 @@ from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.system import processes, signals
 from map_reduce.system.machine import processor_share, raise_oom_score
 from map_reduce.system.memory_limits import MemoryBound, lower_limit
-from map_reduce.util.environment import set_worker_share
+from map_reduce.util.environment import set_worker_resources
 from map_reduce.util.gc_pause import get_thread_frame
 from map_reduce.util.hints import own_origin
 from map_reduce.util.native import compiled
-from map_reduce.util.user_warnings import log_warnings_of_process
+from map_reduce.util.user_warnings import start_process_warning_log
 from map_reduce.workers import stream_pipes
 from map_reduce.workers.attempts import find_call_status, run_order, with_calls_started
 from map_reduce.workers.capture import RESTARTED, OutputMarker
@@ -114,7 +114,7 @@ FIRST_CHECK_S = 1.5 * LOOK_AFTER_S
 FREED_BYTES_MAX = 128 << 20
 """Maximum amount of freed memory that a worker retains for reuse."""
 
-FREED_SHARE = 8
+RETAINED_MEMORY_DIVISOR = 8
 """A worker retains freed memory only up to its spill threshold divided by this number."""
 
 LONG_IMPORT_S = 0.05
@@ -213,12 +213,12 @@ class WorkerProcess:
     def serve(self) -> NoReturn:
         """Run attempts until the process is killed."""
         PROCESS.node = self._node
-        PROCESS.tell_node = self._connection.send
+        PROCESS.notify_node = self._connection.send
         PROCESS.restart_timeout = lambda delay_s: self._connection.send(RestartTimeout(delay_s))
         PROCESS.send_log_record = self._output.write_record
         PROCESS.mark_loading = self._output.mark_loading
         PROCESS.find_item_number = lambda: self._tracker.find_item_number()
-        log_warnings_of_process()
+        start_process_warning_log()
         signal.signal(signals.INTERRUPT, self._handle_interrupt)
         # This costs a third as much as threading.Thread, and hides the thread from user code.
         _thread.start_new_thread(self._run_watcher, ())
@@ -230,7 +230,7 @@ class WorkerProcess:
                 continue
             if leftovers is None:
                 processes.enter_parents_folder()
-                set_worker_share(run.threads, run.gpus)
+                set_worker_resources(run.threads, run.gpus)
                 pickled = run.local.functions or run.order.functions.inline
                 self._output.open_stdout(run.folder, through_pipes=stream_pipes.are_needed(pickled))
                 leftovers = Leftovers()
@@ -260,9 +260,11 @@ class WorkerProcess:
         tracker = self._tracker
         watch = self._watch
         tracker.on_restart = partial(self._output.mark, RESTARTED)
-        tracker.on_piece = self._output.mark_piece
+        tracker.on_partial_output = self._output.mark_partial_output
         tracker.on_entry = partial(self._hand_over_entry, run)
-        tracker.ask_for_answers = lambda request: self._connection.send(LookUp(run.number, request))
+        tracker.request_cached_results = lambda request: self._connection.send(
+            LookUp(run.number, request)
+        )
         tracker.open_journal = entry_path(run.folder, run.number, OPEN_JOURNAL_FILE)
         trace: TraceWriter | None = None
         outcome: Outcome
@@ -280,7 +282,7 @@ class WorkerProcess:
             with self._memory_limit:
                 if self._functions is None:
                     if compiled is not None:
-                        compiled.keep_freed(min(FREED_BYTES_MAX, bound // FREED_SHARE))
+                        compiled.keep_freed(min(FREED_BYTES_MAX, bound // RETAINED_MEMORY_DIVISOR))
                     known = len(sys.modules)
                     try:
                         with self._output.mark_loading():
@@ -296,7 +298,7 @@ class WorkerProcess:
                 output = output_path(run.folder, run.number)
                 arguments = order, run.local, output, tracker, self._functions, self._node, gauge
                 watch.begin(time.monotonic())
-                outcome, data = run_order(*arguments, partial(self._answer, run))
+                outcome, data = run_order(*arguments, partial(self._send_results, run))
         except BaseException as error:  # noqa: BLE001  user code can raise anything
             outcome = describe_exception(error, run.order.shown_attempt, self._node, mb_max)
             data = None
@@ -345,10 +347,10 @@ class WorkerProcess:
         finally:
             self._connection.hang_up()
 
-    def _begin_clean_up(self) -> None:
+    def _start_clean_up(self) -> None:
         self._must_clean_up = self._tracker.is_stopped = True
         signals.interrupt_main(self._main)
-        if not signals.ENDS_WAITS:
+        if not signals.INTERRUPTS_WAITS:
             self._inbox.put([])
             time.sleep(INTERRUPT_WAIT_S)
             with self._cleaning:
@@ -358,7 +360,7 @@ class WorkerProcess:
         path.replace(entry_path(run.folder, run.number, name))
         self._connection.send(EntryMade(run.number, name))
 
-    def _answer(self, run: Run, answers: LaneAnswers) -> None:
+    def _send_results(self, run: Run, answers: LaneAnswers) -> None:
         _flush()
         self._connection.send(Answered(run.number, answers, self._output.position()))
 
@@ -422,7 +424,7 @@ class WorkerProcess:
                 rest = rest or tracker.partitions.give_back(now_s)
                 if (rest := rest or self._request_more_reducers(tracker, now_s)) is not None:
                     self._connection.send(GaveBack(run.number, rest))
-                tracker.window.end_piece_if_due(now_s)
+                tracker.window.end_partial_output_if_due(now_s)
                 self._send_early_results(run, tracker, now_s)
             if events:
                 if not _READER.receive(self._connection.socket):
@@ -465,7 +467,7 @@ class WorkerProcess:
             if (requester := self._trackers.get(message.number)) is not None:
                 requester.reply_parts.put(message.data)
         elif isinstance(message, CleanUp):
-            self._begin_clean_up()
+            self._start_clean_up()
         elif isinstance(message, Preempt):
             self._preempted = message.number if message.is_wanted else -1
         elif isinstance(message, SlotsIdle):
@@ -627,7 +629,7 @@ def main() -> None:
 
         del sys.argv[1:]
         # Packages read their thread limits at import time.
-        set_worker_share(processor_share(options.limits.slots))
+        set_worker_resources(processor_share(options.limits.slots))
         # Some packages, such as matplotlib, read their settings from the working folder.
         with processes.in_parents_folder():
             preloaded_bytes = preload_modules(packages.split())

@@ -122,7 +122,7 @@ class FairQueue:
         )
         is_fair = all(len(share.running) <= share.slots for share in shares)
         self._unfair_since_s = math.inf if is_fair else min(self._unfair_since_s, now_s)
-        changed = [task for share in shares for task in _spare(share)]
+        changed = [task for share in shares for task in _cancel_preemption(share)]
         if now_s - self._unfair_since_s >= PREEMPT_AFTER_S:
             changed += [task for share in shares for task in _preempt(share, now_s)]
         return changed
@@ -131,12 +131,12 @@ class FairQueue:
         """Queue a task until a slot is available."""
         self._receive(task).waiting.append(task)
 
-    def has_room(self, job: JobKey) -> bool:
+    def has_capacity(self, job: JobKey) -> bool:
         """Return whether the job's limits and other jobs' shares let it run another task."""
         share = self._shares.get(job.whole)
         if share is not None and 0 < job.workers_max <= len(share.running):
             return False
-        if share is not None and self._enforces_shares and not self._is_short(share):
+        if share is not None and self._enforces_shares and not self._is_below_share(share):
             is_slow = share.was_preempted or share.long_tasks(self._now_s())
             reserved = sum(other.slots_missing for other in self._shares.values())
             if is_slow and self.running + reserved >= self._slots:
@@ -151,7 +151,7 @@ class FairQueue:
         share = self._shares.get(job.whole)
         holders = [other for other in self._shares.values() if other.job.gpus]
         is_alone = all(other is share for other in holders)
-        if not (is_alone or (share is not None and self._is_short(share))):
+        if not (is_alone or (share is not None and self._is_below_share(share))):
             return False
         taken = sum(other.job.gpus * len(other.running) for other in holders)
         return taken + job.gpus <= self._gpus
@@ -265,12 +265,12 @@ class FairQueue:
 
     def _next_share(self, now_s: float) -> JobShare | None:
         ready = [
-            share for job, share in self._shares.items() if share.waiting and self.has_room(job)
+            share for job, share in self._shares.items() if share.waiting and self.has_capacity(job)
         ]
         owed = [share for share in self._owed() if share in ready]
-        return next(iter(self._in_turn(owed or ready, now_s)), None)
+        return next(iter(self._sort_by_turn(owed or ready, now_s)), None)
 
-    def _in_turn(self, shares: list[JobShare], now_s: float) -> list[JobShare]:
+    def _sort_by_turn(self, shares: list[JobShare], now_s: float) -> list[JobShare]:
         """Sort waiting jobs into the order in which they get slots.
 
         A job without a slot comes first, unless it has the highest used time.
@@ -288,9 +288,13 @@ class FairQueue:
         return sorted(shares, key=rank)
 
     def _owed(self) -> list[JobShare]:
-        return [share for share in self._shares.values() if share.waiting and self._is_short(share)]
+        return [
+            share
+            for share in self._shares.values()
+            if share.waiting and self._is_below_share(share)
+        ]
 
-    def _is_short(self, share: JobShare) -> bool:
+    def _is_below_share(self, share: JobShare) -> bool:
         return self._enforces_shares and share.slots_missing > 0
 
     def _owed_extra_slots(self, now_s: float) -> list[JobShare]:
@@ -306,9 +310,9 @@ class FairQueue:
             for share in owed
             if now_s - share.since_s >= NEW_JOB_WAIT_S
             and extra < self._extra_slots_max - bool(share.running)
-            and self.has_room(share.job)
+            and self.has_capacity(share.job)
         ]
-        return self._in_turn(ready, now_s)
+        return self._sort_by_turn(ready, now_s)
 
     def _count_blocked_slots(self, now_s: float) -> int:
         """Count the slots occupied by long tasks of jobs that are above their share."""
@@ -339,11 +343,11 @@ class FairQueue:
         shares = self._shares
         for share in [share for share in shares.values() if not share.count_tasks(now_s)]:
             if self._enforces_shares:
-                self._history.note_departure(share, [*shares.values()], now_s)
+                self._history.record_departure(share, [*shares.values()], now_s)
             del shares[share.job]
 
 
-def _spare(share: JobShare) -> list[Assignment]:
+def _cancel_preemption(share: JobShare) -> list[Assignment]:
     """Cancel the preemption of a job's tasks if it is back within its share, and return them."""
     if len(share.running) > share.slots:
         return []

@@ -84,7 +84,7 @@ class ForkServer:
             environment = {**os.environ, **environment}
         self.modules = dict.fromkeys(packages)
         """The modules that the server was asked to preload, as an ordered set."""
-        self._unanswered = 0  # number of IMPORT requests without a reply
+        self._pending_imports = 0  # number of IMPORT requests without a reply
         self._installed = installed_at() if packages else ()
         if prestarted is not None and not prestarted.matches(environment, as_user):
             prestarted.end()
@@ -122,7 +122,7 @@ class ForkServer:
         """
         with self._lock:
             self._requests.send(IMPORT + " ".join(names).encode())
-            self._unanswered += 1
+            self._pending_imports += 1
             self.modules = self.modules | dict.fromkeys(names)
 
     @property
@@ -142,9 +142,9 @@ class ForkServer:
             with contextlib.suppress(OSError):
                 if not self._process.last_message:
                     self._process.last_message = self._requests.recv(MESSAGE_BYTES_MAX)
-                while self._unanswered and self._requests.recv(MESSAGE_BYTES_MAX):
-                    self._unanswered -= 1
-            return self._process.last_message == SERVING and not self._unanswered
+                while self._pending_imports and self._requests.recv(MESSAGE_BYTES_MAX):
+                    self._pending_imports -= 1
+            return self._process.last_message == SERVING and not self._pending_imports
 
     @property
     def status(self) -> int | None:
@@ -228,7 +228,7 @@ class ForkedProcess:
     def awaits_packages(self) -> bool:
         return self._fork_server.is_importing
 
-    def note_ready(self) -> None:
+    def record_ready(self) -> None:
         from map_reduce.system.processes.posix import signal_on_close
 
         # The OOM guard may have paused the worker (``workers/oom_guard.py``). Make the kernel

@@ -74,7 +74,7 @@ class WorkerHandle:
         """The ``per_worker`` set-ups in progress, each with its deadline."""
         self.set_up_ended_s = 0.0
         self._needs_clean_up = False
-        self.pass_on_rest: Callable[[], None] = lambda: None
+        self.forward_remaining_output: Callable[[], None] = lambda: None
         """Callback that forwards the remaining output after the worker exits, before files close.
         """
         self.idle_since_s = 0.0
@@ -90,7 +90,7 @@ class WorkerHandle:
         """Whether the worker was killed externally, by the OOM killer or by a user."""
         self._spawner = spawner
         self._folder: Path | None = None
-        self._fault = ""
+        self._disconnect_reason = ""
         self._reader = node_frame_reader()
         self._outgoing = bytearray()
         spawner.launch.restore_scratch()
@@ -182,19 +182,19 @@ class WorkerHandle:
         try:
             if not self._reader.receive(self.socket):
                 self.closed = True
-                self._fault = "closed its connection to the node, and was stopped"
+                self._disconnect_reason = "closed its connection to the node, and was stopped"
             messages = list(self._reader.messages())
         except BlockingIOError:
             return False
         except ProtocolError as error:
             self.closed = True
-            self._fault = f"sent an invalid message, and was stopped: {error}"
+            self._disconnect_reason = f"sent an invalid message, and was stopped: {error}"
             return False
         for message in messages:
             if isinstance(message, Ready):
                 self.ready = True
                 self.output.skip()
-                self._process.note_ready()
+                self._process.record_ready()
             elif isinstance(message, Imported):
                 if self.job is not None:
                     self._spawner.learn(self.job, message)
@@ -219,7 +219,7 @@ class WorkerHandle:
         """Whether the worker must clean up its ``per_worker`` values before it is killed."""
         return self._needs_clean_up and not self.closed
 
-    def begin_clean_up(self) -> None:
+    def start_clean_up(self) -> None:
         """Request that the worker clean up and exit. :meth:`end` must still be called."""
         self.send(CleanUp())
 
@@ -263,7 +263,7 @@ class WorkerHandle:
         self._spawner.release_process(process)
         self.socket.close()
         try:
-            self.pass_on_rest()
+            self.forward_remaining_output()
         except Exception:
             log.exception("the last log records of worker process %d were lost", process.pid)
         os.close(self._output_file)
@@ -277,7 +277,7 @@ class WorkerHandle:
             return describe_exit(status)
         if self.closed and status is None:
             return UNKNOWN_EXIT
-        return self._fault or "stopped by its node"
+        return self._disconnect_reason or "stopped by its node"
 
     def _await_hangup(self) -> None:
         """Wait for the worker's socket to close, as a substitute for its missing exit status."""

@@ -35,7 +35,7 @@ from map_reduce.system.processes import OPEN_FILES_MAX, open_files_limits, raise
 from map_reduce.workers.frames import CLEAN_UP_S_MAX
 from map_reduce.workers.interface import JobKey
 from map_reduce.workers.pool.handle import WorkerHandle
-from map_reduce.workers.pool.resources import WorkerShare, WorkerShares
+from map_reduce.workers.pool.resources import WorkerReservation, WorkerReservations
 from map_reduce.workers.pool.spawner import WorkerSpawner
 
 log = logging.getLogger(__name__)
@@ -142,8 +142,8 @@ class IdleWorkers:
         self._assigned: list[WorkerHandle] = []  # longest idle first
         self._retiring: list[WorkerHandle] = []
         self._cleaning: dict[WorkerHandle, float] = {}  # worker -> clean-up deadline
-        self._shares = WorkerShares(slots, gpus)
-        self._share_of: dict[WorkerHandle, WorkerShare] = {}
+        self._shares = WorkerReservations(slots, gpus)
+        self._reservations_by_worker: dict[WorkerHandle, WorkerReservation] = {}
         self._numbers: set[int] = set()  # numbers of the live workers that have a job
         self._holding_idle_s_max = holding_idle_s_max
         self._in_use: set[WorkerHandle] = set()
@@ -199,7 +199,7 @@ class IdleWorkers:
             while (share := self._shares.take(job)) is None:
                 if (worker := self.take(job)) is not None:
                     return worker
-                self._free_place(job)
+                self._retire_if_at_limit(job)
                 self._free_gpus(job)
                 self._arrived.wait(MEMORY_CHECK_S)
         try:
@@ -212,22 +212,22 @@ class IdleWorkers:
             raise
         with self._changed:
             worker.gpus = share.gpus
-            self._share_of[worker] = share
+            self._reservations_by_worker[worker] = share
             self._assign(worker, job)
         return worker
 
-    def _free_place(self, job: JobKey) -> None:
+    def _retire_if_at_limit(self, job: JobKey) -> None:
         """If the job is at its worker limit, retire an idle worker that has its other functions."""
         own = [worker for worker in self._assigned if worker.belongs_to(job.job_id)]
         busy = sum(worker.belongs_to(job.job_id) for worker in self._in_use)
-        ending = self._share_of.keys() - self._in_use - {*own}
+        ending = self._reservations_by_worker.keys() - self._in_use - {*own}
         is_ending = any(worker.belongs_to(job.job_id) for worker in ending)
         if own and not is_ending and 0 < job.workers_max <= len(own) + busy:
             self._retire(own[0])
 
     def _free_gpus(self, job: JobKey) -> None:
         """Retire other jobs' idle workers until enough GPUs will be free for this job."""
-        ending = self._share_of.keys() - self._in_use - {*self._assigned}
+        ending = self._reservations_by_worker.keys() - self._in_use - {*self._assigned}
         expected = len(self._shares.free_gpus()) + sum(len(worker.gpus) for worker in ending)
         for worker in [worker for worker in self._assigned if worker.gpus]:
             if expected < job.gpus:
@@ -239,10 +239,10 @@ class IdleWorkers:
         self._retiring.append(worker)
         self._changed.notify()
 
-    def free_share(self, worker: WorkerHandle) -> None:
+    def release_reservation(self, worker: WorkerHandle) -> None:
         """Release a reaped worker's number, its GPUs, and its part of the job's worker limit."""
         self._numbers.discard(worker.number)
-        if (share := self._share_of.pop(worker, None)) is not None:
+        if (share := self._reservations_by_worker.pop(worker, None)) is not None:
             self._shares.give_back(share)
             self._arrived.notify_all()
 
@@ -389,7 +389,7 @@ class IdleWorkers:
         """Kill and reap a worker, and release its resources. Call without the lock."""
         worker.end()
         with self._changed:
-            self.free_share(worker)
+            self.release_reservation(worker)
 
     def _has_idled(self) -> bool:
         """Return whether any assigned worker has been idle for at least ``MEMORY_CHECK_S``.
@@ -413,7 +413,7 @@ class IdleWorkers:
                 if not closing and time.monotonic() >= self._refill_at_s():
                     self._spares_starting = max(0, self._spares_wanted - len(self._spares))
                     self._refill_s = math.inf
-            retiring = self._let_clean_up(retiring)
+            retiring = self._advance_clean_ups(retiring)
             try:
                 for worker in retiring:
                     worker.kill()
@@ -425,13 +425,13 @@ class IdleWorkers:
             for worker in retiring:
                 self._end(worker)
 
-    def _let_clean_up(self, retiring: list[WorkerHandle]) -> list[WorkerHandle]:
+    def _advance_clean_ups(self, retiring: list[WorkerHandle]) -> list[WorkerHandle]:
         """Start or poll the clean-up of retiring workers. Return the workers to kill now."""
         now_s = time.monotonic()
         done = []
         for worker in retiring:
             if worker.needs_clean_up:
-                worker.begin_clean_up()
+                worker.start_clean_up()
                 self._cleaning[worker] = now_s + CLEAN_UP_S_MAX
             else:
                 done.append(worker)

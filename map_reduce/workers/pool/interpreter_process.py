@@ -67,7 +67,7 @@ class InterpreterProcess:
     def pid(self) -> int:
         return self._child.pid
 
-    def note_ready(self) -> None:
+    def record_ready(self) -> None:
         self.awaits_packages = False
 
     def has_ended(self, within_s: float) -> bool:

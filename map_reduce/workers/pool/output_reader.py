@@ -24,7 +24,7 @@ from map_reduce.workers.capture import (
     MARK_BYTES,
     MARK_PATTERN,
     ORDER,
-    PIECE,
+    PARTIAL_OUTPUT,
     RECORD,
     stdout_path,
 )
@@ -75,11 +75,13 @@ class OutputReader:
         self._stderr = _Stream(stderr, is_output=False)
         self._stdout: _Stream | None = None
         self._loading = False
-        self._place = 0
+        self._line_index = 0
         self._run = next(_RUNS)
         self._record = bytearray()  # the part of the current log record that has been read
         self._record_bytes = 0  # total length of the current log record, or 0 if there is none
-        self._piece: dict[AttemptId, int] = {}  # first record of the latest partial output
+        self._partial_output_start: dict[
+            AttemptId, int
+        ] = {}  # first record of the latest partial output
 
     def create_stdout(self, folder: Path) -> None:
         """Create the standard output file. Raises OSError on failure."""
@@ -119,7 +121,7 @@ class OutputReader:
         if batch:
             yield batch
 
-    def pass_on_records(
+    def forward_log_records(
         self, order: StartAttempt, wrote: Callable[[list[WrittenLine]], None]
     ) -> None:
         """Forward the log records that remain unread after a worker has exited.
@@ -149,12 +151,12 @@ class OutputReader:
                 self._record_bytes = number if mark[1] == RECORD else 0
                 if mark[1] == RECORD:
                     continue
-                yield from self._read_stdout(0 if mark[1] == PIECE else number, order)
+                yield from self._read_stdout(0 if mark[1] == PARTIAL_OUTPUT else number, order)
                 if mark[1] != ORDER:
                     yield from self._flush_incomplete(order)
                     self._loading = mark[1] == LOADING
-                if mark[1] == PIECE:
-                    self._piece = {order.attempt: number}
+                if mark[1] == PARTIAL_OUTPUT:
+                    self._partial_output_start = {order.attempt: number}
             end = max(start, len(data) - MARK_BYTES + 1)
             yield from self._split_stderr(data[start:end], order)
             pending = data[end:]
@@ -192,7 +194,7 @@ class OutputReader:
         for stream in self._streams():
             if stream.incomplete:
                 yield self._take_line(stream, order)
-        self._place = 0
+        self._line_index = 0
         self._run = next(_RUNS)
 
     def _take_record(self, order: StartAttempt) -> WrittenLine:
@@ -220,15 +222,15 @@ class OutputReader:
         raw: bytes = b"",
         record: CarriedRecord | None = None,
     ) -> WrittenLine:
-        line_index = self._place
+        line_index = self._line_index
         if text or record is None:
-            self._place += 1
+            self._line_index += 1
         attempt = order.attempt
         phase = "whole" if isinstance(order.work, WholeWork) else attempt.phase
         return WrittenLine(
             phase="load" if self._loading else phase,
             task=0 if self._loading else attempt.task,
-            first=0 if self._loading else self._piece.get(attempt, attempt.first),
+            first=0 if self._loading else self._partial_output_start.get(attempt, attempt.first),
             number=attempt.number,
             place=line_index,
             at_s=time.time(),

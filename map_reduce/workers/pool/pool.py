@@ -157,7 +157,7 @@ class ProcessWorkerPool:
 
     def _assign_slot(self, group: _SlotGroup, task: Assignment) -> bool:
         """Assign the attempt to a free slot, or return False. Call with the lock held."""
-        if not (group.has_free_slot() and group.queue.has_room(task.job)):
+        if not (group.has_free_slot() and group.queue.has_capacity(task.job)):
             return False
         group.queue.begin(task)
         self._occupy_slot(group, task)
@@ -183,8 +183,8 @@ class ProcessWorkerPool:
             self._idle,
             lock=self._lock,
             queue=group.queue,
-            gave_back=self._gave_back,
-            wrote=self._wrote,
+            gave_back=self._on_records_returned,
+            wrote=self._on_output,
             finished=self._finished,
             requeue=self._requeue,
             attempts_max=self._attempts_max,
@@ -303,14 +303,14 @@ class ProcessWorkerPool:
         self._idle.disown()
         self._spawner.disown()
 
-    def _gave_back(self, task: Assignment, rest: Rest) -> None:
+    def _on_records_returned(self, task: Assignment, rest: Rest) -> None:
         """Report an attempt's returned records. Runs in a slot's thread, without the lock."""
         try:
             task.gave_back(rest)
         except Exception:
             log.exception("the callback of %s failed", task.order.attempt)
 
-    def _wrote(self, task: Assignment, lines: Sequence[WrittenLine]) -> None:
+    def _on_output(self, task: Assignment, lines: Sequence[WrittenLine]) -> None:
         """Forward an attempt's printed lines. Runs in a slot's thread, without the lock."""
         try:
             task.wrote(lines)

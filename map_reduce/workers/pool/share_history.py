@@ -53,7 +53,7 @@ class ShareHistory:
             share.set_first_turn(present, self._small_jobs_s.get(job.gpus > 0, 0) - share.level_s)
         return share
 
-    def note_departure(self, share: JobShare, present: Sequence[JobShare], now_s: float) -> None:
+    def record_departure(self, share: JobShare, present: Sequence[JobShare], now_s: float) -> None:
         """Record that a job has no more tasks on the node. Called while shares are enforced."""
         least_s = least_used_s(present, now_s)
         if share.was_preempted:

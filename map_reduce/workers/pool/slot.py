@@ -34,7 +34,7 @@ from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.work import Failed, Outcome, Rest, WrittenLine
 from map_reduce.system.files import discard_file, replace_file
 from map_reduce.system.processes import READABLE, WRITABLE, Wakeup, awake_s, new_poller
-from map_reduce.workers.call_channel import LaneLink
+from map_reduce.workers.call_channel import CallStreamLink
 from map_reduce.workers.capture import EVERYTHING
 from map_reduce.workers.frames import (
     REPORT_INTERVAL_S,
@@ -139,8 +139,8 @@ class Slot:
         self._idle = idle
         self._lock = lock
         self._queue = queue
-        self._gave_back = gave_back
-        self._wrote = wrote
+        self._on_records_returned = gave_back
+        self._on_output = wrote
         self._finished = finished
         self._requeue = requeue
         self._attempts_max = attempts_max
@@ -243,17 +243,17 @@ class Slot:
         folder = self._worker.folder_for(task)
         if task.calls is not None:
             task.calls.connect(self._wake_unless_closing)
-            self._send_allowance(task)
+            self._send_quota(task)
         share = self._worker.threads, self._worker.gpus, self._worker.number
         self._worker.send(Run(task.number, task.order, task.local, folder, *share))
 
-    def _send_allowance(self, task: Assignment) -> None:
+    def _send_quota(self, task: Assignment) -> None:
         """Send the attempt's quota to the worker, if it was changed or renewed."""
         assert self._worker is not None
         if task.calls is not None and (latest := task.calls.take()) is not None:
             self._worker.send(SetAllowance(task.number, *latest))
 
-    def _send_feeds(self, task: Assignment, link: LaneLink) -> None:
+    def _send_feeds(self, task: Assignment, link: CallStreamLink) -> None:
         """Send pending items to a call stream, or close an idle stream if another job is waiting.
 
         This check is repeated after each of the stream's progress reports.
@@ -278,9 +278,9 @@ class Slot:
         if worker is None or worker.job is None or current.is_last:
             return
         # A call stream runs for a long time, so nothing should wait behind it.
-        if isinstance(current.calls, LaneLink):
+        if isinstance(current.calls, CallStreamLink):
             return
-        if not worker.was_fast or self._is_worn_out(worker):
+        if not worker.was_fast or self._has_reached_attempt_limit(worker):
             return
         with self._lock:
             if self.closing or len(self._queue) < self._backlog_min:
@@ -299,7 +299,7 @@ class Slot:
         else:
             self._sent_ahead = ahead
 
-    def _is_worn_out(self, worker: WorkerHandle) -> bool:
+    def _has_reached_attempt_limit(self, worker: WorkerHandle) -> bool:
         return worker.attempts >= self._attempts_max and not worker.holds_values
 
     def _recall(self, is_long: bool) -> None:
@@ -332,7 +332,9 @@ class Slot:
         assert worker is not None
         folder = worker.folder_for(task)
         worker.attempts += 1
-        worker.pass_on_rest = partial(worker.output.pass_on_records, task.order, task.wrote)
+        worker.forward_remaining_output = partial(
+            worker.output.forward_log_records, task.order, task.wrote
+        )
         began_s = awake_s()
         deadline_s = _first_deadline_s(task, began_s)
         if not worker.recalling:
@@ -341,8 +343,8 @@ class Slot:
         is_preempted = False
         has_idle_slots = False
         while True:
-            self._send_allowance(task)
-            if isinstance(task.calls, LaneLink):
+            self._send_quota(task)
+            if isinstance(task.calls, CallStreamLink):
                 self._send_feeds(task, task.calls)
             while task.calls is not None and task.calls.reply_parts:
                 worker.send(LookupReply(task.number, task.calls.reply_parts.popleft()))
@@ -373,20 +375,20 @@ class Slot:
                     self._read_output(task, message.written)
                 # The timeout applies per record, so progress resets it. One report interval is
                 # added, because the next progress report can be delayed by that much.
-                if self._note_progress(task, message):
+                if self._record_progress(task, message):
                     deadline_s = awake_s() + task.order.rules.timeout_s + REPORT_INTERVAL_S
             elif isinstance(message, GaveBack):
                 if message.number == task.number:
                     task.rest = message.rest
-                    self._gave_back(task, message.rest)
+                    self._on_records_returned(task, message.rest)
             elif isinstance(message, Progressed) and message.number == task.number:
                 self._read_output(task, message.written)
                 task.progressed(message.event)
             elif isinstance(message, EntryMade):
                 self._take_entry(task, folder, message.name)
-            elif isinstance(message, Answered) and isinstance(task.calls, LaneLink):
+            elif isinstance(message, Answered) and isinstance(task.calls, CallStreamLink):
                 self._read_output(task, message.written)
-                task.calls.on_answers(message.answers)
+                task.calls.on_results(message.answers)
             elif isinstance(message, LookUp):
                 task.look_up(message.request)
             elif isinstance(message, SetUpFailed):
@@ -479,7 +481,7 @@ class Slot:
         assert self._worker is not None
         for lines in self._worker.output.lines(task.order, upto, last=last):
             task.last_lines.extend(line.text for line in lines if line.is_printed)
-            self._wrote(task, lines)
+            self._on_output(task, lines)
 
     def _deliver(self, task: Assignment, ended: Ended, folder: Path) -> OutputData:
         """Return a finished attempt's output, moving its file out of the worker's folder."""
@@ -499,7 +501,7 @@ class Slot:
             self._launch.user.take_back(path)
         return path
 
-    def _note_progress(self, task: Assignment, report: Report) -> bool:
+    def _record_progress(self, task: Assignment, report: Report) -> bool:
         """Record a progress report, and return whether it resets the attempt's timeout.
 
         It does if the attempt has advanced to another record or key, has signalled liveness, or is
@@ -610,7 +612,7 @@ class Slot:
         cause_of_exit = worker.end()
         with self._lock:
             self._idle.has_ended(worker)
-            self._idle.free_share(worker)
+            self._idle.release_reservation(worker)
         return cause_of_exit
 
     def _recycle_after(self, task: Assignment, last: Ended) -> None:
@@ -618,7 +620,7 @@ class Slot:
         assert self._worker is not None
         if last.recycle:
             log.info("worker process %d is replaced: %s", self._worker.pid, last.recycle)
-        is_worn_out = self._is_worn_out(self._worker) or self._worker.output.is_long
+        is_worn_out = self._has_reached_attempt_limit(self._worker) or self._worker.output.is_long
         if last.recycle or is_worn_out or task.is_last:
             with self._lock:
                 self._idle.discard(self._worker)

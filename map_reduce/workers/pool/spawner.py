@@ -49,7 +49,7 @@ log = logging.getLogger(__name__)
 PRELOADED_SERVERS_MAX = 3
 """Maximum number of preloading fork servers per node."""
 
-PRELOAD_MEMORY_SHARE = 4
+PRELOAD_MEMORY_DIVISOR = 4
 """Preloading fork servers can together use at most the total memory divided by this number."""
 
 _COMPANIONS = {"pandas": ("numpy", "pyarrow"), "pyarrow": ("numpy", "pyarrow.parquet")}
@@ -85,7 +85,7 @@ class _Preload:
         return [entry for entry in (self.fork_server, self.loading) if entry is not None]
 
 
-def _loaded_parts(packages: Sequence[str]) -> list[str]:
+def _list_loaded_modules(packages: Sequence[str]) -> list[str]:
     """Return the packages' preloadable modules that this process has loaded, in import order."""
     loaded = (name for name in [*sys.modules] if name in PRELOADABLE_MODULES)
     return [name for name in loaded if name.partition(".")[0] in packages]
@@ -94,7 +94,7 @@ def _loaded_parts(packages: Sequence[str]) -> list[str]:
 def _list_modules(packages: Sequence[str]) -> list[str]:
     """Return the modules that a fork server should import to preload a script's packages."""
     names = [name for package in packages for name in (package, *_COMPANIONS.get(package, ()))]
-    return [*dict.fromkeys([*_loaded_parts(names), *names])]
+    return [*dict.fromkeys([*_list_loaded_modules(names), *names])]
 
 
 class WorkerSpawner:
@@ -138,11 +138,11 @@ class WorkerSpawner:
         No fork server is started if a preloading one already exists.
         """
         with self._lock:
-            self._note_packages(packages)
+            self._record_packages(packages)
             if packages and self._in_script and not self._servers_with_packages():
                 self._preloaded_server(" ".join(packages).encode())
 
-    def _note_packages(self, packages: Sequence[str]) -> None:
+    def _record_packages(self, packages: Sequence[str]) -> None:
         """Add packages to the list that an embedded node's spare interpreters preload."""
         if self._in_script and self._packages is not None:
             self._packages = self._packages | dict.fromkeys(packages)
@@ -188,8 +188,8 @@ class WorkerSpawner:
                     if is_spare:
                         fork_server.spares.add(forked)
                     return forked
-            self._note_packages((imports or b"").decode().split() if self._in_script else ())
-            parts = _loaded_parts([*self._packages]) if is_spare and self._packages else []
+            self._record_packages((imports or b"").decode().split() if self._in_script else ())
+            parts = _list_loaded_modules([*self._packages]) if is_spare and self._packages else []
         interpreter = InterpreterProcess(self.launch, connection, lifeline, errors, parts)
         with self._lock:
             self._interpreters.add(interpreter)
@@ -350,7 +350,7 @@ class WorkerSpawner:
                 for entry in holders
                 for fork_server in entry.fork_servers()
             ]
-            is_too_much = sum(used) > memory_of_machine() // PRELOAD_MEMORY_SHARE
+            is_too_much = sum(used) > memory_of_machine() // PRELOAD_MEMORY_DIVISOR
             if not is_too_much and len(used) <= PRELOADED_SERVERS_MAX:
                 return
             # If this is the only entry, it exceeds the budget on its own, so never preload it
@@ -386,7 +386,7 @@ class WorkerSpawner:
                 log.info("packages are not preloaded: a worker exited while it imported them")
                 self._packages = None
             elif self._in_script:
-                self._note_packages(job.imports.decode().split())
+                self._record_packages(job.imports.decode().split())
             if process.awaits_packages and self._packages is None:
                 return False
         return process.is_fresh()
@@ -447,7 +447,7 @@ class WorkerSpawner:
         fork_server = self._fork_server
         if fork_server is not None and (status := fork_server.status) is not None:
             if status >= 0 or not fork_server.is_serving:
-                self._give_up(fork_server, status)
+                self._disable_fork_servers(fork_server, status)
             else:
                 # The server was killed externally. SIGTERM is not worth a warning, because process
                 # supervisors send it to all processes of a service.
@@ -477,7 +477,7 @@ class WorkerSpawner:
             elif fork_server is preload.loading:
                 preload.loading = None
 
-    def _give_up(self, fork_server: ForkServer, status: int) -> None:
+    def _disable_fork_servers(self, fork_server: ForkServer, status: int) -> None:
         self._possible = False
         cause_of_exit = describe_exit(status)
         output = fork_server.error_output()

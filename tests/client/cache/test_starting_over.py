@@ -60,7 +60,7 @@ def test_other_functions_and_versions_are_no_surprise(warnings_of):
 def test_other_arguments_are_named_unless_one_script_goes_through_them(warnings_of, monkeypatch):
     for scale in 1, 2:
         assert warnings_of(partial(simulate, scale=scale), retry=1) == []
-    monkeypatch.setattr(call_keys, "_NOTED_HERE", set())
+    monkeypatch.setattr(call_keys, "_KEYS_RUN_IN_PROCESS", set())
     [text] = warnings_of(partial(simulate, scale=3), retry=1)
     assert "the argument function 1 has changed" in text
 

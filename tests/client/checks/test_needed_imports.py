@@ -17,7 +17,7 @@ def using(*installed, own=()):
 
 
 @pytest.mark.parametrize(
-    ("other", "is_certain"),
+    ("other", "is_deterministic_failure"),
     [
         ("", True),
         ("'Text.'\nimport os\nfrom sys import path\nSIZES: list[int] = [1, 2 * 3]", True),
@@ -32,7 +32,9 @@ def using(*installed, own=()):
         ("try: import psutil\nexcept ImportError: pass", False),
     ],
 )
-def test_another_module_can_provide_an_import(tmp_path, monkeypatch, other, is_certain):
+def test_another_module_can_provide_an_import(
+    tmp_path, monkeypatch, other, is_deterministic_failure
+):
     (tmp_path / "own_other.py").write_text(other)
     (tmp_path / "own_work.py").write_text("import psutil\ndef use(): return psutil.pids\nuse()")
     monkeypatch.syspath_prepend(tmp_path)
@@ -47,9 +49,9 @@ def test_another_module_can_provide_an_import(tmp_path, monkeypatch, other, is_c
 
     try:
         found = find_certain_imports(work.use, using("psutil", own=["own_work", "own_other"]))
-        assert [*found] == [("psutil", "the module own_work")] * is_certain
+        assert [*found] == [("psutil", "the module own_work")] * is_deterministic_failure
         found = find_certain_imports(late, using("psutil", own=["own_other"]))
-        assert [module for module, _ in found] == ["psutil"] * is_certain
+        assert [module for module, _ in found] == ["psutil"] * is_deterministic_failure
     finally:
         del sys.modules["own_work"]
 

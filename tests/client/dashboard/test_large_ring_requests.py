@@ -10,7 +10,7 @@ import pytest
 
 from map_reduce._version import PYTHON, VERSION
 from map_reduce.client.dashboard import sources
-from map_reduce.client.dashboard.sources import ASKED_MAX, ClusterSource
+from map_reduce.client.dashboard.sources import QUERIED_MAX, ClusterSource
 from map_reduce.messages import (
     Cluster,
     FindSuccessor,
@@ -87,7 +87,7 @@ def test_all_views_together_ask_a_hundred_nodes_at_a_time(
     for _ in range(3):
         jobs, ring = source.answer("jobs"), source.answer("ring")
     assert jobs["nodes"] == len(ring["nodes"]) == 1000
-    assert sum(node["known"] for node in ring["nodes"]) == ASKED_MAX == nodes.asked[GetNode]
+    assert sum(node["known"] for node in ring["nodes"]) == QUERIED_MAX == nodes.asked[GetNode]
     assert nodes.asked[FindSuccessor] < 100  # one walk round the ring
 
 
@@ -104,7 +104,7 @@ def test_all_nodes_are_known_after_enough_rounds(
 
 def test_prints_come_from_a_hundred_nodes_at_a_time(nodes: ManyNodes, access: Session) -> None:
     source = ClusterSource(access, "many nodes")
-    assert len(source.answer(f"prints/{JOB}")["lines"]) == ASKED_MAX == nodes.asked[GetOutput]
+    assert len(source.answer(f"prints/{JOB}")["lines"]) == QUERIED_MAX == nodes.asked[GetOutput]
     for _ in range(9):
         response = source.answer(f"prints/{JOB}")
     texts = [text for _, _, text in response["lines"]]

@@ -14,13 +14,13 @@ from map_reduce.client.executors import dispatch
 from map_reduce.client.executors.pool_arguments import PoolArguments
 from map_reduce.client.executors.queued_calls import CallRange, FutureRecipient, MapRecipient
 from map_reduce.client.loops.context import LoopContext
-from map_reduce.client.loops.dependencies import CodeBytes, ItemNeeds
+from map_reduce.client.loops.dependencies import BatchDependencies, CodeBytes
 from map_reduce.errors import JobCancelledError, JobLostError, TaskTimeoutError, WorkerDiedError
 from map_reduce.messages.tally import BadRecord
 from map_reduce.scheduling.loops.ledger import ItemOutcomes
 
 WAIT_S = 30
-NEEDS = ItemNeeds(CodeBytes(b"", b"", ()))
+NEEDS = BatchDependencies(CodeBytes(b"", b"", ()))
 SKIPPED = {"crashes": WorkerDiedError, "hangs": TaskTimeoutError}
 
 
@@ -36,7 +36,7 @@ class FakeRun:
         self._updates = queue.SimpleQueue()
         self._is_gone = False
 
-    def was_cut_off_before(self, time_s):
+    def lost_contact_before(self, time_s):
         return self._is_gone
 
     def add(self, calls, needs, item_s):

@@ -1,4 +1,4 @@
-"""What ``CallPacker`` packs is what a worker calls. The calls are made in this process."""
+"""What ``CallSerializer`` packs is what a worker calls. The calls are made in this process."""
 
 import pickle
 import threading
@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from map_reduce.client.executors.call_pickling import SHARED_BYTES_MIN, CallPacker
+from map_reduce.client.executors.call_pickling import SHARED_BYTES_MIN, CallSerializer
 from map_reduce.client.executors.executor import _can_run_user_code
 from map_reduce.client.loops.dependencies import CodeBytes
 from map_reduce.errors import InputTypeError
@@ -26,7 +26,7 @@ def packer():
         code.definitions = definitions
         return code
 
-    return CallPacker(pickle_code)
+    return CallSerializer(pickle_code)
 
 
 @pytest.fixture

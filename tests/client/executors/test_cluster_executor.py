@@ -13,7 +13,7 @@ import pytest
 from waiting import eventually, hang
 
 from map_reduce import Options, ServerInterface
-from map_reduce.client.executors.call_pickling import CallPacker
+from map_reduce.client.executors.call_pickling import CallSerializer
 from map_reduce.client.loops import node_links
 from map_reduce.errors import (
     ConfigError,
@@ -129,7 +129,7 @@ def test_a_shared_array_travels_once_and_each_call_sees_it_as_it_was(server, mon
 def test_the_bundle_names_the_packages_of_a_call_so_that_nodes_can_import_them_ahead():
     numpy = pytest.importorskip("numpy")
     bundled = []
-    packer = CallPacker(lambda definitions, function: bundled.append(definitions))
+    packer = CallSerializer(lambda definitions, function: bundled.append(definitions))
     packer.pack((repr, (numpy.random.SeedSequence(1),), {}))
     assert [[*definitions] for definitions in bundled] == [["numpy"]]
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from map_reduce.client.executors.pool import check_standard_arguments
-from map_reduce.client.executors.pool_pickling import PoolPacker
+from map_reduce.client.executors.pool_pickling import PoolCallSerializer
 from map_reduce.job import Options
 
 MIB = 1 << 20
@@ -32,7 +32,7 @@ def define(script, **expressions):
 def pack_calls(server, *functions):
     """Return what a pool sends to the nodes for a call of each function."""
     arguments = check_standard_arguments(1, None, (), None)
-    packer = PoolPacker(server._loops().session, Options(), arguments)
+    packer = PoolCallSerializer(server._loops().session, Options(), arguments)
     return [packer.pack((function, (), {}))[1] for function in functions]
 
 

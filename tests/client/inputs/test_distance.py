@@ -33,7 +33,7 @@ def server():
 @pytest.fixture(autouse=True)
 def many_splits(monkeypatch):
     monkeypatch.setattr(
-        "map_reduce.client.pipeline.planning.task_division.can_begin_small", lambda *job: False
+        "map_reduce.client.pipeline.planning.task_division.can_start_small", lambda *job: False
     )
 
 
@@ -108,7 +108,7 @@ def test_all_nodes_are_asked_for_a_file_at_once(server, watch, tmp_path):
 def test_the_members_and_their_slots_are_renewed_in_one_round_trip(server, watch, monkeypatch):
     gate = threading.Barrier(2 + NODES, timeout=PATIENCE_S)
     server._session.settle()  # a repeated release would wait at the gate
-    monkeypatch.setattr(server._session, "_capacity_holds_until_s", 0)
+    monkeypatch.setattr(server._session, "_capacity_expires_s", 0)
     watch(lambda messages: gate.wait())
     assert server._session.capacity()[0] == NODES
 
@@ -120,7 +120,7 @@ def test_the_slots_are_counted_again_after_an_outage(server, watch, monkeypatch)
         if isinstance(messages[0], GetNode) and unasked:
             raise Unreachable(f"{unasked.pop()}: no reply")
 
-    monkeypatch.setattr(server._session, "_capacity_holds_until_s", 0)
+    monkeypatch.setattr(server._session, "_capacity_expires_s", 0)
     watch(fail_at_first)
     assert server._session.capacity()[0] == NODES
     assert not unasked

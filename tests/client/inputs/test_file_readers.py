@@ -125,7 +125,7 @@ def test_sending_a_large_file_is_told_once(path, monkeypatch, capsys):
     hosts = Hosts("DLL")
     hosts.readers_of(path)
     assert not capsys.readouterr().err
-    monkeypatch.setattr(upload_policy, "TOLD_BYTES_MIN", 700)
+    monkeypatch.setattr(upload_policy, "NOTICE_BYTES_MIN", 700)
     hosts.readers_of(path)
     hosts.readers_of(path)
     [line] = capsys.readouterr().err.splitlines()
@@ -178,7 +178,7 @@ def test_a_node_that_was_not_asked_reads_only_the_same_file(
 def test_a_mounted_file_is_sent_only_if_the_script_can_delete_it(on_two_nodes, path, monkeypatch):
     sent = []
     monkeypatch.setattr(growing_files, "file_identity", lambda status: (0, status.st_ino))
-    monkeypatch.setattr(upload_policy, "tell_of_sending", lambda *given: sent.append(given))
+    monkeypatch.setattr(upload_policy, "report_upload", lambda *given: sent.append(given))
     lines = on_two_nodes.read(path)
     assert lines.count() == 100
     lines.save(path.with_name("saved.txt"))

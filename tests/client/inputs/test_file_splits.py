@@ -255,13 +255,13 @@ def test_a_file_that_may_not_be_read(tmp_path, monkeypatch):
 
 def test_a_file_that_shrinks_meanwhile(small, tmp_path, monkeypatch):
     path = write(tmp_path, "a", b"x" * 100)
-    real = line_boundaries.line_cuts
+    real = line_boundaries.find_line_boundaries
 
     def shrunk(*arguments):
         os.truncate(path, 20)
         return real(*arguments)
 
-    monkeypatch.setattr(line_boundaries, "line_cuts", shrunk)
+    monkeypatch.setattr(line_boundaries, "find_line_boundaries", shrunk)
     with pytest.raises(InputChangedError, match="became shorter"):
         plan_file_splits(describe_input(path), 2)
 

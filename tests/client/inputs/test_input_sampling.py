@@ -36,8 +36,8 @@ def test_items(count, share):
     sampled = taken_items(sample)
     assert all(item == 3 * index for index, item in sampled)
     assert len(set(sampled)) == len(sampled), "none twice"
-    assert len(sampled) >= min(count, costs.PIECE_ITEMS_MIN)
-    assert len(sampled) <= max(8 * costs.PIECE_ITEMS_MIN, share * count)
+    assert len(sampled) >= min(count, costs.SAMPLE_CHUNK_ITEMS_MIN)
+    assert len(sampled) <= max(8 * costs.SAMPLE_CHUNK_ITEMS_MIN, share * count)
     assert len(sampled) * sample.scale == pytest.approx(count)
     if count >= 2000:
         assert max(index for index, _ in sampled) >= count * 7 // 8
@@ -68,7 +68,7 @@ def test_an_iterator_is_left_alone():
 def test_files(lines, ending, encoding, piece_bytes):
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
         patch.setattr(text_splits, "SPLIT_BYTES_MIN", 50)
-        patch.setattr(costs, "PIECE_BYTES_MIN", piece_bytes)
+        patch.setattr(costs, "SAMPLE_CHUNK_BYTES_MIN", piece_bytes)
         path = Path(folder, f"a{ending}")
         path.write_bytes(PACK[ending]("".join(f"{line}\n" for line in lines).encode(encoding)))
         sample = sample_inputs(

@@ -155,11 +155,11 @@ def test_only_a_client_that_is_cut_off_waits_long(clock, probed, limit_s):
 def test_a_transfer_is_repeated_if_the_nodes_are_on_other_machines(clock, monkeypatch):
     monkeypatch.setattr(outage, "RETRY_S", 0.0)
     job = make_remote_job(clock, 10 * CLUSTER_SILENT_S)
-    assert outage.despite_outage(job._session, job._monitor._poller.status) == DONE
+    assert outage.retry_during_outage(job._session, job._monitor._poller.status) == DONE
     job = make_remote_job(clock, 10.0)
     job._session.entries = (Address("127.0.0.1", 9),)
     with pytest.raises(Unreachable):
-        outage.despite_outage(job._session, job._monitor._poller.status)
+        outage.retry_during_outage(job._session, job._monitor._poller.status)
 
 
 def test_a_loopback_address_behind_ssh_is_on_another_machine(clock):

@@ -160,7 +160,7 @@ def test_an_unfinished_job_causes_a_warning_at_close(
 
 def test_a_task_has_a_node_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would wait for a slot of its cluster, while it has one itself."""
-    monkeypatch.setattr(bootstrap, "may_know_a_cluster", lambda: True)
+    monkeypatch.setattr(bootstrap, "may_have_cluster_config", lambda: True)
     monkeypatch.delenv("MAP_REDUCE_ADDRESS", raising=False)
     monkeypatch.setattr(PROCESS, "is_worker", True)
     with ServerInterface(slots=1, quiet=True) as server:

@@ -14,7 +14,7 @@ from map_reduce.client.jobs import acceptance, monitor
 from map_reduce.client.jobs.monitor import JobMonitor
 from map_reduce.client.jobs.submission import SubmittedJob
 from map_reduce.dht.transport import peers
-from map_reduce.dht.transport.deadlines import ResponseTimeAllowance
+from map_reduce.dht.transport.deadlines import ResponseTimeExtension
 from map_reduce.errors import ClusterError, JobLostError, NotListening, Refused, Unreachable
 from map_reduce.messages import Done, JobStatus, Ping, Progress
 from map_reduce.messages.identifiers import Address
@@ -66,7 +66,7 @@ def nodes(monkeypatch):
 @pytest.fixture(params=[HERE, ELSEWHERE], ids=["here", "elsewhere"])
 def session(request, nodes):
     made = Session(
-        peers=peers.Peers(nodes, timeout_s=1.0, deadlines=ResponseTimeAllowance(1.0)),
+        peers=peers.Peers(nodes, timeout_s=1.0, deadlines=ResponseTimeExtension(1.0)),
         entries=[request.param],
         cluster=ClusterConfig(),
         cluster_id="",
@@ -94,7 +94,7 @@ def submit(session):
 
 
 def fetch(session):
-    return outage.despite_outage(session, lambda: ask(session))
+    return outage.retry_during_outage(session, lambda: ask(session))
 
 
 def assert_told_once(caplog):

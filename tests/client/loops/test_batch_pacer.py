@@ -8,7 +8,7 @@ from map_reduce.scheduling.loops.ledger import ItemOutcomes
 
 def pace(item_s):
     pacer = BatchPacer()
-    pacer.note_outcomes(ItemOutcomes(0, 100, b"", 100 * item_s, [], []))
+    pacer.record_outcomes(ItemOutcomes(0, 100, b"", 100 * item_s, [], []))
     return pacer
 
 

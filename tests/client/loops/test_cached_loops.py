@@ -14,7 +14,7 @@ from map_reduce.client.loops import dedupe as equal_items
 from map_reduce.client.loops import loop_cache, map_loop
 from map_reduce.client.loops.run import LoopRun
 from map_reduce.errors import BadRecordsError, CallLimitError, MapError, MapReduceWarning
-from map_reduce.execution.calls.cached_results import AnswerLookup, Question
+from map_reduce.execution.calls.cached_results import CallResultLookup, Question
 from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.messages.call_cache import SCRIPT_PREFIX, AnswerKey, StoredAnswer
 
@@ -139,7 +139,7 @@ def test_links_to_lost_answers_are_passed_over():
         usable = ([r for r in rows.get(key.digest, ()) if r.id not in key.rejected] for key in keys)
         return [next(iter(some), None) for some in usable]
 
-    lookup = AnswerLookup(find, ItemDigester(with_code=True), (), pickle.loads)
+    lookup = CallResultLookup(find, ItemDigester(with_code=True), (), pickle.loads)
     questions = [Question(AnswerKey(SCRIPT_PREFIX + bytes(16), b""), [])]
     assert lookup.look_up(questions)[0].result == "paid"
     del rows[b"\2"]

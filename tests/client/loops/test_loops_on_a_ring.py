@@ -162,7 +162,7 @@ def impatient(monkeypatch):
     """The script gives a silent node up after about two seconds."""
     monkeypatch.setattr(node_links, "TIMEOUT_S_MIN", 1.0)
     monkeypatch.setattr(node_links, "HOLD_S", 0.2)
-    monkeypatch.setattr(driver, "SILENT_ROUNDS_MAX", 0)
+    monkeypatch.setattr(driver, "UNRESPONSIVE_ROUNDS_MAX", 0)
 
 
 def test_each_result_comes_once_if_a_node_is_killed_and_one_is_stopped(

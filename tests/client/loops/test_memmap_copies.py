@@ -27,7 +27,7 @@ def send(tmp_path, monkeypatch):
     for name in ("is_worker", "write_memmaps", "with_current_memmaps"):
         monkeypatch.setattr(PROCESS, name, getattr(PROCESS, name))
     monkeypatch.setattr(memmaps, "_watched", [])
-    monkeypatch.setattr(memmaps, "REFRESH_SHARE", 1e-12)
+    monkeypatch.setattr(memmaps, "REFRESH_TIME_FRACTION", 1e-12)
     PROCESS.is_worker = True
     numbers = itertools.count()  # on Windows, a file that is still mapped cannot be overwritten
 

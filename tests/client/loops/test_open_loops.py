@@ -14,7 +14,7 @@ from map_reduce import Options, ServerInterface, Skip
 from map_reduce.client.dashboard.sources import JobViewCache
 from map_reduce.client.explain import explain_measured
 from map_reduce.client.history.sources import ClusterHistory, find_past_job
-from map_reduce.client.progress import format_share_done
+from map_reduce.client.progress import format_percent_done
 from map_reduce.errors import JobCancelledError, JobLostError, MapError, MapReduceWarning
 
 
@@ -23,7 +23,7 @@ def test_a_job_that_takes_more_items_has_no_share_that_is_done(server):
     next(results)
     (job,) = server.jobs()
     assert job.fraction == 0
-    assert format_share_done(job.fraction, job.remaining_s, job.stages) == "open for more items"
+    assert format_percent_done(job.fraction, job.remaining_s, job.stages) == "open for more items"
     results.close()
 
 

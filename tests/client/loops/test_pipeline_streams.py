@@ -97,7 +97,11 @@ def part(split, first=0, end=0):
 @pytest.mark.parametrize("ordered", [True, False])
 def test_parts_that_a_new_master_lists_again_are_handed_out_once(ordered):
     parts, order = [part(0, 0, 5), part(0, 5), part(1), part(2)], PartOrder(ordered=ordered)
-    got = [*order.add([parts[2], parts[0]]), *order.add(parts[:3]), *order.rest_of(parts)]
+    got = [
+        *order.add([parts[2], parts[0]]),
+        *order.add(parts[:3]),
+        *order.filter_undelivered(parts),
+    ]
     assert got == (parts if ordered else [parts[2], parts[0], parts[1], parts[3]])
 
 

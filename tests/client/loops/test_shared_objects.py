@@ -103,9 +103,9 @@ def test_no_pickle_has_the_key(other_manager):
 
 
 def test_a_manager_is_refused_on_another_machine(server, other_manager, monkeypatch):
-    stamp = managers.stamp_file
+    stamp = managers.get_file_identity
     monkeypatch.setattr(managers, "_key_files", {})
-    monkeypatch.setattr(managers, "stamp_file", lambda path: (*stamp(path)[:2], "elsewhere"))
+    monkeypatch.setattr(managers, "get_file_identity", lambda path: (*stamp(path)[:2], "elsewhere"))
     check_refused(server, other_manager.list(), len, "multiprocessing.Manager")
 
 

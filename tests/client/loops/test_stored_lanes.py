@@ -7,8 +7,8 @@ import pytest
 from waiting import eventually, hang, take_time
 
 from map_reduce import Options, ServerInterface
-from map_reduce.cache.call_results.reader import AnswerReader
-from map_reduce.client.loops.dependencies import ItemNeeds
+from map_reduce.cache.call_results.reader import CallResultReader
+from map_reduce.client.loops.dependencies import BatchDependencies
 from map_reduce.client.loops.functions import pickle_code
 from map_reduce.client.loops.run import CallItem, LoopRun
 from map_reduce.errors import JobCancelledError, MapError
@@ -34,7 +34,7 @@ class CachedRun:
         code, _ = pickle_code(self.session, job, function)
         self.run = LoopRun(self.session, job, limits=CallLimits(concurrency, cache_key=self.key))
         calls = [CallItem(number, number, digest) for number, digest in enumerate(self.digests)]
-        self.run.add_calls(calls, ItemNeeds(code))
+        self.run.add_calls(calls, BatchDependencies(code))
 
     def receive(self, count):
         while len(self.results) < count:
@@ -42,7 +42,7 @@ class CachedRun:
                 self.results.update(enumerate(self.run.unpickle(outcomes), outcomes.first))
 
     def find_stored(self):
-        reader = AnswerReader(self.session.cache, self.key)
+        reader = CallResultReader(self.session.cache, self.key)
         found = [reader.find([AnswerKey(digest, b"")])[0] for digest in self.digests]
         reader.close()
         return {number: pickle.loads(one.pickled) for number, one in enumerate(found) if one}

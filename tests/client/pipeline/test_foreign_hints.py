@@ -15,7 +15,7 @@ from itertools import chain
 import pytest
 
 from map_reduce import Csv, JsonLines, Parquet, Pipeline, reducers
-from map_reduce.client.pipeline.method_hints import ADVICE, SERVER_ADVICE
+from map_reduce.client.pipeline.method_hints import METHOD_HINTS, SERVER_METHOD_HINTS
 
 pandas = pytest.importorskip("pandas")
 pyarrow = pytest.importorskip("pyarrow")
@@ -259,7 +259,8 @@ def follow(hint, pipelines, **variables):
 
 
 @pytest.mark.parametrize(
-    ("hints", "cases"), [(ADVICE, CASES), (SERVER_ADVICE, SERVER_CASES | SERVER_OBJECTS)]
+    ("hints", "cases"),
+    [(METHOD_HINTS, CASES), (SERVER_METHOD_HINTS, SERVER_CASES | SERVER_OBJECTS)],
 )
 def test_every_hint_has_a_case(hints, cases):
     assert sorted(hints) == sorted(" ".join(cases).split())
@@ -272,7 +273,7 @@ def test_hint_gives_the_result_of_the_foreign_method(read, tmp_path, names):
     variables = {**variables, "other": read(variables.get("other", OTHER))}
     first = read(items).persist() if variables.get("is_persisted") else read(items)
     pipelines = [first] + [read(variables.get("second_items", items))] * (len(results) - 1)
-    for hint in find_hints(ADVICE, names):
+    for hint in find_hints(METHOD_HINTS, names):
         code = hint.replace('"out"', repr(str(tmp_path / "out")))
         assert [*map(plain, results)] == follow(code, pipelines, **variables), hint
 
@@ -282,12 +283,12 @@ def test_hint_for_missing_values_handles_empty_cells_without_a_type(read, tmp_pa
     path = tmp_path / "rows.csv"
     path.write_text("id,amount\n1,\n")
     expected = {"dropna": [], "fillna": [0], "astype": [None]}[name]
-    [rows] = follow(ADVICE[name], [read(Csv(path))])
+    [rows] = follow(METHOD_HINTS[name], [read(Csv(path))])
     assert [row["amount"] for row in rows] == expected
 
 
 def test_hint_with_a_join_by_key_mentions_none_keys():
-    for name, hint in ADVICE.items():
+    for name, hint in METHOD_HINTS.items():
         if "on=0" in hint or "merge=True" in hint:
             assert "None matches nothing" in hint, name
 
@@ -308,7 +309,7 @@ def test_server_hint_gives_the_result_of_the_foreign_method(inline_server, tmp_p
     FRAME.to_parquet(tmp_path / "data/a.parquet")
     (tmp_path / "data.txt").write_text("a\n\nb\n")
     scope = {"Csv": Csv, "JsonLines": JsonLines, "Parquet": Parquet, "items": items, **variables}
-    for hint in find_hints(SERVER_ADVICE, names):
+    for hint in find_hints(SERVER_METHOD_HINTS, names):
         code = hint.replace('"data', f'"{tmp_path.as_posix()}/data')
         assert plain(result) == list(eval(code, {**scope, "server": inline_server})), hint
 
@@ -317,5 +318,5 @@ def test_server_hint_gives_the_result_of_the_foreign_method(inline_server, tmp_p
 def test_server_hint_names_an_object_that_has_the_method(inline_server, names, method):
     with getattr(inline_server, method)() as target:
         for name in names.split():
-            assert f"server.{method}()" in SERVER_ADVICE[name]
+            assert f"server.{method}()" in SERVER_METHOD_HINTS[name]
             assert hasattr(target, name)

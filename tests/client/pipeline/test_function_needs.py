@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from map_reduce.util.column_usage import FunctionNeeds, find_own_keys, find_union
+from map_reduce.util.column_usage import ColumnUsageAnalysis, find_accessed_keys, find_union
 
 HELPERS = """
 def get_a(row): return row["a"]
@@ -89,7 +89,7 @@ def define(source):
 
 
 def find(function):
-    return FunctionNeeds([function]).find(function)
+    return ColumnUsageAnalysis([function]).find(function)
 
 
 @pytest.mark.parametrize("expression", PROVED)
@@ -147,12 +147,12 @@ def test_a_helper_of_the_script_can_rebind_a_global_of_another_module():
     function = define("def change(): library.get_a = whole\nfunction = lambda row: change()")
     function.__globals__["library"] = library
     assert find(library.outer) == {("a",)}
-    assert FunctionNeeds([function, library.outer]).find(library.outer) == {()}
+    assert ColumnUsageAnalysis([function, library.outer]).find(library.outer) == {()}
 
 
 def test_unpacking_a_row_needs_all_its_keys():
-    assert find_own_keys(define("def function(row): first, second = row")) is None
-    assert find_own_keys(lambda row: row["a"]) == {"a"}
+    assert find_accessed_keys(define("def function(row): first, second = row")) is None
+    assert find_accessed_keys(lambda row: row["a"]) == {"a"}
 
 
 def test_a_cell_is_followed_unless_something_that_is_sent_rebinds_it():
@@ -167,7 +167,9 @@ def test_a_cell_is_followed_unless_something_that_is_sent_rebinds_it():
         return helper(row)
 
     assert find(function) == {("a",)}
-    assert FunctionNeeds([function, {"step": functools.partial(change)}]).find(function) == {()}
+    assert ColumnUsageAnalysis([function, {"step": functools.partial(change)}]).find(function) == {
+        ()
+    }
 
 
 def test_random_functions_give_the_same_for_pruned_rows():
@@ -231,7 +233,7 @@ def define_on_pairs(result, before="pass"):
 def test_a_union_of_rows_is_followed(result):
     union = find_union(function := define_on_pairs(result))
     assert union.parts == {(0,), (1,)}
-    assert all(len(path) == 2 for path in FunctionNeeds([function]).find(function, union))
+    assert all(len(path) == 2 for path in ColumnUsageAnalysis([function]).find(function, union))
     assert find(function) >= union.parts
 
 
@@ -254,7 +256,7 @@ def test_the_columns_of_any_result_are_the_same_for_pruned_rows():
     for result in (*UNIONS, *OTHER_RESULTS):
         for before in BEFORE_RESULTS:
             union = find_union(function := define_on_pairs(result, before))
-            paths = FunctionNeeds([function]).find(function, union)
+            paths = ColumnUsageAnalysis([function]).find(function, union)
             paths |= {(*part, name) for part in (union.parts if union else ()) for name in "ac"}
             seen = [
                 {name: row[name] for name in row if {(), (side,), (side, name)} & paths}

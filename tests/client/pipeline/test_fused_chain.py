@@ -23,7 +23,7 @@ class Image:
 
 
 def test_each_step_counts_what_it_passes_on():
-    chain = fusion.in_batches(lambda batch: batch[:1], 4, LABEL, fusion.AS_MARKS)
+    chain = fusion.in_batches(lambda batch: batch[:1], 4, LABEL, fusion.AS_PLACEHOLDERS)
     chain = fusion.expand(lambda number: iter([number] * 2), LABEL, chain)
     chain = fusion.transform(abs, LABEL, fusion.select(lambda number: number % 2, LABEL, chain))
     assert len([*chain.many(range(10)), *chain.end()]) == 3

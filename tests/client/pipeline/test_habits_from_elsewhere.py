@@ -7,7 +7,7 @@ import pytest
 
 from map_reduce import Csv, Excel, Files, Options, ServerInterface, reducers
 from map_reduce.cli.output import check_bad_records_file
-from map_reduce.client.pipeline.method_hints import SERVER_ADVICE
+from map_reduce.client.pipeline.method_hints import SERVER_METHOD_HINTS
 from map_reduce.errors import (
     ConfigError,
     FunctionError,
@@ -83,7 +83,7 @@ def test_a_pipeline_does_not_pass_for_a_mapping_or_a_sequence(read):
 
 
 def test_a_method_of_a_pool_says_what_to_write(server):
-    assert not {*SERVER_ADVICE} & {*dir(server)}
+    assert not {*SERVER_METHOD_HINTS} & {*dir(server)}
     with pytest.raises(AttributeError, match="no attribute 'starmap'; write ") as caught:
         server.starmap(pow, PAIRS)
     advice = str(caught.value).partition("write ")[2]

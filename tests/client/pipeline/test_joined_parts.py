@@ -12,7 +12,7 @@ def test_a_sort_of_joined_parts_is_stable(tmp_path, monkeypatch):
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX"):
         monkeypatch.setattr(text_splits, name, 20_000)
     monkeypatch.setattr(submission, "splits_max_for", lambda slots: 3)
-    monkeypatch.setattr(fetch, "PIECE_IN_MEMORY_BYTES_MAX", 0)
+    monkeypatch.setattr(fetch, "BLOCK_IN_MEMORY_BYTES_MAX", 0)
     joined, join = [], fetch.NodeInputFetcher._join
 
     def note(self, pieces, path):

@@ -8,7 +8,7 @@ import shutil
 import pytest
 
 from map_reduce import Pipeline, ServerInterface
-from map_reduce.client.pipeline.method_hints import ADVICE
+from map_reduce.client.pipeline.method_hints import METHOD_HINTS
 
 METHODS = [name for name in dir(Pipeline) if not name.startswith("_")]
 PACKAGES = {"to_arrow": "pyarrow", "to_pandas": "pandas", "map_batches": "pandas"}
@@ -58,4 +58,4 @@ def test_probes_find_nothing(read, name):
 
 
 def test_no_method_has_a_hint():
-    assert not {*ADVICE} & {*METHODS}
+    assert not {*METHOD_HINTS} & {*METHODS}

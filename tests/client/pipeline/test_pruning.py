@@ -81,7 +81,7 @@ def test_explain_says_how_to_read_fewer_columns(sales):
 
 
 def test_workers_get_only_the_columns_that_are_needed(sales, monkeypatch):
-    monkeypatch.setattr(pruning.FunctionNeeds, "find", lambda *_: {("city",)})
+    monkeypatch.setattr(pruning.ColumnUsageAnalysis, "find", lambda *_: {("city",)})
     assert sales.map(tuple).distinct().collect() == [("city",)]
 
 
@@ -202,7 +202,7 @@ def test_with_bad_records_only_stored_rows_are_read_whole(read, sales, shops, mo
         "1 of 4 columns: id",
         "1 of 5 columns: id",
     ]
-    monkeypatch.setattr(pruning.FunctionNeeds, "find", lambda *_: {("city",)})
+    monkeypatch.setattr(pruning.ColumnUsageAnalysis, "find", lambda *_: {("city",)})
     assert {*sales.map(lambda row: tuple(row)).collect()} == {("city",)}
 
 

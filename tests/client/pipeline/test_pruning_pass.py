@@ -33,7 +33,7 @@ def shops(tables):
 
 def prune(pipeline, shows_items=True, whole_for=""):
     last = prune_columns(pipeline._step, ACTION, shows_items=shows_items, whole_for=whole_for)
-    return steps.in_running_order(last)
+    return steps.topological_order(last)
 
 
 def columns_read(pipeline, **arguments):

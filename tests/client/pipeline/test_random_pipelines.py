@@ -156,14 +156,14 @@ def test_with_forced_dividing(slots, monkeypatch):
             from map_reduce.execution import work_stealing
 
             if os.getpid() != script:
-                work_stealing.should_give_back = lambda *_: False
+                work_stealing.should_release = lambda *_: False
                 work_stealing.is_worth_sharing = lambda spent_s, started, left, _: started and left
                 take_time(0.004)  # so that the watcher finds the task at work
             return function(*arguments)
 
         return counted(name, call)
 
-    def note_rest(divider, task, rest, *others):
+    def record_rest(divider, task, rest, *others):
         rests.append(rest)
         take_back(divider, task, rest, *others)
 
@@ -177,7 +177,7 @@ def test_with_forced_dividing(slots, monkeypatch):
     monkeypatch.setattr(random_pipelines, "counted", sharing)
     monkeypatch.setattr(task_divider, "SLOTS_PER_TASK_MIN", 0)
     monkeypatch.setattr(task_divider, "PART_S_MIN", 1e-6)
-    monkeypatch.setattr(task_divider.TaskDivider, "take_back", note_rest)
+    monkeypatch.setattr(task_divider.TaskDivider, "take_back", record_rest)
     with ServerInterface("embedded", slots=slots, quiet=True) as server:
         for seed in range(8000 + 20 * slots, 8012 + 20 * slots):
             check(draw_case(server, seed, (5, 40, 150)), seed)

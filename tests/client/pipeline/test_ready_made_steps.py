@@ -5,7 +5,7 @@ import pytest
 from map_reduce import Csv, maps, reducers
 from map_reduce.errors import FunctionError, MapError
 from map_reduce.execution.pipeline import plan
-from map_reduce.execution.pipeline.program import _find_ready_made
+from map_reduce.execution.pipeline.program import _find_builtin_map
 
 
 @pytest.fixture
@@ -50,9 +50,9 @@ def test_an_error_names_the_step_and_the_line(sales):
 def test_only_a_feed_with_one_such_step_has_a_ready_made_map():
     words = plan.ApplyReadyMade(maps.words)
     reduce, count = plan.ReduceGroups(reducers.sum, None), plan.CountGroups()
-    assert _find_ready_made((words,), reduce) is maps.words
-    assert _find_ready_made((words, words), reduce) is None
-    assert _find_ready_made((words,), count) is None
-    assert _find_ready_made((plan.KeyItems(("a", "b"), "count"),), count).fields == ("a", "b")
+    assert _find_builtin_map((words,), reduce) is maps.words
+    assert _find_builtin_map((words, words), reduce) is None
+    assert _find_builtin_map((words,), count) is None
+    assert _find_builtin_map((plan.KeyItems(("a", "b"), "count"),), count).fields == ("a", "b")
     for key in (0, ("a", 1), len):
-        assert _find_ready_made((plan.KeyItems(key, "count"),), count) is None
+        assert _find_builtin_map((plan.KeyItems(key, "count"),), count) is None

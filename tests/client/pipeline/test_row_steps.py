@@ -24,7 +24,7 @@ from map_reduce.execution.shuffle.value_file import ValueFile
 from map_reduce.reducers.figures import NO_ROW, ROWS_PER_PART_MAX, Figure, FiguresReducer
 from map_reduce.reducers.ready_made import SeveralValues
 from map_reduce.util.descending import descending
-from map_reduce.util.mirror_images import as_given
+from map_reduce.util.mirror_images import unmirror_key
 from map_reduce.util.ordering import less
 
 SALES = [
@@ -272,7 +272,7 @@ def test_mirrored_values_have_the_opposite_order():
     ):
         for one, other in product(values, repeat=2):
             assert less(descending(one), descending(other)) == less(other, one), (one, other)
-            assert one != one or as_given(descending(one)) == (one,)
+            assert one != one or unmirror_key(descending(one)) == (one,)
 
 
 def test_mixed_directions_are_one_sort_that_shows_the_keys_as_given(read):

@@ -128,7 +128,7 @@ def test_a_download_creates_its_file(s3, tmp_path):
 def test_a_large_file_is_copied_in_pieces(s3, monkeypatch):
     data = os.urandom(6 << 20)
     store = remote.open_store(s3.put("large/old", data), Storage(options=json.dumps(s3.options)))
-    monkeypatch.setattr(uploads, "COPIED_PIECE_BYTES", 5 << 20)
+    monkeypatch.setattr(uploads, "COPY_PART_BYTES", 5 << 20)
     pending = uploads.move(store, "books/large/old", "books/large/new", len(data), bool)
     assert not s3.files.exists("books/large/new")
     pending.commit()

@@ -91,7 +91,7 @@ def test_a_task_links_its_file_only_if_the_access_is_equal(tmp_path, monkeypatch
         monkeypatch.delattr(os, "getxattr")
     (folder / staging.TOKEN).touch()
     (output := tmp_path / "output").touch()
-    place = staging._FolderPlace(staging.Staging(str(folder), Storage(), None, host_name()))
+    place = staging._LocalStagingFolder(staging.Staging(str(folder), Storage(), None, host_name()))
     place.put(output, "file")
     assert output.samefile(folder / "file") == (access == "equal")
 

@@ -20,7 +20,7 @@ def table(tmp_path):
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 12, 13])
 def test_frames_reach_across_record_batches(size):
-    from map_reduce.execution.pipeline.frames import cut_into_frames
+    from map_reduce.execution.pipeline.frames import rebatch_into_frames
 
     read = (
         Batch([rows.start], [rows.start], [pa.record_batch({"n": rows})], 0)
@@ -28,7 +28,7 @@ def test_frames_reach_across_record_batches(size):
     )
     found = [
         (position, key, [n for rows in frame for n in rows.table["n"].to_pylist()])
-        for batch in cut_into_frames(size, read)
+        for batch in rebatch_into_frames(size, read)
         for position, key, frame in zip(batch.positions, batch.keys, batch.values, strict=True)
     ]
     frames = [[*range(12)[start : start + size]] for start in range(0, 12, size)]

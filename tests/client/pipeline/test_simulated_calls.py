@@ -16,7 +16,7 @@ import pytest
 from simulated_pipelines import simulate_case
 
 from map_reduce.execution.calls import attempt, invocation
-from map_reduce.scheduling.jobs.call_quotas import CallShares
+from map_reduce.scheduling.jobs.call_quotas import CallQuotas
 from map_reduce.testing.virtual_cluster import pool
 from map_reduce.testing.virtual_cluster.plan import JobFault, draw_plan
 from simulation.jobs import calls
@@ -148,7 +148,7 @@ def calm_plan(monkeypatch, *acts):
 def test_without_faults_the_rate_is_used_and_no_call_is_repeated(server, runs, monkeypatch, limits):
     monkeypatch.setattr(calls, "CALL_MS", (50, 100))
     monkeypatch.setattr(pool, "WORK_MS", (1, 1))
-    monkeypatch.setattr(pool, "SHARE_MS", (1, 1))
+    monkeypatch.setattr(pool, "DIVIDE_AFTER_MS", (1, 1))
     assert simulate(server, runs, calm_plan(monkeypatch), limits)[1] is None
     starts = sorted(began for run in runs for began, _ in run.calls)
     assert len(starts) == RECORDS
@@ -160,7 +160,7 @@ def test_without_faults_the_rate_is_used_and_no_call_is_repeated(server, runs, m
 def test_a_master_that_is_cut_off_with_its_attempt_stops_calling(server, runs, monkeypatch, waits):
     """If the next master does not wait for the leases, the check finds too many calls."""
     if not waits:
-        monkeypatch.setattr(CallShares, "_expiry_s", lambda self, sent_s, now_s: now_s)
+        monkeypatch.setattr(CallQuotas, "_expiry_s", lambda self, sent_s, now_s: now_s)
     monkeypatch.setattr(calls, "CALL_MS", (600, 600))
     cuts = (JobFault(1_000_000, "cut", (0, other), 12_000_000, stage=1) for other in range(1, 5))
     plan = replace(calm_plan(monkeypatch, *cuts), submitted=True, heavy=False)  # long attempts

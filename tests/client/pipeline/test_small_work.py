@@ -8,7 +8,7 @@ from map_reduce import Options, ServerInterface, reducers
 from map_reduce.client.inputs.items.chunking import item_chunks
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.client.pipeline.planning.planner import plan_pipeline
-from map_reduce.client.pipeline.planning.small_start import can_begin_small, with_few_chunks
+from map_reduce.client.pipeline.planning.small_start import can_start_small, with_few_chunks
 from map_reduce.execution.pipeline.plan import StoreItems
 from map_reduce.workers.per_worker import PerWorker, per_worker
 
@@ -31,7 +31,7 @@ def add(key, values):
 )
 def test_a_job_begins_small_unless_the_borders_of_tasks_can_show(build, options, expected):
     planned = plan_pipeline(build(read([(1, 0.1)]))._step, ACTION, StoreItems())
-    assert can_begin_small(planned.plan, Options(**options)) is expected
+    assert can_start_small(planned.plan, Options(**options)) is expected
 
 
 def count_chunks(slots):

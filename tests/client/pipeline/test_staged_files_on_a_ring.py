@@ -75,7 +75,7 @@ def test_a_node_dies_while_its_task_of_a_sort_writes_a_file(tmp_path):
     out = tmp_path / "out"
     gate = tmp_path / "open"
     lines = [f"{n * 7 % 4000:04}" * 250 for n in range(4000)]
-    put = staging._FolderPlace.put
+    put = staging._LocalStagingFolder.put
 
     def put_half(place, path, name):
         if not gate.exists():
@@ -87,7 +87,7 @@ def test_a_node_dies_while_its_task_of_a_sort_writes_a_file(tmp_path):
 
     class Line(str):
         def __setstate__(self, state):  # in every worker that sorts
-            staging._FolderPlace.put = put_half
+            staging._LocalStagingFolder.put = put_half
 
         def __reduce__(self):
             return Line, (str(self),), True
@@ -111,13 +111,13 @@ def test_the_file_of_a_killed_node_is_not_published(cluster, server, tmp_path):
     out, gate = tmp_path / "out", tmp_path / "open"
 
     def widen(letter):
-        put = staging._FolderPlace.put
+        put = staging._LocalStagingFolder.put
 
         def put_and_wait(*arguments):
             put(*arguments)
             eventually(gate.exists, WAIT_S)
 
-        staging._FolderPlace.put = put_and_wait  # in the worker
+        staging._LocalStagingFolder.put = put_and_wait  # in the worker
         return letter * 100_000
 
     a, b, c = (server.read([letter]) for letter in "abc")

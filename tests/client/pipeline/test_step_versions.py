@@ -13,7 +13,7 @@ from map_reduce import Cache, Options, reducers
 from map_reduce.errors import ConfigError, MapReduceWarning
 from map_reduce.fingerprints import fingerprint
 from map_reduce.shipping import script
-from map_reduce.shipping.unpicklable import advice_for_function
+from map_reduce.shipping.unpicklable import hint_for_function
 
 pytestmark = [pytest.mark.long, pytest.mark.workers]
 
@@ -195,5 +195,5 @@ def test_a_client_that_prevents_reuse_is_named_before_a_call(
 
 def test_the_advice_for_a_client_in_the_script_is_per_worker(monkeypatch):
     monkeypatch.setattr(script, "find_expression", lambda name: "Client()")
-    advice = advice_for_function("ask uses the global 'client' (Client)")
+    advice = hint_for_function("ask uses the global 'client' (Client)")
     assert "@per_worker\n    def client():\n        return Client()" in advice

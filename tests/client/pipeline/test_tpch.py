@@ -24,6 +24,6 @@ def test_a_pipeline_and_a_loop_give_the_answer_of_duckdb(server, tables, number)
     expected = with_duckdb.run(number, tables)
     assert expected, "the scale is too small for this query"
     assert None not in expected[0]
-    table = with_pipelines.open_tables(server, tables, names_columns=bool(number % 2))
+    table = with_pipelines.open_tables(server, tables, uses_column_names=bool(number % 2))
     assert data.are_equal(with_pipelines.answer(number, table), expected)
     assert data.are_equal(with_loops.run(number, tables), expected)

@@ -15,7 +15,7 @@ import pytest
 from waiting import eventually
 
 from map_reduce import ServerInterface
-from map_reduce.client.progress import at_even_pace
+from map_reduce.client.progress import extrapolate_progress
 from map_reduce.client.reporting.notebook import table_html
 from map_reduce.client.reporting.progress_bar import ProgressBar, print_line
 from map_reduce.errors import MapError
@@ -131,7 +131,7 @@ def test_a_job_that_runs_is_kept_up_to_date_until_it_fails(
 def test_the_bar_of_a_job_that_is_waited_for_goes_and_the_closing_line_stays(
     notebook: Notebook,
 ) -> None:
-    half = at_even_pace(ItemProgress(10, 20), 5.0)
+    half = extrapolate_progress(ItemProgress(10, 20), 5.0)
     with ProgressBar("words", None) as bar:
         assert bar.is_shown
         bar.show(half)

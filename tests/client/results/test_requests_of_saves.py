@@ -17,7 +17,7 @@ from store_servers import S3Server, nothing_kept, s3_server
 
 from map_reduce import Parquet, ServerInterface
 from map_reduce.client.results import store_manifest
-from map_reduce.client.results.destinations import open_destination, open_place
+from map_reduce.client.results.destinations import open_destination, open_location
 from map_reduce.client.results.save import save
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.errors import OutputError
@@ -117,7 +117,7 @@ def test_append_to_partitions_rejects_only_foreign_entries(s3, key, reported):
     folder = os.urandom(8).hex()
     for name in ("a=1/part-00000.txt", key):
         s3.files.call_s3("put_object", Bucket="books", Key=f"{folder}/{name}")
-    place = open_place(f"s3://books/{folder}", s3.options, SaveOptions("append"))
+    place = open_location(f"s3://books/{folder}", s3.options, SaveOptions("append"))
     if reported:
         with pytest.raises(OutputError, match=f"contains {reported}, which"):
             place.check()

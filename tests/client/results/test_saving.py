@@ -108,7 +108,7 @@ def test_the_largest_results(values, many):
 
     expected = sorted(results, key=order)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(output, "RESULTS_AT_A_TIME", 3)
+        patch.setattr(output, "RESULTS_PER_BATCH", 3)
         assert repr(largest(results, many)) == repr(expected[:many])
 
 

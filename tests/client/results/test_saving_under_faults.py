@@ -22,7 +22,7 @@ from waiting import eventually
 
 from map_reduce import Files, ServerInterface
 from map_reduce.client.results import store_manifest
-from map_reduce.client.results.destinations import open_destination, open_place
+from map_reduce.client.results.destinations import open_destination, open_location
 from map_reduce.client.results.save import save
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.errors import InputMissingError, InputUnreadableError, MapReduceError
@@ -141,7 +141,7 @@ def proxy(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy]:
     """A save that does not hold the manifest takes it over at once."""
     monkeypatch.setattr(store_manifest, "ABANDONED_AFTER_S", 0)
     monkeypatch.setattr(store_manifest, "HEARTBEAT_S", 3600)
-    monkeypatch.setattr(timeouts, "PAUSES_S", (0,))
+    monkeypatch.setattr(timeouts, "RETRY_DELAYS_S", (0,))
     with proxy_for(s3.options) as proxy:
         yield proxy
 
@@ -393,7 +393,7 @@ def test_listing_of_several_pages_with_deleted_keys_is_complete(s3, server):
     kept = sorted({*names} - {*deleted})
     s3.files.pipe({f"{folder.address}/{name}": b"row\n" for name in names}, batch_size=8)
     s3.files.rm([f"{folder.address}/{name}" for name in deleted])
-    place = open_place(folder.address, s3.options, SaveOptions("append"))
+    place = open_location(folder.address, s3.options, SaveOptions("append"))
     place.check()
     assert place.earlier == kept
     assert server.read(Files(folder.address, storage_options=s3.options)).count() == len(kept)

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from map_reduce.dht.blocks.anti_entropy import answer_comparison, plan_arc
+from map_reduce.dht.blocks.anti_entropy import handle_compare_arc, plan_arc
 from map_reduce.dht.blocks.deletions import DeletedJobs
-from map_reduce.dht.blocks.handoff import answer_missing, plan_leave, plan_strays, query_missing
-from map_reduce.dht.blocks.health import answer_summaries
+from map_reduce.dht.blocks.handoff import (
+    handle_which_missing,
+    plan_leave,
+    plan_strays,
+    query_missing,
+)
+from map_reduce.dht.blocks.health import handle_get_arcs
 from map_reduce.dht.blocks.inventory import Inventory
 from map_reduce.dht.transport import Ask, Procedure, T
 from map_reduce.dht.transport.peers import perform
@@ -107,12 +112,12 @@ class World:
             raise Unreachable(f"{peer} does not answer")
         match ask.message:
             case CompareArc():
-                return answer_comparison(self.inventory(peer), ask.message)
+                return handle_compare_arc(self.inventory(peer), ask.message)
             case GetArcs():
-                return answer_summaries(self.inventory(peer), ask.message)
+                return handle_get_arcs(self.inventory(peer), ask.message)
             case WhichMissing():
                 surplus, inventory = self.surplus[peer], self.inventory(peer)
-                return answer_missing(inventory, self.deletions[peer], surplus, ask.message)
+                return handle_which_missing(inventory, self.deletions[peer], surplus, ask.message)
             case FindSuccessor(target):
                 owner = self.owner(Identifier(int.from_bytes(target, "big")))
                 if owner == peer:

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from repair_world import World, block, members
 
-from map_reduce.dht.blocks.anti_entropy import LISTED_MAX, answer_comparison, compare_arc
+from map_reduce.dht.blocks.anti_entropy import LISTED_MAX, compare_arc, handle_compare_arc
 from map_reduce.dht.blocks.handoff import query_missing
 from map_reduce.dht.blocks.inventory import Arc, Inventory
 from map_reduce.dht.transport.peers import perform
@@ -92,7 +92,7 @@ class Pair:
 
     def ask(self, ask):
         self.asked += 1
-        reply = answer_comparison(self.there, ask.message)
+        reply = handle_compare_arc(self.there, ask.message)
         if isinstance(reply, ArcBlocks):
             self.listed += len(reply.refs)
         return reply
@@ -176,7 +176,7 @@ def test_blocks_that_do_not_belong_are_not_believed():
 
 
 def test_an_identifier_of_another_length_is_refused():
-    assert "20 bytes" in str(answer_comparison(Inventory([]), CompareArc(b"", b"", b"")))
+    assert "20 bytes" in str(handle_compare_arc(Inventory([]), CompareArc(b"", b"", b"")))
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from repair_world import World, block, members
 
 from map_reduce.dht.blocks import health as blocks_health
-from map_reduce.dht.blocks.health import answer_summaries, count_block_copies
+from map_reduce.dht.blocks.health import count_block_copies, handle_get_arcs
 from map_reduce.dht.blocks.inventory import Inventory
 from map_reduce.dht.transport.peers import perform
 from map_reduce.messages import ArcEnds, CompareArc, GetArcs, No, identifier_bytes
@@ -101,7 +101,9 @@ def test_a_second_count_tells_lost_copies_from_blocks_that_come_and_go(monkeypat
         world.held[member].add(written)
     holder.remove(deleted)
     holder.add(new)
-    assert {name for arc in count().since(first).arcs for name in arc.short_names} == {lost.name}
+    assert {name for arc in count().since(first).arcs for name in arc.under_replicated_names} == {
+        lost.name
+    }
     assert count().since(first).short == 1
     assert count(world.ring[:4]).since(first).short == 2, "the members have changed"
     monkeypatch.setattr(blocks_health, "COUNTED_MAX", 0)
@@ -123,7 +125,7 @@ def test_a_silent_member_counts_as_holding_no_blocks():
     "arcs", [(ArcEnds(b"short", bytes(20)),), (ArcEnds(bytes(20), bytes(20)),) * 257]
 )
 def test_questions_that_make_no_sense_are_refused(arcs):
-    assert isinstance(answer_summaries(Inventory(), GetArcs(arcs)), No)
+    assert isinstance(handle_get_arcs(Inventory(), GetArcs(arcs)), No)
 
 
 def test_a_client_may_send_all_health_requests():

@@ -25,7 +25,7 @@ from map_reduce.messages import (
     PutPiece,
     Request,
 )
-from map_reduce.messages.identifiers import PIECE_BYTES, UNCHECKED, Address, Member, digest_of
+from map_reduce.messages.identifiers import CHUNK_BYTES, UNCHECKED, Address, Member, digest_of
 
 MEMBERS = tuple(Member(Address("n", port), 1) for port in range(1, 8))
 
@@ -41,9 +41,9 @@ class Replicas:
         self.begun: list[Address] = []
         self.series: list[int] = []  # their lengths
 
-    def call_series(self, peer: Address, requests, goes_on, timeout_s: float):
+    def call_series(self, peer: Address, requests, should_continue, timeout_s: float):
         self.series.append(len(requests))
-        return MemoryTransport.call_series(self, peer, requests, goes_on, timeout_s)
+        return MemoryTransport.call_series(self, peer, requests, should_continue, timeout_s)
 
     def call(self, peer: Address, request: Request, timeout_s: float):
         self.asked.append((peer, type(request.body)))
@@ -54,7 +54,7 @@ class Replicas:
                 if peer in self.full:
                     return No("the disk is full")
                 self.begun += [peer] * begins
-                return PieceStored(self.stores[peer].put_piece(ref, offset, data))
+                return PieceStored(self.stores[peer].put_chunk(ref, offset, data))
             case GetPiece(name, offset, length_bytes):
                 try:
                     return Piece(*self.stores[peer].read(name, offset, length_bytes))
@@ -82,7 +82,7 @@ def test_a_block_is_on_the_owner_and_its_successors(blocks, replicas):
     assert blocks.get(ref) == b"hello"
 
 
-@pytest.mark.parametrize("size", [0, 1, PIECE_BYTES, PIECE_BYTES + 1, 3 * PIECE_BYTES])
+@pytest.mark.parametrize("size", [0, 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES])
 def test_blocks_of_every_size_by_bytes_and_by_file(blocks, replicas, tmp_path, size):
     data = bytes(range(256)) * (size // 256) + b"x" * (size % 256)
     assert blocks.get(blocks.put("job/bytes", data)) == data
@@ -101,9 +101,9 @@ def some_blocks(count, size=10):
 
 
 def test_a_client_sends_a_large_block_in_series_of_limited_length(replicas, monkeypatch):
-    monkeypatch.setattr("map_reduce.dht.blocks.client_transfer.SERIES_BYTES_MAX", 3 * PIECE_BYTES)
+    monkeypatch.setattr("map_reduce.dht.blocks.client_transfer.SERIES_BYTES_MAX", 3 * CHUNK_BYTES)
     blocks = RingBlocks(Peers(replicas, timeout_s=1), lambda target: MEMBERS, replicas=1)
-    data = bytes(4 * PIECE_BYTES) + b"end"
+    data = bytes(4 * CHUNK_BYTES) + b"end"
     assert blocks.get(blocks.put("job/x", data)) == data
     assert replicas.series == [3, 2]
 
@@ -142,17 +142,17 @@ def test_nodes_that_are_too_slow_together_are_served_one_at_a_time(replicas, mon
 
 
 def test_many_blocks_come_in_one_series_without_the_damaged_and_missing_ones(blocks, replicas):
-    stored = some_blocks(4, PIECE_BYTES + 1)
+    stored = some_blocks(4, CHUNK_BYTES + 1)
     blocks.put_all(stored)
     owner, refs = replicas.stores[MEMBERS[0].address], [*stored]
     owner._whole["job/1"] = stored[refs[0]]
     owner.discard("job/2")
     replicas.series.clear()
-    assert blocks.get_some(refs) == {ref: stored[ref] for ref in (refs[0], refs[3])}
+    assert blocks.try_get_many(refs) == {ref: stored[ref] for ref in (refs[0], refs[3])}
     assert replicas.series == [8]
     replicas.dead = {MEMBERS[0].address}
-    assert blocks.get_some(refs) == {}
-    assert blocks.get_some(refs) == stored
+    assert blocks.try_get_many(refs) == {}
+    assert blocks.try_get_many(refs) == stored
 
 
 def test_a_majority_is_enough_and_less_is_not(blocks, replicas):
@@ -265,7 +265,7 @@ def test_a_node_reads_its_own_copy_without_asking(replicas):
     peers = Peers(replicas, timeout_s=1, me=MEMBERS[6])
     blocks = RingBlocks(peers, lambda target: MEMBERS, replicas=5, store=store)
     ref = BlockRef("job/x", 5, digest_of(b"hello"))
-    store.put_piece(ref, 0, b"hello")
+    store.put_chunk(ref, 0, b"hello")
     replicas.dead = {member.address for member in MEMBERS}
     assert blocks.get(ref) == b"hello"
     store._whole["job/x"] = b"hallo"
@@ -275,7 +275,7 @@ def test_a_node_reads_its_own_copy_without_asking(replicas):
 
 def test_a_node_that_stays_alone_checks_no_digest(monkeypatch, tmp_path):
     store = DiskBlockStore(tmp_path / "blocks", temporary=True)
-    monkeypatch.setattr(store, "put_piece", None)
+    monkeypatch.setattr(store, "put_chunk", None)
     monkeypatch.setattr(store, "delete_if_damaged", None)
     peers = Peers(MemoryTransport(MemoryNetwork()), timeout_s=1, me=MEMBERS[0])
     blocks = RingBlocks(peers, lambda target: MEMBERS[:1], replicas=5, store=store, alone=True)
@@ -301,4 +301,4 @@ def test_a_block_without_a_checked_digest_is_refused_from_another_node(tmp_path)
         DiskBlockStore(tmp_path / "blocks", temporary=True), memory_bytes_max=99
     )
     with pytest.raises(BlockCorruptError):
-        store.put_piece(BlockRef("job/x", 5, UNCHECKED), 0, b"hello")
+        store.put_chunk(BlockRef("job/x", 5, UNCHECKED), 0, b"hello")

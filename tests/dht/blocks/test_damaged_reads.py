@@ -66,7 +66,7 @@ def test_a_copy_behind_the_group_is_found(blocks, copies):
 
 
 def test_an_own_copy_that_is_damaged_is_not_used(blocks, copies, store, tmp_path):
-    store.put_piece(REF, 0, b"hello")
+    store.put_chunk(REF, 0, b"hello")
     path = store.path_of(REF.name)
     path.write_bytes(b"hallo")
     copies.held = {MEMBERS[0].address: b"hello"}
@@ -77,7 +77,7 @@ def test_an_own_copy_that_is_damaged_is_not_used(blocks, copies, store, tmp_path
 
 
 def test_an_own_file_stays_when_the_store_deletes_the_block(blocks, store, tmp_path):
-    store.put_piece(REF, 0, b"hello")
+    store.put_chunk(REF, 0, b"hello")
     own = store.path_of(REF.name)
     fetched = blocks.fetch(REF, tmp_path / "x")
     assert fetched == tmp_path / "x"
@@ -92,14 +92,14 @@ def test_an_own_file_on_another_file_system_is_copied(blocks, store, tmp_path, m
         raise OSError(18, "Invalid cross-device link")
 
     monkeypatch.setattr("os.link", link)
-    store.put_piece(REF, 0, b"hello")
+    store.put_chunk(REF, 0, b"hello")
     (tmp_path / "x").write_bytes(b"older")
     assert blocks.fetch(REF, tmp_path / "x").read_bytes() == b"hello"
     assert store.refs() == (REF,)
 
 
 def test_an_own_file_that_vanishes_meanwhile_is_fetched(blocks, store, copies, tmp_path):
-    store.put_piece(REF, 0, b"hello")
+    store.put_chunk(REF, 0, b"hello")
     own = store.path_of(REF.name)
     store.delete_if_damaged = lambda name: own.unlink(missing_ok=True)
     copies.held = {MEMBERS[0].address: b"hello"}

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from map_reduce.dht.blocks import disk_space, disk_store
-from map_reduce.dht.blocks.deletion_log import DiskEndedJobs
+from map_reduce.dht.blocks.deletion_log import DiskDeletionLog
 from map_reduce.dht.blocks.disk_space import DiskSpace, DiskSpaceMonitor
 from map_reduce.dht.blocks.disk_store import DiskBlockStore
 from map_reduce.errors import ConfigError
@@ -144,7 +144,7 @@ def test_an_output_from_another_disk_leaves_the_space_that_a_node_keeps_free(
     output.write_bytes(b"bytes")
     data = tmp_path / "data"
     blocks = DiskBlockStore(data, temporary=False, keep_mb=shutil.disk_usage(tmp_path).total >> 20)
-    monkeypatch.setattr(disk_space, "KEEP_SHARE_MAX", 1.0)
+    monkeypatch.setattr(disk_space, "RESERVE_FRACTION_MAX", 1.0)
     monkeypatch.setattr(os, "replace", on_another_disk)
     with pytest.raises(OSError, match="do not fit on the disk"):
         blocks.adopt_file(BlockRef("job/map/0.0", 5, b""), output)
@@ -157,18 +157,18 @@ def test_blocks_that_arrive_in_pieces_share_the_space_that_is_left(
     blocks = DiskBlockStore(tmp_path, temporary=False)
     blocks._room = DiskSpaceMonitor([tmp_path], 0, lambda folder: DiskSpace(1000, free_bytes))
     first, second, third = (BlockRef(name, 60, b"digest") for name in "abc")
-    blocks.put_piece(first, 0, bytes(20))
+    blocks.put_chunk(first, 0, bytes(20))
     free_bytes -= 20
     with pytest.raises(OSError, match="do not fit on the disk"):
-        blocks.put_piece(second, 0, bytes(20))
+        blocks.put_chunk(second, 0, bytes(20))
     assert not blocks.knows("b")
     blocks.discard("a")
-    blocks.put_piece(second, 0, bytes(20))
+    blocks.put_chunk(second, 0, bytes(20))
     with pytest.raises(OSError, match="do not fit on the disk"):
-        blocks.put_piece(third, 0, bytes(20))
+        blocks.put_chunk(third, 0, bytes(20))
     later_s = time.time() + disk_store.RESERVATION_S
     monkeypatch.setattr(time, "time", lambda: later_s)
-    blocks.put_piece(third, 0, bytes(20))  # nobody sends the second one any more
+    blocks.put_chunk(third, 0, bytes(20))  # nobody sends the second one any more
 
 
 def test_a_node_that_cannot_start_on_a_full_disk_says_what_to_do(
@@ -179,4 +179,4 @@ def test_a_node_that_cannot_start_on_a_full_disk_says_what_to_do(
 
     monkeypatch.setattr(Path, "write_bytes", is_full)
     with pytest.raises(ConfigError, match="No space left on device; free some space there, then"):
-        DiskEndedJobs(tmp_path)
+        DiskDeletionLog(tmp_path)

@@ -31,7 +31,7 @@ class Keeper:
         digest = digest_of(bytes(size))
         ref = BlockRef(names.kept(script, digest), size, digest)
         self.kept.prepare(ref, size)
-        self.kept.store.put_piece(ref, 0, bytes(size))
+        self.kept.store.put_chunk(ref, 0, bytes(size))
 
     def sizes(self):
         return [ref.size_bytes for ref in self.kept.store.refs()]

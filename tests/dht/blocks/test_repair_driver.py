@@ -33,7 +33,7 @@ from map_reduce.messages import (
     WhichMissing,
 )
 from map_reduce.messages.identifiers import (
-    PIECE_BYTES,
+    CHUNK_BYTES,
     Address,
     Member,
     digest_of,
@@ -97,7 +97,7 @@ class Node:
 
     def put(self, name, content=b"hello"):
         ref = block(name, content)
-        self.store.put_piece(ref, 0, content)
+        self.store.put_chunk(ref, 0, content)
         return ref
 
     def answer(self, body):
@@ -115,7 +115,7 @@ class Node:
             case PutPiece(ref, offset, data):
                 try:
                     return repair.refuses(ref) or PieceStored(
-                        self.store.put_piece(ref, offset, data)
+                        self.store.put_chunk(ref, offset, data)
                     )
                 except MapReduceError as error:
                     return No(str(error))
@@ -197,7 +197,7 @@ def test_blocks_that_lack_copies_are_counted_by_their_owner(net):
 
 
 def test_large_blocks_travel_in_pieces(net):
-    content = bytes(range(256)) * (2 * PIECE_BYTES // 256) + b"end"
+    content = bytes(range(256)) * (2 * CHUNK_BYTES // 256) + b"end"
     ref = net[SECOND].put("a/input/0", content)
     for member in MEMBERS:
         net.look(member)
@@ -506,7 +506,7 @@ def test_a_stopped_step_logs_nothing(net, caplog):
 
 
 class Remembered:
-    """EndedJobs of two lives."""
+    """DeletionLog of two lives."""
 
     def __init__(self):
         self.added = []

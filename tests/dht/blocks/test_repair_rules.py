@@ -6,7 +6,7 @@ from repair_world import World, block, members
 
 from map_reduce.dht.blocks.anti_entropy import plan_arc
 from map_reduce.dht.blocks.deletions import DELETION_KEPT_S, DeletedJobs
-from map_reduce.dht.blocks.handoff import answer_missing, plan_leave, plan_strays
+from map_reduce.dht.blocks.handoff import handle_which_missing, plan_leave, plan_strays
 from map_reduce.dht.blocks.inventory import Arc, Inventory
 from map_reduce.dht.transport.peers import perform
 from map_reduce.messages import EndedJob, MissingBlocks, WhichMissing
@@ -117,7 +117,7 @@ def test_deleted_blocks_do_not_count_as_missing():
     here, gone, lacking = block("a/spec"), block("gone/spec"), block("b/spec")
     other, marked = block("a/spec", b"another put"), block("a/result/0.0")
     question = WhichMissing((here, gone, lacking, other, marked))
-    reply = answer_missing(Inventory([here, marked]), deletions, {marked.name}, question)
+    reply = handle_which_missing(Inventory([here, marked]), deletions, {marked.name}, question)
     assert reply == MissingBlocks((2,), (3,), (4,), (EndedJob("gone", True),))
 
 

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from guards import guard_calls
 
-from map_reduce.dht.blocks.deletion_log import DiskEndedJobs
+from map_reduce.dht.blocks.deletion_log import DiskDeletionLog
 from map_reduce.dht.blocks.disk_store import DiskBlockStore
 from map_reduce.dht.blocks.store import MemoryBlockStore
 from map_reduce.dht.blocks.tiered_store import TieredBlockStore
 from map_reduce.messages import BlockRef, EndedJob
-from map_reduce.messages.identifiers import PIECE_BYTES, digest_of
+from map_reduce.messages.identifiers import CHUNK_BYTES, digest_of
 
 
 def block(name: str, data: bytes) -> BlockRef:
@@ -38,7 +38,7 @@ def test_bytes_in_memory_are_counted_and_read_with_the_lock_held():
 def test_space_for_large_bytes_is_reserved_with_the_lock_held(tmp_path):
     store = DiskBlockStore(tmp_path / "blocks", temporary=True)
     guard_calls(store, store._lock, "_reserve")
-    data = bytes(PIECE_BYTES + 1)
+    data = bytes(CHUNK_BYTES + 1)
     store.adopt_bytes(block("job/a", data), data)
     assert store.usage() == (1, len(data))
 
@@ -63,7 +63,7 @@ def test_space_for_a_file_from_another_file_system_is_reserved_with_the_lock_hel
 
 
 OPERATIONS = {
-    "put_piece": (block("job/b", b"new"), 0, b"new"),
+    "put_chunk": (block("job/b", b"new"), 0, b"new"),
     "adopt_bytes": (block("job/b", b"new"), b"new"),
     "path_of": ("job/a",),
     "delete_prefix": ("job/",),
@@ -79,12 +79,12 @@ def test_no_block_moves_to_disk_while_another_operation_looks_at_both_tiers(tmp_
     store.adopt_bytes(block("job/a", b"hello"), b"hello")
     guard_calls(store._memory, store._demotion, *OPERATIONS.keys() - {"path_of"}, "whole")
     getattr(store, name)(*OPERATIONS[name])
-    left = {"put_piece": 2, "adopt_bytes": 2, "delete_prefix": 0, "discard": 0}.get(name, 1)
+    left = {"put_chunk": 2, "adopt_bytes": 2, "delete_prefix": 0, "discard": 0}.get(name, 1)
     assert len(store.refs()) == left
 
 
 def test_ended_jobs_are_written_one_at_a_time(tmp_path, monkeypatch):
-    ended, held = DiskEndedJobs(tmp_path), []
+    ended, held = DiskDeletionLog(tmp_path), []
     monkeypatch.setattr(os, "fsync", lambda descriptor: held.append(ended._lock.locked()))
     ended.add(EndedJob("job", True))
     assert held == [True]

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from repair_world import block, members
 
 from map_reduce.dht.blocks.deletions import DeletedJobs
-from map_reduce.dht.blocks.handoff import answer_missing, plan_strays
+from map_reduce.dht.blocks.handoff import handle_which_missing, plan_strays
 from map_reduce.dht.blocks.inventory import Inventory
 from map_reduce.messages import FindSuccessor, Route, WhichMissing
 from map_reduce.messages.identifiers import Identifier, distance, identifier_of
@@ -43,7 +43,7 @@ class Stray:
                 owns = peer.me == self.group[0]
                 self.reply = Route(owns, self.group if owns else self.group[:1])
             case WhichMissing():
-                self.reply = answer_missing(
+                self.reply = handle_which_missing(
                     peer.inventory, peer.deletions, peer.surplus, ask.message
                 )
         return True

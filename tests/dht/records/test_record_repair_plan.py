@@ -39,7 +39,7 @@ def test_a_replica_unseen_for_long_is_gone_until_it_is_seen_again():
     fellows = ReplicaTracker(clock.now_s, gone_after_s=30, pause_s_max=10)
     assert not fellows.gone(N[1])  # never looked for
     for _ in range(4):
-        fellows.begin_round()
+        fellows.start_round()
         fellows.missed(N[1].address)
         assert not fellows.gone(N[1])
         clock.s += 9
@@ -62,10 +62,10 @@ def test_a_replica_that_answers_with_another_identity_is_gone_at_once():
 def test_time_while_this_node_was_stopped_does_not_count_as_silence():
     clock = Clock()
     fellows = ReplicaTracker(clock.now_s, gone_after_s=30, pause_s_max=10)
-    fellows.begin_round()
+    fellows.start_round()
     fellows.missed(N[1].address)
     clock.s += 1000
-    fellows.begin_round()
+    fellows.start_round()
     fellows.missed(N[1].address)
     assert not fellows.gone(N[1])
 

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.dht.records import health as health_module
-from map_reduce.dht.records.health import answer_list, records_health
+from map_reduce.dht.records.health import handle_list_records, records_health
 from map_reduce.dht.records.paxos import Held
 from map_reduce.dht.transport import Ask
 from map_reduce.dht.transport.peers import perform
@@ -55,7 +55,7 @@ class Nodes:
         assert isinstance(ask.message, ListRecords)
         address = Address("elsewhere", 1) if member in self.moved else member.address
         me = Replica(address, member.address.port + 100 * (member in self.renewed))
-        return answer_list(me, self.held[member], ask.message)
+        return handle_list_records(me, self.held[member], ask.message)
 
     def health(self, *unwritten):
         return perform(records_health(MEMBERS, self.members_max, unwritten), self.ask)
@@ -128,7 +128,7 @@ def test_lists_come_whole_in_parts_of_any_size(names, size):
     limit, health_module.LINES_MAX = health_module.LINES_MAX, size
     try:
         while True:
-            reply = answer_list(REPLICAS[0], records, ListRecords(after))
+            reply = handle_list_records(REPLICAS[0], records, ListRecords(after))
             assert isinstance(reply, RecordLines)
             assert len(reply.lines) <= size
             found += [line.name for line in reply.lines]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.dht.ring.known_peers import REMEMBERED_MAX, Acquaintances
+from map_reduce.dht.ring.known_peers import REMEMBERED_MAX, KnownPeers
 from map_reduce.messages.identifiers import Address, Member, distance
 
 VIEW_MAX = 64
@@ -17,7 +17,7 @@ CROWD = [
 
 @given(st.lists(st.sampled_from(CROWD), max_size=250))
 def test_the_view_keeps_the_nearest_and_of_each_the_latest(learnt: list[Member]) -> None:
-    acquaintances = Acquaintances(ME, VIEW_MAX)
+    acquaintances = KnownPeers(ME, VIEW_MAX)
     acquaintances.learn(learnt)
     latest: dict[Address, Member] = {}
     for member in learnt:
@@ -30,7 +30,7 @@ def test_the_view_keeps_the_nearest_and_of_each_the_latest(learnt: list[Member])
 
 
 def test_a_member_is_not_in_its_own_view() -> None:
-    acquaintances = Acquaintances(ME)
+    acquaintances = KnownPeers(ME)
     acquaintances.learn([Member(ME.address, 7)])
     acquaintances.remember_seeds([ME.address])
     assert acquaintances.view() == ()
@@ -38,7 +38,7 @@ def test_a_member_is_not_in_its_own_view() -> None:
 
 
 def test_forgetting_an_earlier_incarnation_keeps_the_later() -> None:
-    acquaintances = Acquaintances(ME)
+    acquaintances = KnownPeers(ME)
     early, late = CROWD[:2]
     acquaintances.learn([late])
     acquaintances.forget(early)
@@ -48,7 +48,7 @@ def test_forgetting_an_earlier_incarnation_keeps_the_later() -> None:
 
 
 def test_remembered_addresses_are_bounded_and_rotate() -> None:
-    acquaintances = Acquaintances(ME)
+    acquaintances = KnownPeers(ME)
     for member in CROWD[::2]:
         acquaintances.remember_dropped(member)
     seed = Address("seed", 1)

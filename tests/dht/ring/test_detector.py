@@ -53,7 +53,7 @@ def test_any_sign_of_life_ends_both_verdicts(times: Times) -> None:
         times.detector.failed(PEER, refused=True)
     times.pass_s(6)
     assert times.detector.dead(PEER)
-    times.detector.note_alive(PEER)
+    times.detector.record_alive(PEER)
     assert not times.detector.dead(PEER)
     assert not times.detector.suspects(PEER)
 
@@ -62,7 +62,7 @@ def test_a_failure_after_a_sign_of_life_counts_anew(times: Times) -> None:
     for _ in range(3):
         times.detector.failed(PEER, refused=True)
     times.pass_s(4)
-    times.detector.note_alive(PEER)
+    times.detector.record_alive(PEER)
     for _ in range(3):
         times.detector.failed(PEER, refused=True)
     times.pass_s(2)
@@ -70,17 +70,17 @@ def test_a_failure_after_a_sign_of_life_counts_anew(times: Times) -> None:
 
 
 def test_a_later_incarnation_proves_the_earlier_dead_for_ever(times: Times) -> None:
-    times.detector.note_alive(LATER)
+    times.detector.record_alive(LATER)
     assert times.detector.dead(PEER)
     assert times.detector.ended(PEER)
-    times.detector.note_alive(PEER)  # a late message of the earlier one
+    times.detector.record_alive(PEER)  # a late message of the earlier one
     assert times.detector.dead(PEER)
     assert not times.detector.dead(LATER)
 
 
 def test_a_member_that_left_stays_dead_but_can_come_back_as_a_new_one(times: Times) -> None:
     times.detector.left(PEER)
-    times.detector.note_alive(PEER)
+    times.detector.record_alive(PEER)
     assert times.detector.dead(PEER)
     assert times.detector.suspects(PEER)
     assert not times.detector.suspects(LATER)

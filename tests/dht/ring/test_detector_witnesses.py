@@ -28,11 +28,11 @@ class Times:
             self.now += 0.5
             self.detector.tick()
 
-    def note_account(
+    def record_witness_report(
         self, by: Member, *, ago_s: float | None = None, refused: bool = False
     ) -> None:
         failing = ago_s is None
-        self.detector.note_account(
+        self.detector.record_witness_report(
             by, Account(PEER, ago_s, failing=failing, refused=refused, ended=False)
         )
 
@@ -41,11 +41,11 @@ def test_in_a_ring_of_many_two_others_must_not_reach_it_either() -> None:
     times = Times(members=6)
     times.silent(30)
     assert not times.detector.dead(PEER)
-    times.note_account(OTHERS[0])
-    times.note_account(OTHERS[0])
+    times.record_witness_report(OTHERS[0])
+    times.record_witness_report(OTHERS[0])
     times.silent(30)
     assert not times.detector.dead(PEER), "one and the same is one"
-    times.note_account(OTHERS[1])
+    times.record_witness_report(OTHERS[1])
     times.silent(0.5)
     assert times.detector.dead(PEER)
 
@@ -56,27 +56,27 @@ def test_small_rings_need_as_many_as_there_are(members: int, needed: int) -> Non
     for other in OTHERS[:needed]:
         assert not times.detector.dead(PEER)
         times.silent(15)
-        times.note_account(other)
+        times.record_witness_report(other)
     times.silent(15)
     assert times.detector.dead(PEER)
 
 
 def test_a_witness_outside_the_ring_is_not_waited_for() -> None:
     times = Times(members=4)
-    times.note_account(OTHERS[0])
+    times.record_witness_report(OTHERS[0])
     times.silent(60)
-    times.note_account(OTHERS[0])
-    times.detector.note_abstention(OTHERS[1])
+    times.record_witness_report(OTHERS[0])
+    times.detector.record_abstention(OTHERS[1])
     times.silent(0.5)
     assert times.detector.dead(PEER), "the only one that could confirm it has done so"
 
 
 def test_a_witness_that_has_joined_meanwhile_is_waited_for() -> None:
     times = Times(members=4)
-    times.detector.note_abstention(OTHERS[1])
-    times.note_account(OTHERS[1], ago_s=0.1)
+    times.detector.record_abstention(OTHERS[1])
+    times.record_witness_report(OTHERS[1], ago_s=0.1)
     times.silent(1)
-    times.note_account(OTHERS[0])
+    times.record_witness_report(OTHERS[0])
     times.silent(60)
     assert not times.detector.dead(PEER)
 
@@ -86,7 +86,7 @@ def test_refused_connections_are_believed_sooner_than_silence() -> None:
         times = Times(members=4)
         times.silent(1, refused=refused)
         for other in OTHERS[:2]:
-            times.note_account(other, refused=refused)
+            times.record_witness_report(other, refused=refused)
         times.silent(dead_after_s - 1.5, refused=refused)
         assert not times.detector.dead(PEER)
         times.silent(1, refused=refused)
@@ -96,8 +96,8 @@ def test_refused_connections_are_believed_sooner_than_silence() -> None:
 def test_refused_here_and_silent_there_is_silence() -> None:
     times = Times(members=4)
     times.silent(1, refused=True)
-    times.note_account(OTHERS[0], refused=True)
-    times.note_account(OTHERS[1], refused=False)
+    times.record_witness_report(OTHERS[0], refused=True)
+    times.record_witness_report(OTHERS[1], refused=False)
     times.silent(7, refused=True)
     assert not times.detector.dead(PEER)
 
@@ -106,9 +106,9 @@ def test_a_peer_that_others_hear_lives_however_long_it_is_silent_here() -> None:
     times = Times(members=6)
     for _ in range(100):
         times.silent(1)
-        times.note_account(OTHERS[0], ago_s=0.3)
-        times.note_account(OTHERS[1])
-        times.note_account(OTHERS[2])
+        times.record_witness_report(OTHERS[0], ago_s=0.3)
+        times.record_witness_report(OTHERS[1])
+        times.record_witness_report(OTHERS[2])
         assert not times.detector.dead(PEER)
         assert times.detector.suspects(PEER), "and ways round it are taken"
 
@@ -117,9 +117,9 @@ def test_reports_from_before_the_silence_do_not_keep_a_peer_alive() -> None:
     times = Times(members=6)
     times.silent(1)
     for other in OTHERS[:2]:
-        times.note_account(other)
+        times.record_witness_report(other)
     times.silent(8)
-    times.note_account(OTHERS[2], ago_s=9.5)
+    times.record_witness_report(OTHERS[2], ago_s=9.5)
     times.silent(1.5)
     assert times.detector.dead(PEER)
 
@@ -132,7 +132,7 @@ def test_clocks_that_drift_apart_do_not_bring_back_the_dead() -> None:
         for other in OTHERS[:2]:
             ago_s = 0.96 * second
             account = Account(PEER, ago_s, failing=True, refused=False, ended=False)
-            times.detector.note_account(other, account)
+            times.detector.record_witness_report(other, account)
     assert times.detector.dead(PEER)
 
 
@@ -140,9 +140,9 @@ def test_a_witness_can_withdraw_its_confirmation() -> None:
     times = Times(members=6)
     times.silent(1)
     for other in OTHERS[:2]:
-        times.note_account(other)
+        times.record_witness_report(other)
     knows_nothing = Account(PEER, None, failing=False, refused=False, ended=False)
-    times.detector.note_account(OTHERS[0], knows_nothing)
+    times.detector.record_witness_report(OTHERS[0], knows_nothing)
     times.silent(20)
     assert not times.detector.dead(PEER)
 
@@ -159,19 +159,19 @@ def test_a_node_without_witnesses_waits_six_times_as_long() -> None:
 
 def test_a_node_is_isolated_until_any_member_answers() -> None:
     times = Times(members=6)
-    times.detector.note_alive(PEER)
+    times.detector.record_alive(PEER)
     times.silent(9)
     assert not times.detector.isolated()
     times.silent(1)
     assert times.detector.isolated()
-    times.detector.note_alive(OTHERS[0])
+    times.detector.record_alive(OTHERS[0])
     assert not times.detector.isolated()
 
 
 def test_ill_health_takes_longer_and_passes() -> None:
     times = Times(members=2)
-    times.detector.note_own_fault()
-    times.detector.note_own_fault()
+    times.detector.record_local_problem()
+    times.detector.record_local_problem()
     times.detector.failed(PEER)
     assert times.detector.patience_s(PEER) == 30
     times.detector.tick()
@@ -194,14 +194,16 @@ def test_patience_grows_with_the_ring() -> None:
     few.detector.failed(PEER)
     many.failed(PEER)
     for other in OTHERS[:2]:
-        many.note_account(other, Account(PEER, None, failing=True, refused=False, ended=False))
+        many.record_witness_report(
+            other, Account(PEER, None, failing=True, refused=False, ended=False)
+        )
     assert few.detector.patience_s(PEER) == 10
     assert many.patience_s(PEER) == pytest.approx(23.0, abs=0.1)
 
 
 def test_a_peer_has_ended_if_another_node_knows_so() -> None:
     times = Times(members=4)
-    times.detector.note_account(
+    times.detector.record_witness_report(
         OTHERS[0], Account(PEER, 3.0, failing=False, refused=False, ended=True)
     )
     assert times.detector.ended(PEER)
@@ -224,11 +226,11 @@ def test_an_account_reports_only_direct_contact() -> None:
     times = Times(members=4)
     other = OTHERS[0]
     assert times.detector.account(other) == Account(other, None, False, False, False)
-    times.detector.note_alive(other)
+    times.detector.record_alive(other)
     times.now += 2
     times.detector.tick()
     assert times.detector.account(other) == Account(other, 2.0, False, False, False)
-    times.note_account(PEER, ago_s=0.0)
+    times.record_witness_report(PEER, ago_s=0.0)
     assert times.detector.account(PEER).ago_s is None, "hearsay is not passed on"
     times.detector.failed(other, refused=True)
     assert times.detector.account(other) == Account(other, 2.0, True, True, False)

@@ -18,8 +18,8 @@ def test_joins_crashes_and_stabilizes_in_any_order(choices: list[int], late: boo
     for choice in choices:
         steps = list(ring.steps(state))
         label, state = steps[choice % len(steps)]
-        story.append(ring.in_words(label))
-        assert ring.wrong_in(state) == [], story
+        story.append(ring.describe_message(label))
+        assert ring.violations_in(state) == [], story
     assert ring.heals(state, set()), story
 
 
@@ -32,5 +32,5 @@ def test_wrong_verdicts_in_any_order_heal(choices: list[int]) -> None:
     for choice in choices:
         steps = list(ring.steps(state))
         label, state = steps[choice % len(steps)]
-        story.append(ring.in_words(label))
+        story.append(ring.describe_message(label))
     assert ring.heals(state, set()), story

@@ -161,7 +161,7 @@ def test_a_message_of_it_refutes_its_death() -> None:
     merged(view, living(A))
     view.gone(A, since_s=90.0)
     assert view.living() == ()
-    view.note_alive(A, 100.0)
+    view.record_alive(A, 100.0)
     assert view.sighting(A.address, 100.0) == living(A, 1)
 
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from map_reduce.dht.transport import wire
-from map_reduce.dht.transport.batching import ITEMS_MAX, SENDERS_MAX, BatchSender, answer_each
+from map_reduce.dht.transport.batching import ITEMS_MAX, SENDERS_MAX, BatchSender, handle_each
 from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import ClusterError, ProtocolError, Unreachable
 from map_reduce.messages import (
@@ -241,7 +241,7 @@ def test_a_failing_callback_does_not_affect_other_items(post, network, callbacks
 
 def test_a_message_to_this_node_itself_needs_no_thread(network, callbacks):
     def handler(request):
-        return answer_each(request.body.orders, lambda order: Done())
+        return handle_each(request.body.orders, lambda order: Done())
 
     post = post_of(network, handler)
     put(post, callbacks, 1, peer=ME)
@@ -255,7 +255,7 @@ def test_a_fault_of_the_handler_in_one_is_that_ones_alone():
     def answer(task):
         return Done() if 1 // task else Busy()
 
-    first, fault, last = answer_each((1, 0, 2), answer).answers
+    first, fault, last = handle_each((1, 0, 2), answer).answers
     assert (first, last) == (Done(), Busy())
     assert "ZeroDivisionError" in fault.reason
 

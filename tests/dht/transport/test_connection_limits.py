@@ -211,7 +211,7 @@ def test_a_flood_from_one_address_leaves_others_the_time_to_greet(
     hands: Hands, transport: Transports
 ) -> None:
     node = transport(
-        limits=ConnectionLimits(greetings_per_address_max=3, greeting_s_max=PATIENCE_S)
+        limits=ConnectionLimits(handshakes_per_address_max=3, handshake_s_max=PATIENCE_S)
     )
     address = node.listen(Address("127.0.0.1", 0))
     node.serve(lambda request: Done())
@@ -232,7 +232,7 @@ def test_bounds_for_each_address_are_for_networks() -> None:
         == ConnectionLimits()
     )
     away = ConnectionLimits.at(Address("10.0.0.5", 1))
-    assert away.greetings_per_address_max < away.connections_per_address_max < 256
+    assert away.handshakes_per_address_max < away.connections_per_address_max < 256
 
 
 @ONLY_LINUX
@@ -271,7 +271,7 @@ def test_each_stage_has_its_time(hands: Hands, transport: Transports, stage: str
 def test_a_drop_now_and_then_does_not_keep_a_connection(
     hands: Hands, transport: Transports, stage: str
 ) -> None:
-    node = transport(limits=ConnectionLimits(greeting_s_max=0.2, frame_s_max=0.2))
+    node = transport(limits=ConnectionLimits(handshake_s_max=0.2, frame_s_max=0.2))
     address = node.listen(Address("127.0.0.1", 0))
     node.serve(lambda request: Done())
     hand = hands(address)

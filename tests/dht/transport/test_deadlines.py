@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from map_reduce.dht.transport.deadlines import ALLOWANCE_S_MAX, LoadAllowance, ResponseTimeAllowance
+from map_reduce.dht.transport.deadlines import EXTENSION_S_MAX, LoadExtension, ResponseTimeExtension
 from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import Unreachable
 from map_reduce.messages import AttemptsRunning, Done, Ping
@@ -28,29 +28,29 @@ class Clock:
 
 
 def test_a_node_whose_threads_wake_in_time_allows_nothing_more() -> None:
-    lateness = LoadAllowance(Clock())
+    lateness = LoadExtension(Clock())
     assert lateness.allowance_s == 0
-    lateness.note(LoadAllowance.DELAY_S_MIN / 2)
+    lateness.note(LoadExtension.DELAY_S_MIN / 2)
     assert lateness.allowance_s == 0
 
 
 def test_a_node_whose_threads_wake_late_lengthens_timeouts_for_a_while() -> None:
     clock = Clock()
-    lateness = LoadAllowance(clock)
+    lateness = LoadExtension(clock)
     lateness.note(0.1)
-    assert lateness.allowance_s == pytest.approx(LoadAllowance.WAITS_PER_REQUEST * 0.1)
+    assert lateness.allowance_s == pytest.approx(LoadExtension.WAITS_PER_REQUEST * 0.1)
     lateness.note(0.01)  # one thread that was in time does not mean that all are
-    assert lateness.allowance_s == pytest.approx(LoadAllowance.WAITS_PER_REQUEST * 0.1)
-    clock.now += LoadAllowance.DECAY_S / 2
-    assert lateness.allowance_s == pytest.approx(LoadAllowance.WAITS_PER_REQUEST * 0.05)
-    clock.now += LoadAllowance.DECAY_S / 2
+    assert lateness.allowance_s == pytest.approx(LoadExtension.WAITS_PER_REQUEST * 0.1)
+    clock.now += LoadExtension.DECAY_S / 2
+    assert lateness.allowance_s == pytest.approx(LoadExtension.WAITS_PER_REQUEST * 0.05)
+    clock.now += LoadExtension.DECAY_S / 2
     assert lateness.allowance_s == 0
     lateness.note(1e9)
-    assert lateness.allowance_s == ALLOWANCE_S_MAX
+    assert lateness.allowance_s == EXTENSION_S_MAX
 
 
 def test_a_client_waits_longer_after_silences_in_a_row_and_less_as_answers_come() -> None:
-    times = ResponseTimeAllowance(TIMEOUT_S)
+    times = ResponseTimeExtension(TIMEOUT_S)
     for _ in range(9):
         times.answered(0.001)
     assert times.allowance_s == 0
@@ -64,11 +64,11 @@ def test_a_client_waits_longer_after_silences_in_a_row_and_less_as_answers_come(
     assert times.allowance_s == 0
     for _ in range(99):
         times.silent(1e9)
-    assert times.allowance_s == ALLOWANCE_S_MAX
+    assert times.allowance_s == EXTENSION_S_MAX
 
 
 def test_a_client_does_not_wait_longer_because_one_node_is_frozen() -> None:
-    times = ResponseTimeAllowance(TIMEOUT_S)
+    times = ResponseTimeExtension(TIMEOUT_S)
     for _ in range(99):
         times.silent(TIMEOUT_S)
         times.answered(0.001)

@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce.dht.transport.frame_body import (
-    GREETING_HEAD,
+    HANDSHAKE_HEAD,
     RESULT_HEAD,
     call_head,
     read_call,
-    read_greeting,
+    read_handshake,
     read_result,
 )
 from map_reduce.errors import ProtocolError
@@ -29,12 +29,12 @@ def test_calls(target: str, method: str, argument: bytes) -> None:
 @given(st.binary(max_size=200))
 def test_results_and_greetings(data: bytes) -> None:
     assert read_result(RESULT_HEAD + data) == data
-    assert read_greeting(GREETING_HEAD + data.hex().encode()) == data.hex()
+    assert read_handshake(HANDSHAKE_HEAD + data.hex().encode()) == data.hex()
 
 
 @given(st.binary(max_size=200))
 def test_anything_else_is_a_protocol_error(data: bytes) -> None:
-    for head, read in ((RESULT_HEAD, read_result), (GREETING_HEAD, read_greeting)):
+    for head, read in ((RESULT_HEAD, read_result), (HANDSHAKE_HEAD, read_handshake)):
         try:
             value = read(data)
         except ProtocolError:
@@ -49,9 +49,9 @@ def test_anything_else_is_a_protocol_error(data: bytes) -> None:
 
 def test_one_kind_is_not_taken_for_another() -> None:
     for read, others in (
-        (read_result, (GREETING_HEAD + b"x", call_head("a", "b"))),
-        (read_greeting, (RESULT_HEAD + b"x", call_head("a", "b"))),
-        (read_call, (RESULT_HEAD + b"x", GREETING_HEAD + b"x")),
+        (read_result, (HANDSHAKE_HEAD + b"x", call_head("a", "b"))),
+        (read_handshake, (RESULT_HEAD + b"x", call_head("a", "b"))),
+        (read_call, (RESULT_HEAD + b"x", HANDSHAKE_HEAD + b"x")),
     ):
         for data in (*others, b""):
             with pytest.raises(ProtocolError):

@@ -8,7 +8,7 @@ import threading
 import pytest
 from waiting import eventually
 
-from map_reduce.dht.transport.peer_queues import LaneExecutor
+from map_reduce.dht.transport.peer_queues import PeerQueueExecutor
 from map_reduce.messages.identifiers import Address
 
 A, B, C = (Address(name, 1) for name in "abc")
@@ -56,7 +56,7 @@ def lanes_of():
     made = []
 
     def make(threads_max, per_lane_max):
-        lanes = LaneExecutor(
+        lanes = PeerQueueExecutor(
             "map-reduce-test-lanes",
             threads_max=threads_max,
             per_lane_max=per_lane_max if callable(per_lane_max) else lambda lane: per_lane_max,

@@ -19,11 +19,11 @@ def outbox(items_max=ITEMS_MAX, bytes_max=BYTES_MAX, senders_max=SENDERS_MAX):
 def test_the_first_item_goes_at_once_and_later_items_are_batched():
     box = outbox()
     box.put("a", 1, "first", 1)
-    assert box.wants_sender()
+    assert box.needs_sender()
     assert box.take() == PeerBatch("a", ("first",))
     box.put("a", 2, "second", 1)
     box.put("a", 3, "third", 1)
-    assert not box.wants_sender()
+    assert not box.needs_sender()
     box.done("a")
     assert box.take() == PeerBatch("a", ("second", "third"))
     box.done("a")
@@ -34,7 +34,7 @@ def test_an_item_that_is_too_large_goes_alone_and_in_its_turn():
     box = outbox()
     for number, size in enumerate((40, 60, BYTES_MAX + 1, 1, 99, 1)):
         box.put("a", number, number, size)
-    assert box.wants_sender()
+    assert box.needs_sender()
     batches = []
     while (batch := box.take()) is not None:
         batches.append(batch.items)
@@ -47,7 +47,7 @@ def test_peers_take_turns():
     for number in range(3):
         box.put("a", number, number, 1)
     box.put("b", 0, 0, 1)
-    assert box.wants_sender()
+    assert box.needs_sender()
     turns = []
     while (batch := box.take()) is not None:
         turns.append(batch.peer)
@@ -58,7 +58,7 @@ def test_peers_take_turns():
 def test_a_waiting_message_can_be_withdrawn_but_a_taken_one_cannot():
     box = outbox()
     box.put("a", 1, "first", 1)
-    assert box.wants_sender()
+    assert box.needs_sender()
     assert box.take() == PeerBatch("a", ("first",))
     box.put("a", 2, "second", 1)
     assert not box.withdraw("a", 1)
@@ -102,7 +102,7 @@ class AsAQueueForEachPeer(RuleBasedStateMachine):
     def begin(self):
         idle = [peer for peer in "abc" if self.waiting[peer] and peer not in self.under_way]
         wanted = len(idle) > self.begun and self.begun + len(self.under_way) < SENDERS_MAX
-        assert self.box.wants_sender() == wanted
+        assert self.box.needs_sender() == wanted
         self.begun += wanted
 
     @precondition(lambda self: self.begun)
@@ -149,7 +149,7 @@ class AsAQueueForEachPeer(RuleBasedStateMachine):
         for peer in list(self.under_way):
             self.box.done(peer)
             self.begun += 1
-        while self.box.wants_sender():
+        while self.box.needs_sender():
             self.begun += 1
         for _ in range(self.begun):
             while (batch := self.box.take()) is not None:

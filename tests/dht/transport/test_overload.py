@@ -73,8 +73,8 @@ def caller(
     transport: Transports, dialer: CountingDialer, deaf: DeafNode, monkeypatch: pytest.MonkeyPatch
 ) -> PyroTransport:
     """It has called the deaf node in vain, and its patient greeting is under way."""
-    monkeypatch.setattr(connection_pool, "GREETING_S_MAX", PATIENCE_S)
-    monkeypatch.setattr(connection_pool, "PATIENT_CONNECT_S_MAX", PATIENCE_S)
+    monkeypatch.setattr(connection_pool, "HANDSHAKE_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr(connection_pool, "BACKGROUND_CONNECT_S_MAX", PATIENCE_S)
     made = transport(dialer=dialer)
     for _ in range(CALLS):
         with pytest.raises(Unreachable) as failure:
@@ -147,7 +147,7 @@ def test_closing_ends_a_patient_greeting(caller: PyroTransport) -> None:
 def test_a_node_that_nobody_calls_is_not_greeted_again(
     deaf: DeafNode, client: PyroTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection_pool, "GREETING_S_MAX", SHORT_S)
+    monkeypatch.setattr(connection_pool, "HANDSHAKE_TIMEOUT_S", SHORT_S)
     with pytest.raises(Unreachable):
         client.call(deaf.address, PING_REQUEST, SHORT_S)
     eventually(lambda: not greeting_threads())

@@ -14,7 +14,7 @@ from pyro_by_hand import INVOKE, RESULT, Hand
 
 from map_reduce.dht.transport.channel import (
     BODY_BYTES_MAX,
-    FIRST_STEP_BYTES,
+    INITIAL_BUFFER_BYTES,
     Channel,
     ConnectionLost,
 )
@@ -42,8 +42,8 @@ def ends() -> Iterator[tuple[Channel, Channel]]:
 @pytest.mark.parametrize(
     "length",
     [
-        *(0, 1, FIRST_STEP_BYTES - 1, FIRST_STEP_BYTES, FIRST_STEP_BYTES + 1),
-        *(2 * FIRST_STEP_BYTES, 3 * FIRST_STEP_BYTES + 7, BODY_BYTES_MAX),
+        *(0, 1, INITIAL_BUFFER_BYTES - 1, INITIAL_BUFFER_BYTES, INITIAL_BUFFER_BYTES + 1),
+        *(2 * INITIAL_BUFFER_BYTES, 3 * INITIAL_BUFFER_BYTES + 7, BODY_BYTES_MAX),
     ],
 )
 def test_bodies_of_any_length(ends: tuple[Channel, Channel], length: int) -> None:
@@ -71,13 +71,13 @@ def test_consecutive_frames_are_separated(ends: tuple[Channel, Channel]) -> None
 
 
 def test_memory_is_taken_as_bytes_come(ends: tuple[Channel, Channel]) -> None:
-    ends[0].sock.sendall(Hand.frame(INVOKE, bytes(FIRST_STEP_BYTES), size=BODY_BYTES_MAX))
+    ends[0].sock.sendall(Hand.frame(INVOKE, bytes(INITIAL_BUFFER_BYTES), size=BODY_BYTES_MAX))
     ends[0].sock.shutdown(socket.SHUT_WR)
     tracemalloc.start()
     try:
         with pytest.raises(ConnectionLost):
             ends[1].receive((INVOKE,), soon())
-        assert tracemalloc.get_traced_memory()[1] < 4 * FIRST_STEP_BYTES
+        assert tracemalloc.get_traced_memory()[1] < 4 * INITIAL_BUFFER_BYTES
     finally:
         tracemalloc.stop()
 

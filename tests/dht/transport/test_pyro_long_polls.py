@@ -69,7 +69,7 @@ def kind_of(frame: bytes) -> int:
 def test_the_node_shows_that_it_is_there_and_then_answers(
     holding: HoldingNode, hands: Hands, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pyro_server, "SIGN_OF_LIFE_S", 0.01)
+    monkeypatch.setattr(pyro_server, "HOLD_HEARTBEAT_S", 0.01)
     hand = hands(holding.address)
     hand.greet()
     hand.send(ASKED)
@@ -91,7 +91,7 @@ def test_a_caller_that_goes_is_held_no_longer(
     monkeypatch: pytest.MonkeyPatch,
     leave: Callable[[Hand], None],
 ) -> None:
-    monkeypatch.setattr(pyro_server, "SIGN_OF_LIFE_S", 0.05)
+    monkeypatch.setattr(pyro_server, "HOLD_HEARTBEAT_S", 0.05)
     hand = hands(holding.address)
     hand.greet()
     hand.send(ASKED)
@@ -105,7 +105,7 @@ def test_those_that_are_held_take_no_room_from_others_and_are_not_given_up_for_t
     hands: Hands, transport: Transports, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """More than there may be connections otherwise, all from one address."""
-    monkeypatch.setattr(pyro_server, "SIGN_OF_LIFE_S", LONG_S)  # only replies are to come
+    monkeypatch.setattr(pyro_server, "HOLD_HEARTBEAT_S", LONG_S)  # only replies are to come
     changes = ChangeListeners()
     holds = LongPolls(changes, lambda message: False, lambda name: False, holds_max=100)
     node = transport(
@@ -155,7 +155,7 @@ def in_a_thread(caller: PyroTransport, address: Address, timeout_s: float) -> No
 def test_a_node_that_falls_silent_is_not_waited_for(
     impostor: Impostor, transport: Transports, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection_pool, "SIGN_OF_LIFE_S", 0.05)
+    monkeypatch.setattr(connection_pool, "HOLD_HEARTBEAT_S", 0.05)
     over = threading.Event()
 
     def silent(sock: socket.socket) -> None:

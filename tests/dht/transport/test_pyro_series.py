@@ -12,11 +12,11 @@ from map_reduce.dht.transport.connection_pool import Connection
 from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import Unreachable
 from map_reduce.messages import BlockRef, Done, Message, No, Ping, PutPiece, Request
-from map_reduce.messages.identifiers import DIGEST_BYTES, PIECE_BYTES, Address
+from map_reduce.messages.identifiers import CHUNK_BYTES, DIGEST_BYTES, Address
 
 PATIENCE_S = 30.0
 REF = BlockRef("a block", 4, bytes(DIGEST_BYTES))
-PIECES = [Request("", None, PutPiece(REF, offset, bytes(PIECE_BYTES))) for offset in range(4)]
+PIECES = [Request("", None, PutPiece(REF, offset, bytes(CHUNK_BYTES))) for offset in range(4)]
 
 Transports = Callable[..., PyroTransport]
 
@@ -35,7 +35,7 @@ def always(reply: Message) -> bool:
     return True
 
 
-@pytest.mark.parametrize(("size", "under_way"), [(PIECE_BYTES, 2), (1, 4)])
+@pytest.mark.parametrize(("size", "under_way"), [(CHUNK_BYTES, 2), (1, 4)])
 def test_two_whole_pieces_are_under_way_and_each_step_has_its_own_deadline(
     transport: Transports, monkeypatch: pytest.MonkeyPatch, size: int, under_way: int
 ) -> None:

@@ -216,7 +216,7 @@ def test_a_node_soon_closes_all_but_a_few_idle_connections(
     serves: bool,
     kept: list[int],
 ) -> None:
-    monkeypatch.setattr("map_reduce.dht.transport.pyro.LASTING_CONNECTIONS_MAX", 2)
+    monkeypatch.setattr("map_reduce.dht.transport.pyro.LONG_LIVED_CONNECTIONS_MAX", 2)
     caller = transport()
     if serves:
         caller.listen(ANYWHERE)
@@ -418,16 +418,16 @@ import Pyro4, Pyro4.util
 from map_reduce.messages import Ping, Request
 from map_reduce.dht.transport import wire
 from map_reduce.dht.transport.frame_body import (
-    GREETING_HEAD, SERIALIZER_ID, call_head, read_greeting, read_result
+    HANDSHAKE_HEAD, SERIALIZER_ID, call_head, read_handshake, read_result
 )
 class Opaque(Pyro4.util.SerializerBase):
     serializer_id = SERIALIZER_ID
     def dumps(self, greeting):
-        return GREETING_HEAD + greeting["handshake"].encode()
+        return HANDSHAKE_HEAD + greeting["handshake"].encode()
     def dumpsCall(self, target, method, arguments, named):
         return call_head(target, method) + arguments[0]
     def deserializeData(self, data, compressed=False):
-        return read_greeting(data) if data[:1] == GREETING_HEAD else read_result(data)
+        return read_handshake(data) if data[:1] == HANDSHAKE_HEAD else read_result(data)
 opaque = Opaque()
 Pyro4.util._serializers["opaque"] = Pyro4.util._serializers_by_id[opaque.serializer_id] = opaque
 Pyro4.config.SERIALIZER = "opaque"

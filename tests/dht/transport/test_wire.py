@@ -31,7 +31,7 @@ from map_reduce.messages import (
     ReduceWork,
     Request,
 )
-from map_reduce.messages.blocks import PIECE_BYTES_MAX
+from map_reduce.messages.blocks import REQUEST_DATA_BYTES_MAX
 
 
 def values(kind: Any) -> st.SearchStrategy[Any]:
@@ -79,7 +79,9 @@ def reduce_work(nodes: Any, rows: Any, **rest: Any) -> ReduceWork:
 
 def get_ranges(prefix: str, rows: Any) -> GetRanges:
     """The lengths of its three rows have a bound together, into which they are brought."""
-    return GetRanges(prefix, tuple((*row[:2], row[2] % (PIECE_BYTES_MAX // 3)) for row in rows))
+    return GetRanges(
+        prefix, tuple((*row[:2], row[2] % (REQUEST_DATA_BYTES_MAX // 3)) for row in rows)
+    )
 
 
 messages = st.one_of(*map(values, MESSAGES))
@@ -256,9 +258,11 @@ def test_places_and_lengths_that_no_peer_asks_for(body: Message) -> None:
 
 def test_ranges_that_are_too_much_together_are_no_request() -> None:
     """Each by itself would be none too long."""
-    right = Request("", None, GetRanges("p/", (("a", 0, PIECE_BYTES_MAX), ("b", 1 << 40, 0))))
+    right = Request(
+        "", None, GetRanges("p/", (("a", 0, REQUEST_DATA_BYTES_MAX), ("b", 1 << 40, 0)))
+    )
     data = wire.encode_request(right)
     assert wire.decode_request(data) == right
     wrong = data.removesuffix(b"\x00") + b"\x01"  # the last length
-    with pytest.raises(ProtocolError, match=str(PIECE_BYTES_MAX)):
+    with pytest.raises(ProtocolError, match=str(REQUEST_DATA_BYTES_MAX)):
         wire.decode_request(wrong)

@@ -241,7 +241,7 @@ def test_interrupted_wait_leaves_no_claim(lab):
         lab.start()
     session = lab.server._session
     assert list(session.claims) == [first.id]
-    eventually(lambda: not session.ask_status(session.last_members[0]).claims)
+    eventually(lambda: not session.query_status(session.last_members[0]).claims)
 
 
 @pytest.mark.slow

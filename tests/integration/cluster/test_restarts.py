@@ -19,7 +19,7 @@ EXPECTED = {key: ITEMS[key::5] for key in range(5)}
 def start_until_reduce(server, folder):
     """Start a job whose reduce tasks wait for the file "open". Its maps are in the ledger then."""
 
-    def note_call(number, item):
+    def record_call(number, item):
         take_time(0.02)  # so that the input is divided among several tasks
         counter("mapped").add()
         with open(folder / "calls", "a") as file:
@@ -31,7 +31,7 @@ def start_until_reduce(server, folder):
         eventually((folder / "open").exists)
         return list(values)
 
-    job = server.startup(ITEMS, note_call, collect_when_open)
+    job = server.startup(ITEMS, record_call, collect_when_open)
     eventually((folder / "held").exists)
     return job
 

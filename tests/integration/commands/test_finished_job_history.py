@@ -94,7 +94,7 @@ def test_a_home_that_cannot_be_written_to_is_no_obstacle(
 
 @pytest.fixture
 def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryRing]:
-    monkeypatch.setattr("map_reduce.scheduling.history.gossip.NEWS_S", 0.2)
+    monkeypatch.setattr("map_reduce.scheduling.history.gossip.POLL_S", 0.2)
     memory_ring = MemoryRing(3, tmp_path)
     try:
         yield memory_ring

@@ -68,7 +68,7 @@ def test_a_node_whose_lock_is_held_does_not_answer_itself(monkeypatch: pytest.Mo
     try:
         (node,) = ring.nodes
         assert node.vitals().problems == ()
-        monkeypatch.setattr(node_module, "ITSELF_S_MAX", 0.2)
+        monkeypatch.setattr(node_module, "SELF_REQUEST_TIMEOUT_S", 0.2)
         with node._parts.ring.service._lock, pytest.raises(Unreachable):
             node.vitals()
     finally:

@@ -90,7 +90,7 @@ class TestCuts:
 
 def test_the_parts_of_a_node_that_fails_go_to_the_others(counted_here, tmp_path):
     class Check:
-        def list_lanes(self, readers):
+        def list_count_slots(self, readers):
             return readers
 
         def start_count(self, member, work):

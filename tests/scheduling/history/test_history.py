@@ -36,8 +36,8 @@ from map_reduce.scheduling.history.entries import (
     without_secrets,
 )
 from map_reduce.scheduling.history.gossip import (
-    NEWS_S,
-    NEWS_SOON_S,
+    FAST_POLL_S,
+    POLL_S,
     GossipCursor,
     HistoryGossip,
     fetch_missed,
@@ -346,7 +346,7 @@ def test_a_node_asks_the_others_in_turn_and_less_often_without_news(tmp_path: Pa
         pauses.append(gossip.pause_s)
     assert numbers(here) == [1]
     assert set(asked) == {member.address for member in ring[1:]}
-    assert pauses == [NEWS_SOON_S, NEWS_SOON_S, NEWS_S, NEWS_S]
+    assert pauses == [FAST_POLL_S, FAST_POLL_S, POLL_S, POLL_S]
 
 
 @pytest.mark.parametrize(("count", "most"), [(1, 0), (2, 1), (5, 3), (100, 7)])

@@ -7,8 +7,8 @@ import pytest
 
 from map_reduce.execution.calls.rate_limiter import PacedQueue
 from map_reduce.messages import Allowance, AttemptId, CallLimits, CallStatus
-from map_reduce.scheduling.jobs.call_quotas import CallShares
-from map_reduce.scheduling.jobs.call_rate import FUTILE_CUTS, LIFTED_S, CallPace
+from map_reduce.scheduling.jobs.call_quotas import CallQuotas
+from map_reduce.scheduling.jobs.call_rate import FUTILE_DECREASES_MAX, SUSPENSION_S, AdaptiveRate
 
 IDLE = CallStatus(Allowance())
 CALM = {"started": 100}
@@ -17,7 +17,7 @@ BUSY = {"started": 100, "refused": 50}
 
 def list_paces(*seconds):
     """Return the pace after each second, for the calls of each."""
-    pace = CallPace()
+    pace = AdaptiveRate()
     pace.note(IDLE, CallStatus(Allowance(), started=1), 0)
     paces = []
     for now_s, counts in enumerate(seconds, 1):
@@ -51,17 +51,17 @@ def test_other_refusals_set_no_pace(counts):
 
 
 def test_a_pace_that_does_not_help_is_lifted_for_a_while():
-    paces = list_paces(*[BUSY] * (FUTILE_CUTS + int(LIFTED_S)))
-    assert {*paces[FUTILE_CUTS - 1 : -1]} == {math.inf}
+    paces = list_paces(*[BUSY] * (FUTILE_DECREASES_MAX + int(SUSPENSION_S)))
+    assert {*paces[FUTILE_DECREASES_MAX - 1 : -1]} == {math.inf}
     assert paces[-1] < 50
 
 
 def test_a_pace_that_helps_stays():
-    assert math.inf not in list_paces(*[BUSY, CALM] * 2 * FUTILE_CUTS)
+    assert math.inf not in list_paces(*[BUSY, CALM] * 2 * FUTILE_DECREASES_MAX)
 
 
 def test_the_refusals_of_one_attempt_slow_the_others():
-    shares = CallShares(CallLimits(concurrency=20), 1, math.inf, can_change=True)
+    shares = CallQuotas(CallLimits(concurrency=20), 1, math.inf, can_change=True)
     refused, other = (AttemptId("job", "map", task, 0) for task in range(2))
     first = shares.begin(refused, 2, 0)
     second = shares.begin(other, 1, 0)

@@ -27,7 +27,7 @@ from map_reduce.messages import (
     get_split_bytes,
 )
 from map_reduce.scheduling.jobs import call_tasks
-from map_reduce.scheduling.jobs.call_quotas import CallShares, divide_by_claims, divide_fairly
+from map_reduce.scheduling.jobs.call_quotas import CallQuotas, divide_by_claims, divide_fairly
 from map_reduce.scheduling.jobs.effects import Start
 from map_reduce.scheduling.jobs.events import AttemptRefused, NodesKnown, NodeSlots, Tick
 from map_reduce.scheduling.jobs.split_coalescing import join_splits
@@ -52,7 +52,7 @@ class Story:
 
     def __init__(self, seed):
         self.random, self.now_s, self.number = random.Random(seed), 0.0, 0
-        self.shares = CallShares(LIMITS, 1, LEASE_S, can_change=True)
+        self.shares = CallQuotas(LIMITS, 1, LEASE_S, can_change=True)
         self.workers, self.given_up = {}, []
 
     def step(self, lanes, trouble):
@@ -136,8 +136,8 @@ def test_an_attempt_with_one_slow_record_leaves_the_rest_to_the_other():
 
 def test_a_new_master_only_renews_until_the_old_leases_have_run_out():
     adopted = AttemptId("job", "map", 0, 0)
-    old = CallShares(LIMITS, 1, LEASE_S, can_change=True).begin(adopted, 2, 0.0)
-    shares = CallShares(LIMITS, 2, LEASE_S, can_change=True)
+    old = CallQuotas(LIMITS, 1, LEASE_S, can_change=True).begin(adopted, 2, 0.0)
+    shares = CallQuotas(LIMITS, 2, LEASE_S, can_change=True)
     shares.take_over([adopted], 0.0)
     renewed = shares.note(adopted, CallStatus(old, 10, 10, 0, 99), 0.5)
     assert renewed.version > old.version
@@ -150,7 +150,7 @@ def test_a_new_master_only_renews_until_the_old_leases_have_run_out():
 
 
 def test_the_allowances_of_a_late_master_can_be_decoded():
-    shares = CallShares(LIMITS, 1000, LEASE_S, can_change=True)
+    shares = CallQuotas(LIMITS, 1000, LEASE_S, can_change=True)
     allowance = shares.begin(AttemptId("job", "map", 0, 0), 1, 0.0)
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(allowance), type=Allowance) == allowance
 

@@ -3,7 +3,7 @@
 from scheduling_fakes import FakeCluster, items, job, member, raised, scheduler_of
 
 from map_reduce.messages import AttemptEnded, AttemptId, MapWork, ReduceWork
-from map_reduce.scheduling.jobs.commits import GATHER_S, GATHERED_MAX
+from map_reduce.scheduling.jobs.commits import BATCH_RESULTS_MAX, GATHER_S
 from map_reduce.scheduling.jobs.events import Cancel, Committed
 
 A, B, C = member(1), member(2), member(3)
@@ -93,10 +93,10 @@ def test_wins_gather_for_a_while():
 
 
 def test_many_wins_are_written_without_waiting():
-    cluster = of_items(GATHERED_MAX + 10, A, slots=GATHERED_MAX)
+    cluster = of_items(BATCH_RESULTS_MAX + 10, A, slots=BATCH_RESULTS_MAX)
     run_all(cluster)
     assert len(cluster.all_batches) == 1
-    assert len(cluster.all_batches[0].map_tasks) == GATHERED_MAX
+    assert len(cluster.all_batches[0].map_tasks) == BATCH_RESULTS_MAX
 
 
 def test_one_batch_is_under_way_at_a_time_and_the_next_gathers():

@@ -19,7 +19,7 @@ from map_reduce.messages import (
     Spread,
 )
 from map_reduce.scheduling.jobs.events import AttemptRefused
-from map_reduce.scheduling.jobs.stats import estimate_room, spread
+from map_reduce.scheduling.jobs.stats import estimate_disk_usage, spread
 from map_reduce.util.hints import describe_full_disk
 
 
@@ -120,9 +120,9 @@ def test_only_blocks_of_the_job_itself_count_as_stored(name, stored):
 def test_the_room_for_a_stage_is_that_of_its_input_its_shuffle_and_its_results():
     spec = job(BlockItems(BlockRef("job/input/0", 700, b""), 10, 0, False))
     mapping = Figures(stored_bytes=700, shuffle_moved_bytes=100, nodes=8)
-    assert estimate_room(spec, mapping, Progress("map", 1, 4), 5) == 5 * 700 + 400
+    assert estimate_disk_usage(spec, mapping, Progress("map", 1, 4), 5) == 5 * 700 + 400
     reducing = Figures(stored_bytes=730, intermediate_bytes=30, shuffle_moved_bytes=400, nodes=8)
-    assert estimate_room(spec, reducing, Progress("reduce", 4, 4, 1, 2), 5) == 3900 + 3 * 60
+    assert estimate_disk_usage(spec, reducing, Progress("reduce", 4, 4, 1, 2), 5) == 3900 + 3 * 60
 
 
 @pytest.mark.parametrize("is_full", [True, False])

@@ -21,7 +21,7 @@ from map_reduce.messages import (
 from map_reduce.scheduling.jobs.effects import Allow
 from map_reduce.scheduling.jobs.events import Tick
 from map_reduce.scheduling.jobs.tasks import StageTasks
-from map_reduce.scheduling.runner.retained_outputs import KeptPieces
+from map_reduce.scheduling.runner.retained_outputs import RetainedPartialOutputs
 
 NODE, RECORDS = member(1), 10_000
 
@@ -115,7 +115,7 @@ def test_the_records_of_pieces_count_once_in_the_progress():
 
 def test_all_pieces_that_attempts_can_make_fit_into_the_ledger():
     cluster, _ = begin(slots=3)
-    room = cluster.scheduler.ledger.room_for_parts(cluster.scheduler.ledger.maps[0])
+    room = cluster.scheduler.ledger.count_divisions_left(cluster.scheduler.ledger.maps[0])
     assert 0 < sum(start.work.calls.pieces_max for start in cluster.all_starts) < room
 
 
@@ -146,7 +146,7 @@ def test_a_loop_gets_most_calls_for_its_next_records(has_loop, expected):
 
 
 def test_a_node_reports_pieces_without_gaps_and_all_of_them_to_a_new_master():
-    kept = KeptPieces(0)
+    kept = RetainedPartialOutputs(0)
     kept.add(piece(3, 5))
     assert kept.unconfirmed(1) == ()
     kept.add(piece(0, 3))

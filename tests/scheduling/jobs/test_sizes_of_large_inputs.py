@@ -29,7 +29,7 @@ from map_reduce.messages import (
     Tally,
     TextFormat,
     get_split_bytes,
-    get_split_pieces,
+    get_split_chunks,
 )
 from map_reduce.scheduling.jobs import partitioning
 from map_reduce.scheduling.jobs.ledger import SIZE_BYTES
@@ -57,7 +57,7 @@ def cut(monkeypatch, size_bytes, files, *, is_local=True, job_bytes=0):
     monkeypatch.setattr(text_splits, "open_input", open_input)
     paths = tuple(f"/data/{number}" for number in range(files))
     source = FileInput(paths=paths, size_bytes=size_bytes, format=TextFormat())
-    return text_splits.FileCuts(source, SLOTS, job_bytes).plan(numbered=False).splits
+    return text_splits.FileSplitPlanner(source, SLOTS, job_bytes).plan(numbered=False).splits
 
 
 def check_sizes(splits, partitions, size_bytes):
@@ -112,7 +112,7 @@ def test_stored_parts_are_joined(size_bytes, count):
     parts = stored(size_bytes, count)
     spec = second_stage(PLAN, parts)
     check_sizes(spec.splits, spec.partitions, size_bytes)
-    pieces = chain.from_iterable(get_split_pieces(split) or [split.ref] for split in spec.splits)
+    pieces = chain.from_iterable(get_split_chunks(split) or [split.ref] for split in spec.splits)
     assert [*pieces] == [part.ref for part in parts]
     *firsts, total = accumulate((split.count for split in spec.splits), initial=0)
     assert ([split.first_index for split in spec.splits], total) == (firsts, 10 * count)

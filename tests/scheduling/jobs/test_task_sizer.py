@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import pytest
 from scheduling_fakes import job, member, scheduler_of
 
-from map_reduce.execution.work_stealing import FIRST_CHECK_S, is_worth_sharing, should_give_back
+from map_reduce.execution.work_stealing import FIRST_CHECK_S, is_worth_sharing, should_release
 from map_reduce.messages import (
     AttemptEnded,
     AttemptsRunning,
@@ -167,7 +167,7 @@ class Cluster:
         left = len(run.ends_s) - begun
         spent_s = self.now_s - run.began_s
         at_hand_s = self.now_s - [run.began_s, *run.ends_s][begun - 1]
-        is_slow = should_give_back(spent_s, begun, left, run.start.work.patience_s, at_hand_s)
+        is_slow = should_release(spent_s, begun, left, run.start.work.patience_s, at_hand_s)
         has_idle_slots = run.start.work.has_idle_slots or run.start.attempt in self._told
         if not (is_slow or (has_idle_slots and is_worth_sharing(spent_s, begun, left, 0.0))):
             self.later(LOOKS_S, self._look, run)

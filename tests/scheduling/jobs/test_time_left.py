@@ -8,7 +8,7 @@ from map_reduce.scheduling.jobs.time_left import TimeLeftEstimator
 def estimates(share_at, until_s, *, from_s=0.0, reduces=False):
     estimator, found = TimeLeftEstimator(reduces), {}
     for tick in range(int(4 * from_s), int(4 * until_s)):
-        estimator.note_mapped(share_at(tick / 4), tick / 4)
+        estimator.record_map_progress(share_at(tick / 4), tick / 4)
         if (left := estimator.estimate()) is not None:
             found[tick / 4] = left
     return found
@@ -49,9 +49,9 @@ def test_reducing_widens_the_span_and_has_its_own_pace():
     assert plain.high_s < reduced.high_s
     estimator = TimeLeftEstimator(reduces=True)
     for second in range(100):
-        estimator.note_mapped(second / 100, second)
-    estimator.note_reduced(0.0, 100)
+        estimator.record_map_progress(second / 100, second)
+    estimator.record_reduce_progress(0.0, 100)
     assert estimator.estimate() is None
     for second in range(1, 6):
-        estimator.note_reduced(second / 10, 100 + second)
+        estimator.record_reduce_progress(second / 10, 100 + second)
     assert estimator.estimate().likely_s == pytest.approx(5)

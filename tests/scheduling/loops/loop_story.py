@@ -8,7 +8,7 @@ from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import Failed, Failure, Functions, TaskRules
 from map_reduce.scheduling.loops.batches import BatchScheduler
-from map_reduce.scheduling.loops.call_streams import LaneScheduler
+from map_reduce.scheduling.loops.call_streams import CallStreamScheduler
 from map_reduce.scheduling.loops.ledger import LoopBatch
 from map_reduce.scheduling.loops.scheduler import LoopSettings
 
@@ -35,10 +35,10 @@ class LoopStory:
         if limits is None:
             self.scheduler = BatchScheduler(settings, lambda: self.now_s)
         else:
-            self.scheduler = LaneScheduler(settings, limits, lambda: self.now_s)
+            self.scheduler = CallStreamScheduler(settings, limits, lambda: self.now_s)
         self.ledger = self.scheduler.ledger
         for member, count in slots.items():
-            self.scheduler.note_capacity(member, LoopCapacity(count))
+            self.scheduler.record_capacity(member, LoopCapacity(count))
 
     def act(self):
         """Return the new orders."""
@@ -54,7 +54,7 @@ class LoopStory:
         return self.act()
 
     def hear(self, member, event):
-        self.scheduler.note_event(member, event)
+        self.scheduler.handle_event(member, event)
         return self.act()
 
     def lose(self, member):

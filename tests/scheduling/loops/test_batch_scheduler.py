@@ -79,8 +79,8 @@ def test_nodes_get_batches_by_their_slots_and_the_rest_waits():
 def test_a_limit_for_workers_holds_for_all_nodes_and_keeps_the_same_workers():
     story = LoopStory({B: 2}, workers_max=3)
     assert [node for node, _ in started(story.add(1, 1))] == [B, B]
-    story.scheduler.note_capacity(A, LoopCapacity(2))
-    story.scheduler.note_capacity(C, LoopCapacity(2))
+    story.scheduler.record_capacity(A, LoopCapacity(2))
+    story.scheduler.record_capacity(C, LoopCapacity(2))
     assert started(story.add(*[1] * 6)) == [(A, range(2, 3))]
     assert started(end(story, 0)) == [(B, range(3, 4))]
     assert [node for node, _ in started(story.lose(B))] == [C, A]
@@ -97,7 +97,7 @@ def test_later_batches_are_withdrawn_for_an_earlier_one():
 def test_a_waiting_batch_moves_to_a_node_that_joins():
     story = LoopStory({A: 1})
     story.add(1, 1, 1)
-    story.scheduler.note_capacity(B, LoopCapacity(1))
+    story.scheduler.record_capacity(B, LoopCapacity(1))
     assert stopped(story.act()) == [(2, True)]
     assert story.act() == []
     assert started(withdraw(story, 2)) == [(B, range(2, 3))]
@@ -106,7 +106,7 @@ def test_a_waiting_batch_moves_to_a_node_that_joins():
 def test_a_batch_that_is_withdrawn_too_late_counts_once():
     story = LoopStory({A: 1})
     story.add(1, 1)
-    story.scheduler.note_capacity(B, LoopCapacity(1))
+    story.scheduler.record_capacity(B, LoopCapacity(1))
     assert stopped(story.act()) == [(1, True)]
     assert end(story, 0) + end(story, 1) == []
     assert story.answered == [0, 1]
@@ -152,7 +152,7 @@ def test_batch_waits_for_a_pending_node_instead_of_using_an_avoided_one():
     story = LoopStory({A: 1})
     story.scheduler.pending_nodes.add(B)
     assert add_avoiding(story, A) == []
-    story.scheduler.note_capacity(B, LoopCapacity(1))
+    story.scheduler.record_capacity(B, LoopCapacity(1))
     assert started(story.act()) == [(B, range(1))]
     assert started(story.lose(B)) == [(A, range(1))]
 
@@ -241,7 +241,7 @@ def test_a_batch_that_is_lost_again_and_again_fails_the_loop():
     story.add(1)
     for _ in range(LOSSES_MAX + 1):
         assert story.ledger.failure is None
-        story.scheduler.note_capacity(A, LoopCapacity(1))
+        story.scheduler.record_capacity(A, LoopCapacity(1))
         assert started(story.act()) == [(A, range(1))]
         story.lose(A)
     assert "it is silent" in story.ledger.failure.message
@@ -260,23 +260,23 @@ def test_too_many_counters_stop_the_batches_that_still_run():
 def test_the_options_limit_the_slots_of_a_node():
     story = LoopStory({A: 8, B: 8}, workers_per_node=3, gpus_per_worker=2, avoided_nodes=(C,))
     for member, gpus in ((A, 5), (B, 16), (C, 16)):
-        story.scheduler.note_capacity(member, LoopCapacity(8, gpus))
+        story.scheduler.record_capacity(member, LoopCapacity(8, gpus))
     assert {member: node.slots for member, node in story.scheduler.nodes.items()} == {A: 2, B: 3}
 
 
 def test_a_loop_fails_for_gpus_only_when_all_nodes_have_answered():
     story = LoopStory({A: 2}, gpus_per_worker=1)
     story.add(1)
-    story.scheduler.note_members([A, B])
+    story.scheduler.update_members([A, B])
     assert story.ledger.failure is None
-    story.scheduler.note_capacity(B, LoopCapacity(2))
-    story.scheduler.note_members([A, B])
+    story.scheduler.record_capacity(B, LoopCapacity(2))
+    story.scheduler.update_members([A, B])
     assert "GPU" in story.ledger.failure.message
 
 
 def lose_gpu_node(*, is_cached=False):
     story = LoopStory({A: 2}, gpus_per_worker=1)
-    story.scheduler.note_capacity(B, LoopCapacity(2, 1), is_cached=is_cached)
+    story.scheduler.record_capacity(B, LoopCapacity(2, 1), is_cached=is_cached)
     story.add(1)
     story.lose(B)
     return story
@@ -286,24 +286,24 @@ def test_loop_waits_for_lost_gpu_node_until_timeout():
     story = lose_gpu_node()
     for story.now_s in range(int(CUT_OFF_S_MAX) + 2):
         assert story.ledger.failure is None
-        story.scheduler.note_members([A])
+        story.scheduler.update_members([A])
     assert "within 30 minutes" in story.ledger.failure.message
 
 
 def test_loop_resumes_when_gpu_node_returns():
     story = lose_gpu_node()
     for story.now_s in range(int(2 * NO_NODE_S_MAX)):
-        story.scheduler.note_members([A])
+        story.scheduler.update_members([A])
     assert story.scheduler.awaits_gpus
-    story.scheduler.note_capacity(C, LoopCapacity(2, 1))
-    story.scheduler.note_members([A, C])
+    story.scheduler.record_capacity(C, LoopCapacity(2, 1))
+    story.scheduler.update_members([A, C])
     assert not story.scheduler.awaits_gpus
     assert [member for member, _ in story.act()] == [C]
 
 
 def test_new_loop_does_not_wait_for_gpu_node_of_earlier_run():
     story = lose_gpu_node(is_cached=True)
-    story.scheduler.note_members([A])
+    story.scheduler.update_members([A])
     assert "no node has that many GPUs" in story.ledger.failure.message
 
 
@@ -315,7 +315,7 @@ def test_a_loop_that_no_node_runs_fails_after_a_while_and_says_why(cause):
     story.add(1)
     for story.now_s in range(int(NO_NODE_S_MAX) + 2):
         assert story.ledger.failure is None
-        story.scheduler.note_members([A])
+        story.scheduler.update_members([A])
     assert cause in story.ledger.failure.message
 
 
@@ -323,7 +323,7 @@ def test_the_time_in_which_a_script_was_stopped_is_no_time_without_nodes():
     story = LoopStory({})
     story.add(1)
     for story.now_s in (0, 10 * NO_NODE_S_MAX):
-        story.scheduler.note_members([A])
+        story.scheduler.update_members([A])
     assert story.ledger.failure is None
 
 
@@ -400,8 +400,8 @@ def test_while_too_many_results_wait_only_items_before_them_start():
     assert not started(end(story, 2, with_results(10_000)))
     assert started(withdraw(story, 0)) == [(A, range(2))]
     assert not started(end(story, 0))
-    story.ledger.note_taken([0])
+    story.ledger.record_taken([0])
     assert not started(story.act())
-    story.ledger.note_taken([2])
+    story.ledger.record_taken([2])
     assert started(story.act()) == [(A, range(5, 6)), (A, range(6, 7))]
     assert story.ledger.untaken_bytes == 0

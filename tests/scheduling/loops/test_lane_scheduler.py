@@ -9,7 +9,7 @@ from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, LaneStatus, Lo
 from map_reduce.messages.orders import AllowCalls, StopAttempt
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import Counts, Failed, Failure, MapOutput, StartAttempt
-from map_reduce.scheduling.loops.call_streams import FEW_ITEMS, LANE_COST_S, SLOW_ANSWER_S
+from map_reduce.scheduling.loops.call_streams import FEW_ITEMS, SLOW_ANSWER_S, STREAM_COST_S
 from map_reduce.scheduling.loops.pending_errors import URGENT_WAIT_S
 
 DONE = MapOutput("", (), Counts())
@@ -80,7 +80,7 @@ def test_lanes_are_opened_as_calls_take_time_and_their_shares_wait(concurrency, 
     story, first, _ = begin({A: 8}, 100, concurrency)
     for number, (costs, count) in enumerate([(0.1, 2), (3, 5), (100, 8)]):
         first.report(wanted=50, started=1)
-        first.say(answers=(ItemAnswer(first.fed[number], DONE),), called_s=costs * LANE_COST_S)
+        first.say(answers=(ItemAnswer(first.fed[number], DONE),), called_s=costs * STREAM_COST_S)
         story.tick(0.1)
         assert [lane.allowance.calls for lane in lanes_of(story)] == [calls] * count
 
@@ -231,7 +231,9 @@ def test_calls_that_a_lane_has_not_made_go_to_another_before_the_loop_fails():
 def test_the_limit_on_calls_does_not_replace_the_error_of_an_item():
     story, lane = begin({A: 1}, 4, 3, calls_max=2)
     lane.answer(0)
-    story.scheduler.note_event(A, LaneAnswers(lane.id, (ItemAnswer(1, failed_at(1, retry=False)),)))
+    story.scheduler.handle_event(
+        A, LaneAnswers(lane.id, (ItemAnswer(1, failed_at(1, retry=False)),))
+    )
     lane.report(admitted=1, waiting=1, wanted=1, started=2)
     assert story.ledger.failure.message == "at item 1"
 
@@ -340,7 +342,7 @@ def test_a_node_that_has_cleared_its_lanes_gives_their_unused_calls_back(started
     story, *lanes = begin({A: 2}, 9, 2, calls_max=8)
     story.scheduler.settle_calls(A, dict(zip((lane.id for lane in lanes), started, strict=False)))
     story.lose(A)
-    story.scheduler.note_capacity(A, LoopCapacity(1))
+    story.scheduler.record_capacity(A, LoopCapacity(1))
     story.tick(10)
     assert [lane.allowance.total for lane in lanes_of(story)[2:]] == [left]
 
@@ -349,7 +351,7 @@ def test_a_lane_gets_no_items_while_too_many_results_wait():
     story, lane = begin({A: 1}, 10, 1, untaken_bytes_max=10_000)
     lane.answer(0, bytes(10_000))
     assert lane.fed == [0, 1]
-    story.ledger.note_taken([0])
+    story.ledger.record_taken([0])
     story.act()
     assert lane.fed == [0, 1, 2]
 

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 from waiting import eventually
 
-from map_reduce.client.loops.dependencies import CodeBytes, ItemNeeds
+from map_reduce.client.loops.dependencies import BatchDependencies, CodeBytes
 from map_reduce.client.loops.job_status import LoopIdentity, describe_loop
 from map_reduce.execution.calls.journal import JournalRow, JournalWriter
 from map_reduce.messages.base import Busy, Done, No
@@ -31,7 +31,7 @@ from map_reduce.messages.loops import (
     OrderLoop,
     PutData,
     TakeLoopData,
-    name_attendance,
+    keep_alive_name,
 )
 from map_reduce.messages.orders import AllowCalls, StopAttempt
 from map_reduce.messages.splits import BlockRef, InlineItems
@@ -53,7 +53,7 @@ from map_reduce.scheduling.loops.batches import BatchScheduler
 from map_reduce.scheduling.loops.journals import RESCUED_BYTES_MAX
 from map_reduce.scheduling.loops.lender import Lender, LenderHooks
 from map_reduce.scheduling.loops.scheduler import NO_MASTER, LoopSettings
-from map_reduce.workers.call_channel import LaneLink
+from map_reduce.workers.call_channel import CallStreamLink
 from map_reduce.workers.interface import matches
 
 JOB = "a" * 64
@@ -149,7 +149,7 @@ def id_of(task):
 
 
 def start(task, work=BATCH):
-    functions, _ = ItemNeeds(CODE).refer(JOB)
+    functions, _ = BatchDependencies(CODE).refer(JOB)
     return StartAttempt(id_of(task), 1, NO_MASTER, functions, work, TaskRules(), False)
 
 
@@ -218,7 +218,7 @@ def test_a_lane_gets_its_items_and_its_large_results_are_deleted_when_received(n
     [(fed, [path])] = task.calls.feeds
     assert (fed, path.read_bytes()) == (feed, b"code")
     task.made_entry("0", node.write_results())
-    task.calls.on_answers(LaneAnswers(id_of(0), (ItemAnswer(0, LARGE),)))
+    task.calls.on_results(LaneAnswers(id_of(0), (ItemAnswer(0, LARGE),)))
     confirmed, answers = node.events().events
     assert confirmed.status.allowance.version == 5
     name = answers.answers[0].outcome.kept.part.ref.name
@@ -287,7 +287,7 @@ def leave(node, monkeypatch):
     def sweep(*links):
         with monkeypatch.context() as patch:
             patch.setattr(lender_module, "SCRIPT_ABSENT_S", -1)
-            node.lender.clear_absent({name_attendance(JOB, link) for link in links}.__contains__)
+            node.lender.clear_absent({keep_alive_name(JOB, link) for link in links}.__contains__)
 
     return sweep
 
@@ -340,7 +340,7 @@ def test_the_answers_and_the_calls_of_lanes_await_an_absent_script(node, leave):
         task.calls.connect(lambda: None)
         task.calls.note(CallStatus(allowance, started=3))
     node.pool.tasks[0].made_entry("0", node.write_results())
-    node.pool.tasks[0].calls.on_answers(LaneAnswers(id_of(0), (ItemAnswer(0, LARGE),)))
+    node.pool.tasks[0].calls.on_results(LaneAnswers(id_of(0), (ItemAnswer(0, LARGE),)))
     leave()
     assert (node.tasks, node.files) == ([], [])
     name = node.events().events[2].answers[0].outcome.kept.part.ref.name
@@ -411,7 +411,7 @@ def answer_item(node, task, number):
     journal = JournalWriter(node.folder / "journal", (), task.made_entry)
     journal.add(JournalRow(number, b"", b"", False, False, b"sent", {}, []))
     journal.flush()
-    task.calls.on_answers(LaneAnswers(id_of(0), (ItemAnswer(number, b"sent"),)))
+    task.calls.on_results(LaneAnswers(id_of(0), (ItemAnswer(number, b"sent"),)))
 
 
 def test_the_script_gets_an_answer_only_when_it_is_stored(node):
@@ -466,7 +466,7 @@ def test_unsent_answers_of_a_dead_worker_reach_the_script_or_are_not_stored(node
 
 def test_only_a_lane_without_items_can_be_ended_for_another_job():
     id_ = AttemptId(JOB, "map", 0, 0)
-    link = LaneLink(Allowance(), time.monotonic, print, print)
+    link = CallStreamLink(Allowance(), time.monotonic, print, print)
     idle, busy = FeedLane(id_, (), is_idle=True), FeedLane(id_, (LaneItem(ITEMS),))
     for feeds in ([idle, busy], [idle], []):
         for feed in feeds:

@@ -11,7 +11,7 @@ def estimate(length, reused_per_s=0):
     metrics, ledger = LoopMetrics(0.0, length), LoopLedger()
     for now_s in range(1, 11):
         ledger.items_done += 1
-        ledger.note_reused(reused_per_s if now_s < 4 else 0, {})
+        ledger.record_reused(reused_per_s if now_s < 4 else 0, {})
         metrics.mark(now_s, ledger, 1, 1)
     return metrics.time_left.estimate()
 

@@ -9,8 +9,8 @@ QUICK_S = 0.01
 def taken_over(previous_s: float, write_s: float = QUICK_S) -> JobLease:
     lease = JobLease(LeasePolicy(LEASE_S))
     written_s = lease.length_after_s(previous_s)
-    lease.note_write(write_s)
-    lease.note_claim(written_s)
+    lease.record_write(write_s)
+    lease.record_claim(written_s)
     return lease
 
 
@@ -24,8 +24,8 @@ def test_takeovers_in_a_row_double_the_lease_up_to_a_limit() -> None:
 
 def test_after_a_dead_master_the_lease_is_only_as_long_as_writes_need() -> None:
     quick, slow = taken_over(20 * LEASE_S), taken_over(20 * LEASE_S, write_s=0.5)
-    quick.note_predecessor_gone()
-    slow.note_predecessor_gone()
+    quick.reset_stretch()
+    slow.reset_stretch()
     assert (quick.length_s, slow.length_s) == (LEASE_S, WRITES_PER_LEASE * 0.5)
 
 
@@ -33,12 +33,12 @@ def test_slow_writes_stretch_the_lease_and_quick_ones_bring_it_back() -> None:
     lease = JobLease(LeasePolicy(LEASE_S))
     for write_s, expected_s in (5.0, WRITES_PER_LEASE * 5.0), (QUICK_S, LEASE_S):
         for _ in range(30):
-            lease.note_write(write_s)
-            lease.note_renewal()
+            lease.record_write(write_s)
+            lease.record_renewal()
         assert lease.length_s == expected_s
 
 
 def test_one_long_pause_only_doubles_the_lease() -> None:
     lease = JobLease(LeasePolicy(LEASE_S))
-    lease.note_write(3600.0)
+    lease.record_write(3600.0)
     assert lease.length_s == 2 * LEASE_S

@@ -114,7 +114,7 @@ def made(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         guard(self._checker, self._checker._lock, "_checks")
 
     def watch(self: Any) -> None:
-        guard(self, self._lock, "_jobs", "_endings")
+        guard(self, self._lock, "_jobs", "_final_states")
         GuardedWatch.lock = AnyLock([*getattr(GuardedWatch, "lock", ()), self._lock])
 
     after(Executor, check_lock)
@@ -137,7 +137,12 @@ class AnyLock(list[Any]):
 
 
 GuardedWatch = guarded(
-    JobWatch, "note_answer", "note_silence", "note_record", "note_other_master", "step"
+    JobWatch,
+    "record_response",
+    "record_no_response",
+    "update_from_record",
+    "record_other_master",
+    "step",
 )
 
 

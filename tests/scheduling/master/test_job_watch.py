@@ -15,8 +15,8 @@ A, B = (Member(Address("10.0.0.1", port), 1) for port in (1, 2))
 def watching(master=A, epoch=1):
     """A watch that has read once, at 0 s, that ``master`` is master, and has heard it since."""
     watch = JobWatch(LEASE_S, 0.0)
-    watch.note_record(Lease(epoch, master), 5, 0.0)
-    watch.note_answer(epoch, 0.0)
+    watch.update_from_record(Lease(epoch, master), 5, 0.0)
+    watch.record_response(epoch, 0.0)
     return watch
 
 
@@ -28,29 +28,29 @@ def run(watch, until_s, rank=0, version=5, lease=None, start_s=0.0):
         if step is WatchStep.TAKE:
             return now_s
         if step is WatchStep.READ:
-            watch.note_record(lease or watch.lease, version, now_s)
+            watch.update_from_record(lease or watch.lease, version, now_s)
     return None
 
 
 def test_a_master_that_answers_is_left_alone():
     watch = watching()
     for now_s in range(100):
-        watch.note_answer(1, now_s)
+        watch.record_response(1, now_s)
         assert watch.step(now_s, 0) is WatchStep.REST
 
 
 def test_a_master_that_was_silent_for_a_moment_is_left_alone_again():
     watch = watching()
-    watch.note_silence(denied=True)
-    watch.note_answer(1, 1.0)
+    watch.record_no_response(denied=True)
+    watch.record_response(1, 1.0)
     assert run(watch, 99, start_s=1.0) is None
-    watch.note_silence(denied=False)
+    watch.record_no_response(denied=False)
     assert watch.step(1.0 + LEASE_S / 2, 0) is not WatchStep.TAKE, "what it denied is over"
 
 
 def test_a_silent_master_keeps_the_job_for_its_lease():
     watch = watching()
-    watch.note_silence(denied=False)
+    watch.record_no_response(denied=False)
     assert watch.step(0.1, 0) is WatchStep.REST, "it was heard a moment ago"
     assert watch.step(LEASE_S / 2, 0) is WatchStep.READ, "perhaps it is at work"
     assert LEASE_S <= run(watch, 10) <= LEASE_S + 0.2
@@ -59,41 +59,41 @@ def test_a_silent_master_keeps_the_job_for_its_lease():
 def test_a_master_of_many_jobs_keeps_them_for_as_long_as_its_record_says():
     watch = watching()
     lease = Lease(1, A, lease_s=3 * LEASE_S)
-    watch.note_record(lease, 6, 0.0)
-    watch.note_silence(denied=False)
+    watch.update_from_record(lease, 6, 0.0)
+    watch.record_no_response(denied=False)
     assert 3 * LEASE_S <= run(watch, 99, version=6, lease=lease) <= 3 * LEASE_S + 0.2
 
 
 def test_no_lease_is_longer_than_the_bound_whatever_a_record_says():
     watch = watching()
     lease = Lease(1, A, lease_s=1e9)
-    watch.note_record(lease, 6, 0.0)
-    watch.note_silence(denied=False)
+    watch.update_from_record(lease, 6, 0.0)
+    watch.record_no_response(denied=False)
     longest_s = STRETCHED_LEASE_TIMES_MAX * LEASE_S
     assert longest_s <= run(watch, 999, version=6, lease=lease) <= longest_s + 0.2
 
 
 def test_a_watcher_that_runs_late_gives_more_time():
     watch = watching()
-    watch.note_silence(denied=False)
-    watch.note_record(watch.lease, 5, LEASE_S + 1)
+    watch.record_no_response(denied=False)
+    watch.update_from_record(watch.lease, 5, LEASE_S + 1)
     assert watch.step(LEASE_S + 1, 0, late_s=2.0) is not WatchStep.TAKE
-    watch.note_record(watch.lease, 5, LEASE_S + 2)
+    watch.update_from_record(watch.lease, 5, LEASE_S + 2)
     assert watch.step(LEASE_S + 2, 0, late_s=2.0) is WatchStep.TAKE
 
 
 def test_the_record_is_read_again_before_the_job_is_taken():
     watch = watching()
-    watch.note_silence(denied=False)
+    watch.record_no_response(denied=False)
     assert watch.step(LEASE_S + 1, 0) is WatchStep.READ
-    watch.note_record(watch.lease, 5, LEASE_S + 1)
+    watch.update_from_record(watch.lease, 5, LEASE_S + 1)
     assert watch.step(LEASE_S + 1, 0) is WatchStep.TAKE
 
 
 def test_a_master_that_renews_its_lease_keeps_the_job_though_it_cannot_be_reached():
     watch = watching()
     for version in range(6, 60):
-        watch.note_silence(denied=False)
+        watch.record_no_response(denied=False)
         now_s = version - 6
         assert run(watch, now_s + 1, version=version, start_s=now_s) is None
 
@@ -102,7 +102,7 @@ def test_watchers_come_one_after_the_other():
     took = []
     for rank in range(3):
         watch = watching()
-        watch.note_silence(denied=False)
+        watch.record_no_response(denied=False)
         took.append(run(watch, 20, rank))
     assert took[0] + TAKEOVER_STAGGER_S <= took[1] + 0.1
     assert took[1] + TAKEOVER_STAGGER_S <= took[2] + 0.1
@@ -110,29 +110,29 @@ def test_watchers_come_one_after_the_other():
 
 def test_a_node_that_denies_being_the_master_is_not_waited_for():
     watch = watching()
-    watch.note_silence(denied=True)
+    watch.record_no_response(denied=True)
     assert run(watch, 10, start_s=1) < 1.2
 
 
 def test_one_that_has_resigned_is_not_waited_for():
     watch = watching()
-    watch.note_silence(denied=False)
+    watch.record_no_response(denied=False)
     assert run(watch, 10, version=6, lease=Lease(1, None), start_s=1.1) < 1.5
 
 
 def test_a_new_master_is_asked_before_it_is_doubted():
     watch = watching()
-    watch.note_silence(denied=True)
-    watch.note_record(Lease(2, B), 9, 1.0)
+    watch.record_no_response(denied=True)
+    watch.update_from_record(Lease(2, B), 9, 1.0)
     assert watch.step(1.0, 0) is WatchStep.REST
-    watch.note_answer(1, 50.0)
+    watch.record_response(1, 50.0)
     assert watch.lease.epoch == 2
 
 
 def test_an_answer_from_an_older_epoch_is_no_sign_of_life():
     watch = watching(epoch=4)
-    watch.note_silence(denied=False)
-    watch.note_answer(3, 0.0)
+    watch.record_no_response(denied=False)
+    watch.record_response(3, 0.0)
     assert run(watch, 10) is not None
 
 
@@ -144,7 +144,7 @@ def test_a_job_without_a_first_master_is_begun_after_a_while():
 def test_a_job_that_the_owner_begins_is_left_to_it():
     watch = JobWatch(LEASE_S, 0.0)
     assert run(watch, 4, version=1, lease=Lease(1, A)) is None
-    watch.note_answer(1, 4.0)
+    watch.record_response(1, 4.0)
     assert watch.step(5.0, 0) is WatchStep.REST
 
 
@@ -154,8 +154,8 @@ def test_a_silent_master_of_an_unchanged_record_is_always_replaced_in_the_end(st
     for what, seconds in story:
         now_s += seconds
         if what == "heard":
-            watch.note_answer(1, now_s)
+            watch.record_response(1, now_s)
         else:
-            watch.note_silence(denied=what == "denied")
-    watch.note_silence(denied=False)
+            watch.record_no_response(denied=what == "denied")
+    watch.record_no_response(denied=False)
     assert run(watch, now_s + 3 * LEASE_S, rank=2, start_s=now_s) is not None

@@ -18,7 +18,7 @@ from map_reduce.scheduling.jobs.stored_state import JobEnd, Shard, shard_labels
 from map_reduce.scheduling.master.journal import (
     CREATE_SHARDS_AFTER_S,
     CREATE_SHARDS_RETRY_S,
-    SHARDS_CREATED_AT_ONCE_MAX,
+    SHARDS_PER_ROUND_MAX,
     Fenced,
     Journal,
 )
@@ -99,11 +99,11 @@ def test_a_short_job_writes_only_what_has_something_in_it(ring):
 def test_a_longer_one_has_all_shards_written_a_few_at_a_time(ring):
     birth, spec = spec_of(ring, splits=20 * 252, partitions=PARTITIONS)
     every = [*shard_labels(len(spec.splits), PARTITIONS, PARTITIONS)]
-    assert len(every) > SHARDS_CREATED_AT_ONCE_MAX + 2
+    assert len(every) > SHARDS_PER_ROUND_MAX + 2
     journal, clock = master_of(ring, birth, spec, ring.nodes[0])
     clock.now += CREATE_SHARDS_AFTER_S
     journal.renew()
-    assert written(ring, birth, spec) == every[:SHARDS_CREATED_AT_ONCE_MAX]
+    assert written(ring, birth, spec) == every[:SHARDS_PER_ROUND_MAX]
     journal.write(of_shards(1, "maps/1"))  # a master that is busy writing does not renew
     assert written(ring, birth, spec) == every
 

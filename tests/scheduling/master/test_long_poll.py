@@ -37,7 +37,7 @@ class Board:
     def held(self, name: str, hold_s: float = 1.0) -> LongPoll:
         hold = self.hold(GetJob(name, hold_s=hold_s))
         assert hold is not None
-        hold.wake_by(lambda: self.woken.append(name))
+        hold.set_waker(lambda: self.woken.append(name))
         return hold
 
     def is_empty(self) -> bool:
@@ -78,7 +78,7 @@ def test_a_change_before_anybody_waits_is_not_missed() -> None:
     hold = board.hold(GetCheck("a", 1.0))
     assert hold is not None
     board.changes.note("a")
-    hold.wake_by(lambda: board.woken.append("at once"))
+    hold.set_waker(lambda: board.woken.append("at once"))
     assert board.woken == ["at once"]
 
 
@@ -93,7 +93,7 @@ def test_a_change_while_it_is_looked_for_is_not_missed() -> None:
         Request("", None, GetJob("a", hold_s=1.0))
     )
     assert hold is not None
-    hold.wake_by(lambda: board.woken.append("at once"))
+    hold.set_waker(lambda: board.woken.append("at once"))
     assert board.woken == ["at once"]
 
 

@@ -18,7 +18,7 @@ from map_reduce.scheduling.runner.admission import (
     SEATS,
 )
 from map_reduce.scheduling.runner.retained_outcomes import NO_FUNCTIONS
-from map_reduce.scheduling.runner.state import ExecutorState
+from map_reduce.scheduling.runner.state import TaskRunnerState
 
 ME = member(1)
 
@@ -35,7 +35,7 @@ class Node:
 
     def __init__(self, slots=2):
         self.now_s = 0.0
-        self.services = ExecutorState(
+        self.services = TaskRunnerState(
             now_s=lambda: self.now_s,
             attempts_max=100,
             give_up_s=30,
@@ -82,7 +82,7 @@ def test_a_long_job_makes_room_and_continues():
 def test_a_job_with_slow_records_makes_room_before_its_attempt_ends():
     node = Node()
     running = node.services.orders[order(0).attempt]
-    node.services.note_rest(running, Rest(1, 100, 0, SEATED_WORK_S_MAX / 10, 0.0))
+    node.services.record_rest(running, Rest(1, 100, 0, SEATED_WORK_S_MAX / 10, 0.0))
     assert node.takes("small")
 
 

@@ -62,7 +62,7 @@ from map_reduce.scheduling.runner.fetch import NodeInputFetcher
 from map_reduce.scheduling.runner.output_store import OutputStore
 from map_reduce.scheduling.runner.peer_limits import ShuffleLinks
 from map_reduce.scheduling.runner.reporter import MasterContact
-from map_reduce.scheduling.runner.runner import Executor, ExecutorSettings
+from map_reduce.scheduling.runner.runner import Executor, TaskRunnerSettings
 from map_reduce.server.driver import ThreadDriver
 
 ME = Member(Address("me", 1), 1)
@@ -177,7 +177,7 @@ def attempts_of(world, pool, store, scratch, handler=None, attempts_max=2):
         masters=MasterContact(
             BatchSender(peers, ReportAttempts, "reports"), world.inquire, world.over.__contains__
         ),
-        settings=ExecutorSettings(attempts_max, give_up_s=30),
+        settings=TaskRunnerSettings(attempts_max, give_up_s=30),
     )
     original = executor._state.reported
 

@@ -19,14 +19,14 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.timeouts import SLOW_S_MAX, TASKS_SILENT_S
-from map_reduce.scheduling.runner.state import HEARTBEATS_AT_ONCE_MAX, ExecutorState
+from map_reduce.scheduling.runner.state import UNTHROTTLED_JOBS_MAX, TaskRunnerState
 
 ME = Member(Address("me", 1), 1)
 FIRST, SECOND = Address("first", 1), Address("second", 1)
 
 
 def services(now_s=lambda: 0.0):
-    return ExecutorState(
+    return TaskRunnerState(
         now_s=now_s,
         attempts_max=8,
         slots=2,
@@ -139,7 +139,7 @@ def test_jobs_that_were_refused_are_invited_in_order():
 def test_of_many_masters_each_gets_heartbeats_less_often_but_long_before_it_counts_as_dead():
     now = [0.0]
     few, many = services(lambda: now[0]), services(lambda: now[0])
-    for number in range(HEARTBEATS_AT_ONCE_MAX):
+    for number in range(UNTHROTTLED_JOBS_MAX):
         few.take(order(job=f"job{number}"))
     for number in range(10_000):
         many.take(order(job=f"job{number}"))
@@ -165,7 +165,7 @@ def test_a_job_whose_master_is_only_slow_is_given_up_much_later():
     here = services(lambda: now[0])
     here.take(order())
     now[0] = SLOW_S_MAX / 2
-    assert here.note_lookup("job", None)
-    assert not here.note_lookup("job", None, is_slow=True)
+    assert here.record_lookup("job", None)
+    assert not here.record_lookup("job", None, is_slow=True)
     now[0] = SLOW_S_MAX
-    assert here.note_lookup("job", None, is_slow=True)
+    assert here.record_lookup("job", None, is_slow=True)

@@ -26,7 +26,7 @@ def over_a_link(pace, bytes_per_s, nodes, answers, latency_s=0.0):
         size, under_way = pace.bytes_max, pace.in_flight_max
         seconds = latency_s + nodes * under_way * size / bytes_per_s
         if seconds <= timeout_s(size):
-            pace.note_answer(size, seconds)
+            pace.record_response(size, seconds)
             came.append((size, under_way))
         else:
             assert pace.failed(size), f"{bytes_per_s} bytes/s are taken for an unreachable node"
@@ -65,13 +65,13 @@ def test_a_fast_link_is_used_whole_after_a_few_answers(latency_s):
 
 def test_after_a_slow_answer_one_request_is_under_way_at_a_time():
     pace = FetchWindow()
-    pace.note_answer(BYTES_MIN, 0.001)
+    pace.record_response(BYTES_MIN, 0.001)
     assert pace.in_flight_max == IN_FLIGHT_MAX
-    pace.note_answer(1000, SLOW_S + 0.1)
+    pace.record_response(1000, SLOW_S + 0.1)
     assert pace.in_flight_max == 1
-    pace.note_answer(1000, QUICK_S)  # neither slow nor quick
+    pace.record_response(1000, QUICK_S)  # neither slow nor quick
     assert pace.in_flight_max == 1
-    pace.note_answer(1000, 0.001)
+    pace.record_response(1000, 0.001)
     assert pace.in_flight_max == IN_FLIGHT_MAX
     pace.failed(1000)
     assert pace.in_flight_max == 1
@@ -79,16 +79,16 @@ def test_after_a_slow_answer_one_request_is_under_way_at_a_time():
 
 def test_answers_that_were_slow_together_count_once():
     pace = FetchWindow()
-    pace.note_answer(512 << 10, 0.01)
+    pace.record_response(512 << 10, 0.01)
     for _ in range(3):
-        pace.note_answer(BYTES_MAX, 2 * SLOW_S)
+        pace.record_response(BYTES_MAX, 2 * SLOW_S)
     assert pace.bytes_max == BYTES_MAX // 2
 
 
 def test_quick_answers_to_small_requests_say_nothing_of_large_ones():
     pace = FetchWindow()
     for _ in range(10):
-        pace.note_answer(1000, 0.001)
+        pace.record_response(1000, 0.001)
     assert pace.bytes_max == BYTES_MIN
 
 
@@ -104,6 +104,6 @@ def test_a_request_without_an_answer_is_repeated_once_and_smaller(length_bytes):
 def test_sizes_stay_within_their_bounds(answers):
     pace = FetchWindow()
     for length_bytes, seconds in answers:
-        pace.note_answer(length_bytes, seconds)
+        pace.record_response(length_bytes, seconds)
         assert BYTES_MIN <= pace.bytes_max <= BYTES_MAX
         assert 1 <= pace.in_flight_max <= IN_FLIGHT_MAX

@@ -25,16 +25,16 @@ def restart(folder, now_s):
     )
 
 
-def look_after(jobs, known=None, is_over=False, is_served=False):
+def verify_and_prune(jobs, known=None, is_over=False, is_served=False):
     masters = MasterContact(None, lambda job_id: as_steps(lambda: known), lambda job_id: is_over)
-    assert [*jobs.look_after(masters, lambda job_id: is_served)] == []
+    assert [*jobs.verify_and_prune(masters, lambda job_id: is_served)] == []
 
 
 def test_outputs_are_offered_only_after_their_check(tmp_path):
     store, jobs = restart(tmp_path, lambda: 0.0)
     begun = (AttemptsBegun("map", 3, 40, 2, 2),)
     assert jobs.describe(JOB, 0) == RestoredWork((), begun, is_complete=False)
-    look_after(jobs)
+    verify_and_prune(jobs)
     assert jobs.describe(JOB, 0) == RestoredWork(("/map/3.2.1.40",), begun)
     assert jobs.describe(JOB, 1).begun == ()
     assert store.map_outputs() == [names.map_output(ATTEMPT)]
@@ -54,6 +54,6 @@ def test_what_an_ended_or_unknown_job_has_left_is_deleted(tmp_path, later_s, ans
     now_s = [0.0]
     store, jobs = restart(tmp_path, lambda: now_s[0])
     now_s[0] = later_s
-    look_after(jobs, **answers)
+    verify_and_prune(jobs, **answers)
     assert (not store.map_outputs()) == is_deleted
     assert (not DiskAttemptLog(tmp_path / "attempts").read()) == is_deleted

@@ -132,7 +132,7 @@ class World:
     def peer(self, name, **how):
         """It is known to be quick, so several requests to it may be under way."""
         created = Peer(self.network, name, **how)
-        self.links.note_answer(created.address, BYTES_MIN // 2, 0.0001)
+        self.links.record_response(created.address, BYTES_MIN // 2, 0.0001)
         self._closing.callback(created.transport.close)
         self._closing.callback(created.answer, 1000)
         return created
@@ -382,7 +382,7 @@ def test_a_peer_that_dies_in_the_middle_loses_its_sources_alone(world):
 def test_a_request_without_an_answer_is_repeated_smaller_and_then_given_up(world):
     silent = Scripted(Unreachable("no reply"))
     source = Source(Address("a", 1), f"{JOB}/map/0", 0, LARGE)
-    world.links.note_answer(source.node, LARGE // 2, 0.0001)
+    world.links.record_response(source.node, LARGE // 2, 0.0001)
     with pytest.raises(LostSource) as caught:
         world.fetch([source], shuffling=world.shuffling_over(silent))
     assert caught.value.source == source
@@ -425,7 +425,7 @@ def test_a_link_that_is_too_slow_for_large_requests_carries_small_ones(world):
 
     slow = Scripted(answer)
     source = Source(Address("a", 1), f"{JOB}/map/0", 0, LARGE)
-    world.links.note_answer(source.node, LARGE // 2, 0.0001)
+    world.links.record_response(source.node, LARGE // 2, 0.0001)
     [came] = world.fetch([source], shuffling=world.shuffling_over(slow))
     assert came == bytes(LARGE)
     assert [wanted for wanted, _ in slow.asked][:2] == [LARGE, BYTES_MIN]
@@ -595,7 +595,7 @@ def test_attempts_that_begin_together_fetch_a_side_input_once(tmp_path, monkeypa
         together.wait()
         return fetcher._fetch_side_input(order_of([], task), side).read_bytes()
 
-    monkeypatch.setattr(fetcher, "_list_pieces", list_pieces)
+    monkeypatch.setattr(fetcher, "_list_chunks", list_pieces)
     with ThreadPoolExecutor(4) as threads:
         assert [*threads.map(fetch, range(4))] == [b"small side"] * 4
     assert fetched == [side]

@@ -30,7 +30,7 @@ from map_reduce.system.paths import (
     absolute_path,
     join_path,
     long_form,
-    path_in_address,
+    path_from_file_url,
     real_path,
     with_slashes,
 )
@@ -109,7 +109,7 @@ def list_files(
         try:
             is_address = local.is_address(path)
             group = remote_files.matches(path) if is_address else _match_local(path, table)
-            groups.append(_of_kind(group, format.rows.kind))
+            groups.append(_filter_by_kind(group, format.rows.kind))
         except InputMissingError as error:
             if not skip_unreadable or glob.has_magic(path):
                 raise
@@ -144,7 +144,7 @@ def list_files(
         named_in_full = (file for group in groups if not group.is_listed for file in group.files)
         real_paths = {real_path(file) for file in named_in_full if isinstance(file, str)}
         if len(real_paths) > 1:
-            table_folders.refuse_mixed_versions(real_paths)
+            table_folders.reject_mixed_versions(real_paths)
         LocalSearch(os.sep, os.sep, "**").warn_of_delta_logs(real_paths, table)
         if texts := find_text_partitions(absolute_paths):
             format = replace(format, rows=replace(format.rows, texts=texts))
@@ -165,7 +165,7 @@ class _PathMatches(msgspec.Struct, frozen=True):
     is_listed: bool
 
 
-def _of_kind(group: _PathMatches, kind: str) -> _PathMatches:
+def _filter_by_kind(group: _PathMatches, kind: str) -> _PathMatches:
     """Drop the matches of a pattern that cannot contain records of the given kind."""
     if len(group.files) < 2 or not kind:
         return group
@@ -238,7 +238,7 @@ def local_path(address: str) -> str:
     scheme, _, path = address.partition("://")
     if scheme.lower() != "file":
         return address
-    if not (path := path_in_address(path.removeprefix("localhost"))):
+    if not (path := path_from_file_url(path.removeprefix("localhost"))):
         raise InputMissingError(
             f"{redact_argument(address)!r} is not a file on this machine; write the full "
             "path after file://, as in file:///data/a.txt"

@@ -62,11 +62,11 @@ def find_local_files(path: str, table: Rows | None = None) -> list[str]:
 
 def _choose_search(pattern: str) -> LocalSearch:
     """Treat a nonexistent path as a pattern, and return its search. Raises InputMissingError."""
-    if broken := local.explain_broken_address(pattern):
+    if broken := local.explain_broken_url(pattern):
         raise InputMissingError(broken)
     if not glob.has_magic(pattern):
         shown = shortened(redact_argument(pattern), 300)
-        raise InputMissingError(f"no file {shown!r}{_describe_start(pattern)}")
+        raise InputMissingError(f"no file {shown!r}{_describe_working_directory(pattern)}")
     search = LocalSearch(pattern, *split_root(pattern))
     for folder in map(Path.as_posix, Path(pattern).parents):
         # The name of an existing folder can look like a pattern, such as "copy [1]". Take it
@@ -76,7 +76,7 @@ def _choose_search(pattern: str) -> LocalSearch:
     return search
 
 
-def _describe_start(path: str) -> str:
+def _describe_working_directory(path: str) -> str:
     return "" if os.path.isabs(path) else f" in {os.getcwd()!r}"
 
 
@@ -89,7 +89,7 @@ class LocalSearch(FileSearch[str]):
             # A pattern with a trailing slash matches only folders.
             parts[-1] = os.curdir
         super().__init__(given, root, root, PathPattern(parts, FOLD_NAME))
-        self._no_match = f"no file{_describe_start(given)}"
+        self._no_match = f"no file{_describe_working_directory(given)}"
         self._has_warned_of_link = False
 
     def _list(self, path: Names, folder: str) -> Iterator[Entry[str]]:
@@ -98,7 +98,7 @@ class LocalSearch(FileSearch[str]):
         for name, is_folder in self._scan(start, [*parts, MANIFEST]).items():
             below = (*path, name)
             if is_folder and self._pattern.matches(below):
-                self._no_match = f"only directories{_describe_start(self._given)}"
+                self._no_match = f"only directories{_describe_working_directory(self._given)}"
             if is_folder and "**" in parts and (name == os.curdir or os.path.islink(start + name)):
                 self._pattern.links.add(below)
                 if not (is_hidden_name(name) or self._has_warned_of_link):

@@ -196,7 +196,7 @@ class FileSearch(ABC, Generic[File]):
         # Imported lazily, because few jobs need it.
         from map_reduce.client.inputs.discovery import table_folders
 
-        table_folders.refuse_versioned_tables(
+        table_folders.reject_versioned_tables(
             paths,
             partial(self._map, self._list_names),
             partial(self._map, self._read),

@@ -16,7 +16,7 @@ from map_reduce.readers.storage.content_encoding import decode_content
 from map_reduce.readers.storage.file_status import StoredFile
 from map_reduce.readers.storage.remote import open_store
 from map_reduce.readers.storage.store import RemoteStore
-from map_reduce.util.redaction import redact_address
+from map_reduce.util.redaction import redact_url
 from map_reduce.util.scratch import temporary_path
 
 LOOKUP_THREADS = 16
@@ -59,7 +59,7 @@ class RemoteSearch(FileSearch[StoredFile]):
     def _check_time(self) -> None:
         if time.monotonic() > self._until_s:
             raise store_errors.transient_error(
-                f"the files of {redact_address(self._store.address)!r} were not listed within "
+                f"the files of {redact_url(self._store.address)!r} were not listed within "
                 f"{timeouts.LIST_S_MAX:g} s; pass several narrower patterns"
             )
 
@@ -70,7 +70,7 @@ class RemoteSearch(FileSearch[StoredFile]):
         with temporary_path() as copy:
             encodings = open_store(path, self._store.storage).download(copy)
             with open(copy, "rb") as file:
-                return b"".join(decode_content(file, encodings, redact_address(path)))
+                return b"".join(decode_content(file, encodings, redact_url(path)))
 
     def _try_read(self, path: str) -> bytes:
         try:
@@ -98,8 +98,8 @@ class StoreSearch(RemoteSearch):
         if not address.endswith(store.path):
             plain = f"{address.partition('://')[0]}://{store.path}"
             raise InputUnreadableError(
-                f"{redact_address(address)!r} contains more than a path, so it cannot be a "
-                f"pattern; pass {redact_address(plain)!r}, and the other parts as storage_options"
+                f"{redact_url(address)!r} contains more than a path, so it cannot be a "
+                f"pattern; pass {redact_url(plain)!r}, and the other parts as storage_options"
             )
         self._server = address.removesuffix(store.path)
         self._has_keys = address.partition("://")[0] in storage_store.OBJECT_STORES
@@ -115,7 +115,7 @@ class StoreSearch(RemoteSearch):
             root, parts = split_at_wildcard(address, "*?[", len(self._server))
         if self._has_keys and len(root) < len(self._server):
             raise InputUnreadableError(
-                f"{redact_address(address)!r} has a wildcard in its bucket name; pass a pattern "
+                f"{redact_url(address)!r} has a wildcard in its bucket name; pass a pattern "
                 "for each bucket"
             )
         super().__init__(store, address, root, parts)

@@ -27,8 +27,8 @@ _DELTA_LOG = re.compile(r"\d+\..*(json|parquet)|_last_checkpoint")
 _HUDI_LOG = re.compile(r"hoodie\.properties|timeline|\d+\.\w*commit.*")
 _ICEBERG_LOG = re.compile(r".*\.metadata\.json(\.gz)?")
 
-_HUDI_ADVICE = "Install hudi, and pass the rows of the table's latest snapshot"
-_ICEBERG_ADVICE = (
+_HUDI_HINT = "Install hudi, and pass the rows of the table's latest snapshot"
+_ICEBERG_HINT = (
     "Load the table with pyiceberg, and write server.read(row for batch in "
     "table.scan().to_arrow_batch_reader() for row in batch.to_pylist())"
 )
@@ -87,7 +87,7 @@ def table_files(
     return data_files
 
 
-def refuse_versioned_tables(
+def reject_versioned_tables(
     paths: Sequence[str],
     list_folders: table_logs.ListFolders,
     read: table_logs.ReadFiles,
@@ -117,7 +117,7 @@ def refuse_versioned_tables(
             versions = [*filter(_ICEBERG_LOG.fullmatch, names)]
             is_numbered = any(re.match(r"v?\d", name) for name in versions)
             if is_numbered or (versions and f"{root}/data" in parents):
-                raise _versioned_error(table, "an Iceberg", _ICEBERG_ADVICE)
+                raise _versioned_error(table, "an Iceberg", _ICEBERG_HINT)
             continue
         files = list_inside(root, paths)
         if log == "_delta_log":
@@ -125,14 +125,14 @@ def refuse_versioned_tables(
             if is_table and not table_logs.are_current_in_delta(
                 root, files, names, read, partitions, warnings.append
             ):
-                raise _versioned_error(table, "a Delta", table_logs.DELTA_ADVICE)
+                raise _versioned_error(table, "a Delta", table_logs.DELTA_HINT)
         else:
             is_table = not names or any(map(_HUDI_LOG.fullmatch, names))
             if is_table and not table_logs.are_current_in_hudi(root, files, names, list_folders):
-                raise _versioned_error(table, "a Hudi", _HUDI_ADVICE)
+                raise _versioned_error(table, "a Hudi", _HUDI_HINT)
 
 
-def refuse_mixed_versions(files: set[str]) -> None:
+def reject_mixed_versions(files: set[str]) -> None:
     """Check that local files do not come from different versions of a Delta or Hudi table.
 
     This can happen if a shell has expanded a pattern. The paths must not contain symlinks.
@@ -142,12 +142,12 @@ def refuse_mixed_versions(files: set[str]) -> None:
     """
     for root in list_parents(files):
         if os.path.isdir(f"{root}/_delta_log") and not _are_one_delta_version(root, files):
-            raise _versioned_error(repr(root), "a Delta", table_logs.DELTA_ADVICE)
+            raise _versioned_error(repr(root), "a Delta", table_logs.DELTA_HINT)
         if os.path.isdir(f"{root}/.hoodie"):
             matches = map(table_logs.HUDI_FILE.fullmatch, list_inside(root, files))
             groups = [match[1] for match in matches if match]
             if len(set(groups)) < len(groups):
-                raise _versioned_error(repr(root), "a Hudi", _HUDI_ADVICE)
+                raise _versioned_error(repr(root), "a Hudi", _HUDI_HINT)
 
 
 def _are_one_delta_version(root: str, files: set[str]) -> bool:

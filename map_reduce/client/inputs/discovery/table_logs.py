@@ -28,7 +28,7 @@ ReadFiles = Callable[[list[str]], Iterable[bytes]]
 Partitions = Sequence[tuple[str, str]] | None
 """The column names and types from the user's ``partitions=`` argument."""
 
-DELTA_ADVICE = "Install deltalake, and write server.read(DeltaTable(path).scan())"
+DELTA_HINT = "Install deltalake, and write server.read(DeltaTable(path).scan())"
 
 # Captures the file group and the commit time, which are separated by the writer's token.
 HUDI_FILE = re.compile(r"(.+)_[\d-]+_(\d+)\.parquet")
@@ -101,7 +101,7 @@ def are_current_in_delta(
     if ignored:
         warn(
             f"{redact_argument(root)!r} is a Delta table, but its files are read as plain Parquet, "
-            f"which ignores {', '.join(sorted(ignored))}. {DELTA_ADVICE}"
+            f"which ignores {', '.join(sorted(ignored))}. {DELTA_HINT}"
         )
     # An absolute path in the log means that the table is a clone, with files in other folders.
     return all(states) and not any(re.match(r"/|\w+:/", path) for path in current)

@@ -20,7 +20,7 @@ from map_reduce.readers.storage.file_status import StoredFile
 from map_reduce.readers.storage.remote import open_store
 from map_reduce.readers.storage.store_errors import FolderError
 from map_reduce.readers.storage.web_store import WebStore
-from map_reduce.util.redaction import redact_address
+from map_reduce.util.redaction import redact_url
 from map_reduce.util.user_warnings import are_warnings_shown
 
 _SCHEMES_WITHOUT_LOGS = ("http:", "https:", "hf:")
@@ -97,6 +97,6 @@ def find_files(address: str, storage: Storage, table: Rows | None = None) -> Fou
                 return FoundFiles(files, True, search.warnings)
             raise InputUnreadableError(str(error)) from None
         if not store.is_pattern():
-            raise InputMissingError(f"no file {redact_address(address)!r}")
+            raise InputMissingError(f"no file {redact_url(address)!r}")
         search = StoreSearch(store)
     return FoundFiles(search.matches(table), True, search.warnings)

@@ -9,7 +9,7 @@ from urllib.parse import SplitResult, parse_qsl, unquote, urljoin, urlsplit
 
 from map_reduce.readers.storage.web_requests import server_of
 
-_ADDRESS_IN_TEXT = re.compile(r"https?://[-\w@:%+.~#?&/=]*[-\w/=]", re.ASCII)
+_URL_IN_TEXT = re.compile(r"https?://[-\w@:%+.~#?&/=]*[-\w/=]", re.ASCII)
 _OTHER_SCHEME = re.compile(r"(?i)(mailto|javascript|tel|data|magnet|about):|\w+://")
 _NEXT_TEXT = re.compile(r"(?i)(next|more|older|load more|show more)( \w+)?\W*|[>›»→]+")
 _NUMBERED_PAGE = re.compile(r"/(page/\d+/?|index[-_]?\d*\.html?)$")
@@ -59,7 +59,7 @@ class _LinkParser(HTMLParser):
         if self._text is not None:
             self._text.append(data)
         else:
-            self.links += [_Link(address, False, []) for address in _ADDRESS_IN_TEXT.findall(data)]
+            self.links += [_Link(address, False, []) for address in _URL_IN_TEXT.findall(data)]
 
 
 def parse_links(page: str, address: str) -> PageLinks:

@@ -19,7 +19,7 @@ from map_reduce.readers.storage.file_status import StoredFile
 from map_reduce.readers.storage.remote import open_store
 from map_reduce.readers.storage.web_requests import with_credentials
 from map_reduce.readers.storage.web_store import WebPage, WebStore
-from map_reduce.util.redaction import redact_address
+from map_reduce.util.redaction import redact_url
 
 DEPTH_MAX = 32
 """Maximum folder depth on a web server. The limit is needed because links can form a cycle."""
@@ -69,7 +69,7 @@ class WebSearch(RemoteSearch):
         try:
             if file := open_store(link.address, self._store.storage).stat():
                 return file
-            raise InputMissingError(f"no file {redact_address(link.address)!r}")
+            raise InputMissingError(f"no file {redact_url(link.address)!r}")
         except InputError as error:
             return link._replace(error=error)
 
@@ -82,7 +82,7 @@ class WebSearch(RemoteSearch):
     def _request_entries(self, path: Names, address: str) -> list[Entry[StoredFile]]:
         if len(path) > DEPTH_MAX:
             raise store_errors.transient_error(
-                f"the folders of {redact_address(self._address)!r} are more than {DEPTH_MAX} "
+                f"the folders of {redact_url(self._address)!r} are more than {DEPTH_MAX} "
                 "levels deep, so their links probably form a cycle; pass a pattern without **"
             )
         location, mark, query = address.partition("?")
@@ -163,7 +163,7 @@ class WebSearch(RemoteSearch):
         if is_folder or "?" not in link or len({other.partition("?")[2] for other in links}) == 1:
             return file
         error = InputUnreadableError(
-            f"the page has several links to {redact_address(link)!r} that differ in their query, "
+            f"the page has several links to {redact_url(link)!r} that differ in their query, "
             "and they could be one file or several; pass the addresses that you want to read"
         )
         return file._replace(error=error)
@@ -187,8 +187,8 @@ class WebSearch(RemoteSearch):
                 # The search will find the file when it lists the file's own folder.
                 return
             self.warnings.append(
-                f"links that lead out of {redact_address(self._address)!r} are skipped, such as "
-                f"{redact_address(link)!r}; to read them, pass their addresses"
+                f"links that lead out of {redact_url(self._address)!r} are skipped, such as "
+                f"{redact_url(link)!r}; to read them, pass their addresses"
             )
 
     def _read(self, path: str) -> bytes:

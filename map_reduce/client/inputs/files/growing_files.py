@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from map_reduce.messages import FileStamp, FileText, TextFormat
 from map_reduce.readers.kinds import get_record_kind
-from map_reduce.readers.storage.compressed_files import detect_packing
+from map_reduce.readers.storage.compressed_files import detect_compression
 from map_reduce.readers.storage.local import (
     OpenFile,
     file_fingerprint,
@@ -32,7 +32,7 @@ from map_reduce.system.files import (
 
 log = logging.getLogger("map_reduce.client.inputs.files.growing")
 
-REMEMBERED_BYTES_MIN = 16 << 20
+CACHED_ENCODING_BYTES_MIN = 16 << 20
 """Minimum file size for caching the guessed encoding.
 
 A smaller file could be rewritten unnoticed, within one tick of the file system's clock.
@@ -65,7 +65,9 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
         if format.rows.guesses_encoding and size > DETECTION_BYTES:
             changed_ns = changed_at_ns(status)
             guess = (
-                _recall_encoding if changed_ns and size >= REMEMBERED_BYTES_MIN else _guess_encoding
+                _guess_encoding_cached
+                if changed_ns and size >= CACHED_ENCODING_BYTES_MIN
+                else _guess_encoding
             )
             format = replace(format, encoding=guess(stamp, changed_ns) or format.encoding)
     except OSError as error:
@@ -86,12 +88,12 @@ def _guess_encoding(stamp: FileStamp, changed_ns: int) -> str:
 
     with open_file(stamp.path) as file:
         first = file.read_at(0, DETECTION_BYTES)
-        if detect_packing(first, stamp.path):
+        if detect_compression(first, stamp.path):
             return ""
         return cp1252.WINDOWS if cp1252.is_windows_file(file.read_at, stamp.size, first) else ""
 
 
-_recall_encoding = lru_cache(maxsize=64)(_guess_encoding)
+_guess_encoding_cached = lru_cache(maxsize=64)(_guess_encoding)
 
 
 def _last_complete_line(
@@ -108,7 +110,7 @@ def _last_complete_line(
     if not (kind.unit and kind.is_text) or kind.is_scanned or not (new_size > size or is_written):
         return size
     first = file.read_at(0, DETECTION_BYTES)
-    if detect_packing(first, path):
+    if detect_compression(first, path):
         return size
     ends = line_ends(detect_encoding(first, kind.initial_format(format), path)[0])
     width = len(ends.mark)

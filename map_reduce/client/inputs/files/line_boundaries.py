@@ -85,7 +85,7 @@ def _read_lines(
         yield b"".join(rest)
 
 
-def line_cuts(
+def find_line_boundaries(
     file: OpenFile | RemoteFile,
     path: str,
     size: int,

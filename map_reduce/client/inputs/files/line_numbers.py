@@ -18,7 +18,7 @@ The prefix avoids matches inside longer strings.
 """
 
 
-def asks_for_origins(job: Job, pickled: bytes) -> bool:
+def uses_origins(job: Job, pickled: bytes) -> bool:
     """Return whether a job reports skipped records, or its pickled functions mention ``origin``."""
     return job.options.skip is not None or _ORIGIN in pickled
 
@@ -33,7 +33,7 @@ def needs_line_numbers(job: Job, pickled: bytes) -> bool:
     Args:
         pickled: the job's pickled functions, including everything that they use.
     """
-    return asks_for_origins(job, pickled) or uses_key(job.map)
+    return uses_origins(job, pickled) or uses_key(job.map)
 
 
 def uses_key(function: object) -> bool:

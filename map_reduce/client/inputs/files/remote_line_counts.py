@@ -36,7 +36,9 @@ def count_on_nodes(
     check: FunctionCheck, readers: Sequence[Member], parts: Sequence[FileText]
 ) -> dict[FileText, LineCount]:
     """Count lines on the ``readers``, and return the counts of the parts that succeeded."""
-    if _add_sizes(parts) <= SCRIPT_BYTES_MAX or not (free := deque(check.list_lanes(readers))):
+    if _add_sizes(parts) <= SCRIPT_BYTES_MAX or not (
+        free := deque(check.list_count_slots(readers))
+    ):
         return {}
     size = min(COUNTED_PARTS_MAX, -(-len(parts) // len(free)))
     waiting = deque(parts[first : first + size] for first in range(0, len(parts), size))

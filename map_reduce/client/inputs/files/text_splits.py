@@ -23,7 +23,7 @@ import msgspec
 
 from map_reduce.client.inputs.files.growing_files import snapshot_file
 from map_reduce.client.inputs.files.small_files import group_small_files
-from map_reduce.client.inputs.items.chunking import tapered_shares
+from map_reduce.client.inputs.items.chunking import tapered_weights
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputError, blames_no_file
 from map_reduce.messages import FileStamp, FileText, FileTexts, LineCount, TextFormat, UnreadFile
@@ -35,7 +35,7 @@ from map_reduce.readers.split_reader import (
     read_pipe_texts,
     read_text_streams,
 )
-from map_reduce.readers.storage.compressed_files import detect_packing
+from map_reduce.readers.storage.compressed_files import detect_compression
 from map_reduce.readers.storage.decompressors import has_long_window
 from map_reduce.readers.storage.local import OpenFile, open_file, unreadable_error
 from map_reduce.readers.text.encoding import DETECTION_BYTES
@@ -162,11 +162,12 @@ class TextBlock(msgspec.Struct, frozen=True):
 
 
 def plan_file_splits(files: FileInput, slots: int, *, numbered: bool = True) -> FilePlan:
-    """Divide the files into splits, counting their lines in this process. See :class:`FileCuts`."""
-    return FileCuts(files, slots).plan(numbered=numbered)
+    """Divide the files into splits, counting their lines in this process. See
+    :class:`FileSplitPlanner`."""
+    return FileSplitPlanner(files, slots).plan(numbered=numbered)
 
 
-class FileCuts:
+class FileSplitPlanner:
     """Divides files at line ends into a few parts per slot, reading only little of each file.
 
     Args:
@@ -196,7 +197,7 @@ class FileCuts:
             with self._reading(number), open_input(path, files) as (file, whole, stamp):
                 if stamp is not None:
                     stamps[path] = msgspec.structs.replace(stamp, fingerprint=whole.fingerprint)
-                parts = self._cut_input(whole, file, number, is_local=stamp is not None)
+                parts = self._divide_input(whole, file, number, is_local=stamp is not None)
                 self._cut.append((number, whole.end, parts))
         self.stamps = tuple(stamps.values())
 
@@ -216,7 +217,9 @@ class FileCuts:
         total_bytes = 0
         for number, size_bytes, parts in self._cut:
             with self._reading(number):
-                splits += _move_to_records(parts, known) if _needs_count(parts, numbered) else parts
+                splits += (
+                    _align_to_records(parts, known) if _needs_count(parts, numbered) else parts
+                )
                 total_bytes += size_bytes
         multiple = 1 if get_record_kind(self._files.format).unit else self._files.multiple
         combined = _combine_small_files(splits, self._local_bytes, self._slots, multiple)
@@ -252,7 +255,7 @@ class FileCuts:
             )
         return FilePlan(tuple(splits), self.stamps, sum(one.end - one.start for one in splits))
 
-    def _cut_input(
+    def _divide_input(
         self, whole: FileText, file: OpenFile | RemoteFile, number: int, *, is_local: bool
     ) -> list[FileText]:
         kind: Any = get_record_kind(self._files.format)
@@ -275,8 +278,8 @@ class FileCuts:
                     starts = kind.parts(file, whole, part_count, whole_groups=True)
                 return _splits_from_starts(whole, starts, whole.format)
         is_last = is_local and number == len(self._files.paths) - 1
-        shares = tapered_shares(part_count, self._slots) if is_last else [1] * part_count
-        return _cut_file(whole, file, shares, processes)
+        shares = tapered_weights(part_count, self._slots) if is_last else [1] * part_count
+        return _divide_file(whole, file, shares, processes)
 
     @contextlib.contextmanager
     def _reading(self, number: int) -> Iterator[None]:
@@ -310,11 +313,11 @@ def split_file(
 
     A binary table is always divided evenly.
     """
-    parts = _cut_file(whole, file, shares)
-    return _move_to_records(parts, {}) if _needs_count(parts, numbered) else parts
+    parts = _divide_file(whole, file, shares)
+    return _align_to_records(parts, {}) if _needs_count(parts, numbered) else parts
 
 
-def _cut_file(
+def _divide_file(
     whole: FileText, file: OpenFile | RemoteFile, shares: Sequence[int], processes: int = 1
 ) -> list[FileText]:
     """Like :func:`split_file`, but split text at any line end, and do not count lines.
@@ -322,7 +325,7 @@ def _cut_file(
     ``processes`` is the number of parts for a compressed file or a JSON array.
     """
     # Imported lazily, because only large files need it.
-    from map_reduce.client.inputs.files.line_boundaries import line_cuts
+    from map_reduce.client.inputs.files.line_boundaries import find_line_boundaries
 
     path = whole.path
     size = whole.end
@@ -334,7 +337,7 @@ def _cut_file(
         return _splits_from_starts(whole, kind.parts(file, whole, part_count), whole.format)
     try:
         first = file.read_at(0, DETECTION_BYTES)
-        compression = detect_packing(first, path)
+        compression = detect_compression(first, path)
         if compression and compression not in FAST_COMPRESSIONS:
             return [whole]
         # Every part's reader would need memory for the entire zstd window.
@@ -348,7 +351,7 @@ def _cut_file(
         ends = line_ends(format)
         if ends.is_stateful:
             return [whole]
-        offsets = line_cuts(file, path, size, shares, ends, start)
+        offsets = find_line_boundaries(file, path, size, shares, ends, start)
     except OSError as error:
         raise unreadable_error(path, error) from error
     head, *later = _splits_from_starts(
@@ -362,7 +365,7 @@ def _is_verbatim(part: FileText) -> bool:
     try:
         with open_file(part.path) as file:
             first = file.read_at(0, DETECTION_BYTES)
-        if not get_record_kind(part.format).is_text or detect_packing(first, part.path):
+        if not get_record_kind(part.format).is_text or detect_compression(first, part.path):
             return False
         format = part.format if part.start else detect_format(first, part.format, part.path)[0]
     except (InputError, OSError):
@@ -381,7 +384,7 @@ def _needs_count(parts: Sequence[FileText], numbered: bool) -> bool:
     return is_cut and (numbered or bool(parts[0].format.rows.kind))
 
 
-def _move_to_records(
+def _align_to_records(
     parts: Sequence[FileText], known: Mapping[FileText, LineCount]
 ) -> list[FileText]:
     """Return a file's parts with line numbers, and with boundaries moved to record starts."""
@@ -560,11 +563,11 @@ def sample_blocks(
         with open_input(path, files) as (file, whole, _):
             part_count = max(1, round(places * whole.end / max(1, total)))
             if is_line:
-                parts = _cut_file(whole, file, [1] * part_count) if whole.end else []
+                parts = _divide_file(whole, file, [1] * part_count) if whole.end else []
             else:
                 parts = [whole] if whole.end <= WHOLE_BYTES_MAX else []
         if _needs_count(parts, False) and not get_record_kind(parts[0].format).follows_lines:
-            parts = _move_to_records(parts, count(parts[:-1]))
+            parts = _align_to_records(parts, count(parts[:-1]))
         for part in parts:
             if block := next(read_split_blocks(part, bytes_max), None):
                 if not part.is_numbered:

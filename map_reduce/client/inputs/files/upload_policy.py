@@ -17,7 +17,7 @@ from map_reduce.messages import Split
 from map_reduce.messages.identifiers import Member
 from map_reduce.session.cluster import Session
 
-TOLD_BYTES_MIN = 8 << 20
+NOTICE_BYTES_MIN = 8 << 20
 
 USUAL_REASON = (
     "for this run, every node has to see it, and a network disk counts only if the cluster has "
@@ -25,7 +25,7 @@ USUAL_REASON = (
 )
 
 
-def find_reason_to_send(
+def find_upload_reason(
     session: Session, splits: Iterable[Split], able: Sequence[Member], readers: Collection[Member]
 ) -> str:
     """Return why these splits must be uploaded, or "" if the ``readers`` can read them directly.
@@ -51,9 +51,9 @@ def find_reason_to_send(
     return "nodes lack a package to read it; see `map-reduce doctor`" if lacks_package else ""
 
 
-def tell_of_sending(session: Session, files: FileInput, reason: str) -> None:
+def report_upload(session: Session, files: FileInput, reason: str) -> None:
     """Print a notice about the upload of large input files, once per session."""
-    if files.size_bytes < TOLD_BYTES_MIN or session.is_quiet:
+    if files.size_bytes < NOTICE_BYTES_MIN or session.is_quiet:
         return
     name = files.name_of(files.paths[0]) + (" and other files" if len(files.paths) > 1 else "")
     line = f"this script sends {format_size(files.size_bytes)} of input ({name})"

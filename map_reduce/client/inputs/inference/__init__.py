@@ -37,7 +37,7 @@ def with_columns(data: Any, names: Sequence[str]) -> Any:
     return as_table(data, names)
 
 
-def with_only_reading(data: Any) -> Any:
+def with_binary_format(data: Any) -> Any:
     """Convert bare paths to ``Parquet`` or ``Excel`` if they refer to files in that format."""
     first = data[0] if isinstance(data, list | tuple) and data else data
     if not isinstance(first, os.PathLike) and not isinstance(data, str):
@@ -59,9 +59,9 @@ def with_types(session: Session | None, source: SomeInput) -> SomeInput:
     if cells is None or cells.is_settled:
         return source
     # Imported lazily, because it loads the code that samples files.
-    from map_reduce.client.inputs.inference.column_types import settle_types
+    from map_reduce.client.inputs.inference.column_types import resolve_column_types
 
-    return cast("SomeInput", settle_types(session, cast("FileInput", source)))
+    return cast("SomeInput", resolve_column_types(session, cast("FileInput", source)))
 
 
 def list_inferred_types(sources: Iterable[object]) -> tuple[str, ...]:

@@ -21,14 +21,14 @@ from map_reduce.client.inputs.inference.decimal_marks import (
     choose_evident_mark,
     choose_mark,
 )
-from map_reduce.client.inputs.inference.notices import tell_recognised
+from map_reduce.client.inputs.inference.notices import report_findings
 from map_reduce.client.inputs.inference.samples import FileSample, describe_mark, sample_files
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputUnreadableError, shown
 from map_reduce.messages.splits import CellRules, ColumnType
 from map_reduce.readers.csv.cell_types import (
     CellReader,
-    Misfit,
+    TypeMismatch,
     format_override,
     format_types,
     infer_type,
@@ -37,11 +37,11 @@ from map_reduce.readers.csv.typed_rows import find_columns
 from map_reduce.session.cluster import Session
 from map_reduce.util.column_names import find_name
 from map_reduce.util.user_warnings import warn
-from map_reduce.util.written_numbers import EITHER, NULL_TEXTS, UNKNOWN, UNKNOWN_VALUE
+from map_reduce.util.written_numbers import EITHER, NULL_STRINGS, UNKNOWN, UNKNOWN_VALUE
 
 _NUMBERS = ("int", "float", "Decimal")
 
-ODD_MAX = 4
+OUTLIERS_MAX = 4
 """Maximum number of distinct outliers in a numeric or date column for which a warning is shown.
 
 A column with more outliers is read as text without a warning.
@@ -85,7 +85,7 @@ class _SampledCells:
     def infer(self, given_mark: str, missing: Sequence[str]) -> ColumnType:
         """Infer the column's type from the sampled cells."""
         texts = {text for part in self._parts for text in part.texts}
-        absent = NULL_TEXTS.union(missing)
+        absent = NULL_STRINGS.union(missing)
         with_marks = (text for text in texts if "," in text or "." in text)
         has_words = any(
             text.strip("0123456789.,eE+- ") for text in with_marks if text not in absent
@@ -101,12 +101,12 @@ class _SampledCells:
 
     def is_empty(self, missing: Sequence[str]) -> bool:
         """Return whether every sampled cell is empty or marks a missing value."""
-        absent = NULL_TEXTS.union(missing)
+        absent = NULL_STRINGS.union(missing)
         return all(text.strip() in absent for part in self._parts for text in part.texts)
 
-    def warn_of_odd_cells(self, given_mark: str, missing: Sequence[str]) -> None:
+    def warn_of_outliers(self, given_mark: str, missing: Sequence[str]) -> None:
         """Warn if the column is inferred as text only because of a few cells, such as ``n/a``."""
-        if not (odd := self._find_odd_cells(given_mark or EITHER, missing)):
+        if not (odd := self._find_outliers(given_mark or EITHER, missing)):
             return
         if (kind := self.infer(given_mark, [*missing, *map(str.strip, odd)]).type) == "str":
             return
@@ -121,19 +121,21 @@ class _SampledCells:
             subject=f"the inferred type of {self._name!r}",
         )
 
-    def _find_odd_cells(self, mark: str, missing: Sequence[str]) -> list[str]:
+    def _find_outliers(self, mark: str, missing: Sequence[str]) -> list[str]:
         """Return the cells that do not fit the usual type, if they are rare or mean "unknown"."""
-        absent = NULL_TEXTS.union(missing)
+        absent = NULL_STRINGS.union(missing)
         cells = (text for part in self._parts for text in part.texts if text.strip() not in absent)
-        first = (infer_type(self._name, [one], mark, ()) for one in islice(cells, 2 * ODD_MAX))
+        first = (infer_type(self._name, [one], mark, ()) for one in islice(cells, 2 * OUTLIERS_MAX))
         if (usual := next((column for column in first if column.type != "str"), None)) is None:
             return []
         usual = replace(usual, type="float") if usual.type == "int" else usual
         counts = sum((part.texts for part in self._parts), Counter[str]())
         read = CellReader(usual, missing, is_inferred=True).read_cell
-        odd = [*islice((text for text in counts if type(read(text)) is Misfit), ODD_MAX + 1)]
+        odd = [
+            *islice((text for text in counts if type(read(text)) is TypeMismatch), OUTLIERS_MAX + 1)
+        ]
         others = [text for text in odd if not re.fullmatch(UNKNOWN_VALUE, text.strip())]
-        if len(odd) > ODD_MAX or any(re.fullmatch(_CODE, text) for text in others):
+        if len(odd) > OUTLIERS_MAX or any(re.fullmatch(_CODE, text) for text in others):
             return []
         cells_per_odd = CELLS_PER_TYPO if re.search(r"\d", "".join(others)) else CELLS_PER_WORD
         values = sum(count for text, count in counts.items() if text.strip() not in absent)
@@ -152,7 +154,7 @@ def _count_other_cells(sample: FileSample, own: Counter[str]) -> Counter[str]:
     return Counter(cell for row in sample.records for cell in row.values()) - own
 
 
-def settle_types(session: Session | None, files: FileInput) -> FileInput:
+def resolve_column_types(session: Session | None, files: FileInput) -> FileInput:
     """Return the input with its CSV column types resolved, and report the findings to the user.
 
     Raises:
@@ -185,14 +187,14 @@ def settle_types(session: Session | None, files: FileInput) -> FileInput:
             if cells.is_empty(rules.missing):
                 unseen.append(name)
             elif session is not None and name not in files.format.rows.unread:
-                cells.warn_of_odd_cells(given, rules.missing)
+                cells.warn_of_outliers(given, rules.missing)
         types.append(column)
     if rules.is_inferred:
         findings.append(format_types(types))
     if session is not None and samples:
         path = samples[0].name
         has_others = len(samples) > 1
-        tell_recognised(session, path, dict.fromkeys(findings), has_others=has_others)
+        report_findings(session, path, dict.fromkeys(findings), has_others=has_others)
     settled = replace(rules, types=tuple(types), is_settled=True, unseen=tuple(unseen))
     return files.with_rows(cells=settled)
 

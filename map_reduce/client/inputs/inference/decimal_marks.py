@@ -18,9 +18,9 @@ from functools import partial
 from typing import NamedTuple
 
 from map_reduce.util.user_warnings import warn
-from map_reduce.util.written_numbers import EITHER, MARK_NAMES, UNKNOWN, read_both_ways
+from map_reduce.util.written_numbers import EITHER, MARK_NAMES, UNKNOWN, parse_with_each_mark
 
-STRAY_SHARE_MAX = 0.1
+STRAY_FRACTION_MAX = 0.1
 
 _THOUSANDS = {".": "1,200", ",": "1.200"}
 
@@ -39,22 +39,22 @@ class ColumnSample(NamedTuple):
     """Whether the file is separated by semicolons, which is common with decimal commas."""
 
 
-class Signs(NamedTuple):
+class MarkCounts(NamedTuple):
     """The number of cells that show each decimal mark, and the number of ambiguous cells."""
 
     points: int
     commas: int
-    doubtful_points: int
-    doubtful_commas: int
+    ambiguous_points: int
+    ambiguous_commas: int
     plain: int
-    """Number of cells in ``doubtful_points`` that are valid Python numbers."""
+    """Number of cells in ``ambiguous_points`` that are valid Python numbers."""
 
     @property
     def doubtful(self) -> int:
-        return self.doubtful_points + self.doubtful_commas
+        return self.ambiguous_points + self.ambiguous_commas
 
 
-def count_signs(texts: Counter[str]) -> Signs:
+def count_marks(texts: Counter[str]) -> MarkCounts:
     """Count the cells that show a decimal point, show a decimal comma, or are ambiguous."""
     shown: Counter[str] = Counter()
     doubtful: Counter[str] = Counter()
@@ -66,18 +66,18 @@ def count_signs(texts: Counter[str]) -> Signs:
         # This is the fast path for the most common form of number.
         if is_plain and "." in text[-3:]:
             shown["."] += count
-        elif len(values := read_both_ways(text)) == 1:
+        elif len(values := parse_with_each_mark(text)) == 1:
             shown[min(values)] += count
         elif values:
             doubtful["." if "." in text else ","] += count
             plain += count * is_plain
-    return Signs(shown["."], shown[","], doubtful["."], doubtful[","], plain)
+    return MarkCounts(shown["."], shown[","], doubtful["."], doubtful[","], plain)
 
 
 def choose_mark(columns: Sequence[ColumnSample]) -> str:
     """Return a common decimal mark for all columns, as defined in ``util/written_numbers.py``."""
     mark = choose_evident_mark(columns)
-    signs = [count_signs(column.texts) for column in columns]
+    signs = [count_marks(column.texts) for column in columns]
     shown = {"." for one in signs if one.points} | {"," for one in signs if one.commas}
     if len(shown) != 1 or mark in shown:
         return mark
@@ -85,7 +85,7 @@ def choose_mark(columns: Sequence[ColumnSample]) -> str:
     proofs = []
     for column, own in zip(columns, signs, strict=True):
         if own.doubtful and choose_evident_mark([column]) != proved:
-            found = [text for text in column.texts.elements() if _is_proof(text)]
+            found = [text for text in column.texts.elements() if _proves_thousands_separator(text)]
             # A single cell such as 1.250,50 must not change numbers that are readable without it.
             is_read = proved == "," and own.plain and mark in (UNKNOWN, ".")
             if not found or (is_read and "".join(found).count(".") < 2):
@@ -102,8 +102,8 @@ def choose_mark(columns: Sequence[ColumnSample]) -> str:
     return proved
 
 
-def _is_proof(text: str) -> bool:
-    return text.count(".") + text.count(",") > 1 and len(read_both_ways(text)) == 1
+def _proves_thousands_separator(text: str) -> bool:
+    return text.count(".") + text.count(",") > 1 and len(parse_with_each_mark(text)) == 1
 
 
 def choose_evident_mark(columns: Sequence[ColumnSample]) -> str:
@@ -118,7 +118,7 @@ def choose_evident_mark(columns: Sequence[ColumnSample]) -> str:
         # A file with too little evidence for the common mark is also evaluated on its own, so that
         # the other files cannot force a mark on it.
         for column in alike if len(alike) > 1 else ():
-            signs = count_signs(column.texts)
+            signs = count_marks(column.texts)
             if not _is_enough(signs.commas if mark == "," else signs.points, signs.doubtful):
                 marks.add(_choose_for_column(column))
     known = {mark for mark in marks if mark is not None}
@@ -138,7 +138,7 @@ def _count_others(columns: Sequence[ColumnSample]) -> Counter[str]:
 
 def _is_stray(cells: int, others: int) -> bool:
     """Return whether ``cells`` is so small compared to ``others`` that it can be ignored."""
-    return cells < others and (cells <= 1 or cells < STRAY_SHARE_MAX * others)
+    return cells < others and (cells <= 1 or cells < STRAY_FRACTION_MAX * others)
 
 
 def _is_enough(cells: int, doubtful: int) -> bool:
@@ -148,7 +148,7 @@ def _is_enough(cells: int, doubtful: int) -> bool:
 
 def _choose_for_column(column: ColumnSample) -> str | None:
     """Return the decimal mark of one column, or None if the sample has no evidence either way."""
-    signs = count_signs(column.texts)
+    signs = count_marks(column.texts)
     points = signs.points
     commas = signs.commas
     plain = signs.plain
@@ -161,9 +161,9 @@ def _choose_for_column(column: ColumnSample) -> str | None:
     has_few_commas = _is_stray(commas, points + plain)
     # In a semicolon-separated file, the comma in 1,250 is usually a decimal comma.
     if column.has_semicolons:
-        has_points = _is_enough(points, signs.doubtful_commas)
+        has_points = _is_enough(points, signs.ambiguous_commas)
     else:
-        has_points = not _is_stray(points, signs.doubtful_commas)
+        has_points = not _is_stray(points, signs.ambiguous_commas)
     if points and has_few_commas and has_points:
         return "."
     unread = commas + signs.doubtful - plain
@@ -172,31 +172,31 @@ def _choose_for_column(column: ColumnSample) -> str | None:
     if (
         commas >= min(2, signs.doubtful)
         and _is_stray(points, commas)
-        and _is_enough(commas, signs.doubtful_points)
+        and _is_enough(commas, signs.ambiguous_points)
         and (column.has_semicolons or commas >= plain)
     ):
         return _use_commas(commas, signs)
-    return _choose_by_others(column, signs)
+    return _choose_from_other_columns(column, signs)
 
 
-def _choose_by_others(column: ColumnSample, own: Signs) -> str:
+def _choose_from_other_columns(column: ColumnSample, own: MarkCounts) -> str:
     """Return the decimal mark that the other columns show, unless this column contradicts it."""
     needed = min(2, own.doubtful)
     texts = column.count_others()
     if own.plain:
         texts = Counter({text: n for text, n in texts.items() if not _LIST.fullmatch(text.strip())})
-    others = count_signs(texts)
+    others = count_marks(texts)
     has_points = others.points >= needed and _is_stray(others.commas, others.points)
-    if has_points and own.commas <= 1 and not (column.has_semicolons and own.doubtful_commas):
+    if has_points and own.commas <= 1 and not (column.has_semicolons and own.ambiguous_commas):
         return "."
     has_commas = others.commas >= needed and _is_stray(others.points, others.commas)
-    is_enough = _is_enough(others.commas, own.doubtful_points)
+    is_enough = _is_enough(others.commas, own.ambiguous_points)
     if has_commas and is_enough and column.has_semicolons and not own.points:
         return _use_commas(others.commas, own)
     return EITHER
 
 
-def _use_commas(evidence: int, own: Signs) -> str:
+def _use_commas(evidence: int, own: MarkCounts) -> str:
     if evidence == 1 and own.plain:
         warn(
             "a number such as 1.200 is read with a thousands separator, although only one other "

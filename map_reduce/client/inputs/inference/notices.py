@@ -25,7 +25,7 @@ _FORMAT_NAMES = {
 }
 
 
-def tell_recognised(
+def report_findings(
     session: Session, path: str, findings: Iterable[str], *, has_others: bool = False
 ) -> None:
     """Print a notice with the findings that this session has not reported yet, unless it is quiet.

@@ -32,7 +32,7 @@ from map_reduce.util.column_usage import read_cells
 from map_reduce.util.schema import Schema
 from map_reduce.util.user_warnings import no_warnings, warn
 
-BEGINNING_BYTES = 1 << 13
+HEAD_SAMPLE_BYTES = 1 << 13
 
 FILES_MAX = 3
 """Maximum number of files to open in search of one that has rows."""
@@ -51,7 +51,7 @@ def warn_of_partitions(files: FileInput, work: object, is_copied: Callable[[], b
         is_copied: returns whether entire rows can end up in the result.
     """
     rows = files.format.rows
-    texts = _collect_texts(work)
+    texts = _collect_strings(work)
     named = dict(rows.partitions or ())
     columns = _list_partitions(files)
     if is_table := get_record_kind(files.format).is_table:
@@ -111,7 +111,7 @@ def _infer_type(name: str, values: set[str]) -> str:
     return infer_type(name, values, "", ()).type
 
 
-def _collect_texts(work: object) -> set[str]:
+def _collect_strings(work: object) -> set[str]:
     """Return the strings in the arguments of steps and in the code of their functions."""
     seen = {id(work): work}
     waiting = [work]
@@ -179,7 +179,7 @@ def _read_own_columns(files: FileInput) -> Collection[str] | None:
                     table = open_table(file, whole, ())
                     recorded = json.loads((table.metadata or {}).get(TYPES_KEY, b"[]"))
                     return [*table.names, *(name for name, *_ in recorded)]
-            with closing(read_text_streams(whole, BEGINNING_BYTES)) as texts:
+            with closing(read_text_streams(whole, HEAD_SAMPLE_BYTES)) as texts:
                 for block in to_blocks(texts):
                     records = [record for _, record, *_ in block.records(len(block.data))]
                     rows = [record for record in records if isinstance(record, dict)]

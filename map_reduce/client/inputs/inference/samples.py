@@ -19,12 +19,12 @@ from map_reduce.client.inputs.files.text_splits import TextBlock, to_blocks
 from map_reduce.client.inputs.inference.decimal_marks import (
     ColumnSample,
     choose_mark,
-    count_signs,
+    count_marks,
 )
 from map_reduce.client.inputs.inference.notices import (
     describe_format,
     describe_guesses,
-    tell_recognised,
+    report_findings,
 )
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, RingInput
 from map_reduce.errors import InputError
@@ -50,13 +50,13 @@ FILES_MAX = 24
 REMOTE_FILES_MAX = 2
 """Maximum number of files to sample, if the input has remote files."""
 
-PLACES = 8
+SAMPLE_POSITIONS = 8
 """Number of additional positions to sample after the start of the files.
 
 This is the total for all files, but each file gets at least one position.
 """
 
-PLACE_BYTES = 1 << 13
+POSITION_SAMPLE_BYTES = 1 << 13
 """Number of bytes to sample at each position in a file."""
 
 CODE_UNIT_BYTES = 4
@@ -107,7 +107,7 @@ def recognise(
         mark = _find_given_mark(sources) or _choose_mark(samples, [fields], findings)
         mark = mark or (EITHER if _has_stored_semicolons(sources) else UNKNOWN)
         function = fields.with_decimal(mark) if mark else fields
-    _tell(session, findings)
+    _report(session, findings)
     return [*sources], function
 
 
@@ -123,7 +123,7 @@ def recognise_mark(session: Session, files: FileInput, columns: Sequence[Fields]
         samples = [*sample_files(files, with_records=True)]
     findings = _describe([files], samples, columns)
     mark = _choose_mark(samples, columns, findings)
-    session.untold_findings |= findings
+    session.unreported_findings |= findings
     return mark
 
 
@@ -143,11 +143,11 @@ def _describe(
     return findings
 
 
-def _tell(session: Session | None, findings: dict[str, str]) -> None:
-    if session is not None and (findings := session.untold_findings | findings):
-        session.untold_findings = {}
+def _report(session: Session | None, findings: dict[str, str]) -> None:
+    if session is not None and (findings := session.unreported_findings | findings):
+        session.unreported_findings = {}
         first, *others = dict.fromkeys(findings.values())
-        tell_recognised(session, first, findings, has_others=bool(others))
+        report_findings(session, first, findings, has_others=bool(others))
 
 
 def sample_files(files: FileInput, *, with_records: bool) -> Iterator[FileSample]:
@@ -167,7 +167,7 @@ def sample_files(files: FileInput, *, with_records: bool) -> Iterator[FileSample
         path = paths[index * (len(paths) - 1) // max(1, count - 1)]
         # Ignore errors here, because the job reports them when it reads the entire file.
         with suppress(InputError, OSError):
-            positions = -(-PLACES // count) if with_records else 0
+            positions = -(-SAMPLE_POSITIONS // count) if with_records else 0
             yield from _sample_file(
                 files, path, positions, INFERRED_BYTES // count if infers else 0
             )
@@ -190,9 +190,9 @@ def _sample_file(
         # Use only the first half of the peeked data, because that data ends in the middle of a row.
         inferred_bytes = min(inferred_bytes, PEEK_BYTES // 2)
     elif path in files.pipes:
-        texts = read_downloaded_texts(whole, PLACE_BYTES)
+        texts = read_downloaded_texts(whole, POSITION_SAMPLE_BYTES)
     else:
-        texts = read_text_streams(whole, PLACE_BYTES)
+        texts = read_text_streams(whole, POSITION_SAMPLE_BYTES)
     with closing(texts):
         begun = ((text, block) for text in texts for block in to_blocks((text,)))
         if (beginning := next(begun, None)) is None:
@@ -210,7 +210,10 @@ def _sample_file(
     # Sampling at further positions requires a local file that is neither compressed nor converted.
     is_converted = first.packed or first.format.rows.kind == "items"
     if whole and positions and not (is_converted or path in files.stored) and after < whole.end:
-        offsets = (whole.end * step // positions - PLACE_BYTES for step in range(1, positions + 1))
+        offsets = (
+            whole.end * step // positions - POSITION_SAMPLE_BYTES
+            for step in range(1, positions + 1)
+        )
         with open_file(path) as file:
             # The sampled ranges must not overlap, so that no cell is counted twice.
             for offset in offsets:
@@ -219,7 +222,9 @@ def _sample_file(
                 # Round down: in UTF-16 and UTF-32, line ends are only found at aligned offsets. The
                 # read is one unit longer, so that the last range still reaches the end of the file.
                 start = earliest // CODE_UNIT_BYTES * CODE_UNIT_BYTES
-                data = file.read_at(start, min(PLACE_BYTES + CODE_UNIT_BYTES, whole.end - start))
+                data = file.read_at(
+                    start, min(POSITION_SAMPLE_BYTES + CODE_UNIT_BYTES, whole.end - start)
+                )
                 # Keep only whole lines that are not in the sample yet.
                 end = len(data) if start + len(data) == whole.end else ends.last(data)
                 skipped = after - start if start <= after else ends.first(data)
@@ -340,7 +345,7 @@ def describe_mark(mark: str, column: ColumnSample) -> str:
 
     Returns "" if the column clearly has decimal points, or has no marks at all.
     """
-    signs = count_signs(column.texts)
+    signs = count_marks(column.texts)
     if mark == EITHER:
         both = "decimal points and commas" if signs.points else MARK_NAMES[","]
         return both if signs.commas else ""

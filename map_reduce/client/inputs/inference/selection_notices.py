@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import closing, suppress
 
 from map_reduce.client.inputs.files.text_splits import open_input
-from map_reduce.client.inputs.inference.notices import describe_format, tell_recognised
+from map_reduce.client.inputs.inference.notices import describe_format, report_findings
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputError
 from map_reduce.readers.record_kind import ConvertedText
@@ -13,7 +13,7 @@ from map_reduce.readers.split_reader import read_text_streams
 from map_reduce.session.cluster import Session
 
 
-def tell_chosen_part(session: Session, files: FileInput) -> None:
+def report_selected_part(session: Session, files: FileInput) -> None:
     """Report the sheet or array that is selected in the first file, unless that file is a pipe."""
     if session.is_quiet or not files.paths or files.paths[0] in files.pipes:
         return
@@ -28,4 +28,4 @@ def tell_chosen_part(session: Session, files: FileInput) -> None:
                 if isinstance(text.pieces, ConvertedText):
                     next(iter(text.pieces), None)
                     findings += text.pieces.findings
-                tell_recognised(session, text.path, findings)
+                report_findings(session, text.path, findings)

@@ -35,7 +35,7 @@ SHEET_BYTES_MAX = 16 << 20
 
 # These patterns are compiled on first use, since few scripts read tables.
 _is_number = partial(re.fullmatch, r"(?i)\W{0,3}\d[\d.,'\s]*(e[+-]?\d+)?\s*\W?")
-_is_figure = partial(re.fullmatch, r"[-+]?\d[-+\d.,:/ TZ]*")
+_is_number_or_date = partial(re.fullmatch, r"[-+]?\d[-+\d.,:/ TZ]*")
 _is_year = partial(re.fullmatch, r"(19|20)\d\d")
 _is_unit = partial(re.fullmatch, r"(?!\W*\d).{1,20}")
 _is_unknown = partial(re.fullmatch, UNKNOWN_VALUE)
@@ -169,7 +169,7 @@ def _is_data(names: Sequence[str], rows: list[list[str]]) -> bool:
     alike = [
         not _is_year(name) and _digit_pattern(name) in map(_digit_pattern, cells)
         for name, *cells in zip(names, *rows, strict=False)
-        if all(map(_is_figure, filter(None, cells)))
+        if all(map(_is_number_or_date, filter(None, cells)))
     ]
     return bool(alike) and all(alike)
 

@@ -2,7 +2,7 @@
 
 The smallest chunk has ``ITEMS_PER_CHUNK`` items. Chunks grow with the input, up to about
 ``CHUNK_BYTES_TARGET`` of pickled items, so that each slot gets one to five tasks. If the input's
-length is known, all chunks have the same size, except for the last ones (``LAST_SHARES``).
+length is known, all chunks have the same size, except for the last ones (``TAPER_WEIGHTS``).
 Otherwise each chunk has twice as many items as the previous one. In a job that starts with few
 tasks (``client/pipeline/planning/small_start.py``), a short list gets only a few chunks, regardless
 of the number of slots.
@@ -62,7 +62,7 @@ CHUNK_BYTES_TARGET = 4 << 20
 CHUNK_BYTES_MAX = 64 << 20
 """Maximum size of a pickled chunk. A larger chunk is halved repeatedly, down to single items."""
 
-LAST_SHARES = (4, 2, 1)
+TAPER_WEIGHTS = (4, 2, 1)
 """Relative sizes of a slot's regular, second-to-last and last splits.
 
 Slots never run at exactly the same speed, so some are idle while others map their last split.
@@ -90,7 +90,7 @@ def find_length(data: Any) -> int | None:
         return None
 
 
-def keeps_its_items(items: Iterable[Any]) -> bool:
+def is_standard_collection(items: Iterable[Any]) -> bool:
     """Return whether ``items`` is a standard collection, whose iterator never mutates its items."""
     return isinstance(items, Sized) and type(items).__module__ in ("builtins", "collections")
 
@@ -102,15 +102,17 @@ def stable_items(
 
     Items that could change are wrapped in snapshots. ``restore`` returns them as they were yielded.
     """
-    if all(map(keeps_its_items, inputs)):
+    if all(map(is_standard_collection, inputs)):
         return read(inputs[0]) if len(inputs) == 1 else zip(*map(read, inputs), strict=False)
     from map_reduce.client.inputs.items.snapshots import ZippedItems, take_snapshots
 
-    each = [read(one) if keeps_its_items(one) else take_snapshots(read(one)) for one in inputs]
+    each = [
+        read(one) if is_standard_collection(one) else take_snapshots(read(one)) for one in inputs
+    ]
     return each[0] if len(each) == 1 else map(ZippedItems, zip(*each, strict=False))
 
 
-def tapered_shares(pieces: int, slots: int) -> list[int]:
+def tapered_weights(pieces: int, slots: int) -> list[int]:
     """Return the relative sizes of about ``pieces`` splits at the end of a job.
 
     The last splits are shorter, so that all slots finish at about the same time.
@@ -118,7 +120,7 @@ def tapered_shares(pieces: int, slots: int) -> list[int]:
     rounds = round(pieces / slots)
     if slots == 1 or rounds < 2:
         return [1] * pieces
-    usual, *shorter = LAST_SHARES
+    usual, *shorter = TAPER_WEIGHTS
     return [weight for weight in [usual] * (rounds - 1) + shorter for _ in range(slots)]
 
 
@@ -130,7 +132,7 @@ def chunk_sizes(length: int, slots: int, items_per_chunk: int) -> list[int]:
         worthwhile = max(FEW_CHUNKS // slots, -(-items_per_slot // WORTHWHILE_CHUNK_ITEMS))
         per_slot = min(per_slot, worthwhile)
     chunks = max(1, min(slots * per_slot, length // items_per_chunk))
-    shares = tapered_shares(chunks, slots)
+    shares = tapered_weights(chunks, slots)
     total = sum(shares)
     if len(shares) == chunks or length < items_per_chunk * total:
         return [-(-length // chunks)] * chunks

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from map_reduce.client.inputs.items.chunking import find_length, keeps_its_items
+from map_reduce.client.inputs.items.chunking import find_length, is_standard_collection
 from map_reduce.errors import InputTypeError
 
 
@@ -16,7 +16,7 @@ def has_exact_length(data: Any) -> bool:
     columns.
     """
     is_array = hasattr(type(data), "dtype") and hasattr(type(data), "shape")
-    return (is_array or keeps_its_items(data)) and find_length(data) is not None
+    return (is_array or is_standard_collection(data)) and find_length(data) is not None
 
 
 def count_items(iterables: Sequence[Iterable[Any]]) -> int | None:

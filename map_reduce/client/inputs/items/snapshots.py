@@ -209,11 +209,11 @@ class _Recorder:
     def take(self, item: Any) -> Any:
         """Return a snapshot of the item, or a copy if pickling consumed an iterator inside it."""
         self._current.clear()
-        snapshot = self._note(ItemSnapshot(item, self._find_part))
+        snapshot = self._register(ItemSnapshot(item, self._find_part))
         is_used_up = snapshot.has_iterators and snapshot.data
         return snapshot.load(_load_part)[0] if is_used_up else snapshot
 
-    def _note(self, snapshot: ItemSnapshot) -> ItemSnapshot:
+    def _register(self, snapshot: ItemSnapshot) -> ItemSnapshot:
         for key, (_, value) in snapshot.contents.items():
             if _can_be_part(value) and not snapshot.has_iterators:
                 self._owners[key] = snapshot
@@ -227,7 +227,7 @@ class _Recorder:
             part = owner
             part.compared_bytes += len(part.data)
         else:
-            part = self._note(ItemSnapshot(value, lambda _: None))
+            part = self._register(ItemSnapshot(value, lambda _: None))
             part.is_part = True
             # A part that has changed once is compared for every item.
             part.compared_bytes = float("-inf") if owner.is_part else 0
@@ -249,7 +249,7 @@ def _can_be_part(value: Any) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def _is_referred_to(kind: Any) -> bool:
+def _is_kept_by_reference(kind: Any) -> bool:
     """Return whether snapshots refer to objects of this type instead of pickling them.
 
     This applies to objects that need no copy, and to objects that plain pickle cannot copy.
@@ -277,7 +277,7 @@ class _Pickler(pickle.Pickler):
         if not _can_be_part(value):
             return None
         # A writable memory map is kept by reference, because workers write to it.
-        if not (_is_referred_to(kind) or is_writable_memmap(value)):
+        if not (_is_kept_by_reference(kind) or is_writable_memmap(value)):
             if (part := self.find_part(value)) is None:
                 return None
             self.snapshot.parts[id(value)] = part

@@ -37,15 +37,15 @@ if TYPE_CHECKING:
     from map_reduce.client.inputs.files.text_splits import TextBlock
 
 
-PIECES = 8
+SAMPLE_CHUNKS = 8
 
 
-PIECE_BYTES_MIN = 64 << 10
-PIECE_BYTES_MAX = 4 << 20
+SAMPLE_CHUNK_BYTES_MIN = 64 << 10
+SAMPLE_CHUNK_BYTES_MAX = 4 << 20
 
 
-PIECE_ITEMS_MIN = 125
-PIECE_ITEMS_MAX = 25_000
+SAMPLE_CHUNK_ITEMS_MIN = 125
+SAMPLE_CHUNK_ITEMS_MAX = 25_000
 
 
 class SampleInput(msgspec.Struct, frozen=True):
@@ -95,7 +95,7 @@ def _sample_source(source: AnyInput, share: float, slots: int, items_per_chunk: 
     return _sample_items(source, share, slots, items_per_chunk)
 
 
-def _evenly_spaced(count: int, pieces: int = PIECES) -> list[int]:
+def _evenly_spaced(count: int, pieces: int = SAMPLE_CHUNKS) -> list[int]:
     """Return up to ``pieces`` evenly spaced indices from ``range(count)``."""
     pieces = min(pieces, count)
     return [count * number // pieces for number in range(pieces)]
@@ -104,7 +104,7 @@ def _evenly_spaced(count: int, pieces: int = PIECES) -> list[int]:
 def _sample_ring(source: RingInput, share: float) -> SampleInput:
     splits = source.splits
     sizes = tuple(map(get_split_bytes, splits))
-    numbers = _evenly_spaced(len(splits), min(PIECES, ceil(share * len(splits))))
+    numbers = _evenly_spaced(len(splits), min(SAMPLE_CHUNKS, ceil(share * len(splits))))
     taken_bytes = sum(sizes[number] for number in numbers)
     scale = sum(sizes) / taken_bytes if taken_bytes else 1.0
     text = f"{taken_bytes:,} bytes of blocks in the ring, {len(numbers)} of {len(splits)}"
@@ -124,8 +124,8 @@ def _sample_files(source: FileInput, share: float, slots: int) -> SampleInput:
         )
     plan = text_splits.plan_file_splits(source, slots)
     texts = list(plan.texts())
-    wanted = int(share * plan.total_bytes) // max(1, min(PIECES, len(texts)))
-    size = max(PIECE_BYTES_MIN, min(wanted, PIECE_BYTES_MAX))
+    wanted = int(share * plan.total_bytes) // max(1, min(SAMPLE_CHUNKS, len(texts)))
+    size = max(SAMPLE_CHUNK_BYTES_MIN, min(wanted, SAMPLE_CHUNK_BYTES_MAX))
     blocks: list[TextBlock] = []
     read_bytes = sample_bytes = 0
     for text in (texts[number] for number in _evenly_spaced(len(texts))):
@@ -178,8 +178,10 @@ def _sample_items(source: ItemInput, share: float, slots: int, items_per_chunk: 
             "cannot take a sample from an iterator, because that would consume its items; pass a "
             "list, another container or files"
         )
-    size = max(PIECE_ITEMS_MIN, min(int(share * total) // PIECES, PIECE_ITEMS_MAX))
-    starts = _evenly_spaced(min(PIECES, -(-total // size)))
+    size = max(
+        SAMPLE_CHUNK_ITEMS_MIN, min(int(share * total) // SAMPLE_CHUNKS, SAMPLE_CHUNK_ITEMS_MAX)
+    )
+    starts = _evenly_spaced(min(SAMPLE_CHUNKS, -(-total // size)))
     starts = [start * total // max(1, len(starts)) for start in starts]
     pieces = []
     taken_bytes = 0

@@ -66,7 +66,7 @@ def _sample_source(
         readable = (split for split in source.splits if not isinstance(split, UnreadFiles))
         return _thin_splits(tuple(readable))
     if isinstance(source, SampleInput):
-        return sample_pieces(source)
+        return sample_from_chunks(source)
     if isinstance(source.records, DataFrameRows):
         return sample_frame_rows(source.records)
     assert isinstance(source.records, ItemReservoir)
@@ -85,7 +85,7 @@ def sample_frame_rows(rows: DataFrameRows) -> tuple[InlineItems]:
     return _to_split(records[:: -(-pickled_size(records) // BYTES_MAX)])
 
 
-def sample_pieces(sample: SampleInput) -> tuple[Split, ...]:
+def sample_from_chunks(sample: SampleInput) -> tuple[Split, ...]:
     """Return splits for sorting from a cost sample, which already covers the entire input."""
     splits: list[Split] = []
     records: list[SampledRecord] = []

@@ -37,7 +37,7 @@ from map_reduce.errors import InputError
 from map_reduce.messages import FileStamp, FileText, Storage
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import digest_of
-from map_reduce.readers.csv.header import DOUBTFUL_PREAMBLE, DOUBTFUL_TITLE
+from map_reduce.readers.csv.header import AMBIGUOUS_PREAMBLE, AMBIGUOUS_TITLE
 from map_reduce.readers.detection.names import is_archive_name
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.line_counts import THREADS_MAX
@@ -120,13 +120,13 @@ def scan_files(files: FileInput) -> list[FileScan | InputError]:
         {
             keys[index]: _encode(_without_names(scan))
             for index in new
-            if isinstance(scan := results[index], FileScan) and _is_worth_keeping(scan)
+            if isinstance(scan := results[index], FileScan) and _is_worth_caching(scan)
         }
     )
     return results
 
 
-def _is_worth_keeping(scan: FileScan) -> bool:
+def _is_worth_caching(scan: FileScan) -> bool:
     # A remote file is read only to find its boundaries, so a scan with one part saves nothing.
     if scan.stamp is None:
         return len(scan.digests) > 1
@@ -168,7 +168,7 @@ def _is_settled(changed_ns: int, now_ns: int) -> bool:
     return 0 < changed_ns <= now_ns - (COARSE_SETTLED_NS if is_coarse else SETTLED_NS)
 
 
-def _find_doubtful_title(whole: FileText) -> tuple[int, bool]:
+def _find_ambiguous_title(whole: FileText) -> tuple[int, bool]:
     """Return ``title_lines`` and ``has_preamble`` for a :class:`FileScan`."""
     if not whole.format.rows.guesses_title:
         return 0, False
@@ -180,8 +180,8 @@ def _find_doubtful_title(whole: FileText) -> tuple[int, bool]:
     ):
         for text in texts:
             subjects = dict(said.as_tuple())
-            if DOUBTFUL_TITLE in subjects or DOUBTFUL_PREAMBLE in subjects:
-                return text.format.rows.title_lines, DOUBTFUL_PREAMBLE in subjects
+            if AMBIGUOUS_TITLE in subjects or AMBIGUOUS_PREAMBLE in subjects:
+                return text.format.rows.title_lines, AMBIGUOUS_PREAMBLE in subjects
     return 0, False
 
 
@@ -255,7 +255,7 @@ class _Scanner:
             else:
                 parts, digests = self._hash_and_number(file, parts)
             is_archive = self._kind.unpacks and has_members(SplitStream(file, whole), path)
-            title = _find_doubtful_title(whole) if len(parts) == 1 else (0, False)
+            title = _find_ambiguous_title(whole) if len(parts) == 1 else (0, False)
             after = os.fstat(file.fileno())
         is_trusted = (
             _is_settled(changed_at_ns(before), now_ns)

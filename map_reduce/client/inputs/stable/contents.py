@@ -87,6 +87,6 @@ def with_converters(
     ]
 
 
-def place_of(*origins: object) -> str:
+def location_digest(*origins: object) -> str:
     """Return the location digest (``SplitContent.place``) for records with these origins."""
     return digest_values(*origins)[:4].hex()

@@ -17,7 +17,7 @@ from map_reduce.client.inputs.stable.contents import (
     SplitContent,
     digest_values,
     format_for_keys,
-    place_of,
+    location_digest,
 )
 from map_reduce.errors import InputError, blames_no_file
 from map_reduce.messages import FileStamp, FileText, FileTexts, TextFormat
@@ -38,7 +38,7 @@ SINGLE_FILES_MAX = 512
 This does not depend on how many files follow, because even a tiny file can take an hour to map.
 """
 
-GROUP_FILES_USUAL = 32
+GROUP_FILES_MEAN = 32
 
 GROUP_FILES_MAX = 256
 
@@ -102,7 +102,7 @@ def describe_block(block: TextBlock) -> SplitContent:
     digest = digest_values("block", data, format, block.first_line, block.start > 0, key)
     if folders := _list_folders(block.path, block.format):
         digest = digest_values(digest, *folders)
-    return SplitContent(digest, place_of(block.path, block.start), (block.path,))
+    return SplitContent(digest, location_digest(block.path, block.start), (block.path,))
 
 
 def _list_folders(path: str, format: TextFormat) -> list[str | None]:
@@ -179,7 +179,7 @@ def _is_complete(group: Sequence[_FilePart]) -> bool:
     """
     if len(group) < 2 or group[-1].digest == group[-2].digest:
         return len(group) == GROUP_FILES_MAX
-    return group[-1].digest[0] % GROUP_FILES_USUAL == 0 or len(group) == GROUP_FILES_MAX
+    return group[-1].digest[0] % GROUP_FILES_MEAN == 0 or len(group) == GROUP_FILES_MAX
 
 
 def _describe_group(group: Sequence[_FilePart]) -> SplitContent | None:
@@ -189,7 +189,7 @@ def _describe_group(group: Sequence[_FilePart]) -> SplitContent | None:
     released = tuple(map(digest_values, *(part.released for part in group)))
     return SplitContent(
         digest,
-        place_of(*((part.text.path, part.text.start) for part in group)),
+        location_digest(*((part.text.path, part.text.start) for part in group)),
         tuple(part.text.path for part in group),
         tuple(part.stamp for part in group if part.stamp is not None),
         released=() if {*released} == {digest} else released,

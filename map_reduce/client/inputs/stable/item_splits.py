@@ -16,7 +16,7 @@ from itertools import islice
 from map_reduce.client.inputs.items.chunking import (
     CHUNK_BYTES_TARGET,
     batch_reader,
-    keeps_its_items,
+    is_standard_collection,
     pickle_chunks,
 )
 from map_reduce.client.inputs.kinds import ItemInput
@@ -51,7 +51,7 @@ def stable_chunks(items: ItemInput, items_per_chunk: int) -> Iterator[InlineItem
             data_bytes += len(chunk.data)
             yield chunk
         index += len(batch)
-        if not keeps_its_items(items.records):
+        if not is_standard_collection(items.records):
             data_bytes = meter.measure(batch, data_bytes)
         items_max = min(index // CHUNKS_PER_DOUBLING, CHUNK_BYTES_TARGET * len(batch) // data_bytes)
         size = smallest << max(0, (items_max // smallest).bit_length() - 1)

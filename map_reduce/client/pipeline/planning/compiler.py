@@ -158,7 +158,7 @@ def _run_passes(
         options = replace(options, cache=False)
     skips = options.skip is not None
     reads_table = any(
-        source.is_table for source in steps.list_sources(steps.in_running_order(last))
+        source.is_table for source in steps.list_sources(steps.topological_order(last))
     )
     # Whether a row can still be skipped after a stage has stored it.
     can_skip_late = skips
@@ -167,7 +167,7 @@ def _run_passes(
 
         can_skip_late = not are_stored_rows_safe(last, None if operations else output)
     has_default = any(
-        plan.has_default(step.item_operation) for step in steps.in_running_order(last)
+        plan.has_default(step.item_operation) for step in steps.topological_order(last)
     )
     # The reason why stored rows keep all their columns, or "" if they can be pruned.
     whole_for = stable_for or (_BAD_RECORDS if can_skip_late or has_default else "")
@@ -179,7 +179,7 @@ def _run_passes(
         pruned = prune_columns(
             last, action, shows_items=shows_items, whole_for=whole_for, skips=skips
         )
-    placed = _with_places(pruned, options, shows_items)
+    placed = _with_seed_paths(pruned, options, shows_items)
     planned = plan_pipeline(
         placed,
         action,
@@ -194,14 +194,14 @@ def _run_passes(
         from map_reduce.client.pipeline.planning.feed_pruning import prune_feeds
 
         stages = prune_feeds(planned, pruned, stores_whole=bool(whole_for))
-    if any(stage.recuts_batches for stage in stages.stages):
+    if any(stage.rebatches for stage in stages.stages):
         from map_reduce.client.pipeline.planning.legacy_batches import keep_old_batches
 
         stages = keep_old_batches(runner.session, stages, options)
     if skips:
-        from map_reduce.client.pipeline.planning.skip_boundaries import mark_borders
+        from map_reduce.client.pipeline.planning.skip_boundaries import mark_boundaries
 
-        stages = mark_borders(stages, options, is_earlier_job)
+        stages = mark_boundaries(stages, options, is_earlier_job)
     if is_cached:
         stages = with_stored_groups(stages)
     if len(stages.stages) > 1 and not whole_for:
@@ -220,7 +220,7 @@ def _list_call_columns(last: steps.Step) -> CallColumns:
 
     return tuple(
         (call.function, find_columns(step.inputs[0]))
-        for step in steps.in_running_order(last)
+        for step in steps.topological_order(last)
         if isinstance(call := step.item_operation, plan.CallItems) and call.columns is None
     )
 
@@ -254,14 +254,14 @@ def _measure_reuse(
 def has_limit_or_persist(last: steps.Step) -> bool:
     """Return whether the pipeline has a ``limit`` or ``persist``, which can need a separate job."""
     kinds = steps.LimitStep, steps.PersistStep
-    return any(isinstance(step, kinds) for step in steps.in_running_order(last))
+    return any(isinstance(step, kinds) for step in steps.topological_order(last))
 
 
-def _with_places(last: steps.Step, options: Options, shows_order: bool) -> steps.Step:
+def _with_seed_paths(last: steps.Step, options: Options, shows_order: bool) -> steps.Step:
     """Add seed paths if needed, so that random choices are the same on any cluster."""
-    has_sample = any(isinstance(step, steps.SampleStep) for step in steps.in_running_order(last))
+    has_sample = any(isinstance(step, steps.SampleStep) for step in steps.topological_order(last))
     if options.seed is None and not has_sample:
         return last
     from map_reduce.client.pipeline.planning import seed_paths
 
-    return seed_paths.place_items(last, options, shows_order=shows_order)
+    return seed_paths.add_seed_paths(last, options, shows_order=shows_order)

@@ -23,10 +23,10 @@ from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning.seed_analysis import (
     SeedNeeds,
     list_functions,
-    open_library_value,
+    unwrap_library_value,
 )
 from map_reduce.util import bytecode
-from map_reduce.util.harmless import list_reached
+from map_reduce.util.harmless import list_referenced_values
 
 VALUES_MAX = 300
 """Maximum number of values that a cheap step can refer to, including the contents of containers."""
@@ -54,7 +54,7 @@ class CostlySteps(NamedTuple):
 
 def find_costly_steps(last: steps.Step) -> CostlySteps:
     """Return a pipeline's costly steps, including reads that can yield user-defined objects."""
-    ordered = steps.in_running_order(last)
+    ordered = steps.topological_order(last)
     proofs = SeedNeeds(ordered)
 
     def is_costly(step: steps.Step) -> bool:
@@ -98,6 +98,6 @@ def _list_parts(value: Any) -> Iterable[Any] | None:
         return None if defines_functions or bytecode.has_loop(value) else ()
     if kind in _CONTAINERS:
         return gc.get_referents(value)
-    if (parts := open_library_value(value)) is not None:
+    if (parts := unwrap_library_value(value)) is not None:
         return parts
-    return list_reached(value) if kind is FunctionType else None
+    return list_referenced_values(value) if kind is FunctionType else None

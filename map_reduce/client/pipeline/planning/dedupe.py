@@ -60,12 +60,12 @@ def plan_calls_once(
     records = in_order(handed, equal_items.drop_position)
     # Reuse the call's label, so that replaying a bad record calls the user's function.
     label = calls.feeds[0].operations[0].label
-    take = replace(take_answers(once), label=label)
+    take = replace(take_call_results(once), label=label)
     feed = replace(records.feeds[0], operations=(take,))
     return records._replace(feeds=(feed,), names=(f"copies for {step.name}",))
 
 
-def take_answers(call: plan.CallOnce) -> plan.FlatMapItems:
+def take_call_results(call: plan.CallOnce) -> plan.FlatMapItems:
     """Return the operation that turns records with call results into the step's output items."""
     take = equal_items.TakeAnswer(call.step_method)
     if call.rule is None:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning.planner import Planned
-from map_reduce.client.pipeline.planning.pruning import PrunedSource, ends_rows
+from map_reduce.client.pipeline.planning.pruning import PrunedSource, replaces_rows
 from map_reduce.execution.pipeline import plan
 
 
@@ -29,10 +29,10 @@ def prune_feeds(planned: Planned, last: steps.Step, *, stores_whole: bool) -> pl
     """
     ending = {
         id(step.operation.function)
-        for step in steps.in_running_order(last)
+        for step in steps.topological_order(last)
         if isinstance(step, steps.ItemStep)
         and isinstance(step.operation, plan.MapItems | plan.FlatMapItems)
-        and ends_rows(step)
+        and replaces_rows(step)
     }
 
     def is_end(operation: plan.ItemOperation) -> bool:

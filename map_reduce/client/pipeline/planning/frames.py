@@ -39,7 +39,7 @@ def on_frames(function: Callable[[Any], Any], format: Any) -> plan.OnFrames:
 
 def with_frame_types(last: steps.Step) -> steps.Step:
     """Return an equivalent step, in which the steps on data frames know their column types."""
-    ordered = steps.in_running_order(last)
+    ordered = steps.topological_order(last)
     if not any(type(step.function) is plan.OnFrames for step in ordered):
         return last
     from map_reduce.client.pipeline.planning.known_columns import find_schema

@@ -96,13 +96,13 @@ class JoinPlanner:
         sizes = [*map(side_sizes.guess_bytes, sides)]
         if how != "inner" or self._shows_order:
             return sizes
-        filtered = [side_sizes.guess_bytes(side, side_sizes.FILTERED_SHARE) for side in sides]
+        filtered = [side_sizes.guess_bytes(side, side_sizes.FILTER_SELECTIVITY) for side in sides]
         small = _side_to_broadcast(how, filtered)
         assert small is not None
         # While the other side is broadcast, the items of the side with more input need not be
         # picklable. So switch sides only if they certainly are.
         is_same = small == _side_to_broadcast(how, sizes)
-        return filtered if is_same or side_sizes.is_surely_storable(sides[small]) else sizes
+        return filtered if is_same or side_sizes.is_known_picklable(sides[small]) else sizes
 
     def _should_narrow(self, side: int, sizes: list[float]) -> bool:
         """Return whether to reduce a side to its matching items before broadcasting it.

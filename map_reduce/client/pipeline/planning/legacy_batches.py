@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from map_reduce.client.pipeline.cache_plan import PipelineCache
 from map_reduce.execution.pipeline.plan import Feed, PipelinePlan
 from map_reduce.job import Options
-from map_reduce.messages.entry_names import has_answers_of_0_3
+from map_reduce.messages.entry_names import has_results_from_0_3
 from map_reduce.session.cluster import Session
 
 
@@ -22,10 +22,10 @@ def keep_old_batches(session: Session, pipeline: PipelinePlan, options: Options)
     cache = PipelineCache(session, pipeline, (), (), options, "")
     keyed = cache.add_call_keys([stage.for_nodes() for stage in stages])
     for before, stage in enumerate(keyed, -1):
-        if stage.calls is not None and stages[before].recuts_batches:
+        if stage.calls is not None and stages[before].rebatches:
             key = stage.calls.cache_key
             entries = session.cache.find([key]).get(key, ())
-            if any(has_answers_of_0_3(entry.name) for entry in entries):
+            if any(has_results_from_0_3(entry.name) for entry in entries):
                 feeds = (Feed(stages[before].feeds[0].input),)
                 stages[before] = replace(stages[before], feeds=feeds)
     return PipelinePlan(tuple(stages))

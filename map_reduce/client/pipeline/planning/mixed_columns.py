@@ -37,7 +37,7 @@ def warn_of_mixed_columns(
             if (
                 is_mixed
                 and is_seen(step, column.name)
-                and not _assign(ordered[index:], column.name)
+                and not _is_reassigned(ordered[index:], column.name)
             ):
                 where = f"{step.name} at {step.place}"
                 key_type_warnings.tell(
@@ -46,7 +46,7 @@ def warn_of_mixed_columns(
                 return
 
 
-def _assign(later: list[steps.Step], name: str) -> bool:
+def _is_reassigned(later: list[steps.Step], name: str) -> bool:
     functions = (step.function for step in later)
     return any(
         isinstance(function, AssignColumns) and name in function.names for function in functions

@@ -37,7 +37,7 @@ from map_reduce.client.pipeline.planning.flows import (
     name_stage,
 )
 from map_reduce.client.pipeline.planning.join_planner import JoinPlanner
-from map_reduce.client.pipeline.planning.side_sizes import find_only_counted, find_seen_orders
+from map_reduce.client.pipeline.planning.side_sizes import find_observable_orders, find_only_counted
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.plan import (
     Feed,
@@ -153,13 +153,15 @@ class _Planner(StageBuilder):
         self._skips = skips
         self._sources: dict[steps.SourceFacts, int] = {}
         self._steps_so_far = 0
-        ordered = steps.in_running_order(last)
+        ordered = steps.topological_order(last)
         has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
         self._is_preview = has_limit and all(isinstance(step, STREAMING) for step in ordered)
         consumers = Counter(earlier for step in ordered for earlier in step.inputs)
         self._limits = _find_limits(ordered, consumers)
         shows_order = not isinstance(output, plan.CountItems)
-        self._seen_orders = {*ordered} if keeps_sides else find_seen_orders(ordered, shows_order)
+        self._observable_orders = (
+            {*ordered} if keeps_sides else find_observable_orders(ordered, shows_order)
+        )
         self._only_counted = find_only_counted(ordered, counts_result=not shows_order)
         flows: dict[steps.Step, Flow] = {}
         for step in ordered:
@@ -239,14 +241,14 @@ class _Planner(StageBuilder):
                 return self._plan_sort(step, flow, step.key)
         assert isinstance(step, steps.JoinStep)
         return JoinPlanner(
-            self, step, step in self._seen_orders, step in self._only_counted
+            self, step, step in self._observable_orders, step in self._only_counted
         ).add_stages(*inputs)
 
     def _plan_rebalance(self, step: steps.Step, flow: Flow) -> Flow:
         """Store the items. If that is not possible, still let each item be skipped on its own."""
         if self._is_preview:
             # A preview must not store the items, because that would read the whole input.
-            feeds = (Feed(feed.input, self._with_border(feed.operations)) for feed in flow.feeds)
+            feeds = (Feed(feed.input, self._with_boundary(feed.operations)) for feed in flow.feeds)
             return flow._replace(feeds=tuple(feeds))
         if flow.is_fresh_group:
             # Keep the steps on groups in their stage and only mark a boundary: the items there need
@@ -254,11 +256,11 @@ class _Planner(StageBuilder):
             index = flow.feeds[0].input.stage - 1
             output = self.stages[index].output
             assert isinstance(output, plan.CollectGroups)
-            output = replace(output, operations=self._with_border(output.operations))
+            output = replace(output, operations=self._with_boundary(output.operations))
             self.stages[index] = replace(self.stages[index], output=output)
         return self.store(flow._replace(names=(*flow.names, step.name)))
 
-    def _with_border(self, operations: tuple[ItemOperation, ...]) -> tuple[ItemOperation, ...]:
+    def _with_boundary(self, operations: tuple[ItemOperation, ...]) -> tuple[ItemOperation, ...]:
         if not (self._skips and operations):
             return operations
         *earlier, last = operations

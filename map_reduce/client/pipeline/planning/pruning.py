@@ -38,7 +38,7 @@ from map_reduce.execution.pipeline.merged_rows import ColumnNames, MergeRows
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.util.bytecode import KeyPath, RowUnion
 from map_reduce.util.column_names import find_name, fold_name
-from map_reduce.util.column_usage import FunctionNeeds, find_union
+from map_reduce.util.column_usage import ColumnUsageAnalysis, find_union
 from map_reduce.util.schema import UNKNOWN, Schema
 
 LISTED_CHARACTERS_MAX = 300
@@ -112,14 +112,14 @@ def prune_columns(
         whole_for: the reason why stored rows must keep all columns, or "".
         skips: whether bad records are skipped.
     """
-    ordered = steps.in_running_order(last)
+    ordered = steps.topological_order(last)
     pruner = _Pruner(ordered, whole_for=whole_for, skips=skips)
     pruner.find_needs({(): (action.name, _SELECT_FIRST)} if shows_items else {})
     warn_of_mixed_columns(ordered, pruner.is_seen)
     return pruner.rewrite()
 
 
-def ends_rows(step: Step) -> bool:
+def replaces_rows(step: Step) -> bool:
     """Return whether a map's output contains only the input columns that the map itself reads."""
     function = step.function
     return not isinstance(function, _KEEPING_COLUMNS) and _find_union(step) is None
@@ -127,7 +127,7 @@ def ends_rows(step: Step) -> bool:
 
 def list_copied_sources(last: Step) -> list[steps.SourceFacts]:
     """Return the sources whose whole rows can appear in the items of ``last``."""
-    ordered = steps.in_running_order(last)
+    ordered = steps.topological_order(last)
     pruner = _Pruner(ordered, whole_for="", skips=False)
     copied = {last}
     for step in reversed(ordered):
@@ -146,7 +146,7 @@ class _Pruner:
         self._input_needs: dict[Step, list[Need]] = {}
         self._reads = [step for step in ordered if isinstance(step, steps.ReadStep)]
         sent = (part for step in ordered for part in (step.item_operation, *step.keys_and_reducers))
-        self._functions = FunctionNeeds(sent)
+        self._functions = ColumnUsageAnalysis(sent)
 
     @cached_property
     def _columns(self) -> dict[Step, ColumnNames]:
@@ -196,11 +196,11 @@ class _Pruner:
     def is_seen(self, step: Step, name: str) -> bool:
         """Return whether later steps can use the column ``name`` of a step's rows."""
         need = self.needs[step]
-        return not all(map(_is_column, need)) or name not in _choose_unseen(["", name], need)
+        return not all(map(_is_column, need)) or name not in _choose_unused(["", name], need)
 
     def can_copy(self, step: Step) -> bool:
         """Return whether a step's items can contain whole rows of its inputs."""
-        if _keeps_items(step) or not ends_rows(step):
+        if _keeps_items(step) or not replaces_rows(step):
             return True
         paths = self._find_paths(tuple(self._list_keys(step, 0)))
         # An integer index can select a whole row from a pair.
@@ -211,7 +211,7 @@ class _Pruner:
         if isinstance(step, steps.JoinStep):
             if step.how in ("semi", "anti"):
                 return [need, {}]
-            return [dict(_of_side(need, side)) for side in (0, 1)]
+            return [dict(_need_for_side(need, side)) for side in (0, 1)]
         function = step.function
         if isinstance(function, rows.RenameColumns):
             # Keep any column that already has one of the new names, so that rename can report the
@@ -321,22 +321,22 @@ class _Pruner:
                 dropped: tuple[str, ...] = ()
                 if narrows and _stores(step, side):
                     need = self._input_needs[step][side]
-                    dropped = self._list_unseen(earlier, need, gone[earlier])
+                    dropped = self._list_unused(earlier, need, gone[earlier])
                 inputs.append(_without(new[earlier], dropped))
                 gone[step].update(gone[earlier], dropped)
             new[step] = replace(step, inputs=tuple(inputs))
             if narrows and self._consumers[step] > 1 and _is_fused(step):
-                dropped = self._list_unseen(step, self.needs[step], gone[step])
+                dropped = self._list_unused(step, self.needs[step], gone[step])
                 new[step] = _without(new[step], dropped)
                 gone[step].update(dropped)
         return new[self._steps[-1]]
 
-    def _list_unseen(self, step: Step, need: Need, gone: set[str]) -> tuple[str, ...]:
+    def _list_unused(self, step: Step, need: Need, gone: set[str]) -> tuple[str, ...]:
         """Return the columns that are still in a step's rows but are not needed."""
         if not all(map(_is_column, need)):
             return ()
         names = [name for name in self._columns[step] if name not in gone]
-        return _choose_unseen(names, need)
+        return _choose_unused(names, need)
 
     def _prune_sources(self) -> dict[steps.SourceFacts, PrunedSource]:
         readers: dict[Any, list[steps.ReadStep]] = defaultdict(list)
@@ -352,7 +352,7 @@ class _Pruner:
                 return PrunedSource(source, (), *filter(None, (f"all columns, for {by}", hint)))
         is_alone = len(reads[0].sources) == 1
         names = self._columns[reads[0]] if is_alone else source.schema(with_types=False).names
-        unread = _choose_unseen(names, need)
+        unread = _choose_unused(names, need)
         if not unread:
             return PrunedSource(source, (), "all columns")
         read = [name for name in names if name not in unread]
@@ -381,7 +381,7 @@ def _is_column(path: KeyPath) -> bool:
     return bool(path) and not isinstance(path[0], int)
 
 
-def _of_side(need: Need, side: int) -> Iterator[tuple[KeyPath, tuple[str, str]]]:
+def _need_for_side(need: Need, side: int) -> Iterator[tuple[KeyPath, tuple[str, str]]]:
     """Yield the part of a need that applies to one side of a pair. Names apply to both sides."""
     for path, by in need.items():
         if not path or not isinstance(path[0], int):
@@ -390,7 +390,7 @@ def _of_side(need: Need, side: int) -> Iterator[tuple[KeyPath, tuple[str, str]]]
             yield path[1:], by
 
 
-def _choose_unseen(names: Iterable[Any], need: Need) -> tuple[str, ...]:
+def _choose_unused(names: Iterable[Any], need: Need) -> tuple[str, ...]:
     """Return the names that no needed path can refer to. One is always kept, so no row is empty."""
     stems = _find_stems(need)
     names = [*names]

@@ -21,7 +21,7 @@ from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.pipeline.steps import Step
 from map_reduce.execution.pipeline import plan, rows
 from map_reduce.execution.pipeline.merged_rows import MergeRows
-from map_reduce.util.column_usage import FunctionNeeds
+from map_reduce.util.column_usage import ColumnUsageAnalysis
 from map_reduce.util.schema import Schema
 
 STEPS_MAX = FUSED_MAX // 4
@@ -49,7 +49,7 @@ def are_stored_rows_safe(last: Step, output: plan.StageOutput | None) -> bool:
     Args:
         output: the action's output, or None if the action has operations, which can fail.
     """
-    ordered = steps.in_running_order(last)
+    ordered = steps.topological_order(last)
     consumers = Counter(earlier for step in ordered for earlier in step.inputs)
     stored: set[Step] = set()
     # The steps whose items no longer reveal any input row.
@@ -117,9 +117,9 @@ def _all_rows_have(uses: list[_Use], ordered: list[Step], format: str) -> bool:
 
     ``format`` is the format in which the rows are saved, or "" if they are not saved.
     """
-    before = {step for use in uses for step in steps.in_running_order(use.step)}
+    before = {step for use in uses for step in steps.topological_order(use.step)}
     sent = (part for step in ordered for part in (step.item_operation, *step.keys_and_reducers))
-    functions = FunctionNeeds(sent)
+    functions = ColumnUsageAnalysis(sent)
     if any(_can_break_schema(step, functions) for step in before):
         return False
     known: dict[Step, Schema] = {}
@@ -136,7 +136,7 @@ def _all_rows_have(uses: list[_Use], ordered: list[Step], format: str) -> bool:
     return all(has_same_columns(source.data) for source in sources)
 
 
-def _can_break_schema(step: Step, functions: FunctionNeeds) -> bool:
+def _can_break_schema(step: Step, functions: ColumnUsageAnalysis) -> bool:
     """Return whether some of a step's rows might not match its inferred schema."""
     if isinstance(step, steps.ReadStep):
         return len(step.sources) != 1 or not step.sources[0].is_table

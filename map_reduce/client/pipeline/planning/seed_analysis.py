@@ -31,7 +31,7 @@ from map_reduce.pickling.introspection import owning_module
 from map_reduce.pickling.ownership import is_user_class, is_user_module
 from map_reduce.reducers.figures import FiguresReducer
 from map_reduce.util import bytecode
-from map_reduce.util.column_usage import FunctionNeeds
+from map_reduce.util.column_usage import ColumnUsageAnalysis
 from map_reduce.util.harmless import HarmlessValues, Reach
 from map_reduce.util.schema import Schema
 
@@ -61,18 +61,18 @@ class SeedNeeds:
         self._prove(ordered, None)
         if len(self.deterministic) < len(ordered):
             sent = (part for step in ordered for part in list_functions(step))
-            self._prove(ordered, FunctionNeeds(sent))
+            self._prove(ordered, ColumnUsageAnalysis(sent))
 
-    def _prove(self, ordered: list[Step], others: FunctionNeeds | None) -> None:
-        code_values = HarmlessValues(open_library_value, others)
-        data_values = HarmlessValues(open_library_value, None)
+    def _prove(self, ordered: list[Step], others: ColumnUsageAnalysis | None) -> None:
+        code_values = HarmlessValues(unwrap_library_value, others)
+        data_values = HarmlessValues(unwrap_library_value, None)
         self.harmless: dict[Step, Reach] = {}
         self.deterministic: set[Step] = set()
         for step in ordered:
             if isinstance(step, steps.ReadStep):
-                reach = data_values.find_reach(tuple(map(_describe_items, step.sources)))
+                reach = data_values.find_reachable(tuple(map(_describe_items, step.sources)))
             else:
-                reach = code_values.find_reach(list_functions(step))
+                reach = code_values.find_reachable(list_functions(step))
             if reach is not None and not _has_calls_or_batches(step):
                 self.harmless[step] = reach
                 if self.deterministic.issuperset(step.inputs):
@@ -87,7 +87,7 @@ class SeedNeeds:
         if step not in self.deterministic or step.combine not in (None, step.reduce):
             return False
         parts = _list_reducers(step.reduce)
-        earlier = steps.in_running_order(step.inputs[0])
+        earlier = steps.topological_order(step.inputs[0])
         return (
             all(part in _COUNTING + _ADDING for part in parts)
             and self._has_identical_keys(step, earlier)
@@ -158,7 +158,7 @@ def _list_reducers(reducer: Any) -> list[Any]:
     return [reducer]
 
 
-def open_library_value(value: Any) -> Iterable[Any] | None:
+def unwrap_library_value(value: Any) -> Iterable[Any] | None:
     """Return the components of a function or reducer from this library, or None for other values.
 
     A function from another package counts as unknown, because its state is not sent to the workers.
@@ -186,7 +186,7 @@ def _get_data(source: steps.SourceFacts) -> Any:
 def _find_types(last: Step) -> dict[Any, str]:
     """Return the types of a step's columns, including those that pruning has dropped."""
     known: dict[Step, Schema] = {}
-    for step in steps.in_running_order(last):
+    for step in steps.topological_order(last):
         if isinstance(step.function, DropColumns):
             known[step] = find_schema(step.inputs[0], known)
     return {column.name: column.type for column in find_schema(last, known).columns}

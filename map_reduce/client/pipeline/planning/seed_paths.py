@@ -41,18 +41,18 @@ from map_reduce.client.pipeline.steps import Step
 from map_reduce.execution.pipeline import placed_items, plan
 from map_reduce.execution.pipeline.placed_items import PlacedKey
 from map_reduce.execution.placed import without_place
-from map_reduce.execution.places import InputPlaces, digest_text
+from map_reduce.execution.places import InputPlaces, digest_string
 from map_reduce.execution.seeding import HarmlessSeeder, Seeder
 from map_reduce.job import Options
 
 if TYPE_CHECKING:
     from map_reduce.client.pipeline.planning.seed_analysis import SeedNeeds
 
-STEPS_BEFORE_PLACES_MAX = 20
+STEPS_BEFORE_SEED_PATHS_MAX = 20
 """Maximum number of steps that run before seed paths are assigned. The planner always fuses these.
 """
 
-_PLACED_OPERATIONS: dict[type, Any] = {
+_SEED_PATH_OPERATIONS: dict[type, Any] = {
     plan.MapItems: plan.MapPlaced,
     plan.FilterItems: plan.FilterPlaced,
     plan.FlatMapItems: plan.FlatMapPlaced,
@@ -60,7 +60,7 @@ _PLACED_OPERATIONS: dict[type, Any] = {
     plan.CallItems: plan.CallPlaced,
 }
 
-_PLACED_BY_KEY = (steps.GroupStep, steps.CountStep, steps.ReduceStep)
+_SEED_PATH_FROM_KEY = (steps.GroupStep, steps.CountStep, steps.ReduceStep)
 
 
 class _Items(NamedTuple):
@@ -78,7 +78,7 @@ class _Items(NamedTuple):
     concats: int = 0
 
 
-def place_items(last: Step, options: Options, *, shows_order: bool) -> Step:
+def add_seed_paths(last: Step, options: Options, *, shows_order: bool) -> Step:
     """Return a step equivalent to ``last``, whose random choices are derived from seed paths.
 
     Args:
@@ -93,28 +93,28 @@ class _Rewriter:
         self._seed = options.seed
         self._skips = options.skip is not None
         self._shows_order = shows_order
-        self._steps = steps.in_running_order(last)
+        self._steps = steps.topological_order(last)
         self._names = _name_steps(self._steps)
         self._is_cached = bool(options.cache)
         self._consumers = Counter(earlier for step in self._steps for earlier in step.inputs)
         self._items: dict[Step, _Items] = {}
         self._with_fixed_order: set[Step] = {last} if shows_order else set()
-        self._with_places: set[Step] = set()
+        self._with_seed_paths: set[Step] = set()
         self._find_needs()
 
     def _find_needs(self) -> None:
         """Find the steps that need a deterministic order, and the steps that need seed paths."""
         for step in reversed(self._steps):
-            if self._passes_order(step):
+            if self._needs_input_order(step):
                 self._with_fixed_order.update(step.inputs)
         unordered: set[Step] = set()
         for step in self._steps:
             has_unordered_input = not unordered.isdisjoint(step.inputs)
             if _shuffles(step) or (has_unordered_input and not self._sorts_inputs(step)):
                 unordered.add(step)
-        self._with_places = unordered & self._with_fixed_order
+        self._with_seed_paths = unordered & self._with_fixed_order
         for step in reversed(self._steps):
-            self._with_places.update(step.inputs[: self._count_placed_inputs(step)])
+            self._with_seed_paths.update(step.inputs[: self._count_inputs_with_seed_paths(step)])
 
     @cached_property
     def _needs(self) -> SeedNeeds:
@@ -136,7 +136,7 @@ class _Rewriter:
         is_harmless = step in self._needs.harmless and not isinstance(step, steps.ReduceStep)
         return (HarmlessSeeder if is_harmless else Seeder)(self._seed, self._names[step])
 
-    def _passes_order(self, step: Step) -> bool:
+    def _needs_input_order(self, step: Step) -> bool:
         """Return whether the order of a step's input items matters."""
         if isinstance(step, steps.CountStep | steps.JoinStep):
             return False
@@ -157,7 +157,7 @@ class _Rewriter:
             step
             for step in self._steps
             if isinstance(step, steps.ReduceStep)
-            and any(map(_shuffles, steps.in_running_order(step.inputs[0])))
+            and any(map(_shuffles, steps.topological_order(step.inputs[0])))
             and self._needs.ignores_order(step)
         }
 
@@ -170,18 +170,18 @@ class _Rewriter:
         is_plain = isinstance(step, steps.ItemStep) and not isinstance(
             step.operation, plan.CallItems | plan.MapBatches
         )
-        return self._passes_order(step) and not is_plain
+        return self._needs_input_order(step) and not is_plain
 
-    def _takes_places(self, step: Step) -> bool:
+    def _needs_seed_paths(self, step: Step) -> bool:
         if _batch_size(step):
             return False
         if isinstance(step, steps.SampleStep) or (_calls_on_items(step) and self._is_seeded(step)):
             return True
-        return step in self._with_places and not isinstance(step, _PLACED_BY_KEY)
+        return step in self._with_seed_paths and not isinstance(step, _SEED_PATH_FROM_KEY)
 
-    def _count_placed_inputs(self, step: Step) -> int:
+    def _count_inputs_with_seed_paths(self, step: Step) -> int:
         """Return how many of a step's inputs, counting from the first, need seed paths."""
-        if not self._takes_places(step):
+        if not self._needs_seed_paths(step):
             return 0
         is_seeded = self._is_cached or self._is_seeded(step)
         return 1 if _only_filters(step) and not is_seeded else len(step.inputs)
@@ -212,13 +212,13 @@ class _Rewriter:
     def _rewrite(self, step: Step) -> _Items:
         if isinstance(step, steps.ReadStep):
             return self._read(step)
-        placed = self._count_placed_inputs(step)
+        placed = self._count_inputs_with_seed_paths(step)
         sorts = self._sorts_inputs(step)
         inputs = [
             self._input(earlier, is_placed=side < placed, is_ordered=sorts)
             for side, earlier in enumerate(step.inputs)
         ]
-        if placed and self._can_precede_places(step, placer := inputs[0].step):
+        if placed and self._can_precede_seed_paths(step, placer := inputs[0].step):
             earlier = replace(step, inputs=placer.inputs)
             return inputs[0]._replace(step=replace(placer, inputs=(earlier,)))
         concats = max(items.concats for items in inputs) + isinstance(step, steps.ConcatStep)
@@ -229,19 +229,19 @@ class _Rewriter:
         if _batch_size(step) and seeder is not None:
             return _Items(self._in_fixed_batches(new, seeder), True, is_ordered, concats)
         if is_placed:
-            new = _take_places(new, seeder, concats, placed)
+            new = _adapt_to_seed_paths(new, seeder, concats, placed)
         elif isinstance(new, steps.ReduceStep) and seeder is not None:
             reduce, combine = seed_reduce(new.reduce, new.combine, seeder)
             new = replace(new, reduce=reduce, combine=combine)
-        if isinstance(step, _PLACED_BY_KEY):
-            is_placed = step in self._with_places
+        if isinstance(step, _SEED_PATH_FROM_KEY):
+            is_placed = step in self._with_seed_paths
             new = _map(new, placed_items.place_by_key) if is_placed else new
-        elif _batch_size(step) and step in self._with_places:
+        elif _batch_size(step) and step in self._with_seed_paths:
             new = _apply(new, plan.PlaceByPosition())
             is_placed = True
         return _Items(new, is_placed, is_ordered, concats)
 
-    def _can_precede_places(self, step: Step, placer: Step) -> bool:
+    def _can_precede_seed_paths(self, step: Step, placer: Step) -> bool:
         """Return whether a step can run on a source's records before they get their seed paths.
 
         The reader then still knows each item's record, and a filter can drop rows early.
@@ -253,11 +253,11 @@ class _Rewriter:
             and type(step.item_operation) in (plan.MapItems, plan.FilterItems)
             and not (self._is_cached or self._is_seeded(step))
             and self._consumers[step.inputs[0]] == 1
-            and len(steps.in_running_order(placer)) <= STEPS_BEFORE_PLACES_MAX
+            and len(steps.topological_order(placer)) <= STEPS_BEFORE_SEED_PATHS_MAX
         )
 
     def _read(self, step: steps.ReadStep) -> _Items:
-        if step not in self._with_places:
+        if step not in self._with_seed_paths:
             return _Items(step, False, not _shuffles(step), len(step.sources) - 1)
         parts = [
             _apply(
@@ -297,16 +297,16 @@ class _Rewriter:
         return replace(step, inputs=(stored,), operation=retry)
 
 
-def _take_places(step: Any, seeder: Seeder | None, concats: int, sides: int) -> Step:
+def _adapt_to_seed_paths(step: Any, seeder: Seeder | None, concats: int, sides: int) -> Step:
     """Return an equivalent step whose first ``sides`` inputs carry seed paths."""
     match step:
         case steps.SampleStep() if seeder is not None and not step.has_seed:
-            seed = int.from_bytes(digest_text(seeder.name_call("")), "big")
+            seed = int.from_bytes(digest_string(seeder.name_call("")), "big")
             return replace(step, operation=replace(step.operation, seed=seed))
         case steps.SampleStep() | steps.RebalanceStep() | steps.LimitStep():
             return step
         case steps.ItemStep():
-            kind = _PLACED_OPERATIONS[type(step.operation)]
+            kind = _SEED_PATH_OPERATIONS[type(step.operation)]
             seeder = seeder if _calls_on_items(step) else None
             return replace(step, operation=kind(**asdict(step.operation), seeder=seeder))
         case steps.ConcatStep():
@@ -345,7 +345,7 @@ def _name_steps(ordered: list[Step]) -> dict[Step, str]:
             continue
         # Ignore the name of a read step, because it contains file paths.
         own = "" if isinstance(step, steps.ReadStep) else step.name
-        lineage = digest_text(" ".join((own, *map(lineages.__getitem__, step.inputs)))).hex()
+        lineage = digest_string(" ".join((own, *map(lineages.__getitem__, step.inputs)))).hex()
         lineages[step] = lineage
         uses[lineage] += 1
         names[step] = f"{lineage}-{uses[lineage]}"
@@ -370,7 +370,7 @@ def _shuffles(step: Step) -> bool:
     """Return whether the order of a step's output depends on the cluster."""
     if isinstance(step, steps.ReadStep):
         return any(source.is_unordered for source in step.sources)
-    return isinstance(step, (*_PLACED_BY_KEY, steps.DistinctStep, steps.JoinStep))
+    return isinstance(step, (*_SEED_PATH_FROM_KEY, steps.DistinctStep, steps.JoinStep))
 
 
 def _batch_size(step: Step) -> int:

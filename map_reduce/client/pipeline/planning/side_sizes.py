@@ -10,9 +10,9 @@ from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.rows import KeyAndValues, NewColumns
 
 ITEM_BYTES = 100
-REDUCED_SHARE = 0.1
+REDUCTION_RATIO = 0.1
 
-FILTERED_SHARE = 1 / 3
+FILTER_SELECTIVITY = 1 / 3
 """Assumed fraction of items that a filter keeps.
 
 If a filter keeps more, a join may store its larger side needlessly, which can double its run time.
@@ -38,7 +38,7 @@ _IN_ANY_ORDER = (
 
 def sum_input_bytes(last: steps.Step) -> float:
     """Return the total size of all sources from which a step's items are derived."""
-    return sum(map(_count_read_bytes, steps.in_running_order(last)))
+    return sum(map(_count_read_bytes, steps.topological_order(last)))
 
 
 def guess_bytes(last: steps.Step, filtered_share: float = 1.0) -> float:
@@ -48,7 +48,7 @@ def guess_bytes(last: steps.Step, filtered_share: float = 1.0) -> float:
     size.
     """
     sizes: dict[steps.Step, float] = {}
-    for step in steps.in_running_order(last):
+    for step in steps.topological_order(last):
         inputs = [sizes[earlier] for earlier in step.inputs]
         match step:
             case steps.ReadStep():
@@ -56,7 +56,7 @@ def guess_bytes(last: steps.Step, filtered_share: float = 1.0) -> float:
             case steps.LimitStep():
                 sizes[step] = min(inputs[0], step.count * ITEM_BYTES)
             case steps.ReduceStep() | steps.CountStep():
-                sizes[step] = REDUCED_SHARE * inputs[0]
+                sizes[step] = REDUCTION_RATIO * inputs[0]
             case steps.ItemStep(operation=plan.FilterItems()):
                 sizes[step] = filtered_share * inputs[0]
             case steps.JoinStep(how="semi" | "anti"):
@@ -76,13 +76,13 @@ def has_flat_map(last: steps.Step) -> bool:
     return False
 
 
-def is_surely_storable(last: steps.Step) -> bool:
+def is_known_picklable(last: steps.Step) -> bool:
     """Return whether a step's items are certain to be picklable.
 
     They are if no user function has created any part of them since they were read or shuffled.
     """
     storable: dict[steps.Step, bool] = {}
-    for step in steps.in_running_order(last):
+    for step in steps.topological_order(last):
         storable[step] = isinstance(step, _SHUFFLING) or (
             all(storable[earlier] for earlier in step.inputs) and not _can_make_objects(step)
         )
@@ -99,7 +99,7 @@ def _can_make_objects(step: steps.Step) -> bool:
     return not issubclass(type(function), plan.PlanFunction)
 
 
-def find_seen_orders(ordered: list[steps.Step], shows_order: bool) -> set[steps.Step]:
+def find_observable_orders(ordered: list[steps.Step], shows_order: bool) -> set[steps.Step]:
     """Return the steps whose item order can affect the result, apart from the order of groups.
 
     Args:

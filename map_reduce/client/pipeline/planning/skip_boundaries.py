@@ -15,7 +15,7 @@ from msgspec.structs import astuple, replace
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.placed_items import place_by_key
 from map_reduce.execution.placed import without_place
-from map_reduce.execution.step_failures import BorderLabel, BorderRule
+from map_reduce.execution.step_failures import BorderLabel, BoundaryRule
 from map_reduce.job import Options
 from map_reduce.reducers import Reducer
 
@@ -27,7 +27,7 @@ _TOTALS = (plan.ReduceGroups, plan.CountGroups)
 _INFALLIBLE_FUNCTIONS = (plan.drop_key, plan.drop_contents, place_by_key, without_place)
 
 
-def mark_borders(
+def mark_boundaries(
     pipeline: plan.PipelinePlan, options: Options, is_earlier_job: bool
 ) -> plan.PipelinePlan:
     """Return the plan, with each boundary operation labelled with its rule for bad items.
@@ -39,7 +39,7 @@ def mark_borders(
     is_requested = options.separate_items is not None
 
     def mark(operations: _Operations, number: int, *, in_reduce: bool) -> _Operations:
-        if not any(map(_is_border, operations)):
+        if not any(map(_is_boundary, operations)):
             return operations
         rule = fixed or _choose_rule(pipeline.stages, number, in_reduce)
         # After a batch, results cannot be traced back to their rows, so they cannot be checked.
@@ -47,7 +47,7 @@ def mark_borders(
             rule = "closed"
         return tuple(
             replace(op, label=BorderLabel.with_rule(op.label, rule, is_requested))
-            if _is_border(op)
+            if _is_boundary(op)
             else op
             for op in operations
         )
@@ -65,7 +65,7 @@ def mark_borders(
     return plan.PipelinePlan(tuple(stages))
 
 
-def _find_fixed_rule(options: Options, is_earlier_job: bool) -> BorderRule | None:
+def _find_fixed_rule(options: Options, is_earlier_job: bool) -> BoundaryRule | None:
     """Return the rule for all boundaries, or None if it depends on the plan's later steps."""
     if options.separate_items is not None:
         return "open" if options.separate_items else "closed"
@@ -75,7 +75,7 @@ def _find_fixed_rule(options: Options, is_earlier_job: bool) -> BorderRule | Non
     return "closed" if is_earlier_job else None
 
 
-def _is_border(operation: plan.ItemOperation) -> bool:
+def _is_boundary(operation: plan.ItemOperation) -> bool:
     if isinstance(operation, plan.CallItems):
         # No release has skipped whole batches of with_column, so its items always fail
         # individually.
@@ -83,14 +83,14 @@ def _is_border(operation: plan.ItemOperation) -> bool:
     return isinstance(operation, plan.ProbeBroadcast) or isinstance(operation.label, BorderLabel)
 
 
-def _choose_rule(stages: _Stages, number: int, in_reduce: bool) -> BorderRule:
+def _choose_rule(stages: _Stages, number: int, in_reduce: bool) -> BoundaryRule:
     stage = stages[number - 1]
     output = stage.output
     risks = [*filter(_can_reject, _list_later_parts(stages, number))]
     if isinstance(output, _TOTALS):
         if isinstance(output, plan.CountGroups) and not risks:
             return "open"
-        return "checked" if _is_ready_made(output) and all(map(_takes_totals, risks)) else "closed"
+        return "checked" if _is_built_in(output) and all(map(_takes_totals, risks)) else "closed"
     if not in_reduce and _can_reject(output) and isinstance(output, plan.Shuffle):
         return "closed"
     if not risks:
@@ -156,7 +156,7 @@ def _has_user_function(value: object) -> bool:
     return callable(value) or (isinstance(value, tuple) and any(map(_has_user_function, value)))
 
 
-def _is_ready_made(output: plan.ReduceGroups | plan.CountGroups) -> bool:
+def _is_built_in(output: plan.ReduceGroups | plan.CountGroups) -> bool:
     if isinstance(output, plan.CountGroups):
         return True
     reduce = output.reduce

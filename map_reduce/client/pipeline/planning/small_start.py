@@ -32,7 +32,7 @@ Joins are excluded, because their order depends on a sample of keys from each ta
 """
 
 
-def can_begin_small(pipeline: plan.PipelinePlan, options: Options) -> bool:
+def can_start_small(pipeline: plan.PipelinePlan, options: Options) -> bool:
     """Return whether the result's items (not its parts) are independent of task boundaries."""
     if options.cache or options.seed is not None or shows_borders(pipeline.stages):
         return False

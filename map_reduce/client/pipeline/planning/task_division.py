@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from map_reduce.client.pipeline.planning.frames import with_frames_as_records
 from map_reduce.client.pipeline.planning.planner import Planned, SaveTarget
-from map_reduce.client.pipeline.planning.small_start import can_begin_small
+from map_reduce.client.pipeline.planning.small_start import can_start_small
 from map_reduce.client.reporting.idle_slots import PASS_OPTION, Reason
 from map_reduce.execution.pipeline.plan import PipelinePlan
 from map_reduce.execution.pipeline.task_boundaries import has_user_combiner, shows_borders
@@ -96,7 +96,7 @@ def decide_division(planned: Planned, options: Options, *, uses_engine: bool = F
     # partitions.
     has_free_parts = planned.is_for_script or (options.divide_by_time and not planned.has_loop)
     can_widen = bool(shared_stages and has_free_parts) and not uses_engine
-    return Division(plan, shared_stages, can_widen and can_begin_small(plan, options), reason)
+    return Division(plan, shared_stages, can_widen and can_start_small(plan, options), reason)
 
 
 def _count_shared_stages(save: SaveTarget) -> int:

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from map_reduce.execution.functions import LoadedFunctions, adds_up
+from map_reduce.execution.functions import LoadedFunctions, sums_values
 from map_reduce.execution.map.collectors.contract import Collector, CollectorContext
 from map_reduce.execution.map.collectors.deferred import new_combining_collector
 from map_reduce.execution.map.collectors.general import GroupCollector
@@ -56,4 +56,4 @@ def choose_collector(
 def may_add_up(functions: LoadedFunctions, work: MapWork | WholeWork) -> bool:
     """Return whether a task may sum ints early. A rerun to recover the individual ints may not."""
     must_keep_ints = isinstance(work, MapWork) and work.again and functions.combine is None
-    return adds_up(functions) and not must_keep_ints
+    return sums_values(functions) and not must_keep_ints

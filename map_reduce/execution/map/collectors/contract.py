@@ -101,11 +101,11 @@ class RestartNeeded(Exception):
     """
 
 
-def refuse_list(pairs: Any) -> int:
+def reject_list(pairs: Any) -> int:
     """Add no pairs. Used as ``add`` by collectors that leave all pairs to ``add_from``."""
     return 0
 
 
-def refuse_iterator(pairs: Iterator[Any]) -> tuple[Any, ...]:
+def reject_iterator(pairs: Iterator[Any]) -> tuple[Any, ...]:
     """Add no pairs. Used as ``add_from`` by collectors that leave all pairs to ``add_pair``."""
     return ()

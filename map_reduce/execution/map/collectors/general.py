@@ -25,8 +25,8 @@ from map_reduce.execution.map.collectors.contract import (
     Collector,
     CollectorContext,
     EncodedSegments,
-    refuse_iterator,
-    refuse_list,
+    reject_iterator,
+    reject_list,
 )
 from map_reduce.execution.map.mutable_values import take_from_groups
 from map_reduce.execution.shuffle.groups import Groups
@@ -58,8 +58,8 @@ class GroupCollector:
 
     def __init__(self, context: CollectorContext) -> None:
         self.groups = Groups()
-        self.add: AddList = refuse_list
-        self.add_from: AddIterator = refuse_iterator
+        self.add: AddList = reject_list
+        self.add_from: AddIterator = reject_iterator
         if compiled is not None:
             self.add_from = partial(compiled.append_from, self.groups)
             # ``add`` does not report the number of pairs, which a combiner needs to schedule its
@@ -116,7 +116,7 @@ class GroupCollector:
         if not can_stay:
             self.extend(unfinished)
         self._combine(1)
-        if not (can_stay and self._context.combine is not None and spiller.gauge.has_room_again()):
+        if not (can_stay and self._context.combine is not None and spiller.gauge.has_headroom()):
             spiller.spill(self.groups, plain=not self.groups.irregular)
         if can_stay:
             self.extend(unfinished)

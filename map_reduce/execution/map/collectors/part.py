@@ -10,8 +10,8 @@ from map_reduce.execution.map.collectors.contract import (
     AddList,
     Collector,
     EncodedSegments,
-    refuse_iterator,
-    refuse_list,
+    reject_iterator,
+    reject_list,
 )
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.util.native import compiled
@@ -28,8 +28,8 @@ class PartCollector:
     def __init__(
         self, writer: ResultWriter, limit: int | None, on_full: Callable[[], None]
     ) -> None:
-        self.add: AddList = refuse_list
-        self._add_from: Callable[[Iterator[Any]], int | tuple[Any, ...]] = refuse_iterator
+        self.add: AddList = reject_list
+        self._add_from: Callable[[Iterator[Any]], int | tuple[Any, ...]] = reject_iterator
         self._writer = writer
         self._missing = limit
         self._on_full = on_full

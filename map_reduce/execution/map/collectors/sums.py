@@ -38,7 +38,7 @@ from map_reduce.execution.map.collectors.general import GroupCollector
 from map_reduce.execution.shuffle.keys import canonical_form
 from map_reduce.execution.shuffle.pairs import Pairs
 from map_reduce.execution.shuffle.segments import mark_as_sums
-from map_reduce.execution.shuffle.tables import KEYS_MOVED_MAX, SumTable, table_to_dict
+from map_reduce.execution.shuffle.tables import CONVERTED_KEYS_MAX, SumTable, table_to_dict
 from map_reduce.util.native import compiled
 
 PROBED_PAIRS = 1 << 10
@@ -72,7 +72,7 @@ class SumTableCollector:
     def add_pair(self, key: Any, value: Any) -> Collector:
         if self.add([(key, value)]) is None:
             return self
-        if len(self.table) > KEYS_MOVED_MAX:
+        if len(self.table) > CONVERTED_KEYS_MAX:
             self.spill()
         successor = SumDictCollector(self._context, table_to_dict(self.table), self._counts)
         self.table.clear()
@@ -86,7 +86,7 @@ class SumTableCollector:
         return self
 
     def finish(self) -> EncodedSegments:
-        return _marked(self._context.spiller.segments(self.table), self._context)
+        return _mark_segments(self._context.spiller.segments(self.table), self._context)
 
 
 class SumDictCollector:
@@ -125,14 +125,14 @@ class SumDictCollector:
     def finish(self) -> EncodedSegments:
         spiller = self._context.spiller
         segments = spiller.segments(self._sums, plain=self._has_plain_keys, listed=False)
-        return _marked(segments, self._context)
+        return _mark_segments(segments, self._context)
 
     def _to_groups(self) -> Collector:
         if self._context.combine is None:
             raise RestartNeeded
         if not self._sums:
             return new_combining_collector(self._context)
-        if len(self._sums) > KEYS_MOVED_MAX:
+        if len(self._sums) > CONVERTED_KEYS_MAX:
             self.spill()
         successor = GroupCollector(self._context)
         pairs = Pairs()
@@ -188,7 +188,7 @@ class SumProbe:
         return successor.optimize(0)
 
 
-def _marked(segments: EncodedSegments, context: CollectorContext) -> EncodedSegments:
+def _mark_segments(segments: EncodedSegments, context: CollectorContext) -> EncodedSegments:
     """Mark the segments as containing totals, unless the job's combiner called for the summing."""
     if context.combine is not None:
         return segments

@@ -26,7 +26,7 @@ from map_reduce.execution.map.collectors.contract import (
     CollectorContext,
     EncodedSegments,
     RestartNeeded,
-    refuse_list,
+    reject_list,
 )
 from map_reduce.execution.map.collectors.general import GroupCollector
 from map_reduce.execution.map.mutable_values import take_from_pairs
@@ -34,7 +34,7 @@ from map_reduce.execution.shuffle.pairs import (
     SAMPLE,
     Pairs,
     UnorderedKeys,
-    are_mostly_different,
+    are_mostly_distinct,
     are_totally_ordered,
 )
 from map_reduce.execution.shuffle.tables import GroupTable, PackedPairs
@@ -69,7 +69,7 @@ class TableCollector:
 
     @property
     def add(self) -> AddList:
-        return refuse_list if self._waiting else self.table.add
+        return reject_list if self._waiting else self.table.add
 
     def add_from(self, pairs: Iterator[Any]) -> int | tuple[Any, ...]:
         if isinstance(self.table, GroupTable) and not self._waiting:
@@ -188,7 +188,7 @@ class ListCollector:
         self._checked = len(keys)
         if len(keys) >= self._check_at:
             self._check_at = LIST_CHECK_GROWTH * len(keys)
-            if not are_mostly_different(keys):
+            if not are_mostly_distinct(keys):
                 return self.to_groups()
         return self
 
