@@ -203,7 +203,7 @@ TestEditsAndRuns.settings = settings(
 
 
 @pytest.mark.slow
-def test_each_kind_of_edit_once():
+def test_cached_runs_stay_correct_after_each_kind_of_edit():
     edits = EditsAndRuns()
     try:
         edits.first_run()
@@ -221,7 +221,7 @@ def test_each_kind_of_edit_once():
         edits.teardown()
 
 
-def test_the_report_says_what_was_reused_and_why_not(tmp_path):
+def test_report_lists_reused_files_and_reasons_for_cache_misses(tmp_path):
     project = Project(tmp_path)
     for name in "abc":
         project.log(name).write_text(project.new_lines(2))

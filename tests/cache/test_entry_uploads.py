@@ -7,7 +7,7 @@ from map_reduce.scheduling.effects import as_steps
 from map_reduce.scheduling.runner.entry_uploads import EntryUploads
 
 
-def test_a_piece_waits_for_earlier_journals_but_not_for_later_ones():
+def test_partial_output_upload_waits_only_for_earlier_journals():
     started = []
     stored = []
     driver = SimpleNamespace(start=lambda group, steps: started.append(steps))

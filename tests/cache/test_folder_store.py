@@ -53,7 +53,7 @@ def disk_bytes(folder):
 
 
 @pytest.mark.posix  # modes
-def test_only_its_user_can_read_it(folder):
+def test_cache_folder_is_readable_only_by_owner(folder):
     store = FolderStore(folder, 1)
     assert store.find([A]) == {}
     assert not folder.exists()
@@ -63,7 +63,9 @@ def test_only_its_user_can_read_it(folder):
 
 @pytest.mark.posix  # modes and owners
 @pytest.mark.parametrize("problem", ["can write to it", "belongs to another user"])
-def test_a_folder_of_others_is_refused_with_one_warning(folder, problem, caplog, monkeypatch):
+def test_foreign_or_world_writable_folder_is_rejected_with_one_warning(
+    folder, problem, caplog, monkeypatch
+):
     store = FolderStore(folder, 1)
     put(store, folder, A)
     [entry] = store.find([A])[A]
@@ -82,7 +84,7 @@ def test_a_folder_of_others_is_refused_with_one_warning(folder, problem, caplog,
     "damage", [lambda b: b[:-1], lambda b: b[:-1] + b"!", lambda b: bytes(len(b)), lambda b: b""]
 )
 @pytest.mark.parametrize("to_file", [False, True])
-def test_a_damaged_entry_is_deleted(folder, damage, to_file):
+def test_corrupt_entry_is_deleted(folder, damage, to_file):
     store = FolderStore(folder, 1)
     put(store, folder, A)
     [entry] = store.find([A])[A]
@@ -93,7 +95,7 @@ def test_a_damaged_entry_is_deleted(folder, damage, to_file):
     assert not (folder.parent / "out").exists()
 
 
-def test_entries_and_their_names_reach_the_disk_even_after_an_error(folder, monkeypatch):
+def test_entries_and_folders_are_synced_even_after_sync_error(folder, monkeypatch):
     synced = queue.SimpleQueue()
 
     def sync_path(path):
@@ -109,7 +111,7 @@ def test_entries_and_their_names_reach_the_disk_even_after_an_error(folder, monk
             missing.discard(synced.get(timeout=30))
 
 
-def test_leftovers_go_but_running_work_stays(folder):
+def test_stale_temporary_files_are_deleted_and_recent_files_are_kept(folder):
     put(FolderStore(folder, 1), folder, A)
     new = folder / "entries-1/new"
     for name in ("killed", "running"):
@@ -119,7 +121,7 @@ def test_leftovers_go_but_running_work_stays(folder):
     assert os.listdir(new) == ["running"]
 
 
-def test_it_stores_and_evicts_on_a_file_system_without_locks(folder, monkeypatch):
+def test_store_and_eviction_work_without_file_locks(folder, monkeypatch):
     def lock_file(_):
         raise OSError(errno.ENOSYS, "Function not implemented")
 
@@ -139,7 +141,7 @@ def test_tiny_entries_count_as_disk_blocks_and_cause_few_scans(folder, monkeypat
     assert not put(store, folder, A, bytes(2 << 20))
 
 
-def test_it_leaves_room_on_its_disk_and_deletes_nothing_for_that(folder, caplog):
+def test_nearly_full_disk_rejects_new_entries_without_evicting(folder, caplog):
     others = [0]
 
     def measure(_):
@@ -156,7 +158,7 @@ def test_it_leaves_room_on_its_disk_and_deletes_nothing_for_that(folder, caplog)
     assert caplog.text.count("nearly full") == 1
 
 
-def test_an_eviction_spares_what_another_run_stores_meanwhile(folder, monkeypatch):
+def test_eviction_spares_entry_stored_concurrently_by_another_run(folder, monkeypatch):
     store = FolderStore(folder, 1)
     put(store, folder, A, bytes(600_000))
     listed = [*folder_eviction.stored_keys(folder / "entries-1/keys")]
@@ -166,7 +168,7 @@ def test_an_eviction_spares_what_another_run_stores_meanwhile(folder, monkeypatc
     assert os.listdir(listed[0].path) == ["later"]
 
 
-def test_an_entry_that_is_replaced_during_a_search_is_found(folder, monkeypatch):
+def test_entry_replaced_during_lookup_is_found(folder, monkeypatch):
     store = FolderStore(folder, 1)
     put(store, folder, A)
     with monkeypatch.context() as patch:
@@ -195,14 +197,14 @@ assert hits
 
 
 @pytest.mark.long
-def test_two_processes_store_fetch_and_evict_at_once(folder):
+def test_two_processes_store_fetch_and_evict_concurrently(folder):
     commands = [[sys.executable, "-c", CHURN, folder, folder.parent / name] for name in "ab"]
     with ThreadPoolExecutor(2) as threads:
         assert [*threads.map(lambda c: subprocess.call(c, timeout=300), commands)] == [0, 0]
     assert disk_bytes(folder) < 1.5 * (1 << 20)
 
 
-def test_the_commands_list_and_clear_only_the_cache(folder, capsys):
+def test_cache_commands_list_and_clear_only_cache_files(folder, capsys):
     assert main(["cache"]) == main(["cache", "clear"]) == 0
     assert "the cache is empty" in capsys.readouterr().out
     for key, label in ((A, "pages"), (B, "words")):
@@ -229,12 +231,12 @@ def test_the_commands_list_and_clear_only_the_cache(folder, capsys):
         ("--depends-on a --depends-on b", Cache(files=["a", "b"])),
     ],
 )
-def test_flags_of_run(flags, cache):
+def test_run_flags_set_cache_option(flags, cache):
     assert run._cache_from_flags(build_parser().parse_args(["run", "x", *flags.split()])) == cache
 
 
 @pytest.mark.posix  # Windows refuses the engines themselves
-def test_other_engines_refuse_it():
+def test_cache_is_rejected_on_external_engine():
     with (
         ProcessPoolExecutor(1) as executor,
         ServerInterface(executor, quiet=True) as server,

@@ -16,14 +16,14 @@ from map_reduce.server.configs import ClusterConfig
 from map_reduce.testing import ChaosCluster
 
 
-def test_the_path_must_be_absolute():
+def test_shared_cache_path_must_be_absolute():
     with pytest.raises(ConfigError, match="must be an absolute path"):
         ClusterConfig.from_environment({"MR_SHARED_CACHE_FOLDER": "cache"})
 
 
 @pytest.mark.long
 @pytest.mark.posix  # a ring
-def test_a_ring_and_a_script_go_on_with_each_others_answers(tmp_path, monkeypatch):
+def test_ring_and_script_resume_from_each_others_cached_results(tmp_path, monkeypatch):
     cache, early, late = tmp_path / "cache", tmp_path / "early", tmp_path / "late"
     early.mkdir()
     late.mkdir()

@@ -39,7 +39,7 @@ def run(server, data, options=CACHED):
     )
 
 
-def test_only_cached_neighbours_share_a_task(server, folder):
+def test_only_adjacent_cached_splits_share_a_task(server, folder):
     numbers = [*range(FILES)]
     assert run(server, folder / "*") == (numbers, FILES, 0)
     assert run(server, folder / "*") == (numbers, 2, FILES)
@@ -54,9 +54,7 @@ def test_only_cached_neighbours_share_a_task(server, folder):
 
 
 @pytest.mark.parametrize("kind", ["files", "blocks"])
-def test_a_group_maps_and_stores_the_splits_whose_entries_are_lost(
-    server, folder, monkeypatch, kind
-):
+def test_split_group_recomputes_and_stores_lost_entries(server, folder, monkeypatch, kind):
     items = [f"{number} {folder}".ljust(300) for number in range(2000)]
     data, count = (folder / "*", FILES) if kind == "files" else (items, len(items))
     numbers = [*range(count)]
@@ -85,7 +83,7 @@ def test_a_group_maps_and_stores_the_splits_whose_entries_are_lost(
     assert set(stored) & set(keys) == set(keys[::2])
 
 
-def test_the_inputs_of_a_stage_share_no_task(server, folder):
+def test_different_stage_inputs_never_share_a_task(server, folder):
     def run_pipeline():
         lines = server.read(folder / "*", options=CACHED)
         both = lines.map(lambda line: int(line.split()[0])).concat(lines.map(lambda line: -1))

@@ -19,7 +19,7 @@ def describe(*pieces):
 
 
 @pytest.mark.parametrize("price", [12.5, Decimal("12.50")])
-def test_the_form_of_rows_does_not_count(price):
+def test_digest_does_not_depend_on_row_representation(price):
     rows = [{"id": number, "city": "Rome", "price": price} for number in range(2)]
     copies = [row | {"city": row["city"][:2] + "me"} for row in rows]
     digest = describe(([], rows))
@@ -29,12 +29,12 @@ def test_the_form_of_rows_does_not_count(price):
     assert describe(([], copies)) == digest
 
 
-def test_all_that_a_function_can_see_counts():
+def test_digest_changes_with_any_observable_difference():
     values = [1, 1.0, True, "1", 0.0, -0.0, Decimal("1"), Decimal("1.0"), (1,), [1]]
     items = [*({"a": value} for value in values), {"a": 1, "b": 2}, {"b": 2, "a": 1}]
     pieces = [*(([], [item]) for item in items), ([1], [2]), ([2], [2]), ([], [1, 2]), ([], [2, 1])]
     assert len({*map(describe, pieces)}) == len(pieces)
 
 
-def test_other_objects_are_not_described():
+def test_unsupported_objects_have_no_digest():
     assert describe(([], [Path("a")])) is None

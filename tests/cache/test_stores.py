@@ -73,7 +73,7 @@ def read(tmp_path):
 
 @pytest.mark.usefixtures("shares_a_ring")
 class TestBothStores:
-    def test_entries_come_back(self, store, put, read):
+    def test_stored_entries_round_trip(self, store, put, read):
         entries = {(A, "0-5"): b"", (A, "x" * 64): b"long name", (B, "all"): b"ab" * 600_000}
         assert store.find([A]) == {}
         for (key, name), data in entries.items():
@@ -82,13 +82,13 @@ class TestBothStores:
         many = [*map(derive_key, range(5000)), B]
         assert [entry.size_bytes for entry in store.find(many)[B]] == [1_200_000]
 
-    def test_an_entry_is_replaced(self, store, put, read):
+    def test_put_replaces_existing_entry(self, store, put, read):
         for label in ("one", "two", "one"):
             assert put(store, A, "n", label.encode(), label)
             assert [entry.name for entry in store.find([A])[A]] == ["n"]
             assert read(store, A) == {(A, "n"): label.encode()}
 
-    def test_listing_and_clearing(self, store, put, read, tmp_path):
+    def test_entries_are_listed_and_cleared_by_label(self, store, put, read, tmp_path):
         for key, label in ((A, "old"), (B, "é" * 200), (C, "é" * 200)):
             put(store, key, "n", b"x", label)
         [gone] = store.find([B])[B]
@@ -105,7 +105,7 @@ class TestBothStores:
         assert put(store, A, "n", b"a job goes on after that", "old")
         assert read(store, A, B) == {(A, "n"): b"a job goes on after that"}
 
-    def test_the_least_recently_used_go_first(self, store, put):
+    def test_least_recently_used_entries_are_evicted_first(self, store, put):
         for key in (A, B):
             assert put(store, key, "n", bytes(1_500_000), key)
         store.find([A])
@@ -113,7 +113,7 @@ class TestBothStores:
         eventually(lambda: len(store.listing().jobs) == 2)  # nodes evict at intervals
         assert {*store.find([A, B, C])} == {A, C}
 
-    def test_ranges_come_back(self, store, put, monkeypatch):
+    def test_read_ranges_returns_requested_bytes(self, store, put, monkeypatch):
         monkeypatch.setattr(ring_ranges, "PIECE_BYTES_MAX", 100)
         data = bytes(range(256))
         for name in ("a", "b", "gone"):
@@ -125,7 +125,7 @@ class TestBothStores:
         assert store.read_ranges(ranges) == store.read_ranges(ranges, best_copy=True) == expected
         assert store.read_labels([first, second, gone]) == {first: "a", second: "b"}
 
-    def test_parts_are_replaced_only_if_all_are_there(self, store, put, read, tmp_path):
+    def test_replace_succeeds_only_if_all_source_entries_exist(self, store, put, read, tmp_path):
         for name in "abc":
             assert put(store, A, name, b"part", "pages")
         parts = sorted(store.find([A])[A], key=lambda entry: entry.name)
@@ -138,7 +138,7 @@ class TestBothStores:
         assert contents.keys().isdisjoint({(A, "a"), (A, "b"), (A, "bc")})
         assert [job.label for job in store.listing().jobs] == ["pages"]
 
-    def test_the_oldest_answers_go_first_and_are_counted(self, store, put, tmp_path):
+    def test_oldest_call_results_are_evicted_first_and_counted(self, store, put, tmp_path):
         assert store.limit_bytes() == 4 << 20
         evictions = store.count_result_evictions()
         assert put(store, B, "last-run", b"note")
@@ -152,7 +152,7 @@ class TestBothStores:
         eventually(lambda: CallResultReader(store, A).find(keys[:1]) == [None])
         assert all(CallResultReader(store, A).find(keys[6:]))
 
-    def test_answers_are_merged_beside_journals(self, store, put, tmp_path):
+    def test_result_files_are_merged_alongside_legacy_journals(self, store, put, tmp_path):
         keys = [AnswerKey(digest_of(b"%d" % number), b"") for number in range(24)]
         rows = [JournalRow(0, key.digest, b"", False, False, key.digest, {}, []) for key in keys]
         for number, row in enumerate(rows[:4]):
@@ -167,7 +167,7 @@ class TestBothStores:
             key.digest for key in keys
         ]
 
-    def test_threads_store_at_once(self, store, put, read):
+    def test_threads_store_entries_concurrently(self, store, put, read):
         entries = {(A, str(number)): b"%d" % number for number in range(16)}
         with ThreadPoolExecutor(4) as threads:
             assert all(threads.map(lambda place: put(store, *place, entries[place]), entries))
@@ -176,7 +176,7 @@ class TestBothStores:
 
 @pytest.mark.long
 @pytest.mark.posix
-def test_a_ring_reads_a_damaged_answer_from_another_copy(ring, tmp_path):
+def test_ring_reads_corrupt_result_from_another_replica(ring, tmp_path):
     answer = b"paid for, and kept three times"
     with ring.access() as session:
         session.cache.clear()
@@ -197,7 +197,7 @@ def test_a_ring_reads_a_damaged_answer_from_another_copy(ring, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.posix
-def test_a_ring_keeps_entries_over_deaths_and_restarts(ring, put, read, capsys):
+def test_ring_keeps_entries_across_node_crashes_and_restarts(ring, put, read, capsys):
     with ring.access() as session:
         session.cache.clear()
         assert put(session.cache, A, "n", b"kept", "pages")
@@ -217,7 +217,7 @@ def test_a_ring_keeps_entries_over_deaths_and_restarts(ring, put, read, capsys):
         assert [*session.cache.find([A, B])] == [B]
 
 
-def test_a_long_answer_comes_in_pages(monkeypatch):
+def test_long_index_response_is_paginated(monkeypatch):
     monkeypatch.setattr(ring_index, "CACHE_ROWS_MAX", 2)
     blocks, group = MemoryBlockStore(), names.cache_group(bytes(32))
     refs = [BlockRef(names.cache_entry(group, A, n, 1), 1, digest_of(b"x")) for n in "abc"]

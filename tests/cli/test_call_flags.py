@@ -20,7 +20,7 @@ async def ask(number, line):
 
 
 @pytest.mark.long
-def test_a_call_is_retried_for_an_exception_of_the_job(tmp_path, capfd):
+def test_retry_on_accepts_exception_class_from_job_file(tmp_path, capfd):
     job, data = tmp_path / "busy_job.py", tmp_path / "data.txt"
     job.write_text(JOB)
     data.write_text(f"{tmp_path / 'a'}\n{tmp_path / 'b'}\n")
@@ -38,6 +38,6 @@ def test_a_call_is_retried_for_an_exception_of_the_job(tmp_path, capfd):
         (["--mapper", "cat", "--retry", "3"], "use --map"),
     ],
 )
-def test_wrong_flags_are_refused(flags, says, capfd):
+def test_invalid_call_flags_are_rejected(flags, says, capfd):
     assert main(["run", __file__, *flags]) != 0
     assert says in capfd.readouterr().err

@@ -39,7 +39,7 @@ def run(folder: Path, capsys: pytest.CaptureFixture[str]) -> Run:
     return certs
 
 
-def test_from_nothing_to_a_node_and_a_client(run: Run, folder: Path) -> None:
+def test_init_and_issue_create_node_and_client_certificates(run: Run, folder: Path) -> None:
     assert "map-reduce certs issue NODE --host ADDRESS" in run("init")
     output = run("issue", "n1", "--host", "10.0.0.5", "--host", "node1.example.org")
     assert f"copy {folder / 'n1'}" in output
@@ -55,7 +55,7 @@ def test_from_nothing_to_a_node_and_a_client(run: Run, folder: Path) -> None:
     assert "node n1 at 10.0.0.5, node1.example.org, until" in shown[2]
 
 
-def test_a_node_may_be_anywhere_in_a_network(run: Run, folder: Path) -> None:
+def test_network_flag_covers_all_host_addresses_in_network(run: Run, folder: Path) -> None:
     run("init")
     run("issue", "nodes", "--network", "10.0.0.0/30", "--host", "node")
     own = Certificates(folder / "nodes").loaded.own
@@ -70,7 +70,7 @@ def test_files_are_private_to_their_owner(run: Run, folder: Path) -> None:
         assert mode == (0o700 if path.is_dir() else 0o600), path
 
 
-def test_nothing_is_overwritten(run: Run, folder: Path) -> None:
+def test_existing_certificates_are_never_overwritten(run: Run, folder: Path) -> None:
     run("init")
     run("issue", "n1", "--host", "::1")
     before = {path: path.read_bytes() for path in folder.rglob("*.pem")}
@@ -116,7 +116,7 @@ def test_issue_renews_an_expired_certificate(run: Run, folder: Path) -> None:
     assert "cannot be renewed" in run("issue", "n1", "--renew", status=2)
 
 
-def test_all_that_end_soon_are_renewed_and_no_others(run: Run, folder: Path) -> None:
+def test_renew_affects_only_certificates_that_expire_soon(run: Run, folder: Path) -> None:
     run("init")
     for name in ("n1", "n2"):
         run("issue", name, "--host", "10.0.0.5")
@@ -129,9 +129,7 @@ def test_all_that_end_soon_are_renewed_and_no_others(run: Run, folder: Path) -> 
     assert len(run("renew", "--within", "1000").splitlines()) == 3
 
 
-def test_a_machine_whose_clock_is_an_hour_behind_accepts_a_new_authority(
-    run: Run, folder: Path
-) -> None:
+def test_new_certificates_tolerate_one_hour_of_clock_skew(run: Run, folder: Path) -> None:
     run("init")
     run("issue", "n1", "--host", "10.0.0.5")
     an_hour_ago = now() - timedelta(hours=1)
@@ -140,7 +138,7 @@ def test_a_machine_whose_clock_is_an_hour_behind_accepts_a_new_authority(
         assert read.not_valid_before_utc < an_hour_ago
 
 
-def test_rolling_over(run: Run, folder: Path) -> None:
+def test_roll_over_trusts_old_authority_until_finished(run: Run, folder: Path) -> None:
     run("init")
     run("issue", "n1", "--host", "::1")
     assert str(folder / "n1") in run("roll-over")
@@ -175,7 +173,7 @@ def test_rolling_over(run: Run, folder: Path) -> None:
         (["issue", "--client", "bob", "--network", "10.0.0.0/30"], "has no address"),
     ],
 )
-def test_issue_refuses_invalid_arguments(
+def test_issue_rejects_invalid_arguments(
     run: Run, folder: Path, arguments: list[str], says: str
 ) -> None:
     run("init")
@@ -183,20 +181,20 @@ def test_issue_refuses_invalid_arguments(
     assert [path for path in folder.iterdir() if path.is_dir()] == []
 
 
-def test_without_an_authority(run: Run) -> None:
+def test_commands_fail_clearly_without_authority(run: Run) -> None:
     assert "map-reduce certs init" in run("issue", "n1", "--host", "::1", status=2)
     assert "map-reduce certs init" in run("roll-over", status=2)
     assert "there is no" in run("show", status=2)
 
 
-def test_an_authority_whose_key_others_may_read_is_not_used(run: Run, folder: Path) -> None:
+def test_world_readable_authority_key_is_rejected(run: Run, folder: Path) -> None:
     run("init")
     (folder / "authority-key.pem").chmod(0o644)
     with pytest.raises(ConfigError, match="chmod 600"):
         issue_to(folder, "n1", Role.NODE, ["::1"], 1)
 
 
-def test_without_the_cryptography_package(
+def test_missing_cryptography_package_gives_install_hint(
     run: Run, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run("init")

@@ -5,7 +5,7 @@ import py_compile
 from map_reduce.cli.doctor import _check_bytecode
 
 
-def test_missing_bytecode_is_a_note_and_no_problem(tmp_path):
+def test_missing_bytecode_is_reported_as_notice_not_error(tmp_path):
     module = tmp_path / "module.py"
     module.touch()
     (note,) = _check_bytecode(module)

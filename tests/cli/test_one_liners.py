@@ -51,12 +51,12 @@ def cells(text):
     ]
 
 
-def test_there_are_twenty():
+def test_guide_has_twenty_numbered_one_liners():
     assert [int(number) for number, _, _ in TWINS] == list(range(1, 21))
 
 
 @pytest.mark.parametrize(("number", "arguments", "twin"), TWINS, ids=[twin[0] for twin in TWINS])
-def test_a_one_liner_agrees_with_its_twin(number, arguments, twin, shell, monkeypatch):
+def test_one_liner_matches_awk_or_sql_equivalent(number, arguments, twin, shell, monkeypatch):
     monkeypatch.chdir(EXAMPLES)
     if twin.startswith("SELECT"):
         expected = ask_sqlite(twin, with_header=bool(re.search("--[ct]sv", arguments)))
@@ -72,7 +72,7 @@ def test_a_one_liner_agrees_with_its_twin(number, arguments, twin, shell, monkey
     assert not re.search(r"num\(|For the column|on its own", shell.messages)
 
 
-def test_the_first_example_is_what_a_terminal_shows(shell, monkeypatch):
+def test_first_example_matches_terminal_output(shell, monkeypatch):
     arguments, table = re.search(r"run (examples.*)\n\n```text\n([^`]*)", PAGE).groups()
     monkeypatch.chdir(ROOT)
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
@@ -81,7 +81,7 @@ def test_the_first_example_is_what_a_terminal_shows(shell, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("bash"), reason="bash is not installed")
-def test_all_other_commands_run_as_they_are_pasted(tmp_path):
+def test_unnumbered_guide_commands_run_verbatim(tmp_path):
     """In a folder like a fresh clone, in which they write only below ``out``."""
     shutil.copytree(EXAMPLES, tmp_path / "examples")
     program = f'map-reduce() {{ {shlex.quote(sys.executable)} -m map_reduce "$@"; }}'

@@ -25,7 +25,9 @@ OF_RUN = (
         "certs issue --client ann --client bob",
     ],
 )
-def test_a_second_value_is_refused(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_repeated_flag_with_different_value_is_rejected(
+    command: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(SystemExit) as caught:
         build_parser().parse_args(command.split())
     assert caught.value.code == EXIT_USAGE
@@ -41,7 +43,7 @@ def test_equal_values_and_overrides_of_settings_are_accepted() -> None:
 
 
 @pytest.mark.parametrize("flags", ["--seed 1 --seed 2", "--bootstrap --records"])
-def test_the_chaos_command_drops_no_run(flags: str) -> None:
+def test_chaos_command_rejects_repeated_flags(flags: str) -> None:
     with pytest.raises(SystemExit) as caught:
         chaos_command.main([*flags.split(), "--rounds", "0"])
     assert caught.value.code == EXIT_USAGE

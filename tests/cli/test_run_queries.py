@@ -81,7 +81,7 @@ def files(working_folder):
         ("t.csv --head 1 --tsv", 'city\tamount\nRome,\\n"IT"\t10\n'),
     ],
 )
-def test_answers(shell, arguments, expected):
+def test_query_prints_expected_output(shell, arguments, expected):
     assert shell(arguments) == expected
 
 
@@ -90,22 +90,22 @@ def test_printed_csv_is_read_back_unchanged(shell):
         assert [*csv.reader(io.StringIO(shell("t.csv --csv")))] == [*csv.reader(file)]
 
 
-def test_a_table_has_the_columns_of_all_rows_and_no_control_characters(shell):
+def test_table_output_has_all_columns_and_escapes_control_characters(shell):
     Path("x.jsonl").write_text('{"a": "\\u65e5\\u672c"}\n{"a": "\\u001b", "b": 0.123456}\n')
     assert shell("x.jsonl --table") == "a          b\n日本\n\\x1b  0.1235\n"
 
 
-def test_a_preview_does_not_reach_the_end_of_a_file(shell):
+def test_head_does_not_read_whole_file(shell):
     Path("long.txt").write_text("1\n" * 2_000_000 + "x\n")
     assert shell("long.txt --map 'int(line)' --head 2") == "1\n1\n"
 
 
-def test_an_address_says_nothing_about_the_decimal_mark(shell):
+def test_ip_address_does_not_affect_decimal_mark_detection(shell):
     Path("times.log").write_text("192.168.100.200 1.200\n")
     assert shell("times.log --map 'f[1], f[2]' --reduce sum") == "192.168.100.200\t1.2\n"
 
 
-def test_a_preview_does_not_wait_for_the_end_of_a_pipe(shell):
+def test_head_does_not_wait_for_end_of_pipe(shell):
     os.mkfifo("endless")
 
     def write():
@@ -123,7 +123,7 @@ def test_a_preview_does_not_wait_for_the_end_of_a_pipe(shell):
     assert not writer.is_alive()
 
 
-def test_the_cache_tells_expressions_apart(shell):
+def test_cache_distinguishes_different_expressions(shell):
     for status, page in ((200, "/a\t2\n"), (500, "/a\t1\n/b\t1\n"), (200, "/a\t2\n")):
         assert shell(f"a.log --where 'f[2] == {status}' -g 1 --reduce count --sort --cache") == page
 
@@ -136,12 +136,12 @@ def test_the_cache_tells_expressions_apart(shell):
         ("jsonl", '["/b",{"count":1,"sum":7}]\n'),
     ],
 )
-def test_saved_results(shell, format, expected):
+def test_query_results_are_saved_in_requested_format(shell, format, expected):
     shell(f"a.log --where 'f[3] < 9' -g 1 --value 3 --reduce count,sum --out o --format {format}")
     assert "".join(path.read_text() for path in Path("o").glob("part-*")) == expected
 
 
-def test_bad_records_of_a_preview_are_saved(shell):
+def test_bad_records_are_saved_with_head_flag(shell):
     shell("a.log --map 'int(f[3])' --head 9 --on-bad-record skip --bad-records bad.jsonl")
     assert "/a 500 -" in json.loads(Path("bad.jsonl").read_text()).values()
 
@@ -158,12 +158,12 @@ def test_bad_records_of_a_preview_are_saved(shell):
         ("a.log --reduce count --sort-values --top 1", "-g 1", 2, "or (--map '.*?')", None),
     ],
 )
-def test_advice_works_if_it_is_followed(shell, start, wrong, status, advice, expected):
+def test_flags_suggested_by_error_hint_work(shell, start, wrong, status, advice, expected):
     flags = re.search(advice, shell(f"{start} {wrong}", status))[1]
     assert shell(f"{start} {flags}") == (expected or "/a 200 8982\t1\n")
 
 
-def test_the_advice_for_a_bare_column_works(shell):
+def test_hint_for_bare_column_name_works(shell):
     column = re.search(r"column write (\S+),", shell("t.csv --where 'amount > 15'", 1))[1]
     assert shell(f"t.csv --where '{column} > 15' --key city") == "Oslo\n"
 
@@ -184,11 +184,11 @@ def test_the_advice_for_a_bare_column_works(shell):
         ("--where 'f[1] > 1'", 1, "'/a' is not a number"),
     ],
 )
-def test_refusals(shell, arguments, status, says):
+def test_invalid_queries_are_rejected_with_explanation(shell, arguments, status, says):
     assert says in shell(f"a.log {arguments}", status)
 
 
-def test_the_help_begins_with_examples_and_lists_all_ready_made_functions(capsys):
+def test_help_starts_with_examples_and_lists_all_builtin_functions(capsys):
     with pytest.raises(SystemExit):
         main(["run", "--help"])
     assert capsys.readouterr().out.split("\n\n")[1].startswith("examples:")
@@ -201,7 +201,7 @@ def test_the_help_begins_with_examples_and_lists_all_ready_made_functions(capsys
 
 
 @pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
-def test_bad_records_are_saved_also_if_no_result_is_printed(shell, tmp_path):
+def test_bad_records_are_saved_even_if_no_result_is_printed(shell, tmp_path):
     (tmp_path / "n.txt").write_text("1\nx\n")
     flags = f"--on-bad-record skip --bad-records {tmp_path}/bad.jsonl"
     assert "1 bad record was skipped" in shell(f"{tmp_path}/n.txt --map 'int(line)' {flags}", 1)

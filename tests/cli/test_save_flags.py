@@ -16,7 +16,7 @@ def _files(working_folder):
 
 
 @pytest.mark.long
-def test_a_single_file_is_replaced_only_if_the_mode_says_so(shell):
+def test_single_file_is_replaced_only_in_overwrite_mode(shell):
     shell("t.csv --key city --reduce count --sort --output o.csv --single-file")
     assert Path("o.csv").read_text() == "city,count\nOslo,1\nRome,1\n"
     job = 't.csv --map \'fields("city", number="n")\' --reduce sum --sort --output o.csv'
@@ -25,14 +25,14 @@ def test_a_single_file_is_replaced_only_if_the_mode_says_so(shell):
     assert Path("o.csv").read_text() == "Oslo,2\nRome,1\n"
 
 
-def test_partitions_are_appended(shell):
+def test_append_mode_adds_files_to_partitions(shell):
     shell("t.csv --output o --partition-by city")
     shell("t.csv --key city --value n --output o --partition-by city --mode append")
     rows = [json.loads(path.read_text()) for path in sorted(Path("o/city=Rome").glob("part-*"))]
     assert [row["n"] for row in rows] == ["1", "1"]
 
 
-def test_files_are_limited(shell):
+def test_output_files_respect_row_and_byte_limits(shell):
     shell("t.csv --key city --reduce count --sort --output o.csv --rows-per-file 1")
     shell("t.csv --output o.csv.gz --bytes-per-file 1")
     files = sorted(Path("o.csv").glob("part-*"))
@@ -41,7 +41,7 @@ def test_files_are_limited(shell):
 
 
 @pytest.mark.long
-def test_files_without_rows_have_their_columns(shell):
+def test_empty_output_files_keep_their_columns(shell):
     shell("t.csv --where False --key city --reduce count --output o.csv --single-file")
     assert Path("o.csv").read_text() == "city,count\n"
     parquet.write_table(table := pa.table({"n": pa.array([1], pa.int8())}), "t.parquet")
@@ -62,5 +62,5 @@ def test_files_without_rows_have_their_columns(shell):
         ("--map words --reduce count --output o --partition-by word", "use --key"),
     ],
 )
-def test_refusals(shell, flags, says):
+def test_invalid_save_flags_are_rejected(shell, flags, says):
     assert says in shell(f"t.csv {flags}", 2)

@@ -44,7 +44,7 @@ def saved(folder):
         ("parquet", ["{'key': 'Oslo', 'value': 20}", "{'key': 'Rome', 'value': 15}"]),
     ],
 )
-def test_all_ways_give_the_same_files(shared_server, shell, format, expected):
+def test_job_pipeline_and_cli_save_identical_files(shared_server, shell, format, expected):
     header = FORMATS[format].has_header
     sums = Csv("sales.csv"), maps.fields("city", number="amount"), reducers.sum
     shared_server.startup(*sums, sort=True).save("job", format, header=header)
@@ -66,7 +66,7 @@ def test_all_ways_give_the_same_files(shared_server, shell, format, expected):
         "--reduce 'lambda key, values: (len(values), sum(values))' --format parquet",
     ],
 )
-def test_a_filter_does_not_change_the_form_of_the_files(shell, flags):
+def test_filter_does_not_change_file_format(shell, flags):
     shell(f"{SUMS} {flags} --output all")
     shell(f"{SUMS} {flags} --output filtered --where True")
     assert saved("filtered") == saved("all") != (set(), [])
@@ -76,16 +76,16 @@ def test_a_filter_does_not_change_the_form_of_the_files(shell, flags):
     ("flags", "expected"),
     [("--format parquet", ({".parquet"}, [])), ("--write-header", ({".csv"}, ["key,value"]))],
 )
-def test_a_filter_that_leaves_nothing_gives_the_files_of_an_empty_job(shell, flags, expected):
+def test_filter_matching_nothing_saves_same_files_as_empty_job(shell, flags, expected):
     shell(f"{SUMS} --reduce sum {flags} --where False --output none")
     assert saved("none") == expected
 
 
-def test_a_repeated_name_is_changed_as_in_a_job(shell):
+def test_duplicate_column_name_gets_value_prefix(shell):
     assert shell("sales.csv --key city --value city --head 1 --csv").startswith("city,value_city\n")
 
 
-def test_messages_and_the_manual_know_every_format():
+def test_messages_and_manual_list_every_format():
     assert {*get_args(get_type_hints(OutputPart)["form"])} == {"", *TASK_FORMATS}
     manual = (Path(__file__).parents[2] / "docs/reference/saved-files.md").read_text()
     assert [name for name in FORMATS if f"\n| `{name}`" not in manual] == []
@@ -104,7 +104,7 @@ PAIRS = [("=a", "x;y"), ("b", 'ü "c"')]
         ("csv-raw", '=a,"x;y"\nb,"ü ""c"""\n', 'key,value\n=a,"x;y"\nb,"ü ""c"""\n'),
     ],
 )
-def test_tasks_and_the_script_write_these_bytes(shared_server, format, of_job, of_pipeline):
+def test_tasks_and_script_write_expected_bytes(shared_server, format, of_job, of_pipeline):
     def text(paths):
         [data] = filter(None, (path.read_bytes() for path in paths))
         return (gzip.decompress(data) if format.endswith(".gz") else data).decode()

@@ -10,10 +10,10 @@ def numbers(tmp_path):
     return path
 
 
-def test_a_seed_repeats_the_draws(shell, numbers):
+def test_seed_makes_random_numbers_reproducible(shell, numbers):
     command = f"{numbers} --where 'random.random() < 0.5' --seed"
     assert shell(f"{command} 0") == shell(f"{command} 0") != shell(f"{command} 1")
 
 
-def test_shell_commands_refuse_a_seed(shell, numbers):
+def test_seed_is_rejected_with_shell_command_mapper(shell, numbers):
     assert "--seed has no effect" in shell(f"{numbers} --mapper cat --seed 0", status=2)

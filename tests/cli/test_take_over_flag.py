@@ -21,7 +21,7 @@ f = Client(timeout={})
 
 
 @pytest.mark.long
-def test_results_are_taken_over_after_an_attribute_has_changed(tmp_path, monkeypatch):
+def test_take_over_reuses_cached_results_after_attribute_change(tmp_path, monkeypatch):
     monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path / "cache"))
     (tmp_path / "data.txt").write_text("a\n")
 

@@ -45,7 +45,7 @@ def evaluate(text, record=ROW, flag="map"):
         ('lambda r: r["a"] + r["b"]', "910"),
     ],
 )
-def test_numbers_that_are_treated_as_text_give_a_warning(text, result):
+def test_numbers_treated_as_strings_trigger_warning(text, result):
     got, (warning,) = evaluate(text)
     assert got == result
     assert repr(text) in warning
@@ -78,11 +78,11 @@ def test_numbers_that_are_treated_as_text_give_a_warning(text, result):
         ("[choose(1, 2) for choose in (min, max)]", [1, 2]),
     ],
 )
-def test_clear_expressions_give_none(text, result):
+def test_unambiguous_expressions_trigger_no_warning(text, result):
     assert evaluate(text) == (result, [])
 
 
-def test_fixed_columns_that_are_joined_to_a_value_give_a_warning():
+def test_concatenating_line_slices_as_value_triggers_warning():
     assert evaluate("line[:2] + line[2:]", "1020", "value")[1]
 
 
@@ -96,12 +96,12 @@ def test_fixed_columns_that_are_joined_to_a_value_give_a_warning():
         ("num == 5", "num"),
     ],
 )
-def test_a_function_or_module_in_place_of_a_column_is_refused(text, name):
+def test_function_or_module_name_used_as_column_is_rejected(text, name):
     with pytest.raises(FunctionError, match=rf'row\["{name}"\]'):
         evaluate(text)
 
 
-def test_a_stored_conversion_that_has_only_its_first_field_works():
+def test_old_pickled_number_conversion_still_works():
     stored = base64.b64decode(
         "gASVmwAAAAAAAACMGm1hcF9yZWR1Y2UuY2xpLnF1ZXJ5X3N0ZXBzlIwKV2l0aE51bWJlcpSTlCmBlH2UjAdjb252"
         "ZXJ0lIwIYnVpbHRpbnOUjAdnZXRhdHRylJOUjBptYXBfcmVkdWNlLmNsaS5leHByZXNzaW9uc5SMCE5vdGF0aW9u"
@@ -176,7 +176,7 @@ def _files(working_folder):
         ("gaps.csv --value n --reduce first,sum", "7\t17\n", "first does not receive the missing"),
     ],
 )
-def test_commands(shell, arguments, expected, says):
+def test_commands_print_expected_output_and_warnings(shell, arguments, expected, says):
     assert shell(arguments) == expected
     messages = [line for line in shell.messages.splitlines(True) if "recognised" not in line]
     assert says in "".join(messages) if says else not messages
@@ -184,9 +184,7 @@ def test_commands(shell, arguments, expected, says):
 
 @pytest.mark.usefixtures("_files")
 @pytest.mark.parametrize(("column", "reduce"), [("k", "max"), ("n", "count,max")])
-def test_the_check_of_rankings_does_not_change_the_keys_of_the_cache(
-    shell, monkeypatch, column, reduce
-):
+def test_ranking_check_does_not_change_cache_keys(shell, monkeypatch, column, reduce):
     command = f'gaps.csv --map \'fields("k", value="{column}")\' --reduce {reduce} --cache'
     with monkeypatch.context() as without_check:
         without_check.setattr(Query, "_check_rankings", lambda *_: None)

@@ -40,7 +40,7 @@ def _files(working_folder):
         ("calls.jsonl --where 'row.get(\"ms\") > 15' --reduce count", "1\n"),
     ],
 )
-def test_answers(shell, arguments, expected):
+def test_query_prints_expected_output(shell, arguments, expected):
     assert shell(arguments) == expected
 
 
@@ -54,7 +54,7 @@ def test_answers(shell, arguments, expected):
         ("calls.jsonl --key '{}[row[\"ms\"]]'", "KeyError: 30"),
     ],
 )
-def test_errors_say_what_to_write(shell, arguments, says):
+def test_error_messages_suggest_correction(shell, arguments, says):
     assert says in shell(arguments, 1)
 
 
@@ -69,11 +69,11 @@ def test_errors_say_what_to_write(shell, arguments, says):
         ),
     ],
 )
-def test_refusals(shell, arguments, says):
+def test_invalid_arguments_are_usage_errors(shell, arguments, says):
     assert says in shell(arguments, 2)
 
 
-def test_numerals_are_in_the_order_of_their_values_among_other_texts():
+def test_numeric_strings_sort_by_value_among_other_strings():
     texts = ["", "-", "007", "01", "-10", "-9.5", "0", "9", "9.5", "10", "9" * 20]
     texts += ["1" + "0" * 20, "a"]
     assert sorted(set(texts), key=NumeralsInOrder(".", False)) == texts
@@ -81,14 +81,14 @@ def test_numerals_are_in_the_order_of_their_values_among_other_texts():
     assert sorted(set(pairs), key=NumeralsInOrder(",", True)) == pairs
 
 
-def test_a_job_that_sorts_numerals_as_text_gives_a_warning(shell):
+def test_sorting_numbers_as_strings_triggers_warning(shell):
     assert (
         shell("months.csv --map 'fields(\"month\")' --reduce count --sort") == "1\t1\n10\t2\n2\t2\n"
     )
     assert "use --key" in shell.messages
 
 
-def test_csv_says_how_many_cells_it_has_changed(shell):
+def test_csv_output_reports_number_of_escaped_formula_cells(shell):
     assert shell("formulas.csv --csv") == '"\'=k","n"\n\'=1+1,-4\n"a;=2",\'-inf\n'
     assert "changed 3 of the cells" in shell.messages
     assert "such as '=1+1'" in shell.messages
@@ -97,7 +97,7 @@ def test_csv_says_how_many_cells_it_has_changed(shell):
 
 
 @pytest.mark.parametrize(("format", "cell"), [("csv", "\n'=1+1,"), ("csv-raw", "\n=1+1,")])
-def test_printed_csv_is_saved_csv(shell, format, cell):
+def test_printed_csv_equals_saved_csv(shell, format, cell):
     query = f"formulas.csv --key =k --value n --reduce min --sort --format {format}"
     shell(f"{query} --output saved")
     printed = shell(f"{query} --csv")

@@ -43,11 +43,11 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StallingNo
     made.close()
 
 
-def test_a_whole_ring_is_remembered(node: StallingNode) -> None:
+def test_use_accepts_complete_ring(node: StallingNode) -> None:
     assert "the ring of 1 node " in use._save_cluster([str(node.address)], None, None, 1, "")
 
 
-def test_the_time_limit_ends_a_round_of_questions(
+def test_timeout_aborts_polling_of_slow_nodes(
     node: StallingNode, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(use, "COMPLETE_S_MAX", 0.3)  # less than the timeout of one request

@@ -24,20 +24,20 @@ def digest_in(package: Path) -> str:
     return runpy.run_path(str(package / "_version.py"))["digest_code"]()
 
 
-def test_the_command_prints_the_version_and_the_digest(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_flag_prints_version_and_code_digest(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="0"):
         build_parser().parse_args(["--version"])
     assert capsys.readouterr().out == f"map-reduce {VERSION} (code {digest_code()})\n"
 
 
 @pytest.mark.long
-def test_what_up_installs_has_the_digest_of_the_clone(tmp_path: Path) -> None:
+def test_wheel_built_by_up_has_same_digest_as_checkout(tmp_path: Path) -> None:
     with zipfile.ZipFile(wheels._write_wheel(tmp_path / "a.whl", wheels._list_library())) as wheel:
         wheel.extractall(tmp_path)
     assert digest_in(tmp_path / "map_reduce") == digest_code()
 
 
-def test_the_digest_follows_the_source_and_nothing_else(tmp_path: Path) -> None:
+def test_code_digest_depends_only_on_source_files(tmp_path: Path) -> None:
     shutil.copy(_version.__file__, tmp_path)
     source = tmp_path / "part/a.py"
     source.parent.mkdir()
@@ -64,14 +64,14 @@ def check(*builds: tuple[str, str]) -> doctor.CheckResult:
     return result
 
 
-def test_the_doctor_names_nodes_whose_code_differs() -> None:
+def test_doctor_lists_nodes_with_different_code() -> None:
     result = check(("0.4.0", "aa"), ("0.4.0", "bb"), ("0.4.0", "aa"))
     assert result.status == 1
     assert "0.4.0 (code aa) on host:1, host:3\n" in result.text
     assert result.text.endswith("0.4.0 (code bb) on host:2")
 
 
-def test_the_doctor_notes_a_client_with_other_code() -> None:
+def test_doctor_reports_client_whose_code_differs_from_nodes() -> None:
     same, other = map(check, [(VERSION, digest_code()), (VERSION, "aa")])
     assert [(each.status, each.is_note) for each in (same, other)] == [(0, False), (0, True)]
     assert "(code aa), and this machine has" in other.text
@@ -79,7 +79,7 @@ def test_the_doctor_notes_a_client_with_other_code() -> None:
 
 
 @pytest.mark.long
-def test_a_node_reads_its_code_before_any_request(monkeypatch):
+def test_node_computes_code_digest_at_startup(monkeypatch):
     ring = MemoryRing(1)
     try:
         monkeypatch.setattr(node, "digest_code", lambda: "read late")

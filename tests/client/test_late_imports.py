@@ -26,7 +26,7 @@ with ServerInterface(quiet=True, slots=1) as server:
 """
 
 
-def test_lazy_import_after_chdir(tmp_path: Path) -> None:
+def test_lazy_import_finds_library_module_after_chdir(tmp_path: Path) -> None:
     (tmp_path / "failures.py").write_text("raise SystemExit('the wrong module')")
     (tmp_path / "text.txt").write_text("a\n")
     command = [sys.executable, "-c", SCRIPT, str(tmp_path), str(tmp_path / "text.txt")]

@@ -32,7 +32,7 @@ def total(key: str, values: list[int]) -> int:
     return sum(values)
 
 
-def test_own_time_and_total_time_of_functions() -> None:
+def test_function_times_computes_self_time_and_total_time() -> None:
     stacks = [("a;b", 2.0), ("a", 1.0), ("a;b;a", 4.0)]
     assert function_times(stacks) == (FunctionTime("a", 5.0, 7.0), FunctionTime("b", 2.0, 6.0))
 

@@ -12,19 +12,19 @@ def of(**fields):
     return JobProgress.of(Progress(**fields))
 
 
-def test_before_anything_is_known():
+def test_initial_progress_is_waiting_without_time_estimate():
     progress = of()
     assert (progress.phase, progress.fraction, progress.remaining_s) == ("waiting", 0.0, None)
 
 
-def test_the_fraction_follows_the_bytes():
+def test_map_progress_is_based_on_input_bytes():
     progress = of(
         phase="map", map_tasks_total=4, input_bytes_done=50, input_bytes_total=100, elapsed_s=3.0
     )
     assert progress.fraction == pytest.approx(0.375)
 
 
-def test_reduce_tasks_count_for_the_rest():
+def test_reduce_tasks_account_for_remaining_progress():
     progress = of(
         phase="reduce",
         map_tasks_done=4,
@@ -38,7 +38,7 @@ def test_reduce_tasks_count_for_the_rest():
     assert (progress.tasks_done, progress.tasks_total) == (5, 6)
 
 
-def test_counts_do_not_fall_while_a_job_gets_a_new_master():
+def test_counts_do_not_decrease_during_master_takeover():
     before = Progress("map", 2, 8, records=90, left=TimeLeft(1, 2, 3))
     during = commit_counts(before, Progress())
     assert during == Progress("waiting", 2, 8, records=90)
@@ -61,7 +61,7 @@ def test_a_client_that_waited_until_the_end_measures_the_time_itself():
     assert time.duration_s(TOLD) == 90.0
 
 
-def test_a_client_that_was_away_shows_the_time_that_the_master_reports():
+def test_client_that_stopped_polling_uses_duration_reported_by_master():
     time = JobTimer(100.0)
     time.record_reply(False, 100.5, 100.5)
     time.record_reply(True, 101.0 + POLL_GAP_S_MAX, 190.0)

@@ -31,7 +31,7 @@ def joining(done, *later):
     )
 
 
-def test_the_progress_of_a_pipeline_is_still_a_tuple_of_nine():
+def test_pipeline_progress_is_still_a_tuple_of_nine_fields():
     progress = JobProgress.of(joining(0.5))
     assert len(progress) == 9
     assert JobProgress(*progress) == progress
@@ -41,30 +41,30 @@ def test_the_progress_of_a_pipeline_is_still_a_tuple_of_nine():
     assert repr(progress).startswith("JobProgress(phase='map'")
 
 
-def test_small_and_skipped_stages_do_not_fill_the_bar():
+def test_small_and_skipped_stages_add_little_to_progress():
     fractions = [joining(done).fraction for done in (0.0, 0.5, 1.0)]
     assert fractions == pytest.approx([0.25, 0.625, 1.0])
 
 
-def test_a_stage_without_a_shuffle_keeps_no_share_for_reducing():
+def test_map_only_stage_reserves_no_progress_for_reduce():
     half = Progress("map", 1, 2, input_bytes_done=50, input_bytes_total=100)
     assert summarize(Stage("map", ()), half, None).fraction == 0.5
     assert summarize(Stage("count", (), is_map_only=False), half, None).fraction == 0.375
 
 
-def test_the_time_left_is_that_of_the_current_stage():
+def test_remaining_time_estimate_covers_only_current_stage():
     last, earlier = joining(0.2), joining(0.2, StageProgress("sort"))
     assert JobProgress.of(last).remaining_s == pytest.approx(400)
     assert JobProgress.of(earlier).remaining_s is None
     assert "7 min left" in bar_html("", earlier)
 
 
-def test_a_job_without_a_master_is_not_said_to_be_in_its_first_stage():
+def test_job_without_master_shows_no_current_stage():
     stages = list_stages(Progress(stages=(StageProgress("a"), StageProgress("b"))))
     assert format_position(stages) == "2 stages"
 
 
-def test_the_table_of_a_failed_pipeline():
+def test_stage_table_of_failed_pipeline_shows_each_stage_state():
     failed = StageProgress("map(\x1b)", "failed", 0.1, 1, 4, 3, elapsed_s=0.5)
     stages = (SMALL_SIDE, SKIPPED, SHUFFLED, failed, StageProgress("sort"))
     assert format_stage_lines(list_stages(Progress("failed", stages=stages))) == [
@@ -76,7 +76,7 @@ def test_the_table_of_a_failed_pipeline():
     ]
 
 
-def test_advice_does_not_compare_the_tasks_of_different_stages():
+def test_hints_do_not_compare_tasks_of_different_stages():
     figures = Figures(map_s=Spread(10, 20.0, 0.1, 15.0), partition_bytes=Spread(16, 1e8, 1e3, 9e7))
 
     def advice(*stages):
@@ -94,7 +94,7 @@ def test_few_splits_are_not_blamed_on_compression():
     assert explain_measured(figures, Progress("done"), combines=None).advice == ()
 
 
-def test_all_that_a_run_has_moved_is_added_up():
+def test_explanation_sums_uploaded_copied_and_shuffled_bytes():
     figures = Figures(uploaded_bytes=1000, copied_bytes=4000, shuffle_moved_bytes=500)
     text = " ".join(str(explain_measured(figures, Progress("done"), combines=None)).split())
     assert "moved 5.5 kB uploaded 1 kB, copied 4 kB, shuffled 500 B" in text

@@ -92,7 +92,7 @@ def addresses(containers: list[str]) -> list[str]:
 
 
 @pytest.mark.slow
-def test_renewed_certificates_reach_nodes_that_run(compose: Compose) -> None:
+def test_running_nodes_pick_up_renewed_certificates(compose: Compose) -> None:
     compose("up", "--detach", "--no-build", "--scale", f"node={NODES}")
     client(compose, AWAIT_RING)
     compose("exec", "-T", "certificates", "sh", "-euc", ISSUE)
@@ -105,7 +105,7 @@ def test_renewed_certificates_reach_nodes_that_run(compose: Compose) -> None:
 
 
 @pytest.mark.slow
-def test_after_a_reboot_with_other_addresses_all_is_there(compose: Compose) -> None:
+def test_job_results_survive_reboot_with_changed_addresses(compose: Compose) -> None:
     compose("up", "--detach", "--no-build", "--scale", f"node={NODES}")
     job = client(compose, SUBMIT)
 

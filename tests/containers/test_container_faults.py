@@ -69,7 +69,7 @@ def right_although(
     cluster.await_copies([node.address for node in nodes], COPIES_S_MAX)
 
 
-def test_jobs_are_right_whatever_is_done_to_two_containers(
+def test_jobs_are_correct_when_two_containers_are_killed_paused_or_disconnected(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     folder = tmp_path / "gate"

@@ -33,7 +33,7 @@ def counted_words(cluster: Cluster) -> list[str]:
     return [line for line in done.stdout.splitlines() if "words," in line]
 
 
-def test_from_one_command_to_words_counted_from_the_host_and_from_a_container(
+def test_batch_run_cluster_counts_words_from_host_and_from_container(
     cluster: Cluster,
 ) -> None:
     output = cluster.start(3)
@@ -64,7 +64,7 @@ def test_from_one_command_to_words_counted_from_the_host_and_from_a_container(
 
 
 @pytest.mark.slow
-def test_nodes_get_a_package_and_a_folder_as_the_manual_says(
+def test_documented_recipe_gives_nodes_extra_package_and_mounted_folder(
     cluster: Cluster, image: str, tmp_path: Path
 ) -> None:
     page = (ROOT / "docs/operating/installing-by-hand.md").read_text(encoding="utf-8")
@@ -115,7 +115,7 @@ def test_containers_of_an_interrupted_run_are_removed(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_following_goes_on_when_nodes_are_restarted_and_ends_with_the_script(
+def test_log_following_survives_node_restarts_and_stops_with_script(
     cluster: Cluster,
 ) -> None:
     run = subprocess.Popen(
@@ -151,7 +151,7 @@ def test_following_goes_on_when_nodes_are_restarted_and_ends_with_the_script(
 
 
 @pytest.mark.slow
-def test_two_clusters_are_started_at_once(cluster: Cluster) -> None:
+def test_two_clusters_start_concurrently(cluster: Cluster) -> None:
     names = ("test", "test-b")
     runs = [
         subprocess.Popen(
@@ -172,7 +172,7 @@ def test_two_clusters_are_started_at_once(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_the_subnet_is_one_that_nobody_has_unless_one_is_asked_for(cluster: Cluster) -> None:
+def test_unused_subnet_is_chosen_unless_subnet_is_specified(cluster: Cluster) -> None:
     docker("network", "create", "--subnet", "172.18.0.0/16", cluster.network, check=False)
     cluster.environ["MR_NETWORK"] = "map-reduce-test-second"
     output = cluster.script("batch_run", "test", "1", "--no-build")
@@ -188,7 +188,7 @@ def test_the_subnet_is_one_that_nobody_has_unless_one_is_asked_for(cluster: Clus
 
 
 @pytest.mark.slow
-def test_the_whole_cluster_restarts_with_what_it_kept(cluster: Cluster) -> None:
+def test_full_cluster_restart_keeps_records_and_job_results(cluster: Cluster) -> None:
     """Stopped in order, and killed: its records, and the results of jobs that had ended."""
     cluster.start(3, "--no-remove", "--keep-data")
     containers = cluster.containers()
@@ -210,7 +210,7 @@ def test_the_whole_cluster_restarts_with_what_it_kept(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_renewed_certificates_reach_nodes_that_run(cluster: Cluster) -> None:
+def test_running_nodes_pick_up_renewed_certificates(cluster: Cluster) -> None:
     cluster.start(2)
     began = "{{.State.StartedAt}}"
     before = docker("inspect", "--format", began, *cluster.containers())
@@ -235,7 +235,7 @@ def test_renewed_certificates_reach_nodes_that_run(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_a_cluster_grows_and_shrinks(cluster: Cluster) -> None:
+def test_batch_scale_grows_and_shrinks_cluster(cluster: Cluster) -> None:
     cluster.start(1, "--cpus", "1")
     assert "the ring of 3" in cluster.script("batch_scale", "test", "3")
     limit = "{{.HostConfig.NanoCpus}}"

@@ -59,7 +59,9 @@ def cluster(image: str, tmp_path: Path) -> Iterator[Kubernetes]:
         yield started
 
 
-def test_a_cluster_from_the_manifest_outlives_its_pods(cluster: Kubernetes, tmp_path: Path) -> None:
+def test_cluster_from_manifest_survives_pod_replacement(
+    cluster: Kubernetes, tmp_path: Path
+) -> None:
     (tmp_path / "deploy").symlink_to(MANIFEST.parent)
     output = cluster.run(first_commands(), cwd=tmp_path)
     assert "the ring is ideal" in output

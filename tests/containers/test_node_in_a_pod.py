@@ -58,7 +58,7 @@ def inside(pod: str, command: str) -> str:
     return docker("exec", pod, "sh", "-c", command)
 
 
-def test_a_node_starts_on_an_open_volume_before_its_name_is_known_and_reaps(pod: str) -> None:
+def test_node_starts_on_world_writable_volume_waits_for_dns_and_reaps_zombies(pod: str) -> None:
     waits = f"the name '{HOST}' has no address"
     wait_until("it waits for its name", lambda: waits in inside(pod, "cat /tmp/log || true"))
     docker("network", "connect", "--alias", HOST, f"{NETWORK}-late", pod)
@@ -87,7 +87,7 @@ cat /sys/fs/cgroup/memory/memory.oom_control /sys/fs/cgroup/memory.events 2>/dev
 """
 
 
-def test_a_worker_that_fills_the_container_is_ended_before_the_kernel_ends_all(image: str) -> None:
+def test_worker_exhausting_container_memory_is_killed_before_oom_killer_runs(image: str) -> None:
     # The guard keeps a sixteenth free. In a container of 384 MiB, a fast processor fills that in
     # about 10 ms, and on a busy machine the kernel then sometimes comes first.
     limits = ("--memory", "960m", "--memory-swap", "960m")
@@ -114,7 +114,7 @@ cat /sys/fs/cgroup/memory/memory.oom_control /sys/fs/cgroup/memory.events 2>/dev
 
 
 @pytest.mark.slow
-def test_workers_that_all_fill_the_container_never_use_up_its_memory(image: str) -> None:
+def test_many_workers_exhausting_container_memory_never_trigger_oom_killer(image: str) -> None:
     limits = ("--memory", "512m", "--memory-swap", "512m")
     command = ("--network=none", *limits, "--entrypoint", "sh", image, "-euc", FILL)
     output = docker("run", "--rm", *command)

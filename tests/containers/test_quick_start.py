@@ -60,7 +60,7 @@ def run(command: str, terminal: dict[str, object]) -> str:
     return str(done.stdout)
 
 
-def test_network_packages_cluster_and_words_counted(terminal: dict[str, object]) -> None:
+def test_quick_start_commands_start_cluster_and_count_words(terminal: dict[str, object]) -> None:
     run(NETWORK, terminal)
     run(INSTALL, terminal)
     cluster = subprocess.Popen(["bash", "-c", CLUSTER], start_new_session=True, **terminal)  # type: ignore[call-overload]

@@ -43,7 +43,7 @@ def store(request, tmp_path):
 @pytest.mark.long
 @given(data=st.data(), content=st.binary(max_size=300))
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=50)
-def test_pieces_in_any_order_and_repeated_make_the_block(store, data, content):
+def test_block_is_assembled_from_unordered_and_repeated_chunks(store, data, content):
     cuts = sorted(data.draw(st.lists(st.integers(0, len(content)), max_size=4)))
     edges = [0, *cuts, len(content)]
     pieces = [(a, content[a:b]) for a, b in itertools.pairwise(edges)]
@@ -59,7 +59,7 @@ def test_pieces_in_any_order_and_repeated_make_the_block(store, data, content):
         store.read(ref.name, 0, 1)
 
 
-def test_a_name_that_no_file_can_have_leaves_nothing_behind(tmp_path):
+def test_overlong_block_name_fails_and_leaves_no_entry(tmp_path):
     store = DiskBlockStore(tmp_path / "blocks", temporary=True)
     ref = block("n" * 300, b"abcd")
     with pytest.raises(OSError, match="too long"):
@@ -68,7 +68,7 @@ def test_a_name_that_no_file_can_have_leaves_nothing_behind(tmp_path):
     store.close()
 
 
-def test_a_half_received_block_is_not_there(store):
+def test_partially_received_block_is_not_readable(store):
     ref = block("x", b"abcd")
     assert not store.put_chunk(ref, 0, b"ab")
     assert store.usage() == (0, 0)
@@ -77,7 +77,7 @@ def test_a_half_received_block_is_not_there(store):
     assert store.delete_prefix("") == 1
 
 
-def test_damaged_bytes_are_refused_and_may_be_sent_again(store):
+def test_corrupt_upload_is_rejected_and_can_be_resent(store):
     ref = block("x", b"abcd")
     with pytest.raises(BlockCorruptError):
         store.put_chunk(ref, 0, b"abXd")
@@ -87,19 +87,19 @@ def test_damaged_bytes_are_refused_and_may_be_sent_again(store):
 
 
 @pytest.mark.parametrize(("offset", "data"), [(-1, b"a"), (3, b"abc"), (9, b"a")])
-def test_a_piece_outside_the_block_is_refused(store, offset, data):
+def test_chunk_outside_block_bounds_is_rejected(store, offset, data):
     with pytest.raises(ProtocolError, match="does not fit"):
         store.put_chunk(block("x", b"abcd"), offset, data)
 
 
-def test_ranges_are_cut_at_the_end(store):
+def test_read_range_is_truncated_at_end_of_block(store):
     store.put_chunk(block("x", b"abcd"), 0, b"abcd")
     assert store.read("x", 1, 2) == (b"bc", 4)
     assert store.read("x", 3, 9) == (b"d", 4)
     assert store.read("x", 4, 9) == (b"", 4)
 
 
-def test_a_file_is_adopted(store, tmp_path):
+def test_adopt_file_moves_file_into_store(store, tmp_path):
     path = tmp_path / "out"
     path.write_bytes(b"hello")
     store.adopt_file(BlockRef("job/map/0.0", 5, b""), path)
@@ -107,7 +107,7 @@ def test_a_file_is_adopted(store, tmp_path):
     assert store.read("job/map/0.0", 1, 3) == (b"ell", 5)
 
 
-def test_bytes_are_adopted(store):
+def test_adopt_bytes_stores_readable_block(store):
     name = "job/map/0.0"
     store.adopt_bytes(BlockRef(name, 5, b""), b"hello")
     assert store.read(name, 1, 3) == (b"ell", 5)
@@ -122,7 +122,7 @@ def test_bytes_are_adopted(store):
     assert store.usage() == (0, 0)
 
 
-def test_adopted_bytes_stay_in_memory_while_there_is_room(tmp_path):
+def test_adopted_bytes_stay_in_memory_up_to_memory_limit(tmp_path):
     disk = DiskBlockStore(tmp_path / "blocks", temporary=True)
     store = TieredBlockStore(disk, memory_bytes_max=8)
     for name in ("a", "b", "c"):
@@ -137,14 +137,14 @@ def test_adopted_bytes_stay_in_memory_while_there_is_room(tmp_path):
     store.close()
 
 
-def test_the_prefix_must_match_from_the_start(store):
+def test_delete_prefix_matches_only_start_of_name(store):
     for name in ("a/1", "a/2", "b/a/1"):
         store.put_chunk(block(name, b"z"), 0, b"z")
     assert store.delete_prefix("a/") == 2
     assert store.usage() == (1, 1)
 
 
-def test_concurrent_writers_of_many_blocks(store):
+def test_concurrent_writers_store_intact_blocks(store):
     content = bytes(range(256)) * 600  # larger than a small block
     failures = []
 
@@ -165,7 +165,7 @@ def test_concurrent_writers_of_many_blocks(store):
     assert all(store.read(f"n/{n}", 0, len(content))[0] == content for n in range(3))
 
 
-def test_blocks_are_listed_and_watchers_hear_of_changes(store, tmp_path):
+def test_store_lists_blocks_and_notifies_watchers_of_changes(store, tmp_path):
     reported = []
     store.watch(reported.append)
     small, large = block("a/1", b"z"), block("a/2", bytes(SMALL_BYTES_MAX + 1))
@@ -197,7 +197,7 @@ def test_blocks_are_listed_and_watchers_hear_of_changes(store, tmp_path):
     assert store.refs() == ()
 
 
-def test_a_block_that_moves_to_disk_never_goes(tmp_path):
+def test_block_stays_listed_when_moved_to_disk(tmp_path):
     disk = DiskBlockStore(tmp_path / "blocks", temporary=True)
     store = TieredBlockStore(disk, memory_bytes_max=8)
     ref = block("a", b"1")
@@ -211,7 +211,7 @@ def test_a_block_that_moves_to_disk_never_goes(tmp_path):
     store.close()
 
 
-def test_half_a_block_is_discarded_too(store):
+def test_discard_removes_partially_received_block(store):
     store.put_chunk(block("x", b"abcd"), 0, b"ab")
     store.discard("x")
     assert store.delete_prefix("") == 0
@@ -229,7 +229,7 @@ def damage(store, tmp_path, name):
 
 
 @pytest.mark.parametrize("size", [4, SMALL_BYTES_MAX + 1])
-def test_a_damaged_block_is_put_out_of_use_and_may_be_sent_again(store, tmp_path, size, caplog):
+def test_damaged_block_is_removed_and_can_be_resent(store, tmp_path, size, caplog):
     ref = block("x", bytes(size))
     store.put_chunk(ref, 0, bytes(size))
     assert store.delete_if_damaged("x") is None
@@ -247,7 +247,7 @@ def test_a_damaged_block_is_put_out_of_use_and_may_be_sent_again(store, tmp_path
     assert store.read("x", 0, size)[0] == bytes(size)
 
 
-def test_a_block_without_a_digest_never_counts_as_damaged(store, tmp_path):
+def test_block_without_digest_is_never_considered_damaged(store, tmp_path):
     path = tmp_path / "out"
     path.write_bytes(b"hello")
     store.adopt_file(BlockRef("job/map/0.0", 5, b""), path)
@@ -255,7 +255,7 @@ def test_a_block_without_a_digest_never_counts_as_damaged(store, tmp_path):
     assert store.read("job/map/0.0", 0, 5)[0] == b"hello"
 
 
-def test_files_of_a_wrong_length_are_set_aside_or_deleted_if_they_are_map_outputs(tmp_path, caplog):
+def test_reopening_quarantines_truncated_blocks_and_deletes_truncated_map_outputs(tmp_path, caplog):
     folder = tmp_path / "data"
     first = DiskBlockStore(folder, temporary=False)
     for name in ("a", "b"):
@@ -278,7 +278,7 @@ def test_files_of_a_wrong_length_are_set_aside_or_deleted_if_they_are_map_output
     assert third.usage() == (2, 14)
 
 
-def test_a_file_that_vanished_is_noticed(tmp_path, caplog):
+def test_block_with_missing_file_is_detected_as_damaged(tmp_path, caplog):
     store = DiskBlockStore(tmp_path / "data", temporary=False)
     ref = block("a", b"content")
     store.put_chunk(ref, 0, b"content")
@@ -289,7 +289,7 @@ def test_a_file_that_vanished_is_noticed(tmp_path, caplog):
 
 
 @pytest.mark.parametrize("temporary", [False, True])
-def test_a_lasting_folder_is_synchronised_before_a_block_counts(tmp_path, monkeypatch, temporary):
+def test_persistent_store_fsyncs_before_block_becomes_visible(tmp_path, monkeypatch, temporary):
     store = DiskBlockStore(tmp_path / "data", temporary=temporary)
     synced = []
 
@@ -314,7 +314,7 @@ def test_a_lasting_folder_is_synchronised_before_a_block_counts(tmp_path, monkey
     store.close()
 
 
-def test_a_lasting_folder_gives_its_blocks_back(tmp_path):
+def test_persistent_store_keeps_complete_blocks_after_reopening(tmp_path):
     first = DiskBlockStore(tmp_path / "data", temporary=False)
     first.put_chunk(block("job/input/1", b"kept"), 0, b"kept")
     first.put_chunk(block("job/input/2", b"half"), 0, b"ha")
@@ -329,7 +329,7 @@ def test_a_lasting_folder_gives_its_blocks_back(tmp_path):
     second.close()
 
 
-def test_small_blocks_stay_in_memory_until_a_file_is_needed(tmp_path):
+def test_small_blocks_stay_in_memory_until_path_is_requested(tmp_path):
     disk = DiskBlockStore(tmp_path / "blocks", temporary=True)
     store = TieredBlockStore(disk, memory_bytes_max=8)
     store.put_chunk(block("a", b"12345678"), 0, b"12345678")
@@ -344,7 +344,7 @@ def test_small_blocks_stay_in_memory_until_a_file_is_needed(tmp_path):
     store.close()
 
 
-def test_pieces_with_gaps_without_end_are_refused(store):
+def test_too_many_disjoint_chunks_are_rejected(store):
     ref = block("x", bytes(10_000))
     for number in range(RANGES_MAX):
         store.put_chunk(ref, 2 * number, b"\0")
@@ -353,7 +353,7 @@ def test_pieces_with_gaps_without_end_are_refused(store):
     assert not store.put_chunk(ref, 2 * RANGES_MAX - 1, b"\0")  # which goes on where one ended
 
 
-def test_blocks_that_never_become_whole_do_not_fill_the_memory(tmp_path):
+def test_incomplete_blocks_respect_memory_limit(tmp_path):
     disk = DiskBlockStore(tmp_path / "blocks", temporary=True)
     store = TieredBlockStore(disk, memory_bytes_max=10)
     for number in range(9):

@@ -33,7 +33,7 @@ def held(name, number):
     return Held(name, Ballot(0, number, ME))
 
 
-def test_a_new_store_is_empty_and_has_its_own_identity(opener, tmp_path):
+def test_new_store_is_empty_and_has_unique_identity(opener, tmp_path):
     store = opener.open()
     assert store.held() == ()
     other = Opener("disk" if opener.lasts else "memory", tmp_path / "other").open()
@@ -43,7 +43,7 @@ def test_a_new_store_is_empty_and_has_its_own_identity(opener, tmp_path):
     other.close()
 
 
-def test_a_store_that_lasts_is_the_same_after_a_restart_and_no_other_is(opener):
+def test_only_persistent_store_keeps_identity_and_records_after_restart(opener):
     store = opener.open()
     for number in range(1, 4):
         store.sync(store.append(held("a", number)))
@@ -56,7 +56,7 @@ def test_a_store_that_lasts_is_the_same_after_a_restart_and_no_other_is(opener):
     again.close()
 
 
-def test_threads_append_and_synchronise_at_the_same_time(opener):
+def test_concurrent_append_and_sync_lose_no_records(opener):
     store = opener.open()
     failures = []
 

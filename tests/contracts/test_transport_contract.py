@@ -43,7 +43,9 @@ def always(reply: Message) -> Handler:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
-def test_every_message_arrives_as_request_and_as_reply(world: World, kind: type[Message]) -> None:
+def test_every_message_type_round_trips_as_request_and_reply(
+    world: World, kind: type[Message]
+) -> None:
     seen: list[Request] = []
 
     def echo(request: Request) -> Message:
@@ -61,7 +63,7 @@ def test_every_message_arrives_as_request_and_as_reply(world: World, kind: type[
     assert seen == [ask(body)]
 
 
-def test_a_client_has_no_cluster_and_no_sender(world: World) -> None:
+def test_client_request_without_cluster_or_sender_is_delivered(world: World) -> None:
     seen: list[Request] = []
 
     def handler(request: Request) -> Message:
@@ -73,7 +75,7 @@ def test_a_client_has_no_cluster_and_no_sender(world: World) -> None:
     assert seen == [Request("", None, Ping())]
 
 
-def test_the_two_ends_share_no_object(world: World) -> None:
+def test_caller_receives_copy_of_reply_object(world: World) -> None:
     kept = Pong(ALICE)
     _, address = world.node(always(kept))
     reply = world.transport().call(address, ask(Ping()), PATIENCE_S)
@@ -81,7 +83,7 @@ def test_the_two_ends_share_no_object(world: World) -> None:
     assert reply is not kept
 
 
-def test_a_node_can_call_itself_and_others(world: World) -> None:
+def test_node_can_call_itself_and_other_nodes(world: World) -> None:
     one, at_one = world.node(always(No("one")))
     two, at_two = world.node(always(No("two")))
     assert at_one != at_two
@@ -91,7 +93,7 @@ def test_a_node_can_call_itself_and_others(world: World) -> None:
 
 
 @pytest.mark.parametrize("body", [Ping(), GetPiece("a block", 0, 1)], ids=["control", "bulk"])
-def test_requests_are_handled_at_the_same_time(world: World, body: Message) -> None:
+def test_requests_are_handled_concurrently(world: World, body: Message) -> None:
     callers = 8
     together = threading.Barrier(callers)
 
@@ -108,7 +110,7 @@ def test_requests_are_handled_at_the_same_time(world: World, body: Message) -> N
         assert [reply.result(PATIENCE_S) for reply in replies] == [Done()] * callers
 
 
-def test_replies_are_never_exchanged(world: World) -> None:
+def test_concurrent_callers_receive_their_own_replies(world: World) -> None:
     _, address = world.node(lambda request: request.body)
     transport = world.transport()
 
@@ -121,9 +123,7 @@ def test_replies_are_never_exchanged(world: World) -> None:
 
 
 @pytest.mark.parametrize("body", [Ping(), GetPiece("a block", 0, 1)], ids=["control", "bulk"])
-def test_a_call_ends_at_its_deadline_though_the_handler_does_not(
-    world: World, body: Message
-) -> None:
+def test_call_times_out_while_handler_is_still_running(world: World, body: Message) -> None:
     release = threading.Event()
 
     def handler(request: Request) -> Message:
@@ -143,7 +143,7 @@ def test_a_call_ends_at_its_deadline_though_the_handler_does_not(
     assert transport.call(address, ask(body), PATIENCE_S) == Done()
 
 
-def test_a_reply_may_take_all_the_time_there_is(world: World) -> None:
+def test_slow_reply_within_timeout_is_received(world: World) -> None:
     def slow(request: Request) -> Message:
         take_time(0.3)
         return Done()
@@ -152,7 +152,7 @@ def test_a_reply_may_take_all_the_time_there_is(world: World) -> None:
     assert world.transport().call(address, ask(Ping()), PATIENCE_S) == Done()
 
 
-def test_a_late_reply_is_not_taken_for_the_next(world: World) -> None:
+def test_late_reply_is_not_mistaken_for_next_reply(world: World) -> None:
     release = threading.Event()
     answered = threading.Event()
 
@@ -173,7 +173,7 @@ def test_a_late_reply_is_not_taken_for_the_next(world: World) -> None:
     assert transport.call(address, ask(GetNode()), PATIENCE_S) == No("GetNode")
 
 
-def test_no_time_is_no_reply(world: World) -> None:
+def test_zero_or_negative_timeout_raises_unreachable(world: World) -> None:
     _, address = world.node(always(Done()))
     release = threading.Event()
 
@@ -190,7 +190,7 @@ def test_no_time_is_no_reply(world: World) -> None:
     assert transport.call(address, ask(Ping()), PATIENCE_S) == Done()
 
 
-def test_a_call_to_an_address_without_a_listener_fails(world: World) -> None:
+def test_call_to_address_without_listener_raises_unreachable(world: World) -> None:
     gone, address = world.node(always(Done()))
     gone.close()
     for body in (Ping(), GetPiece("a block", 0, 1)):
@@ -198,7 +198,7 @@ def test_a_call_to_an_address_without_a_listener_fails(world: World) -> None:
             world.transport().call(address, ask(body), PATIENCE_S)
 
 
-def test_nothing_is_answered_before_serve(world: World) -> None:
+def test_requests_are_not_handled_before_serve_is_called(world: World) -> None:
     node = world.transport()
     address = node.listen(world.anywhere)
     transport = world.transport()
@@ -212,7 +212,7 @@ def test_nothing_is_answered_before_serve(world: World) -> None:
     assert transport.call(address, ask(Ping()), PATIENCE_S) == Done()
 
 
-def test_pieces_of_a_mebibyte_go_both_ways(world: World) -> None:
+def test_one_mebibyte_chunks_can_be_sent_and_received(world: World) -> None:
     data = bytes(range(256)) * (PIECE_BYTES // 256)
     seen: list[bytes] = []
 
@@ -232,7 +232,7 @@ def test_pieces_of_a_mebibyte_go_both_ways(world: World) -> None:
     assert fetched == Piece(data, len(data))
 
 
-def test_a_message_of_exactly_the_greatest_length(world: World) -> None:
+def test_message_at_size_limit_is_sent_and_larger_message_is_rejected(world: World) -> None:
     head_bytes = (
         len(msgspec.msgpack.encode(ask(PutPiece(REF, 0, b"x" * PIECE_BYTES)))) - PIECE_BYTES
     )
@@ -244,7 +244,7 @@ def test_a_message_of_exactly_the_greatest_length(world: World) -> None:
         transport.call(address, ask(PutPiece(REF, 0, data + b"x")), PATIENCE_S)
 
 
-def test_a_reply_that_is_too_large_is_an_internal_error(
+def test_oversized_reply_becomes_internal_error(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     _, address = world.node(always(Piece(b"x" * (MESSAGE_BYTES_MAX + 1), 1)))
@@ -255,7 +255,7 @@ def test_a_reply_that_is_too_large_is_an_internal_error(
     assert f"{MESSAGE_BYTES_MAX}" in caplog.text
 
 
-def test_a_fault_of_the_handler_stays_in_its_log(
+def test_handler_exception_is_logged_but_not_revealed_to_caller(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     def faulty(request: Request) -> Message:
@@ -272,14 +272,14 @@ def test_a_fault_of_the_handler_stays_in_its_log(
     assert "the secret of line 7" in caplog.text
 
 
-def test_a_message_that_cannot_be_encoded_is_not_sent(world: World) -> None:
+def test_unencodable_message_raises_protocol_error(world: World) -> None:
     _, address = world.node(always(Done()))
     for body in (No("\ud800"), GetPiece("a block", 1 << 70, 1), No(object())):  # type: ignore[arg-type]
         with pytest.raises(ProtocolError, match=type(body).__name__):
             world.transport().call(address, ask(body), PATIENCE_S)
 
 
-def test_an_address_is_taken_while_a_transport_listens(world: World) -> None:
+def test_address_is_in_use_until_listener_closes(world: World) -> None:
     one, address = world.node(always(Done()))
     with pytest.raises(PortTakenError, match=str(address.port)):
         world.transport().listen(address)
@@ -288,7 +288,7 @@ def test_an_address_is_taken_while_a_transport_listens(world: World) -> None:
     assert again == address
 
 
-def test_the_order_of_calls(world: World) -> None:
+def test_serve_before_listen_and_repeated_listen_are_rejected(world: World) -> None:
     transport = world.transport()
     with pytest.raises(ConfigError, match="listen"):
         transport.serve(always(Done()))
@@ -298,7 +298,7 @@ def test_the_order_of_calls(world: World) -> None:
 
 
 @pytest.mark.parametrize("body", [Ping(), GetPiece("a block", 0, 1)], ids=["control", "bulk"])
-def test_a_node_that_restarts_at_its_address_is_found_again(world: World, body: Message) -> None:
+def test_caller_reconnects_to_node_restarted_at_same_address(world: World, body: Message) -> None:
     caller = world.transport()
     first, address = world.node(always(No("first")))
     assert caller.call(address, ask(body), PATIENCE_S) == No("first")
@@ -308,7 +308,7 @@ def test_a_node_that_restarts_at_its_address_is_found_again(world: World, body: 
     assert caller.call(address, ask(body), PATIENCE_S) == No("second")
 
 
-def test_closing_a_node_ends_the_calls_to_it(world: World) -> None:
+def test_closing_node_fails_pending_calls_to_that_node(world: World) -> None:
     release = threading.Event()
     arrived = threading.Event()
 
@@ -330,7 +330,7 @@ def test_closing_a_node_ends_the_calls_to_it(world: World) -> None:
 
 
 @pytest.mark.parametrize("serving", [True, False], ids=["asked", "waiting"])
-def test_closing_the_caller_ends_its_calls(world: World, serving: bool) -> None:
+def test_closing_caller_fails_its_pending_calls(world: World, serving: bool) -> None:
     release = threading.Event()
     arrived = threading.Event()
 
@@ -354,7 +354,7 @@ def test_closing_the_caller_ends_its_calls(world: World, serving: bool) -> None:
         release.set()
 
 
-def test_a_closed_transport_makes_no_calls(world: World) -> None:
+def test_call_on_closed_transport_raises_unreachable(world: World) -> None:
     _, address = world.node(always(Done()))
     transport = world.transport()
     transport.call(address, ask(Ping()), PATIENCE_S)
@@ -363,7 +363,7 @@ def test_a_closed_transport_makes_no_calls(world: World) -> None:
         transport.call(address, ask(Ping()), PATIENCE_S)
 
 
-def test_close_leaves_nothing_and_may_be_repeated(world: World) -> None:
+def test_close_is_idempotent_and_leaks_no_threads(world: World) -> None:
     before = set(threading.enumerate())
     node, address = world.node(always(Done()))
     client = world.transport()
@@ -376,7 +376,7 @@ def test_close_leaves_nothing_and_may_be_repeated(world: World) -> None:
     client.close()
 
 
-def test_close_without_serving_and_without_anything(world: World) -> None:
+def test_transport_can_be_closed_before_listen_or_serve(world: World) -> None:
     listening = world.transport()
     address = listening.listen(world.anywhere)
     listening.close()
@@ -385,7 +385,7 @@ def test_close_without_serving_and_without_anything(world: World) -> None:
     assert again == address
 
 
-def test_a_handler_may_close_its_own_transport(world: World) -> None:
+def test_handler_can_close_its_own_transport(world: World) -> None:
     nodes: list[Transport] = []
     closed = threading.Event()
 

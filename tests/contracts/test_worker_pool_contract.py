@@ -63,9 +63,7 @@ def pairs(index: int, item: Any) -> list[tuple[Any, int]]:
     return [(item, 1)]
 
 
-def test_only_an_attempt_that_has_not_begun_is_withdrawn(
-    pool: WorkerPool, gate: Gate, way_on: Gate
-) -> None:
+def test_only_queued_attempt_can_be_withdrawn(pool: WorkerPool, gate: Gate, way_on: Gate) -> None:
     running = order(held(gate, way_on), [1])
     first = start(pool, running)
     gate.wait()
@@ -95,23 +93,23 @@ def let_on(way_on: Gate) -> None:
     Path(way_on.path).write_text("go on")
 
 
-def test_the_pool_reports_its_slots(make: Make) -> None:
+def test_pool_reports_slot_count(make: Make) -> None:
     with make(3) as pool:
         assert pool.slots == 3
 
 
-def test_a_whole_task_gives_its_result(pool: WorkerPool) -> None:
+def test_combined_map_and_reduce_task_returns_result(pool: WorkerPool) -> None:
     words = ["a", "b", "a"]
     assert run(pool, lambda index, word: [(word, 1)], words, reduce=total) == {"a": 2, "b": 1}
 
 
-def test_counts_are_those_of_the_attempt(pool: WorkerPool) -> None:
+def test_outcome_reports_input_and_output_record_counts(pool: WorkerPool) -> None:
     outcome = start(pool, order(lambda index, item: [(item, 1)] * 2, [1, 2, 3])).outcome()
     assert isinstance(outcome, ReduceOutput)
     assert (outcome.counts.records_in, outcome.part.records) == (3, 3)
 
 
-def test_a_map_output_is_a_file_that_the_callee_owns(pool: WorkerPool) -> None:
+def test_large_map_output_is_passed_to_callback_as_file(pool: WorkerPool) -> None:
     large = "x" * (1 << 20)
     outcome, path = start(pool, order(lambda index, item: [(item, large)], [1], phase="map")).next()
     assert isinstance(outcome, MapOutput)
@@ -120,7 +118,7 @@ def test_a_map_output_is_a_file_that_the_callee_owns(pool: WorkerPool) -> None:
     path.unlink()
 
 
-def test_a_small_map_output_may_come_as_bytes(pool: WorkerPool) -> None:
+def test_small_map_output_is_passed_as_bytes_or_file(pool: WorkerPool) -> None:
     outcome, made = start(pool, order(lambda index, item: [(item, 1)], [1], phase="map")).next()
     assert isinstance(outcome, MapOutput)
     if isinstance(made, Path):
@@ -132,7 +130,7 @@ def test_a_small_map_output_may_come_as_bytes(pool: WorkerPool) -> None:
     assert len(data) == sum(outcome.sizes) > 0
 
 
-def test_functions_may_come_in_a_file(pool: WorkerPool, tmp_path: Path) -> None:
+def test_functions_can_be_loaded_from_file(pool: WorkerPool, tmp_path: Path) -> None:
     functions = functions_of(lambda index, item: [(item, index)])
     file = tmp_path / "functions"
     file.write_bytes(functions.inline)
@@ -140,18 +138,18 @@ def test_functions_may_come_in_a_file(pool: WorkerPool, tmp_path: Path) -> None:
     assert result_of(start(pool, wanted, LocalInput(functions=file)).outcome()) == {"x": [0]}
 
 
-def test_check_work_loads_the_functions(pool: WorkerPool) -> None:
+def test_function_check_succeeds_for_loadable_functions(pool: WorkerPool) -> None:
     assert start(pool, order(the_list, [], phase="check")).outcome() == Checked()
 
 
-def test_functions_that_do_not_unpickle_are_a_function_error(pool: WorkerPool) -> None:
+def test_function_unpickling_failure_is_reported_as_function_error(pool: WorkerPool) -> None:
     broken = type(functions_of(the_list))(b"no pickle", None, b"digest")
     failed = start(pool, order(the_list, [], phase="check", functions=broken)).failed()
     assert failed.failure.kind == "FunctionError"
     assert not failed.retry
 
 
-def test_an_exception_of_user_code_is_an_outcome(pool: WorkerPool) -> None:
+def test_user_code_exception_is_reported_as_failed_outcome(pool: WorkerPool) -> None:
     failed = start(pool, order(lambda index, item: 1 // 0, [1])).failed()
     assert failed.failure.kind == "MapError"
     assert "ZeroDivisionError" in failed.failure.message
@@ -160,7 +158,7 @@ def test_an_exception_of_user_code_is_an_outcome(pool: WorkerPool) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, GeneratorExit])
-def test_an_exception_that_ends_programs_ends_the_task_alone(
+def test_exit_exception_fails_task_and_pool_stays_usable(
     pool: WorkerPool, kind: type[BaseException]
 ) -> None:
     def leave(index: int, item: Any) -> Any:
@@ -172,7 +170,7 @@ def test_an_exception_that_ends_programs_ends_the_task_alone(
     assert run(pool, lambda index, item: [(item, 1)], [1]) == {1: [1]}
 
 
-def test_attempts_beyond_the_slots_are_queued(make: Make) -> None:
+def test_attempts_are_queued_when_all_slots_are_busy(make: Make) -> None:
     with make(2) as pool:
         ends = [
             start(pool, order(lambda index, item: [(item, item)], [n], task=n)) for n in range(20)
@@ -181,7 +179,7 @@ def test_attempts_beyond_the_slots_are_queued(make: Make) -> None:
         assert pool.busy() == 0
 
 
-def test_slots_run_at_the_same_time(make: Make, gate: Gate) -> None:
+def test_attempts_in_different_slots_run_concurrently(make: Make, gate: Gate) -> None:
     path = gate.path
 
     def write(index: int, item: Any) -> list[tuple[str, str]]:
@@ -199,7 +197,7 @@ def test_slots_run_at_the_same_time(make: Make, gate: Gate) -> None:
         assert result_of(writer.outcome()) == {}
 
 
-def test_running_and_busy_show_the_current_attempts(
+def test_running_and_busy_methods_reflect_current_attempts(
     pool: WorkerPool, gate: Gate, way_on: Gate
 ) -> None:
     assert (pool.running(), pool.busy()) == ((), 0)
@@ -216,7 +214,9 @@ def test_running_and_busy_show_the_current_attempts(
     assert pool.running() == ()
 
 
-def test_running_reports_progress(pool: WorkerPool, gate: Gate, way_on: Gate) -> None:
+def test_running_attempt_reports_record_progress(
+    pool: WorkerPool, gate: Gate, way_on: Gate
+) -> None:
     hold = held(gate, way_on)
     third = order(lambda index, item: hold(index, item) if index == 2 else [], ["a", "b", "c"])
     ends = start(pool, third)
@@ -226,7 +226,7 @@ def test_running_reports_progress(pool: WorkerPool, gate: Gate, way_on: Gate) ->
     ends.outcome()
 
 
-def test_a_task_stopped_while_it_runs_is_not_reported(
+def test_stopped_running_task_reports_no_outcome(
     pool: WorkerPool, gate: Gate, way_on: Gate
 ) -> None:
     stopped = start(pool, order(held(gate, way_on), [1], phase="map"))
@@ -282,7 +282,7 @@ def test_stop_removes_matching_attempts_from_the_queue(
     assert all(ends.is_empty for name, ends in queued.items() if name not in left)
 
 
-def test_a_callback_that_fails_does_not_hold_up_the_others(
+def test_failing_callback_does_not_block_later_attempts(
     pool: WorkerPool, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail(*_: object) -> None:
@@ -293,7 +293,7 @@ def test_a_callback_that_fails_does_not_hold_up_the_others(
     assert "a mistake of the caller's" in caplog.text
 
 
-def test_a_callback_may_submit(pool: WorkerPool) -> None:
+def test_callback_can_submit_new_attempt(pool: WorkerPool) -> None:
     ends = Ends()
     wanted = order(lambda index, item: [(item, 1)], [5])
     again = Assignment(wanted, LocalInput(), ends)
@@ -301,7 +301,7 @@ def test_a_callback_may_submit(pool: WorkerPool) -> None:
     assert result_of(ends.outcome()) == {5: [1]}
 
 
-def test_close_drops_running_and_queued_attempts_and_accepts_no_more(
+def test_close_drops_running_and_queued_attempts_and_rejects_submissions(
     make: Make, gate: Gate, way_on: Gate
 ) -> None:
     def refuses() -> bool:
@@ -326,7 +326,7 @@ def test_close_drops_running_and_queued_attempts_and_accepts_no_more(
     assert waiting.is_empty
 
 
-def test_loaded_functions_stay_for_the_job_and_go_with_it(pool: WorkerPool) -> None:
+def test_loaded_functions_are_cached_per_job_until_job_stops(pool: WorkerPool) -> None:
     seen: list[int] = []
 
     def remember(index: int, item: int) -> list[tuple[str, int]]:

@@ -48,7 +48,9 @@ EXPECTED = {key: [*range(key, RECORDS, 7)] for key in range(7)}
 @pytest.mark.engines
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", CHANGING)
-def test_a_real_engine_starts_empty_grows_and_loses_workers(kind, tmp_path, monkeypatch):
+def test_job_succeeds_while_real_engine_starts_empty_grows_and_loses_worker(
+    kind, tmp_path, monkeypatch
+):
     reducing, killed = tmp_path / "reducing", tmp_path / "killed"
 
     def wait_for_the_kill():
@@ -98,7 +100,7 @@ class Forgetful(Threads):
 
 @pytest.mark.long
 @pytest.mark.parametrize("recomputes", [False, True])
-def test_lost_bytes_are_made_again(recomputes):
+def test_lost_intermediate_data_is_recomputed(recomputes):
     engine = Forgetful(recomputes)
     with ServerInterface(engine, quiet=True) as server:
         assert start_large_job(server).result(WAIT_S) == EXPECTED
@@ -113,7 +115,7 @@ def test_every_thread_of_an_executor_is_used(tmp_path):
 
 
 @pytest.mark.slow
-def test_slots_that_come_later_are_used(tmp_path):
+def test_slots_added_later_are_used(tmp_path):
     engine = Threads()
     engine.slots, engine.slots_per_process, engine.threads = 0, 6, ThreadPoolExecutor(6)
     with ServerInterface(engine, quiet=True) as server:
@@ -122,7 +124,7 @@ def test_slots_that_come_later_are_used(tmp_path):
         assert meet(server, tmp_path, 6).result(WAIT_S) == {0: 200}
 
 
-def test_an_engine_that_stays_empty_is_given_up(monkeypatch):
+def test_engine_without_workers_fails_after_timeout(monkeypatch):
     monkeypatch.setattr(connect, "FIRST_WORKER_WARNING_S", 0)
     monkeypatch.setattr(connect, "FIRST_WORKER_S_MAX", 0)
     engine, closed = Threads(), threading.Event()
@@ -135,7 +137,7 @@ CONNECT_SESSION = type("SparkSession", (), {"__module__": "pyspark.sql.connect.s
 
 
 @pytest.mark.parametrize("given", ["sc://127.0.0.1:15002", CONNECT_SESSION])
-def test_spark_connect_is_refused(given):
+def test_spark_connect_is_rejected(given):
     with pytest.raises(ConfigError, match=r"Spark Connect .* no RDDs"):
         ServerInterface(given)
 
@@ -145,7 +147,7 @@ def join(argument, inputs):
 
 
 @pytest.mark.engines
-def test_dask_by_its_address_needs_no_task_for_each_pair():
+def test_dask_shuffle_needs_no_task_per_map_reduce_pair():
     with dask_cluster(n_workers=2, processes=False, protocol="tcp") as cluster:
         engine = resolve_engine(cluster.scheduler_address)
         maps = engine.submit([EngineCall(host.keep, bytes(range(20)))] * 20)
@@ -160,7 +162,7 @@ def test_dask_by_its_address_needs_no_task_for_each_pair():
 
 
 @pytest.mark.engines
-def test_dask_with_tls(tmp_path):
+def test_dask_cluster_with_tls_works_once_configured(tmp_path):
     dask = pytest.importorskip("dask")
     security = pytest.importorskip("distributed").Security.temporary()
     settings = {}
@@ -177,7 +179,7 @@ def test_dask_with_tls(tmp_path):
 
 @pytest.mark.engines
 @pytest.mark.timeout(600)
-def test_spark_takes_and_returns_more_than_its_limits():
+def test_spark_transfers_data_larger_than_its_message_limits():
     limits = {"spark.rpc.message.maxSize": "1", "spark.driver.maxResultSize": "2m"}
     with spark_session("local-cluster[1,2,512]", limits) as session:
         engine = resolve_engine(session)

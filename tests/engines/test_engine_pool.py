@@ -39,21 +39,21 @@ class Losing(Threads):
         return super().run(call)
 
 
-def test_calls_that_an_engine_loses_are_repeated():
+def test_calls_lost_by_engine_are_retried():
     ballast = b"x" * 200_000  # so that the functions are handed over by themselves
     with ServerInterface(Losing(1), quiet=True) as server:
         job = server.startup(range(64), lambda n, x: [(len(ballast) and x % 3, n)], count)
         assert job.result(WAIT_S) == {0: 22, 1: 21, 2: 21}
 
 
-def test_an_engine_that_runs_nothing_fails_the_job():
+def test_job_fails_if_engine_loses_every_call():
     with ServerInterface(Losing(1000), quiet=True) as server:
         job = server.startup(range(64), to_itself, count)
         with pytest.raises(ClusterError, match="ConnectionError: the worker is gone"):
             job.result(WAIT_S)
 
 
-def test_functions_travel_once():
+def test_functions_are_sent_to_engine_once():
     ballast = b"x" * 200_000
     engine = Threads()
     arguments = []
@@ -65,7 +65,7 @@ def test_functions_travel_once():
     assert sum(size > 100_000 for size in arguments) == 1
 
 
-def test_any_executor_will_do(capsys):
+def test_plain_executor_works_as_engine_and_stays_open(capsys):
     with ThreadPoolExecutor(3) as executor:
         with ServerInterface(executor) as server:
             assert server.startup(range(64), to_itself, count).result(WAIT_S)[0] == 22
@@ -78,7 +78,7 @@ class Old(Threads):
         return Returned(msgspec.msgpack.encode(host.WorkerVersions("0.1.0", "3.9")), None)
 
 
-def test_workers_run_what_this_process_runs():
+def test_workers_with_other_versions_are_rejected():
     with pytest.raises(ConfigError, match=r"map-reduce 0\.1\.0 and Python 3\.9"):
         ServerInterface(Old())
 
@@ -90,26 +90,26 @@ class Silent(Threads):
         return [failed for _ in calls]
 
 
-def test_workers_have_this_package():
+def test_workers_without_this_library_give_install_hint():
     with pytest.raises(ClusterError, match="install map-reduce"):
         ServerInterface(Silent())
 
 
 @pytest.mark.parametrize("given", [3.5, object(), "flink://127.0.0.1:1"])
-def test_an_invalid_engine_is_refused(given):
+def test_invalid_engine_is_rejected(given):
     with pytest.raises(ConfigError, match=r"(?i)spark"):
         ServerInterface(given)
 
 
 @pytest.mark.parametrize("given", ["dask://nonsense", "dask", "ray://10.0.0.5"])
-def test_an_address_has_a_port(given):
+def test_engine_address_without_port_is_rejected(given):
     with pytest.raises(ConfigError, match="write HOST:PORT"):
         ServerInterface(given)
 
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_fork_does_not_use_the_workers_of_its_parent():
+def test_forked_process_does_not_use_parents_workers():
     forks = ProcessPoolExecutor(1, multiprocessing.get_context("fork"))
     for executor in (ThreadPoolExecutor(1), forks):
         with executor, ServerInterface(executor, quiet=True) as server:

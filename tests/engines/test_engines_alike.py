@@ -78,7 +78,7 @@ def exactly(results):
     reduce=st.sampled_from([reduce_to_list, reduce_to_last]),
 )
 @few
-def test_any_keys_in_the_order_of_a_loop(engine, items, map, reduce):
+def test_arbitrary_keys_give_same_result_as_sequential_run(engine, items, map, reduce):
     job = engine.startup(items, map, reduce)
     expected = sequential(items, map, reduce)
     assert sorted(exactly(job.result(WAIT_S))) == sorted(exactly(expected))
@@ -92,14 +92,14 @@ def test_any_keys_in_the_order_of_a_loop(engine, items, map, reduce):
     sort_values=st.booleans(),
 )
 @few
-def test_sorted_and_combined(engine, items, reduce, combines, sort_values):
+def test_sorting_and_combining_match_sequential_run(engine, items, reduce, combines, sort_values):
     combine = add if combines and reduce is add else None
     how = {"sort": True, "sort_values": sort_values}
     results = engine.startup(items, map_to_itself, reduce, combine, **how).result(WAIT_S)
     assert exactly(results) == exactly(sequential(items, map_to_itself, reduce, **how))
 
 
-def test_nan_is_one_key(engine):
+def test_nan_keys_are_grouped_together(engine):
     items = [float("nan"), (1, float("nan"))] * 20
     results = engine.startup(items, lambda n, x: [(x, n)], lambda key, ns: list(ns)).result(WAIT_S)
     assert sorted(exactly(results)) == [
@@ -108,7 +108,7 @@ def test_nan_is_one_key(engine):
     ]
 
 
-def test_bad_records_are_left_out_once(engine):
+def test_bad_records_are_skipped_and_reported_once(engine):
     def inverse(number, item):
         counter("records").add()
         return [(number % 5, 1 // (item % 50))]
@@ -121,12 +121,12 @@ def test_bad_records_are_left_out_once(engine):
     assert job.counters == {"records": 117}
 
 
-def test_an_error_has_its_type_and_its_record(engine):
+def test_error_keeps_its_type_and_names_failing_record(engine):
     with pytest.raises(ZeroDivisionError, match="at item 33"):
         engine.startup(range(40), lambda n, x: [(x, 1 // (x - 33))], max).result(WAIT_S)
 
 
-def test_a_crash_is_reported_with_its_record(engine):
+def test_worker_crash_is_reported_with_failing_record(engine):
     def crash(number, item):
         if item == 50:
             os.abort()
@@ -137,7 +137,7 @@ def test_a_crash_is_reported_with_its_record(engine):
 
 
 @pytest.mark.slow
-def test_a_record_has_so_much_time_and_memory(engine):
+def test_timeout_and_memory_limit_are_enforced(engine):
     def takes_for_ever(number, item):
         if item == 50:
             hang()
@@ -155,7 +155,7 @@ def test_a_record_has_so_much_time_and_memory(engine):
         job.result(WAIT_S)
 
 
-def test_cancelling_ends_what_runs(engine, tmp_path):
+def test_cancel_stops_running_tasks(engine, tmp_path):
     def wait_for_ever(number, item):
         (tmp_path / "runs").touch()
         hang()
@@ -172,7 +172,7 @@ def test_cancelling_ends_what_runs(engine, tmp_path):
     }
 
 
-def test_steps_files_and_large_results(engine, tmp_path):
+def test_chained_jobs_handle_file_input_and_large_results(engine, tmp_path):
     text = "".join(f"{n} {'x' * 90}\n" for n in range(20_000))  # more than travels in messages
     (tmp_path / "lines.txt").write_text(text)
     first = engine.startup(tmp_path / "lines.txt", lambda n, line: [(n, line)], lambda k, v: v[0])
@@ -183,7 +183,7 @@ def test_steps_files_and_large_results(engine, tmp_path):
     assert second.result(WAIT_S) == dict(enumerate(expected))
 
 
-def test_a_dataset_is_read_again(engine):
+def test_dataset_is_reusable_across_jobs(engine):
     items = [f"{n:>200}" for n in range(3_000)]
     with engine.dataset(items) as data:
         for factor in (1, 2):
@@ -196,7 +196,7 @@ def test_a_dataset_is_read_again(engine):
             }
 
 
-def test_results_as_files(engine, tmp_path):
+def test_results_are_saved_as_files(engine, tmp_path):
     job = engine.startup(
         range(100), lambda n, x: [(x % 4, x)], lambda k, v: sum(v), sort=True, save_as="text"
     )
@@ -205,7 +205,7 @@ def test_results_as_files(engine, tmp_path):
     assert list(lines) == ["0\t1200", "1\t1225", "2\t1250", "3\t1275"]
 
 
-def test_a_pipeline_with_both_kinds_of_joins_a_sort_and_files(engine, tmp_path):
+def test_pipeline_with_broadcast_and_shuffle_joins_saves_sorted_files(engine, tmp_path):
     orders = [{"id": n, "customer": n % 60, "item": n % 7, "note": "x" * 200} for n in range(3_000)]
     customers = [{"customer": n, "name": f"customer {n}"} for n in range(500) if n % 10]
     prices = [{"item": n, "price": 10 * n} for n in range(1, 9)]
@@ -237,13 +237,13 @@ def test_a_pipeline_with_both_kinds_of_joins_a_sort_and_files(engine, tmp_path):
     assert sum(stage.is_broadcast and stage.phase != "skipped" for stage in stages) == 1
 
 
-def test_random_pipelines(engine):
+def test_random_pipelines_give_expected_results(engine):
     for seed in range(4):
         problem, _ = draw_case(engine, seed, options=("seed", "on_bad_record")).run(WAIT_S)
         assert problem is None, seed
 
 
-def test_all_bad_records_come_back(engine):
+def test_bad_records_returns_all_skipped_records(engine):
     options = Options(on_bad_record="skip")
     job = engine.startup(range(600), lambda _, n: [(n % 2, 1 // (n % 3))], add, options=options)
     job.result(WAIT_S)

@@ -129,7 +129,7 @@ def finish(handle, folder):
     return (folder / "drawn").stat().st_size / ITEMS
 
 
-def test_sorts_and_broadcasts_read_parts_in_the_engine(copying):
+def test_sort_and_broadcast_read_stage_output_inside_engine(copying):
     engine, server = copying
     padded = server.read(range(ITEMS)).map(pad)
     joined = (
@@ -143,7 +143,7 @@ def test_sorts_and_broadcasts_read_parts_in_the_engine(copying):
     assert engine.passed_bytes < 0.1 * ITEMS * ITEM_BYTES
 
 
-def test_no_task_uses_a_broadcast_from_before_a_restart(copying, monkeypatch, tmp_path):
+def test_tasks_never_use_stale_broadcast_after_restart(copying, monkeypatch, tmp_path):
     engine, server = copying
     run = engine.run
 
@@ -169,14 +169,14 @@ def test_no_task_uses_a_broadcast_from_before_a_restart(copying, monkeypatch, tm
     assert joined.collect() == [(tmp_path / "drawn").read_bytes()[8:]] * ITEMS
 
 
-def test_a_failed_job_releases_its_parts(copying):
+def test_failed_job_releases_its_stage_output(copying):
     engine, server = copying
     with pytest.raises(ZeroDivisionError):
         server.read(range(ITEMS)).map(pad).sort().map(lambda pair: 1 / 0).collect()
     eventually(lambda: not engine.kept, WAIT_S)
 
 
-def test_copies_are_made_again_when_a_worker_is_replaced(copying, tmp_path):
+def test_replicas_are_recreated_when_worker_is_replaced(copying, tmp_path):
     engine, server = copying
     handle = start_stopping(server, tmp_path)
     for workers in ({"b", "c"}, {"c", "d"}):
@@ -185,7 +185,7 @@ def test_copies_are_made_again_when_a_worker_is_replaced(copying, tmp_path):
     assert finish(handle, tmp_path) == 1
 
 
-def test_a_single_worker_keeps_the_parts_too(copying):
+def test_stage_output_stays_in_engine_with_single_worker(copying):
     engine, server = copying
     engine.workers = {"a"}
     assert server.read(range(ITEMS)).map(pad).sort().map(len).collect() == [2] * ITEMS
@@ -205,7 +205,7 @@ def lose_running_calls(engine, monkeypatch):
     monkeypatch.setattr(engine, "run", run_or_fail)
 
 
-def test_the_loss_of_both_copies_repeats_the_stages_after_the_calls(
+def test_losing_both_replicas_reruns_only_stages_after_call_stage(
     copying, monkeypatch, tmp_path, caplog
 ):
     engine, server = copying
@@ -217,7 +217,9 @@ def test_the_loss_of_both_copies_repeats_the_stages_after_the_calls(
 
 
 @pytest.mark.parametrize("has_handle", [False, True])
-def test_no_job_restarts_after_a_loop_has_items(copying, monkeypatch, tmp_path, has_handle):
+def test_job_does_not_restart_after_streaming_first_items(
+    copying, monkeypatch, tmp_path, has_handle
+):
     engine, server = copying
 
     def take_number(pair):
@@ -239,7 +241,9 @@ def test_no_job_restarts_after_a_loop_has_items(copying, monkeypatch, tmp_path, 
 
 
 @pytest.mark.parametrize("is_told", [True, False])
-def test_a_job_ends_on_an_engine_that_loses_every_part(copying, monkeypatch, tmp_path, is_told):
+def test_job_completes_on_engine_that_loses_all_stage_output(
+    copying, monkeypatch, tmp_path, is_told
+):
     engine, server = copying
 
     def lose(kept):
@@ -257,7 +261,9 @@ def test_a_job_ends_on_an_engine_that_loses_every_part(copying, monkeypatch, tmp
 @pytest.mark.engines
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", CHANGING)
-def test_a_real_engine_loses_one_worker_and_then_all(kind, tmp_path, monkeypatch, caplog):
+def test_job_survives_real_engine_losing_one_worker_and_then_all(
+    kind, tmp_path, monkeypatch, caplog
+):
     monkeypatch.setattr(connect, "FIRST_WORKER_WARNING_S", 0)
     monkeypatch.setattr(connect._log, "warning", lambda *message: cluster.add_worker())
     with CHANGING[kind]() as cluster, ServerInterface(cluster.target, quiet=True) as server:
@@ -283,7 +289,7 @@ def test_a_real_engine_loses_one_worker_and_then_all(kind, tmp_path, monkeypatch
 
 
 @pytest.mark.engines
-def test_dask_has_two_copies_until_no_stage_needs_them(tmp_path):
+def test_dask_keeps_two_replicas_until_no_stage_needs_them(tmp_path):
     with dask_cluster(n_workers=2) as cluster, ServerInterface(cluster, quiet=True) as server:
 
         def count_copies():
@@ -298,7 +304,7 @@ def test_dask_has_two_copies_until_no_stage_needs_them(tmp_path):
 
 
 @pytest.mark.engines
-def test_dask_is_scaled_to_no_workers_and_back(tmp_path):
+def test_job_survives_dask_scaling_to_zero_workers_and_back(tmp_path):
     with dask_cluster(n_workers=1) as cluster, ServerInterface(cluster, quiet=True) as server:
         handle = start_stopping(server, tmp_path)
         cluster.scale(0)

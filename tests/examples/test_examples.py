@@ -56,7 +56,7 @@ def clone(tmp_path):
     return tmp_path
 
 
-def test_every_example_has_its_expected_output():
+def test_every_example_has_expected_output_file():
     assert NAMES
     assert sorted(path.stem for path in (EXAMPLES / "expected").glob("*.txt")) == NAMES
 
@@ -72,7 +72,7 @@ def test_an_example_prints_its_expected_output(name, tmp_path, request):
     assert output(name, cwd=folder) == expected_of(name)
 
 
-def test_clean_posts_saves_the_posts_with_text_in_their_order(clone):
+def test_clean_posts_saves_nonempty_posts_in_order(clone):
     assert output("clean_posts", cwd=clone) == expected_of("clean_posts")
     files = sorted((clone / "cleaned").iterdir())
     posts = [json.loads(line) for file in files for line in file.read_text().splitlines()]
@@ -121,7 +121,7 @@ def test_example_rejects_a_second_file(name, tmp_path):
 
 
 @pytest.mark.parametrize("name", WITH_FILE_FLAG)
-def test_a_file_that_does_not_exist_is_one_line(name, tmp_path):
+def test_missing_input_file_gives_error_without_traceback(name, tmp_path):
     done = run(name, "--file", "no_such.txt", cwd=tmp_path)
     assert done.returncode == 1
     assert done.stdout == ""
@@ -130,7 +130,7 @@ def test_a_file_that_does_not_exist_is_one_line(name, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_simulation_that_is_interrupted_and_resumed_prints_the_same_table(tmp_path, monkeypatch):
+def test_resumed_simulation_prints_same_table_as_uninterrupted_run(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     with subprocess.Popen(
         [sys.executable, EXAMPLES / "simulate_queue.py"],
@@ -157,7 +157,7 @@ class SentenceTransformer:
 """
 
 
-def test_embeddings_with_a_stand_in_for_the_model(clone):
+def test_embeddings_example_runs_with_stub_model(clone):
     pytest.importorskip("numpy")
     script = clone / "embeddings.py"
     script.write_text((EXAMPLES / "embeddings.py").read_text())
@@ -175,7 +175,7 @@ def test_word_count_of_several_files(tmp_path):
     )
 
 
-def test_inverted_index_of_words_that_are_asked_for(tmp_path):
+def test_inverted_index_prints_requested_words(tmp_path):
     (tmp_path / "a.txt").write_text("sea\n\nland and Sea, sea\n")
     arguments = ("--file", "a.txt", "--word", "SEA", "--word", "sky")
     assert output("inverted_index", *arguments, cwd=tmp_path) == "sea: 1, 3\nsky: nowhere\n"

@@ -40,14 +40,14 @@ def test_map_and_reduce_report_their_counters(tmp_path: Path) -> None:
     assert reduced.tally.counters == (("reduced", 2),)
 
 
-def test_a_job_in_one_task_reports_the_counters_of_both_phases(tmp_path: Path) -> None:
+def test_single_task_job_reports_map_and_reduce_counters(tmp_path: Path) -> None:
     functions = LoadedFunctions(map, counted_total, None)
     outcome, _ = attempt(WholeWork(items_split(["a", "b", "a"])), functions, tmp_path / "m")
     assert isinstance(outcome, ReduceOutput)
     assert outcome.tally.counters == (("mapped", 3), ("reduced", 2))
 
 
-def test_records_that_are_mapped_twice_count_once(tmp_path: Path) -> None:
+def test_remapped_records_are_counted_once(tmp_path: Path) -> None:
     def floats(index: int, item: Any) -> Iterator[tuple[Any, Any]]:
         counter("mapped").add()
         yield item, 0.5  # sums of floats cannot be added up as they come: see summing.py
@@ -58,7 +58,7 @@ def test_records_that_are_mapped_twice_count_once(tmp_path: Path) -> None:
     assert outcome.tally.counters == (("mapped", 5000),)
 
 
-def test_nothing_is_left_of_an_attempt_that_failed(tmp_path: Path) -> None:
+def test_counters_of_failed_attempt_are_discarded(tmp_path: Path) -> None:
     def fails(index: int, item: Any) -> Any:
         counter("mapped").add()
         raise ValueError(item)

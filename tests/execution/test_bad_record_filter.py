@@ -114,7 +114,7 @@ def of_good_ones(items: list[str]) -> tuple[dict[Any, Any], dict[str, int]]:
     st.booleans(),
     st.sampled_from([None, joined]),
 )
-def test_the_result_is_that_of_the_good_records(
+def test_skipping_gives_same_result_as_running_only_good_records(
     items: list[str], careful: bool, combine: Callable[..., Any] | None
 ) -> None:
     functions = LoadedFunctions(map, listed if combine is None else listed_flat, combine)
@@ -141,9 +141,7 @@ def listed_flat(key: Any, values: list[Any]) -> Any:
 
 
 @pytest.mark.parametrize("kind", BAD)
-def test_a_skipped_record_has_the_error_that_would_have_failed_the_job(
-    tmp_path: Path, kind: str
-) -> None:
+def test_skipped_record_reports_same_error_as_failed_job(tmp_path: Path, kind: str) -> None:
     functions = LoadedFunctions(map, listed, None)
     work = MapWork(items_split(["a", kind, "b"]), 2)
     failed, _ = attempt(work, functions, tmp_path / "f")
@@ -170,7 +168,7 @@ def test_user_code_runs_once_if_no_record_is_bad(tmp_path: Path) -> None:
     assert told(outcome) == Tally()
 
 
-def test_lines_that_cannot_be_decoded(tmp_path: Path) -> None:
+def test_undecodable_lines_are_skipped_and_reported(tmp_path: Path) -> None:
     path = tmp_path / "a.txt"
     path.write_bytes("gut\r\nschön\n\nsch".encode() + b"\xf6n\r\n\xff\nende")
     seen: list[tuple[int, str]] = []
@@ -235,7 +233,7 @@ def test_known_bad_records_are_not_mapped(tmp_path: Path) -> None:
         assert [bad.where for bad in told(outcome).skipped] == ["line of b", "key 'c'"]
 
 
-def test_keys_are_known_by_their_hash(tmp_path: Path) -> None:
+def test_known_bad_keys_are_identified_by_hash(tmp_path: Path) -> None:
     functions = LoadedFunctions(map, listed, None)
     items = ["a", "b", "d", "e", "f"]
     mapped, path = attempt(MapWork(items_split(items), 4), functions, tmp_path / "m")
@@ -252,7 +250,7 @@ def test_keys_are_known_by_their_hash(tmp_path: Path) -> None:
         assert results_of(outcome, file) == whole[:place] + whole[place + 1 :]
 
 
-def test_exceeding_the_limit_of_bad_records_ends_the_attempt(tmp_path: Path) -> None:
+def test_exceeding_bad_record_limit_fails_the_attempt(tmp_path: Path) -> None:
     functions = LoadedFunctions(map, listed, None)
     work = WholeWork(items_split(["raises", "a", "none", "b", "c"]))
     outcome, _ = attempt(work, functions, tmp_path / "o", skipping=Skipping(3))
@@ -266,7 +264,7 @@ def test_exceeding_the_limit_of_bad_records_ends_the_attempt(tmp_path: Path) -> 
         assert [line.split(":")[0].strip() for line in records] == named
 
 
-def test_records_with_temporary_errors_are_left_to_other_nodes(tmp_path: Path) -> None:
+def test_record_with_transient_error_is_retried_before_being_skipped(tmp_path: Path) -> None:
     def unlucky(index: int, item: str) -> Any:
         if item == "lost":
             raise ConnectionResetError("gone")
@@ -284,7 +282,7 @@ def test_records_with_temporary_errors_are_left_to_other_nodes(tmp_path: Path) -
         assert told(outcome).skipped[-1].where == "item 1"
 
 
-def test_a_file_that_another_node_may_have_is_not_skipped_unconfirmed(tmp_path: Path) -> None:
+def test_missing_file_is_skipped_only_after_failure_is_confirmed(tmp_path: Path) -> None:
     path = tmp_path / "gone.txt"
     path.write_text("a\n")
     work = WholeWork(file_split(path))
@@ -298,7 +296,7 @@ def test_a_file_that_another_node_may_have_is_not_skipped_unconfirmed(tmp_path: 
     assert told(outcome).records_skipped == 1
 
 
-def test_a_combiner_that_raises_leaves_its_values_to_reduce(tmp_path: Path) -> None:
+def test_failing_combiner_passes_raw_values_to_reduce_when_skipping(tmp_path: Path) -> None:
     def combine(key: Any, values: list[Any]) -> Any:
         if key == "b":
             raise ValueError(key)
@@ -313,7 +311,7 @@ def test_a_combiner_that_raises_leaves_its_values_to_reduce(tmp_path: Path) -> N
     assert told(outcome) == Tally()
 
 
-def test_results_that_do_not_pickle(tmp_path: Path) -> None:
+def test_key_with_unpicklable_result_is_skipped(tmp_path: Path) -> None:
     def reduce(key: str, values: list[int]) -> Any:
         return Unpicklable() if key == "b" else len(values)
 
@@ -337,7 +335,7 @@ def test_only_some_bad_records_are_reported_but_all_are_counted(tmp_path: Path) 
     assert len(pickle.dumps(told(outcome))) < 100_000
 
 
-def test_invalid_counters_do_not_make_a_record_bad(tmp_path: Path) -> None:
+def test_invalid_counter_increment_fails_attempt_despite_skipping(tmp_path: Path) -> None:
     def wrong(index: int, item: str) -> Any:
         counter("x").add(0.5)  # type: ignore[arg-type]
 
@@ -349,7 +347,7 @@ def test_invalid_counters_do_not_make_a_record_bad(tmp_path: Path) -> None:
         assert not outcome.retry
 
 
-def test_a_file_is_not_skipped_if_its_package_is_missing(
+def test_file_is_not_skipped_if_decompression_package_is_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "lz4", None)
@@ -365,7 +363,7 @@ def test_a_file_is_not_skipped_if_its_package_is_missing(
 KEEPING = Skipping(left=0, has_other_nodes=True, keeps_output=True)
 
 
-def test_a_probe_maps_only_the_records_that_an_output_lacks(tmp_path: Path) -> None:
+def test_probe_reruns_only_records_missing_from_the_output(tmp_path: Path) -> None:
     calls, missing = [], {"b", "d", "e"}
 
     def read(index: int, item: str) -> Any:
@@ -391,7 +389,7 @@ def test_a_probe_maps_only_the_records_that_an_output_lacks(tmp_path: Path) -> N
     assert "".join(calls) == "abcdef" + "bde" + "bd"
 
 
-def test_an_output_is_not_kept_if_a_key_is_doubtful(tmp_path: Path) -> None:
+def test_unconfirmed_reduce_failure_discards_the_output(tmp_path: Path) -> None:
     def reduce(key: Any, values: list[Any]) -> Any:
         raise FileNotFoundError(key)
 

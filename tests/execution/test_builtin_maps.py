@@ -116,7 +116,7 @@ def split_of(path: Path, **format: Any) -> FileText:
 )
 @example(b"a\n" + b"x" * 99 + b"\n", maps.lines, reducers.count, 0, 1 << 18)
 @example(b"aB\n" * 40 + b"B\n" * 40, maps.matches("a"), reducers.count, 0, 16)
-def test_the_text_fast_path_gives_the_same_as_calling_map(
+def test_text_fast_path_matches_calling_map_per_line(
     text, function, reduce, partitions, piece_bytes
 ):
     with folder() as here, pytest.MonkeyPatch.context() as patch:
@@ -149,7 +149,7 @@ def only_quickly(monkeypatch, with_compiled_part):
     ],
     ids=lambda given: getattr(given, "__qualname__", ""),
 )
-def test_plain_text_in_every_kind_of_split(only_quickly, tmp_path, function, found):
+def test_builtin_map_handles_every_kind_of_text_split(only_quickly, tmp_path, function, found):
     text = "Ab é 1\r\n1 漢 12"
     (tmp_path / "a").write_text(text, newline="")
     (tmp_path / "b").write_bytes(gzip.compress(text.encode()))
@@ -177,11 +177,11 @@ def test_plain_text_in_every_kind_of_split(only_quickly, tmp_path, function, fou
         ("", ""),
     ],
 )
-def test_the_required_literal_of_a_pattern_is_found(pattern, literal):
+def test_required_literal_is_extracted_from_regex(pattern, literal):
     assert required_literal(re.compile(pattern)) == literal.encode()
 
 
-def test_slow_lines_are_left_to_the_map_loop(tmp_path, monkeypatch):
+def test_slow_lines_fall_back_to_regular_map_loop(tmp_path, monkeypatch):
     (tmp_path / "a").write_text("ab\n" * 9)
     monkeypatch.setattr(builtin_maps, "SLOW_CHUNK_S_MIN", 0.0)
     monkeypatch.setattr(builtin_maps, "HEAVY_S", 0.0)

@@ -89,7 +89,7 @@ def spelt(results):
 
 
 @given(data=st.data())
-def test_a_job_gives_what_a_loop_gives(data):
+def test_random_job_matches_sequential_run(data):
     check_a_job(*data.draw(st.sampled_from(CASES)), data)
 
 
@@ -98,7 +98,7 @@ def test_a_job_gives_what_a_loop_gives(data):
     ("reducer", "values"), CASES, ids=[f"{reducer!r}-{n}" for n, (reducer, _) in enumerate(CASES)]
 )
 @given(data=st.data())
-def test_each_reducer_gives_in_a_job_what_it_gives_in_a_loop(reducer, values, data):
+def test_each_builtin_reducer_matches_sequential_run(reducer, values, data):
     check_a_job(reducer, values, data)
 
 
@@ -126,7 +126,7 @@ def check_a_job(reducer, values, data):
 @example([[1.7e308], [1.7e308]])
 @example([[0.1] * 10, [1 << 60, 0.1]])
 @example([[math.inf], [-math.inf]])
-def test_a_sum_with_floats_is_the_exact_one_rounded_once(parts):
+def test_float_sum_equals_correctly_rounded_exact_sum(parts):
     values = [value for part in parts for value in part]
     floats = [value for value in values if isinstance(value, float)]
     got = reducers.sum("k", [reducers.sum.combine("k", part) for part in parts])
@@ -144,7 +144,7 @@ def test_a_sum_with_floats_is_the_exact_one_rounded_once(parts):
         assert repr(got) == repr(expected)
 
 
-def test_the_mean_of_numbers_whose_sum_is_no_float():
+def test_mean_is_correct_when_sum_overflows_float():
     assert reducers.mean("k", [1.7e308, 1.7e308]) == 1.7e308
     assert reducers.mean("k", [math.inf, 1.0]) == math.inf
 
@@ -166,7 +166,7 @@ def test_combined_map_outputs_are_small():
 
 
 @pytest.mark.parametrize("combine", [None, "the same"])
-def test_sums_and_counts_are_added_as_they_come(combine):
+def test_sum_and_count_are_accumulated_incrementally(combine):
     for reducer in (reducers.sum, reducers.count):
         functions = assemble(identity, reducer, combine and reducer)
         assert sums_values(functions)
@@ -181,7 +181,7 @@ def broken_pairs(kind):
 
 
 @pytest.mark.parametrize("kind", ["none", "text", "three", "list key", "int"])
-def test_counting_finds_the_same_faults_in_what_map_gives(kind):
+def test_count_reducer_reports_same_bad_pair_errors_as_custom_reducer(kind):
     failures = []
     for reducer in (reducers.count, lambda key, values: len(values)):
         functions = assemble(broken_pairs(kind), reducer, None)
@@ -191,7 +191,7 @@ def test_counting_finds_the_same_faults_in_what_map_gives(kind):
     assert failures[0] == failures[1]
 
 
-def test_counting_takes_pairs_that_are_lists_and_values_that_do_not_pickle():
+def test_count_reducer_accepts_list_pairs_and_unpicklable_values():
     pairs = [["a", 1], ("a", lambda: 0), ("b", None)]
     functions = assemble(lambda index, item: list(pairs), reducers.count, None)
     with folder() as here:
@@ -224,7 +224,7 @@ def test_counting_takes_pairs_that_are_lists_and_values_that_do_not_pickle():
     ],
     ids=str,
 )
-def test_a_wrong_value_is_named_with_its_key_by_reduce_wherever_the_cut_is(reducer, values, said):
+def test_invalid_value_raises_reduce_error_regardless_of_splits(reducer, values, said):
     for splits in ([values], [[value] for value in values]):
         items = [items_split([[("k", value) for value in split]]) for split in splits]
         functions = assemble(identity, reducer, None)
@@ -232,7 +232,7 @@ def test_a_wrong_value_is_named_with_its_key_by_reduce_wherever_the_cut_is(reduc
             run_job(functions, items, 1)
 
 
-def test_a_key_with_a_wrong_value_can_be_left_out():
+def test_key_with_invalid_value_can_be_skipped():
     functions = assemble(identity, reducers.mean, None)
     pairs = [("a", 1), ("b", 2), ("a", None), ("b", 4), ("a", 3)]
     with folder() as here:

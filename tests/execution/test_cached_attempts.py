@@ -101,7 +101,7 @@ def as_list(key, values):
         st.tuples(CUTS, CUTS, st.integers(1, 5), st.sets(st.integers(0, 6))), min_size=2, max_size=4
     )
 )
-def test_only_records_without_an_entry_are_mapped_however_tasks_are_divided(runs):
+def test_only_uncached_records_are_mapped_regardless_of_task_boundaries(runs):
     with folder() as here:
         cache = Runs(here, items_split(list(range(RECORDS))))
         for cuts, piece_ends, partitions, lost in runs:
@@ -129,7 +129,7 @@ def test_only_records_without_an_entry_are_mapped_however_tasks_are_divided(runs
             assert sum(out.counts.records_reused for out in made) == len(stored)
 
 
-def test_a_long_task_stores_pieces_and_reads_its_file_once(tmp_path, monkeypatch):
+def test_long_task_caches_partial_outputs_and_reads_its_file_once(tmp_path, monkeypatch):
     path = tmp_path / "lines.txt"
     path.write_text("".join(f"{number:03999}\n" for number in range(600)))
     status = path.stat()
@@ -154,7 +154,7 @@ def test_a_long_task_stores_pieces_and_reads_its_file_once(tmp_path, monkeypatch
 
 
 @pytest.mark.parametrize("cuts", [(), (7, 40)])
-def test_ready_made_counts_of_a_packed_file_are_stored_in_pieces(tmp_path, monkeypatch, cuts):
+def test_builtin_count_of_compressed_file_is_cached_in_partial_outputs(tmp_path, monkeypatch, cuts):
     text = "".join(f"{number % 7} {'x' * 49_999}\r\n\n" for number in range(50)) + "end"
     path = tmp_path / "lines.gz"
     path.write_bytes(gzip.compress(text.encode(), 1))
@@ -174,7 +174,7 @@ def test_ready_made_counts_of_a_packed_file_are_stored_in_pieces(tmp_path, monke
     assert cache.run(functions, cuts, ranges=ranges[::2]) == expected
 
 
-def test_pieces_before_a_failed_record_are_kept(tmp_path):
+def test_partial_outputs_before_failed_record_stay_cached(tmp_path):
     cache = Runs(tmp_path, items_split(list(range(10))))
 
     def fail_at_7(index, number):
@@ -186,7 +186,7 @@ def test_pieces_before_a_failed_record_are_kept(tmp_path):
     assert [(cached.first, cached.last) for cached in cache.ranges()] == [(0, 5)]
 
 
-def test_a_record_that_failed_for_a_passing_reason_is_the_only_one_tried_again(tmp_path):
+def test_rerun_retries_only_the_record_with_a_transient_error(tmp_path):
     cache = Runs(tmp_path, items_split(list(range(10))))
     calls, down = [], {3}
 
@@ -208,14 +208,14 @@ def test_a_record_that_failed_for_a_passing_reason_is_the_only_one_tried_again(t
 
 
 @pytest.mark.parametrize("asks", [False, True])
-def test_an_entry_depends_on_its_place_only_if_origins_were_asked_for(tmp_path, asks):
+def test_cache_entry_depends_on_position_only_if_map_calls_origin(tmp_path, asks):
     cache = Runs(tmp_path, items_split([1]))
     cache.run(LoadedFunctions(lambda i, item: [(asks and origin().number, 1)], as_list, None))
     assert cache.ranges(place="ab")
     assert bool(cache.ranges(place="cd")) is not asks
 
 
-def test_values_that_were_kept_can_be_counted_later(tmp_path):
+def test_cached_map_output_is_reused_by_count_reducer(tmp_path):
     cache = Runs(tmp_path, items_split(["a", "b", "a"]))
     cache.run(LoadedFunctions(lambda index, word: [(word, "text")], as_list, None))
     counting = assemble(lambda index, word: 1 / 0, reducers.count, None)

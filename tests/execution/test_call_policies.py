@@ -28,12 +28,12 @@ def http_error(status, retry_after=None):
     ("text", "per_s"),
     [("10/s", 10), ("600/min", 10), ("1800 / hours", 0.5), ("100/10s", 10), ("0.5/sec", 0.5)],
 )
-def test_rates(text, per_s):
+def test_rate_strings_are_parsed_to_calls_per_second(text, per_s):
     assert parse_rate(text) == per_s
 
 
 @pytest.mark.parametrize("rate", [10, "10", "0/s", "5/0s", "5/ms", "5/week", "fast", "-1/s"])
-def test_a_wrong_rate_is_refused_with_examples(rate):
+def test_invalid_rate_is_rejected_with_examples(rate):
     with pytest.raises(ConfigError, match="600/min"):
         parse_rate(rate)
 
@@ -41,12 +41,12 @@ def test_a_wrong_rate_is_refused_with_examples(rate):
 @pytest.mark.parametrize(
     "arguments", [{"attempts": 0}, {"on": int}, {"on": [OSError]}, {"backoff_s": -1}]
 )
-def test_a_wrong_retry_is_refused(arguments):
+def test_invalid_retry_arguments_are_rejected(arguments):
     with pytest.raises(ConfigError, match=next(iter(arguments))):
         Retry(**arguments)
 
 
-def test_only_async_functions_have_a_policy_without_asking():
+def test_only_async_functions_get_a_default_call_policy():
     async def ask(item):
         return item
 
@@ -54,7 +54,7 @@ def test_only_async_functions_have_a_policy_without_asking():
     assert choose_policy(ask, None, None, None).concurrency > 1
 
 
-def test_waits_double_vary_and_end_at_the_bound():
+def test_backoff_doubles_with_jitter_up_to_maximum():
     retry = Retry(attempts=2000, backoff_s=1, backoff_s_max=10)
     for failures, usual_s in ((1, 1), (2, 2), (3, 4), (1999, 10)):
         waits = {choose_wait_s(retry, failures, OSError()) for _ in range(50)}
@@ -62,7 +62,7 @@ def test_waits_double_vary_and_end_at_the_bound():
         assert 0.75 * usual_s <= min(waits) <= max(waits) <= min(10, 1.25 * usual_s)
 
 
-def test_the_wait_that_an_exception_names():
+def test_retry_after_is_read_from_exception():
     with_response, with_attribute = OSError(), OSError()
     with_response.response = SimpleNamespace(headers={"Retry-After": "7"})
     with_attribute.retry_after = 2.5
@@ -74,7 +74,7 @@ def test_the_wait_that_an_exception_names():
     assert [read_retry_after_s(http_error(429, text)) for text in ("soon", "-3", "nan")] == [0] * 3
 
 
-def test_only_errors_that_are_not_about_the_record_look_like_an_outage():
+def test_connection_and_auth_errors_count_as_outage_but_record_errors_do_not():
     assert looks_like_outage(ConnectionError(), None)
     assert looks_like_outage(http_error(401), None)
     assert not looks_like_outage(http_error(404), None)

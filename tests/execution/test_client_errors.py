@@ -88,7 +88,7 @@ def ask_anthropic(anthropic, url):
 @pytest.mark.parametrize(
     "ask", [ask_urllib, ask_requests, ask_httpx, ask_aiohttp, ask_openai, ask_anthropic]
 )
-def test_the_default_follows_statuses_and_headers(service, ask):
+def test_default_retry_honours_http_status_and_headers(service, ask):
     package = pytest.importorskip(ask.__name__.removeprefix("ask_"))
     retry = Retry(backoff_s=0)
 
@@ -197,12 +197,12 @@ def test_malformed_response_and_details_are_ignored(value):
 
 
 @pytest.mark.parametrize(("retry_after", "is_covered"), [(2, True), (None, False)])
-def test_the_default_covers_any_status_if_an_attribute_names_a_wait(retry_after, is_covered):
+def test_default_retry_covers_any_status_with_retry_after_attribute(retry_after, is_covered):
     error = OSError()
     error.status, error.retry_after = 403, retry_after
     assert Retry().covers(error) == is_covered
 
 
-def test_the_default_covers_errors_without_a_status():
+def test_default_retry_covers_errors_without_http_status():
     assert Retry().covers(ConnectionError())
     assert Retry().covers(ValueError())

@@ -196,7 +196,7 @@ def compare(function, reduce, split, settings):
 
 
 @given(TEXT_JOBS, REDUCERS, SETTINGS, st.sampled_from([16, 1 << 17]))
-def test_text_gives_the_same_on_columns_as_on_rows(job, reduce, settings, piece_bytes):
+def test_columnar_and_row_paths_agree_on_text_input(job, reduce, settings, piece_bytes):
     rows, text, function = job
     with folder() as here, pytest.MonkeyPatch.context() as patch:
         patch.setattr(split_reader, "PIECE_BYTES", piece_bytes)
@@ -226,7 +226,7 @@ ARROW_COLUMNS = [
 
 
 @given(st.data(), fields_of("k", "o", "v"), REDUCERS, SETTINGS, st.booleans())
-def test_tables_give_the_same_on_columns_as_on_rows(data, function, reduce, settings, is_parquet):
+def test_columnar_and_row_paths_agree_on_table_input(data, function, reduce, settings, is_parquet):
     pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     count, columns = data.draw(st.integers(1, 25)), {}
     for name in "kov":
@@ -293,7 +293,7 @@ def mapped(monkeypatch, with_compiled_part):
         (Rows("json"), '{{"k": "\\u00e9", "v": {}}}', "k", "v"),
     ],
 )
-def test_only_unusual_rows_are_mapped(mapped, tmp_path, rows, line, key, value):
+def test_columnar_path_calls_map_only_for_unusual_rows(mapped, tmp_path, rows, line, key, value):
     numbers = ["0.1"] * 300 + [str(10**20), str(-(10**20))] + ["0.1"] * 700
     text = "\n".join(map(line.format, numbers)).encode()
     (tmp_path / "a").write_bytes(text)
@@ -308,7 +308,7 @@ def test_only_unusual_rows_are_mapped(mapped, tmp_path, rows, line, key, value):
         assert 2 * files <= len(mapped) <= 20 * files
 
 
-def test_a_bad_row_among_plain_ones_is_named_or_skipped(mapped, tmp_path):
+def test_bad_row_among_valid_rows_is_reported_or_skipped(mapped, tmp_path):
     (tmp_path / "a").write_text("city,price\n" + "Oslo,1\n" * 500 + "Rome,free\n" + "Oslo,1\n" * 9)
     split, function = split_of(tmp_path / "a", Rows("csv")), maps.fields("city", number="price")
     assert "line 502 of" in str(run(function, reducers.sum, split))
@@ -318,7 +318,7 @@ def test_a_bad_row_among_plain_ones_is_named_or_skipped(mapped, tmp_path):
     assert {row["city"] for row in mapped} == {"Rome"}
 
 
-def test_a_part_of_a_split_has_only_its_rows(mapped, tmp_path):
+def test_task_for_part_of_split_reads_only_its_row_range(mapped, tmp_path):
     (tmp_path / "a").write_text("".join(f"k {number}\n" for number in range(1000)))
     functions = assemble(maps.fields(1, number=2), reducers.sum, None)
     work = MapWork(split_of(tmp_path / "a", Rows()), 1, first=100, last=300)
@@ -327,7 +327,7 @@ def test_a_part_of_a_split_has_only_its_rows(mapped, tmp_path):
     assert sum(range(100, 300)).to_bytes(2, "little") in path.read_bytes()
 
 
-def test_other_columns_of_a_table_are_not_read(mapped, tmp_path):
+def test_unused_table_columns_are_not_read(mapped, tmp_path):
     pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     day = datetime.date(2024, 2, 29)
     columns = {"day": [day] * 20, "price": [Decimal("0.10")] * 20}

@@ -152,7 +152,7 @@ def test_disk_values_are_instances_of_list(values: Any) -> None:
             pytest.fail("it is no sequence")
 
 
-def test_adding_disk_values_to_a_list_changes_that_list(values: Any) -> None:
+def test_in_place_add_of_disk_values_extends_the_original_list(values: Any) -> None:
     total = also_total = [-1]
     total += values
     assert total is also_total
@@ -162,7 +162,7 @@ def test_adding_disk_values_to_a_list_changes_that_list(values: Any) -> None:
     assert both == [-1, *range(100), *range(100)]
 
 
-def test_arrays_and_frames_can_be_made_of_disk_values(values: Any) -> None:
+def test_disk_values_convert_to_arrays_and_data_frames(values: Any) -> None:
     numpy = pytest.importorskip("numpy")
     assert numpy.array(values).tolist() == [*range(100)]
     assert numpy.mean(values) == 49.5
@@ -192,7 +192,7 @@ def test_disk_values_unpickle_as_a_plain_list(values: Any) -> None:
     assert (len(copied), len(values)) == (101, 100)
 
 
-def test_changes_of_stored_values_are_kept() -> None:
+def test_mutations_of_stored_values_persist() -> None:
     with folder() as here:
         values = stored(here, [{"n": n} for n in range(30)])
         for value in values:
@@ -216,7 +216,7 @@ def test_changes_of_stored_values_are_kept() -> None:
     ids=["plain", "with None", "nested", "texts"],
 )
 @pytest.mark.parametrize("key", [None, lambda value: repr(value)[::-1]], ids=["itself", "key"])
-def test_values_are_given_to_reduce_in_order(items: Any, key: Any) -> None:
+def test_sorting_reduce_receives_disk_values_in_sorted_order(items: Any, key: Any) -> None:
     mixed = random.Random(3).sample([*items, *items], 2 * len(items))
     with folder() as here:
         got = SortingReduce(lambda _, values: values, key)("k", stored(here, mixed))
@@ -226,7 +226,7 @@ def test_values_are_given_to_reduce_in_order(items: Any, key: Any) -> None:
             SortingReduce(lambda _, values: values, None)("k", stored(here, [*mixed, 1, "x", {1}]))
 
 
-def test_values_that_are_added_while_they_are_read_are_read_too(values: Any) -> None:
+def test_values_appended_during_iteration_are_visited(values: Any) -> None:
     read = 0
     for value in values:
         read += 1
@@ -251,7 +251,7 @@ def test_disk_values_can_be_read_after_reduce_and_by_several_threads() -> None:
         assert sorted(found) == [sum(range(at, 1000)) for at in (3, 2, 1, 0)]
 
 
-def test_a_small_part_is_a_plain_list(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_slice_is_a_plain_list(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_list, "PIECE_BYTES_MAX", 1000)
     with folder() as here:
         values = stored(here, range(10_000))
@@ -260,7 +260,7 @@ def test_a_small_part_is_a_plain_list(monkeypatch: pytest.MonkeyPatch) -> None:
         assert [*islice(values[::-1], 2)] == [9999, 9998]
 
 
-def test_the_error_explains_that_the_values_do_not_fit(
+def test_memory_error_explains_that_values_cannot_be_changed_in_place(
     values: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(self: Any) -> Any:
@@ -276,7 +276,7 @@ def test_the_error_explains_that_the_values_do_not_fit(
         change_many()
 
 
-def test_an_array_has_all_values(values: Any) -> None:
+def test_array_constructor_sees_all_disk_values(values: Any) -> None:
     assert array("q", values).tolist() == [*range(100)]
     values.append(100)
     del values[:2]
@@ -284,7 +284,7 @@ def test_an_array_has_all_values(values: Any) -> None:
     assert array("q", values[50:]).tolist() == [*range(52, 101)]
 
 
-def test_values_whose_references_do_not_fit_are_no_list_for_c_code(tmp_path) -> None:
+def test_oversized_disk_values_give_c_code_all_values_or_a_type_error(tmp_path) -> None:
     collected = DiskValuesBuilder(ValueFile(tmp_path, bound_bytes=64))
     collected.extend(range(100))
     values = collected.view()
@@ -295,7 +295,7 @@ def test_values_whose_references_do_not_fit_are_no_list_for_c_code(tmp_path) -> 
         json.dumps(values, default=str)
 
 
-def test_a_loop_sees_changes_ahead_of_it(tmp_path) -> None:
+def test_iteration_sees_concurrent_changes_like_a_plain_list(tmp_path) -> None:
     def running_sums(numbers):
         for at, number in enumerate(numbers):
             if at + 1 < len(numbers):
@@ -313,7 +313,7 @@ def test_a_loop_sees_changes_ahead_of_it(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("meanwhile", [list, lambda values: values.sort(key=repr, reverse=True)])
-def test_a_value_that_is_held_for_long_can_be_changed(tmp_path, meanwhile) -> None:
+def test_mutation_through_long_lived_reference_persists(tmp_path, meanwhile) -> None:
     values = stored(tmp_path, [{"n": n, "tags": []} for n in range(60)])
     first, tags = values[0], values[1]["tags"]
     meanwhile(values)
@@ -329,7 +329,7 @@ def test_a_value_that_is_held_for_long_can_be_changed(tmp_path, meanwhile) -> No
         )
 
 
-def test_an_appended_value_can_be_changed_after_it_was_written(tmp_path) -> None:
+def test_appended_value_can_be_mutated_after_being_written_to_disk(tmp_path) -> None:
     values = stored(tmp_path, range(10))
     values.extend([total := [], *range(20)])
     total.append(1)
@@ -342,7 +342,7 @@ def test_released_values_and_singletons_do_not_stay_in_memory(tmp_path) -> None:
     assert len(values._file.cache.flush()) < 20
 
 
-def test_a_change_that_cannot_reach_a_sorted_copy_is_an_error(tmp_path) -> None:
+def test_mutating_value_of_sorted_copy_makes_original_list_raise(tmp_path) -> None:
     values = stored(tmp_path, [{"n": n} for n in range(60)])
     ranked = values[:]
     ranked.sort(key=lambda value: -value["n"])

@@ -39,7 +39,7 @@ tuples = st.tuples(st.integers(0, 3), texts)
     st.one_of(*(st.lists(st.lists(keys, min_size=1, max_size=30)) for keys in (numbers, texts))),
     st.integers(1, 4),
 )
-def test_the_merge_of_runs_is_the_sort_of_all(runs: list[list[Any]], every: int) -> None:
+def test_merging_sorted_runs_equals_sorting_all_pairs(runs: list[list[Any]], every: int) -> None:
     expected: dict[Any, list[Any]] = {}
     with folder() as here, closing(SortedRuns(here / "runs")) as sorted_runs:
         for number, keys in enumerate(runs):
@@ -108,7 +108,7 @@ ORDERS = {
 @pytest.mark.long
 @pytest.mark.parametrize("times", [1, 3])
 @pytest.mark.parametrize("order", ORDERS)
-def test_in_whatever_order_keys_come_they_are_written_about_once(order: str, times: int) -> None:
+def test_pairs_are_spilled_about_once_for_any_key_order(order: str, times: int) -> None:
     keys = [f"{ORDERS[order](n):06}" for n in range(4000)]
     parts = [keys[at : at + 400] for at in range(0, 4000, 400)]
     splits = [
@@ -138,7 +138,7 @@ def test_keys_of_another_type_do_not_change_the_merged_results(
     assert isinstance(got.outcome, ReduceOutput)
 
 
-def test_keys_of_different_runs_that_have_no_order_are_named() -> None:
+def test_incomparable_keys_in_different_runs_fail_the_task() -> None:
     for one, other in (("a", 1), ((1, "a"), ("a", 1)), ((1, 2), (1, "a"))):
         splits = [[(one, 1)], [((one, 0) if type(one) is tuple else one + "b", 2)], [(other, 3)]]
         for gauge in (Tight(1), Tight(2), UnboundedGauge()):
@@ -147,7 +147,7 @@ def test_keys_of_different_runs_that_have_no_order_are_named() -> None:
             assert "cannot be sorted" in outcome.failure.message
 
 
-def test_values_of_a_key_in_all_runs_are_read_from_disk() -> None:
+def test_key_present_in_all_runs_gets_disk_backed_values() -> None:
     kinds = set()
 
     def noted(key: str, values: Any) -> Any:
@@ -168,7 +168,7 @@ class Name(str):
 
 @pytest.mark.long
 @pytest.mark.parametrize("odd", [Name("k0500"), None], ids=["subclass", "None"])
-def test_an_odd_key_among_keys_in_order_does_not_multiply_the_spills(tmp_path, odd):
+def test_unusual_key_among_sorted_keys_does_not_multiply_spills(tmp_path, odd):
     def spilled_bytes(middle):
         def keys(index, count):
             return ((middle if n == 50 else f"k{n:04}", "v" * 99) for n in range(count))

@@ -393,7 +393,7 @@ def count_calls(monkeypatch, forms):
 
 
 @pytest.mark.slow
-def test_random_jobs_give_the_results_of_a_plain_loop(is_compiled, monkeypatch):
+def test_random_jobs_match_sequential_reference(is_compiled, monkeypatch):
     forms = FORMS + COMPILED_FORMS * is_compiled
     calls = count_calls(monkeypatch, forms)
     refused = 0

@@ -99,9 +99,7 @@ def run(
 
 @pytest.mark.parametrize("reduce", [listed, total])
 @pytest.mark.parametrize("bad", ["hash", "eq", "eq others"])
-def test_records_whose_keys_cannot_be_grouped_by_are_left_out(
-    bad: str, reduce: Any, tmp_path: Path
-) -> None:
+def test_records_with_ungroupable_keys_are_skipped(bad: str, reduce: Any, tmp_path: Path) -> None:
     outcome, path = run(tmp_path, bad, LoadedFunctions(keyed, reduce, None), ANY)
     assert isinstance(outcome, ReduceOutput), outcome
     assert [one.where for one in outcome.tally.skipped] == ["item 2", "item 4"]
@@ -114,7 +112,7 @@ def test_records_whose_keys_cannot_be_grouped_by_are_left_out(
 
 
 @pytest.mark.parametrize("partitions", [0, 3])
-def test_records_with_unsortable_keys_are_left_out(partitions: int, tmp_path: Path) -> None:
+def test_records_with_unsortable_keys_are_skipped(partitions: int, tmp_path: Path) -> None:
     functions = LoadedFunctions(ordered, listed, None, sorts=True)
     outcome, path = run(tmp_path, "lt", functions, ANY, partitions)
     assert isinstance(outcome, MapOutput | ReduceOutput), outcome
@@ -130,7 +128,7 @@ def half_ordered(number: int, bad: str) -> list[tuple[Any, int]]:
 
 
 @pytest.mark.parametrize("partitions", [0, 3])
-def test_a_bad_records_other_keys_need_no_order(partitions: int, tmp_path: Path) -> None:
+def test_other_keys_of_skipped_record_need_not_be_sortable(partitions: int, tmp_path: Path) -> None:
     functions = LoadedFunctions(half_ordered, listed, None, sorts=True)
     outcome, path = run(tmp_path, "lt", functions, ANY, partitions)
     assert isinstance(outcome, MapOutput | ReduceOutput), outcome
@@ -149,9 +147,7 @@ def test_unsortable_keys_of_good_records_fail_the_job(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("bad", ["hash", "eq", "eq others"])
-def test_without_skipping_the_failure_names_the_record_and_the_method(
-    bad: str, tmp_path: Path
-) -> None:
+def test_key_error_without_skipping_names_record_and_method(bad: str, tmp_path: Path) -> None:
     outcome, _ = run(tmp_path, bad, LoadedFunctions(keyed, listed, None), partitions=2)
     assert isinstance(outcome, Failed)
     message, suspect = outcome.failure.message, outcome.suspect
@@ -164,7 +160,7 @@ def test_without_skipping_the_failure_names_the_record_and_the_method(
 
 @pytest.mark.parametrize("skipping", [None, ANY])
 @pytest.mark.parametrize("partitions", [0, 3])
-def test_keys_that_cannot_be_compared_with_one_another_are_named(
+def test_failing_key_comparison_error_shows_method_and_keys(
     skipping: Skipping | None, partitions: int, tmp_path: Path
 ) -> None:
     functions = LoadedFunctions(ordered, listed, None, sorts=True)
@@ -180,7 +176,7 @@ def test_keys_that_cannot_be_compared_with_one_another_are_named(
 @pytest.mark.parametrize("sorts", [False, True])
 @pytest.mark.parametrize("skipping", [None, ANY])
 @pytest.mark.parametrize("method", ["hash", "eq", "lt"])
-def test_a_key_that_fails_in_reduce_is_reported_with_its_method(
+def test_key_method_failure_in_reduce_names_the_method(
     method: str, skipping: Skipping | None, sorts: bool, tmp_path: Path
 ) -> None:
     functions = LoadedFunctions(ordered, listed, None, sorts)
@@ -205,7 +201,7 @@ def test_a_key_that_fails_in_reduce_is_reported_with_its_method(
     assert f"in Key.__{method}__, of keys of type Key: " in outcome.failure.message
 
 
-def test_a_sample_ignores_keys_whose_methods_raise(tmp_path: Path) -> None:
+def test_sampling_ignores_keys_whose_methods_raise(tmp_path: Path) -> None:
     items = [("lt" if number in BAD_ONES else "") for number in range(6)]
     functions = LoadedFunctions(ordered, listed, None, sorts=True)
     for work in (SampleWork((items_split(items),), 3), SampleWork((items_split([""] * 6),), 3)):

@@ -133,7 +133,7 @@ NAN = float("nan")
         [range(3, 4), range(3, 9, 7)],
     ],
 )
-def test_equal_keys_have_equal_forms_and_partitions(spellings: list[Any]) -> None:
+def test_equal_keys_have_equal_canonical_forms_and_partitions(spellings: list[Any]) -> None:
     forms = [canonical_form(key) for key in spellings]
     assert all(form == forms[0] for form in forms)
     assert len(set(forms)) == 1
@@ -152,18 +152,18 @@ def test_equal_keys_have_equal_forms_and_partitions(spellings: list[Any]) -> Non
     ],
     ids=str,
 )
-def test_different_keys_have_different_forms(different: list[Any]) -> None:
+def test_different_keys_have_different_canonical_forms(different: list[Any]) -> None:
     assert len({canonical_form(key) for key in different}) == len(different)
 
 
-def test_a_form_has_the_hash_its_key_would_have() -> None:
+def test_ordinary_key_is_its_own_canonical_form() -> None:
     # So that where a None stands deep in a tuple, equal tuples without any are not disturbed.
     for key in ["a", 1, 0.5, ("a", 1), Point(1, 2), (), frozenset({1}), Level.ONE, Caseless("A")]:
         assert canonical_form(key) is key
     assert hash(canonical_form((None, 1))) == hash((canonical_form(None), 1))
 
 
-def test_objects_that_each_process_has_once_are_keys() -> None:
+def test_per_process_singletons_like_zoneinfo_are_valid_keys() -> None:
     rome, oslo = ZoneInfo("Europe/Rome"), ZoneInfo("Europe/Oslo")
     assert canonical_form(rome) == canonical_form(ZoneInfo("Europe/Rome")) != canonical_form(oslo)
     assert hash(canonical_form(rome)) == hash(pickle.dumps(rome))
@@ -174,13 +174,13 @@ def test_objects_that_each_process_has_once_are_keys() -> None:
     [Plain(), (1, Plain()), frozenset({Plain()}), Point((Plain(),)), lambda: 0, object()],
     ids=["object", "in tuple", "in frozenset", "in dataclass", "function", "bare object"],
 )
-def test_identity_hashes_are_refused(key: Any) -> None:
+def test_keys_with_identity_hash_are_rejected(key: Any) -> None:
     with pytest.raises(BadKeyError, match="default hash"):
         canonical_form(key)
 
 
 @pytest.mark.long
-def test_partitions_are_even() -> None:
+def test_keys_are_distributed_evenly_over_partitions() -> None:
     choices = random.Random(1)
     families = {
         "multiples": [64 * n for n in range(64_000)],
@@ -201,7 +201,7 @@ def test_partitions_are_even() -> None:
             assert min(counts) > mean - 6 * mean**0.5, (name, partitions)
 
 
-def test_the_prime_is_the_largest_below_2_to_the_30() -> None:
+def test_partitioning_uses_largest_prime_below_2_to_the_30() -> None:
     def is_prime(n: int) -> bool:
         return all(n % d for d in range(2, int(n**0.5) + 1))
 
@@ -237,7 +237,7 @@ def _through_processes(
 
 
 @pytest.mark.long
-def test_keys_of_the_users_own_classes_meet_across_processes(tmp_path: Path) -> None:
+def test_equal_keys_of_user_classes_are_grouped_across_processes(tmp_path: Path) -> None:
     # Made here, so they are pickled by value, as the classes of a script are.
     class Kind(enum.Enum):
         A = None
@@ -273,7 +273,7 @@ def test_keys_of_the_users_own_classes_meet_across_processes(tmp_path: Path) -> 
 
 
 @pytest.mark.long
-def test_a_hash_that_differs_between_processes_is_found(tmp_path: Path) -> None:
+def test_process_dependent_key_hash_is_detected(tmp_path: Path) -> None:
     class Shifty:
         def __init__(self, name: str) -> None:
             self.name = name
@@ -303,7 +303,7 @@ def test_a_hash_that_differs_between_processes_is_found(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_workers_with_different_seeds_are_found(tmp_path: Path) -> None:
+def test_workers_with_different_hash_seeds_are_detected(tmp_path: Path) -> None:
     ended = _through_processes(
         lambda index, item: [(item, 1)], list("abcdefgh"), tmp_path, hash_seeds=(1, 1, 2)
     )
@@ -312,7 +312,7 @@ def test_workers_with_different_seeds_are_found(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("leaf", ["x", None, float("nan")], ids=["text", "none", "nan"])
-def test_keys_that_are_nested_deep(leaf: Any) -> None:
+def test_deeply_nested_keys_have_equal_canonical_forms(leaf: Any) -> None:
     def nested() -> Any:
         key = leaf
         for _ in range(900):  # what the comparison of two allows
@@ -324,7 +324,7 @@ def test_keys_that_are_nested_deep(leaf: Any) -> None:
     assert hash(one) == hash(other)
 
 
-def test_a_missing_value_that_cannot_be_compared_is_a_key() -> None:
+def test_pandas_style_na_value_is_a_valid_key() -> None:
     class Missing:
         """Like NA of pandas."""
 

@@ -59,7 +59,7 @@ def saved(reduce, keys, careful=False, sorts=True):
 
 
 @given(st.lists(RESULTS, max_size=12), st.booleans())
-def test_compiled_lines_equal_those_written_key_by_key(wanted, again):
+def test_c_extension_and_python_write_identical_lines(wanted, again):
     mutable = []
 
     def reduce(key, values):
@@ -85,14 +85,14 @@ def test_compiled_lines_equal_those_written_key_by_key(wanted, again):
         assert got == expected
 
 
-def test_the_error_names_the_key_whose_line_has_a_line_break():
+def test_line_break_in_result_raises_error_naming_the_key():
     got = saved(lambda key, values: [f"line {key}", "a\nb" if key == 4 else "c"], range(9))
     assert isinstance(got, Failed)
     for part in ("OutputError", "it contains a line break", "in reduce, at key 4", "a\\nb"):
         assert part in got.failure.message
 
 
-def test_many_lines_are_written_as_they_come(monkeypatch):
+def test_large_line_output_is_written_completely_in_chunks(monkeypatch):
     monkeypatch.setattr("map_reduce.execution.shuffle.serialization.PIECE_BYTES", 64)
     monkeypatch.setattr(output_writer, "INLINE_BYTES_MAX", 100)
     records, data, form = saved(lambda key, values: [f"{key:03}"] * (key % 3), range(200))

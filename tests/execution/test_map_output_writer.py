@@ -38,7 +38,7 @@ def test_a_large_output_goes_to_a_file(tmp_path: Path, pieces: tuple[bytes]) -> 
     assert small == b""
 
 
-def test_without_a_buffer_there_is_always_a_file(tmp_path: Path) -> None:
+def test_output_without_buffer_always_goes_to_a_file(tmp_path: Path) -> None:
     path = written(tmp_path / "out", None)
     assert path is not None
     assert path.read_bytes() == b""

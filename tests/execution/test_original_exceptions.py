@@ -80,7 +80,9 @@ def raised(function: Callable[[], Any]) -> Exception:
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, Exception) else "",
 )
-def test_type_and_attributes_arrive(error: Exception, attributes: tuple[str, ...]) -> None:
+def test_exception_keeps_its_type_and_attributes(
+    error: Exception, attributes: tuple[str, ...]
+) -> None:
     caught = brought(error)
     assert isinstance(caught, MapError)
     assert isinstance(caught, type(error))
@@ -94,7 +96,7 @@ def test_type_and_attributes_arrive(error: Exception, attributes: tuple[str, ...
 
 
 @pytest.mark.parametrize("held", [threading.Lock(), "x" * (BYTES_MAX + 1)], ids=["lock", "large"])
-def test_only_the_attribute_that_cannot_be_sent_is_left_out(held: Any) -> None:
+def test_only_unpicklable_exception_attribute_is_dropped(held: Any) -> None:
     caught = brought(Holding("text", held))
     assert isinstance(caught, Holding)
     assert caught.code == 7
@@ -102,7 +104,7 @@ def test_only_the_attribute_that_cannot_be_sent_is_left_out(held: Any) -> None:
     assert not hasattr(caught, "held")
 
 
-def test_causes_arrive() -> None:
+def test_exception_cause_is_preserved() -> None:
     def fails() -> None:
         try:
             int("x")
@@ -113,6 +115,6 @@ def test_causes_arrive() -> None:
     assert type(cause) is ValueError
 
 
-def test_exceptions_that_end_programs_are_not_sent() -> None:
+def test_system_exit_and_keyboard_interrupt_are_not_pickled() -> None:
     assert pickle_exception(SystemExit(1)) == b""
     assert pickle_exception(KeyboardInterrupt()) == b""

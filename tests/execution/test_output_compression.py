@@ -47,7 +47,7 @@ def read_partitions(output, path):
 
 
 @pytest.mark.parametrize("is_small", [False, True])
-def test_a_compressed_map_output_reads_the_same(tmp_path, is_small):
+def test_compressed_map_output_reads_back_unchanged(tmp_path, is_small):
     path = tmp_path / "output"
     data = bytearray().join(SEGMENTS)
     path.write_bytes(data)
@@ -61,7 +61,7 @@ def test_a_compressed_map_output_reads_the_same(tmp_path, is_small):
     assert output.stored_sizes[2:] == plain.sizes[2:]
 
 
-def test_a_failure_leaves_no_second_file(tmp_path):
+def test_failed_compression_leaves_no_temporary_file(tmp_path):
     path = tmp_path / "output"
     plain = MapOutput("", (path.write_bytes(SEGMENTS[0] + b"cut"),), Counts())
     with pytest.raises(BlockCorruptError):
@@ -70,7 +70,7 @@ def test_a_failure_leaves_no_second_file(tmp_path):
 
 
 @pytest.mark.parametrize("shrinks", [False, True])
-def test_a_part_keeps_its_size_for_plans(tmp_path, shrinks):
+def test_compressed_part_reports_uncompressed_size_for_planning(tmp_path, shrinks):
     path = tmp_path / "output"
     data = bytes(len(NOISE)) if shrinks else NOISE
     plain = OutputPart(1, b"", BlockRef("", path.write_bytes(data), digest_of(data)))

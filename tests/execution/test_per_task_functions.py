@@ -48,7 +48,7 @@ SUMS = [("a", 2), ("b", 3), ("c", 1)]
 
 
 @pytest.mark.parametrize("sorts", [False, True])
-def test_ends_count_once_for_each_task(sorts):
+def test_end_of_task_output_is_emitted_once_per_task(sorts):
     functions = assemble(CountInMemory(), SumsAndTotal(), None, sorts)
     (results,) = run_job(functions, SPLITS, partitions=2, per_task=2)
     assert results[-1] == ("total", 6)
@@ -59,7 +59,7 @@ def test_ends_count_once_for_each_task(sorts):
     assert sorted(result for part in parts for result in part[:-1]) == SUMS
 
 
-def test_a_combiner_gets_what_comes_at_the_end(tmp_path):
+def test_combiner_receives_pairs_emitted_at_end_of_task(tmp_path):
     functions = assemble(
         CountInMemory(), lambda key, values: values, lambda key, values: sum(values)
     )
@@ -67,20 +67,20 @@ def test_a_combiner_gets_what_comes_at_the_end(tmp_path):
     assert sorted(results) == [("a", [2]), ("b", [3]), ("c", [1])]
 
 
-def test_bad_records_are_left_out_of_the_end(tmp_path):
+def test_end_of_task_output_excludes_skipped_records(tmp_path):
     functions = assemble(CountInMemory(), SumsAndTotal(), None)
     work = WholeWork(items_split([*TEXTS, "bad", "c"]))
     results = results_of(*attempt(work, functions, tmp_path / "out", skipping=Skipping(left=1)))
     assert sorted(results) == [("a", 2), ("b", 3), ("c", 2), ("total", 7)]
 
 
-def test_files_have_the_results_of_the_end_as_text(tmp_path):
+def test_saved_text_includes_results_emitted_at_end_of_task(tmp_path):
     functions = assemble(CountInMemory(), SumsAndTotal(), None, True, False, "text")
     outcome, _ = attempt(WholeWork(items_split(TEXTS)), functions, tmp_path / "out")
     assert outcome.part.inline == b"a\t2\nb\t3\nc\t1\ntotal\t6\n"
 
 
-def test_a_sample_has_what_comes_at_the_end():
+def test_sort_sample_includes_pairs_emitted_at_end_of_task():
     functions = assemble(CountInMemory(), SumsAndTotal(), None, True)
     with folder() as here:
         outcome, _ = attempt(SampleWork(tuple(SPLITS), 3), functions, here / "out")
@@ -111,7 +111,7 @@ def test_an_error_at_the_end_of_a_task_is_reported(functions, kind, tmp_path):
     assert "KeyError: 'last'" in outcome.failure.message
 
 
-def test_a_map_task_without_records_ends_as_well(tmp_path):
+def test_end_of_task_hook_runs_for_empty_map_task(tmp_path):
     functions = assemble(EndsBadly(), SumsAndTotal(), None)
     outcome, _ = attempt(MapWork(items_split([]), 1), functions, tmp_path / "out")
     assert isinstance(outcome, Failed)

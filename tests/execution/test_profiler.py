@@ -52,11 +52,11 @@ def frame(*files):
         ([], False),
     ],
 )
-def test_user_frames_are_those_that_the_worker_calls(files, expected):
+def test_user_frames_are_recognised_in_worker_stack(files, expected):
     assert bool(running_user_frames(frame(*files))) is expected
 
 
-def test_real_frames():
+def test_key_hash_counts_as_user_code_only_when_called_by_library():
     seen = []
 
     class Key:
@@ -85,11 +85,11 @@ def test_real_frames():
         ([INSTALLED, LIBRARY], Activity.USER_CODE),
     ],
 )
-def test_the_activity_follows_from_the_frames(files, expected):
+def test_activity_is_derived_from_stack_frames(files, expected):
     assert find_activity(files[::-1]) is expected
 
 
-def test_each_sample_counts_the_time_since_the_last():
+def test_each_sample_is_charged_the_time_since_previous_sample():
     watch = TimeSampler()
     watch.sample(frame(OURS, USERS), 9.0)
     watch.begin(10.0)

@@ -93,7 +93,7 @@ texts = st.text(st.sampled_from("a\n\r\x0b\x0c\x1c\x85\u2028é€😀"), max_siz
     compression=st.sampled_from(list(PACKERS)),
     encoding=st.sampled_from(["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32-be", "utf-7"]),
 )
-def test_lines_are_those_of_the_text(
+def test_lines_match_source_text_for_any_encoding_and_compression(
     text: str, piece: int, compression: str, encoding: str
 ) -> None:
     with pytest.MonkeyPatch.context() as patch, folder() as here:
@@ -113,7 +113,7 @@ def test_lines_are_those_of_the_text(
 
 
 @given(text=texts, cuts=st.lists(st.integers(0, 10), max_size=4), piece=st.integers(1, 8))
-def test_splits_of_a_file_give_its_lines_with_their_true_numbers(
+def test_file_splits_yield_lines_with_correct_line_numbers(
     text: str, cuts: list[int], piece: int
 ) -> None:
     data = text.encode()
@@ -134,7 +134,7 @@ def test_splits_of_a_file_give_its_lines_with_their_true_numbers(
         assert of_file == of_blocks == list(enumerate(lines_of(text)))
 
 
-def test_archives_of_several_members(tmp_path: Path) -> None:
+def test_concatenated_compressed_streams_are_read_as_one_text(tmp_path: Path) -> None:
     for compression, pack in PACKERS.items():
         path = tmp_path / f"file.{compression}"
         path.write_bytes(pack(b"a\nb") + pack(b"c\n"))
@@ -144,7 +144,7 @@ def test_archives_of_several_members(tmp_path: Path) -> None:
             assert [batch.bytes_in for batch in read_batches(split, None)] == [path.stat().st_size]
 
 
-def test_items(tmp_path: Path) -> None:
+def test_item_splits_yield_items_with_index_or_key(tmp_path: Path) -> None:
     assert records(items_split(["a", "b"], 7)) == [(7, "a"), (8, "b")]
     pairs = [("k", 1), ("l", 2)]
     assert records(items_split(pairs, keyed=True)) == pairs
@@ -153,7 +153,7 @@ def test_items(tmp_path: Path) -> None:
     assert records(BlockItems(REF, 2, 5, False), block) == [(5, "a"), (6, "b")]
 
 
-def test_errors_other_than_strict(tmp_path: Path) -> None:
+def test_replace_ignore_and_latin_1_accept_invalid_utf_8(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"a\xff\nb\xe2\n\xff")
     assert [v for _, v in records(file_split(path, errors="replace"))] == ["a�", "b�", "�"]
@@ -161,7 +161,7 @@ def test_errors_other_than_strict(tmp_path: Path) -> None:
     assert [v for _, v in records(file_split(path, encoding="latin-1"))] == ["aÿ", "bâ", "ÿ"]
 
 
-def test_names_of_records(tmp_path: Path) -> None:
+def test_records_are_described_by_line_index_or_key(tmp_path: Path) -> None:
     path = tmp_path / "f"
     path.write_text("0\na\nb\n")
     for split, name in (
@@ -184,7 +184,7 @@ def test_names_of_records(tmp_path: Path) -> None:
         ("utf-16-le", b"a\x00b", 2, "0x62"),
     ],
 )
-def test_bytes_that_are_not_text(
+def test_undecodable_bytes_raise_error_with_offset_and_hint(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     piece: int,
@@ -204,7 +204,7 @@ def test_bytes_that_are_not_text(
     assert 'errors="replace"' in text
 
 
-def test_the_offset_counts_from_the_start_of_the_file(tmp_path: Path) -> None:
+def test_encoding_error_offset_is_relative_to_start_of_file(tmp_path: Path) -> None:
     path = tmp_path / "file.txt"
     path.write_bytes(b"abc\nd\xffe\n")
     with pytest.raises(InputEncodingError, match="offset 5"):
@@ -217,7 +217,7 @@ def test_the_offset_counts_from_the_start_of_the_file(tmp_path: Path) -> None:
         records(file_split(tmp_path / "file.gz", compression="gzip"))
 
 
-def test_unknown_encodings(tmp_path: Path) -> None:
+def test_unknown_encoding_raises_encoding_error(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_text("a")
     for encoding in ("no-such", "rot13"):
@@ -225,14 +225,14 @@ def test_unknown_encodings(tmp_path: Path) -> None:
             records(file_split(path, encoding=encoding))
 
 
-def test_utf_16_without_its_mark(tmp_path: Path) -> None:
+def test_utf_16_without_bom_raises_encoding_error(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes("漢字".encode("utf-16-be"))
     with pytest.raises(InputEncodingError, match="no byte-order mark"):
         records(file_split(path, encoding="utf-16"))
 
 
-def test_a_missing_file(tmp_path: Path) -> None:
+def test_missing_file_raises_input_missing_error(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_text("a")
     split = file_split(path)
@@ -242,7 +242,7 @@ def test_a_missing_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
-def test_an_unreadable_file(tmp_path: Path) -> None:
+def test_file_without_read_permission_raises_unreadable_error(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_text("a")
     path.chmod(0)
@@ -250,7 +250,7 @@ def test_an_unreadable_file(tmp_path: Path) -> None:
         records(file_split(path))
 
 
-def test_a_file_that_became_something_else(tmp_path: Path) -> None:
+def test_file_replaced_by_directory_or_fifo_raises_unreadable_error(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_text("a")
     split = file_split(path)
@@ -264,7 +264,7 @@ def test_a_file_that_became_something_else(tmp_path: Path) -> None:
         records(split)
 
 
-def test_a_file_that_changed_before_it_was_read(tmp_path: Path) -> None:
+def test_file_modified_before_reading_raises_changed_error(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_text("abc\n")
     split = file_split(path)
@@ -276,7 +276,7 @@ def test_a_file_that_changed_before_it_was_read(tmp_path: Path) -> None:
         records(split)
 
 
-def test_a_file_that_changes_while_it_is_read(
+def test_file_modified_during_reading_raises_changed_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(split_reader, "PIECE_BYTES", 2)
@@ -292,7 +292,7 @@ def test_a_file_that_changes_while_it_is_read(
 
 
 @pytest.mark.parametrize("compression", ["gzip", "bz2", "xz"])
-def test_damaged_archives(tmp_path: Path, compression: str) -> None:
+def test_corrupt_compressed_file_raises_unreadable_error(tmp_path: Path, compression: str) -> None:
     good = PACKERS[compression](os.urandom(2000))
     for number, bad in enumerate([good[:-3], good[:50] + b"\0\1" + good[52:]]):
         path = tmp_path / f"file{number}"
@@ -301,13 +301,13 @@ def test_damaged_archives(tmp_path: Path, compression: str) -> None:
             records(file_split(path, compression=compression, encoding="latin-1"))
 
 
-def test_items_whose_module_is_not_here() -> None:
+def test_items_from_uninstalled_module_raise_unreadable_error() -> None:
     split = InlineItems(b"cno_such_module\nThing\n.", 1, 0, False)
     with pytest.raises(InputUnreadableError, match="'no_such_module', which is not installed"):
         records(split)
 
 
-def test_input_errors_become_outcomes_that_name_the_node(tmp_path: Path) -> None:
+def test_input_error_fails_attempt_and_names_the_node(tmp_path: Path) -> None:
     path = tmp_path / "file.txt"
     path.write_bytes(b"a\n" * 9 + b"\xff")
     functions = LoadedFunctions(lambda n, line: [(line, n)], lambda key, values: values, None)
@@ -320,7 +320,7 @@ def test_input_errors_become_outcomes_that_name_the_node(tmp_path: Path) -> None
     assert not outcome.retry
 
 
-def test_lines_can_be_read_again_and_by_place_and_errors_after_them_are_placed_right(
+def test_line_batch_is_reiterable_and_later_error_has_correct_offset(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(split_reader, "PIECE_BYTES", 12)

@@ -20,12 +20,12 @@ def measure(values):
     return len(compressed)
 
 
-def test_the_items_of_distinct_travel_once():
+def test_values_equal_to_keys_add_little_to_compressed_size():
     assert measure([*KEYS]) < 1.1 * measure([None] * len(KEYS))
 
 
 @pytest.mark.parametrize("at", [0, -1])
-def test_one_other_value_is_kept(at):
+def test_segment_with_one_value_differing_from_its_key_round_trips(at):
     values = [*KEYS]
     values[at] = values[at][::-1]
     measure(values)

@@ -41,7 +41,7 @@ def parts_in(data: bytes) -> list[tuple[list, list]]:
     st.integers(1, 9),
     st.integers(0, 300),
 )
-def test_all_results_are_there_in_order_however_they_come(monkeypatch_module, batches, most, room):
+def test_all_results_are_written_in_order_for_any_batching(monkeypatch_module, batches, most, room):
     monkeypatch_module.setattr(output_writer, "PART_RECORDS_MAX", most)
     monkeypatch_module.setattr(output_writer, "INLINE_BYTES_MAX", room)
     with folder() as here:
@@ -72,7 +72,7 @@ def monkeypatch_module():
         yield patch
 
 
-def test_a_part_is_bounded_in_bytes_too():
+def test_output_part_size_is_limited_in_bytes():
     values = ["x" * 300_000] * 40 + ["y"] * 40
     lengths, first = [], 0
     while first < len(values):
@@ -84,7 +84,7 @@ def test_a_part_is_bounded_in_bytes_too():
     assert len(lengths) < 12
 
 
-def test_the_result_that_does_not_pickle_is_named_whichever_part_it_is_in(monkeypatch_module):
+def test_unpicklable_result_in_later_part_is_reported_with_its_key(monkeypatch_module):
     monkeypatch_module.setattr(output_writer, "PART_RECORDS_MAX", 3)
     with folder() as here:
         writer = ResultWriter(here / "out")
@@ -111,14 +111,14 @@ def test_an_attempt_with_many_results_writes_them_to_a_file():
 
 @pytest.mark.parametrize("save_as", ["", "text"])
 @pytest.mark.parametrize("digests", [True, False])
-def test_results_have_a_digest_only_if_it_is_checked(tmp_path, digests, save_as):
+def test_result_digest_is_computed_only_on_request(tmp_path, digests, save_as):
     functions = assemble(lambda n, item: [(n, item)], lambda n, items: items, None, save_as=save_as)
     work = WholeWork(items_split([str(number) * 9_000 for number in range(10)]))
     outcome, path = attempt(work, functions, tmp_path / "out", LocalInput(digests=digests))
     assert outcome.part.ref.digest == (digest_of(path.read_bytes()) if digests else UNCHECKED)
 
 
-def test_long_segments_have_the_checksum_of_zlib_whichever_library_computes_it(monkeypatch):
+def test_long_segment_checksum_is_identical_with_either_library(monkeypatch):
     body = bytes(range(251)) * (segments.FAST_CRC_BYTES_MIN // 200)
     quickly = segments.with_header(1, 2, 3, 4, body)
     monkeypatch.setattr(segments, "FAST_CRC_BYTES_MIN", 2 * len(body))

@@ -38,7 +38,7 @@ COUNTING = LoadedFunctions(
 )
 
 
-def test_the_tracker_names_the_current_record(
+def test_progress_tracker_reports_current_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(split_reader, "PIECE_BYTES", 4)
@@ -67,7 +67,7 @@ def test_the_tracker_names_the_current_record(
 
 
 @pytest.mark.parametrize(("keys", "slow"), [(20, True), (2, False)])
-def test_slow_keys_are_reported_once_if_many_are_left(
+def test_slow_reduce_keys_are_reported_once_if_many_keys_remain(
     tmp_path: Path, keys: int, slow: bool
 ) -> None:
     tracker, told = ProgressTracker(), []
@@ -86,7 +86,7 @@ def test_slow_keys_are_reported_once_if_many_are_left(
 
 
 @pytest.mark.parametrize("careful", [True, False])
-def test_a_careful_attempt_notes_each_record_before_it(tmp_path: Path, careful: bool) -> None:
+def test_traced_attempt_logs_each_record_before_processing(tmp_path: Path, careful: bool) -> None:
     said: list[str] = []
 
     def map(index: int, item: str) -> Any:
@@ -121,7 +121,7 @@ def test_a_careful_attempt_notes_each_record_before_it(tmp_path: Path, careful: 
         assert said == done
 
 
-def test_counts(tmp_path: Path) -> None:
+def test_attempt_reports_record_and_byte_counts(tmp_path: Path) -> None:
     split = items_split(["a b", "b"])
     counting = COUNTING._replace(reduce=lambda word, counts: len(counts))
     outcome, path = attempt(MapWork(split, 2), counting, tmp_path / "m")
@@ -137,7 +137,7 @@ def test_counts(tmp_path: Path) -> None:
     assert reduced.counts.bytes_out == len(reduced.part.inline)
 
 
-def test_garbage_collection_is_restored() -> None:
+def test_gc_settings_are_restored_after_attempt() -> None:
     before = gc.get_threshold(), gc.get_freeze_count()
     seen = []
 
@@ -154,7 +154,7 @@ def test_garbage_collection_is_restored() -> None:
     assert seen == [GC_THRESHOLD] * 2
 
 
-def test_a_combiner_bounds_what_a_frequent_key_holds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_combiner_limits_values_buffered_for_frequent_key(monkeypatch: pytest.MonkeyPatch) -> None:
     patch_everywhere(monkeypatch, PAIRS_PER_SWEEP=100, CHUNK_PAIRS_MAX=100)
     lengths: list[int] = []
 
@@ -174,7 +174,7 @@ def test_a_combiner_bounds_what_a_frequent_key_holds(monkeypatch: pytest.MonkeyP
     assert len(lengths) >= 297
 
 
-def test_a_combiner_may_give_its_list_back() -> None:
+def test_combiner_can_return_a_list() -> None:
     functions = LoadedFunctions(
         lambda index, item: [("k", [item])],
         lambda key, values: [x for value in values for x in value],
@@ -189,7 +189,7 @@ def test_a_combiner_may_give_its_list_back() -> None:
     assert run_job(lists, [items_split([1, 2])], 1) == [[("k", [[1, 2]])]]
 
 
-def test_a_combiner_makes_the_file_small(tmp_path: Path) -> None:
+def test_combiner_shrinks_map_output(tmp_path: Path) -> None:
     split = items_split([f"w{n % 10}" for n in range(10_000)])
     sizes = []
     for combine in (None, lambda word, counts: max(counts)):
@@ -207,7 +207,7 @@ def _mapped(here: Path, text: str = "a b c d e f") -> tuple[Path, tuple[int, ...
     return path, outcome.sizes
 
 
-def test_no_damaged_byte_goes_unnoticed(tmp_path: Path) -> None:
+def test_any_corrupted_byte_in_map_output_is_detected(tmp_path: Path) -> None:
     path, sizes = _mapped(tmp_path)
     good = path.read_bytes()
     work, local = reduce_work([(path, sizes)], 0, 3)
@@ -225,7 +225,7 @@ def test_no_damaged_byte_goes_unnoticed(tmp_path: Path) -> None:
             assert output is None
 
 
-def test_no_missing_end_goes_unnoticed(tmp_path: Path) -> None:
+def test_truncated_map_output_is_detected(tmp_path: Path) -> None:
     path, sizes = _mapped(tmp_path)
     good = path.read_bytes()
     work, _ = reduce_work([(path, sizes)], 0, 3)
@@ -239,7 +239,7 @@ def test_no_missing_end_goes_unnoticed(tmp_path: Path) -> None:
             assert outcome.failure.kind == "BlockCorruptError"
 
 
-def test_another_partitions_segment_is_noticed(tmp_path: Path) -> None:
+def test_segment_of_wrong_partition_is_detected(tmp_path: Path) -> None:
     path, sizes = _mapped(tmp_path, " ".join(map(str, range(100))))  # so that none is empty
     work, _ = reduce_work([(path, sizes)], 0, 1)
     outcome, _ = attempt(
@@ -252,7 +252,7 @@ def test_another_partitions_segment_is_noticed(tmp_path: Path) -> None:
     assert "which was not requested" in outcome.failure.message
 
 
-def test_a_file_that_cannot_be_read_may_be_tried_again(tmp_path: Path) -> None:
+def test_file_access_error_makes_attempt_retryable(tmp_path: Path) -> None:
     path, sizes = _mapped(tmp_path)
     work, local = reduce_work([(path, sizes)], 0, 3)
     path.unlink()
@@ -286,7 +286,7 @@ def test_values_keep_their_types(tmp_path: Path) -> None:
         assert repr(found) == repr([values[n] for n in chosen])
 
 
-def test_lists_are_pickled_briefly_and_with_all_references() -> None:
+def test_dump_lists_is_compact_and_handles_shared_references() -> None:
     line = "x" * 1000
     words = [f"word {n}" for n in range(100)]
     if serialization.compiled is not None:

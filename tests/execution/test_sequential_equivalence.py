@@ -199,7 +199,7 @@ def check(found: list[Pairs], expected: Pairs, ordered: bool) -> None:
 )
 @example([[(math.nan, [0]), (1, [1])], [(float("nan"), [2]), (math.nan, [3])]],
          LoadedFunctions(given_list, joined, joined), [1], 1, 1, 1)  # fmt: skip
-def test_any_job_gives_what_a_sequential_run_gives(
+def test_random_job_matches_sequential_run(
     records: list[Pairs],
     functions: LoadedFunctions,
     cuts: list[int],
@@ -231,7 +231,7 @@ class Entry(NamedTuple):
     value: Any
 
 
-def test_pairs_of_any_class_of_tuple_or_list() -> None:
+def test_map_can_emit_pairs_as_any_tuple_or_list_subclass() -> None:
     class Row(list[Any]):
         pass
 
@@ -251,7 +251,7 @@ def test_pairs_of_any_class_of_tuple_or_list() -> None:
         assert run_job(raw, [items_split(list(range(10)))], 1) == [[("k", expected)]]
 
 
-def test_neighbouring_partitions_in_one_task_keep_the_order_of_splits() -> None:
+def test_task_with_several_partitions_keeps_values_in_split_order() -> None:
     functions = LoadedFunctions(lambda index, n: [(n % 10, n)], the_list, None)
     splits = [items_split(list(range(a, a + 25)), a) for a in range(0, 100, 25)]
     for per_task in (1, 2, 5):
@@ -261,7 +261,7 @@ def test_neighbouring_partitions_in_one_task_keep_the_order_of_splits() -> None:
         assert results == {k: list(range(k, 100, 10)) for k in range(10)}
 
 
-def test_keys_of_mappings_and_indexes_across_splits() -> None:
+def test_map_receives_correct_keys_and_indexes_across_splits() -> None:
     functions = LoadedFunctions(lambda key, value: [(value, key)], the_list, None)
     pairs = [("x", 1), ("y", 2), ("z", 1)]
     splits = [items_split(pairs[:2], keyed=True), items_split(pairs[2:], 2, keyed=True)]
@@ -278,7 +278,7 @@ def test_no_input_gives_no_results() -> None:
         assert results_of(*attempt(WholeWork(items_split([])), functions, here / "o")) == []
 
 
-def test_results_too_large_for_the_outcome_are_in_the_file() -> None:
+def test_large_results_are_written_to_a_file() -> None:
     functions = LoadedFunctions(lambda index, item: [(index, item)], first, None)
     with folder() as here:
         work = WholeWork(items_split([f"{n:01000}" for n in range(100)]))
@@ -290,7 +290,7 @@ def test_results_too_large_for_the_outcome_are_in_the_file() -> None:
         assert (ref.name, ref.size_bytes, ref.digest) == ("", len(data), digest_of(data))
 
 
-def test_reduce_gets_copies_as_it_would_from_another_process() -> None:
+def test_reduce_receives_copies_of_values_in_single_task_job() -> None:
     shared: list[int] = []
 
     def hands_out_the_same_list(index: int, item: int) -> Pairs:
@@ -305,7 +305,7 @@ def test_reduce_gets_copies_as_it_would_from_another_process() -> None:
     assert shared == [1, 2]
 
 
-def test_pairs_that_become_lists_after_many_records() -> None:
+def test_late_switch_to_list_pairs_duplicates_no_values_or_counters() -> None:
     """The split is mapped again then: nothing is there twice, and nothing is counted twice."""
     for other in (list, lambda pair: Entry(*pair)):
         for late in (3, 40, 99):
@@ -330,7 +330,7 @@ def test_pairs_that_become_lists_after_many_records() -> None:
                 assert outcome.tally.counters == (("records", 100),)
 
 
-def test_records_that_begin_to_yield_late() -> None:
+def test_map_can_switch_from_lists_to_iterators_midway() -> None:
     def map(index: int, item: int) -> Any:
         pairs = [(item % 3, item)] * 2
         return pairs if item < 50 else iter(pairs)

@@ -72,7 +72,7 @@ STEP = st.tuples(
 
 
 @given(st.lists(STEP, min_size=1, max_size=4), st.integers(0, 90), st.sampled_from([3, 20, 10**6]))
-def test_the_results_are_those_of_each_record_alone(drawn, length, held_items_max):
+def test_results_match_processing_each_record_separately(drawn, length, held_items_max):
     functions = [partial(change, f"step {at}", *step[1:]) for at, step in enumerate(drawn)]
     items, counts, bad = [], Counter(), []
     for number in range(length):
@@ -100,7 +100,7 @@ def test_the_results_are_those_of_each_record_alone(drawn, length, held_items_ma
 
 @pytest.mark.parametrize("copies", [1, 3])
 @pytest.mark.parametrize(("error", "tries"), [(ValueError, 1), (OSError, 2)])
-def test_good_items_are_called_once_and_batches_stay_full(copies, error, tries):
+def test_good_items_are_processed_once_and_batches_stay_full(copies, error, tries):
     calls, sizes = Counter(), []
 
     def decode(item):
@@ -121,7 +121,7 @@ def test_good_items_are_called_once_and_batches_stay_full(copies, error, tries):
     assert (tally.records_skipped, tally.items_lost) == (6, 6 * (copies - 1))
 
 
-def test_only_the_batch_that_fails_is_searched():
+def test_only_the_failing_batch_is_retried_item_by_item():
     batches = []
 
     def model(batch):
@@ -135,7 +135,7 @@ def test_only_the_batch_that_fails_is_searched():
 
 
 @pytest.mark.long
-def test_the_items_of_a_large_record_do_not_pile_up(monkeypatch):
+def test_items_of_large_record_do_not_accumulate_in_memory(monkeypatch):
     monkeypatch.setattr(buffer_limit, "HELD_ITEMS_MAX", 100)
     monkeypatch.setattr(fusion, "LIST_S_MAX", 1000)  # lists are as long as on the fastest machine
     alive, most = weakref.WeakSet(), 0
@@ -158,7 +158,7 @@ def test_the_items_of_a_large_record_do_not_pile_up(monkeypatch):
     assert most < 5 * fusion.ITEMS_AT_A_TIME < 30_000
 
 
-def test_a_second_try_gets_the_record_as_it_was_read():
+def test_retry_receives_unmodified_record():
     errors = [ConnectionResetError()]
 
     def fetch(_, row):
@@ -171,7 +171,7 @@ def test_a_second_try_gets_the_record_as_it_was_read():
     assert ([*results], tally.records_skipped) == ([*"abc"], 0)
 
 
-def test_many_failures_in_a_row_are_left_to_a_new_process(tmp_path):
+def test_long_streak_of_failures_fails_attempt_as_unconfirmed(tmp_path):
     def fetch(_, item):
         raise BrokenPipeError
 
@@ -188,7 +188,7 @@ def test_many_failures_in_a_row_are_left_to_a_new_process(tmp_path):
     ("holds_values", "failing", "doubtful"),
     [(True, "def", 3), (True, "cde", 0), (False, "def", 0)],
 )
-def test_failures_at_the_end_can_come_from_a_broken_value(
+def test_trailing_failures_are_unconfirmed_if_process_holds_state(
     phase, holds_values, failing, doubtful, tmp_path, monkeypatch
 ):
     def send(sender, key):
@@ -205,7 +205,7 @@ def test_failures_at_the_end_can_come_from_a_broken_value(
     assert len(outcome.doubtful if isinstance(outcome, Failed) else ()) == doubtful
 
 
-def test_a_bad_key_costs_only_itself():
+def test_failing_key_is_skipped_without_rerunning_other_keys():
     calls = Counter()
 
     def reduce(key, values):

@@ -102,7 +102,7 @@ def in_job(splits, reduce, bounds, per_task=1):
 
 @few
 @given(data=st.data())
-def test_results_are_those_of_a_loop_in_order(data):
+def test_sorted_job_matches_sequential_run(data):
     keys = KEYS[data.draw(st.sampled_from(sorted(KEYS)))]
     split = st.lists(st.lists(st.tuples(keys, st.integers(0, 9)), max_size=5), max_size=3)
     splits = data.draw(st.lists(split, max_size=3))
@@ -118,7 +118,7 @@ def test_results_are_those_of_a_loop_in_order(data):
     st.lists(st.integers(0, 3), max_size=3),
     st.integers(1, 5),
 )
-def test_keys_without_an_order_between_them_stay_as_they_came(cards, suits, per_split):
+def test_keys_that_compare_as_ties_keep_input_order(cards, suits, per_split):
     pairs = [(Card(suit, rank), n) for n, (suit, rank) in enumerate(cards)]
     splits = [[pairs[at : at + per_split]] for at in range(0, len(pairs), per_split)]
     bounds = [Card(suit, 9) for suit in sorted(suits)]
@@ -128,7 +128,7 @@ def test_keys_without_an_order_between_them_stay_as_they_came(cards, suits, per_
     assert [(key.suit, key.rank) for key, _ in got] == expected
 
 
-def test_one_task_sorts_as_well():
+def test_single_task_job_sorts_keys():
     functions = assemble(identity, reducers.collect, None, sort=True)
     with folder() as here:
         work = WholeWork(items_split([[("b", 1), ("a", 2), ("b", 3)]]))
@@ -136,14 +136,14 @@ def test_one_task_sorts_as_well():
         assert results_of(outcome, path) == [("a", [2]), ("b", [1, 3])]
 
 
-def test_a_range_begins_with_its_bound():
+def test_range_partition_includes_its_lower_bound():
     partition_keys = RangePartitioner(["b", "d"]).partition_keys(["d", "c", "b", "a", "e"])
     assert partition_keys == [["a"], ["b", "c"], ["d", "e"]]
     assert RangePartitioner([]).partition_keys("ba") == [["a", "b"]]
 
 
 @pytest.mark.parametrize("work", [MapWork, SampleWork, WholeWork])
-def test_keys_that_have_no_order_are_named(work):
+def test_incomparable_keys_are_named_in_the_error(work):
     functions = assemble(identity, reducers.collect, None, sort=True)
     split = items_split([[("a", 1)], [(2, 2)]])
     with folder() as here:
@@ -160,7 +160,7 @@ def test_keys_that_have_no_order_are_named(work):
         assert "2 is from the record [(2, 2)]" in outcome.failure.message
 
 
-def test_keys_of_two_map_tasks_that_have_no_order_are_named():
+def test_incomparable_keys_from_different_map_tasks_are_named_in_the_error():
     splits = [items_split([[(key, 1)]]) for key in (("x", "a"), ("x", 2))]
     functions = assemble(identity, reducers.collect, None, sort=True)
     with pytest.raises(AssertionError) as caught:
@@ -182,7 +182,7 @@ def sampled(records, map=identity, ranges=4, reduce=max):
 
 
 @given(st.lists(st.tuples(st.integers(0, 99), st.integers(1, 9)), min_size=1), st.integers(1, 9))
-def test_quantiles_leave_no_range_with_more_than_its_share_and_two_keys(weighted, ranges):
+def test_range_bounds_balance_weight_within_two_keys(weighted, ranges):
     weights = dict(sorted(weighted))
     keys = list(weights)
     cuts = choose_bounds(keys, list(weights.values()), ranges)
@@ -197,14 +197,14 @@ def test_quantiles_leave_no_range_with_more_than_its_share_and_two_keys(weighted
         assert sum(weights[key] for key in inside) <= share + 2 * max(weights.values())
 
 
-def test_ranges_are_even_by_pairs_and_with_a_combiner_by_keys():
+def test_ranges_are_balanced_by_pairs_or_by_keys_with_combiner():
     records = [[("a", 1)] * 97 + [("b", 1), ("c", 1), ("d", 1)]]
     assert sampled(records) == ["b"]  # one key has nearly everything
     assert sampled([*records, [("0", 1)]]) == ["a", "b"]  # and is a range of its own
     assert sampled(records, reduce=reducers.sum) == ["b", "c", "d"]
 
 
-def test_records_that_fail_are_left_out_of_the_sample():
+def test_failing_records_are_omitted_from_the_sample():
     def fails_at_times(index, n):
         return [(1 // (n % 3), None), (n, None)]
 
@@ -257,7 +257,7 @@ BY = [True, lambda value: None if value is None else -value, lambda value: value
 
 @few
 @given(data=st.data())
-def test_values_are_sorted_for_reduce_and_equals_stay_as_they_came(data):
+def test_sort_values_passes_stably_sorted_values_to_reduce(data):
     pairs = st.lists(st.tuples(st.sampled_from("ab"), VALUES), max_size=6)
     splits = data.draw(st.lists(st.lists(pairs, max_size=3), max_size=3))
     by = data.draw(st.sampled_from(BY))
@@ -274,7 +274,7 @@ def test_values_are_sorted_for_reduce_and_equals_stay_as_they_came(data):
     assert repr(sorted(got)) == repr(sorted(expected.items()))
 
 
-def test_values_that_have_no_order_are_named_with_their_key():
+def test_incomparable_values_raise_error_naming_their_key():
     functions = assemble(identity, reducers.collect, None, False, True)
     with pytest.raises(AssertionError) as caught:
         run_job(functions, [items_split([[("k", 1), ("k", "x"), ("j", 2)]])], 1)
@@ -283,14 +283,14 @@ def test_values_that_have_no_order_are_named_with_their_key():
         assert part in str(caught.value).replace("\\", "")
 
 
-def test_with_sort_values_only_counting_combines():
+def test_sort_values_disables_implicit_combiners_except_count():
     assert sums_values(assemble(identity, reducers.count, None, False, True))
     assert assemble(identity, reducers.min, None, False, True).combine is None
     assert assemble(identity, reducers.min, max, False, True).combine is max
     assert assemble(identity, min, max, False, False).combine is max
 
 
-def test_invalid_sort_options_are_refused():
+def test_invalid_sort_options_are_rejected():
     for wrong in ({"sort": 1}, {"sort": "keys"}, {"sort_values": "time"}, {"sort_values": None}):
         with pytest.raises(ConfigError, match="must be True"):
             Job(identity, max, **wrong)

@@ -179,7 +179,7 @@ def test_spilling_to_disk_does_not_change_the_results(
 
 @settings(max_examples=40, deadline=None)
 @given(inputs(), jobs, st.lists(st.integers(0, 1000), max_size=3), st.integers(1, 5))
-def test_any_job_gives_what_a_sequential_run_gives(records, functions, cuts, every):
+def test_random_spilling_job_matches_sequential_run(records, functions, cuts, every):
     bounds = [0, *sorted({cut % (len(records) + 1) for cut in cuts} - {0}), len(records)]
     splits = [records[first:last] for first, last in itertools.pairwise(bounds)]
     if functions.reduce is last:  # which takes from the list
@@ -190,7 +190,7 @@ def test_any_job_gives_what_a_sequential_run_gives(records, functions, cuts, eve
 
 @settings(max_examples=40, deadline=None)
 @given(st.lists(RECORDS, min_size=1, max_size=3), st.integers(1, 4), st.integers(1, 5))
-def test_bad_records_are_left_out_in_the_same_way(splits, partitions, every):
+def test_spilling_does_not_change_which_records_are_skipped(splits, partitions, every):
     def map(number, pairs):
         for key, value in pairs:
             if value == 13:
@@ -209,7 +209,7 @@ def test_bad_records_are_left_out_in_the_same_way(splits, partitions, every):
     assert as_set(short) == as_set(plain)
 
 
-def test_a_map_output_is_several_runs_and_each_partition_one_range():
+def test_spilled_runs_are_merged_into_one_map_output_file():
     functions = LoadedFunctions(yields, in_order, None)
     items = [[(n % 10, 100 * n + m) for m in range(5)] for n in range(40)]
     with folder() as here:
@@ -227,7 +227,7 @@ def test_a_map_output_is_several_runs_and_each_partition_one_range():
     }
 
 
-def test_one_record_that_gives_more_than_fits_is_put_on_disk_while_it_gives():
+def test_record_that_yields_many_pairs_spills_while_yielding():
     held = []
 
     def map(number, item):
@@ -261,7 +261,7 @@ def reduced_tightly(items: list[Any], reduce: Any, every: int = 2) -> list[tuple
     return results
 
 
-def test_a_key_with_nearly_all_values_reads_them_from_disk():
+def test_hot_key_gets_disk_backed_values():
     kinds = []
 
     def reduce(key, values):
@@ -303,7 +303,7 @@ def test_keys_with_equal_hashes_are_still_reduced():
     assert found == {n: [n, n + 40, n + 80, n + 120] for n in range(40)}
 
 
-def test_a_failure_in_a_part_on_disk_names_the_key_by_the_same_position():
+def test_failing_key_is_reported_identically_with_and_without_spilling():
     def reduce(key, values):
         if key == 33:
             raise ValueError("33")
@@ -326,7 +326,7 @@ def test_a_failure_in_a_part_on_disk_names_the_key_by_the_same_position():
 
 
 @pytest.mark.parametrize("gauge", [MemoryGauge(1 << 40), Tight(2)])
-def test_a_key_known_to_be_bad_is_left_out_and_none_of_the_same_hash(gauge):
+def test_known_bad_key_is_skipped_but_keys_with_same_hash_are_kept(gauge):
     assert hash(-1) == hash(-2)
     functions = LoadedFunctions(lists, in_order, None)
     bad = BadRecord("key -2", "", "it ended two processes")
@@ -346,7 +346,7 @@ class Process:
         return self.taken
 
 
-def test_the_gauge_is_over_past_the_bound_only():
+def test_memory_gauge_triggers_only_above_its_limit():
     process = Process()
     gauge = MemoryGauge(10_000, process)
     assert not gauge.is_over()
@@ -356,7 +356,7 @@ def test_the_gauge_is_over_past_the_bound_only():
     assert gauge.is_over()
 
 
-def test_a_process_that_stays_past_its_bound_spills_no_oftener_than_it_grows():
+def test_process_that_stays_above_limit_spills_only_after_growing():
     process = Process()
     gauge = MemoryGauge(8_000, process)
     spills = 0
@@ -368,7 +368,7 @@ def test_a_process_that_stays_past_its_bound_spills_no_oftener_than_it_grows():
     assert 1 <= spills <= 4
 
 
-def test_a_process_that_begins_past_its_bound_gets_a_step():
+def test_process_that_starts_above_limit_gets_headroom_before_spilling():
     process = Process()
     process.taken = 50_000
     gauge = MemoryGauge(8_000, process)
@@ -379,7 +379,7 @@ def test_a_process_that_begins_past_its_bound_gets_a_step():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("combine", "sorts"), [(None, False), (total, False), (None, True)])
-def test_memory_use_stays_near_its_bound(monkeypatch, combine, sorts):
+def test_memory_use_stays_near_its_limit(monkeypatch, combine, sorts):
     """Measured by the interpreter's count of objects, which is the same in every run. What is put
     on disk is so about once by the map tasks, and once by the reduce task."""
     patch_everywhere(monkeypatch, VALUES_MAX=256)
@@ -422,7 +422,7 @@ def test_memory_use_stays_near_its_bound(monkeypatch, combine, sorts):
     assert 0 < on_disk < 1.9 * len(dump_lists([f"key {key}" for key in keys], keys))
 
 
-def test_the_gauge_measures_only_after_enough_data():
+def test_memory_gauge_measures_only_after_enough_data():
     looks = []
     gauge = MemoryGauge(1 << 20, lambda: looks.append(1) or 1000)
     looks.clear()
@@ -436,7 +436,7 @@ def test_the_gauge_measures_only_after_enough_data():
     assert len(looks) == 100 * 10 // 70
 
 
-def test_a_process_that_has_grown_spills_if_the_machine_is_short_of_memory():
+def test_grown_process_spills_when_machine_is_low_on_memory():
     process, short = Process(), [False]
     gauge = MemoryGauge(80_000, process, lambda: short[0])
     assert not gauge.is_over()
@@ -451,7 +451,7 @@ def test_a_process_that_has_grown_spills_if_the_machine_is_short_of_memory():
 
 
 @pytest.mark.parametrize(("available", "short"), [(999, True), (1001, False)])
-def test_the_available_memory_of_the_machine_is_read(tmp_path, monkeypatch, available, short):
+def test_low_machine_memory_is_detected_from_meminfo(tmp_path, monkeypatch, available, short):
     file = tmp_path / "meminfo"
     file.write_text(f"MemTotal:    10000 kB\nMemFree:  1 kB\nMemAvailable: {available} kB\n")
     monkeypatch.setattr("map_reduce.system.machine.MEMINFO", file)
@@ -460,7 +460,7 @@ def test_the_available_memory_of_the_machine_is_read(tmp_path, monkeypatch, avai
     assert not is_machine_low_on_memory()
 
 
-def test_the_batch_size_follows_the_growth_of_memory():
+def test_batch_size_adapts_to_memory_growth():
     process = Process()
     pace = BatchSizer(MemoryGauge(64_000, process), 10, 100)
     for _ in range(5):
@@ -478,20 +478,20 @@ def test_the_batch_size_follows_the_growth_of_memory():
     assert (pace.size, over) == (1, True)
 
 
-def test_the_default_bound_is_a_share_of_the_machine():
+def test_default_spill_threshold_is_a_fraction_of_machine_memory():
     assert spill_threshold(256, slots=7) == 128 << 20
     assert 4 * spill_threshold(0, slots=4) == pytest.approx(spill_threshold(0, slots=1), rel=1e-6)
     assert spill_threshold(0, slots=1) <= memory_of_machine() / 2
 
 
-def test_the_memory_of_this_process_is_measured():
+def test_memory_gauge_measures_current_process():
     gauge = MemoryGauge(1)
     before = gauge._measure()
     data = bytearray(b"x") * (64 << 20)
     assert math.isclose(gauge._measure() - before, len(data), rel_tol=0.2)
 
 
-def test_the_values_of_one_key_are_in_segments_as_large_as_any(monkeypatch):
+def test_segment_size_is_limited_even_for_a_single_key(monkeypatch):
     monkeypatch.setattr(partitioned, "VALUES_MAX", 1000)
     made = [
         values for _, _, values in partitioned.encode_groups({"key": [0] * 4500}, 2, plain=True)
@@ -530,7 +530,7 @@ def test_sorted_results_stay_sorted_if_memory_is_short(
     assert got == sorted(groups.items())
 
 
-def test_keys_in_order_with_values_on_disk_among_them() -> None:
+def test_sorted_job_with_spilled_hot_key_keeps_key_order() -> None:
     """The largest share is in the middle, and goes to disk first; the others follow as ranges."""
     pairs = [(key, n) for n in range(40) for key in (5, 5, 5, n % 10)]
     functions = assemble(lists, lambda key, values: list(values), None, sort=True)

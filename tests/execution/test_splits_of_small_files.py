@@ -63,7 +63,7 @@ def three(tmp_path: Path) -> list[Path]:
     encoding=st.sampled_from(["utf-8", "utf-16", "utf-8-sig"]),
     keep_bad=st.booleans(),
 )
-def test_lines_are_numbered_in_each_file_and_found_again_in_the_split(
+def test_lines_are_numbered_per_file_and_positioned_per_split(
     contents: list[str], piece: int, compression: str, encoding: str, keep_bad: bool
 ) -> None:
     with pytest.MonkeyPatch.context() as patch, folder() as here:
@@ -120,7 +120,7 @@ def replaced(path: Path) -> None:
         (replaced, InputUnreadableError, "{} is not a regular file"),
     ],
 )
-def test_each_file_is_checked_and_named(
+def test_missing_or_changed_file_in_split_is_named_in_the_error(
     three: list[Path],
     at: int,
     spoil: Callable[[Path], None],
@@ -135,7 +135,7 @@ def test_each_file_is_checked_and_named(
     assert not any(str(path) in str(caught.value) for path in three if path != three[at])
 
 
-def test_a_file_that_changes_while_it_is_read(three: list[Path]) -> None:
+def test_file_modified_during_reading_raises_changed_error(three: list[Path]) -> None:
     batches = read_batches(split_of(three), None)
     assert [*next(batches).values] == ["one", "two"]
     assert [*next(batches).values] == ["three", "four"]
@@ -144,7 +144,7 @@ def test_a_file_that_changes_while_it_is_read(three: list[Path]) -> None:
         list(batches)
 
 
-def test_bytes_that_are_not_text_are_named_by_their_place_in_their_file(tmp_path: Path) -> None:
+def test_encoding_error_reports_offset_within_the_affected_file(tmp_path: Path) -> None:
     paths = written(tmp_path, b"one\ntwo\n", b"three\nab\xff\n", b"\xfe\n")
     with pytest.raises(InputEncodingError, match=r"b\.txt is not utf-8: byte 0xff at offset 8"):
         records(split_of(paths))
@@ -152,7 +152,7 @@ def test_bytes_that_are_not_text_are_named_by_their_place_in_their_file(tmp_path
         records(split_of([paths[0], paths[2]]))
 
 
-def test_a_damaged_archive_is_named(tmp_path: Path) -> None:
+def test_corrupt_gzip_file_is_named_in_the_error(tmp_path: Path) -> None:
     packed = gzip.compress(os.urandom(99).hex().encode())
     paths = written(tmp_path, gzip.compress(b"a\n"), packed[:-9])
     with pytest.raises(InputUnreadableError, match=r"b\.txt' is a damaged gzip file"):
@@ -179,7 +179,7 @@ def no_key(number: int, line: str) -> Any:
 @pytest.mark.parametrize("combine", [None, lambda key, values: sum(values)])
 @pytest.mark.parametrize("careful", [False, True])
 @pytest.mark.parametrize("skips", [False, True])
-def test_a_bad_record_is_named_by_its_file_and_line(
+def test_bad_record_is_reported_with_file_and_line(
     three: list[Path],
     tmp_path: Path,
     map: Callable[..., Any],
@@ -210,7 +210,9 @@ def test_a_bad_record_is_named_by_its_file_and_line(
 
 
 @pytest.mark.parametrize("at", range(9))
-def test_a_file_that_is_mapped_a_few_lines_at_a_time(tmp_path: Path, at: int) -> None:
+def test_failing_line_is_located_when_file_is_mapped_in_small_batches(
+    tmp_path: Path, at: int
+) -> None:
     lines = [b"line\n"] * 9
     lines[at] = b"four\n"
     paths = written(tmp_path, b"line\n" * 9, b"".join(lines))
@@ -222,7 +224,7 @@ def test_a_file_that_is_mapped_a_few_lines_at_a_time(tmp_path: Path, at: int) ->
     assert outcome.suspect.position == 9 + at
 
 
-def test_the_current_line_is_known_at_any_time(three: list[Path], tmp_path: Path) -> None:
+def test_progress_tracker_reports_current_file_and_line(three: list[Path], tmp_path: Path) -> None:
     seen = []
     tracker = ProgressTracker()
 
@@ -254,7 +256,7 @@ def test_a_suspect_line_is_skipped_in_its_own_file_only(three: list[Path], tmp_p
     assert outcome.tally.skipped == (bad,)
 
 
-def test_lines_that_cannot_be_decoded_are_left_out_of_their_files(tmp_path: Path) -> None:
+def test_undecodable_lines_are_skipped_and_reported_per_file(tmp_path: Path) -> None:
     paths = written(tmp_path, b"a\n\xff\n", b"b\n", b"\xfe\nc\n\xfd")
     functions = LoadedFunctions(lambda n, line: [(line, n)], lambda key, values: values[0], None)
     outcome, path = attempt(WholeWork(split_of(paths)), functions, tmp_path / "o", skipping=ANY)

@@ -68,7 +68,7 @@ splits_drawn = st.lists(st.lists(st.lists(pairs, max_size=25), max_size=4), min_
     combines=st.booleans(),
     per_task=st.integers(1, 3),
 )
-def test_results_are_the_same_in_the_same_order(
+def test_results_and_order_are_identical_with_and_without_c_table(
     is_large, splits, partitions, map_, reduce, combines, per_task
 ):
     functions = assemble(map_, reduce, total if combines and reduce is total else None)
@@ -86,7 +86,7 @@ WORDS = ["a", "é", "漢字", "\udc80", "a word of more than sixteen bytes", "\0
 
 @pytest.mark.long
 @pytest.mark.parametrize("with_tables", ["map", "reduce"])
-def test_nodes_with_the_compiled_part_and_without_it_read_each_other(monkeypatch, with_tables):
+def test_nodes_with_and_without_c_extension_exchange_map_outputs(monkeypatch, with_tables):
     functions = dumps((lambda number, pairs: pairs, adds := lambda key, values: sum(values), adds))
     lines = [[(word, number) for word in WORDS] for number in range(400)]
     with folder() as here:

@@ -127,7 +127,7 @@ keys = st.sampled_from(["a", "b", 1, 1.0, True, None, float("nan"), (1, None), b
     partitions=st.integers(1, 3),
     combines=st.booleans(),
 )
-def test_results_equal_those_of_the_general_collector(splits, partitions, combines):
+def test_incremental_sums_match_general_collector(splits, partitions, combines):
     exact = [  # what is added in parts must not depend on the parts, as sums of floats do
         [[(k, v) for k, v in pairs if not combines or type(v) is not float] for pairs in split]
         for split in splits
@@ -156,7 +156,7 @@ split_values = st.one_of(
 @example([[2**63], [-(2**63)], [0.1] * 10])
 @example([[2**62, True], [2**62, -(2**62)], [0.1] * 10])
 @example([[1e16, *[0.1] * 3], [2**63], [-(2**63)], [0.1] * 10])
-def test_the_sum_is_that_of_all_values_in_their_order_to_the_last_digit(splits):
+def test_result_is_bit_identical_to_builtin_sum(splits):
     """From Python 3.12 on ``sum`` corrects errors of floats, unless ints have left 64 bits."""
     expected = sum(value for split in splits for value in split)
     items = [[[("a", value)] for value in split] for split in splits]
@@ -166,12 +166,12 @@ def test_the_sum_is_that_of_all_values_in_their_order_to_the_last_digit(splits):
             assert repr(got) == repr({"a": expected})
 
 
-def test_a_value_that_cannot_be_added_is_an_error_of_reduce():
+def test_non_numeric_value_raises_reduce_error():
     with pytest.raises(AssertionError, match="ReduceError"):
         run_job([[[("a", 1)], [("a", "text")]]], identity, total, None, 1)
 
 
-def test_a_late_float_is_noticed(monkeypatch):
+def test_float_after_many_ints_is_summed_correctly(monkeypatch):
     patch_everywhere(monkeypatch, PROBED_PAIRS=2)
     pairs = [("a", 1)] * 9 + [("a", 0.1)] * 10
     records = [[pair] for pair in pairs]
@@ -201,7 +201,7 @@ ONES_OF_A = [[("a", 1), ("a", 1)]]
 FLOAT_OF_A = [[("a", LARGE)]]
 
 
-def test_early_sums_are_only_merged_with_ints(tmp_path):
+def test_precomputed_int_sums_mixed_with_floats_force_map_rerun(tmp_path):
     _, done = mapped(tmp_path, [ONES_OF_A, ONES_OF_A])
     assert results_of(*done) == [("a", 4)]
     first, second = [FLOAT_OF_A, ONES_OF_A, ONES_OF_A], [ONES_OF_A, ONES_OF_A, FLOAT_OF_A]
@@ -214,12 +214,12 @@ def test_early_sums_are_only_merged_with_ints(tmp_path):
         assert f"other numbers in map output map-{other} of node" in told
 
 
-def test_maps_that_run_again_do_not_add(tmp_path):
+def test_rerun_map_tasks_do_not_precompute_sums(tmp_path):
     _, done = mapped(tmp_path, [FLOAT_OF_A, ONES_OF_A, ONES_OF_A], again=True)
     assert results_of(*done) == [("a", sum([LARGE, 1, 1, 1, 1]))]
 
 
-def test_with_a_combiner_early_sums_are_kept(tmp_path):
+def test_precomputed_sums_are_kept_if_job_has_combiner(tmp_path):
     for again in (False, True):
         splits = [FLOAT_OF_A, ONES_OF_A]
         _, done = mapped(tmp_path, splits, again, combine=total)
@@ -230,7 +230,7 @@ def test_pairs_that_are_lists_give_the_same_sums():
     assert run_job([[[["a", 1], ("a", 2)]]], identity, total, None, 1) == {"a": 3}
 
 
-def test_other_numbers_stay_what_they_are():
+def test_decimals_enums_and_bools_sum_to_the_correct_type():
     pairs = [("a", Decimal("0.5")), ("a", 1), ("b", Level.ONE), ("c", True), ("c", True)]
     got = run_job([[pairs], [pairs]], identity, total, total, 2)
     assert got == {"a": Decimal("3.0"), "b": 2, "c": 4}
@@ -265,14 +265,14 @@ class Capped(int):
 
 
 @pytest.mark.parametrize("mapping", [identity, yielded])
-def test_ints_that_come_of_values_of_another_kind_are_no_sums(mapping):
+def test_values_with_custom_addition_are_not_summed_as_ints(mapping):
     for kind, expected in ((Best, 9), (Capped, 10)):
         splits = [[[("a", kind(7)), ("a", kind(5))]], [[("a", kind(9))]]]
         assert run_job(splits, mapping, total, None, 1) == {"a": expected}
 
 
 @pytest.mark.parametrize("mapping", [identity, yielded])
-def test_a_late_key_that_needs_a_stand_in_is_noticed(monkeypatch, mapping):
+def test_nan_and_none_keys_after_plain_keys_are_grouped_correctly(monkeypatch, mapping):
     patch_everywhere(monkeypatch, PROBED_PAIRS=2)
     pairs = [("a", 1)] * 9 + [(float("nan"), 1), (float("nan"), 2), ((1, None), 3), ((1, None), 4)]
     records = [[pair] for pair in pairs]
@@ -280,7 +280,7 @@ def test_a_late_key_that_needs_a_stand_in_is_noticed(monkeypatch, mapping):
     assert sorted(map(repr, got.items())) == ["('a', 18)", "((1, None), 14)", "(nan, 6)"]
 
 
-def test_a_late_key_without_a_hash_of_its_own_is_named():
+def test_identity_hashed_key_after_plain_key_raises_bad_key_error():
     with pytest.raises(AssertionError, match=r"BadKeyError.*item 1"):
         run_job([[[("a", 1)], [(Plain(), 1)]]], identity, total, None, 1)
 
@@ -333,17 +333,17 @@ ONES = (("a", "b"), (), (1, 2))
 MORE = (("b", "c"), (), (5, 7))
 
 
-def test_ints_are_added_without_a_call_for_each_key():
+def test_int_sums_are_merged_without_calling_reduce():
     assert reduced([ONES, MORE]) == ([("a", 1), ("b", 7), ("c", 7)], [])
 
 
-def test_without_a_combiner_reduce_adds_only_if_maps_have_added():
+def test_reduce_is_bypassed_without_combiner_only_for_precomputed_sums():
     expected = [("a", 1), ("b", 7), ("c", 7)]
     assert reduced([ONES, MORE], added=True, combine=None) == (expected, [])
     assert reduced([ONES, MORE], combine=None) == (expected, ["a", "b", "c"])
 
 
-def test_a_job_that_sorts_is_reduced_in_the_order_of_keys():
+def test_sorting_job_returns_sums_in_key_order():
     got, asked = reduced([MORE, ONES], sorts=True)
     assert got == [("a", 1), ("b", 7), ("c", 7)]
     assert asked == []
@@ -360,7 +360,7 @@ def test_a_job_that_sorts_is_reduced_in_the_order_of_keys():
         ((("b",), (2,), (1, 1)), 9),
     ],
 )
-def test_other_values_switch_to_the_general_merger(odd, expected):
+def test_unsupported_values_fall_back_to_general_merger(odd, expected):
     got, asked = reduced([ONES, MORE, odd])
     assert got == [("a", 1), ("b", expected), ("c", 7)]
     assert asked == ["a", "b", "c"]
@@ -372,14 +372,14 @@ def values_and_total(key, values):
     return len(values), sum(values)
 
 
-def test_reduce_gets_one_sum_if_only_the_combiner_adds():
+def test_reduce_receives_single_total_if_only_combiner_is_a_sum():
     splits = [[[("a", 1), ("b", 2), ("a", 3)]], [[("b", 4), ("c", 5)]], [[("a", 6)]]]
     got = run_job(splits, identity, values_and_total, recognise_sum(total), 2)
     assert got == {"a": (1, 10), "b": (1, 6), "c": (1, 5)}
 
 
 @pytest.mark.parametrize("odd", [0.5, 1 << 70, Fraction(1, 3)])
-def test_reduce_gets_all_sums_if_one_is_not_a_small_int(odd):
+def test_totals_are_correct_if_a_partial_sum_is_not_a_small_int(odd):
     splits = [[[("a", 1), ("b", 2)]], [[("a", 3)]], [[("a", odd), ("c", 5)]], [[("a", 6)]]]
     got = run_job(splits, identity, values_and_total, recognise_sum(total), 1)
     assert {key: added for key, (_, added) in got.items()} == {"a": 4 + odd + 6, "b": 2, "c": 5}

@@ -163,7 +163,7 @@ MAPS = [lists, lists, lists, yields, lazily, as_lists, some_as_lists, some_as_li
 
 
 @given(data=st.data())
-def test_results_equal_those_of_the_general_collector(data):
+def test_sorted_job_results_match_general_collector(data):
     keys = KEYS[data.draw(st.sampled_from([*PLAIN * 2, *KEYS]))]
     record = st.lists(st.tuples(keys, st.integers(0, 30)), max_size=4)
     splits = data.draw(st.lists(st.lists(record, max_size=8), max_size=4))
@@ -186,7 +186,7 @@ def test_results_equal_those_of_the_general_collector(data):
 
 
 @given(data=st.data())
-def test_results_are_the_same_with_hash_partitions(data):
+def test_hash_partitioned_results_match_general_collector(data):
     keys = KEYS[data.draw(st.sampled_from([*PLAIN * 2, *KEYS]))]
     record = st.lists(st.tuples(keys, st.integers(0, 30)), max_size=4)
     splits = data.draw(st.lists(st.lists(record, max_size=8), max_size=4))
@@ -201,7 +201,7 @@ def test_results_are_the_same_with_hash_partitions(data):
     assert run(*given) == expected
 
 
-def test_an_error_after_pairs_that_are_lists_is_reported():
+def test_error_after_list_pairs_matches_general_collector():
     given = [[[("", 0)], [("", 7)]]], assemble(failing_at(7, as_lists), kept, None), []
     with ordinary():
         expected = run(*given, UnboundedGauge, 1)
@@ -209,7 +209,7 @@ def test_an_error_after_pairs_that_are_lists_is_reported():
 
 
 @given(st.lists(st.lists(st.tuples(st.integers(0, 9), st.integers(0, 9)), max_size=9), max_size=4))
-def test_results_are_the_same_if_memory_is_short(records):
+def test_results_match_general_collector_when_spilling(records):
     splits = [[pairs, pairs] for pairs in records]
     given = splits, assemble(lists, kept, None), [], partial(Tight, 2), 1
     with ordinary():
@@ -255,7 +255,7 @@ def taken(monkeypatch):
         ([(1, "a"), ("a", 1)], Groups, None),
     ],
 )
-def test_when_a_sorting_job_keeps_pairs_ungrouped(taken, keys, held, sorted_on_reducing):
+def test_sorting_job_chooses_collector_based_on_keys(taken, keys, held, sorted_on_reducing):
     splits = [[[(key, n)] for n, key in enumerate(keys)]] * 2
     told = run(splits, assemble(lists, kept, None, True), [], UnboundedGauge, 1)
     assert taken["map"][0] is held
@@ -280,7 +280,7 @@ def test_when_a_sorting_job_keeps_pairs_ungrouped(taken, keys, held, sorted_on_r
         (["a", None], Groups),
     ],
 )
-def test_when_an_unsorted_job_keeps_pairs_ungrouped(taken, keys, held):
+def test_unsorted_job_chooses_collector_based_on_keys(taken, keys, held):
     splits = [[[(key, n)] for n, key in enumerate(keys)]] * 2
     run(splits, assemble(lists, kept, None), [], UnboundedGauge, 1)
     assert taken == {"map": [held] * 2, "restarts": 0, "reduce": 0}
@@ -290,7 +290,7 @@ def test_when_an_unsorted_job_keeps_pairs_ungrouped(taken, keys, held):
 @pytest.mark.parametrize(
     ("odd_at", "held"), [(None, PackedPairs), (1, GroupTable), (90, Pairs)], ids=str
 )
-def test_texts_that_hardly_repeat_become_bytes_while_values_are_plain(taken, map_, odd_at, held):
+def test_mostly_unique_string_keys_are_packed_only_if_values_are_plain(taken, map_, odd_at, held):
     keys = [*(f"é{n}" for n in range(99)), "é3", "é95"]
     splits = [[[(key, {n} if n == odd_at else n)] for n, key in enumerate(keys)]] * 2
     given = splits, assemble(map_, kept, None), [], UnboundedGauge, 1
@@ -301,7 +301,7 @@ def test_texts_that_hardly_repeat_become_bytes_while_values_are_plain(taken, map
 
 
 @pytest.mark.parametrize("map_", [lists, yields])
-def test_texts_that_begin_to_repeat_go_back_into_a_table(taken, map_, monkeypatch):
+def test_repeating_string_keys_switch_back_to_group_table(taken, map_, monkeypatch):
     monkeypatch.setattr(shuffle_pairs, "SAMPLE", 64)
     splits = [[[(f"sensor {n % 41}", n)] for n in range(600)]] * 2
     given = splits, assemble(map_, kept, None), [], UnboundedGauge, 1
@@ -312,14 +312,14 @@ def test_texts_that_begin_to_repeat_go_back_into_a_table(taken, map_, monkeypatc
 
 
 @pytest.mark.parametrize("period", [9973, 20_000, 50_021])
-def test_keys_that_come_in_turn_are_not_mostly_different(period, monkeypatch):
+def test_periodic_keys_are_not_estimated_as_mostly_unique(period, monkeypatch):
     monkeypatch.setattr(shuffle_pairs, "SAMPLE", 4096)
     assert not are_mostly_distinct([n % period for n in range(5 * period)])
     assert are_mostly_distinct(range(5 * period))
 
 
 @pytest.mark.parametrize("wrap", [lambda held: held, lambda held: (0, [held])], ids=["", "nested"])
-def test_texts_with_lists_that_map_fills_later_stay_in_the_table(wrap):
+def test_lists_filled_after_yield_are_complete_with_unique_string_keys(wrap):
     def map_(number, record):
         for n in range(record, record + 10):
             held = []
@@ -344,14 +344,14 @@ def test_pairs_are_grouped_if_there_is_a_combiner(taken):
     assert taken["map"] == [Groups] * 2
 
 
-def test_sums_have_each_of_several_values_of_a_key_in_a_segment():
+def test_partition_totals_add_repeated_keys_within_a_segment():
     totals = PartitionTotals(use_table=False)
     for _ in range(2):
         assert totals.add(Segment(["a", "b", "a"], None, [1, 2, 4])) is None
     assert totals.as_dict() == {"a": 10, "b": 4}
 
 
-def test_a_late_pair_that_is_a_list_maps_no_record_twice(taken):
+def test_late_list_pair_does_not_cause_records_to_be_remapped(taken):
     mapped = counter("mapped")
 
     def counting(number, record):
@@ -370,7 +370,7 @@ def test_a_late_pair_that_is_a_list_maps_no_record_twice(taken):
 
 
 @pytest.mark.parametrize("map_", [lists, yields])
-def test_the_first_record_is_named_for_which_something_is_wrong(map_):
+def test_first_of_several_failing_records_is_reported(map_):
     records = [[(f"{n}", n)] for n in range(2)] + [[("a", 5), ([], 6)], [("b", 7)]]
     for around in ([[("c", 8)]], []):
         given = [[*around, *records]], assemble(failing_at(7, map_), kept, None, True), []
@@ -381,7 +381,7 @@ def test_the_first_record_is_named_for_which_something_is_wrong(map_):
 
 
 @pytest.mark.parametrize("map_", [some_as_lists, some_as_lists_lazily])
-def test_pairs_before_one_that_is_a_list_are_not_lost(map_):
+def test_pairs_before_a_list_pair_are_not_lost(map_):
     splits = [[[(f"{n}", n) for n in range(first, first + 4)] for first in range(1, 9)]]
     given = splits, assemble(map_, kept, None, True), [], UnboundedGauge, 1
     with ordinary():
@@ -390,7 +390,7 @@ def test_pairs_before_one_that_is_a_list_are_not_lost(map_):
     assert expected[0][:2] == (8, 32)
 
 
-def test_pairs_that_do_not_fit_are_sorted_run_by_run(taken):
+def test_pairs_exceeding_memory_are_sorted_in_runs(taken):
     splits = [[[(f"{n:03}", split)] for n in range(split, 200, 4)] for split in range(4)]
     gauge = Tight(5)
     told = run(splits, assemble(lists, kept, None, True), [], lambda: gauge, 1)
@@ -399,14 +399,14 @@ def test_pairs_that_do_not_fit_are_sorted_run_by_run(taken):
     assert gauge.reliefs > 10
 
 
-def test_pairs_held_when_keys_begin_to_repeat_are_not_lost(taken):
+def test_buffered_pairs_are_kept_when_keys_start_repeating(taken):
     splits = [[[(f"{n}", split)] for n in range(20)] for split in range(9)]
     told = run(splits, assemble(lists, kept, None, True), [], partial(Tight, 3), 1)
     assert told[-1][0] == repr(sorted((f"{n}", list(range(9))) for n in range(20)))
 
 
 @given(st.lists(st.sampled_from([0, 1, True, 1.0, 2, -0.0, 0.0, 3])))
-def test_pairs_are_sorted_and_neighbours_are_one_key_as_in_groups(keys):
+def test_sorting_pairs_gives_same_groups_as_hash_grouping(keys):
     held, groups = Pairs(), Groups()
     for n, key in enumerate(keys):
         groups[key].append(n)
@@ -421,14 +421,14 @@ def test_pairs_are_sorted_and_neighbours_are_one_key_as_in_groups(keys):
     assert repr(got) == repr([(key, groups[key]) for key in sorted(groups)])
 
 
-def test_a_segment_with_several_values_of_a_key_is_taken_pair_by_pair():
+def test_segment_with_grouped_values_is_expanded_to_pairs():
     held = Pairs()
     held.take(Segment(["a", "b"], [2, 1], [1, 2, 3]))
     held.take(Segment(["a"], None, [4]))
     assert (held.keys, held.values) == (["a", "a", "b", "a"], [1, 2, 3, 4])
 
 
-def test_pairs_that_cannot_be_sorted_stay_as_they_are():
+def test_failed_sort_leaves_pairs_unchanged():
     for one, other in (((1,), ("a",)), ("1", b"a"), (1, "a"), ((), "")):
         for times in (1, 9):
             held = Pairs()
@@ -452,14 +452,14 @@ def test_keys_without_a_total_order_are_detected(odd):
     ("times", "different"),
     [(1, True), (1.5, True), (4, False), (40, False), (10_000, False), (100_003, False)],
 )
-def test_the_share_of_different_keys_is_estimated_from_a_sample(monkeypatch, times, different):
+def test_fraction_of_unique_keys_is_estimated_from_a_sample(monkeypatch, times, different):
     monkeypatch.setattr(shuffle_pairs, "SAMPLE", 1 << 12)
     keys = [int(n / times) for n in range(100_003)]
     random.Random(1).shuffle(keys)
     assert are_mostly_distinct(keys) is different
 
 
-def test_few_keys_are_all_checked():
+def test_uniqueness_of_short_key_list_is_computed_exactly():
     assert are_mostly_distinct([])
     assert are_mostly_distinct([1, 1, 2, 3])
     assert not are_mostly_distinct([1, 1, 1, 1])

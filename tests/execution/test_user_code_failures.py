@@ -28,7 +28,7 @@ from map_reduce.messages import Checked, CheckWork, Failed, MapWork, TextFormat,
 from map_reduce.pickling import dumps
 
 
-def test_an_exception_in_map_in_full(tmp_path: Path) -> None:
+def test_map_exception_is_reported_with_location_and_traceback(tmp_path: Path) -> None:
     def inner(text: str) -> int:
         return 1 // len(text)
 
@@ -59,7 +59,7 @@ def test_an_exception_in_map_in_full(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_a_generator_that_raises_midway_is_located() -> None:
+def test_exception_in_generator_map_reports_its_record() -> None:
     def map(index: int, item: str) -> Any:
         yield item, 1
         if item == "b":
@@ -71,7 +71,7 @@ def test_a_generator_that_raises_midway_is_located() -> None:
     assert "KeyError: 'no b'\n  in map, at item 1 (counted from 0): 'b'" in failed.failure.message
 
 
-def test_keys_of_mappings_are_named() -> None:
+def test_error_for_mapping_input_names_the_key() -> None:
     functions = LoadedFunctions(lambda key, value: 1 // value, lambda key, values: values, None)
     with folder() as here:
         work = WholeWork(items_split([("x", 1 // 2)], keyed=True))
@@ -107,7 +107,7 @@ def test_keys_of_mappings_are_named() -> None:
     ],
     ids=range(12),
 )
-def test_a_map_result_that_is_not_pairs_is_explained(
+def test_map_result_that_is_not_pairs_raises_bad_pair_error(
     map: Callable[[int, str], Any], message: str
 ) -> None:
     failed = failure_of_map(map)
@@ -117,7 +117,7 @@ def test_a_map_result_that_is_not_pairs_is_explained(
     assert "on node 127.0.0.1:9000, map task 3, attempt 1" in failed.failure.message
 
 
-def test_a_bad_pair_late_in_the_input_is_located() -> None:
+def test_bad_pair_late_in_input_reports_its_record() -> None:
     failed = failure_of_map(lambda index, item: [(item, 1)] if index < 70 else None, ["x"] * 99)
     assert failed.failure.message.startswith("map returned None for item 70;")
 
@@ -130,7 +130,7 @@ def test_a_bad_pair_late_in_the_input_is_located() -> None:
     assert failed.failure.kind == "BadPairError"
 
 
-def test_type_errors_of_user_code_are_user_errors() -> None:
+def test_type_error_in_user_code_is_reported_as_map_error() -> None:
     def map(index: int, item: str) -> Any:
         return list(None)  # type: ignore[call-overload]
 
@@ -176,7 +176,7 @@ class Broken:
     ],
     ids=range(9),
 )
-def test_keys_that_cannot_be_grouped_by(key: Any, words: list[str]) -> None:
+def test_ungroupable_key_raises_bad_key_error(key: Any, words: list[str]) -> None:
     failed = failure_of_map(lambda index, item: [("good", 1), (key, 1)])
     assert failed.failure.kind == "BadKeyError"
     for word in words:
@@ -184,14 +184,14 @@ def test_keys_that_cannot_be_grouped_by(key: Any, words: list[str]) -> None:
     assert "\n  in map, at item 0 (counted from 0): 'a'\n" in failed.failure.message
 
 
-def test_values_that_cannot_be_sent() -> None:
+def test_unpicklable_value_raises_bad_pair_error_with_hint() -> None:
     failed = failure_of_map(lambda index, item: [("k", re.match("a", item))])
     assert failed.failure.kind == "BadPairError"
     assert "a value of type Match cannot be sent" in failed.failure.message
     assert "return plain data instead" in failed.failure.message
 
 
-def test_ends_of_programs_are_user_errors() -> None:
+def test_system_exit_and_keyboard_interrupt_are_reported_as_user_errors() -> None:
     failed = failure_of_map(lambda index, item: sys.exit("enough"))
     assert failed.failure.kind == "MapError"
     assert failed.failure.message.startswith("SystemExit: enough\n")
@@ -205,7 +205,7 @@ def test_ends_of_programs_are_user_errors() -> None:
     assert failure_of_reduce(lambda k, v: sys.exit(3), [[(1, 1)]]).failure.kind == "ReduceError"
 
 
-def test_stop_iteration_does_not_pass_for_the_end_of_the_input() -> None:
+def test_stop_iteration_in_user_code_is_not_mistaken_for_end_of_input() -> None:
     for bad in ("a", "b", "c"):  # the first record, one amidst, the last one
 
         def map(index: int, item: str, bad: str = bad) -> Any:
@@ -225,7 +225,7 @@ def test_stop_iteration_does_not_pass_for_the_end_of_the_input() -> None:
         assert f"in reduce, at key '{bad}'" in failed.failure.message
 
 
-def test_recursion_and_memory() -> None:
+def test_recursion_and_memory_errors_are_reported_concisely() -> None:
     def deep(index: int, item: str) -> Any:
         return deep(index, item)
 
@@ -240,7 +240,7 @@ def test_recursion_and_memory() -> None:
     assert failure_of_map(large).failure.message.startswith("MemoryError")
 
 
-def test_an_exception_in_reduce() -> None:
+def test_reduce_exception_is_reported_with_key_and_traceback() -> None:
     def reduce(word: str, counts: list[int]) -> int:
         return 1 // (counts[0] - 2)
 
@@ -254,7 +254,7 @@ def test_an_exception_in_reduce() -> None:
     assert type(pickle.loads(failed.failure.exception)) is ZeroDivisionError
 
 
-def test_an_exception_in_combine() -> None:
+def test_combiner_exception_is_reported_with_key() -> None:
     def combine(key: str, values: list[Any]) -> Any:
         raise ValueError("cannot combine")
 
@@ -266,7 +266,7 @@ def test_an_exception_in_combine() -> None:
     assert 'raise ValueError("cannot combine")' in failed.failure.message
 
 
-def test_a_result_that_does_not_pickle() -> None:
+def test_unpicklable_reduce_result_is_reported_with_key() -> None:
     def reduce(key: str, values: list[Any]) -> Any:
         return values if key == "x" else sys._getframe()
 
@@ -276,7 +276,7 @@ def test_a_result_that_does_not_pickle() -> None:
     assert "from reduce, for key 'y': <frame" in failed.failure.message
 
 
-def test_keys_and_values_that_do_not_pickle() -> None:
+def test_unpicklable_keys_and_values_are_reported_with_their_type() -> None:
     failed = failure_of_map(lambda index, item: [("x", 1), ("k", sys._getframe())])
     assert failed.failure.kind == "BadPairError"
     assert failed.failure.message.startswith("a value of type frame cannot be sent")
@@ -323,7 +323,7 @@ class Mute(Exception):
         raise RuntimeError("mute")
 
 
-def test_exceptions_without_a_text_or_with_a_long_one() -> None:
+def test_exceptions_with_broken_str_or_huge_message_are_reported() -> None:
     def mute(index: int, item: str) -> Any:
         raise Mute
 
@@ -338,7 +338,7 @@ def test_exceptions_without_a_text_or_with_a_long_one() -> None:
     assert len(failed.failure.message) < 10_000
 
 
-def test_causes_are_reported() -> None:
+def test_exception_cause_is_included_in_message() -> None:
     def map(index: int, item: str) -> Any:
         try:
             int(item)
@@ -350,14 +350,14 @@ def test_causes_are_reported() -> None:
     assert "\n  caused by ValueError: invalid literal for int()" in message
 
 
-def test_text_that_is_not_unicode_can_be_sent() -> None:
+def test_error_message_with_lone_surrogate_is_encodable() -> None:
     def map(index: int, item: str) -> Any:
         raise ValueError("\udcff")
 
     failure_of_map(map).failure.message.encode()
 
 
-def test_long_records_are_shortened() -> None:
+def test_long_records_are_truncated_in_messages() -> None:
     assert format_value("x" * 10_000) == repr("x" * RECORD_CHARACTERS_MAX) + "…"
     assert format_value("short") == "'short'"
     assert len(format_value(list(range(10**6)))) <= RECORD_CHARACTERS_MAX
@@ -366,7 +366,7 @@ def test_long_records_are_shortened() -> None:
     assert format_error(ValueError()) == "ValueError"
 
 
-def test_functions_are_loaded() -> None:
+def test_pickled_functions_are_loaded_and_pass_check() -> None:
     functions = load_functions(dumps((lambda k, v: [(k, v)], lambda k, vs: vs, None)))
     assert functions.map(1, 2) == [(1, 2)]
     assert functions.reduce(1, [2]) == [2]
@@ -387,12 +387,12 @@ def test_functions_are_loaded() -> None:
     ],
     ids=range(6),
 )
-def test_functions_that_do_not_load(pickled: bytes, message: str) -> None:
+def test_unloadable_functions_raise_function_error(pickled: bytes, message: str) -> None:
     with pytest.raises(FunctionError, match=message):
         load_functions(pickled)
 
 
-def test_input_that_another_node_may_read_is_tried_again(tmp_path: Path) -> None:
+def test_missing_input_is_retried_but_corrupt_input_is_not(tmp_path: Path) -> None:
     path = tmp_path / "a.txt.gz"
     path.write_bytes(b"\x1f\x8b\x08 no gzip")
     functions = LoadedFunctions(lambda number, line: [], lambda key, values: values, None)
@@ -421,7 +421,7 @@ def test_input_that_another_node_may_read_is_tried_again(tmp_path: Path) -> None
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_which_exceptions_are_worth_another_attempt(
+def test_exception_type_determines_whether_attempt_is_retried(
     error: BaseException, retry: bool, cause: str
 ) -> None:
     def raising(index: int, item: str) -> Any:
@@ -444,7 +444,7 @@ def test_which_exceptions_are_worth_another_attempt(
     assert wrapped.suspect.cause == ("LookupError" if cause else "")
 
 
-def test_an_output_that_cannot_be_written_names_its_folder(tmp_path: Path) -> None:
+def test_unwritable_output_error_names_the_folder(tmp_path: Path) -> None:
     path = tmp_path / "a.txt"
     path.write_text("a\n")
     functions = LoadedFunctions(lambda *pair: [pair], lambda key, values: values, None)

@@ -132,7 +132,7 @@ KINDS = {
 @pytest.mark.parametrize("kind", KINDS)
 @given(items=st.lists(st.integers(0, 9), min_size=1, max_size=12), at=st.sets(st.integers(1, 6)))
 @settings(max_examples=15, deadline=None)
-def test_records_given_back_are_mapped_by_others_once(
+def test_released_records_are_mapped_exactly_once_by_other_tasks(
     kind: str, items: list[int], at: set[int]
 ) -> None:
     functions = assemble(*KINDS[kind])
@@ -151,7 +151,9 @@ def test_records_given_back_are_mapped_by_others_once(
     records=st.integers(1, 5),
 )
 @settings(max_examples=25, deadline=None)
-def test_lines_keep_their_numbers(lines: list[str], piece: int, at: set[int], records: int) -> None:
+def test_released_lines_keep_their_line_numbers(
+    lines: list[str], piece: int, at: set[int], records: int
+) -> None:
     functions = LoadedFunctions(lambda number, line: [(number, line)], lambda key, v: v[0], None)
     with folder() as here, pytest.MonkeyPatch.context() as patch:
         patch.setattr(split_reader, "PIECE_BYTES", piece)
@@ -166,7 +168,7 @@ def test_lines_keep_their_numbers(lines: list[str], piece: int, at: set[int], re
 
 
 @pytest.mark.parametrize("careful", [True, False])
-def test_bad_records_are_left_out_wherever_they_are(careful: bool) -> None:
+def test_bad_records_are_skipped_wherever_task_is_divided(careful: bool) -> None:
     def map(key: int, value: int) -> Any:
         return [(value, 1 // (value % 4))]
 
@@ -180,7 +182,7 @@ def test_bad_records_are_left_out_wherever_they_are(careful: bool) -> None:
         assert sum(outcome.tally.records_skipped for outcome in outcomes) == 3
 
 
-def test_a_whole_job_that_leaves_records_to_others_is_a_map_task(tmp_path: Path) -> None:
+def test_single_task_job_becomes_map_task_after_releasing_records(tmp_path: Path) -> None:
     functions = LoadedFunctions(listed, as_list, None)
     giving = Giving(listed, {2})
     split = items_split([4, 5, 6, 7])
@@ -199,7 +201,7 @@ def test_a_whole_job_that_leaves_records_to_others_is_a_map_task(tmp_path: Path)
     assert results == [(1, [0]), (0, [4]), (2, [1])] or dict(results)[1] == [0, 5]
 
 
-def test_records_are_given_back_once(tmp_path: Path) -> None:
+def test_remaining_records_are_released_only_once(tmp_path: Path) -> None:
     tracker = ProgressTracker()
     rests: list[Rest | None] = []
 
@@ -213,7 +215,7 @@ def test_records_are_given_back_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("items", [[1], [1, 2, 3]])
-def test_nothing_is_given_back_where_nothing_is_left(items: list[int], tmp_path: Path) -> None:
+def test_no_records_are_released_after_the_last_record(items: list[int], tmp_path: Path) -> None:
     giving = Giving(listed, {len(items)})
     functions = LoadedFunctions(giving, as_list, None)
     work = WholeWork(items_split(items), patience_s=0.0)
@@ -221,7 +223,7 @@ def test_nothing_is_given_back_where_nothing_is_left(items: list[int], tmp_path:
     assert isinstance(outcome, ReduceOutput)
 
 
-def test_an_attempt_that_is_to_keep_its_records_keeps_them(tmp_path: Path) -> None:
+def test_attempt_with_infinite_threshold_never_releases_records(tmp_path: Path) -> None:
     giving = Giving(listed, {1, 2})
     functions = LoadedFunctions(giving, as_list, None)
     work = MapWork(items_split([1, 2, 3]), 1, patience_s=math.inf)
@@ -230,7 +232,7 @@ def test_an_attempt_that_is_to_keep_its_records_keeps_them(tmp_path: Path) -> No
     assert outcome.rest is None
 
 
-def test_a_failure_names_the_right_record_after_others_were_given_back() -> None:
+def test_failure_after_release_names_the_correct_record() -> None:
     def map(key: int, value: str) -> Any:
         raise ValueError("no")
 
@@ -242,7 +244,7 @@ def test_a_failure_names_the_right_record_after_others_were_given_back() -> None
     assert "at item 0 (counted from 0): 'a'" in outcome.failure.message  # type: ignore[union-attr]
 
 
-def test_reducing_gives_nothing_back(tmp_path: Path) -> None:
+def test_no_records_are_released_during_reduce(tmp_path: Path) -> None:
     tracker = ProgressTracker()
     given_back: list[Rest | None] = []
 
@@ -258,7 +260,7 @@ def test_reducing_gives_nothing_back(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["lists", "generator", "combined", "sorted", "added up"])
-def test_two_threads_take_each_record_once(kind: str, tmp_path: Path) -> None:
+def test_concurrent_release_neither_loses_nor_duplicates_records(kind: str, tmp_path: Path) -> None:
     """One maps, the other takes back the rest at any moment."""
     items = [*range(3000)]
     split = items_split(items)
@@ -300,7 +302,7 @@ def test_two_threads_take_each_record_once(kind: str, tmp_path: Path) -> None:
         assert results == expected
 
 
-def test_light_records_are_kept() -> None:
+def test_fast_records_are_not_released() -> None:
     assert REST_S_MIN > 0
     tracker = ProgressTracker()
     functions = LoadedFunctions(lambda key, value: [(key, value)], as_list, None)
@@ -319,7 +321,7 @@ def test_light_records_are_kept() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
-def test_heavy_records_are_mapped_once_whatever_they_give(kind: str) -> None:
+def test_slow_records_are_mapped_once_for_any_kind_of_output(kind: str) -> None:
     """Also where the quickest way turns out not to be possible."""
     functions = assemble(*KINDS[kind])
     seen = []
@@ -343,7 +345,7 @@ def test_heavy_records_are_mapped_once_whatever_they_give(kind: str) -> None:
     assert [results] == run_job(functions, [split], 1)
 
 
-def test_light_records_that_give_a_float_late_are_mapped_again() -> None:
+def test_remapping_fast_records_after_late_float_counts_each_once() -> None:
     def map(key: int, value: int) -> Any:
         counter("records").add()
         return [("a", value + 0.5 if key == 900 else value)]
@@ -357,7 +359,9 @@ def test_light_records_that_give_a_float_late_are_mapped_again() -> None:
 
 
 @pytest.mark.parametrize(("seconds", "is_given_back"), [(0.05, False), (5.0, True)])
-def test_a_record_batch_may_take_longer_than_a_row(seconds, is_given_back, monkeypatch) -> None:
+def test_record_batch_has_longer_release_threshold_than_a_row(
+    seconds, is_given_back, monkeypatch
+) -> None:
     rows = pytest.importorskip("pyarrow").record_batch({"n": [1, 2]})
     monkeypatch.setattr(work_stealing, "time", SimpleNamespace(monotonic=lambda: 0.0))
     window = RecordWindow(patience_s=0.001, size_bytes=100)
@@ -366,7 +370,7 @@ def test_a_record_batch_may_take_longer_than_a_row(seconds, is_given_back, monke
     assert (window.give_back(seconds) is not None) == is_given_back
 
 
-def test_nothing_is_given_back_while_more_is_read() -> None:
+def test_no_records_are_released_while_reading_input() -> None:
     """Others would have to read it, too, from the beginning."""
     window = RecordWindow(patience_s=0.0, size_bytes=100)
     while_reading: list[Rest | None] = []
@@ -386,7 +390,7 @@ def test_nothing_is_given_back_while_more_is_read() -> None:
 
 @pytest.mark.parametrize("careful", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_time_of_writing_to_disk_counts_for_no_record(kind, careful, tmp_path, monkeypatch):
+def test_no_records_are_released_while_spilling(kind, careful, tmp_path, monkeypatch):
     monkeypatch.setattr(mapper, "FIRST_CHUNK_PAIRS", 2)
     tracker, while_writing = ProgressTracker(), []
 
@@ -414,7 +418,7 @@ def batch_of(records: int) -> Iterator[Batch]:
 
 
 @pytest.mark.parametrize(("patience_s", "first"), [(2 * LATER_S, 1), (math.inf, None)])
-def test_a_preempted_attempt_gives_back_even_fast_records_if_it_may(patience_s, first) -> None:
+def test_preempted_attempt_releases_even_fast_records_if_allowed(patience_s, first) -> None:
     window = RecordWindow(patience_s=patience_s, size_bytes=100)
     at_first_record(window, batch_of(3))
     assert window.give_back(time.monotonic() + LATER_S) is None
@@ -422,14 +426,14 @@ def test_a_preempted_attempt_gives_back_even_fast_records_if_it_may(patience_s, 
     assert (rest and rest.first) == first
 
 
-def test_records_of_later_batches_are_given_back_too() -> None:
+def test_records_of_later_batches_are_also_released() -> None:
     window = RecordWindow(last=5, patience_s=0.0)
     at_first_record(window, batch_of(1))
     assert window.give_back(time.monotonic() + LATER_S).first == window.last == 1
     assert window.give_back(time.monotonic() + LATER_S) is None
 
 
-def test_records_whose_calls_have_begun_are_not_given_back() -> None:
+def test_records_with_started_calls_are_not_released() -> None:
     window = RecordWindow(patience_s=0.0, size_bytes=100)
     values = at_first_record(window, batch_of(5))
     assert window.keep_before(2)
@@ -439,7 +443,7 @@ def test_records_whose_calls_have_begun_are_not_given_back() -> None:
     assert not window.keep_before(math.inf)
 
 
-def test_a_preempted_attempt_goes_on_while_reading_again_would_cost_more(monkeypatch) -> None:
+def test_preempted_attempt_continues_while_rereading_would_cost_more(monkeypatch) -> None:
     now_s = [0.0]
     monkeypatch.setattr(work_stealing, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
 
@@ -453,7 +457,7 @@ def test_a_preempted_attempt_goes_on_while_reading_again_would_cost_more(monkeyp
     assert window.give_back(120.0, is_preempted=True).first == 1
 
 
-def test_the_time_that_a_function_needs_to_begin_counts_for_no_record() -> None:
+def test_no_records_are_released_during_function_startup() -> None:
     window = RecordWindow(patience_s=0.0, size_bytes=100)
     (part,) = window.parts(iter([Batch(range(2), range(2), [1, 2], 100)]))
     values = iter(part.batch.values)
@@ -478,7 +482,9 @@ def test_the_time_that_a_function_needs_to_begin_counts_for_no_record() -> None:
         (7, 3, 9.0, 3),
     ],
 )
-def test_a_batch_is_completed_unless_that_takes_long(records, begun, seconds, kept, monkeypatch):
+def test_current_batch_is_finished_before_release_unless_too_slow(
+    records, begun, seconds, kept, monkeypatch
+):
     monkeypatch.setattr(work_stealing, "time", SimpleNamespace(monotonic=lambda: 0.0))
     window, numbers, mapped = RecordWindow(patience_s=0.001), [*range(records)], []
     window.batch_records = 8
@@ -498,7 +504,7 @@ def test_a_batch_is_completed_unless_that_takes_long(records, begun, seconds, ke
     ("can_share", "has_idle_slots", "is_shared"),
     [(True, True, True), (True, False, False), (False, True, False)],
 )
-def test_quick_records_are_given_to_idle_slots_only_if_a_pipeline_allows_it(
+def test_fast_records_are_released_to_idle_slots_only_if_pipeline_allows(
     can_share: bool, has_idle_slots: bool, is_shared: bool, tmp_path: Path
 ) -> None:
     tracker = ProgressTracker()
@@ -518,7 +524,7 @@ def test_quick_records_are_given_to_idle_slots_only_if_a_pipeline_allows_it(
         assert (outcome.rest.expected, outcome.rest.is_for_idle_slots) == (10, True)
 
 
-def test_idle_slots_do_not_change_the_order_of_a_job_with_one_task(tmp_path: Path) -> None:
+def test_idle_slots_do_not_change_result_order_of_single_task_job(tmp_path: Path) -> None:
     tracker = ProgressTracker()
 
     def share(key: Any, value: Any) -> Any:

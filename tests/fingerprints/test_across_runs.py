@@ -120,7 +120,7 @@ def test_digests_are_equal_in_other_processes_and_folders(tmp_path):
     assert dict(first[2]).keys() == dict(moved[2]).keys()
 
 
-def test_earlier_pickles_give_the_classes_and_markers_of_this_run(tmp_path):
+def test_pickles_from_earlier_run_load_with_current_classes_and_sentinels(tmp_path):
     earlier, current = tmp_path / "earlier", tmp_path / "current"
     assert submit(earlier, 1, 1, "1")[0] == submit(current, 2, 2, "1")[0]
     python(earlier, 3, "-c", WORKER, "")

@@ -134,7 +134,7 @@ CHANGES = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("case", CHANGES)
-def test_an_edit_that_can_change_the_output_is_noticed_and_named(run, case):
+def test_edit_that_can_change_output_is_detected_and_described(run, case):
     script, modules, named = CHANGES[case]
     first, again, edited = variants(run, script, modules)
     assert describe_change(first.parts, again.parts) == ""
@@ -176,7 +176,7 @@ def test_an_edit_that_cannot_change_the_output_is_ignored(run, case):
     assert first.digest == edited.digest
 
 
-def test_layout_comments_docstrings_and_the_name_of_the_file_are_ignored(run):
+def test_formatting_comments_docstrings_and_file_name_are_ignored(run):
     short = "def f(x):\n class A: n = 1\n try: y = x; z = y\n except KeyError: pass\n return 5"
     long = (
         "\n\ndef f(x):\n 'Doc.'\n class A:\n  'Doc.'\n  n = 1\n # why\n try:\n  y = x\n\n  z = y\n"
@@ -185,20 +185,20 @@ def test_layout_comments_docstrings_and_the_name_of_the_file_are_ignored(run):
     assert run(short).digest == run(long, name="<ipython-input-7>").digest
 
 
-def test_a_function_that_was_edited_after_the_import_counts_as_it_is_loaded(run):
+def test_fingerprint_uses_loaded_code_if_file_is_edited_after_import(run):
     script = "import rules\nopen(rules.__file__, 'w').write('def name(x): pass')\nf = rules.name"
     first, again, edited = variants(run, script, RULES)
     assert first.digest == again.digest != edited.digest
 
 
-def test_a_patch_of_an_installed_package_counts(run, monkeypatch):
+def test_monkeypatch_of_installed_package_changes_fingerprint(run, monkeypatch):
     monkeypatch.setattr("textwrap.indent", None)
     script = "import textwrap\ntextwrap.indent = lambda: §\ndef f(x): textwrap.fill(x)"
     first, again, edited = variants(run, script, {})
     assert first.digest == again.digest != edited.digest
 
 
-def test_the_timeout_of_sockets_does_not_count(run):
+def test_default_socket_timeout_does_not_change_fingerprint(run):
     script = "import socket\nif __name__ == '': socket.setdefaulttimeout(5)\nf = len"
     assert run(script).digest == run("f = len").digest
 
@@ -212,14 +212,14 @@ def test_the_timeout_of_sockets_does_not_count(run):
         ("from rules import name", "eval(x)"),
     ],
 )
-def test_a_lazy_import_counts_as_any_other(run, statement, use):
+def test_lazy_import_has_same_fingerprint_as_regular_import(run, statement, use):
     script = f"{statement}\ndef f(x): return {use}"
     first, again, edited = variants(run, f"lazy {script}", RULES)
     assert first.digest == again.digest != edited.digest
     assert first.digest == variants(run, script, RULES)[0].digest
 
 
-def test_the_decimal_context_counts(run):
+def test_decimal_context_changes_fingerprint(run):
     import decimal
 
     first = run("f = len")
@@ -237,7 +237,7 @@ def test_the_decimal_context_counts(run):
         "def f():\n import late",
     ],
 )
-def test_only_the_environment_variables_that_the_code_names_count(run, monkeypatch, script):
+def test_only_referenced_environment_variables_change_fingerprint(run, monkeypatch, script):
     late = "import os\nM = os.getenv('MODEL')"
     monkeypatch.setenv("MODEL", "a")
     first = run(script, late=late)
@@ -251,9 +251,7 @@ def test_only_the_environment_variables_that_the_code_names_count(run, monkeypat
 @pytest.mark.parametrize(
     "script", ["import sample_lib\nf = sample_lib.g", "def f():\n import sample_lib"]
 )
-def test_the_versions_of_packages_and_of_their_requirements_count(
-    run, tmp_path, monkeypatch, script
-):
+def test_package_and_dependency_versions_change_fingerprint(run, tmp_path, monkeypatch, script):
     def install(number, version, base_version, code="def g(): pass", *, direct=False):
         site = tmp_path / f"site{number}"
         for project, release in (("the_lib", version), ("base", base_version)):
@@ -285,7 +283,7 @@ def test_the_versions_of_packages_and_of_their_requirements_count(
         ("import importlib\ndef f(x): importlib.import_module(x)", "a module that `f` imports"),
     ],
 )
-def test_what_has_no_fingerprint_never_matches_and_is_named(run, script, named):
+def test_object_without_fingerprint_never_matches_and_is_reported(run, script, named):
     first, again = run(script), run(script)
     assert first.digest != again.digest
     assert describe_change(first.parts, again.parts).startswith(named)
@@ -293,7 +291,7 @@ def test_what_has_no_fingerprint_never_matches_and_is_named(run, script, named):
 
 
 @pytest.mark.parametrize("case", ["constant", "global", "method", "imported function", "array"])
-def test_a_version_stands_for_the_code(run, case):
+def test_explicit_version_replaces_code_fingerprint(run, case):
     script, modules, _ = CHANGES[case]
     first, _, edited = variants(run, script, modules, Cache(version="1"))
     assert first.digest == edited.digest
@@ -310,18 +308,18 @@ def test_a_version_stands_for_the_code(run, case):
         *(CHANGES[case][0] for case in ("partial", "ready-made", "closure")),
     ],
 )
-def test_two_jobs_with_one_version_differ(run, script):
+def test_different_jobs_with_same_version_have_different_fingerprints(run, script):
     first, again, other = variants(run, script, {}, Cache(version="1"))
     assert first.digest == again.digest != other.digest
 
 
-def test_two_scripts_with_one_version_differ(run):
+def test_different_scripts_with_same_version_have_different_fingerprints(run):
     script, cache = "def f(): pass", Cache(version="1")
     assert run(script, cache, "a.py").digest != run(script, cache, "b.py").digest
 
 
 @pytest.mark.parametrize("declared", ["data/rules.csv", "data", "data/*.csv", "**/*.csv"])
-def test_declared_files_count_by_their_contents(tmp_path, declared):
+def test_declared_files_are_fingerprinted_by_content(tmp_path, declared):
     def take(folder, text):
         (tmp_path / folder / "data").mkdir(parents=True)
         (tmp_path / folder / "data/rules.csv").write_text(text)
@@ -331,16 +329,16 @@ def test_declared_files_count_by_their_contents(tmp_path, declared):
     assert take("a", "1") == take("moved", "1") != take("b", "2")
 
 
-def test_a_missing_file_is_an_error(tmp_path):
+def test_missing_declared_file_raises_config_error(tmp_path):
     with pytest.raises(ConfigError, match=r"there is no file .*rules\.csv"):
         fingerprint_code({}, Cache(files=tmp_path / "rules.csv"))
 
 
-def test_declared_values_count():
+def test_declared_values_change_fingerprint():
     first, other = (fingerprint_code({}, Cache(values={"model": n}, version=1)) for n in "ab")
     assert describe_change(first.parts, other.parts) == "the declared values have changed"
 
 
-def test_at_most_three_changes_are_named():
+def test_change_description_lists_at_most_three_changes():
     before, now = (dict.fromkeys("abcde", digest) for digest in (b"1", b"2"))
     assert describe_change(before, now) == "a, b, c and 2 more have changed"

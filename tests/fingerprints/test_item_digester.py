@@ -69,7 +69,7 @@ ANY = st.recursive(
 
 @pytest.mark.long
 @given(st.lists(PLAIN, max_size=3))
-def test_plain_items_have_the_digests_of_their_fingerprints(values):
+def test_digest_of_plain_items_matches_fingerprint_items(values):
     digester = ItemDigester(with_code=True)
     assert digester.digest(values) == fingerprint_items(values).digest
 
@@ -86,7 +86,7 @@ def test_earlier_items_do_not_affect_a_digest(values, with_code):
 
 
 @pytest.mark.long
-def test_items_that_share_objects_with_their_class():
+def test_digest_is_correct_for_items_sharing_objects_with_their_class():
     digester = ItemDigester(with_code=True)
     for x in [
         1,
@@ -112,19 +112,19 @@ def test_items_that_share_objects_with_their_class():
         ([datetime.date(2020, 1, 2), 7], "7397c9015b70700a755a7fffcf25afab"),
     ],
 )
-def test_digests_are_those_of_release_0_5_0(values, of_release):
+def test_digests_match_release_0_5_0(values, of_release):
     digester = ItemDigester(with_code=True)
     assert [digester.digest(values).hex() for _ in range(2)] == [of_release] * 2
 
 
-def test_a_class_is_walked_once(monkeypatch):
+def test_class_is_traversed_only_once(monkeypatch):
     digester = ItemDigester(with_code=True)
     first = digester.digest([Point(0)])
     monkeypatch.delattr(items, "complete_parts")
     assert len({first, *(digester.digest([Point(x)]) for x in range(5))}) == 5
 
 
-def test_a_closure_counts_with_its_present_variables():
+def test_closure_digest_reflects_current_variable_values():
     digester, digests = ItemDigester(with_code=True), set()
 
     def read():
@@ -141,7 +141,7 @@ def test_items_that_cannot_be_compared_never_have_equal_digests():
         assert digester.digest([item]) != digester.digest([item])
 
 
-def test_a_list_that_contains_itself():
+def test_self_referential_list_digest_matches_fingerprint_items():
     circle = [1]
     circle.append(circle)
     assert ItemDigester(with_code=True).digest([circle]) == fingerprint_items([circle]).digest

@@ -19,7 +19,7 @@ def digest(items):
 
 
 @pytest.mark.parametrize("count", [1, 50])
-def test_items_that_a_function_can_tell_apart_differ(count):
+def test_distinguishable_items_have_different_digests(count):
     items = [
         *(1, 1.0, True, "1", b"1", bytearray(b"1"), 0.0, -0.0, None, 1j, 10**5000, "\ud800"),
         *((1,), [1], {1}, frozenset({1}), {1: 2, 3: 4}, {3: 4, 1: 2}, OrderedDict({1: 2, 3: 4})),
@@ -33,12 +33,12 @@ def test_items_that_a_function_can_tell_apart_differ(count):
 
 
 @pytest.mark.parametrize("count", [2, 50])
-def test_shared_objects_and_the_order_of_sets_are_ignored(count):
+def test_object_sharing_and_set_order_do_not_affect_digest(count):
     row = ["a" * count, {0, 8}]
     assert digest([row] * count) == digest([["a" * count, {8, 0}] for _ in range(count)])
 
 
-def test_cycles_and_much_sharing_come_to_an_end():
+def test_digest_terminates_on_cycles_and_heavy_sharing():
     def make(last):
         circle, tower = [*range(20)], [last]
         circle.append(circle)
@@ -49,17 +49,17 @@ def test_cycles_and_much_sharing_come_to_an_end():
     assert digest(make(1)) == digest(make(1)) != digest(make(2))
 
 
-def test_markers_without_a_name_never_match():
+def test_anonymous_sentinel_objects_never_match():
     items = [object()]
     assert digest(items) != digest(items)
 
 
-def test_rows_of_a_frame_count_by_their_own_values():
+def test_data_frame_slice_digest_depends_only_on_its_rows():
     first, other = (DataFrameRows.of(pd.DataFrame({"a": [1, 2, last]})) for last in (3, 4))
     assert digest(first[:2]) == digest(other[:2])
     assert digest(first) != digest(other)
 
 
-def test_classes_that_a_package_makes_at_run_time_count_by_their_definitions():
+def test_dynamically_created_classes_are_digested_by_definition():
     first, again, other = ([*pd.DataFrame({name: [1]}).itertuples()] for name in "aab")
     assert digest(first) == digest(again) != digest(other)

@@ -230,7 +230,7 @@ def run_kinds(tmp_path):
 @pytest.mark.parametrize(
     ("way", "release", "extra"), [("pipeline", None, ""), ("loop", "0.5.0", "instance")]
 )
-def test_a_loop_finds_the_answers_that_workers_have_stored(run_kinds, way, release, extra):
+def test_loop_reuses_call_results_cached_by_workers(run_kinds, way, release, extra):
     stored, _ = run_kinds(way, 1000, release, extra)
     answers, sent = run_kinds("watched loop", 0, extra=extra)
     assert answers == stored
@@ -245,12 +245,12 @@ def test_the_second_run_of_a_loop_needs_no_worker(run_kinds):
 
 
 @pytest.mark.slow
-def test_a_pipeline_finds_the_answers_of_a_loop(run_kinds):
+def test_pipeline_reuses_call_results_cached_by_loop(run_kinds):
     stored, _ = run_kinds("loop", 1000)
     assert run_kinds("pipeline", 0) == (stored, [])
 
 
-def test_stored_answers_have_the_present_classes_after_a_move_and_an_edit(tmp_path):
+def test_cached_results_load_with_current_classes_after_move_and_edit(tmp_path):
     run(tmp_path / "earlier", ANSWERS, 1, "store")
     run(tmp_path / "moved", ANSWERS, 2, "load")
 
@@ -273,7 +273,7 @@ with ServerInterface("embedded", slots=1) as server:
 
 
 @pytest.mark.parametrize(("frames", "way"), [("01", "pipeline"), ("10", "loop")])
-def test_rows_of_pandas_keep_their_answers_whatever_a_worker_has_imported(tmp_path, frames, way):
+def test_cached_results_for_pandas_rows_do_not_depend_on_worker_imports(tmp_path, frames, way):
     versions = Versions(tmp_path)
     first = versions.script(None, ROWS, frames[0], "pipeline")
     assert versions.script(None, ROWS, frames[1], way) == first

@@ -125,7 +125,7 @@ def test_full_digester_keeps_its_oldest_classes(load, monkeypatch):
     assert run_attempt(digester, module, module.Review("a")) == first
 
 
-def test_item_that_a_global_refers_to_is_digested_with_its_current_contents(load):
+def test_item_containing_mutated_global_is_digested_with_current_contents(load):
     module, digester = load("memo['a'] = 1"), StageDigester()
     item = module.Review(module.memo)
     assert run_attempt(digester, module, item) != run_attempt(digester, module, item)

@@ -16,7 +16,7 @@ MEMORY_BYTES_MAX = 32 << 20
 
 
 @pytest.mark.parametrize("target", TARGETS)
-def test_nothing_that_is_decoded_does_harm(target: str) -> None:
+def test_decoders_handle_mutated_input_within_memory_limit(target: str) -> None:
     seeds = seeds_of(target)
     draw = random.Random(target)
     logging.disable()

@@ -36,7 +36,9 @@ def server() -> Iterator[ServerInterface]:
         yield server
 
 
-def test_the_variable_chooses_it_and_no_process_starts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variable_selects_inline_mode_without_subprocesses(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("MAP_REDUCE_ADDRESS", "inline")
     with mock.patch.object(subprocess, "Popen") as start, ServerInterface(quiet=True) as server:
         assert by_map(server, lambda _: threading.get_ident(), [0]) == [threading.get_ident()]
@@ -44,14 +46,14 @@ def test_the_variable_chooses_it_and_no_process_starts(monkeypatch: pytest.Monke
     assert find_cluster(None) is None
 
 
-def test_a_host_can_be_named_inline() -> None:
+def test_inline_with_port_is_treated_as_host_name() -> None:
     by_variable = find_cluster(None, {"MAP_REDUCE_ADDRESS": "inline:9000"})
     for found in (find_cluster("inline:9000", {}), by_variable):
         assert found is not None
         assert found.addresses == (Address("inline", 9000),)
 
 
-def test_a_program_for_mrjob_is_refused(server: ServerInterface, tmp_path: Path) -> None:
+def test_mrjob_program_is_rejected(server: ServerInterface, tmp_path: Path) -> None:
     class Echo(MRJob):
         def mapper(self, _: None, line: str) -> Iterator[tuple[str, int]]:
             yield line, 1
@@ -67,7 +69,9 @@ def test_a_program_for_mrjob_is_refused(server: ServerInterface, tmp_path: Path)
 
 
 @each_way
-def test_items_and_results_are_copies_of_the_own_class(server: ServerInterface, way: Way) -> None:
+def test_items_and_results_are_copied_and_keep_their_class(
+    server: ServerInterface, way: Way
+) -> None:
     @dataclass
     class Box:
         content: list[int]
@@ -90,14 +94,14 @@ MISSING = Marker()
 
 
 @each_way
-def test_a_marker_keeps_its_identity(server: ServerInterface, way: Way) -> None:
+def test_sentinel_object_keeps_its_identity(server: ServerInterface, way: Way) -> None:
     assert way(server, lambda item: item is MISSING, [MISSING, Marker()]) == [True, False]
 
 
 @pytest.mark.long
 @each_way
 @pytest.mark.parametrize("kind", [ValueError, OSError])
-def test_a_failure_is_not_tried_again(server: ServerInterface, way: Way, kind: type) -> None:
+def test_failed_call_is_not_retried(server: ServerInterface, way: Way, kind: type) -> None:
     function = mock.Mock(side_effect=[*range(30), kind("bad"), *range(9)])
     with pytest.raises(kind, match="bad"):
         way(server, function, [*range(40)])
@@ -108,7 +112,7 @@ def test_a_failure_is_not_tried_again(server: ServerInterface, way: Way, kind: t
 @pytest.mark.long
 @each_way
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, SystemExit])
-def test_the_end_of_the_program_passes(server: ServerInterface, way: Way, kind: type) -> None:
+def test_exit_exceptions_propagate_unchanged(server: ServerInterface, way: Way, kind: type) -> None:
     function = mock.Mock(side_effect=kind)
     with pytest.raises(kind) as caught:
         way(server, function, [1])
@@ -119,12 +123,12 @@ def test_the_end_of_the_program_passes(server: ServerInterface, way: Way, kind: 
 
 @pytest.mark.long
 @each_way
-def test_a_function_can_start_a_run(server: ServerInterface, way: Way) -> None:
+def test_function_can_start_nested_run(server: ServerInterface, way: Way) -> None:
     assert way(server, lambda n: way(server, abs, [n, -n]), [1, 2]) == [[1, 1], [2, 2]]
 
 
 @each_way
-def test_each_thread_makes_its_own_calls(server: ServerInterface, way: Way) -> None:
+def test_calls_run_in_calling_thread(server: ServerInterface, way: Way) -> None:
     both = threading.Barrier(2, timeout=60)
 
     def meet(_: int) -> int:
@@ -139,7 +143,7 @@ def test_each_thread_makes_its_own_calls(server: ServerInterface, way: Way) -> N
 
 
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 8}, {"retry": 2}, {"rate": "1000/s"}])
-def test_a_call_is_made_when_its_result_is_wanted(server: ServerInterface, limits: Any) -> None:
+def test_calls_are_made_lazily(server: ServerInterface, limits: Any) -> None:
     function = mock.Mock(side_effect=abs)
     results = server.map(function, itertools.count(), **limits)
     for number in range(20):
@@ -148,14 +152,14 @@ def test_a_call_is_made_when_its_result_is_wanted(server: ServerInterface, limit
 
 
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 8}])
-def test_a_skipped_item_is_called_once(server: ServerInterface, limits: Any) -> None:
+def test_skipped_item_is_not_retried(server: ServerInterface, limits: Any) -> None:
     function = mock.Mock(side_effect=[1, OSError("bad"), 3])
     with pytest.warns(MapReduceWarning):
         results = [*server.map(function, "abc", options=Options(on_bad_record="skip"), **limits)]
     assert results == [1, 3]
 
 
-def test_retry_and_calls_max_hold(server: ServerInterface) -> None:
+def test_retry_and_calls_max_are_honored(server: ServerInterface) -> None:
     function = mock.Mock(side_effect=[OSError(), 1, 2, 3])
     results = server.map(function, "abc", retry=Retry(2, backoff_s=0.001), calls_max=3)
     assert [next(results), next(results)] == [1, 2]
@@ -164,24 +168,24 @@ def test_retry_and_calls_max_hold(server: ServerInterface) -> None:
     assert function.call_count == 3
 
 
-def test_calls_max_ends_a_pipeline(server: ServerInterface) -> None:
+def test_calls_max_stops_pipeline(server: ServerInterface) -> None:
     function = mock.Mock(side_effect=abs)
     with pytest.raises(MapReduceError, match="calls_max"):
         server.read([1, 2, 3]).map(function, calls_max=2).collect()
     assert function.call_count == 2
 
 
-def test_it_needs_no_gpu(server: ServerInterface) -> None:
+def test_gpu_requirement_is_ignored(server: ServerInterface) -> None:
     options = Options(gpus_per_worker=8)
     assert [*server.map(abs, [-1], options=options)] == [1]
     assert server.read([-1], options=options).map(abs).collect() == [1]
 
 
-def test_no_call_has_a_time_limit(server: ServerInterface) -> None:
+def test_timeout_is_not_enforced(server: ServerInterface) -> None:
     assert [*server.map(take_time, [0.3], options=Options(timeout_s=0.1), retry=1)] == [None]
 
 
-def test_an_async_function_runs_in_this_thread(server: ServerInterface) -> None:
+def test_async_function_runs_in_calling_thread(server: ServerInterface) -> None:
     async def identify(_: int) -> int:
         await asyncio.sleep(0)
         return threading.get_ident()
@@ -202,7 +206,7 @@ def test_a_future_is_done_when_submit_returns(server: ServerInterface) -> None:
     initializer.assert_called_once_with()
 
 
-def test_an_initializer_that_fails_breaks_the_executor(server: ServerInterface) -> None:
+def test_failing_initializer_breaks_executor(server: ServerInterface) -> None:
     with server.executor(initializer=mock.Mock(side_effect=ValueError)) as executor:
         assert isinstance(executor.submit(abs, 1).exception(), BrokenProcessPool)
         with pytest.raises(BrokenProcessPool):
@@ -210,20 +214,20 @@ def test_an_initializer_that_fails_breaks_the_executor(server: ServerInterface) 
 
 
 @pytest.mark.long
-def test_the_calls_of_joblib_do_not_nest(server: ServerInterface) -> None:
+def test_joblib_calls_do_not_grow_the_stack(server: ServerInterface) -> None:
     joblib = pytest.importorskip("joblib")
     parallel = joblib.Parallel(backend=server.joblib_backend(), batch_size=1)
     depths = parallel(joblib.delayed(lambda: len(inspect.stack(0)))() for _ in range(20))
     assert len(set(depths[1:])) <= 2
 
 
-def test_a_job_that_is_polled_ends(server: ServerInterface) -> None:
+def test_polled_job_finishes(server: ServerInterface) -> None:
     job = server.read([1, 2]).map(abs).start()
     eventually(lambda: job.state == "done")
     assert job.result() == [1, 2]
 
 
-def test_the_function_of_a_loop_is_freed(server: ServerInterface) -> None:
+def test_mapped_function_is_garbage_collected(server: ServerInterface) -> None:
     def function(item: int) -> int:
         return item
 
@@ -249,7 +253,7 @@ def answer(question: Question, *, calls: Path) -> Question:
 @pytest.mark.long
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 2}])
 @pytest.mark.parametrize("addresses", [("inline", "embedded"), ("embedded", "inline")])
-def test_workers_share_the_cache(
+def test_inline_mode_and_worker_processes_share_cache(
     addresses: Any, limits: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path / "cache"))
@@ -266,7 +270,7 @@ def test_workers_share_the_cache(
         assert Path(calls).read_text() == "..."
 
 
-def test_a_cached_function_can_record_its_calls(
+def test_cached_function_can_mutate_captured_list(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path))

@@ -59,7 +59,7 @@ def own_tracer() -> Iterator[None]:
 
 
 @each_way
-def test_a_mock_sees_each_call_once_in_this_thread(server: ServerInterface, way: Way) -> None:
+def test_mock_records_each_call_once_in_calling_thread(server: ServerInterface, way: Way) -> None:
     threads = set()
     function = mock.Mock(side_effect=lambda n: threads.add(threading.current_thread()) or -n)
     assert way(server, function, [1, 2, 3]) == [-1, -2, -3]
@@ -78,7 +78,7 @@ def test_breakpoint_stops_in_the_function(server: ServerInterface, way: Way) -> 
 
 @each_way
 @pytest.mark.usefixtures("own_tracer")
-def test_quitting_the_debugger_ends_the_run(server: ServerInterface, way: Way) -> None:
+def test_quitting_debugger_aborts_run(server: ServerInterface, way: Way) -> None:
     debugger, _ = make_debugger("quit\n")
     with mock.patch("sys.breakpointhook", debugger.set_trace), pytest.raises(bdb.BdbQuit) as caught:
         way(server, stop_and_double, [1, 2])
@@ -86,7 +86,7 @@ def test_quitting_the_debugger_ends_the_run(server: ServerInterface, way: Way) -
 
 
 @each_way
-def test_a_post_mortem_begins_in_the_frame_that_raised(server: ServerInterface, way: Way) -> None:
+def test_post_mortem_starts_in_raising_frame(server: ServerInterface, way: Way) -> None:
     with pytest.raises(ZeroDivisionError) as caught:
         way(server, invert, [1, 0])
     debugger, shown = make_debugger("p label\ncontinue\n")
@@ -105,7 +105,7 @@ def test_cprofile_counts_the_calls(server: ServerInterface, way: Way) -> None:
 
 @pytest.mark.long
 @each_way
-def test_coverage_sees_the_lines(server: ServerInterface, way: Way) -> None:
+def test_coverage_measures_function_lines(server: ServerInterface, way: Way) -> None:
     coverage = pytest.importorskip("coverage").Coverage(None, config_file=False, include=__file__)
     with coverage.collect():
         way(server, invert, [1])
@@ -114,14 +114,14 @@ def test_coverage_sees_the_lines(server: ServerInterface, way: Way) -> None:
 
 
 @each_way
-def test_caplog_has_the_records(server: ServerInterface, way: Way, caplog: Any) -> None:
+def test_caplog_captures_log_records(server: ServerInterface, way: Way, caplog: Any) -> None:
     way(server, lambda n: logging.getLogger("shop").warning("order %d", n), [1, 2])
     assert caplog.messages == ["order 1", "order 2"]
 
 
 @pytest.mark.long
 @each_way
-def test_freezegun_sets_the_time_of_the_calls(server: ServerInterface, way: Way) -> None:
+def test_freezegun_controls_time_inside_calls(server: ServerInterface, way: Way) -> None:
     with pytest.importorskip("freezegun").freeze_time("2001-02-03") as clock:
 
         def wait_a_year(_: int) -> int:
@@ -133,7 +133,7 @@ def test_freezegun_sets_the_time_of_the_calls(server: ServerInterface, way: Way)
     assert way(server, abs, [-1]) == [1]
 
 
-def test_retries_and_rates_go_on_while_time_is_frozen(server: ServerInterface) -> None:
+def test_retries_and_rate_limits_work_while_time_is_frozen(server: ServerInterface) -> None:
     function = mock.Mock(side_effect=[OSError(), 1, 2] * 2)
     limits: Any = {"retry": Retry(2, backoff_s=0.01), "rate": "100/s"}
     with pytest.importorskip("freezegun").freeze_time("2001-02-03"):
@@ -143,7 +143,7 @@ def test_retries_and_rates_go_on_while_time_is_frozen(server: ServerInterface) -
 
 @pytest.mark.long
 @each_way
-def test_an_hour_at_a_prompt_repeats_no_call(server: ServerInterface, way: Way) -> None:
+def test_long_debugger_pause_does_not_repeat_call(server: ServerInterface, way: Way) -> None:
     """Some debuggers suspend all threads, so that these find the clock far ahead."""
     monotonic, calls = time.monotonic, []
 

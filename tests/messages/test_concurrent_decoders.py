@@ -30,7 +30,7 @@ print(told == [GetCluster()] * 8)
 """
 
 
-def test_threads_that_read_their_first_message_at_once():
+def test_threads_can_decode_their_first_message_concurrently():
     done = subprocess.run(
         [sys.executable, "-c", FIRST_MEETING], capture_output=True, text=True, timeout=60
     )
@@ -38,5 +38,5 @@ def test_threads_that_read_their_first_message_at_once():
 
 
 @pytest.mark.parametrize("decoder", [msgpack_decoder, json_decoder])
-def test_a_decoder_is_made_once(decoder):
+def test_decoder_is_cached_per_type(decoder):
     assert decoder(BlockRef) is decoder(BlockRef)

@@ -33,7 +33,7 @@ def filled(kind: Any, **given: Any) -> Any:
     return kind(**{**values, **given})
 
 
-def test_files_that_share_a_split_are_read_as_they_would_be_alone() -> None:
+def test_multi_file_split_preserves_all_fields_of_each_file() -> None:
     texts = [
         filled(FileText, path=f"/data/{name}", start=0, first_line=0, end=size, file_size=size)
         for name, size in (("a", 5), ("b", 9))
@@ -45,7 +45,7 @@ def test_files_that_share_a_split_are_read_as_they_would_be_alone() -> None:
     assert sent == split
 
 
-def test_items_in_a_block_are_described_as_they_are_inline() -> None:
+def test_block_items_preserve_all_fields_of_inline_items() -> None:
     items = filled(InlineItems)
     block = items.in_block(REF, lasting=True)
     assert isinstance(block, BlockItems)
@@ -56,7 +56,7 @@ def test_items_in_a_block_are_described_as_they_are_inline() -> None:
     }
 
 
-def test_files_of_a_job_that_was_submitted_to_version_0_1_are_read() -> None:
+def test_file_split_from_version_0_1_is_decoded() -> None:
     old = msgspec.msgpack.encode(["FileTexts", "/data/", "latin-1", "replace", [["a", 3, 4, ""]]])
     [text] = msgspec.msgpack.decode(old, type=FileTexts).texts()
     assert text == FileText("/data/a", 0, 3, 0, 3, 4, TextFormat("latin-1", "replace"))

@@ -45,12 +45,12 @@ def over_the_wire(sent: Any) -> Any:
     ],
     ids=lambda sent: repr(sent)[:60],
 )
-def test_numbers_out_of_range_are_refused(sent: Any) -> None:
+def test_out_of_range_numbers_are_rejected(sent: Any) -> None:
     with pytest.raises(msgspec.ValidationError):
         over_the_wire(sent)
 
 
-def test_a_message_in_a_text_is_its_reason_or_its_name() -> None:
+def test_message_formats_as_its_reason_or_class_name() -> None:
     assert f"{No('the disk is full')}, {Done()}" == "the disk is full, Done"
 
 
@@ -65,5 +65,5 @@ def test_a_message_in_a_text_is_its_reason_or_its_name() -> None:
     ],
     ids=lambda sent: type(sent).__name__,
 )
-def test_numbers_that_options_allow_are_accepted(sent: Any) -> None:
+def test_numbers_allowed_by_options_are_accepted(sent: Any) -> None:
     assert over_the_wire(sent) == sent

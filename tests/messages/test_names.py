@@ -5,7 +5,7 @@ from map_reduce.messages.names import NamesByJob
 ONE, TWO = "1" * 64, "2" * 64
 
 
-def test_names_are_found_by_job_and_by_any_other_prefix():
+def test_names_can_be_looked_up_by_job_or_prefix():
     names = NamesByJob()
     for name in (ONE, f"{ONE}/map/0", f"{ONE}/map/1", f"{ONE}/input/0", TWO, "check/1"):
         names.add(name)

@@ -21,7 +21,7 @@ def granted(wanted: str) -> Steps:
 
 
 @pytest.mark.parametrize("wrap", [lambda steps: steps, lambda steps: translated(steps, granted)])
-def test_a_procedure_ends_in_order_whatever_its_request_raises(
+def test_request_error_is_thrown_into_procedure_and_propagates(
     wrap: Callable[[Steps], Steps],
 ) -> None:
     ended: list[str] = []

@@ -46,7 +46,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_files_are_joined_as_they_always_were(home: Path) -> None:
+def test_config_files_are_merged_as_in_mrjob(home: Path) -> None:
     assert read_conf(None, None) == RunnerConf(
         cmdenv={"PATH": "/own:/base", "TZ": "Europe/Paris"},
         jobconf={"compress": True},
@@ -57,13 +57,15 @@ def test_files_are_joined_as_they_always_were(home: Path) -> None:
     )
 
 
-def test_each_place_has_options_of_its_own(home: Path) -> None:
+def test_each_runner_has_its_own_options(home: Path) -> None:
     assert read_conf("local", None) == RunnerConf(label="local")
     assert read_conf("10.0.0.5:9000", None).setup == ["first", "second"]
     assert read_conf("emr", None) == RunnerConf()
 
 
-def test_files_can_be_named_or_left_out(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_config_files_can_be_selected_or_disabled(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def of(*arguments: str) -> RunnerConf:
         return read_conf(None, MRJob([*arguments]).options.conf_paths)
 
@@ -93,7 +95,7 @@ def test_an_error_in_a_configuration_file_names_the_file(
     assert str(home) in str(raised.value)
 
 
-def test_yaml_needs_a_package(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_yaml_config_requires_pyyaml(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "yaml", None)
     with pytest.raises(ConfigError, match=r"pip install pyyaml"):
         read_conf(None, None)

@@ -37,7 +37,7 @@ class Counts(MRJob):
             yield word, count
 
 
-def test_a_function_is_tested_by_itself():
+def test_mapper_and_reducer_can_be_called_directly():
     job = Counts(["--least", "2"])
     assert [*job.mapper(None, "a b")] == [("a", 1), ("b", 1)]
     assert [*job.reducer("a", iter([1]))] == []
@@ -56,14 +56,14 @@ def test_tasks_run_in_a_sandbox():
     assert parse_mr_job_stderr(job.stderr.getvalue())["statuses"] == ["reducing"]
 
 
-def test_a_task_is_named_by_options():
+def test_command_line_options_select_single_task():
     job = Counts(["--reducer", "--step-num=0"]).sandbox(stdin=[b'"a"\t1\n'])
     assert job.is_task()
     job.execute()
     assert job.stdout.getvalue() == b'"a"\t1\n'
 
 
-def test_options_stand_between_files():
+def test_options_can_be_interleaved_with_file_arguments():
     job = Counts(["a.txt", "--least=3", "b.txt", "--database", "x.db", "-D", "a.b=c"])
     assert job.options.args == ["a.txt", "b.txt"]
     assert (job.options.least, job.options.database) == (3, ["x.db"])
@@ -71,7 +71,7 @@ def test_options_stand_between_files():
         Counts(["--least", "many"])
 
 
-def test_options_of_hadoop_are_named_or_refused():
+def test_hadoop_options_are_reported_as_ignored_or_rejected():
     class Region(Counts):
         def configure_args(self):
             super().configure_args()
@@ -92,7 +92,7 @@ def test_options_of_hadoop_are_named_or_refused():
     assert split_paths(["a,b", "c"]) == ["a", "b", "c"]
 
 
-def test_steps_are_made_of_the_functions_that_there_are():
+def test_default_steps_are_built_from_defined_methods():
     job = Counts([])
     (step,) = job.steps()
     assert step == MRStep(
@@ -118,17 +118,17 @@ def test_steps_are_made_of_the_functions_that_there_are():
         ({"maper": len}, TypeError),
     ],
 )
-def test_steps_that_cannot_be(given, error):
+def test_invalid_step_definitions_are_rejected(given, error):
     with pytest.raises(error):
         MRStep(**given)
 
 
-def test_steps_in_java_are_refused():
+def test_jar_steps_are_rejected():
     with pytest.raises(ConfigError, match="JarStep needs Hadoop"):
         JarStep(jar="a.jar")
 
 
-def test_settings_are_found_by_either_name(monkeypatch):
+def test_jobconf_is_found_by_old_or_new_hadoop_name(monkeypatch):
     for name, value in jobconf_to_env({"map.input.file": "a.txt", "x.y-z": 1}).items():
         monkeypatch.setenv(name, value)
     assert jobconf_from_env("mapreduce.map.input.file") == "a.txt"
@@ -138,7 +138,7 @@ def test_settings_are_found_by_either_name(monkeypatch):
     assert jobconf_from_dict({"mapred.reduce.tasks": 1}, "mapreduce.job.reduces") == 1
 
 
-def test_helpers_of_programs():
+def test_to_lines_file_ext_and_cmd_line_work():
     assert [*to_lines([b"a\nb", b"c\n", b"d"])] == [b"a\n", b"bc\n", b"d"]
     assert [file_ext(name) for name in ("a.tar.gz", "x/.profile", "b")] == [".tar.gz", "", ""]
     assert cmd_line(["grep", "a b"]) == "grep 'a b'"

@@ -61,7 +61,7 @@ class Sums(MRJob):
 
 
 @pytest.mark.parametrize("place", NAMES)
-def test_names_are_there(place):
+def test_documented_mrjob_names_exist(place):
     module, _, kind = place.partition(":")
     owner = importlib.import_module(f"map_reduce.mrjob.{module}")
     owner = getattr(owner, kind) if kind else owner
@@ -69,12 +69,12 @@ def test_names_are_there(place):
 
 
 @pytest.mark.parametrize("name", ["JarStep", "SparkStep", "SparkJarStep", "SparkScriptStep"])
-def test_steps_of_other_systems_are_refused(name):
+def test_unsupported_step_types_are_rejected(name):
     with pytest.raises(ConfigError, match=f"{name} needs"):
         getattr(step, name)("a")
 
 
-def test_calls_that_cannot_work_are_refused():
+def test_unsupported_or_misordered_calls_are_rejected():
     with pytest.raises(ConfigError, match="needs Spark"):
         Sums([]).run_spark(0)
     with pytest.raises(UsageError, match="in a task"):
@@ -85,7 +85,7 @@ def test_calls_that_cannot_work_are_refused():
         [*Sums(["--no-conf"]).make_runner().cat_output()]
 
 
-def test_pairs_and_files_pass_through_single_tasks(tmp_path):
+def test_single_tasks_process_pairs_and_files(tmp_path):
     job = Sums([])
     pairs = job.map_pairs([(None, "a"), (None, "a"), (None, "b")])
     assert [*job.reduce_pairs(job.combine_pairs(pairs))] == [("a", 2), ("b", 1)]
@@ -112,7 +112,7 @@ def test_options_can_be_abbreviated():
     assert (opts["upload_files"], opts["upload_dirs"]) == (["a.txt", "b"], [])
 
 
-def test_the_file_system_of_a_runner(tmp_path):
+def test_runner_filesystem_supports_standard_operations(tmp_path):
     fs = Sums(["--no-conf"]).make_runner().fs
     folder = fs.join(str(tmp_path), "a", "b")
     fs.mkdir(folder)
@@ -128,7 +128,7 @@ def test_the_file_system_of_a_runner(tmp_path):
     assert (fs.exists(folder), fs.exists(f"file://{tmp_path}/x")) == (False, True)
 
 
-def test_steps_describe_themselves_and_their_failures():
+def test_step_descriptions_and_failure_messages_match_mrjob():
     assert MRStep(reducer_cmd=["grep", "a b"]).description(1) == {
         "type": "streaming",
         "reducer": {"type": "command", "command": "grep 'a b'"},
@@ -139,7 +139,7 @@ def test_steps_describe_themselves_and_their_failures():
     assert str(step.StepFailedException(step_num=0, last_step_num=2)) == "Steps 1-3 failed"
 
 
-def test_versions_and_addresses():
+def test_hadoop_version_and_uri_helpers_work():
     assert [*map(compat.uses_yarn, ("0.20", "0.23.1", "1.2", "2.10"))] == [False, True, False, True]
     assert compat.map_version("2.10", {"2.9": "a", "3": "b", "1": "c"}) == "a"
     assert compat.translate_jobconf_dict({"user.name": 1}, "2.7") == {
@@ -150,7 +150,7 @@ def test_versions_and_addresses():
     assert (parse.is_s3_uri("gs://b/k"), parse.to_uri("/a b")) == (False, "file:///a%20b")
 
 
-def test_options_are_combined_written_and_read(tmp_path):
+def test_options_are_combined_dumped_and_loaded(tmp_path):
     assert conf.combine_jobconfs({"a": True, "b": 1}, None, {"b": None}) == {"a": "true"}
     assert conf.combine_envs({"PATH": "a"}, None, {"PATH": "b"}) == {"PATH": "b:a"}
     opts = {"x": "a", "y": 1}, {"x": conf.ClearedValue("b")}, {"x": ["c"], "y": None}
@@ -162,7 +162,7 @@ def test_options_are_combined_written_and_read(tmp_path):
     assert conf.load_opts_from_mrjob_conf("local", path) == [(path, {"label": "x"})]
 
 
-def test_utilities(tmp_path):
+def test_util_module_helpers_work(tmp_path):
     before = os.getcwd(), [*sys.path], sys.stdout
     with util.save_cwd(), util.save_sys_path(), util.save_sys_std():
         os.chdir(tmp_path)

@@ -33,7 +33,7 @@ PLAIN = st.recursive(
         ("BytesValueProtocol", None, b"\xff", b"\xff"),
     ],
 )
-def test_protocols_write_the_lines_of_mrjob(name, key, value, line):
+def test_protocols_write_mrjob_line_format(name, key, value, line):
     assert getattr(protocols, name)().write(key, value) == line
 
 
@@ -48,7 +48,7 @@ def test_protocols_write_the_lines_of_mrjob(name, key, value, line):
         ("BytesProtocol", b"a", (b"a", None)),
     ],
 )
-def test_protocols_read_the_lines_of_mrjob(name, line, pair):
+def test_protocols_read_mrjob_line_format(name, line, pair):
     assert getattr(protocols, name)().read(line) == pair
 
 
@@ -62,7 +62,7 @@ def test_written_pairs_are_read_back(name, pairs):
 
 
 @given(value=PLAIN | st.floats() | st.text(st.characters(categories=("Cs", "Ll"))))
-def test_json_is_that_of_the_standard_library(value):
+def test_json_protocol_matches_standard_library(value):
     protocol = protocols.JSONValueProtocol()
     line = json.dumps(value).encode()
     assert protocol.write(None, value) == line

@@ -22,17 +22,17 @@ def through(command, lines):
     return [*run_stage(command, chain.from_iterable(map(command.feed, lines)))]
 
 
-def test_a_command_gets_more_than_a_pipe_holds():
+def test_command_handles_input_larger_than_pipe_buffer():
     lines = [b"%06d" % number for number in range(50_000)]
     assert through(ShellCommand("cat"), lines) == lines
     assert through(ShellCommand("tail -n 1"), lines) == lines[-1:]
 
 
-def test_a_command_can_stop_reading():
+def test_command_can_exit_before_reading_all_input():
     assert through(ShellCommand("head -n 1"), [b"a" * 100] * 10_000) == [b"a" * 100]
 
 
-def test_a_command_counts_as_on_hadoop(capfd):
+def test_command_reports_counters_via_hadoop_stderr_protocol(capfd):
     text = "cat; echo reporter:counter:a,b,2 >&2; echo reporter:status:here >&2; echo x >&2"
     with counting() as counted:
         assert through(ShellCommand(text), []) == []
@@ -40,13 +40,13 @@ def test_a_command_counts_as_on_hadoop(capfd):
     assert capfd.readouterr().err == "here\nx\n"
 
 
-def test_only_filters_can_fail():
+def test_nonzero_exit_status_is_allowed_only_for_filters():
     assert through(ShellCommand("grep a", may_fail=True), [b"b"]) == []
     with pytest.raises(RuntimeError, match=r"'grep a' exited with status 1: .*\|\| true"):
         through(ShellCommand("grep a"), [b"b"])
 
 
-def test_lines_without_a_reducer_stay_in_order():
+def test_map_only_output_keeps_line_order():
     bundles = BundleSink()
     given = []
     for place in range(2000):
@@ -63,7 +63,7 @@ class Sums(MRJob):
 
 
 @pytest.mark.parametrize("keys", [3, 1000])
-def test_a_combiner_runs_when_there_are_many_pairs(keys, monkeypatch):
+def test_combiner_runs_when_pair_buffer_is_full(keys, monkeypatch):
     monkeypatch.setattr(sinks, "COMBINER_PAIRS_MAX", 100)
     sink = CombinerSink(Program(Sums, [], UploadedFiles(), {}), 0)
     given = []
@@ -88,7 +88,7 @@ def given(tmp_path):
 
 
 @pytest.mark.parametrize("in_place", [True, False])
-def test_files_lie_beside_the_program(given, tmp_path, in_place):
+def test_uploaded_files_appear_in_working_folder(given, tmp_path, in_place):
     files = UploadedFiles(
         [f"{given}/words.txt"],
         [f"{given}/data"],
@@ -106,7 +106,7 @@ def test_files_lie_beside_the_program(given, tmp_path, in_place):
     assert {name: (there / name).read_text() for name in names} == names
 
 
-def test_files_that_cannot_be_sent(given):
+def test_missing_or_conflicting_upload_files_are_rejected(given):
     with pytest.raises(ConfigError, match="in the program's folder"):
         UploadedFiles([f"{given}/words.txt", f"{given}/data/deep/b.txt#words.txt"])
     with pytest.raises(InputMissingError, match=r"no\.txt"):

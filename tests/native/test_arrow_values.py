@@ -34,7 +34,7 @@ COLUMNS = [
 
 
 @pytest.mark.parametrize(("kind", "values"), COLUMNS, ids=[str(kind) for kind, _ in COLUMNS])
-def test_values_are_those_of_pyarrow(kind, values):
+def test_converted_values_match_pyarrow(kind, values):
     kind = pa.string_view() if kind == "string_view" else kind
     whole = pa.array([*values, None, *values], kind)
     for column in (whole, whole.slice(1), whole.slice(0, 0), pa.array(values, kind)):
@@ -55,11 +55,11 @@ def test_values_are_those_of_pyarrow(kind, values):
     ],
     ids=lambda column: str(column.type),
 )
-def test_other_values_are_left_to_python(column):
+def test_unsupported_columns_fall_back_to_python(column):
     assert plain_values(column) is None
 
 
-def test_a_value_that_repeats_is_made_once():
+def test_repeated_values_share_one_object():
     for value in (date(2020, 1, 1), Decimal("1.5"), "a text"):
         first, second, *_ = plain_values(pa.array([value] * 20))
         assert first is second

@@ -54,7 +54,7 @@ def answers(mapping, key):
 
 @given(st.dictionaries(keys, values), st.lists(st.one_of(keys, others)))
 @example({"": 1, 0: 2, "\0": 3, "a": 4, 97: 5}, ["\0\0", False, 0.0])
-def test_it_answers_as_a_dict_does(results, asked):
+def test_lookup_behaves_like_a_dict(results, asked):
     held = arrived(pickles_of(results))
     assert isinstance(held, compiled.Lookup)
     for key in [*results, *asked]:
@@ -64,7 +64,7 @@ def test_it_answers_as_a_dict_does(results, asked):
 
 @pytest.mark.parametrize("value", [1, "text"], ids=["looked up in bytes", "a dict"])
 @pytest.mark.parametrize("was_read", [False, True])
-def test_it_has_the_same_methods_in_the_script_and_in_workers(value, was_read):
+def test_broadcast_has_same_methods_in_script_and_workers(value, was_read):
     in_script = Broadcast(pickles_of({"a": value}), "job")
     if was_read:
         in_script.as_dict()
@@ -80,13 +80,13 @@ def test_it_has_the_same_methods_in_the_script_and_in_workers(value, was_read):
             held.get("a", key="a")
 
 
-def test_keys_of_other_plain_types_need_no_dict():
+def test_lookup_with_other_key_types_does_not_build_a_dict():
     held = arrived(pickles_of({"a": 1, 1: 2}))
     assert [*map(held.get, [None, b"a", ("a",), 2**70, True])] == [None] * 4 + [2]
     assert not isinstance(held._contents, dict)
 
 
-def test_many_keys():
+def test_large_lookup_finds_all_keys_without_false_positives():
     results = {key: number for number in range(50_000) for key in (number, f"key {number}" * 2)}
     held = arrived(pickles_of(results, 4096))
     assert isinstance(held, compiled.Lookup)
@@ -105,17 +105,17 @@ def test_many_keys():
         {(1, 2): 1},
     ],
 )
-def test_other_results_become_a_dict(results):
+def test_unsupported_results_fall_back_to_a_dict(results):
     held = arrived(pickles_of({"first": 1, **results}))
     assert (type(held), held) == (BroadcastDict, {"first": 1, **results})
 
 
-def test_equal_keys_are_reported():
+def test_duplicate_keys_raise_bad_key_error():
     with pytest.raises(BadKeyError, match="1 of the 2 results"):
         arrived(pickles_of({"a": 1}) * 2)
 
 
-def test_wrong_uses_raise_the_same_errors_as_a_dict():
+def test_misuse_raises_same_errors_as_a_dict():
     held = arrived(pickles_of({"a": 1}))
     assert isinstance(held, compiled.Lookup)
     for use in (lambda: held[[]], lambda: [] in held, lambda: held.get(([],)), held.get):
@@ -124,7 +124,7 @@ def test_wrong_uses_raise_the_same_errors_as_a_dict():
 
 
 @given(st.dictionaries(keys, values, min_size=1), st.data())
-def test_damaged_bytes_are_refused_or_read_within_their_bounds(results, more):
+def test_corrupt_bytes_are_rejected_or_read_within_bounds(results, more):
     data = bytearray(b"".join(piece for piece, _ in pickles_of(results)))
     place = more.draw(st.integers(0, len(data) - 1))
     data[place : place + more.draw(st.sampled_from([1, 2, 999]))] = more.draw(st.binary(max_size=2))
@@ -137,7 +137,7 @@ def test_damaged_bytes_are_refused_or_read_within_their_bounds(results, more):
     assert sum(value is not lookup for value in found) <= count
 
 
-def test_no_references_are_kept():
+def test_lookup_leaks_no_references():
     [(data, count), _] = pickles_of({"a": 1})
     default, key = object(), Name("b")
     before = [sys.getrefcount(thing) for thing in (data, default, key)]

@@ -83,7 +83,7 @@ def outcome_of(data, format, piece_bytes, keep_bad):
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
-def test_rows_numbers_warnings_and_errors_are_those_of_the_python_code(monkeypatch, seed):
+def test_c_parser_matches_python_in_rows_warnings_and_errors(monkeypatch, seed):
     draw = random.Random(seed)
     for _ in range(150):
         separator = draw.choice([",", ",", ";", "\t", " ", ", ", "  ", "a", "§"])
@@ -107,7 +107,7 @@ def test_rows_numbers_warnings_and_errors_are_those_of_the_python_code(monkeypat
 
 @pytest.mark.parametrize("separator", [",", "\t", " ", ", "])
 @pytest.mark.parametrize("quoted", [True, False])
-def test_each_row_that_it_takes_is_that_of_the_csv_module(separator, quoted):
+def test_every_accepted_row_matches_csv_module(separator, quoted):
     draw = random.Random(separator)
     parser = parser_of((), separator, quoted=quoted, named=False)
     signs = [*'aa""" \r\n\0é', separator, separator, "a" * 15]
@@ -129,7 +129,7 @@ def test_each_row_that_it_takes_is_that_of_the_csv_module(separator, quoted):
 
 @pytest.mark.parametrize("quoting", [csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n"])
-def test_it_takes_all_rows_that_the_csv_module_writes_in_one_line(quoting, line_end):
+def test_parser_accepts_all_single_line_rows_written_by_csv_module(quoting, line_end):
     draw = random.Random(0)
     table = [
         [str(number), *("".join(draw.choices(CHARACTERS, k=draw.randint(0, 5))) for _ in "yz")]
@@ -142,7 +142,7 @@ def test_it_takes_all_rows_that_the_csv_module_writes_in_one_line(quoting, line_
     assert parser_of().parse(data, 0, len(table)) == (expected, len(data))
 
 
-def test_rows_share_repeated_texts_and_nothing_else():
+def test_rows_share_repeated_strings_but_are_independent_dicts():
     parser, data = parser_of(), "Zürich,Oslo,1\n".encode() * 9
     (first, second), end = parser.parse(data, 0, 2)
     assert first["x"] is second["x"]
@@ -150,13 +150,13 @@ def test_rows_share_repeated_texts_and_nothing_else():
     assert parser.parse(data, end, 1)[0] == [second] == [{"x": "Zürich", "y": "Oslo", "z": "1"}]
 
 
-def test_texts_that_differ_in_one_byte_or_in_length_are_not_confused():
+def test_strings_differing_in_one_byte_or_length_are_not_confused():
     texts = ["a" * at + last + "a" * rest for at in range(26) for rest in range(9) for last in "ab"]
     rows, _ = parser_of(("x",), named=False).parse("\n".join(texts * 2).encode(), 0, 1000)
     assert rows == [[text] for text in texts * 2]
 
 
-def test_wrong_arguments_are_refused():
+def test_invalid_arguments_are_rejected():
     for start in (-1, 3):
         with pytest.raises(ValueError, match="not within"):
             parser_of().parse(b"a\n", start, 1)
@@ -173,14 +173,14 @@ def test_wrong_arguments_are_refused():
 
 
 @pytest.mark.parametrize("names", [[], ["x"], ["x", 1, ("a", "b")], ["x", "y", "x"]])
-def test_rows_of_columns_are_those_of_the_python_code(monkeypatch, names):
+def test_rows_built_from_columns_match_python_implementation(monkeypatch, names):
     columns = [[at, None, [at], str(at)] for at in range(len(names))]
     found = frames.rows_of(names, columns)
     monkeypatch.setattr(frames, "compiled", None)
     assert repr(found) == repr(frames.rows_of(names, columns))
 
 
-def test_no_memory_is_kept():
+def test_parser_leaks_no_memory():
     def work():
         for number in range(300):
             plain = f'{number},"a""é",{"long" * 9}\n'.encode() * 5
@@ -200,7 +200,7 @@ def test_no_memory_is_kept():
     assert after - before < 10_000
 
 
-def test_each_allocation_can_fail():
+def test_parser_survives_failure_of_any_allocation():
     pytest.importorskip("_testcapi")
     program = """if True:
         import _testcapi

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.skipif(compiled is None, reason="there is no compiled p
 
 
 @given(st.lists(st.decimals(places=3, min_value=-(10**40), max_value=10**40), max_size=5))
-def test_a_segment_is_read_as_pickle_reads_it(numbers):
+def test_segment_with_decimals_loads_same_as_with_pickle(numbers):
     values = [*numbers, *map(Decimal, ["-0", "1E+3", "sNaN", "-Inf"]), (1, Decimal("1.50"))]
     lists = [*range(len(values))], [], values
     data = compiled.dump_lists(lists)
@@ -21,7 +21,7 @@ def test_a_segment_is_read_as_pickle_reads_it(numbers):
     assert all(compiled.load_lists(data[:end]) is None for end in range(len(data)))
 
 
-def test_long_decimals_and_subclasses_are_left_to_pickle():
+def test_long_decimals_and_subclasses_fall_back_to_pickle():
     class Price(Decimal):
         pass
 
@@ -29,18 +29,18 @@ def test_long_decimals_and_subclasses_are_left_to_pickle():
         assert compiled.dump_lists(([1], [], [value])) is None
 
 
-def test_decimals_are_values_but_no_plain_keys():
+def test_decimals_are_accepted_as_values_but_not_as_keys():
     assert compiled.Pairs(False).add([(1, Decimal(1))]) is None
     assert compiled.Pairs(False).add([((Decimal(1),), 1)]) == 0
     assert not compiled.Pairs(False).take(compiled.dump_lists(([Decimal(1)], [], [1])))
 
 
-def test_items_and_results_keep_the_bytes_by_which_the_cache_knows_them():
+def test_decimal_items_and_results_use_pickle_to_keep_cache_keys_stable():
     assert compiled.dump_lists(([1], [Decimal(1)])) is None
     assert compiled.Pairs().dumped([Decimal(1)]) is None
 
 
-def test_decimals_that_repeat_keep_their_digits_and_each_nan_is_its_own():
+def test_repeated_decimals_keep_their_digits_and_nans_stay_distinct():
     texts = ["NaN", "NaN", "1.0", "1.00", "1234.567", "1234.5678", *map(str, range(3000))] * 2
     pairs = compiled.Pairs(False)
     assert pairs.add([(1, Decimal(text)) for text in texts]) is None

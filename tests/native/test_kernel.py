@@ -36,7 +36,7 @@ only_compiled = pytest.mark.skipif(
 )
 
 
-def test_it_is_compiled_where_there_is_a_compiler():
+def test_c_extension_is_built_if_compiler_is_available():
     compiler = (sysconfig.get_config_var("CC") or "cc").split()[0]
     headers = Path(sysconfig.get_paths()["include"], "Python.h")
     if not shutil.which(compiler) or not headers.exists():
@@ -49,7 +49,7 @@ def test_it_is_compiled_where_there_is_a_compiler():
 @pytest.mark.parametrize(
     "build", ["3.13.1 experimental free-threading build", "3.14.0 free-threading build"]
 )
-def test_free_threaded_python_does_not_import_the_compiled_module(build, monkeypatch):
+def test_free_threaded_python_does_not_import_c_extension(build, monkeypatch):
     monkeypatch.setattr(sys, "version", f"{build} (main, Oct  7 2025, 12:00:00) [GCC 14.3.0]")
     monkeypatch.delitem(sys.modules, "map_reduce._kernel", raising=False)
     names = runpy.run_path(native.__file__)
@@ -58,7 +58,7 @@ def test_free_threaded_python_does_not_import_the_compiled_module(build, monkeyp
     assert names["lines_of"](b"a\r\nb") == ["a", "b"]
 
 
-def test_the_package_works_without_the_compiled_module():
+def test_package_works_without_c_extension():
     program = "from map_reduce.util.native import *; print(compiled, lines_of(b'a\\r\\nb'))"
     output = subprocess.run(
         [sys.executable, "-c", program],
@@ -72,7 +72,7 @@ def test_the_package_works_without_the_compiled_module():
 
 
 @only_compiled
-def test_a_compiled_module_of_another_version_is_not_used():
+def test_c_extension_with_mismatched_version_is_ignored():
     program = "import map_reduce._kernel as k; k.VERSION += 1; from map_reduce.util import native; "
     output = subprocess.run(
         [sys.executable, "-c", program + "print(native.compiled, native.lines_of(b'a'))"],
@@ -108,7 +108,7 @@ text_bytes = st.lists(
 @example(b"\n")
 @example(b"\r\n\r\n")
 @example("\u2028\x0b\x0c\x1c\n".encode())
-def test_lines(data):
+def test_line_splitting_matches_python_implementation(data):
     assert outcome_of(native.lines_of, data) == outcome_of(native.python_lines_of, data)
 
 
@@ -140,7 +140,7 @@ USES_OF_A_LINE = {
 @example(b"one\ntwo\nsix\n", ["hashes"])
 @example(b"one\ntwo\nsix\n", ["keeps"])
 @example(b"seldom\nrarely\n", ["interns"])
-def test_lines_one_at_a_time_whatever_map_does_with_them(data, names):
+def test_line_iterator_is_correct_however_lines_are_used(data, names):
     expected = native.python_lines_of(data)
     uses = [USES_OF_A_LINE[names[at % len(names)]] for at in range(len(expected))]
     lines, made = loops.AsciiLines(data), []
@@ -168,14 +168,14 @@ def test_an_unreferenced_line_object_is_reused_with_the_right_length():
 
 @only_compiled
 @pytest.mark.parametrize("data", ["a\nä".encode(), b"\xff", bytearray(b"a"), "a"])
-def test_only_ascii_bytes_are_read_one_line_at_a_time(data):
+def test_line_iterator_accepts_only_ascii_bytes(data):
     with pytest.raises((ValueError, TypeError)):
         loops.AsciiLines(data)
 
 
 @only_compiled
 @given(text_bytes)
-def test_lines_are_texts_like_any_other(data):
+def test_split_lines_behave_like_normal_strings(data):
     for line in outcome_of(native.lines_of, data):
         if isinstance(line, str):
             same = "".join(list(line))
@@ -185,7 +185,7 @@ def test_lines_are_texts_like_any_other(data):
 
 @only_compiled
 @given(text_bytes, st.integers(0, 40), st.integers(0, 40), st.integers(0, 3))
-def test_line_ends(data, start, length, pad):
+def test_newline_count_matches_python_implementation(data, start, length, pad):
     data = b"\n\xff" * (pad * 1000) + data
     start = min(start, len(data))
     end = min(start + length + pad * 1500, len(data))
@@ -194,20 +194,20 @@ def test_line_ends(data, start, length, pad):
         assert found == native.python_count_line_ends(given_, start, end)
 
 
-def test_a_text_of_nothing_but_line_ends_is_counted():
+def test_data_consisting_only_of_newlines_is_counted_correctly():
     assert native.count_line_ends(b"\n" * 70_000, 1, 70_000) == 69_999
 
 
 @only_compiled
 @pytest.mark.parametrize("bounds", [(-1, 2), (2, 1), (0, 4), (4, 4)])
-def test_line_ends_are_counted_within_the_data_alone(bounds):
+def test_newline_count_rejects_out_of_bounds_range(bounds):
     with pytest.raises(ValueError, match="within the data"):
         native.count_line_ends(b"a\nb", *bounds)
 
 
 @only_compiled
 @given(st.data(), st.integers(0, 400))
-def test_a_text_is_found_where_bytes_find_it(data, pad):
+def test_find_matches_bytes_find(data, pad):
     letters = st.binary(max_size=300).map(
         lambda batch: bytes(b"ab\0\xff"[one % 4] for one in batch)
     )
@@ -221,7 +221,7 @@ def test_a_text_is_found_where_bytes_find_it(data, pad):
 
 @only_compiled
 @pytest.mark.parametrize(("text", "start"), [(b"", 0), (b"a", -1)])
-def test_no_text_is_not_looked_for(text, start):
+def test_find_rejects_empty_needle(text, start):
     with pytest.raises(ValueError, match="not empty"):
         loops.find(b"abc", text, start)
 
@@ -275,7 +275,7 @@ def fits_int(key, value) -> bool:
 
 @only_compiled
 @given(lists_of_pairs)
-def test_pairs_are_appended_up_to_the_first_that_is_not_plain(lists):
+def test_append_pairs_stops_at_first_unsupported_pair(lists):
     got: dict = {}
     expected: defaultdict = defaultdict(list)
     for batch in lists:
@@ -288,7 +288,7 @@ def test_pairs_are_appended_up_to_the_first_that_is_not_plain(lists):
 
 @only_compiled
 @given(lists_of_pairs, st.sampled_from([None, 1, 10]))
-def test_pairs_are_added_up_to_the_first_that_is_not_plain(lists, each):
+def test_add_pairs_stops_at_first_unsupported_pair(lists, each):
     got: dict = {}
     expected: defaultdict = defaultdict(int)
     for batch in lists:
@@ -311,7 +311,7 @@ def from_all(function, of_dict, given_, *each):
 
 @only_compiled
 @given(lists_of_pairs, st.sampled_from([None, 1, 10]))
-def test_from_an_iterator_it_is_the_same_up_to_each_pair_that_is_not_plain(lists, each):
+def test_iterator_variants_process_supported_pairs_and_return_the_others(lists, each):
     all_pairs = [pair for batch in lists for pair in batch]
     for fits, function, given_each in (
         (fits_any, loops.append_from, ()),
@@ -330,7 +330,7 @@ def test_from_an_iterator_it_is_the_same_up_to_each_pair_that_is_not_plain(lists
 
 
 @only_compiled
-def test_an_error_of_the_iterator_is_passed_on():
+def test_iterator_exception_propagates():
     def failing():
         yield "a", 1
         raise KeyError("here")
@@ -346,13 +346,13 @@ def test_an_error_of_the_iterator_is_passed_on():
 
 @only_compiled
 @pytest.mark.parametrize("given_", [(("a", 1),), iter([("a", 1)]), None, "ab", {("a", 1): 1}])
-def test_pairs_that_are_not_in_a_list_are_left_alone(given_):
+def test_pairs_not_in_a_list_are_not_processed(given_):
     assert loops.append_pairs({}, given_) == 0
     assert loops.add_pairs({}, given_) == 0
 
 
 @only_compiled
-def test_a_sum_that_is_no_int_is_left_alone():
+def test_existing_non_int_sum_is_not_modified():
     sums = {"a": 1.5, "b": True}
     assert loops.add_pairs(sums, [("c", 1), ("a", 1)]) == 1
     assert loops.add_pairs(sums, [("b", 1)]) == 0
@@ -362,7 +362,7 @@ def test_a_sum_that_is_no_int_is_left_alone():
 
 @only_compiled
 @pytest.mark.parametrize("function", ["append_pairs", "add_pairs"])
-def test_pairs_are_taken_into_a_dict(function):
+def test_pair_functions_require_a_dict_and_all_arguments(function):
     with pytest.raises(TypeError, match="dict"):
         getattr(loops, function)([], [])
     with pytest.raises(TypeError, match="arguments"):
@@ -387,7 +387,7 @@ class Meddler:
 @pytest.mark.long
 @only_compiled
 @pytest.mark.parametrize("function", ["append_pairs", "add_pairs"])
-def test_comparing_keys_may_do_anything(function):
+def test_key_comparison_that_clears_the_containers_is_safe(function):
     given_ = [(f"key {number}", 10**6 + number) for number in range(50)]
     of_dict: dict = {}
 
@@ -403,7 +403,7 @@ def test_comparing_keys_may_do_anything(function):
 
 @only_compiled
 @pytest.mark.parametrize("function", ["append_pairs", "add_pairs", "append_from", "add_from"])
-def test_an_error_in_comparing_keys_is_passed_on(function):
+def test_exception_in_key_comparison_propagates(function):
     def act():
         raise KeyboardInterrupt
 
@@ -441,7 +441,7 @@ class Interrupting:
 
 
 @only_compiled
-def test_signals_are_handled_however_many_pairs_an_iterator_gives(interrupt):
+def test_signal_interrupts_long_iterator_of_pairs(interrupt):
     interrupting = filter(None, map(interrupt, [1]))
     sums: dict = {}
     with pytest.raises(Interrupted):
@@ -450,7 +450,7 @@ def test_signals_are_handled_however_many_pairs_an_iterator_gives(interrupt):
 
 
 @only_compiled
-def test_signals_are_handled_however_many_pairs_a_list_has(interrupt, monkeypatch):
+def test_signal_interrupts_long_list_of_pairs(interrupt, monkeypatch):
     monkeypatch.setattr(Interrupting, "__eq__", staticmethod(interrupt), raising=False)
     pairs = [("b", 1), *[("a", 1)] * 10**6]
     sums = {Interrupting("b"): 1}
@@ -460,7 +460,7 @@ def test_signals_are_handled_however_many_pairs_a_list_has(interrupt, monkeypatc
 
 
 @only_compiled
-def test_other_threads_can_run_however_many_pairs_there_are():
+def test_other_threads_run_during_long_iteration():
     ran: list = []
     going_on = threading.Event()
     thread = threading.Thread(target=lambda: (going_on.wait(), ran.append(None)))
@@ -473,7 +473,7 @@ def test_other_threads_can_run_however_many_pairs_there_are():
 
 @only_compiled
 @given(lists_of_pairs)
-def test_pairs_are_taken_apart_whatever_their_keys(lists):
+def test_pairs_with_any_keys_are_unzipped_into_keys_and_values(lists):
     keys_in, values_in, keys_from, values_from = [], [], [], []
     expected = []
     for batch in lists:
@@ -492,7 +492,7 @@ def test_pairs_are_taken_apart_whatever_their_keys(lists):
     st.integers(1, 5),
     st.sampled_from([2, 3, 7, PRIMES[0], PRIMES[-1]]),
 )
-def test_keys_are_dealt_out_to_their_partitions(batch, partitions, prime):
+def test_keys_are_assigned_to_partitions_by_hash(batch, partitions, prime):
     hands = [[] for _ in range(partitions)], [[] for _ in range(partitions)]
     held = list(map(object.__repr__, batch))
     done = loops.deal_out(batch, held, prime, *hands)
@@ -510,7 +510,7 @@ def test_keys_are_dealt_out_to_their_partitions(batch, partitions, prime):
     st.lists(st.tuples(st.one_of(plain_keys, keys), st.lists(st.integers(), max_size=3))),
     st.booleans(),
 )
-def test_lists_are_extended(batch, counted):
+def test_extend_lists_appends_values_to_their_groups(batch, counted):
     batch = [(key, values if counted else [1]) for key, values in batch]
     keys_given, lists = [key for key, _ in batch], [values for _, values in batch]
     stop = next((at for at, key in enumerate(keys_given) if not fits_any(key, 0)), None)
@@ -536,7 +536,7 @@ def test_lists_are_extended(batch, counted):
         (["a", "b"], [1, 1], [1, 2, 3]),
     ],
 )
-def test_lists_that_do_not_belong_together_are_refused(batch, counts, values):
+def test_extend_lists_rejects_mismatched_lengths(batch, counts, values):
     with pytest.raises(ValueError, match="belong together"):
         loops.extend_lists({}, batch, counts, values)
 
@@ -551,7 +551,7 @@ def test_lists_that_do_not_belong_together_are_refused(batch, counts, values):
         (["a"], [1], -7, [[]]),
     ],
 )
-def test_hands_that_do_not_belong_together_are_refused(batch, held, prime, hands):
+def test_partitioning_rejects_inconsistent_arguments(batch, held, prime, hands):
     with pytest.raises(ValueError, match="belong together"):
         loops.deal_out(batch, held, prime, hands, [[] for _ in hands])
     with pytest.raises(ValueError, match="belong together"):
@@ -559,7 +559,7 @@ def test_hands_that_do_not_belong_together_are_refused(batch, held, prime, hands
 
 
 @only_compiled
-def test_arguments_that_are_not_lists_are_refused():
+def test_non_list_arguments_raise_type_error():
     for call in (
         lambda: loops.deal_out(("a",), [1], 7, [[]], [[]]),
         lambda: loops.deal_out(["a"], [1], 7, [()], [()]),
@@ -573,7 +573,7 @@ def test_arguments_that_are_not_lists_are_refused():
 
 
 @only_compiled
-def test_no_reference_is_lost_or_kept():
+def test_reference_counts_are_unchanged():
     key, value, big = "a key of its own", object(), 1 << 70
     lists = [[(key, value)], [(key, big), (key, big)], [("other", big), None, (key, big)]]
     held = [sys.getrefcount(thing) for thing in (key, value, big)]
@@ -600,7 +600,7 @@ def test_no_reference_is_lost_or_kept():
 
 
 @only_compiled
-def test_no_memory_is_kept():
+def test_c_functions_leak_no_memory():
     import tracemalloc
 
     def work():
@@ -636,7 +636,7 @@ dumped = st.one_of(
 @only_compiled
 @given(st.lists(st.lists(dumped, max_size=9), min_size=1, max_size=3).map(tuple))
 @example(([-(2**31), 2**31, 2**31 - 1, -(2**63), 2**63 - 1, 255, 256, 65535, 65536, -1],))
-def test_lists_are_pickled_as_they_are_or_left_to_pickle(lists):
+def test_dump_lists_round_trips_or_falls_back_to_pickle(lists):
     data = loops.dump_lists(lists)
     if data is None:
         odd = (Level, set, complex)
@@ -656,7 +656,7 @@ signs = st.one_of(st.integers(0, 255), st.sampled_from([*b"](e)t.NKMJ\x85\x86\x8
 
 @only_compiled
 @given(st.lists(st.lists(dumped, max_size=9), min_size=1, max_size=3).map(tuple), st.data())
-def test_damaged_lists_are_read_as_pickle_does_or_left(lists, draws):
+def test_corrupt_lists_load_as_with_pickle_or_fall_back(lists, draws):
     data = bytearray(loops.dump_lists(lists) or pickle.dumps(lists, 5))
     for _ in range(draws.draw(st.integers(1, 3))):  # behind the head, which pickle checks
         data[draws.draw(st.integers(11, len(data) - 1))] = draws.draw(signs)
@@ -667,7 +667,7 @@ def test_damaged_lists_are_read_as_pickle_does_or_left(lists, draws):
 
 
 @only_compiled
-def test_equal_ints_of_a_pickle_are_one_object():
+def test_equal_ints_share_one_object_after_loading():
     numbers_ = [70_000 + number % 50 for number in range(1_000)]
     (found,) = loops.load_lists(loops.dump_lists((numbers_,)))
     assert found == numbers_
@@ -677,7 +677,7 @@ def test_equal_ints_of_a_pickle_are_one_object():
 
 
 @only_compiled
-def test_equal_ints_are_one_object_after_many_different_ones():
+def test_equal_ints_share_one_object_after_many_distinct_ints():
     documents = list(range(300, 30_000))
     (found,) = loops.load_lists(loops.dump_lists(([documents[:] for _ in range(8)],)))
     assert found == [documents] * 8
@@ -686,7 +686,7 @@ def test_equal_ints_are_one_object_after_many_different_ones():
 
 @only_compiled
 @given(st.lists(st.one_of(st.text(alphabet="ab\0é\xff", max_size=12), hard_texts), max_size=40))
-def test_pairs_are_sorted_by_latin_text_or_left_alone(keys_):
+def test_sort_pairs_sorts_latin_1_keys_and_leaves_others_unchanged(keys_):
     sorted_, numbers_ = keys_[:], list(range(len(keys_)))
     if loops.sort_pairs(sorted_, numbers_):
         order = sorted(range(len(keys_)), key=keys_.__getitem__)
@@ -697,12 +697,12 @@ def test_pairs_are_sorted_by_latin_text_or_left_alone(keys_):
 
 
 @given(st.lists(st.one_of(keys, values)), st.sampled_from([list, tuple, iter]))
-def test_the_types_of_values(values_, form):
+def test_kinds_of_returns_the_set_of_value_types(values_, form):
     assert native.kinds_of(form(values_)) == set(map(type, form(values_)))
 
 
 @only_compiled
-def test_lists_are_joined():
+def test_joined_concatenates_lists_only():
     assert loops.joined([[1], [], ["a", None]]) == [1, "a", None]
     assert loops.joined([]) == []
     assert loops.joined([[1], (2,)]) is None
@@ -713,7 +713,7 @@ def test_lists_are_joined():
     platform.libc_ver()[0] != "glibc" or "LD_PRELOAD" in os.environ,
     reason="this is about the malloc of glibc",
 )
-def test_freed_memory_is_used_again_without_the_system():
+def test_keeping_freed_memory_reduces_page_faults():
     program = """if True:
         import resource, sys
         from map_reduce.util.native import compiled
@@ -733,7 +733,7 @@ def test_freed_memory_is_used_again_without_the_system():
 
 
 @only_compiled
-def test_reference_counts_of_list_items_stay_right():
+def test_reference_counts_of_list_items_are_unchanged():
     key, value = "".join(["ke", "y"]), ["value"]
     held = [sys.getrefcount(thing) for thing in (key, value)]
     for _ in range(100):

@@ -68,7 +68,7 @@ def grouped(pairs):
 
 @given(keys, st.integers(2, 1000))
 @example((-1, "", (), 2**61, DAY), 997)
-def test_a_key_comes_back_in_the_partition_of_pythons_hash(key, partitions):
+def test_key_round_trips_in_partition_given_by_python_hash(key, partitions):
     [partition] = assign_partitions(hash_keys([key], False), partitions)
     table, packed = new_table(), loops.Pairs(False)
     for holder in table, packed:
@@ -82,7 +82,7 @@ def test_a_key_comes_back_in_the_partition_of_pythons_hash(key, partitions):
 
 @given(often_equal_keys | st.lists(keys, max_size=8))
 @example([(1, "a"), (1.0, "a"), (True, "a")])
-def test_equal_keys_meet_or_the_later_one_is_refused(some_keys):
+def test_equal_keys_are_grouped_or_the_later_key_is_rejected(some_keys):
     pairs = [(key, number) for number, key in enumerate(some_keys)]
     table, packed = new_table(counts=True), loops.Pairs(False)
     expected = grouped(taken_part(pairs, table.group(pairs)))
@@ -98,7 +98,7 @@ def test_equal_keys_meet_or_the_later_one_is_refused(some_keys):
 
 
 @given(often_equal_keys)
-def test_equal_keys_of_different_tasks_meet_or_are_refused(some_keys):
+def test_equal_keys_from_different_tasks_are_merged_or_rejected(some_keys):
     table, packed = new_table(), loops.Pairs(False)
     merged, taken = Counter(), set()
     for key in some_keys:
@@ -127,17 +127,17 @@ class Day(date):
     ],
     ids=lambda part: repr(part)[:30],
 )
-def test_other_keys_are_left_to_python(part):
+def test_unsupported_keys_fall_back_to_python(part):
     for key in part, ("a", part):
         assert new_table().add([(key, 1)]) == 0
         assert loops.Pairs(False).add([(key, 1)]) == 0
 
 
-def test_pairs_that_are_sorted_refuse_keys_whose_bytes_have_another_order():
+def test_sorted_pairs_reject_keys_whose_encoding_sorts_differently():
     assert loops.Pairs(True).add([((256,), 1)]) == 0
 
 
-def test_an_iterator_is_grouped_up_to_the_first_key_that_is_refused():
+def test_grouping_from_iterator_stops_at_first_unsupported_key():
     pairs = [((n % 3, DAY), [n]) for n in range(40)]
     table, rest = new_table(counts=True), iter([*pairs, (None, 1), ("later", 2)])
     assert table.group_from(rest) == ((None, 1),)
@@ -151,7 +151,7 @@ def mod3(number):
 
 
 @given(st.lists(values, min_size=1, max_size=4))
-def test_values_are_read_as_pickle_reads_them(some_values):
+def test_values_load_same_as_with_pickle(some_values):
     lists = (list(range(len(some_values))), [], some_values)
     data, packed = loops.dump_lists(lists), loops.Pairs()
     assert repr(pickle.loads(data)) == repr(loops.load_lists(data)) == repr(lists)
@@ -160,19 +160,19 @@ def test_values_are_read_as_pickle_reads_them(some_values):
     assert repr(packed.groups(0, count, 99)[1]) == repr([[value] for value in some_values])
 
 
-def test_texts_that_differ_in_one_byte_are_not_shared():
+def test_strings_differing_in_one_byte_are_not_shared():
     words = ["a" * at + odd + "a" * rest for at in range(17) for rest in range(17) for odd in "b\0"]
     for word in words:
         rows = [("a" * len(word), word, word + "\0")]
         assert loops.load_lists(loops.dump_lists((rows,))) == (rows,)
 
 
-def test_rows_share_the_texts_of_their_keys():
+def test_loaded_dicts_share_their_key_strings():
     [(one, other)] = loops.load_lists(loops.dump_lists(([{"user": 1}, {"user": 2}],)))
     assert next(iter(one)) is next(iter(other))
 
 
-def test_shared_objects_are_left_to_pickle():
+def test_shared_objects_fall_back_to_pickle():
     row, cycle = {"a": 1}, {}
     cycle["self"] = cycle
     lines = [f"{n:200}" for n in range(1000)]
@@ -181,7 +181,7 @@ def test_shared_objects_are_left_to_pickle():
     assert loops.Pairs().dumped([(1, row)]) is None
 
 
-def test_a_dict_that_map_still_holds_waits():
+def test_dict_still_referenced_by_map_is_not_serialized_yet():
     row, inner, packed = {"a": 1}, [], loops.Pairs()
     for pairs in [("k", row)], [("k", {"items": inner})]:
         assert packed.add(pairs) == 0
@@ -189,7 +189,7 @@ def test_a_dict_that_map_still_holds_waits():
     assert packed.add([("k", {"items": []})]) is None
 
 
-def test_a_tuple_that_can_be_in_a_cycle_is_known_to_the_garbage_collector():
+def test_tuples_containing_mutable_objects_are_gc_tracked():
     results = {}
     loops.take_results(results, loops.dump_lists(([1, 2], [(1, {}), (1, [])])), 0)
     assert all(map(gc.is_tracked, results.values()))
@@ -215,7 +215,7 @@ SEGMENTS = [
 
 
 @pytest.mark.parametrize("lists", SEGMENTS)
-def test_damaged_bytes_are_read_safely_and_no_memory_is_kept(lists):
+def test_corrupt_bytes_are_read_safely_without_leaking_memory(lists):
     good = loops.dump_lists(lists)
 
     def work():
@@ -238,7 +238,7 @@ def test_damaged_bytes_are_read_safely_and_no_memory_is_kept(lists):
 
 
 @pytest.mark.parametrize("lists", SEGMENTS)
-def test_any_allocation_can_fail(lists):
+def test_failure_of_any_allocation_is_handled(lists):
     testcapi = pytest.importorskip("_testcapi")
     pairs = list(zip(lists[0], lists[2], strict=True))
     outcomes = set()

@@ -112,7 +112,7 @@ def groups_of(pairs, in_order, most=3, most_values=5) -> list[tuple[Any, list[An
 @given(lists_of_pairs)
 @example([("a" * 30 + end, at) for at, end in enumerate(["b", "", "\0", "ab", "b", "é" * 9])])
 @example([("a" * size, size) for size in range(99, 0, -1)])
-def test_they_are_sorted_as_python_sorts(pairs):
+def test_sort_order_matches_python(pairs):
     made = held(pairs)
     assert list(made) == [key for key, _ in pairs]
     made.sort()
@@ -125,7 +125,7 @@ def test_they_are_sorted_as_python_sorts(pairs):
 @pytest.mark.long
 @pytest.mark.parametrize("bits", [1, 7, 8, 9, 17, 40, 64])
 @pytest.mark.parametrize("form", [int, str, "{:b}".format])
-def test_thousands_are_sorted_however_many_bits_of_their_keys_differ(bits, form):
+def test_large_sort_is_correct_for_keys_of_any_bit_width(bits, form):
     draw = random.Random(bits)
     numbers = [draw.getrandbits(draw.randint(1, bits)) - (1 << bits - 1) for _ in range(5_000)]
     pairs = [(form(number), at) for at, number in enumerate(numbers)]
@@ -135,7 +135,7 @@ def test_thousands_are_sorted_however_many_bits_of_their_keys_differ(bits, form)
 
 
 @given(lists_of_pairs, st.integers(1, 300))
-def test_they_are_dealt_out_as_other_keys_are(pairs, partitions):
+def test_partitioning_matches_python(pairs, partitions):
     made = held(pairs)
     homes = assign_partitions(hash_keys([key for key, _ in pairs], True), partitions)
     first = 0
@@ -147,7 +147,7 @@ def test_they_are_dealt_out_as_other_keys_are(pairs, partitions):
 
 
 @given(lists_of_pairs, st.integers(1, 20))
-def test_segments_are_grouped_in_order_or_as_they_came(pairs, most):
+def test_segments_are_grouped_in_sorted_or_insertion_order(pairs, most):
     taken = loops.Pairs()
     for data in pieces_of(held(pairs), most=most):
         assert taken.take(data)
@@ -164,7 +164,7 @@ def test_segments_are_grouped_in_order_or_as_they_came(pairs, most):
     st.lists(st.dictionaries(texts, st.lists(scalars, min_size=1, max_size=9), min_size=1)),
     st.booleans(),
 )
-def test_a_key_may_have_many_values_in_a_segment(segments, in_order):
+def test_segment_can_have_several_values_per_key(segments, in_order):
     taken = loops.Pairs()
     groups: dict[str, list[Any]] = {}
     for segment in segments:
@@ -180,7 +180,7 @@ def test_a_key_may_have_many_values_in_a_segment(segments, in_order):
 @pytest.mark.parametrize(
     "counts", [[1], [1, 1], [1, 2, 1], [0, 3], [3, 0], [-1, 4], [1, 1 << 40], [1, "a"], [1.0, 2]]
 )
-def test_counts_that_do_not_fit_are_refused(counts):
+def test_inconsistent_value_counts_are_rejected(counts):
     taken = loops.Pairs()
     assert not taken.take(loops.dump_lists((["a", "b"], counts, [7, 8, 9])))
     assert taken.take(loops.dump_lists((["a", "b"], [1, 2], [7, 8, 9])))
@@ -190,7 +190,7 @@ def test_counts_that_do_not_fit_are_refused(counts):
 
 
 @given(lists_of_pairs, odd_pairs, lists_of_pairs)
-def test_they_are_taken_up_to_one_that_is_not_plain(before, odd, after):
+def test_adding_stops_at_first_unsupported_pair(before, odd, after):
     made = loops.Pairs()
     assert made.add_final([*before, odd, *after]) == len(before)
     assert made.add_final(before) is None
@@ -202,7 +202,7 @@ def has_lists(value) -> bool:
 
 
 @given(st.lists(values, min_size=1))
-def test_items_without_lists_are_pickled_and_read_again(items):
+def test_items_without_lists_round_trip(items):
     data = loops.Pairs().dumped(items)
     if any(map(has_lists, items)):
         assert data is None
@@ -211,7 +211,7 @@ def test_items_without_lists_are_pickled_and_read_again(items):
 
 
 @pytest.mark.parametrize("odd", [{}, [1], ("a", [1]), 2**64, Text("a"), {1}, object()])
-def test_other_items_are_for_pickle(odd):
+def test_unsupported_items_fall_back_to_pickle(odd):
     made = loops.Pairs()
     assert made.dumped([("a", 1), odd]) is None
     assert made.dumped([]) is None
@@ -220,7 +220,7 @@ def test_other_items_are_for_pickle(odd):
     assert loops.Pairs().dumped([(long, n) for n in range(99)]) is None
 
 
-def test_keys_are_of_one_type():
+def test_keys_of_mixed_types_are_rejected():
     assert held([("a", 1)]).add_final([("b", 1), (1, 1)]) == 1
     assert held([(1, 1)]).add_final([("b", 1)]) == 0
     taken = loops.Pairs()
@@ -231,7 +231,7 @@ def test_keys_are_of_one_type():
     assert groups_of(taken, in_order=True) == [("a", [1])]
 
 
-def test_a_long_text_that_comes_again_and_again_is_for_pickle():
+def test_repeated_long_string_falls_back_to_pickle():
     same, long = "x" * 5000, "y" * 40
     for value in (same, (1, same), [[same, None]]):
         assert 10 < loops.Pairs().add_final([(str(n), value) for n in range(99)]) < 20
@@ -239,14 +239,14 @@ def test_a_long_text_that_comes_again_and_again_is_for_pickle():
     assert held([(str(n), same[:20]) for n in range(9999)])
 
 
-def test_a_repeated_value_is_found_at_any_address():
+def test_repeated_value_is_detected_at_any_memory_address():
     # Objects are remembered by their addresses. Some of these tuples share a place with their text.
     texts = ["x" * (20_000 + n) for n in range(200)]
     for value in [(1, text) for text in texts]:
         assert loops.Pairs().add_final([(n, value) for n in range(20)]) == 4
 
 
-def test_lists_and_bytes_that_pairs_share_are_for_pickle_too():
+def test_shared_lists_and_bytes_fall_back_to_pickle():
     texts = [f"word {n}" for n in range(1500)]
     for value in (texts, b"x" * 5000, ("a" * 20_000, "b" * 20_000)):
         assert loops.Pairs().add_final([(str(n), value) for n in range(1500)]) < 20
@@ -255,7 +255,7 @@ def test_lists_and_bytes_that_pairs_share_are_for_pickle_too():
 
 @pytest.mark.parametrize("count", [1, 50, 800])
 @pytest.mark.parametrize("size", [2000, 200_000])
-def test_a_refused_pair_leaves_the_others_as_they_were(count, size):
+def test_rejected_pair_leaves_earlier_pairs_intact(count, size):
     pairs = [(n, f"value {n}") for n in range(count)]
     made = loops.Pairs()
     assert made.add_final([*pairs, (count, ("page " * size, set()))]) == count
@@ -276,7 +276,7 @@ def whole(data):
 
 
 @given(lists_of_pairs, st.data())
-def test_damaged_or_foreign_bytes_are_refused(pairs, data):
+def test_corrupt_or_foreign_pickles_are_rejected(pairs, data):
     pairs = [*pairs, (pairs[0][0] if pairs else "a", "é")]
     [good] = pieces_of(held(pairs), most=999)
     assert not loops.Pairs().take(loops.dump_lists(([(1, 2)], [], ["a"])))
@@ -294,7 +294,7 @@ def test_damaged_or_foreign_bytes_are_refused(pairs, data):
         assert expected is None or repr(list(expected)) == repr([key for key, _ in found])
 
 
-def test_damage_in_a_key_is_reported_as_such_whatever_its_values_are():
+def test_corrupt_key_raises_unicode_decode_error():
     [good] = pieces_of(held([("", None), ("é", "\ud800"), ("", "é")]), most=999)
     refused = 0
     for at in range(11, len(good)):
@@ -307,7 +307,7 @@ def test_damage_in_a_key_is_reported_as_such_whatever_its_values_are():
     assert refused
 
 
-def test_values_may_be_nested_but_not_deeply():
+def test_value_nesting_depth_is_limited():
     nested: Any = 1
     for depth in range(12):
         assert loops.Pairs().add_final([("a", nested)]) == (None if depth <= 8 else 0)
@@ -317,7 +317,7 @@ def test_values_may_be_nested_but_not_deeply():
     assert loops.Pairs().add_final([("a", itself)]) == 0
 
 
-def test_places_that_are_not_there_are_refused():
+def test_out_of_range_positions_are_rejected():
     made = held([("a", 1)])
     for first, most in ((-1, 1), (0, 2), (2, 1), (1, 1), (0, 0)):
         with pytest.raises(ValueError, match="not so many"):
@@ -333,7 +333,7 @@ def test_places_that_are_not_there_are_refused():
 
 
 @pytest.mark.long
-def test_no_reference_is_lost_or_kept_nor_memory():
+def test_pairs_leak_no_references_or_memory():
     key, value, big = "a key of its own", "a value that is long enough to be known again", 1 << 70
     before = [sys.getrefcount(thing) for thing in (key, value, big)]
     held_bytes = loops.Table.held_bytes()
@@ -354,7 +354,7 @@ def test_no_reference_is_lost_or_kept_nor_memory():
 
 
 @given(st.lists(texts, min_size=1))
-def test_neighbours_are_one_key_only_if_they_are_equal(keys):
+def test_adjacent_keys_are_grouped_only_if_equal(keys):
     made = held([(key, None) for key in keys])
     assert [key for key, _ in groups_of(made, in_order=True)] == [
         key for key, _ in groupby(sorted(keys))
@@ -362,7 +362,7 @@ def test_neighbours_are_one_key_only_if_they_are_equal(keys):
 
 
 @pytest.mark.posix  # the least size of a stack
-def test_long_texts_that_begin_alike_sort_on_a_small_stack():
+def test_strings_with_long_common_prefix_sort_on_a_small_stack():
     keys = ["a" * 7 * times for times in range(1000, 0, -1)]
     made = held([(key, None) for key in keys])
     before = threading.stack_size(max(64 * 1024, os.sysconf("SC_THREAD_STACK_MIN")))
@@ -375,7 +375,7 @@ def test_long_texts_that_begin_alike_sort_on_a_small_stack():
     assert [len(key) for key in made] == sorted(map(len, keys))
 
 
-def test_a_list_that_is_referenced_elsewhere_waits():
+def test_list_referenced_elsewhere_is_not_serialized_yet():
     made, row = loops.Pairs(), []
     pairs = [("a", [1]), ("b", (0, row)), ("c", [3])]
     assert (made.add(pairs), made.is_waiting()) == (1, True)

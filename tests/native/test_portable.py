@@ -76,7 +76,7 @@ def c(request, tmp_path_factory):
 
 
 @pytest.mark.posix
-def test_ints_of_64_bits(c):
+def test_int64_operations_match_python(c):
     for x in filter(None, numbers(64)):
         assert (c.trailing(x), c.leading(x)) == ((x & -x).bit_length() - 1, 64 - x.bit_length())
     signed = [*numbers(63), *(~x for x in numbers(63))]
@@ -88,7 +88,7 @@ def test_ints_of_64_bits(c):
 
 
 @pytest.mark.posix
-def test_ints_of_128_bits(c):
+def test_int128_operations_match_python(c):
     for x, y in pairs(numbers(64), numbers(64)):
         assert int(c.product(x, y)) == x * y
         assert y < 2 or int(c.quotient(x, y // 2)) == (x << 64) // (y // 2)
@@ -102,7 +102,7 @@ def test_ints_of_128_bits(c):
         assert (c.fits(wide(x)), c.fits(wide(~x))) == (x < 2**63, x < 2**63)
 
 
-def test_no_other_file_uses_what_msvc_lacks():
+def test_only_portable_header_uses_features_missing_in_msvc():
     lacking = re.compile(
         r"__(?:int128|builtin|attribute|BYTE_ORDER|SSE|ARM|AARCH|asm|typeof)|\bssize_t"
     )

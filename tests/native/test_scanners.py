@@ -32,7 +32,7 @@ def scan_numbers(texts):
     return compiled.scan_lines((0, 1), 1, True, b"", data, 0)[0]
 
 
-def test_floats_are_rounded_as_by_python():
+def test_float_parsing_matches_python():
     chance = random.Random(1)
     texts = ["9007199254740993.0", "9007199254740995.00", "4503599627370497.5", "5e-324", "-0e9"]
     for _ in range(30_000):
@@ -58,7 +58,7 @@ def test_totals_are_exact(floats, scale, ints):
     assert sum(map(Fraction, total)) == sum(map(Fraction, numbers))
 
 
-def test_values_without_a_finite_sum_are_returned():
+def test_values_are_returned_unsummed_if_sum_overflows():
     assert group(scan_numbers(["1e308", "1e308", "-1e308"])).totals() == [[1e308, 1e308, -1e308]]
 
 
@@ -70,7 +70,7 @@ def damage(chance, text):
     return text
 
 
-def test_a_scanned_line_of_json_is_valid_and_has_these_members():
+def test_accepted_json_line_gives_same_fields_as_json_module():
     chance, taken = random.Random(1), 0
     lines = [
         '{"a":[1,-2.5e+3,{"k":null},[]],"k":"\\ud83d\\ude00\\u00e9\\n\\"","v":-0,"b":{}}',
@@ -85,7 +85,7 @@ def test_a_scanned_line_of_json_is_valid_and_has_these_members():
     assert 10_000 < taken < 25_000
 
 
-def test_deep_json_is_left_to_python():
+def test_deeply_nested_json_falls_back_to_python():
     line = b'{"k":1,"a":' + b"[" * 100_000 + b"]" * 100_000 + b"}"
     assert compiled.scan_json((b"k",), 1, False, line, 0)[1] == 0
 
@@ -113,7 +113,7 @@ def test_all_white_space_separates_fields_or_stops_the_scanner():
         (0, 4, True, 0, 1, 0, b"", bytes(12), b"", bytes(2), 1),
     ],
 )
-def test_buffers_that_do_not_fit_are_refused(column):
+def test_inconsistent_arrow_buffers_are_rejected(column):
     with pytest.raises(ValueError, match="do not fit"):
         compiled.scan_arrow(((*column, b"", 0)[:11],), 1, False, 2, 0)
 

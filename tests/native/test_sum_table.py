@@ -120,7 +120,7 @@ lists_of_pairs = st.lists(
 @given(lists_of_pairs, st.booleans())
 @example([[("a", HIGH), ("b", 1), ("a", 1), ("c", 1)]], False)
 @example([[("a", LOW), ("a", -1)]], False)
-def test_pairs_are_added_up_to_the_first_that_it_does_not_take(lists, counts):
+def test_add_stops_at_first_unsupported_pair(lists, counts):
     table, sums = new_table(counts), {}
     for pairs in lists:
         assert table.add(pairs) == added(sums, pairs, counts)
@@ -129,7 +129,7 @@ def test_pairs_are_added_up_to_the_first_that_it_does_not_take(lists, counts):
 
 
 @given(lists_of_pairs, st.booleans())
-def test_from_an_iterator_it_is_the_same_and_nothing_is_lost(lists, counts):
+def test_add_from_iterator_matches_add_and_loses_no_pairs(lists, counts):
     for pairs in lists:
         table, sums = new_table(counts), {}
         rest = iter(pairs)
@@ -145,7 +145,7 @@ def test_from_an_iterator_it_is_the_same_and_nothing_is_lost(lists, counts):
 
 
 @given(st.lists(texts, unique=True), st.integers(1, 9))
-def test_partitions_are_those_of_pythons_hash(keys, partitions):
+def test_partitions_match_python_hash(keys, partitions):
     table = new_table()
     assert table.add([(key, 1) for key in keys]) is None
     expected: list[list[str]] = [[] for _ in range(partitions)]
@@ -167,9 +167,7 @@ small_pairs = st.lists(st.tuples(texts, st.integers(-(2**55), 2**55)), max_size=
 
 
 @given(small_pairs, small_pairs, st.integers(1, 4), st.integers(1, 9), st.integers(0, 60))
-def test_sums_pickled_by_one_table_are_added_by_another(
-    pairs, others, partitions, most, most_bytes
-):
+def test_sums_pickled_by_one_table_merge_into_another(pairs, others, partitions, most, most_bytes):
     table, into = new_table(), new_table()
     assert table.add(pairs) is None
     assert into.add(others) is None
@@ -179,7 +177,7 @@ def test_sums_pickled_by_one_table_are_added_by_another(
     assert len(data) >= len(table) / most
 
 
-def test_a_sum_that_leaves_64_bits_while_merging_is_left():
+def test_merge_stops_at_int64_overflow():
     table, into = new_table(), new_table()
     table.add([("a", 1), ("é", 1), ("b", HIGH), ("c", 1)])
     into.add([("b", 1)])
@@ -189,7 +187,7 @@ def test_a_sum_that_leaves_64_bits_while_merging_is_left():
 
 
 @given(small_pairs, st.sampled_from([2, 3, 4, 5]))
-def test_other_pickles_are_left(pairs, protocol):
+def test_regular_pickles_are_not_merged(pairs, protocol):
     sums = sums_of(pairs)
     table = new_table()
     lists = list(sums), [], list(sums.values())
@@ -204,7 +202,7 @@ def test_other_pickles_are_left(pairs, protocol):
 
 
 @given(small_pairs, st.data())
-def test_damaged_pickles_do_no_harm(pairs, data):
+def test_corrupt_pickles_are_read_safely(pairs, data):
     """They have a checksum; but what is read is within the data, whatever stands there."""
     table = new_table()
     table.add(pairs)
@@ -223,7 +221,7 @@ def test_damaged_pickles_do_no_harm(pairs, data):
 
 
 @given(small_pairs, st.integers(1, 20))
-def test_results_are_taken_into_a_dict(pairs, most):
+def test_take_results_loads_pickled_sums_into_a_dict(pairs, most):
     table = new_table()
     table.add(pairs)
     data = b"".join(chain(*pieces_of(table, most=most, counts=False)))
@@ -264,7 +262,7 @@ def test_an_error_from_comparing_keys_stops_filling_the_dict():
 
 
 @given(lists_of_pairs, st.integers(1, 5))
-def test_all_values_are_kept_in_their_order(lists, partitions):
+def test_grouping_keeps_all_values_in_order(lists, partitions):
     table, groups = new_table(counts=True), defaultdict(list)
     for pairs in lists:
         taken = list(takewhile(partial(fits, counts=True), pairs))
@@ -284,7 +282,7 @@ def test_all_values_are_kept_in_their_order(lists, partitions):
 
 
 @pytest.mark.long
-def test_many_values():
+def test_many_values_are_grouped_and_freed_on_clear():
     pairs = [(f"{number % 997:x}" * (1 + number % 9), number) for number in range(50_000)]
     table = new_table(counts=True)
     empty = loops.Table.held_bytes()
@@ -302,7 +300,7 @@ def test_many_values():
 
 
 @pytest.mark.long
-def test_many_keys():
+def test_many_keys_are_summed_and_freed_on_clear():
     chance = random.Random(3)
     keys = [f"{number:0{chance.randrange(1, 30)}x}" for number in range(50_000)]
     pairs = [(chance.choice(keys), number) for number in range(200_000)]
@@ -319,7 +317,7 @@ def test_many_keys():
     assert loops.Table.held_bytes() < empty
 
 
-def test_unsuitable_arguments_are_left_alone_or_refused():
+def test_invalid_arguments_are_ignored_or_rejected():
     table = new_table()
     assert [table.add(given_) for given_ in ((("a", 1),), iter([("a", 1)]), None, {})] == [0] * 4
     with pytest.raises(TypeError, match="iterator"):
@@ -347,7 +345,7 @@ def test_unsuitable_arguments_are_left_alone_or_refused():
         new_table(counts=True).listed()
 
 
-def test_an_error_of_the_iterator_is_passed_on():
+def test_iterator_exception_propagates():
     def failing(values):
         yield from [("a", value) for value in values]
         raise KeyError("here")
@@ -374,7 +372,7 @@ def interrupt():
     signal.signal(signal.SIGTERM, before)
 
 
-def test_signals_are_handled_however_many_pairs_there_are(interrupt):
+def test_signal_interrupts_long_iterator_of_pairs(interrupt):
     table = new_table()
     interrupting = filter(None, map(interrupt, [1]))
     with pytest.raises(Interrupted):
@@ -382,7 +380,7 @@ def test_signals_are_handled_however_many_pairs_there_are(interrupt):
     assert 1 < items_of(table)[0][1] < 10**6
 
 
-def test_other_threads_can_run():
+def test_other_threads_run_during_long_iteration():
     ran: list[None] = []
     going_on = threading.Event()
     thread = threading.Thread(target=lambda: (going_on.wait(), ran.append(None)))
@@ -393,7 +391,7 @@ def test_other_threads_can_run():
     thread.join()
 
 
-def test_no_reference_is_lost_or_kept():
+def test_reference_counts_are_unchanged():
     key, long_key, value = "a key", "a key of more than sixteen bytes, é", 1 << 40
     pairs = [(key, value), (long_key, value), ("é", value)]
     held = [sys.getrefcount(thing) for thing in (key, long_key, value, *pairs)]
@@ -418,7 +416,7 @@ def test_no_reference_is_lost_or_kept():
 
 
 @pytest.mark.long
-def test_no_memory_is_kept():
+def test_table_leaks_no_memory():
     import tracemalloc
 
     pairs = [

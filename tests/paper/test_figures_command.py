@@ -32,7 +32,7 @@ COMMANDS = {
 
 
 @pytest.mark.parametrize("claim", COMMANDS)
-def test_each_claim_prints_its_table(
+def test_each_subcommand_prints_table_and_writes_csv(
     claim: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "table.csv"
@@ -43,7 +43,7 @@ def test_each_claim_prints_its_table(
     assert len(capsys.readouterr().out.splitlines()) == len(rows) + 1
 
 
-def test_one_seed_gives_one_table(capsys: pytest.CaptureFixture[str]) -> None:
+def test_same_seed_produces_same_table(capsys: pytest.CaptureFixture[str]) -> None:
     flags = ["churn", *["--members", "6", "--seconds", "20", "--rates", "0.1", "--seed", "4"]]
     outputs = []
     for _ in range(2):
@@ -52,7 +52,7 @@ def test_one_seed_gives_one_table(capsys: pytest.CaptureFixture[str]) -> None:
     assert outputs[0] == outputs[1]
 
 
-def test_the_path_is_without_the_asker_and_the_owner() -> None:
+def test_path_length_excludes_requester_and_owner() -> None:
     ring = StaticRing(8, 7)
     start, owner = ring.circle.members[0], ring.circle.members[3]
     cost, right = ring.look_up(start, owner.identifier)
@@ -65,7 +65,7 @@ def test_the_path_is_without_the_asker_and_the_owner() -> None:
     assert not right, "the circle still says that the dead one owns it"
 
 
-def test_counting_changes_no_result() -> None:
+def test_cost_counting_does_not_change_lookup_result() -> None:
     ring = StaticRing(30, 4)
     for key in range(30):
         member = ring.rings[ring.circle.members[key].address]
@@ -75,11 +75,11 @@ def test_counting_changes_no_result() -> None:
         assert cost.answers == ring.look_up(member.me, key_of(key))[0].answers
 
 
-def test_quantiles() -> None:
+def test_quantiles_are_computed_from_histogram() -> None:
     lengths = Counter({1: 50, 2: 49, 7: 1})
     assert [quantile(lengths, share) for share in (0.01, 0.5, 0.51, 0.99, 1.0)] == [1, 1, 2, 2, 7]
 
 
-def test_a_row_that_does_not_fit_is_refused() -> None:
+def test_row_with_wrong_column_count_is_rejected() -> None:
     with pytest.raises(AssertionError):
         Table(("a", "b")).add(1)

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.slow
-def test_lookups_hold_while_members_come_and_go() -> None:
+def test_retries_keep_lookup_failures_low_under_churn() -> None:
     quiet = Setup(60, 8, interval_s=10, rate=0.0, seconds=120, lookups_per_s=3)
     busy = Setup(60, 8, interval_s=10, rate=0.05, seconds=300, lookups_per_s=3)
     table = churn([quiet, busy], seed=1)
@@ -28,7 +28,7 @@ def test_lookups_hold_while_members_come_and_go() -> None:
     assert stale + failed < without / 2
 
 
-def test_maintenance_costs_the_same_in_each_ring_that_lists_go_round() -> None:
+def test_maintenance_cost_is_constant_while_successor_list_covers_ring() -> None:
     table = upkeep([12, 16, 96], [0], 16, seconds=4, seed=1)
     small, full, large = map(float, table.column("messages each s"))
     assert small == pytest.approx(full, rel=0.1)

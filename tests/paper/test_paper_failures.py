@@ -10,7 +10,7 @@ from simulation.figures.failures import deviation, healing, lookups_after, lost_
 pytestmark = pytest.mark.long
 
 
-def test_lookups_find_their_way_while_nobody_has_noticed_that_half_is_gone() -> None:
+def test_lookups_succeed_right_after_half_of_members_fail() -> None:
     table = lookups_after(300, 16, [0.0, 0.2, 0.5], 400, seed=1)
     assert table.column("failed") == [0, 0, 0]
     quiet, some, half = map(float, table.column("hops"))
@@ -21,7 +21,7 @@ def test_lookups_find_their_way_while_nobody_has_noticed_that_half_is_gone() -> 
     assert 3 < many < 7
 
 
-def test_lists_of_four_do_not_survive_the_loss_of_half() -> None:
+def test_four_successors_are_too_few_when_half_of_members_fail() -> None:
     (failed,) = lookups_after(300, 4, [0.5], 200, seed=1).column("failed")
     assert int(failed) > 20
 
@@ -30,7 +30,7 @@ def test_lists_of_four_do_not_survive_the_loss_of_half() -> None:
     ("module", "name", "value"),
     [(member, "NEXT_HOPS_MAX", 4), (lookup, "SMALL_RING_MAX", 1 << 20)],
 )
-def test_lookups_fail_with_few_next_hops_or_a_wrong_ring_size(
+def test_lookups_fail_with_too_few_next_hops_or_wrong_ring_size(
     monkeypatch: pytest.MonkeyPatch, module: object, name: str, value: int
 ) -> None:
     monkeypatch.setattr(member, "NEXT_HOPS_MAX", 4)
@@ -39,7 +39,7 @@ def test_lookups_fail_with_few_next_hops_or_a_wrong_ring_size(
     assert int(failed) > 3
 
 
-def test_the_share_of_lost_keys_is_that_of_groups_which_died_whole() -> None:
+def test_lost_key_fraction_matches_probability_of_losing_all_replicas() -> None:
     table = lost_keys(1200, 6000, [1, 3], [0.2, 0.5], seed=3)
     for members, replicas, share, lost, expected, *_ in table.rows:
         assert float(lost) > 0
@@ -48,7 +48,7 @@ def test_the_share_of_lost_keys_is_that_of_groups_which_died_whole() -> None:
 
 
 @pytest.mark.slow
-def test_the_deviation_is_that_of_rings_drawn_anew() -> None:
+def test_predicted_standard_deviation_of_lost_keys_matches_samples() -> None:
     lost = [float(lost_keys(200, 1000, [2], [0.5], seed).column("lost")[0]) for seed in range(30)]
     mean = sum(lost) / len(lost)
     spread = (sum((x - mean) ** 2 for x in lost) / (len(lost) - 1)) ** 0.5
@@ -56,7 +56,7 @@ def test_the_deviation_is_that_of_rings_drawn_anew() -> None:
     assert spread == pytest.approx(deviation(200, 0.5, 2), rel=0.35)
 
 
-def test_afterwards_the_ring_is_whole_again() -> None:
+def test_ring_heals_after_half_of_members_fail() -> None:
     table = healing(48, 16, [0.5], 60, seed=1)
     assert table.column("cut off") == [0]
     assert table.column("failed") == [0]

@@ -19,7 +19,7 @@ def by_rule() -> dict[str, dict[str, float]]:
     }
 
 
-def test_hashing_alone_gives_the_fullest_many_times_its_share(
+def test_plain_consistent_hashing_produces_skewed_load(
     by_rule: dict[str, dict[str, float]],
 ) -> None:
     alone = by_rule["hashing alone"]
@@ -28,12 +28,14 @@ def test_hashing_alone_gives_the_fullest_many_times_its_share(
     assert alone["max"] > 5
 
 
-def test_virtual_nodes_even_out_the_load(by_rule: dict[str, dict[str, float]]) -> None:
+def test_virtual_nodes_balance_load(by_rule: dict[str, dict[str, float]]) -> None:
     virtual = by_rule["20 virtual nodes"]
     assert virtual["p99"] == pytest.approx(1.6, abs=0.15)
     assert virtual["p1"] == pytest.approx(0.5, abs=0.12)
 
 
-def test_four_names_do_more_for_the_fullest(by_rule: dict[str, dict[str, float]]) -> None:
+def test_four_choices_give_lower_maximum_load_than_virtual_nodes(
+    by_rule: dict[str, dict[str, float]],
+) -> None:
     assert by_rule["least loaded of 1"]["max"] > 4
     assert by_rule["least loaded of 4"]["max"] < 1.3 < by_rule["20 virtual nodes"]["max"]

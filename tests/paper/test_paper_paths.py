@@ -15,7 +15,7 @@ TOLERANCE = 0.25
 
 
 @pytest.mark.slow
-def test_a_path_is_half_of_the_logarithm_and_a_list_of_sixteen_saves_two_members() -> None:
+def test_mean_path_length_is_half_log_n_and_sixteen_successors_save_two_hops() -> None:
     table = paths([256], [1, 16], 800, seed=1)
     alone, listed = map(float, table.column("mean"))
     assert table.column("wrong") == [0, 0]
@@ -23,13 +23,13 @@ def test_a_path_is_half_of_the_logarithm_and_a_list_of_sixteen_saves_two_members
     assert alone - listed == pytest.approx(log2(16) / 2, abs=TOLERANCE)
 
 
-def test_without_fingers_paths_are_longer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paths_are_longer_without_fingers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FingerTable, "members", lambda self: ())
     (mean,) = paths([128], [4], 100, seed=1).column("mean")
     assert float(mean) > log2(128) / 2 + 4
 
 
-def test_the_lengths_are_spread_as_a_binomial() -> None:
+def test_path_length_variance_matches_binomial_distribution() -> None:
     """Each of the log2 N fingers is on the way or not, with even odds."""
     table = distribution(128, [1], 1500, seed=1)
     shares = dict(zip(table.column("length"), map(float, table.column("share")), strict=True))

@@ -10,7 +10,7 @@ from simulation.figures.views import views
 pytestmark = pytest.mark.long
 
 
-def test_a_view_of_the_whole_ring_leaves_one_to_ask_and_costs_memory() -> None:
+def test_full_view_gives_one_hop_lookups_with_bounded_memory() -> None:
     table = views([40, 160], 100, 300, seed=1)
     assert table.column("at once")[0] == 1
     assert float(table.column("at once")[1]) < 1
@@ -20,7 +20,7 @@ def test_a_view_of_the_whole_ring_leaves_one_to_ask_and_costs_memory() -> None:
     assert table.column("fingers")[0] == 0
 
 
-def test_most_lookups_ask_one_member_while_members_come_and_go() -> None:
+def test_most_lookups_take_one_hop_under_churn() -> None:
     setup = Setup(40, 8, interval_s=0.5, rate=0.1, seconds=30, lookups_per_s=20, view_max=1024)
     lookups = lookups_during(setup, seed=1)
     assert lookups.ended > 300

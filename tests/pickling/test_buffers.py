@@ -18,7 +18,7 @@ def pickle_with(value):
     return functions.pickle_functions(Job(lambda key, item: value, max))
 
 
-def test_plain_pickle_opens_packed_functions():
+def test_functions_with_large_arrays_load_with_plain_pickle():
     array = np.arange(50_000)
     got = pickle.loads(pickle_with([array, array]))[0](0, 0)
     assert got[0] is got[1]
@@ -26,7 +26,7 @@ def test_plain_pickle_opens_packed_functions():
     assert np.array_equal(got[0], array)
 
 
-def test_mapped_buffers_are_aligned_and_the_file_does_not_change(tmp_path):
+def test_memory_mapped_buffers_are_aligned_and_copy_on_write(tmp_path):
     path, packed = tmp_path / "functions", pickle_with([np.ones(70_001, "u1"), np.ones(9000)])
     path.write_bytes(packed)
     _, mapped = buffers.unpack(buffers.map_packed(path))
@@ -35,25 +35,25 @@ def test_mapped_buffers_are_aligned_and_the_file_does_not_change(tmp_path):
     assert path.read_bytes() == packed
 
 
-def test_small_arrays_are_not_packed(tmp_path):
+def test_small_arrays_are_not_stored_out_of_band(tmp_path):
     (tmp_path / "functions").write_bytes(pickle_with(np.arange(100)))
     assert buffers.map_packed(tmp_path / "functions") is None
 
 
-def test_an_earlier_version_says_that_it_is_another_version(monkeypatch):
+def test_loading_in_older_version_reports_version_mismatch(monkeypatch):
     packed = pickle_with(np.arange(50_000))
     monkeypatch.delattr(arrival, "load_packed")
     with pytest.raises(FunctionError, match="different version"):
         load_functions(packed)
 
 
-def test_arrays_count_for_the_limit_of_functions(monkeypatch):
+def test_arrays_count_towards_function_size_limit(monkeypatch):
     monkeypatch.setattr(functions, "FUNCTIONS_BYTES_MAX", 1 << 20)
     with pytest.raises(FunctionError, match="take more than 1 MiB"):
         pickle_with(np.zeros(1 << 18))
 
 
-def test_texts_are_searched_for_only_outside_arrays(tmp_path):
+def test_search_for_stream_paths_ignores_array_contents(tmp_path):
     array, path = np.array([b"/dev/stderr"] * 9000), tmp_path / "functions"
     assert b"/dev/stderr" not in buffers.without_buffers(pickle_with(array))
     path.write_bytes(pickle_with(array))

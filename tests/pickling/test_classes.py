@@ -300,7 +300,7 @@ def elsewhere():
 
 
 @pytest.mark.parametrize("case", SEEN)
-def test_it_is_the_same_elsewhere(case, elsewhere):
+def test_class_pickled_by_value_behaves_the_same_in_another_process(case, elsewhere):
     assert elsewhere[case] == SEEN[case]()
 
 

@@ -24,13 +24,13 @@ def test_a_former_name_resolves(module, name):
     assert found.__module__ == f"map_reduce.{FORMER_NAMES[module][name][0]}"
 
 
-def test_former_names_resolve_in_a_process_that_has_only_imported_the_package_for_pickling():
+def test_former_names_resolve_after_importing_only_the_pickling_package():
     pickles = [reference(*entry) for entry in ENTRIES]
     code = f"import pickle, map_reduce.pickling\nfor data in {pickles!r}: pickle.loads(data)"
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-def test_other_names_are_still_missing():
+def test_unknown_names_still_fail_to_resolve():
     with pytest.raises(ModuleNotFoundError):
         importlib.import_module("map_reduce.inputs.other")
     for module in ("workers.telling", "pickling.rebuild"):

@@ -18,7 +18,7 @@ from map_reduce.shipping.used_names import MISSING, attribute_paths
 from map_reduce.util.bytecode import NameUse
 
 
-def test_a_package_is_changed_when_it_is_complete(tmp_path, monkeypatch):
+def test_package_is_patched_after_its_import_completes(tmp_path, monkeypatch):
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop/__init__.py").write_text("from shop import prices\nTAX = prices.TAX\n")
     (tmp_path / "shop/prices.py").write_text("TAX = 1\n")
@@ -36,7 +36,7 @@ def test_a_package_is_changed_when_it_is_complete(tmp_path, monkeypatch):
             del sys.modules[name]
 
 
-def test_a_package_that_was_only_looked_for_is_changed_when_it_is_imported(tmp_path, monkeypatch):
+def test_package_is_patched_on_import_even_after_find_spec(tmp_path, monkeypatch):
     (tmp_path / "depot").mkdir()
     (tmp_path / "depot/north.py").write_text("COUNT = 1\n")  # in a namespace package
     (tmp_path / "rates.py").write_text("TAX = 1\n")
@@ -54,7 +54,7 @@ def test_a_package_that_was_only_looked_for_is_changed_when_it_is_imported(tmp_p
             del sys.modules[name]
 
 
-def test_a_logger_that_a_package_makes_in_its_own_way_is_set_after_that(tmp_path, monkeypatch):
+def test_package_logger_is_configured_after_package_creates_it(tmp_path, monkeypatch):
     (tmp_path / "stars.py").write_text(
         "import logging\n"
         "assert 'stars' not in logging.root.manager.loggerDict\n"
@@ -95,7 +95,7 @@ def test_a_package_that_adds_handlers_to_its_logger_logs_each_line_once(tmp_path
         logging.root.manager.loggerDict.pop("loud", None)
 
 
-def test_a_change_that_needs_a_missing_package_is_left_out(monkeypatch):
+def test_patch_that_needs_missing_package_is_skipped_with_warning(monkeypatch):
     shop = types.ModuleType("shop")
     monkeypatch.setitem(sys.modules, "shop", shop)
     with pytest.warns(UserWarning, match="shop.pay does not have .* No module named 'only_there'"):
@@ -104,7 +104,7 @@ def test_a_change_that_needs_a_missing_package_is_left_out(monkeypatch):
     assert "pay" not in vars(shop)
 
 
-def test_objects_that_are_made_on_first_use_are_not_made_by_the_search(monkeypatch):
+def test_patch_detection_does_not_evaluate_lazy_objects(monkeypatch):
     class Lazy:
         @property
         def __class__(self):
@@ -114,7 +114,7 @@ def test_objects_that_are_made_on_first_use_are_not_made_by_the_search(monkeypat
     assert isinstance([*changed_by_script()], list)
 
 
-def test_an_object_that_refers_to_itself_is_described_once():
+def test_self_referential_object_is_encoded_once():
     class Client:
         def __init__(self):
             self.connection = sys._getframe()  # does not pickle
@@ -124,7 +124,7 @@ def test_an_object_that_refers_to_itself_is_described_once():
     assert encode_change(Client(), dumps) == {"data": "its data"}
 
 
-def test_the_use_of_each_name_in_code_is_found():
+def test_attribute_reads_writes_and_item_changes_are_detected():
     text = "a.b.c += [1]\na.d = a.b.e\ndel a.f\na.g['x'] = 1\na.h[a.i]['x'] += 1\ndel j['x']\n"
     text += "j[k] = a.l[k]\nj[k] = max(a.m[k], len(a.n))"
     found = {
@@ -137,7 +137,7 @@ def test_the_use_of_each_name_in_code_is_found():
     }
 
 
-def test_attributes_that_a_script_has_set_are_found_with_their_values(monkeypatch):
+def test_attributes_set_by_script_are_detected_with_their_values(monkeypatch):
     class Slots:
         __slots__ = ("level",)
 
@@ -165,7 +165,7 @@ def test_attributes_that_a_script_has_set_are_found_with_their_values(monkeypatc
     }
 
 
-def test_attributes_of_objects_without_a_dict_are_changed(monkeypatch):
+def test_attributes_of_objects_with_slots_are_patched(monkeypatch):
     class Slots:
         __slots__ = ("level",)
 
@@ -174,14 +174,14 @@ def test_attributes_of_objects_without_a_dict_are_changed(monkeypatch):
     assert wave.slots.level == 5
 
 
-def test_options_that_cannot_be_sent_are_left_out(monkeypatch):
+def test_unpicklable_numpy_print_options_are_omitted(monkeypatch):
     options = {"formatter": sys._getframe(), "precision": 3}
     numpy = types.SimpleNamespace(get_printoptions=lambda: options, geterr=dict)
     monkeypatch.setitem(sys.modules, "numpy", numpy)
     assert process_settings.capture_settings()["numpy"] == ({}, {"precision": 3})
 
 
-def test_a_stand_in_replaces_the_handlers_that_a_package_adds_on_import(tmp_path, monkeypatch):
+def test_log_forwarding_replaces_handlers_added_on_import(tmp_path, monkeypatch):
     (tmp_path / "late.py").write_text(
         "import logging\nlogging.getLogger('late').addHandler(logging.StreamHandler())\n"
     )
@@ -200,14 +200,14 @@ def test_a_stand_in_replaces_the_handlers_that_a_package_adds_on_import(tmp_path
         logging.root.manager.loggerDict.pop("late", None)
 
 
-def test_a_log_file_in_a_stored_pickle_is_left_out():
+def test_log_file_handler_in_stored_pickle_is_ignored():
     told = logging.INFO, True, False, [("/var/log/old.log", 0, {}, None, None)], {}, ""
     log_settings.set_logging({"disabled": 0, "loggers": {"stored": told}})
     logger = logging.root.manager.loggerDict.pop("stored")
     assert (logger.level, logger.handlers) == (logging.INFO, [])
 
 
-def test_modules_of_log_filters_are_sent(tmp_path, monkeypatch):
+def test_modules_that_define_log_filters_are_shipped(tmp_path, monkeypatch):
     (tmp_path / "redact.py").write_text("import logging\nclass Redact(logging.Filter):\n    pass\n")
     monkeypatch.syspath_prepend(tmp_path)
     logger = logging.getLogger("redacted")
@@ -221,7 +221,7 @@ def test_modules_of_log_filters_are_sent(tmp_path, monkeypatch):
         del sys.modules["redact"]
 
 
-def test_a_package_is_not_imported_for_the_filter_of_its_own_logger(tmp_path, monkeypatch):
+def test_restoring_package_log_filter_does_not_import_the_package(tmp_path, monkeypatch):
     monkeypatch.setattr(log_settings, "is_user_module", lambda module: False)
     (tmp_path / "chat.py").write_text(
         "import logging\nclass Redact(logging.Filter):\n    pass\n"
@@ -248,7 +248,7 @@ def test_a_package_is_not_imported_for_the_filter_of_its_own_logger(tmp_path, mo
         logger.setLevel(logging.NOTSET)
 
 
-def test_a_setting_that_needs_a_missing_package_is_left_out():
+def test_setting_that_needs_missing_package_is_skipped_with_warning():
     filters = {"log filter 0": b"conly_there\npay\n."}
     lonely = {"lonely": (logging.NOTSET, True, False, [], filters, "")}
     told = {**process_settings.capture_settings(), "logging": {"disabled": 0, "loggers": lonely}}
@@ -259,7 +259,7 @@ def test_a_setting_that_needs_a_missing_package_is_left_out():
     assert logging.getLogger("lonely").filters == []
 
 
-def test_a_setters_value_is_read_only_by_a_getter_without_side_effects(monkeypatch):
+def test_setter_value_is_captured_only_via_side_effect_free_getter(monkeypatch):
     asked = []
 
     def get_level():

@@ -176,7 +176,7 @@ def random_script(seed, folder):
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("seeds", [range(25), pytest.param(range(25, 250), marks=pytest.mark.slow)])
-def test_map_sees_what_the_script_sees(seeds, tmp_path, monkeypatch):
+def test_map_sees_same_module_state_as_script(seeds, tmp_path, monkeypatch):
     (tmp_path / "observer.py").write_text(OBSERVER)
     scripts = [random_script(seed, tmp_path) for seed in seeds]
     monkeypatch.syspath_prepend(tmp_path)

@@ -173,7 +173,7 @@ TOOLS = {
 
 
 @pytest.mark.parametrize("case", TOOLS)
-def test_tools_that_scripts_make_once(case):
+def test_common_helper_objects_work_after_unpickling(case):
     tool, use = TOOLS[case]
     arrived, _ = pickle.loads(dump_bytes([tool, KEPT], Pickler))
     assert use(arrived) == use(tool)
@@ -181,7 +181,7 @@ def test_tools_that_scripts_make_once(case):
 
 @pytest.mark.parametrize("case", SEEN)
 @pytest.mark.parametrize("pickler", [Pickler, DataPickler, ValuePickler])
-def test_they_arrive_as_they_were(case, pickler):
+def test_objects_keep_their_state_type_and_sharing_after_unpickling(case, pickler):
     value, seen = SEEN[case]
     arrived = pickle.loads(dump_bytes([value, value], pickler))
     assert seen(arrived[0]) == seen(value)
@@ -196,7 +196,7 @@ def test_a_proxy_that_refers_to_itself_is_restored():
     assert arrived.wrapped[0] is arrived
 
 
-def test_a_metaclass_may_have_any_attribute():
+def test_class_whose_metaclass_defines_getattr_is_picklable():
     class Any(type):
         def __getattr__(cls, name):
             return name
@@ -208,7 +208,7 @@ def test_a_metaclass_may_have_any_attribute():
 
 
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated at once")
-def test_a_class_can_have_annotations_that_only_type_checkers_understand():
+def test_class_can_have_unresolvable_annotations():
     made = {"__name__": __name__}
     source = """class Word(str):
         def __new__(cls, text: str) -> OnlyForTypeCheckers:
@@ -219,7 +219,7 @@ def test_a_class_can_have_annotations_that_only_type_checkers_understand():
 
 
 @pytest.mark.parametrize("kind", [Pickler, DataPickler, ValuePickler])
-def test_constants_of_installed_modules_stay_the_same_objects(kind):
+def test_constants_of_installed_modules_keep_their_identity(kind):
     constants = [conventions.not_set, dataclasses.MISSING, functools._initial_missing]
     others = [conventions.UniqueIdentifier("other"), object()]
     *arrived, other, plain = pickle.loads(dump_bytes(constants + others, kind))
@@ -243,7 +243,7 @@ context = Context()
 
 
 @pytest.mark.parametrize("part", ["Constant(9)", "type('Number', (), {'context': self})"])
-def test_an_installed_object_whose_parts_cannot_be_loaded_stays_the_same(monkeypatch, part):
+def test_installed_object_with_unloadable_attributes_keeps_its_identity(monkeypatch, part):
     installed = types.ModuleType("precise")
     installed.__file__ = sysconfig.get_path("purelib") + "/precise.py"
     monkeypatch.setitem(sys.modules, "precise", installed)
@@ -261,7 +261,7 @@ def test_an_installed_object_whose_parts_cannot_be_loaded_stays_the_same(monkeyp
 
 
 @pytest.mark.parametrize("mode", ["r", "r+", "a+"])
-def test_a_copy_of_an_open_file_can_only_be_read(tmp_path, mode):
+def test_unpickled_open_file_is_read_only(tmp_path, mode):
     path = tmp_path / "notes.txt"
     path.write_text("one\ntwo\n")
     with open(path, mode) as file:
@@ -275,6 +275,6 @@ def test_a_copy_of_an_open_file_can_only_be_read(tmp_path, mode):
                 change()
 
 
-def test_cloudpickle_has_its_own_functions_only_for_types_of_the_modules_that_we_expect():
+def test_cloudpickle_dispatch_table_covers_only_expected_modules():
     kinds = [kind for kind in cloudpickle.Pickler._dispatch_table if isinstance(kind, type)]
     assert {kind.__module__ for kind in kinds} <= CLOUDPICKLE_TYPE_MODULES

@@ -19,11 +19,11 @@ from map_reduce.pickling import ownership
 @pytest.mark.parametrize(
     "module", [re, itertools, sys, pytest, cloudpickle, pickling, types, sqlite3, None, "x"]
 )
-def test_modules_that_every_node_has_are_not_the_users_own(module):
+def test_modules_present_on_every_node_are_not_user_modules(module):
     assert not ownership.is_user_module(module)
 
 
-def test_modules_of_the_script_are_the_users_own(monkeypatch):
+def test_script_modules_are_user_modules(monkeypatch):
     monkeypatch.setitem(sys.modules, "__mp_main__", sys.modules["__main__"])
     assert ownership.is_user_module(sys.modules[__name__])
     assert ownership.is_user_module(sys.modules["__main__"])
@@ -45,7 +45,7 @@ def test_modules_of_the_script_are_the_users_own(monkeypatch):
         ("numpy.random", sysconfig.get_path("purelib") + "/numpy/random/__init__.py", False),
     ],
 )
-def test_by_its_file(name, file, own):
+def test_user_module_is_recognised_by_file_path(name, file, own):
     module = types.ModuleType(name)
     module.__file__ = file
     assert ownership.is_user_module(module) is own
@@ -64,7 +64,7 @@ def install(folder: Path, name: str) -> types.ModuleType:
     return module
 
 
-def test_modules_that_pip_installed_elsewhere_are_not_the_users_own(tmp_path, monkeypatch):
+def test_modules_installed_by_pip_outside_project_are_not_user_modules(tmp_path, monkeypatch):
     project = tmp_path / "project"
     monkeypatch.setattr(ownership, "project_folder", lambda: f"{project}/")
     for folder in ("libraries", "site-packages"):
@@ -78,13 +78,13 @@ def test_modules_that_pip_installed_elsewhere_are_not_the_users_own(tmp_path, mo
     assert ownership.is_user_module(beside)
 
 
-def test_modules_made_at_run_time_belong_to_their_package():
+def test_dynamically_created_modules_inherit_ownership_from_package():
     assert not ownership.is_user_module(types.ModuleType("pytest.moves"))
     made = types.ModuleType(f"{__name__}.moves")
     assert ownership.is_user_module(made)
 
 
-def test_a_tool_of_python_is_not_the_script(tmp_path, monkeypatch):
+def test_project_folder_is_cwd_when_main_module_is_a_stdlib_tool(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     tool = types.ModuleType("__main__")
     tool.__spec__ = importlib.util.find_spec("unittest.__main__")

@@ -40,7 +40,7 @@ def test_a_folder_is_entered_although_its_files_have_changed(project):
     assert os.getcwd() == os.environ["PWD"] == str(project)
 
 
-def test_another_folder_of_the_same_name_is_not_entered(project):
+def test_different_folder_at_same_path_is_not_entered(project):
     stamp = stamp_folder()
     os.chdir("/")
     project.rename(project.with_name("moved"))
@@ -60,7 +60,7 @@ def test_another_folder_of_the_same_name_is_not_entered(project):
         ("nfs4 files:/home", "nfs4 backup:/home", False),
     ],
 )
-def test_another_machine_shares_a_folder_only_through_a_file_server(
+def test_remote_machine_enters_folder_only_on_network_file_system(
     project, monkeypatch, here, there, is_shared
 ):
     become_machine(monkeypatch, "one", here)
@@ -71,7 +71,7 @@ def test_another_machine_shares_a_folder_only_through_a_file_server(
     assert (os.getcwd() == str(project)) is is_shared
 
 
-def test_a_folder_that_is_closed_to_the_user_is_not_entered(project):
+def test_folder_without_permission_is_not_entered(project):
     stamp, user = stamp_folder(), os.geteuid()
     os.chdir("/")
     project.chmod(0)
@@ -85,7 +85,7 @@ def test_a_folder_that_is_closed_to_the_user_is_not_entered(project):
     assert os.getcwd() == "/"
 
 
-def test_a_deleted_folder_serves_only_a_process_that_is_in_it(project):
+def test_deleted_folder_is_usable_only_if_already_the_cwd(project):
     project.rmdir()
     stamp = stamp_folder()
     assert enter_folder(stamp) == ""
@@ -100,7 +100,7 @@ def test_an_error_about_a_relative_path_names_the_folder(project):
     assert ProcessState().explain(PermissionError(13, "Permission denied", "/a.csv")) == ""
 
 
-def test_an_address_and_a_command_are_no_relative_paths(project):
+def test_urls_and_command_names_are_not_treated_as_relative_paths(project):
     def explain_run(command, **options):
         with pytest.raises(FileNotFoundError) as raised:
             subprocess.run([command], check=True, **options)

@@ -12,7 +12,7 @@ RUN = Path(__file__).parents[2] / "benchmarks/run.py"
 pytestmark = pytest.mark.linux
 
 
-def test_an_interval_lasts_as_long_as_its_busiest_process(tmp_path, monkeypatch):
+def test_interval_duration_is_time_of_busiest_process(tmp_path, monkeypatch):
     processor_s = {1: 0.5, 2: 0.0, 3: 0.0}
     monkeypatch.setattr(best_time, "read_processor_s", processor_s.get)
     seen = best_time.Observation()
@@ -24,7 +24,7 @@ def test_an_interval_lasts_as_long_as_its_busiest_process(tmp_path, monkeypatch)
 
 
 @pytest.mark.slow
-def test_the_shapes_have_the_same_answers_with_a_pool():
+def test_benchmark_programs_match_results_of_pool():
     shapes = "gzip row_group row_frames after_sort after_aggregate to_pandas iterations calls"
     shapes += " tpch_1 tpch_3 tpch_4 tpch_6"
     flags = f"--slots 3 --scale 0.05 --programs {shapes}".split()

@@ -14,7 +14,7 @@ RUN = Path(__file__).parents[2] / "benchmarks/run.py"
 @pytest.mark.parametrize(
     ("job", "package"), [("deduplicate", "numpy"), ("score", "numpy"), ("embed", "PIL")]
 )
-def test_the_pipeline_and_the_programs_by_hand_give_the_same_answer(job, package):
+def test_pipeline_and_handwritten_programs_give_same_result(job, package):
     pytest.importorskip(package)
     flags = f"--scale 0.025 --rounds 1 --jobs {job}".split()
     done = subprocess.run(

@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[2]
         pytest.param("--loops shared", id="contenders", marks=pytest.mark.slow),
     ],
 )
-def test_the_answers_of_the_contenders_are_equal(flags):
+def test_all_contenders_give_same_results(flags):
     if "files" not in flags:
         pytest.importorskip("pandas")
     program = sys.executable, ROOT / "benchmarks/run.py", "speed/loops"
@@ -34,7 +34,7 @@ def test_the_answers_of_the_contenders_are_equal(flags):
 
 
 @pytest.mark.slow
-def test_both_pools_give_the_same_answers():
+def test_both_pools_give_same_results():
     program = sys.executable, ROOT / "benchmarks/run.py", "speed/pool"
     done = subprocess.run(
         [*program, "--scale=0.005", "--parts", "tiny", "repeated"], capture_output=True, text=True
@@ -43,7 +43,7 @@ def test_both_pools_give_the_same_answers():
     assert done.stdout.splitlines()[-1].startswith("repeated")
 
 
-def test_the_relay_delays_a_new_connection_and_both_directions():
+def test_relay_adds_latency_to_connect_and_to_both_directions():
     with socket.create_server((HOST, 0)) as server:
         port = server.getsockname()[1]
         with running_relay([port], round_trip_s=0.05) as relay:

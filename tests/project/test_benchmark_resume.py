@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.long, pytest.mark.linux]
         pytest.param("dataclass", "tuned map pipeline-ring", marks=pytest.mark.slow),
     ],
 )
-def test_all_programs_give_the_same_answers_and_keep_them(kind, rows, monkeypatch):
+def test_all_programs_give_same_results_and_cache_them(kind, rows, monkeypatch):
     # The benchmark counts files, and a ring without data folders keeps so few answers in memory.
     monkeypatch.setenv("MR_MEMORY_BLOCKS_MB_MAX", "0")
     flags = f"--items 200 --rounds 1 --kind {kind} --rows {rows}".split()

@@ -33,7 +33,7 @@ def benchmark(folder, *flags):
         pytest.param(list(WORKLOADS), id="all", marks=pytest.mark.slow),
     ],
 )
-def test_the_answers_by_hand_and_of_map_reduce_are_equal(tmp_path, names):
+def test_handwritten_and_map_reduce_results_are_equal(tmp_path, names):
     flags = "--contenders", "by-hand", "map-reduce", "--workloads", *names
     done = benchmark(tmp_path, "--data", "inputs", *flags)
     assert done.returncode == 0, done.stderr
@@ -43,7 +43,7 @@ def test_the_answers_by_hand_and_of_map_reduce_are_equal(tmp_path, names):
 
 
 @pytest.mark.long
-def test_a_wrong_answer_fails_the_run_and_gets_no_time(tmp_path):
+def test_wrong_result_fails_run_and_gets_no_timing(tmp_path):
     peer = tmp_path / "peer"
     peer.write_text(  # It does another job than the one that it is asked for.
         f'#!/bin/sh\n[ "$1" = -c ] || exec "{sys.executable}" "$1" by_hand date-keys "$4" "$5"\n'
@@ -58,7 +58,7 @@ def test_a_wrong_answer_fails_the_run_and_gets_no_time(tmp_path):
 
 @pytest.mark.parametrize("parts", [1, 2, 3, 7, 40])
 @pytest.mark.parametrize("has_header", [False, True])
-def test_the_parts_by_hand_have_each_line_once(tmp_path, monkeypatch, parts, has_header):
+def test_handwritten_file_splits_cover_each_line_once(tmp_path, monkeypatch, parts, has_header):
     monkeypatch.setattr(by_hand, "PARTS", parts)
     monkeypatch.setattr(by_hand, "BLOCK_BYTES", 4)
     lines = ["names", "a", "", "a longer line", "é", "no line end"]
@@ -68,7 +68,7 @@ def test_the_parts_by_hand_have_each_line_once(tmp_path, monkeypatch, parts, has
     assert read == lines[has_header:]
 
 
-def test_only_the_last_digits_of_floats_can_differ_and_only_if_allowed():
+def test_float_rounding_differences_are_accepted_only_if_allowed():
     expected, close = {"a": {"mean": 0.3}}, {"a": {"mean": math.nextafter(0.3, 1)}}
     answers.check(close, expected, is_exact=False)
     with pytest.raises(ValueError, match="its result for 'a'"):
@@ -78,7 +78,7 @@ def test_only_the_last_digits_of_floats_can_differ_and_only_if_allowed():
             answers.check({"a": wrong}, {"a": right}, is_exact=False)
 
 
-def test_the_mean_is_geometric_and_leaves_out_ready_made_functions():
+def test_geometric_mean_excludes_builtin_function_workloads():
     seconds = {
         "words": {"by hand": 4, "map-reduce": 1, "DuckDB": 2},
         "sort": {"by hand": 2, "map-reduce": 2},
@@ -93,13 +93,13 @@ def test_the_mean_is_geometric_and_leaves_out_ready_made_functions():
     ]
 
 
-def test_the_page_has_a_row_for_every_workload():
+def test_results_page_has_row_for_every_workload():
     page = (ROOT / "benchmarks/results.md").read_text(encoding="utf-8")
     rows = [f"| {workload.title} | `{name}` |" for name, workload in WORKLOADS.items()]
     assert [row for row in rows if row not in page] == []
 
 
-def test_the_picture_shows_the_results_of_the_page():
+def test_chart_matches_results_page():
     """If not: python benchmarks/run.py suite/draw"""
     page = draw.PAGE.read_text(encoding="utf-8")
     assert len([*draw.read_rows(page, "Your own functions")]) == 16

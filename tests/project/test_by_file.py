@@ -22,7 +22,7 @@ def test_it(shared, number): pass
 """
 
 
-def test_the_fixture_of_a_module_is_made_once(tmp_path):
+def test_module_fixture_is_created_once_under_xdist(tmp_path):
     names = ["test_a", "test_b", "test_c"]
     for name in names:
         (tmp_path / f"{name}.py").write_text(TESTS)

@@ -41,7 +41,7 @@ def test_a_failed_command_fails_the_step(tmp_path):
 
 
 @pytest.mark.long
-def test_the_settings_of_pytest_show_a_skip(tmp_path):
+def test_unlisted_skip_is_detected_with_project_pytest_settings(tmp_path):
     test = tmp_path / "test_one.py"
     test.write_text("import pytest\ndef test_a(): pytest.skip('unlisted')\ndef test_b(): pass\n")
     command = [sys.executable, "-m", "pytest", "-q", "-c", ROOT / "pyproject.toml", test]

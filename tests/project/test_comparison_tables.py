@@ -21,7 +21,7 @@ LAST_CELL = re.compile(r"^\|.* \| `([^`]+)` \|$", re.MULTILINE)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["from-pool-and-joblib", "from-dask-and-pyspark"])
-def test_our_lines_run(name, tmp_path, monkeypatch):
+def test_snippets_in_comparison_tables_run(name, tmp_path, monkeypatch):
     """With the variables of the page's examples, in a folder that is like a fresh clone."""
     for package in ("joblib", "pandas", "pyarrow"):
         pytest.importorskip(package)

@@ -204,7 +204,7 @@ def release(request):
     return json.loads(request.param.read_text())
 
 
-def test_released_names_are_there(release):
+def test_released_names_still_exist(release):
     assert sorted(set(release["names"]) - set(public_surface())) == []
 
 
@@ -263,15 +263,15 @@ def test_released_functions_accept_their_released_arguments(release):
     assert changed == {}
 
 
-def test_released_commands_and_flags_are_there(release):
+def test_released_commands_and_flags_still_exist(release):
     assert sorted(set(release["flags"]) - set(command_flags())) == []
 
 
-def test_released_settings_are_there(release):
+def test_released_settings_still_exist(release):
     assert sorted(set(release["variables"]) - set(variables())) == []
 
 
-def test_a_change_of_arguments_is_seen():
+def test_incompatible_signature_change_is_detected():
     old = [["a", "POSITIONAL_OR_KEYWORD", False], ["b", "KEYWORD_ONLY", True]]
     assert accepts(old, old)
     assert accepts([*old, ["c", "KEYWORD_ONLY", True]], old)

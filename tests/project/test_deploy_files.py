@@ -30,7 +30,7 @@ def nodes() -> dict[str, Any]:
     return next(document["spec"] for document in documents if document["kind"] == "StatefulSet")
 
 
-def test_nodes_know_their_settings_and_each_other(nodes: dict[str, Any]) -> None:
+def test_manifest_uses_valid_settings_and_join_addresses(nodes: dict[str, Any]) -> None:
     (container,) = nodes["template"]["spec"]["containers"]
     environment = {entry["name"]: entry.get("value", "") for entry in container["env"]}
     assert environment.keys() - OTHER_VARIABLES <= SETTINGS
@@ -44,7 +44,7 @@ def test_nodes_know_their_settings_and_each_other(nodes: dict[str, Any]) -> None
     assert joined <= {f"{host}:9000" for host in hosts}
 
 
-def test_workers_together_stay_below_the_limit_of_memory(nodes: dict[str, Any]) -> None:
+def test_total_worker_memory_stays_below_container_limit(nodes: dict[str, Any]) -> None:
     (container,) = nodes["template"]["spec"]["containers"]
     environment = {entry["name"]: entry.get("value", "") for entry in container["env"]}
     limits = container["resources"]["limits"]
@@ -53,7 +53,7 @@ def test_workers_together_stay_below_the_limit_of_memory(nodes: dict[str, Any]) 
     assert workers * NodeConfig.from_environment(environment).worker_memory_mb_max < memory_mb
 
 
-def test_nodes_end_by_themselves_before_a_supervisor_kills_them(nodes: dict[str, Any]) -> None:
+def test_supervisor_grace_period_exceeds_node_shutdown_time(nodes: dict[str, Any]) -> None:
     root = FOLDER.parent
     given_s = [nodes["template"]["spec"]["terminationGracePeriodSeconds"]]
     for file, setting in (
@@ -67,13 +67,13 @@ def test_nodes_end_by_themselves_before_a_supervisor_kills_them(nodes: dict[str,
     assert min(given_s) >= stop_s_max(NodeConfig()) + 3
 
 
-def test_an_image_that_was_loaded_into_the_cluster_is_used(nodes: dict[str, Any]) -> None:
+def test_locally_loaded_image_is_used_without_pulling(nodes: dict[str, Any]) -> None:
     """By default, Kubernetes looks for an image without a version in a registry."""
     (container,) = nodes["template"]["spec"]["containers"]
     assert ":" in container["image"] or container["imagePullPolicy"] == "IfNotPresent"
 
 
-def test_the_service_and_its_installation_name_the_same_places() -> None:
+def test_systemd_unit_matches_its_installation_steps() -> None:
     steps, unit = (FOLDER / "map-reduce.service").read_text().split("[Unit]")
     variables = dict(re.findall(r"\b(MR_\w+)=(\S+)", steps + unit))
     assert variables.keys() - OTHER_VARIABLES <= SETTINGS

@@ -79,13 +79,13 @@ def links(page: Path) -> list[tuple[Path, str]]:
 
 
 @each_page()
-def test_links_and_anchors_lead_somewhere(page):
+def test_links_and_anchors_resolve(page):
     for target, anchor in links(page):
         assert target.exists(), target
         assert not anchor or anchor in anchors(target), f"{target}#{anchor}"
 
 
-def test_files_that_pages_for_maintainers_name_are_there():
+def test_files_named_in_maintainer_docs_exist():
     pages = [ROOT / "CONTRIBUTING.md", DOCS / "architecture.md", *(DOCS / "internals").glob("*.md")]
     text = "".join(page.read_text(encoding="utf-8") for page in pages)
     named = set(re.findall(r"`([\w/]+\.py)`", text))
@@ -97,7 +97,7 @@ def test_files_that_pages_for_maintainers_name_are_there():
     ] == []
 
 
-def test_the_index_leads_to_every_page():
+def test_index_links_to_every_page():
     """In one click; to a decision in two, by way of their list."""
     index, decisions = DOCS / "README.md", DOCS / "decisions"
     assert index in {target for target, _ in links(ROOT / "README.md")}
@@ -111,7 +111,7 @@ def test_the_index_leads_to_every_page():
     assert {*decisions.glob("0*.md")} <= listed
 
 
-def test_pages_that_messages_and_comments_name_are_there():
+def test_pages_named_in_messages_and_comments_exist():
     folders = ("map_reduce", "native", "examples", "deploy", "scripts", "benchmarks", "simulation")
     files = [path for name in folders for path in (ROOT / name).rglob("*") if path.is_file()]
     files = [path for path in files if path.suffix in ("", ".py", ".js", ".json", ".service")]
@@ -131,7 +131,7 @@ def test_pages_that_messages_and_comments_name_are_there():
 
 
 @pytest.mark.parametrize("page", GUIDES, ids=name_of)
-def test_a_guide_begins_with_a_program_and_ends_with_its_traps(page):
+def test_guide_starts_with_example_and_ends_with_traps_section(page):
     text = page.read_text(encoding="utf-8")
     before_program = re.split(r"^```python$|^    map-reduce ", text, flags=re.MULTILINE)[0]
     assert len(before_program.split()) < 100
@@ -139,7 +139,7 @@ def test_a_guide_begins_with_a_program_and_ends_with_its_traps(page):
 
 
 @each_page()
-def test_pages_say_what_is_and_not_what_was(page):
+def test_docs_describe_current_behavior_not_history(page):
     text = without_code(page.read_text(encoding="utf-8"))
     assert not [match[0] for match in DIARY.finditer(text)]
 
@@ -173,7 +173,7 @@ def bucket(folder):
 @pytest.mark.parametrize(
     "page", [page for page in FOR_USERS if page.stem not in TESTED_ELSEWHERE], ids=name_of
 )
-def test_examples_of_the_pages_for_users_run(page, folder, request):
+def test_examples_in_user_docs_run(page, folder, request):
     text = page.read_text(encoding="utf-8")
     if page.stem == "logging":
         for package in ("loguru", "structlog"):
@@ -215,7 +215,7 @@ def test_excel_recipe_saves_formula_like_strings_as_text(tmp_path):
 
 
 @each_page()
-def test_commands_parse(page):
+def test_documented_commands_parse(page):
     text = page.read_text(encoding="utf-8").replace("\\\n", "")
     for command in COMMAND.findall(text):
         arguments = [*takewhile(lambda word: word[:1] not in "|>&", shlex.split(command)[1:])]
@@ -244,7 +244,7 @@ json.dump(outputs, sys.stdout)
 """Runs the cells of the notebook, and tells what each gives."""
 
 
-def test_the_notebook_gives_what_is_stored_in_it():
+def test_notebook_reproduces_its_stored_outputs():
     cells = json.loads((DOCS / "start/notebook.ipynb").read_text(encoding="utf-8"))["cells"]
     stored = [
         "".join(
@@ -285,7 +285,7 @@ def test_every_command_and_flag_is_described():
     assert not missing
 
 
-def test_every_option_of_a_job_is_described():
+def test_every_job_option_is_described():
     text = (DOCS / "reference/options.md").read_text(encoding="utf-8")
     assert not [name for name in Options.__struct_fields__ if f"`{name}`" not in text]
 
@@ -297,7 +297,7 @@ def test_every_error_is_described():
     assert not [name for name in raised if f"`{name}`" not in text]
 
 
-def test_the_checks_see_what_they_are_for(tmp_path):
+def test_doc_checks_detect_sample_violations(tmp_path):
     page = tmp_path / "page.md"
     page.write_text(
         "# What *is* it?\n[a](b.md#c) `[x](y)` [d](#what-is-it)\n```\n# no title\n```\n"

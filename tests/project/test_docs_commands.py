@@ -61,7 +61,7 @@ def cluster(folder):
         assert run_command(stop, folder) == "stopped 3 nodes\n"
 
 
-def test_no_other_page_has_such_commands():
+def test_every_guide_with_cluster_commands_is_covered():
     guides = [str(path.relative_to(ROOT)) for path in (ROOT / "docs/guides").glob("*.md")]
     assert {*filter(commands_of, guides)} == {CLUSTER, DEBUGGING, CACHE}
 
@@ -82,7 +82,7 @@ def check_views(commands, folder):
             process.terminate()
 
 
-def test_the_cluster_of_the_readme_shows_itself_and_runs_the_guide_to_clusters(cluster, folder):
+def test_readme_cluster_supports_status_commands_and_cluster_guide(cluster, folder):
     check_views(cluster, folder)
     printed, shown = run_python_blocks(read(CLUSTER), folder)
     assert printed[:-1] == shown[:-1]
@@ -93,7 +93,7 @@ def test_the_cluster_of_the_readme_shows_itself_and_runs_the_guide_to_clusters(c
 
 
 @pytest.mark.slow
-def test_a_failed_run_is_replayed_after_its_script_has_ended(folder):
+def test_failed_run_is_replayed_after_script_exits(folder):
     run_python_blocks(read(DEBUGGING), folder)
     jobs, replay = commands_of(DEBUGGING)
     job = find_job(run_command(jobs, folder), "failed")

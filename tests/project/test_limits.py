@@ -87,7 +87,7 @@ TRANSPORT = inspect.signature(PyroTransport).parameters
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_a_limit_is_that_of_the_code(what: str, numbers: list[int]) -> None:
+def test_documented_limit_matches_code(what: str, numbers: list[int]) -> None:
     documented = [int(text.replace(",", "")) for text in re.findall(r"\d[\d,]*", ROWS[what])]
     assert documented[: len(numbers)] == numbers
 
@@ -142,7 +142,7 @@ def deep(value: Any) -> Any:
 
 
 @pytest.mark.timeout(20)
-def test_functions_that_are_too_large_are_refused_before_they_are_copied() -> None:
+def test_oversized_functions_are_rejected_before_copying() -> None:
     large = bytes(FUNCTIONS_BYTES_MAX)  # which takes no memory before somebody writes to it
 
     def looks_up(key: int, value: int) -> list[tuple[int, int]]:
@@ -153,7 +153,7 @@ def test_functions_that_are_too_large_are_refused_before_they_are_copied() -> No
 
 
 @pytest.mark.timeout(20)
-def test_a_list_of_files_that_is_too_long_is_refused_before_the_job_starts(
+def test_oversized_file_list_is_rejected_before_job_starts(
     server: ServerInterface, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     size = 1 << 26
@@ -170,7 +170,9 @@ def test_a_list_of_files_that_is_too_long_is_refused_before_the_job_starts(
     [(999 * "a" + "\n", ROW_BYTES_MAX + (2 << 20)), ("\n", ROW_LINES_MAX + (1 << 20))],
     ids=["bytes", "lines"],
 )
-def test_a_row_of_csv_without_an_end(tmp_path: Path, line: str, size: int) -> None:
+def test_unterminated_csv_row_is_rejected_at_size_limit(
+    tmp_path: Path, line: str, size: int
+) -> None:
     path = long(tmp_path / "a.csv", 'a,b\n1,2\n3,"', line, size)
     with at_most(1000), pytest.raises(InputUnreadableError, match=r"line 3 .* within 64 MiB or"):
         read(Csv(path))
@@ -178,7 +180,7 @@ def test_a_row_of_csv_without_an_end(tmp_path: Path, line: str, size: int) -> No
 
 @pytest.mark.slow
 @pytest.mark.timeout(20)
-def test_a_row_of_csv_without_an_end_is_not_sent(tmp_path: Path) -> None:
+def test_unterminated_csv_row_is_not_uploaded(tmp_path: Path) -> None:
     path = long(tmp_path / "a.csv", 'a,b\n1,2\n3,"', "a line\n", ROW_BYTES_MAX + (9 << 20))
     with at_most(300), pytest.raises(InputUnreadableError, match="not end within 64 MiB"):
         for _ in read_file_blocks(describe_input(Csv(path)), 1):
@@ -187,13 +189,13 @@ def test_a_row_of_csv_without_an_end_is_not_sent(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(20)
-def test_an_item_of_an_array_without_an_end(tmp_path: Path) -> None:
+def test_unterminated_json_array_item_is_rejected_at_size_limit(tmp_path: Path) -> None:
     path = long(tmp_path / "a.json", '[1, "', "a", ITEM_CHARACTERS_MAX + (2 << 20))
     with at_most(1000), pytest.raises(InputUnreadableError, match=r"item 1 .* not end within 268"):
         read(JsonArray(path))
 
 
-def test_archives_in_archives(tmp_path: Path) -> None:
+def test_archive_nesting_depth_is_limited(tmp_path: Path) -> None:
     data = b"a\n"
     for _ in range(NESTING_DEPTH_MAX):
         data = gzip.compress(data)
@@ -213,7 +215,7 @@ def test_archives_in_archives(tmp_path: Path) -> None:
     ],
     ids=["value", "key"],
 )
-def test_keys_values_and_items_nested_too_deeply_are_refused(
+def test_too_deeply_nested_keys_values_and_items_are_rejected(
     server: ServerInterface, made: Any, error: type
 ) -> None:
     with pytest.raises(error, match="deep"):
@@ -229,7 +231,7 @@ def names_without_end(key: int, value: int) -> Iterator[tuple[int, int]]:
 
 
 @pytest.mark.timeout(20)
-def test_more_counters_than_a_job_can_have(server: ServerInterface) -> None:
+def test_counters_per_job_are_limited(server: ServerInterface) -> None:
     options = Options(memory_mb_max=128)
     with pytest.raises(CounterError, match=r"'name 100'.* one counter too many"):
         server.startup([1], names_without_end, first, options=options).result()
@@ -245,7 +247,7 @@ def in_use_at_most(mib: int) -> Iterator[None]:
 
 
 @pytest.mark.timeout(30)
-def test_more_connections_than_a_node_keeps() -> None:
+def test_open_connections_per_node_are_limited() -> None:
     most = TRANSPORT["request_handlers_max"].default
     with closing(PyroTransport(TOKEN)) as node, ExitStack() as opened, in_use_at_most(50):
         address = node.listen(Address("127.0.0.1", 0))
@@ -259,7 +261,7 @@ def test_more_connections_than_a_node_keeps() -> None:
 
 
 @pytest.mark.timeout(20)
-def test_more_clients_than_can_wait_at_a_node() -> None:
+def test_long_polls_per_node_are_limited() -> None:
     holds = LongPolls(
         ChangeListeners(), lambda message: False, lambda name: False, holds_max=HOLDS_MAX
     )
@@ -270,7 +272,7 @@ def test_more_clients_than_can_wait_at_a_node() -> None:
 
 
 @pytest.mark.timeout(20)
-def test_more_nodes_than_know_each_other() -> None:
+def test_membership_view_size_is_limited() -> None:
     view = MembershipView(Member(Address("node", 1), 1))
     with in_use_at_most(20):
         view.learn(Member(Address("node", port), 1) for port in range(2, 20 * MEMBERS_MAX))

@@ -8,7 +8,7 @@ NATIVE = Path(__file__).parents[2] / "native"
 SOURCES = sorted(NATIVE.glob("*.[ch]"))
 
 
-def test_no_parts_include_each_other_in_a_circle() -> None:
+def test_c_files_have_no_circular_includes() -> None:
     includes: dict[str, set[str]] = {path.stem: set() for path in SOURCES}
     for path in SOURCES:
         names = re.findall(r'^#include "(\w+)\.h"', path.read_text(encoding="utf-8"), re.MULTILINE)
@@ -17,6 +17,6 @@ def test_no_parts_include_each_other_in_a_circle() -> None:
     graphlib.TopologicalSorter(includes).prepare()  # raises an error that lists the circle
 
 
-def test_the_readme_names_every_part() -> None:
+def test_native_readme_lists_every_c_file() -> None:
     readme = (NATIVE / "README.md").read_text(encoding="utf-8")
     assert not {path.stem for path in SOURCES if f"`{path.stem}`" not in readme}

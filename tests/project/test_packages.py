@@ -105,7 +105,7 @@ def test_tests_run_in_a_source_archive(source: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_wheel_has_what_users_need_and_no_more(wheel: Path) -> None:
+def test_wheel_contains_exactly_the_required_files(wheel: Path) -> None:
     files = [path.relative_to(wheel) for path in wheel.rglob("*") if path.is_file()]
     (info,) = wheel.glob("*.dist-info")
     assert {path.parts[0] for path in files} == {"map_reduce", info.name}
@@ -122,12 +122,12 @@ def test_a_wheel_has_what_users_need_and_no_more(wheel: Path) -> None:
     assert (info / "licenses" / "LICENSE").exists()
 
 
-def test_a_wheel_has_the_version_and_the_digest_of_its_clone(wheel: Path) -> None:
+def test_wheel_has_same_version_and_digest_as_checkout(wheel: Path) -> None:
     installed = runpy.run_path(str(wheel / "map_reduce/_version.py"))
     assert installed["describe_this_build"]() == describe_this_build()
 
 
-def test_metadata_are_complete(wheel: Path) -> None:
+def test_package_metadata_is_complete(wheel: Path) -> None:
     (info,) = wheel.glob("*.dist-info")
     metadata: Message = message_from_bytes((info / "METADATA").read_bytes())
     for name in ("Name", "Version", "Summary", "Keywords", "Author", "License-Expression"):
@@ -136,7 +136,7 @@ def test_metadata_are_complete(wheel: Path) -> None:
     assert metadata["Description-Content-Type"] == "text/markdown"
 
 
-def test_an_installed_package_simulates_jobs(wheel: Path, tmp_path: Path) -> None:
+def test_simulation_works_from_installed_package(wheel: Path, tmp_path: Path) -> None:
     """Without the clone, whose ``simulation`` folder is not installed."""
     others = [entry for entry in sys.path if entry and not Path(entry).is_relative_to(ROOT)]
     environment = [str(path) for path in map(Path, sys.path) if "site-packages" in path.parts]

@@ -18,7 +18,7 @@ EXPECTED = {"hello": 2, "world": 2, "distributed": 1, "computing": 1, "of": 1, "
 
 
 @pytest.mark.parametrize("program", [ITEMS, PIPELINE], ids=["items", "pipeline"])
-def test_a_program_prints_what_the_readme_says(program):
+def test_readme_program_prints_documented_output(program):
     done = subprocess.run(
         [sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, timeout=60
     )
@@ -26,7 +26,7 @@ def test_a_program_prints_what_the_readme_says(program):
     assert done.returncode == 0
 
 
-def test_the_snippet_prints_what_the_readme_says(tmp_path):
+def test_readme_snippet_prints_documented_output(tmp_path):
     script = tmp_path / "snippet.py"
     script.write_text(STARTUP)
     done = subprocess.run(
@@ -51,7 +51,7 @@ def test_every_command_is_in_the_readme_and_has_help(command, capsys):
     assert "usage: map-reduce" in capsys.readouterr().out
 
 
-def test_the_commands_of_the_readme_parse():
+def test_readme_commands_parse():
     commands = re.findall(r"^    map-reduce (.*?)(?:\s+#.*)?$", README, re.MULTILINE)
     assert len(commands) >= 6
     for command in commands:

@@ -53,7 +53,7 @@ def run(folder, *arguments, tests=TESTS):
 
 
 @pytest.mark.parametrize("processes", ["0", "1"])
-def test_a_marked_test_is_repeated_and_named(tmp_path, processes):
+def test_marked_test_is_rerun_and_listed_in_summary(tmp_path, processes):
     status, output = run(tmp_path, "-k", "marked", "-n", processes)
     assert status == 0, output
     *_, named, counts = output.splitlines()
@@ -64,7 +64,7 @@ def test_a_marked_test_is_repeated_and_named(tmp_path, processes):
 @pytest.mark.parametrize(
     "arguments", [["-k", "marked or plain"], ["-k", "untidy"], ["-k", "marked or broken", "-x"]]
 )
-def test_other_failures_stand(tmp_path, arguments):
+def test_other_failures_are_not_rerun(tmp_path, arguments):
     status, output = run(tmp_path, *arguments)
     assert status == 1
     assert "second try" not in output
@@ -76,7 +76,7 @@ def test_a_test_that_fails_twice_fails_the_run(tmp_path):
     assert "REPEATED test_it.py::test_broken" in output
 
 
-def test_the_mark_needs_a_reason(tmp_path):
+def test_marker_requires_reason(tmp_path):
     status, output = run(tmp_path, tests=TESTS.replace('("a lease runs out")', ""))
     assert status == pytest.ExitCode.USAGE_ERROR
     assert "give the reason" in output

@@ -78,7 +78,7 @@ def prepared(clone: Path) -> Path:
 
 
 @pytest.mark.parametrize("path", [*SCRIPTS, ".ci/run"])
-def test_script_can_be_run_and_is_well_formed(path: str) -> None:
+def test_script_is_executable_and_has_valid_syntax(path: str) -> None:
     assert os.access(ROOT / path, os.X_OK)
     assert run("bash", "-n", ROOT / path).stderr == ""
 
@@ -97,14 +97,14 @@ NOT_ON_A_MAC = {
 
 
 @pytest.mark.parametrize("name", ["demo", "test", "check", "docs", "lib/common.sh"])
-def test_the_first_scripts_need_only_bash_3_and_the_tools_of_bsd(name: str) -> None:
+def test_entry_scripts_need_only_bash_3_and_bsd_tools(name: str) -> None:
     code = re.sub(r"(?m)(?:^|\s)# .*", "", (ROOT / "scripts" / name).read_text(encoding="utf-8"))
     for pattern, example in NOT_ON_A_MAC.items():
         assert re.search(pattern, example)
         assert re.findall(pattern, code, re.MULTILINE) == []
 
 
-def test_advice_fits_the_system(clone: Path) -> None:
+def test_python_install_hint_matches_operating_system(clone: Path) -> None:
     old = stand_in(clone / "bin", "python3", 'printf "old 3.9.6 /usr/bin/python3"')
     for system, advice in [("darwin24", "brew install python"), ("msys", "README.md has the")]:
         assert advice in lib(clone, f"OSTYPE={system}; prepare core", PYTHON=str(old)).stderr
@@ -117,7 +117,7 @@ def test_help_prints_the_usage(path: str) -> None:
     assert path in result.stdout
 
 
-def test_ci_names_its_steps_and_refuses_others() -> None:
+def test_ci_lists_its_steps_and_rejects_unknown_steps() -> None:
     lines = run(ROOT / ".ci/run", "--list").stdout.splitlines()
     usual = {line.split()[0] for line in lines if "with --all" not in line}
     metadata = (ROOT / "pyproject.toml").read_text()
@@ -138,20 +138,20 @@ def test_contributing_explains_every_script() -> None:
 @pytest.mark.parametrize(
     "name", ["demo", "check", "measure/word_count", "benchmark", "lock", "wheels"]
 )
-def test_unknown_argument_is_named(name: str) -> None:
+def test_unknown_argument_is_reported(name: str) -> None:
     result = run(ROOT / "scripts" / name, "--nonsense")
     assert result.returncode == 1
     assert "--nonsense" in result.stderr
 
 
-def test_python_that_does_not_run_is_named(clone: Path) -> None:
+def test_unusable_python_is_reported(clone: Path) -> None:
     result = run(clone / "scripts/demo", PYTHON="/nowhere/python3")
     assert result.returncode == 1
     assert "PYTHON=/nowhere/python3 does not run" in result.stderr
     assert not (clone / ".venv").exists()
 
 
-def test_an_old_python_is_distinguished_from_a_missing_one(clone: Path) -> None:
+def test_old_python_is_reported_as_too_old(clone: Path) -> None:
     old = stand_in(clone / "bin", "python3", 'printf "old 3.8.10 /usr/bin/python3"')
     result = run(clone / "scripts/demo", PYTHON=str(old), OSTYPE="linux-gnu")
     assert result.returncode == 1
@@ -159,7 +159,7 @@ def test_an_old_python_is_distinguished_from_a_missing_one(clone: Path) -> None:
     assert "apt install python3" in result.stderr
 
 
-def test_missing_ensurepip_names_the_package(clone: Path) -> None:
+def test_missing_ensurepip_suggests_venv_package(clone: Path) -> None:
     broken = clone / "broken"
     broken.mkdir()
     (broken / "ensurepip.py").write_text("raise ImportError")
@@ -172,7 +172,7 @@ def test_missing_ensurepip_names_the_package(clone: Path) -> None:
     assert not (clone / ".venv").exists()
 
 
-def test_stand_in_that_does_not_run_is_passed_over(clone: Path) -> None:
+def test_broken_python_shim_is_skipped(clone: Path) -> None:
     """Version managers leave names in PATH that fail when run."""
     folder = clone / "bin"
     stand_in(folder, "python3", "exit 127")
@@ -182,7 +182,7 @@ def test_stand_in_that_does_not_run_is_passed_over(clone: Path) -> None:
     assert result.stdout.strip() == ".".join(map(str, sys.version_info[:3]))
 
 
-def test_prepared_environment_is_left_alone(prepared: Path) -> None:
+def test_prepared_environment_is_reused_until_metadata_changes(prepared: Path) -> None:
     """Neither pip nor a search for an interpreter: PATH has none, and there is no network."""
     assert lib(prepared, "prepare core").stderr == ""
 
@@ -192,7 +192,7 @@ def test_prepared_environment_is_left_alone(prepared: Path) -> None:
 
 
 @pytest.mark.long
-def test_seeds_of_a_simulator_are_named_and_counted(prepared: Path) -> None:
+def test_simulator_script_reports_seeds_and_reproduction_command(prepared: Path) -> None:
     command = prepared / "scripts/suites/simulate", "--only", "jobs"
     result = run(*command, 3, 7, PYTHONPATH=str(ROOT))
     assert (result.returncode, result.stderr) == (0, "")
@@ -206,7 +206,7 @@ def test_seeds_of_a_simulator_are_named_and_counted(prepared: Path) -> None:
     assert again in result.stdout
 
 
-def test_foreign_folder_is_not_deleted(clone: Path) -> None:
+def test_venv_not_created_by_scripts_is_not_deleted(clone: Path) -> None:
     precious = clone / ".venv/precious.txt"
     precious.parent.mkdir()
     precious.write_text("mine")
@@ -216,7 +216,7 @@ def test_foreign_folder_is_not_deleted(clone: Path) -> None:
     assert precious.read_text() == "mine"
 
 
-def test_only_one_installs_at_a_time(clone: Path) -> None:
+def test_concurrent_installs_are_serialized_by_lock(clone: Path) -> None:
     """The second waits and says so; it goes on once the first has ended, however that ended."""
     take = f'FOUND_PYTHON="{sys.executable}"; take_lock; echo taken; '
     source = f'. "{clone}/scripts/lib/common.sh"; '
@@ -253,7 +253,7 @@ def test_only_one_installs_at_a_time(clone: Path) -> None:
         "Neither index.example.com nor files.example.org, again",
     ],
 )
-def test_addresses_are_masked_in_what_a_failure_shows(clone: Path, line: str) -> None:
+def test_urls_are_masked_in_failure_output(clone: Path, line: str) -> None:
     shown = lib(clone, f'printf "%s\\n" "{line}" | mask_addresses').stdout
     assert "<address>" in shown
     assert "example" not in shown
@@ -276,7 +276,7 @@ UNPINNED = {"atheris", "gcp-storage-emulator", "gcsfs", "pip-audit", "setuptools
 """The first four are taken in their newest versions; pip-compile leaves out setuptools."""
 
 
-def test_requirements_install_the_clone_by_its_pins() -> None:
+def test_requirements_install_checkout_with_pinned_constraints() -> None:
     """And no file of constraints names a folder, which pip refuses there."""
     lines = (ROOT / "requirements.txt").read_text().splitlines()
     wanted = [line for line in lines if not line.startswith("#")]
@@ -291,7 +291,7 @@ def test_released_extras_equal_their_dependency_groups() -> None:
         assert extras[name] == metadata["dependency-groups"][name], name
 
 
-def test_every_dependency_of_the_metadata_is_pinned() -> None:
+def test_every_declared_dependency_is_pinned() -> None:
     metadata = (ROOT / "pyproject.toml").read_text()
     core = metadata[metadata.index("\ndependencies = [") : metadata.index("\n[project.optional")]
     tools = metadata[metadata.index("\n[project.optional") : metadata.index("\n[project.scripts]")]
@@ -303,7 +303,7 @@ def test_every_dependency_of_the_metadata_is_pinned() -> None:
 
 
 @pytest.mark.parametrize("name", ["constraints.txt", "requirements-dev.txt"])
-def test_pins_name_no_index_and_tell_how_to_remake_them(name: str) -> None:
+def test_lock_files_name_no_index_and_explain_regeneration(name: str) -> None:
     text = (ROOT / name).read_text()
     assert "scripts/lock" in text
     assert "://" not in text
@@ -312,7 +312,7 @@ def test_pins_name_no_index_and_tell_how_to_remake_them(name: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("how", ["processes", "counter"])
-def test_yardstick_counts_right(tmp_path: Path, how: str) -> None:
+def test_baseline_word_count_matches_sequential_count(tmp_path: Path, how: str) -> None:
     """The contender that all others are compared with agrees with a sequential count."""
     text = "the cat\r\nand the hat\n\nthé " * 50_000 + "no line end"
     (tmp_path / "text.txt").write_bytes(text.encode())
@@ -344,7 +344,7 @@ def test_yardstick_counts_right(tmp_path: Path, how: str) -> None:
         (["server", "3", "--memory"], "--memory needs a value"),
     ],
 )
-def test_batch_run_names_what_is_wrong_with_its_arguments(
+def test_batch_run_reports_invalid_arguments(
     tmp_path: Path, arguments: list[str], says: str
 ) -> None:
     result = run(ROOT / "scripts/batch_run", *arguments, DOCKER=str(tmp_path / "none"))
@@ -363,7 +363,7 @@ def test_batch_run_names_what_is_wrong_with_its_arguments(
     ],
     ids=lambda command: command[0],
 )
-def test_without_an_engine_the_error_says_what_to_do(tmp_path: Path, command: list[str]) -> None:
+def test_unavailable_docker_error_suggests_fix(tmp_path: Path, command: list[str]) -> None:
     name, *arguments = command
     result = run(ROOT / "scripts" / name, *arguments, DOCKER=str(tmp_path / "none"))
     assert result.returncode == 1
@@ -382,9 +382,7 @@ def test_without_an_engine_the_error_says_what_to_do(tmp_path: Path, command: li
 @pytest.mark.skipif(
     os.getuid() != 0 or shutil.which("setpriv") is None, reason="needs root, and setpriv of Linux"
 )
-def test_with_sudo_everything_belongs_to_the_user_who_called_it(
-    clone: Path, tmp_path: Path
-) -> None:
+def test_script_under_sudo_runs_as_invoking_user(clone: Path, tmp_path: Path) -> None:
     user, engine_group = pwd.getpwuid(65534), 4242
     for folder in (tmp_path, *tmp_path.parents):
         if "pytest" in str(folder):  # pytest's own, which it closes to others
@@ -416,7 +414,7 @@ esac
 """A client of an engine that answers while there is a file of that name."""
 
 
-def test_an_engine_that_restarts_has_the_nodes_started_again(prepared: Path) -> None:
+def test_nodes_are_restarted_after_docker_engine_restart(prepared: Path) -> None:
     client = stand_in(prepared / "engine", "docker", ENGINE)
     nodes = "map-reduce-server-1\nmap-reduce-server-2\n"
     answers, running = client.with_name("answers"), client.with_name("running")

@@ -104,7 +104,7 @@ def of_this_library(modules: set[str]) -> list[str]:
     return sorted(name for name in modules if name.partition(".")[0] == "map_reduce")
 
 
-def test_a_small_job_loads_nothing_that_it_does_not_need() -> None:
+def test_small_job_imports_no_unneeded_modules() -> None:
     loaded = loaded_by(SCRIPT)
     assert "map_reduce.server.node" in loaded
     assert sorted(loaded & OF_NO_USE) == []
@@ -112,7 +112,7 @@ def test_a_small_job_loads_nothing_that_it_does_not_need() -> None:
 
 
 @pytest.mark.skipif(compiled is None, reason="without the compiled part, all outputs are pickled")
-def test_local_files_and_a_pattern_load_no_slow_modules(tmp_path, monkeypatch) -> None:
+def test_local_file_and_glob_input_imports_no_slow_modules(tmp_path, monkeypatch) -> None:
     monkeypatch.setenv("FOLDER", str(tmp_path))
     loaded = loaded_by(WITH_FILES)  # by the script or by its worker
     assert {"map_reduce.client.results.save", "map_reduce.execution.attempt"} <= loaded
@@ -120,14 +120,14 @@ def test_local_files_and_a_pattern_load_no_slow_modules(tmp_path, monkeypatch) -
     assert sorted(loaded & slow) == []
 
 
-def test_workers_do_not_wait_for_imports_that_can_happen_while_they_start() -> None:
+def test_workers_start_before_deferrable_imports() -> None:
     loaded = loaded_by(BEFORE_WORKERS)
     assert "map_reduce.workers.interpreter" in loaded
     assert sorted(loaded & TOO_EARLY) == []
 
 
 @pytest.mark.skipif(compiled is None, reason="without the compiled part, all outputs are pickled")
-def test_the_first_worker_loads_only_what_its_job_needs() -> None:
+def test_first_worker_imports_only_modules_needed_by_job() -> None:
     loaded = loaded_by(IN_A_WORKER)
     assert "map_reduce.execution.attempt" in loaded
     assert sorted(loaded & OF_FEW_JOBS) == []
@@ -135,6 +135,6 @@ def test_the_first_worker_loads_only_what_its_job_needs() -> None:
 
 
 @pytest.mark.skipif(not HAS_FORK_SERVER, reason="each worker imports everything by itself")
-def test_later_workers_start_with_the_readers_of_files() -> None:
+def test_later_workers_start_with_file_readers_preloaded() -> None:
     next_job = "    print(*server.startup([1], loaded, lambda name, ones: 2).result(60))\n"
     assert "map_reduce.readers.split_reader" in loaded_by(IN_A_WORKER + 2 * next_job)

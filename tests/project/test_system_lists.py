@@ -18,7 +18,7 @@ def read(name: str) -> str:
 
 
 @each_system
-def test_the_workflow_and_the_suite_run_the_list_and_nothing_else(system: str) -> None:
+def test_workflow_and_suite_run_exactly_the_listed_tests(system: str) -> None:
     job = yaml.safe_load(read(".github/workflows/systems.yml"))["jobs"]["tests"]
     rows = [row for row in job["strategy"]["matrix"]["include"] if row["system"].startswith(system)]
     listed = f"@tests/support/{system}.txt"
@@ -30,7 +30,7 @@ def test_the_workflow_and_the_suite_run_the_list_and_nothing_else(system: str) -
 
 
 @each_system
-def test_the_list_names_only_tests_that_exist(system: str) -> None:
+def test_list_contains_only_existing_tests(system: str) -> None:
     """The lists are used rarely, so a test that was renamed would be noticed late."""
     named = re.findall(r"(tests/[\w/.]+)(?:::(\w+))?", read(f"tests/support/{system}.txt"))
     assert named

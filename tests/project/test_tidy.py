@@ -199,13 +199,13 @@ def all_imports(path: Path) -> list[str]:
 # ------------------------------------------------------------------ what imports what
 
 
-def test_only_public_modules_are_at_the_top():
+def test_package_top_level_has_only_public_modules():
     names = {path.stem for path in PACKAGE.glob("*.py") if not path.name.startswith("_")}
     assert names == PUBLIC_MODULES
 
 
 @pytest.mark.parametrize("folder", LAYERS)
-def test_parts_import_only_from_lower_layers(folder):
+def test_modules_import_only_from_lower_layers(folder):
     height = {part: number for number, layer in enumerate(LAYERS[folder]) for part in layer}
     parts = {
         module_of(path): name_of(path).removeprefix(folder).partition("/")[0].removesuffix(".py")
@@ -232,7 +232,7 @@ def test_pure_modules_use_no_clocks_threads_or_files():
     assert not wrong, "\n".join(wrong)
 
 
-def test_the_drivers_are_there():
+def test_listed_driver_modules_exist():
     names = [name_of(path) for path in MODULES]
     assert [start for start in DRIVERS if not any(name.startswith(start) for name in names)] == []
 
@@ -245,7 +245,7 @@ def called_names(path: Path) -> set[str]:
     }
 
 
-def test_pyro4_is_known_to_the_transport_alone():
+def test_only_transport_imports_pyro4():
     users = {
         path.parent
         for path in MODULES
@@ -255,7 +255,7 @@ def test_pyro4_is_known_to_the_transport_alone():
     assert users == {PACKAGE / "dht" / "transport"}
 
 
-def test_one_module_reads_bytecode():
+def test_only_one_module_reads_bytecode():
     readers = {
         name_of(path)
         for path in MODULES
@@ -265,7 +265,7 @@ def test_one_module_reads_bytecode():
     assert readers == {"util/bytecode.py"}
 
 
-def test_one_module_has_the_private_names_of_cloudpickle():
+def test_only_one_module_uses_cloudpickle_internals():
     users = {
         name_of(path)
         for path in MODULES
@@ -275,7 +275,7 @@ def test_one_module_has_the_private_names_of_cloudpickle():
     assert users == {"pickling/cloudpickle_internals.py"}
 
 
-def test_a_path_goes_one_way():
+def test_readers_list_no_folders_and_discovery_imports_no_later_steps():
     """Readers list no folders, and the search for files knows none of the later steps."""
     listing = re.compile(r"\b(os\.(listdir|scandir|walk)|i?glob|rglob|iterdir)\(")
     readers = [path for path in MODULES if layer_of(path) == "readers"]
@@ -290,7 +290,7 @@ def test_a_path_goes_one_way():
     assert used == {"discovery", "kinds"}
 
 
-def test_no_modules_import_each_other():
+def test_modules_have_no_import_cycles():
     """Imports inside functions and under TYPE_CHECKING count, too."""
     edges = {
         module_of(path): (set(all_imports(path)) & KNOWN) - {module_of(path)} for path in MODULES
@@ -308,14 +308,14 @@ def test_no_modules_import_each_other():
         visit(module, [])
 
 
-def test_every_message_says_who_may_send_it():
+def test_every_message_type_declares_its_allowed_sender():
     assert Message.__subclasses__() == [ClientRequest, NodeRequest, Response]
 
 
 # ------------------------------------------------------------------ what a module may be
 
 
-def test_the_times_until_a_node_is_given_up_are_in_one_module():
+def test_failure_detection_timeouts_are_defined_in_one_module():
     time = re.compile(r"\w*(?:DEAD_|SILEN|GONE|LEASE|LOST)\w*_S(?:_MAX)? = ")
     found = [
         f"{name_of(path)}: {line}"
@@ -360,7 +360,7 @@ def test_no_module_has_divider_lines():
     assert [name_of(path) for path in MODULES if divider.search(path.read_text("utf-8"))] == []
 
 
-def test_no_global_is_assigned_to_by_a_function():
+def test_no_function_uses_global_statement():
     assert not [
         f"{name_of(path)}:{node.lineno}"
         for path in MODULES
@@ -369,12 +369,12 @@ def test_no_global_is_assigned_to_by_a_function():
     ]
 
 
-def test_no_file_has_the_marks_of_a_merge_conflict():
+def test_no_file_has_merge_conflict_markers():
     marks = re.compile(rb"^(<{7}|>{7}) ", re.MULTILINE)
     assert [path for path in TEXTS if marks.search(path.read_bytes())] == []
 
 
-def test_no_message_refers_to_a_file_of_the_repository():
+def test_no_message_refers_to_repository_file():
     """An installed package has none of these folders, so a message must say what to do."""
     for path in PACKAGE.rglob("*.py"):
         docstrings = {node.value for node in nodes_of(path) if isinstance(node, ast.Expr)}
@@ -383,7 +383,7 @@ def test_no_message_refers_to_a_file_of_the_repository():
                 assert not re.search(r"\b(docs|examples|scripts|deploy)/", str(node.value)), path
 
 
-def test_nothing_is_left_to_be_done():
+def test_no_file_has_unfinished_work_markers():
     marks = "|".join(["TO" + "DO", "FIX" + "ME", "X" * 3])
     found = []
     for path in TEXTS:
@@ -457,7 +457,7 @@ def sleeps_among(node: ast.ImportFrom) -> bool:
     return any(alias.name == "sleep" for alias in node.names)
 
 
-def test_test_files_have_names_of_their_own():
+def test_file_names_are_unique():
     names = [path.name for path in (ROOT / "tests").rglob("test_*.py")]
     assert len(names) == len(set(names))
 
@@ -485,14 +485,14 @@ def settings_table(config: type) -> list[str]:
 
 
 @pytest.mark.parametrize("config", [ClusterConfig, NodeConfig])
-def test_every_setting_stands_in_the_documentation(config):
+def test_every_setting_is_documented(config):
     written = (ROOT / "docs/operating/settings.md").read_text(encoding="utf-8").splitlines()
     rows = settings_table(config)
     missing = [row for row in rows if row not in written]
     assert not missing, "\n".join(["write:", *missing])
 
 
-def test_the_documentation_names_no_setting_that_is_not_there():
+def test_every_documented_setting_exists():
     text = (ROOT / "docs/operating/settings.md").read_text(encoding="utf-8")
     variables = {
         setting.metadata["variable"]
@@ -502,7 +502,7 @@ def test_the_documentation_names_no_setting_that_is_not_there():
     assert set(re.findall(r"\bMR_[A-Z_]*[A-Z]", text)) == variables
 
 
-def test_the_tree_of_errors_is_the_tree_of_classes():
+def test_error_tree_in_docstring_matches_class_hierarchy():
     drawn: dict[str, str] = {}
     way: list[tuple[int, str]] = []
     for line in (errors.__doc__ or "").splitlines():
@@ -543,7 +543,7 @@ def test_the_readme_has_an_example():
 # ------------------------------------------------------------------ these checks themselves
 
 
-def test_the_checks_see_what_they_are_for(tmp_path):
+def test_source_checks_detect_sample_violations(tmp_path):
     assert len(MODULES) > 30
     source = "import a.b\nfrom c import d\ndef f():\n    global g\n    import e\n"
     module = tmp_path / "m.py"
@@ -555,7 +555,7 @@ def test_the_checks_see_what_they_are_for(tmp_path):
     assert list(undescribed(tree_of(module).body, methods=False)) == ["B"]
 
 
-def test_decoders_of_types_are_made_in_one_place():
+def test_typed_decoders_are_created_in_one_module():
     """See ``messages/base.py``: made elsewhere, they can crash the process."""
     found = set()
     for path in MODULES:
@@ -580,7 +580,7 @@ def test_benchmarks_measure_the_installed_package():
     assert not found
 
 
-def test_modules_that_comments_name_are_there():
+def test_modules_named_in_comments_exist():
     folders = ("map_reduce", "simulation", "benchmarks", "tests", "docs")
     known = {path.name for folder in folders for path in (ROOT / folder).rglob("*.py")}
     known |= {"jobs.py", "program.py", "workloads.py"}  # of users, in examples

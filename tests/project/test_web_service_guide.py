@@ -93,7 +93,7 @@ def run_guide(service, folder, rows):
 
 
 @pytest.mark.slow
-def test_the_guide_prints_what_it_shows(service, tmp_path):
+def test_guide_prints_documented_output(service, tmp_path):
     printed, shown = run_python_blocks(GUIDE, like_a_clone(tmp_path))
     assert printed == shown
 
@@ -101,7 +101,7 @@ def test_the_guide_prints_what_it_shows(service, tmp_path):
 @pytest.mark.parametrize(
     "count", [100, pytest.param(20_000, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])]
 )
-def test_a_second_run_pays_only_for_the_rows_that_failed(service, tmp_path, count):
+def test_second_run_calls_service_only_for_failed_rows(service, tmp_path, count):
     folder = like_a_clone(tmp_path)
     texts = [f"post {number}" for number in range(count)]
     rows = [{"id": number, "text": text} for number, text in enumerate(texts)]

@@ -15,20 +15,20 @@ from map_reduce.errors import CounterError
 from map_reduce.messages import COUNT_MAX, COUNTERS_MAX
 
 
-def test_the_examples() -> None:
+def test_doctests_pass() -> None:
     failed, attempted = doctest.testmod(counters)
     assert attempted
     assert not failed
 
 
-def test_outside_a_task_counting_does_nothing() -> None:
+def test_counting_outside_task_is_a_no_op() -> None:
     counter("x").add(3)
     with counting() as counted:
         pass
     assert counted == {}
 
 
-def test_only_what_is_counted_inside_is_collected() -> None:
+def test_nested_counting_contexts_collect_separately() -> None:
     kept = counter("kept")
     with counting() as outer:
         kept.add()
@@ -48,18 +48,18 @@ def test_a_counter_can_be_pickled() -> None:
 
 
 @pytest.mark.parametrize("name", ["", "x" * (NAME_CHARACTERS_MAX + 1), 3, None, b"x", "a\nb"])
-def test_invalid_names_are_refused(name: str) -> None:
+def test_invalid_counter_names_are_rejected(name: str) -> None:
     with pytest.raises(CounterError, match="counter's name"):
         counter(name)
 
 
 @pytest.mark.parametrize("amount", [1.0, "1", None])
-def test_amounts_that_are_no_whole_numbers(amount: int) -> None:
+def test_non_integer_amounts_are_rejected(amount: int) -> None:
     with pytest.raises(CounterError, match=r"counter\('x'\) was given .* whole numbers"):
         counter("x").add(amount)
 
 
-def test_a_count_stays_within_what_a_message_holds() -> None:
+def test_counter_value_is_limited_to_62_bits() -> None:
     with counting() as counted:
         counter("x").add(COUNT_MAX)
         with pytest.raises(CounterError, match="62 bits"):
@@ -68,7 +68,7 @@ def test_a_count_stays_within_what_a_message_holds() -> None:
     assert counted == {"x": COUNT_MAX, "y": -COUNT_MAX}
 
 
-def test_too_many_names_are_refused_and_the_old_ones_go_on() -> None:
+def test_counter_limit_rejects_new_names_but_existing_counters_still_work() -> None:
     with counting() as counted:
         for number in range(COUNTERS_MAX):
             counter(f"c{number}").add()
@@ -79,7 +79,7 @@ def test_too_many_names_are_refused_and_the_old_ones_go_on() -> None:
     assert counted["c7"] == 2
 
 
-def test_threads_of_user_code_count_exactly() -> None:
+def test_counting_from_user_threads_is_exact() -> None:
     def count(_: int) -> None:
         for _ in range(200):
             counter("x").add()
@@ -89,7 +89,7 @@ def test_threads_of_user_code_count_exactly() -> None:
     assert counted == {"x": 8000}
 
 
-def test_counting_in_a_thread_of_an_unknown_attempt_raises() -> None:
+def test_counting_in_thread_with_ambiguous_attempt_raises() -> None:
     errors: list[CounterError] = []
 
     def stray() -> None:

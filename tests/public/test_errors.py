@@ -19,7 +19,7 @@ from map_reduce import errors
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_an_error_is_caught_as_ours_and_as_the_users(original):
+def test_error_is_instance_of_both_library_and_original_class(original):
     with pytest.raises(errors.MapError) as caught:
         raise errors.with_type_of(errors.MapError, "what happened, where", original)
     assert str(caught.value) == "what happened, where"
@@ -28,7 +28,7 @@ def test_an_error_is_caught_as_ours_and_as_the_users(original):
     assert isinstance(caught.value, type(original))
 
 
-def test_an_exception_class_that_cannot_be_combined_is_still_reported():
+def test_exception_that_cannot_be_subclassed_is_still_reported():
     class Stubborn(Exception):
         def __init_subclass__(cls):
             raise TypeError("no subclasses, please")
@@ -38,7 +38,7 @@ def test_an_exception_class_that_cannot_be_combined_is_still_reported():
     assert isinstance(error.original, Stubborn)
 
 
-def test_without_an_original_it_is_a_plain_error():
+def test_error_without_original_exception_has_plain_type():
     error = errors.with_type_of(errors.MapError, "text", None)
     assert type(error) is errors.MapError
     assert error.original is None

@@ -14,7 +14,7 @@ from map_reduce.fingerprints.values import ValueDigester
 from map_reduce.messages import TaskRules
 
 
-def test_default_options() -> None:
+def test_default_options_give_default_task_rules() -> None:
     assert Options().skip is None
     assert make_task_rules(Options()) == TaskRules()
 
@@ -33,7 +33,7 @@ ANY_OPTION = r"on_bad_record|share|timeout_s|memory_mb_max|backups|priority|resu
         ("skip:100%", Skip(share=1.0)),
     ],
 )
-def test_texts_for_what_to_do_about_bad_records(text: str, skip: Skip | None) -> None:
+def test_on_bad_record_strings_are_parsed(text: str, skip: Skip | None) -> None:
     options = Options(on_bad_record=text)
     assert options.skip == skip
     assert str(options.on_bad_record) == text
@@ -41,7 +41,7 @@ def test_texts_for_what_to_do_about_bad_records(text: str, skip: Skip | None) ->
 
 
 @pytest.mark.parametrize("text", ["", "skip:", "skip:-1", "skip:1.5", "skip:%", "ignore"])
-def test_invalid_texts_are_refused(text: str) -> None:
+def test_invalid_on_bad_record_strings_are_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match=r"on_bad_record must be 'fail', 'skip:10'"):
         Options(on_bad_record=text)
 
@@ -60,7 +60,7 @@ def test_invalid_texts_are_refused(text: str) -> None:
         {"share": "1%"},
     ],
 )
-def test_invalid_skip_limits_are_refused(arguments: dict[str, Any]) -> None:
+def test_invalid_skip_limits_are_rejected(arguments: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match="Skip"):
         Skip(**arguments)
 
@@ -83,12 +83,12 @@ def test_invalid_skip_limits_are_refused(arguments: dict[str, Any]) -> None:
         {"result_ttl_s": 0.5},
     ],
 )
-def test_options_out_of_their_range(arguments: dict[str, Any]) -> None:
+def test_out_of_range_options_are_rejected(arguments: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=ANY_OPTION):
         Options(**arguments)
 
 
-def test_options_are_no_dict() -> None:
+def test_dict_passed_as_options_is_rejected_with_hint() -> None:
     def job(options: Any) -> Job:
         return Job(lambda key, value: [], lambda key, values: None, options=options)
 
@@ -99,13 +99,13 @@ def test_options_are_no_dict() -> None:
         job({"timeout": 3})
 
 
-def test_options_as_data() -> None:
+def test_options_are_converted_to_task_rules() -> None:
     options = Options(on_bad_record="skip:1%", timeout_s=5, memory_mb_max=512, backups=False)
     assert make_task_rules(options) == TaskRules(True, -1, 0.01, 5.0, 512, False)
     assert make_task_rules(Options(on_bad_record="skip:7")) == TaskRules(True, 7)
 
 
-def test_options_of_a_release_load_and_keep_their_digest():
+def test_options_pickled_by_old_release_load_and_keep_their_digest():
     stored = b"cmap_reduce.job\nOptions\n(Vfail\nNNNF1.0\nNI00\nI00\nNNNNI0\nVwarn\nI1\nNtR."
     digest = "5feaa78d581039bbbb3e2edc32701925"  # pragma: allowlist secret
     assert pickle.loads(stored) == Options(seed=1)
@@ -113,7 +113,7 @@ def test_options_of_a_release_load_and_keep_their_digest():
         assert ValueDigester().digest(Options(seed=1, divide_by_time=by_time)).hex() == digest
 
 
-def test_the_fields_of_a_subclass_keep_their_positions_in_stored_pickles():
+def test_subclass_fields_keep_their_positions_in_stored_pickles():
     class Settings(Options):
         verbose: bool = False
 

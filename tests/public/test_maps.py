@@ -22,7 +22,7 @@ def spelt(parameter):
     return getattr(parameter, "__name__", ascii(parameter))
 
 
-def test_there_are_those_that_the_documentation_names():
+def test_every_exported_map_is_documented():
     assert map_reduce.maps is maps
     for name in maps.__all__:
         assert name in maps.__doc__
@@ -60,7 +60,7 @@ def test_there_are_those_that_the_documentation_names():
     ],
     ids=spelt,
 )  # fmt: skip
-def test_direct_calls(function, record, pairs):
+def test_direct_call_returns_expected_pairs(function, record, pairs):
     got = function(0, record)
     assert got == pairs
     assert list(map(repr, got)) == list(map(repr, pairs))
@@ -85,7 +85,7 @@ def test_direct_calls(function, record, pairs):
     ],
     ids=spelt,
 )
-def test_an_unsuitable_record_is_explained(function, record, says):
+def test_unsuitable_record_raises_clear_error(function, record, says):
     with pytest.raises((TypeError, ValueError), match=says):
         function(0, record)
 
@@ -106,7 +106,7 @@ def test_an_unsuitable_record_is_explained(function, record, says):
         (lambda: maps.fields(1, value=2, number=2), "not both"),
     ],
 )
-def test_invalid_arguments_are_refused_at_once(make, says):
+def test_invalid_arguments_are_rejected_immediately(make, says):
     with pytest.raises(FunctionError, match=says):
         make()
 
@@ -116,7 +116,7 @@ def test_invalid_arguments_are_refused_at_once(make, says):
     [maps.words, maps.lines, maps.matches(re.compile("b", re.I)), maps.fields([2, 1], " ")],
     ids=spelt,
 )
-def test_maps_can_be_pickled_and_name_the_job(function):
+def test_maps_are_picklable_and_provide_job_name(function):
     came = pickle.loads(dumps((function,)))[0]
     assert came(0, "a B") == function(0, "a B") != []
     job = Job(function, reducers.count)
@@ -125,14 +125,14 @@ def test_maps_can_be_pickled_and_name_the_job(function):
     )
 
 
-def test_the_command_line_knows_them_by_name():
+def test_cli_loads_builtin_maps_by_name():
     assert load_function("words", "map") is maps.words
     assert load_function("fields(2, '\\t', number=3)", "map")(0, "a\tb\t7") == [("b", 7)]
     assert load_function("fields(['b', 'a'])", "map")(0, {"a": 1, "b": 2}) == [((2, 1), 1)]
 
 
 @pytest.mark.parametrize("text", [r'matches("\bb:c\b")', r"matches( pattern = '\bb:c\b')"])
-def test_a_pattern_is_taken_as_it_stands(text):
+def test_backslashes_in_cli_regex_are_preserved(text):
     function = load_function(text, "map")
     assert [bool(function(0, line)) for line in ("a b:c d", "ab:cd")] == [True, False]
 
@@ -154,12 +154,12 @@ def test_a_pattern_is_taken_as_it_stands(text):
         ("matches('a(')", "not a regular expression"),
     ],
 )
-def test_typing_errors_get_a_hint(text, says):
+def test_typos_in_map_name_get_a_hint(text, says):
     with pytest.raises(FunctionError, match=says):
         load_function(text, "map")
 
 
-def test_a_name_that_a_file_of_the_user_has_too_is_none(tmp_path):
+def test_builtin_name_also_defined_in_users_file_is_rejected_as_ambiguous(tmp_path):
     """Whoever forgets the file's name must not get another function's results."""
     path = tmp_path / "own_words.py"
     path.write_text("def words(at, line):\n    return []\ndef total(key, values):\n    return 1\n")

@@ -45,7 +45,7 @@ def pyright(folder):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("check", [mypy, pyright])
-def test_a_checker_reports_the_wrong_lines_and_no_others(check, tmp_path):
+def test_type_checker_flags_exactly_the_marked_lines(check, tmp_path):
     programs = {path.name: path.read_text(encoding="utf-8") for path in SAMPLES}
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     for number, block in enumerate(re.findall(r"```python\n(.*?)```", readme, re.DOTALL)):

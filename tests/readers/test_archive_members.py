@@ -82,24 +82,24 @@ METADATA = ["s/.DS_Store", "__MACOSX/s/b.csv", "s/._b.csv", "s/Thumbs.db", "Desk
     ],
 )
 @pytest.mark.parametrize("kind", [Files, WholeFiles])
-def test_members(archive, read, kind, members, expected):
+def test_members_pattern_selects_archive_members(archive, read, kind, members, expected):
     path = archive({name: name for name in VISIBLE + HIDDEN + METADATA})
     assert read(kind(path, members=members)) == expected
 
 
-def test_a_system_file_with_the_wanted_ending_is_named(archive, read):
+def test_system_file_with_matching_extension_is_skipped_with_warning(archive, read):
     path = archive({"a.ini": "a", "desktop.ini": "b", "._a.ini": "c"})
     with pytest.warns(MapReduceWarning, match=r"1 file of .* 'desktop\.ini' \(a system file"):
         assert read(Files(path, members="*.ini")) == ["a"]
 
 
-def test_a_pattern_that_matches_nothing(archive, read):
+def test_members_pattern_without_match_raises_error(archive, read):
     with pytest.raises(InputUnreadableError, match=r"no file that matches '\*.tsv'.*README"):
         read(Files(archive({"README": "a"}), members="*.tsv"))
 
 
 @pytest.mark.parametrize("size", [10, 1 << 16, 1 << 19])
-def test_a_hidden_file_is_read_to_its_end(archive, read, size):
+def test_hidden_member_is_read_completely(archive, read, size):
     path = archive({".history": "x" * size, ".old.gz": gzip.compress(b"y"), "z": "z"})
     assert read(Files(path)) == ["x" * size, "y", "z"]
 
@@ -108,19 +108,19 @@ def test_a_hidden_file_is_read_to_its_end(archive, read, size):
     ("name", "data"),
     [("latest", LINK), (".git/HEAD", "b"), (".a.swp", b"b0VIM\0\0"), (".face", b"\xff\xd8\xff")],
 )
-def test_members_that_are_passed_over_are_named(archive, read, name, data):
+def test_skipped_members_are_listed_in_a_warning(archive, read, name, data):
     path = archive({name: data, "a.log": "a"})
     with pytest.warns(MapReduceWarning, match=f"1 file of .* skipped: '{name}'.*--members"):
         assert read(Files(path)) == ["a"]
     assert read(Files(path, members="*.log")) == ["a"]
 
 
-def test_a_link_that_was_asked_for_is_named(archive, read):
+def test_link_matching_members_pattern_is_skipped_with_warning(archive, read):
     with pytest.warns(MapReduceWarning, match=r"'b\.log' \(links"):
         assert read(Files(archive({"a.log": "a", "b.log": LINK}), members="*.log")) == ["a"]
 
 
-def test_a_member_that_cannot_be_read_names_the_argument(archive, read):
+def test_unreadable_member_error_suggests_members_argument(archive, read):
     path = archive({"a.csv": TABLE, "b.zip": b"PK\5\6" + bytes(18)})
     with pytest.raises(InputUnreadableError, match=r"b\.zip' is a zip archive inside.*members="):
         read(Csv(path))
@@ -135,13 +135,13 @@ def test_a_member_that_cannot_be_read_names_the_argument(archive, read):
         (JsonArray, "sales.json", '[{"city": "Rome", "amount": "10"}]'),
     ],
 )
-def test_text_beside_tables_is_left_out(download, read, kind, name, data, other):
+def test_prose_file_next_to_tables_is_skipped_with_warning(download, read, kind, name, data, other):
     path = download(dict(sorted({other: PROSE, name: data}.items())))
     with pytest.warns(MapReduceWarning, match=f"skipped: '.*{other}' .of another kind"):
         assert read(kind(path)) == [ROW]
 
 
-def test_all_files_that_are_left_out_are_counted(archive, read):
+def test_warning_counts_all_skipped_files(archive, read):
     others = {".gitignore": "*.tmp\n", "package.json": "{}", "README": PROSE, ".gitkeep": ""}
     path = archive({"a.csv": TABLE, **others})
     with pytest.warns(MapReduceWarning, match=r"3 files .*'.gitignore', 'package.json', 'README'"):
@@ -152,11 +152,11 @@ def test_all_files_that_are_left_out_are_counted(archive, read):
 @pytest.mark.parametrize(
     "names", [("a.txt", "b.dat"), ("a.csv", "a.csv.1"), ("a.csv", "readme.csv"), ("a.csv", "b.TSV")]
 )
-def test_tables_of_any_name_are_read(download, read, names):
+def test_tables_are_read_regardless_of_file_name(download, read, names):
     assert read(Csv(download(dict.fromkeys(names, TABLE)))) == [ROW, ROW]
 
 
-def test_tables_of_one_column_keep_their_order(download, read):
+def test_single_column_tables_are_read_in_order(download, read):
     path = download({f"{number:02}.txt": f"n\n{number}\n" for number in range(20)})
     assert read(Csv(path)) == [{"n": str(number)} for number in range(20)]
 
@@ -173,7 +173,7 @@ def test_empty_files_beside_tables_cause_no_warning(download, read):
     assert read(Csv(download({".gitkeep": "", "_SUCCESS": "", "a.csv": TABLE}))) == [ROW]
 
 
-def test_a_readme_with_the_ending_of_the_tables_is_named(tmp_path, read):
+def test_readme_with_same_extension_as_tables_causes_warning(tmp_path, read):
     files = {"README.txt": PROSE, "a.txt": TABLE}
     write_folder(tmp_path / "a", files)
     with pytest.warns(MapReduceWarning, match="skipped: .*README"):
@@ -184,41 +184,41 @@ def test_a_readme_with_the_ending_of_the_tables_is_named(tmp_path, read):
     assert read(Csv(path, members="*")) == [ROW, ROW]
 
 
-def test_an_archive_of_which_nothing_is_read_is_refused(archive, read):
+def test_archive_with_only_skipped_members_raises_error(archive, read):
     path = archive({"export.json": TABLE, "README": PROSE})
     with pytest.raises(InputUnreadableError, match=r"all files .*'export.json'.*members="):
         read(Csv(path))
     assert read(Csv(path, members="*.json")) == [ROW]
 
 
-def test_a_readme_among_longer_records_is_read_with_a_warning(download, read):
+def test_readme_among_multiline_records_is_read_with_warning(download, read):
     path = download({"README": "genes", "a.fa": ">a"})
     with pytest.warns(MapReduceWarning, match="are read as records.*README"):
         assert read(TextRecords(path, begin=">")) == ["genes", ">a"]
 
 
-def test_longer_records_in_documents_cause_no_warning(download, read):
+def test_multiline_records_in_xml_and_txt_files_cause_no_warning(download, read):
     path = download({"a.xml": "<page>", "b.txt": "<page>"})
     assert read(TextRecords(path, begin="<page>")) == ["<page>", "<page>"]
 
 
-def test_a_file_that_is_named_in_full_is_read(tmp_path, read):
+def test_explicitly_named_readme_is_read(tmp_path, read):
     write_folder(tmp_path / "a", {"README": TABLE, "a.csv": TABLE})
     assert read(Csv(tmp_path / "a/README", tmp_path / "a/a.csv")) == [ROW, ROW]
 
 
-def test_a_readme_does_not_decide_the_kind_of_table(download):
+def test_readme_does_not_affect_table_format_detection(download):
     path = download({"README": PROSE, "notes": "none", "sales.jsonl": '{"city": "Rome"}\n'})
     assert type(as_table(path, ["city"])) is JsonLines
 
 
-def test_a_warning_that_is_an_error_is_not_taken_for_damage(tmp_path, read):
+def test_warning_raised_as_error_is_not_reported_as_corruption(tmp_path, read):
     path = write_tar(tmp_path / "a", {"a": "a"})
     path.write_bytes(gzip.decompress(path.read_bytes())[:1024])
     with pytest.raises(MapReduceWarning, match="no end-of-archive marker"):
         read(Files(path))
 
 
-def test_members_of_whole_bytes_are_warned_of(archive, read):
+def test_members_argument_without_unpack_causes_warning(archive, read):
     with pytest.warns(MapReduceWarning, match="no effect"):
         read(WholeFiles(archive({"a": "a"}), binary=True, members="a"))

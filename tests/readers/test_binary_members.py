@@ -57,14 +57,14 @@ def members_of(path, **options):
 @pytest.mark.parametrize(
     ("pattern", "names"), [(None, [*FILES]), ("*.png", ["a.png", "deep/b.png"])]
 )
-def test_members_are_given_as_they_are_stored(shard, packing, pattern, names):
+def test_members_are_returned_as_raw_bytes(shard, packing, pattern, names):
     shard.write_bytes(pack(FILES, packing))
     found = records(members_of(shard, members=pattern), shard.parent)
     assert found == [(f"{shard}/{name}", FILES[name]) for name in names]
 
 
 @each_packing
-def test_an_archive_without_members(shard, packing):
+def test_empty_archive_has_no_records(shard, packing):
     shard.write_bytes(pack({}, packing))
     assert records(members_of(shard), shard.parent) == []
 
@@ -79,7 +79,7 @@ def test_without_unpack_an_archive_is_one_record(shard):
 @pytest.mark.parametrize(
     "data", [b"", FILES["a.png"][:600], gzip.compress(b"text", mtime=0)], ids=len
 )
-def test_other_files_are_refused(shard, data):
+def test_unpack_rejects_files_that_are_not_archives(shard, data):
     shard.write_bytes(data)
     with pytest.raises(InputUnreadableError, match="shard' is not a tar or zip archive"):
         records(members_of(shard), shard.parent)
@@ -92,19 +92,19 @@ def read_skipping(path):
     return [data if type(data) is bytes else None for _, data in found]
 
 
-def test_a_damaged_member_of_a_zip_costs_only_itself(shard):
+def test_corrupt_zip_member_does_not_affect_other_members(shard):
     data = pack({"a": b"first", "b": b"second", "c": b"third"}, "zip")
     shard.write_bytes(data.replace(b"second", b"broken"))
     assert read_skipping(shard) == [b"first", None, b"third"]
 
 
-def test_a_member_that_is_cut_off_is_not_given(shard):
+def test_truncated_tar_member_is_reported_as_bad_record(shard):
     shard.write_bytes(pack({"a": b"first", "b": FILES["a.png"]}, "tar")[:200_000])
     first, *rest = read_skipping(shard)
     assert (first, set(rest)) == (b"first", {None})
 
 
-def test_the_cache_tells_the_readings_of_an_archive_apart(shard):
+def test_cache_key_depends_on_unpack_and_members_arguments(shard):
     shard.write_bytes(pack(FILES, "tar"))
     readings = members_of(shard), members_of(shard, members="*.png"), WholeFiles(shard, binary=True)
     digests = {plan_stable_splits(describe_input(files))[1][0].digest for files in readings}

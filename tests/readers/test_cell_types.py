@@ -56,7 +56,7 @@ def read(kind: str, text: str, mark: str = "") -> Any:
         ("str", "-999", None),
     ],
 )
-def test_a_cell_has_one_value(kind: str, text: str, value: Any) -> None:
+def test_cell_text_converts_to_expected_value(kind: str, text: str, value: Any) -> None:
     assert repr(read(kind, text)) == repr(value)
 
 
@@ -64,7 +64,7 @@ def test_a_cell_has_one_value(kind: str, text: str, value: Any) -> None:
     st.lists(st.text("0019-.,\n", max_size=4) | st.just("1" * 17), min_size=1, max_size=3),
     st.sampled_from(["", ".", ",", "either"]),
 )
-def test_whole_columns_are_read_as_single_cells_are(texts: list[str], mark: str) -> None:
+def test_column_conversion_matches_per_cell_conversion(texts: list[str], mark: str) -> None:
     for kind, is_inferred in [
         *((kind, False) for kind in ("int", "float", "Decimal")),
         *((kind, True) for kind in ("int", "float")),
@@ -73,7 +73,7 @@ def test_whole_columns_are_read_as_single_cells_are(texts: list[str], mark: str)
         assert repr(reader.read(texts)[0]) == repr([*map(reader.read_cell, texts)])
 
 
-def test_a_function_is_called_for_each_cell_and_can_take_na() -> None:
+def test_converter_function_is_called_per_cell_and_can_accept_na() -> None:
     column = ColumnType("x", "function")
     values, _ = CellReader(column, function=str.split).read(["NA", "NA", ""])
     assert values == [["NA"], ["NA"], None]
@@ -111,11 +111,11 @@ def test_a_function_is_called_for_each_cell_and_can_take_na() -> None:
         ),
     ],
 )
-def test_only_evident_types_are_inferred(texts: list[str], kind: str) -> None:
+def test_only_unambiguous_types_are_inferred(texts: list[str], kind: str) -> None:
     assert infer_type("x", texts, "", ()).type == kind
 
 
-def test_text_has_the_key_that_releases_have_stored() -> None:
+def test_untyped_csv_keeps_cache_key_of_earlier_releases() -> None:
     rows = ["csv", "", [], True, 0, "", "", True, [], [], False, 0, False, False, False, "", "", ""]
     encoded = msgspec.msgpack.encode(format_for_keys(TextFormat(rows=Rows("csv"))))
     assert encoded == msgspec.msgpack.encode(["utf-8", "strict", "", "\n", rows])
@@ -134,7 +134,7 @@ needs_extension = pytest.mark.skipif(compiled is None, reason="the C extension i
 
 @needs_extension
 @pytest.mark.parametrize("kind", USUAL_CELLS)
-def test_usual_cells_are_not_converted_in_python(kind: str, monkeypatch: Any) -> None:
+def test_common_cells_are_converted_by_c_extension(kind: str, monkeypatch: Any) -> None:
     texts = [*USUAL_CELLS[kind], "", "NA"]
     reader = CellReader(ColumnType("x", kind))
     expected = [*map(reader.read_cell, texts)]
@@ -145,7 +145,7 @@ def test_usual_cells_are_not_converted_in_python(kind: str, monkeypatch: Any) ->
 @needs_extension
 @pytest.mark.parametrize("is_inferred", [False, True])
 @pytest.mark.parametrize("kind", USUAL_CELLS)
-def test_extension_agrees_with_python_on_altered_cells(kind: str, is_inferred: bool) -> None:
+def test_c_extension_matches_python_on_mutated_cells(kind: str, is_inferred: bool) -> None:
     texts = [
         text[:at] + character + text[at + replaced :]
         for text in USUAL_CELLS[kind]
@@ -163,7 +163,7 @@ def test_extension_agrees_with_python_on_altered_cells(kind: str, is_inferred: b
 
 
 @pytest.mark.parametrize("other", ["", "NA", "2026-01-01 00:00:00"])
-def test_equal_timestamps_share_an_object_only_among_missing_values(other: str) -> None:
+def test_equal_timestamps_share_an_object_only_if_column_has_missing_values(other: str) -> None:
     """Sharing changes the pickles of rows, from which cache keys are computed."""
     values, _ = CellReader(ColumnType("x", "datetime")).read(["2026-01-02 03:04:05"] * 2 + [other])
     assert (values[0] is values[1]) == (values[2] is None)

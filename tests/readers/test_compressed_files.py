@@ -84,13 +84,13 @@ def test_compression_is_detected_whatever_the_file_name(
 
 
 @pytest.mark.parametrize("text", [b"BZh", b"BZhang, 1\n", b"PK\n", b"]\n", b"\x1f\n", b"Rar\n"])
-def test_text_that_begins_like_an_archive(text: bytes) -> None:
+def test_text_starting_with_magic_bytes_is_not_detected_as_compressed(text: bytes) -> None:
     assert detect_compression(text, "/f") == ""
 
 
 @pytest.mark.parametrize("packing", PACKERS)
 @pytest.mark.parametrize("damage", ["cut", "noise"])
-def test_damage_is_named(tmp_path: Path, packing: str, damage: str) -> None:
+def test_corrupt_file_is_named_in_the_error(tmp_path: Path, packing: str, damage: str) -> None:
     packed = PACKERS[packing](os.urandom(3000).hex().encode())
     path = tmp_path / "a.log"
     path.write_bytes(packed[:-100] if damage == "cut" else packed[:200] + bytes(200) + packed[400:])
@@ -103,7 +103,7 @@ def test_damage_is_named(tmp_path: Path, packing: str, damage: str) -> None:
 
 
 @pytest.mark.parametrize("packing", ["gzip", "xz", "lz4"])  # the others pack large blocks
-def test_lines_before_the_damage_in_a_file_are_read(tmp_path: Path, packing: str) -> None:
+def test_lines_before_truncation_are_read(tmp_path: Path, packing: str) -> None:
     lines = [os.urandom(40).hex() for _ in range(900)]
     packed = PACKERS[packing]("\n".join(lines).encode())
     path = tmp_path / "a.log"
@@ -116,7 +116,9 @@ def test_lines_before_the_damage_in_a_file_are_read(tmp_path: Path, packing: str
 
 
 @pytest.mark.parametrize("pack", [zipped, tarred, lambda files: gzip.compress(tarred(files))])
-def test_members_of_archives(tmp_path: Path, pack: Callable[[dict[str, bytes]], bytes]) -> None:
+def test_archive_members_are_read_in_order_without_macos_metadata(
+    tmp_path: Path, pack: Callable[[dict[str, bytes]], bytes]
+) -> None:
     path = tmp_path / "logs"
     members = {
         "jan/a.log": b"one\ntwo\n",
@@ -140,7 +142,7 @@ def test_members_of_archives(tmp_path: Path, pack: Callable[[dict[str, bytes]], 
     ("flag", "method", "says"),
     [(1, 8, "needs a password"), (1, 99, "needs a password"), (0, 9, "compressed with deflate64")],
 )
-def test_a_member_of_a_zip_that_cannot_be_unpacked_is_one_unreadable_file(
+def test_unsupported_zip_member_counts_as_one_unreadable_file(
     tmp_path: Path, flag: int, method: int, says: str
 ) -> None:
     data = bytearray(zipped({"a": b"one\n", "b": b"two\n", "c": b"three\n"}))
@@ -157,7 +159,7 @@ def test_a_member_of_a_zip_that_cannot_be_unpacked_is_one_unreadable_file(
     assert says in unread.reason
 
 
-def test_a_tar_archive_without_an_end_is_read_with_a_warning(tmp_path: Path) -> None:
+def test_tar_without_end_marker_is_read_with_warning(tmp_path: Path) -> None:
     path = tmp_path / "logs.tar"
     data = tarred({"a": b"one\n", "b": b"two\n"})
     path.write_bytes(data)
@@ -170,7 +172,7 @@ def test_a_tar_archive_without_an_end_is_read_with_a_warning(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("damage", ["cut", "noise"])
-def test_a_damaged_header_is_not_the_end_of_an_archive(tmp_path: Path, damage: str) -> None:
+def test_corrupt_tar_header_is_not_treated_as_end_of_archive(tmp_path: Path, damage: str) -> None:
     path = tmp_path / "logs.tar"
     data = tarred({"a": b"one\n", "b": b"two\n"})
     at = data.index(b"b\0") + 100
@@ -192,7 +194,7 @@ def test_a_damaged_header_is_not_the_end_of_an_archive(tmp_path: Path, damage: s
     ],
     ids=["office", "parquet", "pdf", "image", "animation", "zip in gzip", "cut zip"],
 )
-def test_a_file_without_lines_is_refused_with_its_format(
+def test_binary_file_is_rejected_with_name_of_its_format(
     tmp_path: Path, data: bytes, says: str
 ) -> None:
     path = tmp_path / "a"
@@ -203,7 +205,7 @@ def test_a_file_without_lines_is_refused_with_its_format(
     assert "latin-1" not in str(caught.value)
 
 
-def test_a_file_compressed_too_many_times_is_refused(tmp_path: Path) -> None:
+def test_too_deeply_nested_compression_is_rejected(tmp_path: Path) -> None:
     data = b"text\n"
     for _ in range(9):
         data = gzip.compress(data)
@@ -215,7 +217,7 @@ def test_a_file_compressed_too_many_times_is_refused(tmp_path: Path) -> None:
     assert line_records(path) == [(0, "text")]
 
 
-def test_an_unreadable_rest_is_one_record_if_bad_records_are_kept(tmp_path: Path) -> None:
+def test_unreadable_remainder_becomes_one_bad_record(tmp_path: Path) -> None:
     path = tmp_path / "a"
     path.write_bytes(gzip.compress(b"one\ntwo\n")[:-8])
     [split] = plan_file_splits(describe_input(path), 2).splits
@@ -263,7 +265,7 @@ def values_of(path: Path, processes: int = 4) -> list[list[tuple[int, object]]]:
     ],
     ids=["one", "carriage returns", "marked", "two members", "twice", "zstd", "lz4"],
 )
-def test_a_large_packed_file_is_read_by_several(
+def test_large_compressed_file_is_divided_into_several_splits(
     small_parts: None, tmp_path: Path, packed: bytes | Callable[[bytes], bytes]
 ) -> None:
     path = tmp_path / "a"
@@ -285,7 +287,7 @@ def compress_with_window(data: bytes, window_log: int) -> bytes:
     [(TEXT, 27, 4), (TEXT, 28, 1), (TEXT, 31, 1), (tarred({"a": TEXT}), 31, 1)],
     ids=["usual", "long", "longest", "tar"],
 )
-def test_a_long_window_is_read_by_one_worker(
+def test_zstd_file_with_long_window_is_read_by_one_worker(
     small_parts: None, tmp_path: Path, text: bytes, window_log: int, count: int
 ) -> None:
     path = tmp_path / "a"
@@ -296,12 +298,12 @@ def test_a_long_window_is_read_by_one_worker(
 
 
 @pytest.mark.parametrize(("size", "is_long"), [(1 << 27, False), ((1 << 27) + 1, True)])
-def test_the_window_of_a_single_segment_is_its_size(size: int, is_long: bool) -> None:
+def test_single_segment_zstd_window_equals_content_size(size: int, is_long: bool) -> None:
     assert has_long_window(b"\x28\xb5\x2f\xfd\xa4" + size.to_bytes(4, "little")) == is_long
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux limits reserved memory")
-def test_a_window_that_does_not_fit_in_memory_is_not_damage(tmp_path: Path) -> None:
+def test_zstd_window_exceeding_memory_raises_memory_error(tmp_path: Path) -> None:
     path = tmp_path / "a"
     path.write_bytes(compress_with_window(TEXT, 31))
     used_bytes = read_process_memory(os.getpid())
@@ -310,7 +312,7 @@ def test_a_window_that_does_not_fit_in_memory_is_not_damage(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("text", [TEXT.decode().encode("utf-16"), tarred({"a": TEXT})])
-def test_one_that_cannot_be_cut_at_line_ends_is_one_split(
+def test_compressed_utf_16_or_tar_file_is_a_single_split(
     small_parts: None, tmp_path: Path, text: bytes
 ) -> None:
     path = tmp_path / "a"
@@ -321,7 +323,7 @@ def test_one_that_cannot_be_cut_at_line_ends_is_one_split(
 @pytest.mark.long
 @pytest.mark.parametrize("processes", [1, 4])
 @pytest.mark.parametrize("damage", ["cut", "noise", "checksum"])
-def test_damage_is_found_where_pythons_own_module_finds_it(
+def test_corruption_is_reported_at_same_position_as_with_stdlib_gzip(
     small_parts: None,
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
@@ -348,7 +350,7 @@ def test_damage_is_found_where_pythons_own_module_finds_it(
     assert type(found[-1][1]) is UnreadableInput
 
 
-def test_a_split_of_an_older_job_that_names_its_compression_is_read(tmp_path: Path) -> None:
+def test_split_format_does_not_record_detected_compression(tmp_path: Path) -> None:
     path = tmp_path / "a.gz"
     path.write_bytes(gzip.compress(b"one\n"))
     [split] = plan_file_splits(describe_input(path), 2).splits

@@ -38,7 +38,7 @@ TABLES = st.lists(st.tuples(CELLS, CELLS, CELLS), max_size=6)
     split_bytes=st.integers(1, 60),
     read_bytes=st.integers(1, 60),
 )
-def test_rows_are_those_of_the_table(
+def test_rows_written_by_csv_module_are_read_back(
     table: list[tuple[str, str, str]],
     separator: str,
     encoding: str,
@@ -68,7 +68,9 @@ def test_rows_are_those_of_the_table(
     table=st.lists(st.tuples(*[st.text('a\\",\n', max_size=6)] * 2), max_size=6),
     read_bytes=st.integers(1, 60),
 )
-def test_escaped_quotes(table: list[tuple[str, str]], read_bytes: int) -> None:
+def test_backslash_escaped_quotes_are_decoded(
+    table: list[tuple[str, str]], read_bytes: int
+) -> None:
     """As Spark writes them: backslashes are doubled in quoted fields, and only there."""
 
     def quoted(cell: str) -> str:
@@ -88,7 +90,9 @@ def test_escaped_quotes(table: list[tuple[str, str]], read_bytes: int) -> None:
     table=st.lists(st.tuples(*[st.text('a"; ', min_size=1, max_size=6)] * 2)),
     split_bytes=st.integers(1, 60),
 )
-def test_quotes_that_are_text(table: list[tuple[str, str]], split_bytes: int) -> None:
+def test_quotes_are_literal_when_quoting_is_disabled(
+    table: list[tuple[str, str]], split_bytes: int
+) -> None:
     with tempfile.TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
         shrink(patch, split_bytes, 30)
         path = Path(name, "a")
@@ -97,7 +101,7 @@ def test_quotes_that_are_text(table: list[tuple[str, str]], split_bytes: int) ->
     assert found == [(number, {"x": x, "y": y}) for number, (x, y) in enumerate(table, 1)]
 
 
-def test_a_field_without_an_end_is_not_followed_through_all_of_a_file(
+def test_unterminated_quoted_field_is_scanned_only_up_to_line_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(csv_rows, "ROW_LINES_MAX", 5)
@@ -107,7 +111,9 @@ def test_a_field_without_an_end_is_not_followed_through_all_of_a_file(
     assert len([*lines]) == 94
 
 
-def test_a_large_table_is_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_csv_with_multiline_cells_is_split_correctly(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     shrink(monkeypatch, 100, 30)
     path = tmp_path / "a.csv"
     path.write_text("name,text\n" + 'ann,"one\n\ntwo, ""three"""\n' * 50)
@@ -152,7 +158,7 @@ ANN = {"name": "ann", "city": "Rome"}
         ("", {}, []),
     ],
 )  # fmt: skip
-def test_tables_as_people_save_them(
+def test_real_world_csv_variants_are_parsed(
     tmp_path: Path, text: str, how: dict[str, Any], expected: list[Any]
 ) -> None:
     path = tmp_path / "a.csv"
@@ -182,9 +188,7 @@ def test_tables_as_people_save_them(
     ],
     ids=range(16),
 )
-def test_an_ambiguous_csv_file_is_refused_with_the_reason(
-    tmp_path: Path, text: str, says: str
-) -> None:
+def test_ambiguous_csv_file_is_rejected_with_reason(tmp_path: Path, text: str, says: str) -> None:
     path = tmp_path / "a.csv"
     path.write_text(text)
     with pytest.raises(InputUnreadableError, match=says):
@@ -199,7 +203,9 @@ VALUES = st.recursive(
 
 
 @given(values=st.lists(VALUES), ascii=st.booleans(), split_bytes=st.integers(1, 60))
-def test_json_lines(values: list[Any], ascii: bool, split_bytes: int) -> None:
+def test_json_lines_are_read_back_for_any_split_size(
+    values: list[Any], ascii: bool, split_bytes: int
+) -> None:
     text = "".join(json.dumps(value, ensure_ascii=ascii) + "\n\n" for value in values)
     with tempfile.TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
         shrink(patch, split_bytes, 40)
@@ -209,7 +215,7 @@ def test_json_lines(values: list[Any], ascii: bool, split_bytes: int) -> None:
         assert records(JsonLines(path), path.parent) == expected
 
 
-def test_joined_files_have_marks_within(tmp_path: Path) -> None:
+def test_bom_and_eof_markers_in_concatenated_files_are_ignored(tmp_path: Path) -> None:
     """As written by cat, or by Windows' copy command, which also adds its own end."""
     path = tmp_path / "a"
     path.write_text('\ufeffa,b\r\n1,2\r\n\ufeffa,b\r\n"3",4\r\n\x1a')
@@ -231,14 +237,16 @@ def test_joined_files_have_marks_within(tmp_path: Path) -> None:
         ("a,b\nc,d,e,f\n1,2,3,4\n", "names the columns, below a title, pass .*skip_lines=1"),
     ],
 )
-def test_rows_with_other_columns_get_advice(tmp_path: Path, text: str, advice: str) -> None:
+def test_rows_with_wrong_column_count_raise_error_with_hint(
+    tmp_path: Path, text: str, advice: str
+) -> None:
     path = tmp_path / "a"
     path.write_text(text)
     with pytest.raises(InputUnreadableError, match=advice):
         records(Csv(path, skip_lines=0), tmp_path)
 
 
-def test_json_that_is_cut_or_is_one_value(tmp_path: Path) -> None:
+def test_malformed_json_lines_are_explained_and_multiline_object_is_read(tmp_path: Path) -> None:
     path = tmp_path / "a.jsonl"
     path.write_text('{"a": "\\ud83d"}\n{"a"\n')
     with pytest.raises(InputUnreadableError, match=r"line 2 of .* is not valid JSON"):
@@ -258,7 +266,9 @@ def test_json_that_is_cut_or_is_one_value(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", [Csv, JsonLines])
-def test_bad_records_are_named_and_the_others_are_kept(tmp_path: Path, kind: type[Files]) -> None:
+def test_bad_records_are_reported_and_good_records_are_kept(
+    tmp_path: Path, kind: type[Files]
+) -> None:
     path = tmp_path / "a"
     path.write_bytes(
         b'a,b\n1,2\n1,\xff\n1,2,3\n3,4\n' if kind is Csv else b'\n{"a": 1}\n"\xff"\n{"a"\n2\n'
@@ -280,11 +290,11 @@ def test_bad_records_are_named_and_the_others_are_kept(tmp_path: Path, kind: typ
     "how",
     [{"header": "name"}, {"header": []}, {"separator": ",,"}, {"skip_lines": -1}, {"escape": '"'}],
 )
-def test_invalid_arguments_are_refused(how: dict[str, Any]) -> None:
+def test_invalid_arguments_are_rejected(how: dict[str, Any]) -> None:
     with pytest.raises(ConfigError):
         Csv("a.csv", **how)
 
 
-def test_a_node_says_that_it_is_too_old_for_a_kind() -> None:
+def test_unknown_record_kind_asks_to_update_nodes() -> None:
     with pytest.raises(ClusterError, match=r"records of the kind 'newer'.*Update the nodes"):
         get_record_kind(TextFormat(rows=Rows("newer")))

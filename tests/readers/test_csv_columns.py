@@ -41,7 +41,7 @@ def rows_of(folder: Path, text: str, **how: Any) -> list[Any]:
         ("1,5;2,5\n3,5;4,5\n", {"header": ["a", "b"]}, ["1,5", "2,5"]),
     ],
 )
-def test_the_rows_decide_the_separator(
+def test_separator_is_detected_from_rows(
     tmp_path: Path, text: str, how: dict[str, Any], first: list[str]
 ) -> None:
     row = rows_of(tmp_path, text, **how)[0]
@@ -57,7 +57,7 @@ def test_the_rows_decide_the_separator(
     ],
 )
 @pytest.mark.filterwarnings("ignore:the columns from line")
-def test_two_separators_that_fit_are_refused(tmp_path: Path, text: str, how: Any) -> None:
+def test_ambiguous_separator_is_rejected(tmp_path: Path, text: str, how: Any) -> None:
     with pytest.raises(InputUnreadableError, match=r"may be separated by .*separator="):
         rows_of(tmp_path, text, **how)
 
@@ -73,7 +73,7 @@ def test_two_separators_that_fit_are_refused(tmp_path: Path, text: str, how: Any
         ("red\nred|blue\ngreen|blue\nred|green\n", False),
     ],
 )
-def test_commas_are_taken_with_a_warning_if_another_sign_fits_too(
+def test_comma_is_chosen_with_warning_if_another_separator_also_fits(
     tmp_path: Path, text: str, header: bool, sign: str
 ) -> None:
     text = text.replace("|", sign)
@@ -83,7 +83,7 @@ def test_commas_are_taken_with_a_warning_if_another_sign_fits_too(
     assert found == rows_of(tmp_path, text, header=header, separator=",")
 
 
-def test_rows_of_different_lengths_keep_their_commas(tmp_path: Path) -> None:
+def test_ragged_rows_use_comma_separator_with_warning(tmp_path: Path) -> None:
     text = "Ann,a|b,tea,jam\nBob,c|d\nCy,e|f,tea\n"
     with pytest.warns(UserWarning, match="',' is used"):
         assert rows_of(tmp_path, text, header=False) == [*csv.reader(text.splitlines())]
@@ -103,7 +103,7 @@ def test_rows_of_different_lengths_keep_their_commas(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_every_column_has_a_name_of_its_own(
+def test_every_column_gets_a_unique_name(
     tmp_path: Path, text: str, how: Any, expected: dict[str, str]
 ) -> None:
     assert rows_of(tmp_path, text, **how) == [expected]
@@ -120,7 +120,7 @@ def test_every_column_has_a_name_of_its_own(
     ],
     ids=["shifted", "open", "closed later", "long"],
 )
-def test_names_that_would_lose_cells_are_refused(tmp_path: Path, text: str, message: str) -> None:
+def test_header_that_would_drop_cells_is_rejected(tmp_path: Path, text: str, message: str) -> None:
     with pytest.raises(InputUnreadableError, match=message):
         rows_of(tmp_path, text)
 
@@ -156,7 +156,7 @@ def test_rows_between_stray_quotes_are_reported(
 
 
 @pytest.mark.parametrize("dialect", ["excel", "excel-tab"])
-def test_cells_of_several_lines_are_not_suspected(tmp_path: Path, dialect: str) -> None:
+def test_multiline_cells_cause_no_stray_quote_warning(tmp_path: Path, dialect: str) -> None:
     cells = ["1 High Street\nYork, UK", '{\n"a": 1,\n"b": 2,\n"c": 3\n}', "a,b\nc,d", "a\tb\nc\td"]
     path = tmp_path / "written"
     with path.open("w", newline="") as file:
@@ -164,7 +164,7 @@ def test_cells_of_several_lines_are_not_suspected(tmp_path: Path, dialect: str) 
     assert [row["text"] for row in rows_of(tmp_path, path.read_text())] == cells
 
 
-def test_a_row_that_stray_quotes_damage_names_them(tmp_path: Path) -> None:
+def test_row_broken_by_stray_quotes_suggests_disabling_quoting(tmp_path: Path) -> None:
     for last in ('3,7"', '3,"c, d"'):
         with (
             pytest.warns(UserWarning, match="lines 2 to 4"),

@@ -112,7 +112,7 @@ def run(form: Form, lines: list[str], bad_max: int) -> Counter[Any] | None:
     bad_max=st.sampled_from([0, 2]),
     data=st.data(),
 )
-def test_damage_stays_in_its_record(
+def test_corrupt_line_does_not_affect_other_records(
     name: str, numbers: str, count: int, bad_max: int, data: st.DataObject
 ) -> None:
     form, values = FORMS[name], NUMBERS[numbers]

@@ -22,7 +22,7 @@ EMPTY = {"a": None, "b": ""}
         ("a.gz", "utf-8", ";", "\n"),
     ],
 )
-def test_rows_of_bare_separators(
+def test_separator_only_rows_follow_empty_rows_option(
     tmp_path, monkeypatch, split_bytes, name, encoding, separator, end, empty_rows, kept
 ):
     shrink(monkeypatch, split_bytes, 6)
@@ -43,6 +43,6 @@ def test_rows_of_bare_separators(
     ("keywords", "text"),
     [({"empty_rows": True}, "'skip' or 'keep'"), ({"empty_rows": "keep"}, "types='infer'")],
 )
-def test_a_wrong_argument_is_refused(keywords, text):
+def test_invalid_empty_rows_argument_is_rejected(keywords, text):
     with pytest.raises(ConfigError, match=text):
         Csv("a.csv", **keywords)

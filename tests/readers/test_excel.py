@@ -55,7 +55,7 @@ def read(path, **arguments):
         [[" city ", "amount ", "note"], ROME, OSLO],
     ],
 )
-def test_layouts(path, rows):
+def test_table_is_found_despite_titles_and_blank_rows(path, rows):
     save(path, Sales=rows)
     assert read(path) == ROWS
 
@@ -68,19 +68,19 @@ def test_layouts(path, rows):
         [["Bern", 3, "a", "b", "c"]],
     ],
 )
-def test_a_table_that_gains_columns_is_no_title(path, rows):
+def test_narrow_rows_above_wider_rows_are_not_skipped_as_title(path, rows):
     save(path, Sales=[NAMES[:2], *rows, *[["Graz", 1, "x", "y", "z"]] * 20])
     with pytest.raises(InputUnreadableError, match=rf"skip_lines=0.*skip_lines={len(rows)}"):
         read(path)
     assert len(read(path, skip_lines=0)) == 20 + sum(map(bool, rows))
 
 
-def test_rows_keep_their_numbers(path):
+def test_rows_keep_their_sheet_row_numbers(path):
     save(path, Sales=[["Sales"], NAMES, ROME, [], OSLO])
     assert records(Excel(path), path.parent) == [(2, ROWS[0]), (4, ROWS[1])]
 
 
-def test_missing_names_lose_no_row(path):
+def test_missing_column_names_do_not_drop_rows(path):
     save(path, Sales=[[None, "city"], [0, "Rome"], [1, "Oslo"]])
     assert read(path) == [{"A": 0, "city": "Rome"}, {"A": 1, "city": "Oslo"}]
     assert read(path, header=["n", "c"], skip_lines=2) == [{"n": 1, "c": "Oslo"}]
@@ -88,14 +88,14 @@ def test_missing_names_lose_no_row(path):
     assert [row["city"] for row in read(path)] == ["Rome", "Oslo", "Bern"]
 
 
-def test_types_of_cells(path):
+def test_cell_values_keep_their_types(path):
     times = [dt.date(2024, 2, 29), dt.datetime(2024, 3, 1), dt.time(8, 30), dt.timedelta(hours=30)]
     cells = [1e15, 1.234, "007", "a\nb", True, *times, "#DIV/0!", "=A2*2"]
     save(path, Sales=[[f"c{at}" for at in range(len(cells))], cells])
     assert repr([*read(path)[0].values()]) == repr([10**15, *cells[1:]])
 
 
-def test_formulas_give_saved_values_whatever_size_the_sheet_declares(path):
+def test_formula_gives_saved_value_even_if_sheet_dimension_is_wrong(path):
     save(path, Sales=[["a", "b"], [2, "=A2*2"]])
     with zipfile.ZipFile(path) as book:
         parts = {name: book.read(name) for name in book.namelist()}
@@ -106,7 +106,7 @@ def test_formulas_give_saved_values_whatever_size_the_sheet_declares(path):
     assert read(path) == [{"a": 2, "b": 4}]
 
 
-def test_the_choice_of_a_sheet(path):
+def test_sheet_is_selected_by_default_name_or_index(path):
     save(
         path,
         Empty=[],
@@ -131,19 +131,19 @@ def test_the_choice_of_a_sheet(path):
         (b"PK\3\4 cut off", "is damaged"),
     ],
 )
-def test_other_files_are_explained(path, content, message):
+def test_non_workbook_files_raise_explanatory_error(path, content, message):
     path.write_bytes(content)
     with pytest.raises(InputUnreadableError, match=message):
         read(path)
 
 
-def test_a_row_of_totals_is_warned_of(path):
+def test_totals_row_causes_warning(path):
     save(path, Sales=[NAMES, ROME, OSLO, ["Total", 17.5]])
     with pytest.warns(UserWarning, match="seems to be the total"):
         warn_of_non_data_rows(describe_input(Excel(path)))
 
 
-def test_advice(path, monkeypatch):
+def test_wrong_reader_and_missing_openpyxl_errors_have_hints(path, monkeypatch):
     save(path, Sales=[NAMES, ROME])
     with pytest.raises(InputUnreadableError, match=r"pass Excel\(…\)"):
         records(Csv(path), path.parent)
@@ -201,7 +201,7 @@ def test_escapes_are_decoded_once(path, cell, written, meant):
     assert read(path, skip_lines=0) == [{f"({meant})": f"({meant})", "B": 1}]
 
 
-def test_forms_of_cells_that_other_programs_write(path):
+def test_cell_xml_variants_of_other_programs_are_read(path):
     runs = "<r><t>a_x00</t></r><r><rPr><b/></rPr><t>0D_</t></r><rPh><t>sound</t></rPh>"
     save_xml(
         path,
@@ -217,14 +217,14 @@ def test_forms_of_cells_that_other_programs_write(path):
     ]
 
 
-def test_the_case_of_the_names_of_parts_does_not_matter(path):
+def test_workbook_part_names_are_case_insensitive(path):
     strings = {"xl/SharedStrings.xml": "<sst><si><t>Rome</t></si></sst>"}
     save_xml(path, '<row><c t="s"><v>0</v></c></row>', others=strings)
     drop_part(path, STRINGS)
     assert read(path, header=["city"]) == [{"city": "Rome"}]
 
 
-def test_another_sheet_is_not_read_for_one_that_is_missing(path):
+def test_missing_sheet_part_raises_instead_of_reading_next_sheet(path):
     save(path, Sales=[NAMES, ROME], Returns=[NAMES, OSLO])
     drop_part(path, SHEET)
     with pytest.raises(InputUnreadableError, match=r"is damaged.*sheet1\.xml"):
@@ -232,7 +232,7 @@ def test_another_sheet_is_not_read_for_one_that_is_missing(path):
     assert read(path, sheet=1) == ROWS[1:]
 
 
-def test_dates_that_count_from_1904(path):
+def test_dates_with_1904_epoch_are_read_correctly(path):
     book = openpyxl.Workbook()
     book.epoch = dt.datetime(1904, 1, 1)
     book.active.append([dt.date(2024, 2, 29)])
@@ -240,7 +240,7 @@ def test_dates_that_count_from_1904(path):
     assert read(path, header=["day"]) == [{"day": dt.date(2024, 2, 29)}]
 
 
-def test_cells_beside_the_table_are_warned_of(path):
+def test_cells_outside_the_table_cause_warning(path):
     save(path, Sales=[NAMES, *[ROME] * 200, [*ROME, "late"]])
     with pytest.warns(MapReduceWarning, match="skipped, such as D202"):
         assert read(path) == ROWS[:1] * 201
@@ -297,13 +297,13 @@ TOO_LARGE = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("shape", TOO_LARGE)
-def test_workbooks_beyond_a_limit_are_refused(path, low_limits, shape):
+def test_workbooks_exceeding_size_limits_are_rejected(path, low_limits, shape):
     arguments, message = TOO_LARGE[shape]
     save_xml(path, **arguments)
     assert_refused_in_little_memory(path, message)
 
 
-def test_a_false_size_does_not_lift_the_limit(path):
+def test_forged_zip_size_does_not_bypass_size_limit(path):
     save_xml(path, others={STYLES: "<a>" + " " * (20 << 20)})
     data = bytearray(path.read_bytes())
     struct.pack_into("<I", data, data.rindex(STYLES.encode()) - 22, 1000)
@@ -311,7 +311,7 @@ def test_a_false_size_does_not_lift_the_limit(path):
     assert_refused_in_little_memory(path, "is damaged")
 
 
-def test_a_large_workbook_of_the_usual_ratio_is_read(path, low_limits):
+def test_large_workbook_with_normal_compression_ratio_is_read(path, low_limits):
     texts = [f"{number:x>300}" for number in range(4000)]
     save_xml(
         path, "".join(f"<row>{inline(text, f'A{at + 1}')}</row>" for at, text in enumerate(texts))
@@ -319,7 +319,7 @@ def test_a_large_workbook_of_the_usual_ratio_is_read(path, low_limits):
     assert [row["a"] for row in read(path, header=["a"])] == texts
 
 
-def test_far_cells_are_read(path):
+def test_cells_in_last_row_and_column_are_read(path):
     save_xml(
         path, f'<row>{inline("a", "XFD1")}</row><row r="1048576">{inline("b", "XFD1048576")}</row>'
     )

@@ -134,7 +134,7 @@ def numbers(rows: list[dict[str, int]]) -> list[int]:
     return sorted(row["n"] for row in rows)
 
 
-def test_documents_beside_tables_are_left_out(anywhere: Place) -> None:
+def test_documents_next_to_tables_are_skipped_with_warning(anywhere: Place) -> None:
     files = {"README": b"Sales\nFree\n", "a.csv": b"n,m\n1,2\n", "notes.md": b"Made\nby Ann\n"}
     archive = io.BytesIO()
     with zipfile.ZipFile(archive, "w") as writer:
@@ -147,7 +147,7 @@ def test_documents_beside_tables_are_left_out(anywhere: Place) -> None:
             assert anywhere.read(Csv, path) == [{"n": "1", "m": "2"}]
 
 
-def test_a_table_has_files_with_any_ending(with_folders: Place) -> None:
+def test_parquet_folder_includes_data_files_with_any_extension(with_folders: Place) -> None:
     for number, name in enumerate(["a.parquet", "000000_0", "b.parq", "x=1/c.PARQUET"]):
         with_folders.put(f"t/{name}", table(number))
     with_folders.put("t/d.feather", table(4, feather.write_feather))
@@ -157,7 +157,7 @@ def test_a_table_has_files_with_any_ending(with_folders: Place) -> None:
     assert numbers(with_folders.read(Parquet, "t")) == [0, 1, 2, 3, 4]
 
 
-def test_other_files_of_a_table_are_named_in_a_warning(with_folders: Place) -> None:
+def test_unrelated_files_in_parquet_folder_are_listed_in_a_warning(with_folders: Place) -> None:
     with_folders.put("t/a.parquet", table(1))
     with_folders.put("t/a.parquet.bak", table(1))
     with_folders.put("t/notes.md", b"about this table")
@@ -174,7 +174,7 @@ def test_other_files_of_a_table_are_named_in_a_warning(with_folders: Place) -> N
         ("metadata/v2.metadata.json", "Iceberg"),
     ],
 )
-def test_no_folder_or_pattern_reaches_into_a_versioned_table(
+def test_folder_or_glob_into_versioned_table_is_rejected(
     anywhere: Place, log: str, kind: str
 ) -> None:
     anywhere.put(f"lake/t/{log}", b"{}")
@@ -222,7 +222,9 @@ def test_current_files_of_a_delta_table_are_read(anywhere: Place) -> None:
         ("_delta_log/_staged_commits/11.a.json", "{}"),
     ],
 )
-def test_any_doubt_about_a_delta_table_is_an_error(disk: Place, name: str, data: str) -> None:
+def test_delta_table_with_uncertain_file_list_is_rejected(
+    disk: Place, name: str, data: str
+) -> None:
     disk.put("t/a.parquet", table(1))
     checkpoint = io.BytesIO()
     parquet.write_table(pa.table({"add": [{"path": "a.parquet"}, None]}), checkpoint)
@@ -242,7 +244,7 @@ def test_any_doubt_about_a_delta_table_is_an_error(disk: Place, name: str, data:
         ".hoodie/timeline/11.inflight",
     ],
 )
-def test_a_hudi_table_is_read_while_it_only_grows(anywhere: Place, change: str) -> None:
+def test_hudi_table_is_readable_only_while_append_only(anywhere: Place, change: str) -> None:
     for name in ("hoodie.properties", "timeline/10.inflight", "timeline/10_11.commit"):
         anywhere.put(f"lake/t/.hoodie/{name}", b"x")
     anywhere.put("lake/t/y=1/a-0_0-1-0_10.parquet", table(1))
@@ -253,7 +255,7 @@ def test_a_hudi_table_is_read_while_it_only_grows(anywhere: Place, change: str) 
         anywhere.read(Parquet, "lake/*/*/*_1[01].parquet")
 
 
-def test_links_and_relative_paths_into_a_versioned_table(
+def test_versioned_table_is_detected_through_symlinks_and_relative_paths(
     disk: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk.put("t/_delta_log/0.json", b"{}")
@@ -266,7 +268,7 @@ def test_links_and_relative_paths_into_a_versioned_table(
             describe_input(Parquet(path))
 
 
-def test_named_files_must_be_of_one_version(disk: Place) -> None:
+def test_explicitly_named_files_must_belong_to_one_table_version(disk: Place) -> None:
     for number, name in enumerate(["kept", "o ld", "new", "before"]):
         disk.put(f"delta/{name}", table(number))
     disk.put("delta/_delta_log/07.json", b'{"add":{"path":"kept"}}\n{"add":{"path":"o%20ld"}}\n')
@@ -284,13 +286,13 @@ def test_named_files_must_be_of_one_version(disk: Place) -> None:
         disk.read(Parquet, *names)
 
 
-def test_a_pattern_of_tables_leaves_out_summaries(anywhere: Place) -> None:
+def test_parquet_glob_skips_metadata_files(anywhere: Place) -> None:
     for name in ("a.parquet", "_metadata", "_common_metadata"):
         anywhere.put(name, table(1))
     assert numbers(anywhere.read(Parquet, "*")) == [1]
 
 
-def test_wildcards_enter_neither_hidden_nor_temporary_folders(anywhere: Place) -> None:
+def test_wildcards_skip_hidden_and_temporary_folders(anywhere: Place) -> None:
     for name in ("a", "sub/b", ".tmp/c", "sub/.git/d", "_temporary/0/a"):
         anywhere.put(f"{name}.csv", f"name\n{name}\n".encode())
     with pytest.warns(UserWarning, match="_temporary folders are skipped"):
@@ -300,14 +302,14 @@ def test_wildcards_enter_neither_hidden_nor_temporary_folders(anywhere: Place) -
     assert anywhere.read(Csv, "_temporary/**") == [{"name": "_temporary/0/a"}]
 
 
-def test_wildcards_leave_out_the_lock_files_of_office(anywhere: Place) -> None:
+def test_wildcards_skip_office_lock_files(anywhere: Place) -> None:
     for name in ("a.xlsx", "~$a.xlsx", "~b.xlsx", "sub/~$c.xlsx"):
         anywhere.put(name, name.encode())
     assert anywhere.read(Files, "*.xlsx") == anywhere.read(Files, "**") == ["a.xlsx", "~b.xlsx"]
     assert anywhere.read(Files, "~$*") == anywhere.read(Files, "~$a.xlsx") == ["~$a.xlsx"]
 
 
-def test_system_files_are_read_only_if_they_are_asked_for(anywhere: Place) -> None:
+def test_system_files_are_read_only_if_explicitly_matched(anywhere: Place) -> None:
     for name in ("data.txt", ".env", ".DS_Store", "._data.txt", "desktop.ini", "sub/thumbs.db"):
         anywhere.put(name, name.encode())
     for pattern in ("*", "**", "**/*.*", "d*", "[a-z]*"):
@@ -335,7 +337,7 @@ def test_a_table_and_its_partition_are_read_once(with_folders: Place) -> None:
     assert numbers(with_folders.read(Parquet, "t", "t/y=1")) == [1, 2]
 
 
-def test_a_disk_and_a_store_find_the_same_files(disk: Place, bucket: Place) -> None:
+def test_local_disk_and_object_store_match_the_same_files(disk: Place, bucket: Place) -> None:
     folders = ("", "a/", "a-b/", "a/a/", "y=1/", ".h/")
     for path in (folder + name for folder in folders for name in ("a.txt", "b", ".c")):
         disk.put(path, b"x")
@@ -350,7 +352,7 @@ def test_a_disk_and_a_store_find_the_same_files(disk: Place, bucket: Place) -> N
             assert find(disk, start + end) == find(bucket, start + end)
 
 
-def test_a_saved_folder_is_read_by_its_name(with_folders: Place) -> None:
+def test_saved_output_folder_is_readable_by_its_path(with_folders: Place) -> None:
     parts = ["y=1/part-99999.csv", "y=1/part-100000.csv", "y=1-2/part-00000.csv"]
     for name in (*parts, ".DS_Store", f".staging-1-{'0' * 24}/a", ".part-00001.csv.unfinished"):
         with_folders.put(f"out.csv/{name}", f"name\n{name}\n".encode())
@@ -362,7 +364,7 @@ def test_a_saved_folder_is_read_by_its_name(with_folders: Place) -> None:
         with_folders.read(Csv, "out.csv")
 
 
-def test_no_path_reads_a_half_saved_folder(with_folders: Place) -> None:
+def test_partially_saved_folder_is_rejected_through_any_path(with_folders: Place) -> None:
     names = ["y=1/part-00000.parquet", "y=1/part-00001.parquet", "y=2/part-00000.parquet"]
     for number, name in enumerate(names):
         with_folders.put(f"t/{name}", table(number))
@@ -379,7 +381,7 @@ def test_no_path_reads_a_half_saved_folder(with_folders: Place) -> None:
         assert numbers(with_folders.read(Parquet, "t")) == [0, 1, 2]
 
 
-def test_a_save_that_ends_during_the_search(
+def test_save_finishing_during_file_listing_raises_error(
     with_folders: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with_folders.put("t/part-00000.txt", b"a")
@@ -398,7 +400,7 @@ def test_a_save_that_ends_during_the_search(
     assert with_folders.read(Files, "t/*") == ["a", "b"]
 
 
-def test_partitions_cost_no_further_requests(
+def test_request_count_does_not_grow_with_partitions(
     bucket: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     methods = []
@@ -419,14 +421,14 @@ def test_partitions_cost_no_further_requests(
     assert len(counts) == 1
 
 
-def test_a_commit_file_beside_json_parts_is_named(anywhere: Place) -> None:
+def test_commit_file_next_to_json_parts_is_listed_in_a_warning(anywhere: Place) -> None:
     anywhere.put("out/part-0.json", b'{"n": 1}')
     anywhere.put("out/_committed_12", b'{"added": ["part-0.json"]}')
     with pytest.warns(UserWarning, match=r"another kind: '[^']*/_committed_12'\. To choose"):
         anywhere.read(JsonLines, "out/*")
 
 
-def test_a_pattern_at_the_top_of_another_file_system(tmp_path: Path) -> None:
+def test_glob_works_at_root_of_fsspec_file_system(tmp_path: Path) -> None:
     with zipfile.ZipFile(tmp_path / "a.zip", "w") as archive:
         archive.writestr("a.txt", "a")
         archive.writestr("sub/b.txt", "b")
@@ -436,7 +438,7 @@ def test_a_pattern_at_the_top_of_another_file_system(tmp_path: Path) -> None:
     ]
 
 
-def test_a_key_that_is_also_a_prefix(bucket: Place) -> None:
+def test_object_key_that_is_also_a_prefix_is_matched_correctly(bucket: Place) -> None:
     for name in ("d/a", "d/a/b", "d/c"):
         bucket.put(name, name.encode())
     bucket.put("d/", b"")
@@ -446,14 +448,14 @@ def test_a_key_that_is_also_a_prefix(bucket: Place) -> None:
     assert bucket.read(Files, "d/a*") == bucket.read(Files, "d/a") == ["d/a"]
 
 
-def test_keys_with_a_dot_or_nothing_between_slashes(bucket: Place) -> None:
+def test_object_keys_with_dot_or_empty_segments_are_read(bucket: Place) -> None:
     for name in ("d/./a", "d//b", "d/c"):
         bucket.put(name, name.encode())
     assert bucket.read(Files, "d/**") == ["d/./a", "d//b", "d/c"]
     assert bucket.read(Files, "d//**") == ["d//b"]
 
 
-def test_an_empty_key_that_marks_a_folder(bucket: Place) -> None:
+def test_empty_folder_marker_object_is_treated_as_folder(bucket: Place) -> None:
     bucket.put("t", b"")
     bucket.put("t/a.parquet", table(1))
     bucket.put("empty", b"")
@@ -463,14 +465,14 @@ def test_an_empty_key_that_marks_a_folder(bucket: Place) -> None:
     assert bucket.read(Files, "empty") == []
 
 
-def test_listed_keys_are_taken_literally(bucket: Place) -> None:
+def test_special_characters_in_listed_keys_are_literal(bucket: Place) -> None:
     names = ["a", "a?versionId=7", "b[1]*#", "c?versionId=8"]
     for name in names:
         bucket.put(name, name.encode())
     assert bucket.read(Files, "*") == names
 
 
-def test_an_address_can_name_a_version(servers: tuple[ScriptedServer, S3Server]) -> None:
+def test_s3_url_can_select_object_version(servers: tuple[ScriptedServer, S3Server]) -> None:
     s3 = servers[1]
     s3.files.mkdir("versions")
     s3.files.make_bucket_versioned("versions")
@@ -479,13 +481,13 @@ def test_an_address_can_name_a_version(servers: tuple[ScriptedServer, S3Server])
     assert values(Files(f"s3://versions/a?versionId={old}", storage_options=s3.options)) == ["old"]
 
 
-def test_an_archived_object_has_to_be_restored(bucket: Place) -> None:
+def test_glacier_object_raises_error_with_restore_hint(bucket: Place) -> None:
     bucket.put("a.txt", b"x", StorageClass="GLACIER")
     with pytest.raises(InputUnreadableError, match=r"a.txt' is archived.* Restore it"):
         bucket.read(Files, "a.txt")
 
 
-def test_the_old_scheme_s3n(bucket: Place) -> None:
+def test_legacy_s3n_scheme_is_supported(bucket: Place) -> None:
     bucket.put("a.txt", b"x")
     old = bucket._replace(root=bucket.root.replace("s3:", "s3n:"))
     assert old.read(Files, "a.txt") == old.read(Files, "*.txt") == ["x"]
@@ -522,7 +524,7 @@ def test_content_encoding_is_decoded(
         assert numbers(place.read(Parquet, "*.parquet")) == [5]
 
 
-def test_a_gz_file_keeps_its_own_bytes(bucket: Place) -> None:
+def test_gz_object_with_gzip_content_encoding_is_not_decoded(bucket: Place) -> None:
     packed = gzip.compress(b"x")
     bucket.put("a.gz", packed, ContentEncoding="gzip")
     assert bucket.read(WholeFiles, "a.gz", binary=True) == [packed]
@@ -531,7 +533,9 @@ def test_a_gz_file_keeps_its_own_bytes(bucket: Place) -> None:
 @pytest.mark.parametrize(
     ("encoding", "problem"), [("br", "br, which cannot be decoded"), ("deflate", "is damaged")]
 )
-def test_content_that_cannot_be_decoded(web: ScriptedServer, encoding: str, problem: str) -> None:
+def test_undecodable_content_encoding_raises_error(
+    web: ScriptedServer, encoding: str, problem: str
+) -> None:
     web.answers["a"] = 200, zlib.compress(bytes(range(200)))[:50], {"Content-Encoding": encoding}
     with pytest.raises(InputUnreadableError, match=problem):
         values(WholeFiles(web.address("a"), binary=True))
@@ -545,7 +549,7 @@ def test_status_416_does_not_mean_an_empty_file(web: ScriptedServer) -> None:
     assert values(web.address("empty.txt")) == []
 
 
-def test_every_form_of_link(web: ScriptedServer) -> None:
+def test_all_link_styles_in_html_listing_are_resolved(web: ScriptedServer) -> None:
     links = {
         "10:00.log": '<a href="./10:00.log">',
         "at11:00.log": '<a href="at11:00.log">',
@@ -583,7 +587,7 @@ def test_every_form_of_link(web: ScriptedServer) -> None:
         ("", "logs/?y=2"),
     ],
 )
-def test_a_listing_of_several_pages(web: ScriptedServer, link: str, second: str) -> None:
+def test_paginated_html_listing_is_followed(web: ScriptedServer, link: str, second: str) -> None:
     headers = {} if link else {"Link": f'</{second}>; rel="next"'}
     web.page("logs/", f'<a href="a">a</a>{link}', **headers)
     web.page(second, '<a href="b">b</a><a href="a">a</a><a href="./?page=3">3</a>')
@@ -595,13 +599,15 @@ def test_a_listing_of_several_pages(web: ScriptedServer, link: str, second: str)
         values(web.address("logs/*"))
 
 
-def test_a_partition_of_a_delta_table_with_escapes(site: Place) -> None:
+def test_delta_partition_with_percent_escapes_is_read(site: Place) -> None:
     site.put("t/y%20z/a.parquet", table(1))
     commit(site, 0, add={"path": "y%20z/a.parquet"})
     assert numbers(site.read(Parquet, "t/y%20z/*")) == [1]
 
 
-def test_folders_without_a_slash_and_redirects_to_other_matches(web: ScriptedServer) -> None:
+def test_listing_handles_slashless_folders_and_redirects_to_other_matches(
+    web: ScriptedServer,
+) -> None:
     web.page("logs/", '<a href="a.log"></a><a href="sub"></a><a href="latest.log"></a>')
     web.files |= {"logs/a.log": b"a", "logs/sub/b.log": b"b"}
     web.redirects["logs/latest.log"] = "/logs/a.log"
@@ -609,7 +615,7 @@ def test_folders_without_a_slash_and_redirects_to_other_matches(web: ScriptedSer
     assert values(web.address("logs/*")) == ["a"]
 
 
-def test_a_listing_that_has_moved_or_has_a_base(web: ScriptedServer) -> None:
+def test_listing_honours_redirect_and_base_href(web: ScriptedServer) -> None:
     web.files["v2/a.log"] = b"a"
     web.redirects["latest/"] = "/v2/"
     assert values(web.address("latest/*.log")) == ["a"]
@@ -617,7 +623,7 @@ def test_a_listing_that_has_moved_or_has_a_base(web: ScriptedServer) -> None:
     assert values(web.address("v2/*.log")) == ["a"]
 
 
-def test_links_get_the_credentials_of_the_pattern(web: ScriptedServer) -> None:
+def test_listed_links_inherit_credentials_of_the_glob_url(web: ScriptedServer) -> None:
     web.page("logs/?token=t", f'<a href="{web.address("logs/a.log")}">')
     web.answers["logs/a.log?token=t"] = 200, b"a", {}
     pattern = f"http://ann:word@{web.host}/logs/*.log?token=t"  # pragma: allowlist secret
@@ -625,7 +631,7 @@ def test_links_get_the_credentials_of_the_pattern(web: ScriptedServer) -> None:
     assert describe_input(pattern).paths == (pattern.replace("*", "a"),)
 
 
-def test_what_a_listing_cannot_give_is_reported(web: ScriptedServer) -> None:
+def test_unusable_listing_links_cause_warning_or_error(web: ScriptedServer) -> None:
     web.files["logs/a.log"] = b"a"
     web.page("logs/", '<a href="a.log"></a><a href="/old/b.log"></a><a href="closed/"></a>')
     web.answers["logs/closed/"] = 403, b"", {}
@@ -646,7 +652,7 @@ def test_what_a_listing_cannot_give_is_reported(web: ScriptedServer) -> None:
         values(web.address("logs/*.log"))
 
 
-def test_different_addresses_have_different_names(web: ScriptedServer) -> None:
+def test_different_urls_get_distinct_names_without_secrets(web: ScriptedServer) -> None:
     web.files["export"] = b"x"
     addresses = [web.address(f"export{query}") for query in ("", "?day=1", "?day=2")]
     # pragma: allowlist nextline secret

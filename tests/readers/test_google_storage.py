@@ -49,7 +49,7 @@ def storage_options() -> Iterator[dict[str, Any]]:
             server.stop()
 
 
-def test_files_are_found_cut_and_read(
+def test_files_are_listed_split_and_read(
     storage_options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import fsspec
@@ -73,7 +73,7 @@ def test_files_are_found_cut_and_read(
         describe_input(Files("gs://books/c.txt", storage_options=storage_options))
 
 
-def test_results_are_saved_there(storage_options: dict[str, Any]) -> None:
+def test_results_are_saved_to_bucket(storage_options: dict[str, Any]) -> None:
     import fsspec
 
     def parts() -> Iterator[Any]:
@@ -92,7 +92,7 @@ def test_results_are_saved_there(storage_options: dict[str, Any]) -> None:
         open_destination("gs://books/out", storage_options).check()
 
 
-def test_a_folder_is_appended_to_repaired_and_overwritten(
+def test_folder_supports_append_recovery_and_overwrite(
     storage_options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import fsspec

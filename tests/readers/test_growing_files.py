@@ -46,7 +46,7 @@ def test_lines_appended_later_are_read_by_the_next_job(log: Path) -> None:
     assert len(lines_of(plan_of(log))) == 19
 
 
-def test_a_compressed_log_can_grow(log: Path) -> None:
+def test_compressed_log_can_grow_after_planning(log: Path) -> None:
     log.write_bytes(gzip.compress(b"one\n"))
     plan = plan_of(log)
     with log.open("ab") as file:
@@ -82,7 +82,7 @@ def touched(log: Path) -> None:
     ],
 )
 @pytest.mark.parametrize("during", [False, True])
-def test_a_file_that_has_changed_since_it_was_cut_is_named(
+def test_file_modified_after_planning_is_named_in_the_error(
     log: Path, change: Callable[[Path], None], says: str, during: bool
 ) -> None:
     [last] = plan_of(log).splits[-1:]
@@ -98,7 +98,7 @@ def test_a_file_that_has_changed_since_it_was_cut_is_named(
         list(records)
 
 
-def test_a_line_that_is_being_written_is_read_whole(
+def test_partially_written_line_is_read_once_complete(
     log: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Most programs write a few kilobytes at a time, and so end in the middle of a line."""
@@ -122,7 +122,7 @@ def test_a_line_that_is_being_written_is_read_whole(
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs leases")
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le"])
-def test_a_line_that_another_program_has_begun_is_for_the_next_job(
+def test_unfinished_line_of_another_process_is_deferred_to_next_job(
     log: Path, encoding: str
 ) -> None:
     files = Files(log, encoding=encoding)
@@ -143,7 +143,7 @@ def test_a_line_that_another_program_has_begun_is_for_the_next_job(
     assert lines_of(plan) == ["GET /page 200", "GET /page 200", "GET"], "it is our own"
 
 
-def test_the_last_line_of_a_file_at_rest_needs_no_end(log: Path) -> None:
+def test_last_line_of_idle_file_needs_no_newline(log: Path) -> None:
     log.write_text("one\ntwo")
     assert lines_of(plan_of(log)) == ["one", "two"]
     assert [block.data for block in read_file_blocks(describe_input(log), 2)] == [b"one\n", b"two"]  # type: ignore[union-attr]

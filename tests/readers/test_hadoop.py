@@ -120,7 +120,9 @@ def test_workers_read_files_of_every_kind(root: str, files: Any, here: ServerInt
         assert here.startup(table, city, reducers.sum).result() == {"Rome": 3, "Oslo": 4}
 
 
-def test_names_and_patterns(root: str, files: Any, here: ServerInterface) -> None:
+def test_special_characters_in_paths_and_globs_are_handled(
+    root: str, files: Any, here: ServerInterface
+) -> None:
     for path, found in (
         ("a?.txt", {"one": 1}),
         ("a#2.txt", {"two": 1}),
@@ -129,7 +131,7 @@ def test_names_and_patterns(root: str, files: Any, here: ServerInterface) -> Non
         assert here.startup(f"{root}/names/{path}", first, reducers.sum).result() == found
 
 
-def test_a_path_that_cannot_be_read_is_named(
+def test_unreadable_path_is_named_in_the_error(
     root: str, files: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files.pipe_file("/closed/a.txt", b"x")
@@ -146,7 +148,7 @@ def test_a_path_that_cannot_be_read_is_named(
         next(read(f"{root}/closed/a.txt"))
 
 
-def test_a_node_that_ends_while_its_file_is_read(
+def test_data_node_killed_during_read_raises_error_after_retries(
     root: str, server: Hadoop, files: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(text_splits, "REMOTE_SPLIT_BYTES_MIN", len(WORDS) // 4)
@@ -161,7 +163,7 @@ def test_a_node_that_ends_while_its_file_is_read(
     assert [*read(f"{root}/words/large.txt")] == WORDS.splitlines()
 
 
-def test_results(root: str, files: Any, here: ServerInterface) -> None:
+def test_results_are_saved_to_hdfs(root: str, files: Any, here: ServerInterface) -> None:
     folder = f"/results/{root.partition(':')[0]}"
     options = {} if root.startswith("hdfs") else {"user": files.info("/words")["owner"]}
     for save_as in ("", "csv.gz"):
@@ -175,7 +177,7 @@ def test_results(root: str, files: Any, here: ServerInterface) -> None:
         )
 
 
-def test_results_appear_together(root: str, files: Any) -> None:
+def test_saved_files_appear_only_after_successful_save(root: str, files: Any) -> None:
     folder = f"/together/{root.partition(':')[0]}"
     options = {} if root.startswith("hdfs") else {"user": files.info("/words")["owner"]}
     files.pipe_file(f"{folder}/.a.txt.0123abcd.unfinished", b"of a program that was killed")
@@ -196,7 +198,9 @@ def test_results_appear_together(root: str, files: Any) -> None:
     assert files.ls(folder, detail=False) == [f"{folder}/a.txt"]
 
 
-def test_from_the_shell(server: Hadoop, files: Any, capfd: pytest.CaptureFixture[str]) -> None:
+def test_command_line_reads_from_and_writes_to_hdfs(
+    server: Hadoop, files: Any, capfd: pytest.CaptureFixture[str]
+) -> None:
     command = ["run", f"{server.address}/names/a?.txt", "--map", "words", "--reduce", "sum"]
     assert main([*command, "--output", f"{server.address}/shell", "--format", "csv"]) == 0
     assert files.cat_file("/shell/part-00000.csv") == b"one,1\n"
@@ -204,6 +208,6 @@ def test_from_the_shell(server: Hadoop, files: Any, capfd: pytest.CaptureFixture
     assert "is not empty" in capfd.readouterr().err
 
 
-def test_the_user_is_one_of_the_environment(server: Hadoop) -> None:
+def test_user_in_storage_options_is_rejected_in_favour_of_env_variable(server: Hadoop) -> None:
     with pytest.raises(InputUnreadableError, match="storage_options; set HADOOP_USER_NAME"):
         describe_input(Files(f"{server.address}/a.txt", storage_options={"user": "somebody"}))

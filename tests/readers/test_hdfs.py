@@ -73,7 +73,7 @@ def read(splits: tuple[Split, ...]) -> list[tuple[int, Any]]:
     return list(records_of((split, None) for split in splits))
 
 
-def test_files_are_found_cut_and_read(hdfs: HdfsServer) -> None:
+def test_files_are_listed_split_and_read(hdfs: HdfsServer) -> None:
     hdfs.files = {"logs/a b.txt": TEXT, "logs/sub/c.txt": b"one\ntwo", "logs/.d.txt": b"x"}
     hdfs.files["sales.csv"] = b"city;amount\nRome;3\n"
     splits = splits_of(hdfs.address("logs/*.txt"))
@@ -83,7 +83,7 @@ def test_files_are_found_cut_and_read(hdfs: HdfsServer) -> None:
     assert read(splits_of(Csv(hdfs.address("sales.csv")))) == [(1, {"city": "Rome", "amount": "3"})]
 
 
-def test_a_path_that_cannot_be_read_is_named(hdfs: HdfsServer) -> None:
+def test_unreadable_path_is_named_in_the_error(hdfs: HdfsServer) -> None:
     hdfs.files = {"logs/a.txt": TEXT}
     hdfs.denied = {"secret.txt"}
     for path, error, says in (
@@ -106,7 +106,7 @@ def test_a_path_that_cannot_be_read_is_named(hdfs: HdfsServer) -> None:
         pytest.param("silent", marks=pytest.mark.real_time("the answer has the same short limit")),
     ],
 )
-def test_a_failed_request_to_a_data_node_is_repeated(
+def test_failed_data_node_request_is_retried(
     hdfs: HdfsServer, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connections.disconnect()
@@ -130,7 +130,7 @@ def test_a_file_that_changed_after_submission_is_an_error(hdfs: HdfsServer) -> N
         read(splits)
 
 
-def test_a_server_that_is_not_there(hdfs: HdfsServer) -> None:
+def test_unreachable_server_raises_connection_refused_error(hdfs: HdfsServer) -> None:
     with refusing() as nobody:
         with pytest.raises(InputUnreadableError, match=r"a\.txt', after .* Connection refused"):
             describe_input(f"webhdfs://{nobody}/a.txt")
@@ -156,7 +156,7 @@ class FailingFiles(storage_hdfs.LibhdfsMixin, LocalFileSystem):
         )
 
 
-def test_an_upload_starts_again_if_a_block_is_refused(
+def test_upload_restarts_if_block_is_not_yet_replicated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(timeouts, "RETRY_DELAYS_S", (0.001, 0.001))
@@ -198,7 +198,7 @@ class LocalHadoop:
         return getattr(self._files, name)
 
 
-def test_addresses_by_hadoops_own_library(
+def test_hdfs_urls_are_read_through_pyarrow_file_system(
     hdfs: HdfsServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connections.disconnect()

@@ -33,7 +33,7 @@ VALUES = st.recursive(
     encoding=st.sampled_from(["utf-8", "utf-8-sig", "utf-16", "cp1252"]),
     read_bytes=st.integers(1, 40),
 )
-def test_items_are_those_of_the_array(
+def test_array_items_are_read_back_for_any_read_size(
     items: list[Any], indent: int | None, encoding: str, read_bytes: int
 ) -> None:
     text = json.dumps(items, indent=indent, ensure_ascii=False)
@@ -64,7 +64,9 @@ def test_invalid_input_is_explained(tmp_path: Path, content: str, message: str) 
         records(JsonArray(tmp_path / "a"), tmp_path)
 
 
-def test_a_large_array_is_read_by_several(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_array_is_divided_into_several_splits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     shrink(monkeypatch, 2000, 700)
     path = tmp_path / "a"
     items = [{"a": {"b": [number, "},{"]}, "c": "\n"} for number in range(1000)]
@@ -84,7 +86,7 @@ def test_a_large_array_is_read_by_several(tmp_path: Path, monkeypatch: pytest.Mo
     assert "item 800 of" in found[-1][1].reason
 
 
-def test_the_rest_of_a_damaged_array(tmp_path: Path) -> None:
+def test_remainder_of_corrupt_array_becomes_one_bad_record(tmp_path: Path) -> None:
     path = tmp_path / "a"
     path.write_bytes(b"[1, 2, x" + b" " * 100 + b"\xff]")
     with pytest.raises(InputEncodingError, match="0xff at offset 108"):

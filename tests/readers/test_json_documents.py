@@ -33,13 +33,13 @@ def read(text, kind=JsonArray, read_bytes=7, **arguments):
 
 
 @given(st.lists(VALUES, max_size=4), OBJECTS, OBJECTS, INDENTS, READ_BYTES)
-def test_a_named_array_among_anything(items, before, after, indent, read_bytes):
+def test_nested_array_is_selected_by_dotted_path(items, before, after, indent, read_bytes):
     text = json.dumps({**before, "data": {"rows": items, **after}, "z": after}, indent=indent)
     assert read(text, read_bytes=read_bytes, array="data.rows") == items
 
 
 @given(st.lists(OBJECTS, min_size=1, max_size=4), SCALARS, INDENTS, READ_BYTES)
-def test_the_only_array_of_objects(items, scalar, indent, read_bytes):
+def test_sole_array_of_objects_is_selected_automatically(items, scalar, indent, read_bytes):
     text = json.dumps({"box": [scalar], "rows": items, "errors": [], "n": scalar}, indent=indent)
     assert read(text, read_bytes=read_bytes) == items
 
@@ -51,7 +51,7 @@ def test_the_only_array_of_objects(items, scalar, indent, read_bytes):
     st.sampled_from([JsonArray, JsonLines]),
     READ_BYTES,
 )
-def test_objects_one_after_another(items, indent, between, kind, read_bytes):
+def test_concatenated_objects_are_read_as_records(items, indent, between, kind, read_bytes):
     text = between.join(json.dumps(item, indent=indent) for item in [{"a": 1}, *items])
     # Among lines that are whole objects, a first line "{" is a damaged one.
     assume(kind is JsonArray or indent is None or "{}" not in text.split())
@@ -59,7 +59,7 @@ def test_objects_one_after_another(items, indent, between, kind, read_bytes):
 
 
 @given(OBJECTS, st.data(), READ_BYTES)
-def test_damage_is_found_where_python_finds_it(other, data, read_bytes):
+def test_corrupt_document_fails_exactly_when_json_module_fails(other, data, read_bytes):
     text = json.dumps({"x": other, "rows": [other, 1], "y": other})
     at = data.draw(st.integers(1, len(text) - 1))
     text = text[:at] + data.draw(st.sampled_from(["", *',:"[]{}'])) + text[at + 1 :]
@@ -72,7 +72,7 @@ def test_damage_is_found_where_python_finds_it(other, data, read_bytes):
         assert read(text, read_bytes=read_bytes, array="rows") == expected
 
 
-def test_single_objects_and_pages():
+def test_single_objects_and_paginated_responses_are_read():
     assert read('{\n "a": {"b": 1}\n}') == [{"a": {"b": 1}}]
     assert read('{\n "a": [{}]\n}', JsonLines) == [{"a": [{}]}]
     assert read('{"n": 2, "ids": [7, 8]}') == [7, 8]
@@ -90,12 +90,12 @@ def test_single_objects_and_pages():
         ('{"a": [{}], "n": ', None, "incomplete"),
     ],
 )
-def test_unclear_files_are_explained(text, array, message):
+def test_ambiguous_documents_raise_explanatory_error(text, array, message):
     with pytest.raises(InputUnreadableError, match=message):
         read(text, array=array)
 
 
-def test_large_indented_objects_are_not_cut_at_lines(tmp_path, monkeypatch):
+def test_indented_objects_are_split_only_at_object_boundaries(tmp_path, monkeypatch):
     shrink(monkeypatch, 2000, 700)
     items = [{"a": {"b": number}} for number in range(1000)]
     (tmp_path / "a").write_text("\n".join(json.dumps(item, indent=1) for item in items))

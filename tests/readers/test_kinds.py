@@ -19,7 +19,7 @@ from map_reduce.readers.text.lines import Undecodable
 ROOT = Path(__file__).parents[2]
 
 
-def test_there_is_a_sample_of_each_kind() -> None:
+def test_every_input_kind_has_a_test_sample() -> None:
     assert {type(sample.files("a")) for sample in SAMPLES.values()} == kinds_of_files()
     assert {sample.input_format for sample in SAMPLES.values()} == set(INPUT_FORMATS)
 
@@ -27,7 +27,7 @@ def test_there_is_a_sample_of_each_kind() -> None:
 @pytest.mark.parametrize(
     "kind", sorted(kinds_of_files() - {TableOfAnyKind}, key=lambda kind: kind.__name__)
 )
-def test_each_kind_is_described(kind: type[Files]) -> None:
+def test_every_input_kind_is_exported_and_documented(kind: type[Files]) -> None:
     name = kind.__name__
     assert getattr(map_reduce, name) is kind
     assert f"{name}(" in (ROOT / "docs/reference/inputs.md").read_text() or kind is Files
@@ -38,7 +38,7 @@ BINARY = {"parquet", "batches", "bytes", "excel"}
 
 
 @pytest.mark.parametrize("name", sorted(SAMPLES.keys() - BINARY))
-def test_a_line_that_is_no_text_is_a_bad_record(name: str, tmp_path: Path) -> None:
+def test_undecodable_line_is_a_bad_record(name: str, tmp_path: Path) -> None:
     sample, path = SAMPLES[name], tmp_path / "a"
     path.write_bytes(sample.of(["ann", "bob", "bad"]).replace(b"bob", b"b\xffb"))
     source = describe_input(sample.files(path))

@@ -36,7 +36,7 @@ def by_hand(text: str, separator: str) -> list[tuple[int, str]]:
 
 
 @given(LINES, ENCODINGS, st.sampled_from(["\n", "\r\n"]), st.booleans(), BYTES, BYTES)
-def test_records_begin_where_the_pattern_says(
+def test_records_start_at_lines_matching_begin_pattern(
     lines: list[str], encoding: str, end: str, ended: bool, split_bytes: int, read_bytes: int
 ) -> None:
     text = end.join(lines) + end * ended
@@ -55,7 +55,7 @@ def test_records_begin_where_the_pattern_says(
 
 
 @given(LINES, ENCODINGS, st.sampled_from(["\n\n", "\n//\n"]), BYTES, BYTES)
-def test_separator_lines(
+def test_records_are_delimited_by_separator_line(
     lines: list[str], encoding: str, separator: str, split_bytes: int, read_bytes: int
 ) -> None:
     text = "".join(f"{line}\n" for line in lines)
@@ -68,7 +68,7 @@ def test_separator_lines(
 
 
 @given(LINES, ENCODINGS, st.sampled_from(["\0", ">", "x"]), BYTES, BYTES)
-def test_separator_characters(
+def test_records_are_delimited_by_separator_character(
     lines: list[str], encoding: str, sign: str, split_bytes: int, read_bytes: int
 ) -> None:
     text = "." + "\r\n".join(lines).replace("//", "\0")
@@ -85,7 +85,9 @@ def test_separator_characters(
         assert records(files, path.parent) == expected
 
 
-def test_a_large_file_is_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_file_is_split_at_record_boundaries(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     shrink(monkeypatch, 100, 30)
     path = tmp_path / "a.fa"
     path.write_text(">name\nACGT\nTT\n" * 100)
@@ -94,7 +96,7 @@ def test_a_large_file_is_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     assert records(files, tmp_path) == [(3 * at, ">name\nACGT\nTT") for at in range(100)]
 
 
-def test_bytes_that_are_no_text(tmp_path: Path) -> None:
+def test_undecodable_bytes_affect_only_their_record(tmp_path: Path) -> None:
     path = tmp_path / "a.mbox"
     path.write_bytes(b"From a\nx\nFrom \xff\ny\nFrom b\n\xff\nFrom c\n")
     [split] = plan_file_splits(describe_input(TextRecords(path, begin="From ")), 2).splits  # type: ignore[arg-type]
@@ -105,7 +107,7 @@ def test_bytes_that_are_no_text(tmp_path: Path) -> None:
     assert [type(record) for _, record in found] == [str, Undecodable, Undecodable, str]
 
 
-def test_a_separator_that_can_be_part_of_a_character(tmp_path: Path) -> None:
+def test_separator_that_can_occur_inside_multibyte_character_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes("a|b".encode("gbk"))
     files = TextRecords(tmp_path / "a", separator="|", encoding="gbk")
     with pytest.raises(InputEncodingError, match=r"save .* in UTF-8"):
@@ -125,7 +127,7 @@ def test_a_separator_that_can_be_part_of_a_character(tmp_path: Path) -> None:
         ({"separator": "\n"}, "one character"),
     ],
 )
-def test_invalid_input_is_explained(how: dict[str, Any], message: str) -> None:
+def test_invalid_arguments_raise_config_error(how: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         TextRecords("a", **how)
 
@@ -136,7 +138,7 @@ def test_a_compiled_pattern_keeps_its_flags() -> None:
 
 @pytest.mark.parametrize("text", ["", "\n", "a\r\nb", "ü\n\n", "\r\n"])
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "iso2022_jp_2", "latin-1"])
-def test_a_file_is_a_record(tmp_path: Path, text: str, encoding: str) -> None:
+def test_whole_files_yields_one_record_per_file(tmp_path: Path, text: str, encoding: str) -> None:
     path = tmp_path / "a.txt"
     path.write_bytes(text.encode(encoding))
     expected = [(str(path), text.replace("\r\n", "\n"))]
@@ -145,7 +147,9 @@ def test_a_file_is_a_record(tmp_path: Path, text: str, encoding: str) -> None:
     assert records(WholeFiles(path, binary=True), tmp_path) == data
 
 
-def test_many_files_with_an_archive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_whole_files_decompresses_gzip_only_in_text_mode(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     shrink(monkeypatch, 100, 30)
     for number in range(50):
         (tmp_path / f"{number:02}").write_text("x\n" * 10 * number)
@@ -157,7 +161,7 @@ def test_many_files_with_an_archive(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert gzip.decompress(data[str(tmp_path / "50")]) == b"packed"
 
 
-def test_a_file_that_is_no_text(tmp_path: Path) -> None:
+def test_undecodable_whole_file_is_an_error_or_bad_record(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"x\n\xff")
     [split] = plan_file_splits(describe_input(WholeFiles(tmp_path / "a")), 2).splits  # type: ignore[arg-type]
     with pytest.raises(InputEncodingError, match="0xff at offset 2"):

@@ -63,7 +63,7 @@ def save(path: Path, rows: pa.Table, group_rows: int) -> None:
         (99, 7, 30, 9),
     ],
 )
-def test_rows_are_those_of_the_file(
+def test_rows_are_read_back_for_any_row_group_and_split_size(
     tmp_path: Path, suffix: str, rows: int, group_rows: int, parts: int, read_bytes: int
 ) -> None:
     path = tmp_path / f"a.{suffix}"
@@ -93,7 +93,7 @@ def _of_splits(files: Files) -> list[tuple[int, Any]]:
 
 
 @pytest.mark.parametrize("suffix", ["parquet", "arrow"])
-def test_a_file_of_one_group_is_cut(
+def test_file_with_single_row_group_is_split(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, suffix: str
 ) -> None:
     path = tmp_path / f"a.{suffix}"
@@ -116,13 +116,15 @@ def test_a_file_of_one_group_is_cut(
         (b"ARROW1\0\0" + bytes(100), "is damaged or incomplete"),
     ],
 )
-def test_other_files_are_named(tmp_path: Path, content: bytes, message: str) -> None:
+def test_non_parquet_files_raise_explanatory_error(
+    tmp_path: Path, content: bytes, message: str
+) -> None:
     (tmp_path / "a").write_bytes(content)
     with pytest.raises(InputError, match=message):
         records(Parquet(tmp_path / "a"), tmp_path)
 
 
-def test_an_arrow_file_of_polars(tmp_path: Path) -> None:
+def test_arrow_file_written_by_polars_is_read(tmp_path: Path) -> None:
     frame = pl.DataFrame({"a": ["x", "y" * 50, None]})
     frame = frame.with_columns(b=frame["a"].cast(pl.Categorical))
     frame.write_ipc(tmp_path / "a.arrow")
@@ -141,7 +143,7 @@ def test_invalid_input_is_explained(tmp_path: Path) -> None:
         records(Files(tmp_path / "a.parquet"), tmp_path)
 
 
-def test_from_a_pipe(tmp_path: Path) -> None:
+def test_parquet_is_read_from_a_pipe(tmp_path: Path) -> None:
     save(tmp_path / "a.parquet", table(3), 2)
     data = (tmp_path / "a.parquet").read_bytes()
     os.mkfifo(tmp_path / "pipe")
@@ -173,7 +175,7 @@ def test_partition_folders_become_columns(tmp_path: Path, suffix: str) -> None:
     assert years == [(0, {"year": 2020}), (0, {"year": 2021}), (0, {"year": 2022})]
 
 
-def test_folders_skip_temporary_files_and_refuse_delta_and_iceberg_tables(tmp_path: Path) -> None:
+def test_folders_skip_temporary_files_and_reject_delta_and_iceberg_tables(tmp_path: Path) -> None:
     for name in ("a", "_temporary/0/b", "_x=1/c"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         save(tmp_path / f"{name}.parquet", pa.table({"n": [1]}), 1)
@@ -206,7 +208,7 @@ ROWS = [{"city": "Rome", "n": 1.5, "day": DAY}, {"city": None, "n": None, "day":
         pytest.param(pa.RecordBatch.from_pylist(ROWS), id="batch"),
     ],
 )
-def test_rows_of_a_frame(frame: Any) -> None:
+def test_data_frame_is_read_as_rows(frame: Any) -> None:
     source = describe_input(frame)
     assert isinstance(source, ItemInput)
     [chunk] = item_chunks(source, 1)
@@ -217,7 +219,7 @@ def test_rows_of_a_frame(frame: Any) -> None:
     assert [list(rows), rows[1], list(rows[::-1])] == [ROWS, ROWS[1], ROWS[::-1]]
 
 
-def test_folders_with_numbers_and_texts_are_a_column_of_texts(tmp_path: Path) -> None:
+def test_partition_column_with_numbers_and_strings_is_read_as_strings(tmp_path: Path) -> None:
     for grade in ("1", "K"):
         folder = tmp_path / f"year=2024/grade={grade}"
         folder.mkdir(parents=True)
@@ -226,7 +228,7 @@ def test_folders_with_numbers_and_texts_are_a_column_of_texts(tmp_path: Path) ->
     assert rows == [{"n": 1, "year": 2024, "grade": grade} for grade in ("1", "K")]
 
 
-def test_a_long_frame_in_chunks() -> None:
+def test_large_data_frame_is_chunked_and_sampled() -> None:
     source = describe_input(pl.DataFrame({"n": range(100_000)}))
     assert isinstance(source, ItemInput)
     chunks = list(item_chunks(source, 2))
@@ -237,12 +239,12 @@ def test_a_long_frame_in_chunks() -> None:
     assert all(key == row["n"] for key, row, _, _ in pickle.loads(picked.data))
 
 
-def test_columns_of_pandas_keep_their_names() -> None:
+def test_pandas_columns_and_index_keep_their_names() -> None:
     frame = pd.DataFrame({0: [1], 1: [decimal.Decimal("1.5")]}, index=pd.Index(["x"], name="id"))
     assert list(DataFrameRows.of(frame)) == [{0: 1, 1: decimal.Decimal("1.5"), "id": "x"}]
 
 
-def test_an_index_without_a_name_is_kept_if_it_says_something() -> None:
+def test_unnamed_index_is_kept_unless_it_is_plain_integers() -> None:
     frame = pd.DataFrame({"n": [1]}, index=["x"])
     assert list(DataFrameRows.of(frame)) == [{"n": 1, "index": "x"}]
     assert list(DataFrameRows.of(frame.set_axis([7]))) == [{"n": 1}]
@@ -250,7 +252,7 @@ def test_an_index_without_a_name_is_kept_if_it_says_something() -> None:
     assert list(DataFrameRows.of(frame)) == [{"n": 1, "level_0": 7, "level_1": "x"}]
 
 
-def test_a_column_that_arrow_cannot_hold() -> None:
+def test_column_unsupported_by_arrow_raises_error_with_hint() -> None:
     with pytest.raises(InputTypeError, match=r'pass frame.to_dict\("records"\)'):
         describe_input(pd.DataFrame({"a": [1j]}))
 
@@ -264,30 +266,30 @@ def test_a_column_that_arrow_cannot_hold() -> None:
     ],
     ids=range(3),
 )
-def test_columns_that_would_lose_something(frame: Any, says: str) -> None:
+def test_duplicate_or_unconvertible_frame_columns_are_rejected(frame: Any, says: str) -> None:
     with pytest.raises(InputTypeError, match=says):
         describe_input(frame)
 
 
-def test_a_file_with_two_columns_of_one_name(tmp_path: Path) -> None:
+def test_file_with_duplicate_column_names_is_rejected(tmp_path: Path) -> None:
     pq.write_table(pa.table([[1], [2]], ["a", "a"]), tmp_path / "a")
     with pytest.raises(InputError, match="has several columns named 'a'"):
         records(Parquet(tmp_path / "a"), tmp_path)
 
 
-def test_a_lazy_frame() -> None:
+def test_lazy_frame_is_rejected_with_hint_to_collect() -> None:
     with pytest.raises(InputTypeError, match=r"LazyFrame.* pass the result of its collect\(\)"):
         describe_input(pl.LazyFrame({"a": [1]}))
 
 
-def test_a_column_alone_is_a_list_of_values() -> None:
+def test_series_is_read_as_list_of_values() -> None:
     for column in (pd.Series([1, 2]), pl.Series([1, 2])):
         source = describe_input(column)
         assert isinstance(source, ItemInput)
         assert list(source.records) == [1, 2]
 
 
-def test_without_pyarrow(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_pyarrow_raises_error_with_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(__import__("sys").modules, "pyarrow", None)
     with pytest.raises(InputError, match=r"pip install pyarrow"):
         pyarrow_import.import_pyarrow()
@@ -295,7 +297,7 @@ def test_without_pyarrow(monkeypatch: pytest.MonkeyPatch) -> None:
         describe_input(pl.DataFrame(ROWS))
 
 
-def test_long_values_that_repeat_are_read_in_small_pieces(tmp_path):
+def test_long_repeated_values_are_read_in_small_chunks(tmp_path):
     path, texts = tmp_path / "long.parquet", [f"{number:02}" * 10_000 for number in range(45)]
     pq.write_table(pa.table({"text": texts * 20}), path)
     [split] = plan_file_splits(describe_input(Parquet(path)), 1).splits

@@ -36,7 +36,7 @@ def pipe(tmp_path: Path) -> Iterator[Path]:
     writer.join()
 
 
-def test_a_pipe_among_files(tmp_path: Path, pipe: Path) -> None:
+def test_pipe_is_read_alongside_files_but_cannot_be_sampled(tmp_path: Path, pipe: Path) -> None:
     (tmp_path / "text").write_bytes("größe\r\n2\r\n".encode("utf-16"))
     (tmp_path / "file").write_text("3\n")
     source = describe_input(Files(tmp_path / "file", pipe))
@@ -50,7 +50,7 @@ def test_a_pipe_among_files(tmp_path: Path, pipe: Path) -> None:
     ]
 
 
-def test_a_zip_archive_has_to_be_a_file(tmp_path: Path, pipe: Path) -> None:
+def test_zip_archive_in_a_pipe_is_rejected(tmp_path: Path, pipe: Path) -> None:
     (tmp_path / "text").write_bytes(b"PK\3\4")
     with pytest.raises(
         InputUnreadableError, match="a zip archive inside another archive or in a pipe"
@@ -58,7 +58,9 @@ def test_a_zip_archive_has_to_be_a_file(tmp_path: Path, pipe: Path) -> None:
         list(read_file_blocks(describe_input(Files(pipe)), 2))  # type: ignore[arg-type]
 
 
-def test_a_damaged_file_in_an_archive_leaves_the_others(tmp_path: Path, pipe: Path) -> None:
+def test_corrupt_member_of_piped_tar_does_not_affect_other_members(
+    tmp_path: Path, pipe: Path
+) -> None:
     with tarfile.open(tmp_path / "text", "w") as archive:
         for name in ("one", "two", "three"):
             packed = gzip.compress(name.encode())

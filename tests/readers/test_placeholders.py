@@ -45,7 +45,7 @@ def no_pandas(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 @pytest.mark.parametrize(
     "value", [FINE, pd.Timedelta(1001), pd.Period("2024-03"), pd.Interval(NAIVE, NAIVE)], ids=repr
 )
-def test_values_of_pandas_on_a_node_without_it(
+def test_pandas_values_pass_through_worker_without_pandas_until_used(
     tmp_path: Path, no_pandas: Any, value: Any, form: str
 ) -> None:
     frame = pd.DataFrame({"k": ["a"], "x": [value]})
@@ -66,7 +66,7 @@ def test_values_of_pandas_on_a_node_without_it(
     assert pickle.loads(passed_on) == {"k": "a", "x": value}
 
 
-def test_the_day_of_a_time_with_nanoseconds_needs_no_pandas(no_pandas: Any) -> None:
+def test_date_of_nanosecond_timestamp_is_available_without_pandas(no_pandas: Any) -> None:
     time_, span = pd.Timestamp(-1, tz="UTC"), pd.Timedelta(-1)
     sent = pickle.dumps(DataFrameRows.of(pd.DataFrame({"t": [time_], "d": [span]})))
     no_pandas(True)
@@ -77,7 +77,7 @@ def test_the_day_of_a_time_with_nanoseconds_needs_no_pandas(no_pandas: Any) -> N
     assert (row["d"].days, row["d"].microseconds) == (span.days, span.microseconds)
 
 
-def test_times_that_python_lacks_cannot_be_used_or_written() -> None:
+def test_unrepresentable_time_raises_when_used_or_written() -> None:
     *cells, midnight = [row["x"] for row in DataFrameRows.of(pa.table({"x": TIMES}))]
     assert midnight == time(0)
     for cell in cells:
@@ -92,7 +92,7 @@ def test_times_that_python_lacks_cannot_be_used_or_written() -> None:
 
 
 @pytest.mark.long
-def test_such_a_time_is_a_bad_record_only_for_jobs_that_use_it(tmp_path: Path) -> None:
+def test_unrepresentable_time_is_a_bad_record_only_if_job_uses_it(tmp_path: Path) -> None:
     table = pa.table({"k": ["a"] * 3, "x": TIMES})
     pq.write_table(table, tmp_path / "rows")
     skip = Options(on_bad_record="skip:10")

@@ -24,7 +24,7 @@ def cases(name: str) -> list[Any]:
         return [*map(json.loads, lines)]
 
 
-def test_csv_spectrum(tmp_path: Path) -> None:
+def test_csv_spectrum_cases_give_expected_rows(tmp_path: Path) -> None:
     path = tmp_path / "a.csv"
     for name, text, rows in cases("csv_spectrum.jsonl"):
         path.write_bytes(text.encode())
@@ -32,7 +32,7 @@ def test_csv_spectrum(tmp_path: Path) -> None:
         assert [row for _, row in records(Csv(path), tmp_path)] == expected, name
 
 
-def test_json_test_suite(tmp_path: Path) -> None:
+def test_json_test_suite_cases_match_json_module(tmp_path: Path) -> None:
     """An array is as valid as for Python, and each value is the same, as an item and as a line."""
     path = tmp_path / "a.json"
     for name, text in cases("json_test_suite.jsonl"):
@@ -75,7 +75,7 @@ def skipping(files: Files) -> list[Any]:
     return [value for _, value in records_of(((split, None) for split in splits), keep_bad=True)]
 
 
-def test_files_of_pyarrow(tmp_path: Path) -> None:
+def test_pyarrow_test_files_give_same_rows_as_pyarrow(tmp_path: Path) -> None:
     pyarrow = pytest.importorskip("pyarrow")
     from pyarrow import feather, parquet
 

@@ -56,7 +56,7 @@ def sums(data, function=AMOUNTS):
         "Sales; all cities\n\n",
     ],
 )
-def test_lines_above_the_names_are_left_out_but_counted(save, tmp_path, title):
+def test_title_lines_are_skipped_but_counted_in_line_numbers(save, tmp_path, title):
     found = records(Csv(save(title + TABLE)), tmp_path)
     assert found[0] == (title.count("\n") + 1, {"city": "Rome", "amount": "10"})
     assert len(found) == 3
@@ -70,16 +70,16 @@ def test_lines_above_the_names_are_left_out_but_counted(save, tmp_path, title):
         "a, b\nx, y\n1, 2\n",
     ],
 )
-def test_names_are_not_taken_for_a_title(save, tmp_path, text):
+def test_header_is_not_mistaken_for_title(save, tmp_path, text):
     assert len(records(Csv(save(text)), tmp_path)) == 2
 
 
-def test_names_are_no_title_of_a_longer_row_that_lacks_a_name(save):
+def test_header_is_not_skipped_for_longer_row_with_empty_cell(save):
     with pytest.raises(InputUnreadableError):
         sums(Csv(save("city,amount\n\n,late,unpaid\nRome,x,y\n")))
 
 
-def test_arguments_override_the_guesses(save):
+def test_explicit_arguments_override_detection(save):
     with pytest.raises(InputUnreadableError, match="skip_lines=1"):
         sums(Csv(save("Sales\n" + TABLE), skip_lines=0))
     with pytest.raises(InputEncodingError):
@@ -90,7 +90,7 @@ def test_arguments_override_the_guesses(save):
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_random_tables_have_the_rows_of_the_csv_module(save, tmp_path, monkeypatch, seed):
+def test_random_tables_match_csv_module(save, tmp_path, monkeypatch, seed):
     draw = random.Random(seed)
     shrink(monkeypatch, draw.choice([40, 1000]), draw.choice([16, 1000]))
     words = ["Köln", "a b", 'say "x"', "x,y", "x;y", "two\nlines", "", "# x", "7", " Málaga"]
@@ -105,7 +105,7 @@ def test_random_tables_have_the_rows_of_the_csv_module(save, tmp_path, monkeypat
     assert [row for _, row in records(Csv(path), tmp_path)] == expected
 
 
-def test_cp1252_is_found_at_the_end_of_a_long_file_and_in_a_packed_one(save):
+def test_cp1252_is_detected_late_in_file_and_in_compressed_file(save):
     text = TABLE + ("x" * 99 + ",0\n") * 4000 + "Köln,1\n"
     assert sums(Csv(save(text, encoding="cp1252")))["Köln"] == 1
     assert sums(Csv(save(gzip.compress((TABLE + "Köln,1\n").encode("cp1252")))))["Köln"] == 1
@@ -126,7 +126,7 @@ def test_damaged_utf_8_and_other_code_pages_are_errors(save, rows):
         sums(Csv(save(TABLE.encode() + rows)))
 
 
-def test_utf_8_outside_the_sample_of_cp1252_is_an_error(save):
+def test_utf_8_after_cp1252_sample_raises_mixed_encoding_error(save):
     data = (TABLE + "Köln,1\n" + ("x" * 99 + ",0\n") * 4000).encode("cp1252") + "Köln,1\n".encode()
     with pytest.raises(InputEncodingError, match="mixes two encodings"):
         sums(Csv(save(gzip.compress(data))))
@@ -147,12 +147,12 @@ def test_utf_8_outside_the_sample_of_cp1252_is_an_error(save):
         ("0.125", EITHER, 0.125),
     ],
 )
-def test_written_numbers(text, mark, number):
+def test_formatted_numbers_are_parsed(text, mark, number):
     assert repr(parse_number(text, mark)) == repr(number)
 
 
 @pytest.mark.parametrize("text", ["1,2,3", "12%", "1.2.2024", "5 kg", "--5", "$", "12 34", "<5"])
-def test_other_texts_are_no_numbers(text):
+def test_non_numeric_strings_are_rejected(text):
     for mark in (UNKNOWN, ".", ",", EITHER):
         with pytest.raises(ValueError, match="not a number"):
             parse_number(text, mark)
@@ -161,43 +161,43 @@ def test_other_texts_are_no_numbers(text):
 @pytest.mark.parametrize(
     ("text", "mark"), [("7,5", UNKNOWN), ("1,200", UNKNOWN), ("7.5", ","), ("1.200", EITHER)]
 )
-def test_a_mark_in_doubt_names_the_argument(text, mark):
+def test_ambiguous_decimal_mark_error_suggests_decimal_argument(text, mark):
     with pytest.raises(DecimalMarkError, match="decimal="):
         parse_number(text, mark)
 
 
-def test_the_mark_is_looked_for_in_all_of_a_file_and_in_other_columns(save):
+def test_decimal_mark_detection_uses_whole_file_and_other_columns(save):
     text = "city;amount\nRome;1.200\n" + "Oslo;1\n" * 9000 + "Rome;0,5\n"
     assert sums(Csv(save(text))) == {"Rome": 1200.5, "Oslo": 9000}
     assert sums(Csv(save("city;amount;tax\nRome;1.200;0,19\n"))) == {"Rome": 1200}
     assert sums(Csv(save("city,amount\nRome,1.200\n"))) == {"Rome": 1.2}
 
 
-def test_the_mark_of_one_file_is_not_forced_on_another(save):
+def test_decimal_mark_of_one_file_is_not_applied_to_another(save):
     commas = save("city;amount\nRome;7,5\n", "a.csv")
     assert sums(Csv(commas, save("city,amount\nRome,0.5\n"))) == {"Rome": 8}
     with pytest.raises(ValueError, match=r"can be 1\.2 or 1200"):
         sums(Csv(commas, save("city,amount\nRome,1.200\n")))
 
 
-def test_an_empty_cell_in_quotes_is_a_row_of_a_single_column(save, tmp_path):
+def test_quoted_empty_cell_is_a_row_in_single_column_table(save, tmp_path):
     found = records(Csv(save('city\nRome\n""\n\nOslo\n')), tmp_path)
     assert [row["city"] for _, row in found] == ["Rome", "", "Oslo"]
 
 
 @pytest.mark.parametrize("name", ["a\tb", '"a\tb"', '"\t\n a\tb\t\n"'])
-def test_a_tab_in_a_name_is_no_separator(save, tmp_path, name):
+def test_tab_in_column_name_is_not_a_separator(save, tmp_path, name):
     [(_, row)] = records(Csv(save(f"{name},c\n1,2\n")), tmp_path)
     assert row == {"a\tb": "1", "c": "2"}
 
 
-def test_advice_for_too_few_given_names(save):
+def test_too_few_header_names_raise_error_with_hint(save):
     with pytest.raises(InputUnreadableError, match="omit the option if the file has a header row"):
         sums(Csv(save("id,city,amount\n1,Rome,2\n"), header=["city", "orders"]))
 
 
 @pytest.mark.long
-def test_a_job_says_once_what_it_has_recognised_and_counts_empty_cells(server, save, capsys):
+def test_job_reports_detected_format_once_and_counts_empty_cells(server, save, capsys):
     text = "Umsatz\n\nCity;Amount\nKöln;1.200\nKöln;\nOslo;7,50 €\n"
     files = Csv(path := save(text, encoding="cp1252"))
     job = server.startup(path, AMOUNTS, reducers.sum)
@@ -213,7 +213,7 @@ def test_a_job_says_once_what_it_has_recognised_and_counts_empty_cells(server, s
 
 @pytest.mark.long
 @pytest.mark.parametrize("repeats", [1, 40_000])
-def test_the_mark_of_a_pipe_is_recognised_and_no_row_is_lost(server, tmp_path, repeats):
+def test_decimal_mark_is_detected_in_pipe_without_losing_rows(server, tmp_path, repeats):
     os.mkfifo(pipe := tmp_path / "pipe")
     text = "city;amount\n" + "Rome;0,5\nRome;1.200\n" * repeats
     threading.Thread(target=pipe.write_text, args=(text,), daemon=True).start()
@@ -221,14 +221,14 @@ def test_the_mark_of_a_pipe_is_recognised_and_no_row_is_lost(server, tmp_path, r
 
 
 @pytest.mark.long
-def test_a_dataset_with_semicolons_does_not_hide_a_doubt(server, save):
+def test_ambiguous_decimal_mark_in_dataset_raises_map_error(server, save):
     dataset = server.dataset(Csv(save("city;amount\nRome;1.200\n")))
     with pytest.raises(MapError, match=r"can be 1\.2 or 1200"):
         server.startup(dataset, AMOUNTS, reducers.sum).result()
 
 
 @pytest.mark.long
-def test_scanned_rows_follow_the_mark(server, save):
+def test_fast_scanner_honours_detected_decimal_mark(server, save):
     rows = "city;amount\n" + "Rome;0,5\nRome;1.200\nOslo;1,250\n" * 300
     job = server.startup(Csv(save(rows)), AMOUNTS, reducers.sum)
     assert job.result() == {"Rome": 1200.5 * 300, "Oslo": 1.25 * 300}
@@ -240,7 +240,7 @@ def test_scanned_rows_follow_the_mark(server, save):
 
 
 @pytest.mark.long
-def test_the_cache_does_not_reuse_results_for_another_mark(server, save, tmp_path, monkeypatch):
+def test_cache_is_not_reused_for_different_decimal_mark(server, save, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     path = save("city;amount\nRome;1.200\nRome;7\n")
     for mark, total in ((",", 1207), (".", 8.2)):
@@ -250,7 +250,7 @@ def test_the_cache_does_not_reuse_results_for_another_mark(server, save, tmp_pat
 
 
 @pytest.mark.long
-def test_files_can_spell_names_differently(server, save):
+def test_column_names_can_differ_in_case_between_files(server, save):
     files = Csv(save(TABLE, "a.csv"), save("CITY, Amount\nRome,1\n", "b.csv"))
 
     def amount(number, row):
@@ -266,7 +266,7 @@ def test_files_can_spell_names_differently(server, save):
 
 
 @pytest.mark.long
-def test_nulls_and_spellings_in_json_and_parquet(server, save, tmp_path):
+def test_nulls_and_column_name_case_are_handled_in_json_and_parquet(server, save, tmp_path):
     pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     table = tmp_path / "sales.parquet"
     parquet.write_table(pa.table({"City": ["Rome"] * 2, "AMOUNT": [2, None], "x": [0, 0]}), table)
@@ -279,7 +279,7 @@ def test_nulls_and_spellings_in_json_and_parquet(server, save, tmp_path):
 
 
 @pytest.mark.long
-def test_the_shell_warns_once_of_a_mark_that_one_cell_proves(save):
+def test_cli_warns_once_about_decimal_mark_inferred_from_one_cell(save):
     path = save("city,amount\n" + 'Rome,"1,200"\n' * 40 + 'Rome,"1,250,000"\n')
     flags = ["--key", "city", "--value", "amount", "--reduce", "sum"]
     command = [sys.executable, "-m", "map_reduce", "run", path, *flags]

@@ -126,7 +126,7 @@ def records_of(splits: tuple[Split, ...]) -> list[tuple[int, Any]]:
 
 
 @pytest.mark.usefixtures("small")
-def test_a_large_file_is_cut_and_lines_have_their_numbers(web: WebServer, s3: S3Server) -> None:
+def test_large_remote_file_is_split_with_correct_line_numbers(web: WebServer, s3: S3Server) -> None:
     web.files["a.txt"] = TEXT
     at_s3 = Files(s3.put("a.txt", TEXT), storage_options=s3.options)
     for data in (web.address("a.txt"), at_s3):
@@ -137,7 +137,7 @@ def test_a_large_file_is_cut_and_lines_have_their_numbers(web: WebServer, s3: S3
 
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize(("pack", "parts"), [(gzip.compress, 2), (bz2.compress, 1)])
-def test_packed_files(
+def test_compressed_remote_files_are_split_and_read(
     web: WebServer, monkeypatch: pytest.MonkeyPatch, pack: Any, parts: int
 ) -> None:
     monkeypatch.setattr(text_splits, "SPLIT_BYTES_MIN", 5000)
@@ -148,7 +148,7 @@ def test_packed_files(
 
 
 @pytest.mark.usefixtures("small")
-def test_archives(s3: S3Server) -> None:
+def test_zip_archive_in_s3_is_read(s3: S3Server) -> None:
     packed = io.BytesIO()
     with zipfile.ZipFile(packed, "w") as archive:
         archive.writestr("one.txt", TEXT)
@@ -160,7 +160,7 @@ def test_archives(s3: S3Server) -> None:
     assert found == [(f"{address}/one.txt", TEXT), (f"{address}/two.txt", b"x\ny")]
 
 
-def test_every_kind_of_file(web: WebServer) -> None:
+def test_all_text_input_kinds_are_read_over_http(web: WebServer) -> None:
     web.files["a.csv"] = b"city;amount\nRome;3\n"
     web.files["a.jsonl"] = b'{"user": "ann"}\n'
     assert records(Csv(web.address("a.csv"))) == [(1, {"city": "Rome", "amount": "3"})]
@@ -175,7 +175,7 @@ def test_every_kind_of_file(web: WebServer) -> None:
 
 
 @pytest.mark.usefixtures("small")
-def test_parquet(web: WebServer, s3: S3Server) -> None:
+def test_parquet_is_read_over_http_and_from_s3(web: WebServer, s3: S3Server) -> None:
     pyarrow = pytest.importorskip("pyarrow")
     from pyarrow import parquet
 
@@ -196,7 +196,7 @@ def test_parquet(web: WebServer, s3: S3Server) -> None:
     assert len([row for block in blocks for row in block.records(1 << 20)]) == 9000
 
 
-def test_a_folder_of_tables(s3: S3Server) -> None:
+def test_partitioned_parquet_folder_is_read_from_s3(s3: S3Server) -> None:
     pyarrow = pytest.importorskip("pyarrow")
     from pyarrow import parquet
 
@@ -213,7 +213,7 @@ def test_a_folder_of_tables(s3: S3Server) -> None:
         describe_input(Parquet("s3://books/sales", storage_options=s3.options))
 
 
-def test_patterns(web: WebServer, s3: S3Server) -> None:
+def test_globs_match_files_on_web_server_and_s3(web: WebServer, s3: S3Server) -> None:
     names = ["b.txt", "a.txt", "a.csv", "sub/c.txt", "sub/deep/d.txt", ".hidden.txt"]
     for name in names:
         web.files[f"logs/{name}"] = name.encode()
@@ -231,7 +231,7 @@ def test_patterns(web: WebServer, s3: S3Server) -> None:
             matching("*.gz")
 
 
-def test_lists_of_web_servers_have_other_links_too(web: WebServer) -> None:
+def test_html_listing_ignores_navigation_links_and_reports_dead_links(web: WebServer) -> None:
     links = ["?C=N;O=D", "/", "sub/", "b%20c&amp;d.txt", "gone.txt", "a.txt"]
     web.files["logs/"] = "".join(f'<a href="{link}">x</a>' for link in links).encode()
     web.files |= {"logs/a.txt": b"a", "logs/b%20c&d.txt": b"b"}
@@ -243,7 +243,7 @@ def test_lists_of_web_servers_have_other_links_too(web: WebServer) -> None:
         describe_input(web.address("logs/*"))
 
 
-def test_redirects(web: WebServer) -> None:
+def test_redirects_are_followed_and_failures_hide_signatures(web: WebServer) -> None:
     web.files["there/a.txt"] = b"x"
     web.redirects = {"a.txt": f"/there/a.txt?signature={SECRET}", "round.txt": "/round.txt"}
     assert records(web.address("a.txt")) == [(0, "x")]
@@ -255,7 +255,7 @@ def test_redirects(web: WebServer) -> None:
     assert SECRET not in str(caught.value)
 
 
-def test_many_small_files_share_splits_and_few_questions(web: WebServer) -> None:
+def test_many_small_files_share_splits_and_need_few_requests(web: WebServer) -> None:
     for number in range(60):
         web.files[f"{number:02}.txt"] = b"%d" % number
     splits = splits_of(web.address("*.txt"))
@@ -308,7 +308,7 @@ def test_small_files_are_prefetched(web: WebServer) -> None:
     assert not range_reader._prefetched
 
 
-def test_a_bucket_and_a_folder_are_no_files(s3: S3Server) -> None:
+def test_s3_prefix_is_not_read_as_a_file(s3: S3Server) -> None:
     s3.put("logs/a.txt", b"x")
     with pytest.raises(
         InputUnreadableError, match=r"is a folder; .* pass 's3://books/logs/\*'"
@@ -320,7 +320,7 @@ def test_a_bucket_and_a_folder_are_no_files(s3: S3Server) -> None:
     assert records(Files("S3://books/logs/a.txt", storage_options=s3.options)) == [(0, "x")]
 
 
-def test_files_of_this_machine(tmp_path: Path) -> None:
+def test_file_urls_read_local_files(tmp_path: Path) -> None:
     path = tmp_path / "a b.txt"
     path.write_text("x\ny")
     for address in (f"file://{path}", path.as_uri(), f"file://localhost{path}"):
@@ -330,13 +330,13 @@ def test_files_of_this_machine(tmp_path: Path) -> None:
         describe_input("file://a.txt")
 
 
-def test_a_memory_address_is_refused_with_advice() -> None:
+def test_memory_url_is_rejected_with_hint() -> None:
     with pytest.raises(InputUnreadableError, match="which workers cannot read; pass its content"):
         describe_input("memory://a.txt")
 
 
 @pytest.mark.parametrize("lacks", ["gives_ranges", "tells_size"])
-def test_a_file_served_only_as_a_whole_is_fetched_once(web: WebServer, lacks: str) -> None:
+def test_file_without_range_support_is_downloaded_once(web: WebServer, lacks: str) -> None:
     web.gives_ranges = False
     setattr(web, lacks, False)
     packed = io.BytesIO()
@@ -354,7 +354,7 @@ def test_a_file_served_only_as_a_whole_is_fetched_once(web: WebServer, lacks: st
 
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize(("quick_s", "slow_s", "questions"), [(100, 100, 3), (-1, 100, 11)])
-def test_ranges_grow_as_long_as_they_come_quickly(
+def test_range_size_grows_while_responses_are_fast(
     web: WebServer,
     monkeypatch: pytest.MonkeyPatch,
     quick_s: float,
@@ -372,7 +372,7 @@ def test_ranges_grow_as_long_as_they_come_quickly(
 
 @pytest.mark.usefixtures("small", "quick")
 @pytest.mark.parametrize("how", ["503", "truncated", "reset"])
-def test_a_failed_request_to_s3_is_repeated(web: WebServer, how: str) -> None:
+def test_failed_s3_request_is_retried(web: WebServer, how: str) -> None:
     """The file systems of fsspec do much of it; what they are given here speaks as S3 does."""
     web.files["books/a.txt"] = TEXT
     options = {
@@ -398,7 +398,7 @@ def test_a_failed_request_to_s3_is_repeated(web: WebServer, how: str) -> None:
         ),
     ],
 )
-def test_a_failed_request_to_a_web_server_is_repeated(
+def test_failed_http_request_is_retried(
     web: WebServer, how: str, gives_ranges: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(timeouts, "ANSWER_S_MAX", 0.5 if how == "silent" else 60)
@@ -428,7 +428,7 @@ def test_a_failed_request_to_a_web_server_is_repeated(
         ("silent", "within 0.2 s"),
     ],
 )
-def test_repeated_failures_raise_an_error_that_names_the_address(
+def test_repeated_failures_raise_error_naming_the_url(
     web: WebServer, how: str, message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     web.files["a.txt"] = TEXT
@@ -445,14 +445,14 @@ def test_repeated_failures_raise_an_error_that_names_the_address(
     assert isinstance(caught.value.__cause__, OSError), "another node may try"
 
 
-def test_missing_files(web: WebServer, s3: S3Server) -> None:
+def test_missing_remote_file_raises_without_retry(web: WebServer, s3: S3Server) -> None:
     for address in (web.address("none.txt"), "s3://books/none.txt", "s3://no-such-bucket/a"):
         with pytest.raises(InputMissingError, match=f"no file '{address}'"):
             describe_input(Files(address, storage_options=s3.options if "s3" in address else None))
     assert web.asked["none.txt"] == 1, "to ask again would be in vain"
 
 
-def test_missing_files_may_be_left_out(web: WebServer) -> None:
+def test_missing_remote_files_can_be_skipped(web: WebServer) -> None:
     web.files["a.txt"] = b"x"
     splits = splits_of(Files(web.address("none.txt"), web.address("a.txt")), skip_unreadable=True)
     assert records_of(splits[:1]) == [(0, "x")]
@@ -487,7 +487,9 @@ def test_a_file_that_changed_after_submission_is_an_error(
 
 
 @pytest.mark.usefixtures("small")
-def test_a_change_while_a_part_is_read(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_object_modified_during_read_raises_changed_error(
+    s3: S3Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(split_reader, "PIECE_BYTES", 500)  # some ranges come after the change
     split = splits_of(Files(s3.put("a.txt", TEXT), storage_options=s3.options))[1]
     batches = read_batches(split, None)
@@ -497,7 +499,7 @@ def test_a_change_while_a_part_is_read(s3: S3Server, monkeypatch: pytest.MonkeyP
         list(batches)
 
 
-def test_credentials_do_not_appear_in_messages(web: WebServer, s3: S3Server) -> None:
+def test_credentials_do_not_appear_in_repr(web: WebServer, s3: S3Server) -> None:
     web.files["a.txt"] = b"x"
     web.wanted_headers = {"Authorization": f"Bearer {SECRET}"}
     headers = {"headers": {"Authorization": f"Bearer {SECRET}"}}
@@ -518,7 +520,7 @@ def test_credentials_do_not_appear_in_messages(web: WebServer, s3: S3Server) -> 
 
 
 @pytest.mark.usefixtures("quick")
-def test_errors_keep_credentials_to_themselves(
+def test_credentials_do_not_appear_in_errors_or_logs(
     web: WebServer, s3: S3Server, nobody: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("DEBUG", "map_reduce")
@@ -552,7 +554,9 @@ def test_errors_keep_credentials_to_themselves(
     assert SECRET not in caplog.text
 
 
-def test_credentials_of_the_environment(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s3_credentials_are_read_from_environment(
+    s3: S3Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
     address = s3.put("a.txt", b"x")
     with pytest.raises(InputUnreadableError, match=r"no access to 's3://books/a.txt': .*'anon'"):
         describe_input(address)
@@ -570,11 +574,11 @@ def test_credentials_of_the_environment(s3: S3Server, monkeypatch: pytest.Monkey
         ("abfs://container@account.host/a", "abfs://container@account.host/a"),
     ],
 )
-def test_addresses_are_shown_without_passwords_and_queries(address: str, expected: str) -> None:
+def test_urls_are_shown_without_passwords_and_queries(address: str, expected: str) -> None:
     assert redact_url(address) == expected
 
 
-def test_options_that_cannot_be_sent() -> None:
+def test_unserializable_storage_options_are_rejected() -> None:
     with pytest.raises(ConfigError, match="only contain strings and numbers"):
         describe_input(Files("s3://books/a", storage_options={"session": object()}))
     with pytest.raises(ConfigError, match="storage_options must be a dict"):
@@ -596,7 +600,7 @@ def test_options_that_cannot_be_sent() -> None:
         ),
     ],
 )
-def test_an_extra_that_is_missing(
+def test_missing_optional_dependency_error_shows_install_command(
     address: str, without: str, advice: str, nobody: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     address = address.format(nobody=nobody)
@@ -619,7 +623,7 @@ def hide(monkeypatch: pytest.MonkeyPatch, package: str) -> None:
         monkeypatch.delitem(known, scheme)
 
 
-def test_an_unknown_scheme() -> None:
+def test_unknown_url_scheme_raises_error() -> None:
     with pytest.raises(InputUnreadableError, match=r"cannot read 'books://a': .*not known: books"):
         describe_input("books://a")
 

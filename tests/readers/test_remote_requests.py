@@ -84,14 +84,14 @@ def test_only_the_needed_columns_are_fetched():
     assert sum(sizes) < 1.1 * TABLE.select(columns).nbytes
 
 
-def test_requests_are_bounded(monkeypatch):
+def test_request_size_is_limited(monkeypatch):
     monkeypatch.setattr(rows, "RUN_BYTES_MAX", 200_000)
     store(TABLE, 400)
     assert read() == TABLE.to_pylist()
     assert max(Hub.sizes) <= 200_000
 
 
-def test_a_huge_row_group_is_not_held_whole(monkeypatch):
+def test_huge_row_group_is_streamed_in_small_requests(monkeypatch):
     monkeypatch.setattr(rows, "RUN_BYTES_MAX", 500_000)
     monkeypatch.setattr(files, "REMOTE_BUFFER_BYTES", 20_000)
     store(TABLE, len(TABLE))
@@ -114,7 +114,7 @@ def test_a_slow_link_gets_smaller_requests(monkeypatch):
     assert read() == TABLE.to_pylist()
 
 
-def test_a_version_depends_on_the_hash_and_the_server_but_not_on_credentials():
+def test_file_version_depends_on_hash_and_endpoint_but_not_credentials():
     def version(**options):
         return describe_input(Parquet(ADDRESS, storage_options=options)).versions[ADDRESS][0]
 

@@ -30,7 +30,7 @@ def values(kind: Any, path: Path, data: bytes, **how: Any) -> list[Any]:
 
 
 @pytest.mark.parametrize("kind", CLEAN)
-def test_encodings(tmp_path: Path, kind: Any) -> None:
+def test_other_encodings_give_same_records_or_error_with_hint(tmp_path: Path, kind: Any) -> None:
     text, path = CLEAN[kind], tmp_path / "a"
     expected = values(kind, path, text.encode())
     for marked in ("utf-8-sig", "utf-16", "utf-32"):
@@ -51,7 +51,7 @@ def test_encodings(tmp_path: Path, kind: Any) -> None:
 
 
 @pytest.mark.parametrize("kind", CLEAN)
-def test_line_ends(tmp_path: Path, kind: Any) -> None:
+def test_line_ending_style_does_not_change_records(tmp_path: Path, kind: Any) -> None:
     text, path = CLEAN[kind], tmp_path / "a"
     expected = values(kind, path, text.encode())
     for end in ("\r\n", "\r"):
@@ -78,7 +78,9 @@ TABLE = [["name", "city", "amount"], ["Zoé", "Köln", "1250,5"], ["Ann", "Rome"
         ("\n;;\n", ";", "\n", ";;\n"),
     ],
 )
-def test_tables(tmp_path: Path, start: str, separator: str, end: str, below: str) -> None:
+def test_csv_dialect_variants_give_same_rows(
+    tmp_path: Path, start: str, separator: str, end: str, below: str
+) -> None:
     expected = [dict(zip(TABLE[0], row, strict=True)) for row in TABLE[1:]]
     for quote in ("", '"'):
         cells = [[f"{quote}{cell}{quote}" for cell in row] for row in TABLE]
@@ -89,7 +91,9 @@ def test_tables(tmp_path: Path, start: str, separator: str, end: str, below: str
 @pytest.mark.parametrize(
     "above", ["Sales 2024\n\n", "# Exported: 2024-07-08\n# by Ann\n", "```csv\n"]
 )
-def test_titles(tmp_path: Path, above: str) -> None:
+def test_title_is_skipped_automatically_or_with_suggested_skip_lines(
+    tmp_path: Path, above: str
+) -> None:
     """They are recognised; and if that is turned off, the advice is right."""
     text = CLEAN[Csv]
     with pytest.raises(InputError, match="title") as caught:

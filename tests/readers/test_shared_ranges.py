@@ -62,7 +62,7 @@ def test_readers_share_a_download_of_the_same_version(folder):
     assert len(downloads) == 2
 
 
-def test_the_disk_space_is_bounded(folder, monkeypatch):
+def test_disk_usage_of_shared_downloads_is_limited(folder, monkeypatch):
     leave_room(monkeypatch, 35)
     shared = SharedRanges(SPLIT)
     ranges = [range(start, start + 10) for start in range(0, 100, 10)]
@@ -109,7 +109,9 @@ def read(splits) -> list[dict]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("where", [(), ("inline",)])
-def test_a_cut_group_costs_about_as_much_as_in_pyarrow(source, sizes, where, tmp_path, monkeypatch):
+def test_split_row_group_needs_about_as_many_requests_as_pyarrow(
+    source, sizes, where, tmp_path, monkeypatch
+):
     endpoint = source.storage_options["endpoint_url"]
     files = fs.S3FileSystem(
         access_key=KEY,
@@ -144,7 +146,7 @@ def test_large_chunks_are_fetched_in_bounded_ranges(source, sizes, folder, monke
 
 @pytest.mark.long
 @pytest.mark.parametrize("kept_bytes", [0, 1, 1000])
-def test_the_files_of_a_killed_worker_do_no_harm(source, folder, kept_bytes):
+def test_truncated_downloads_of_killed_worker_do_not_corrupt_reads(source, folder, kept_bytes):
     first, *others = cut(source)
     found = read([first])
     for path in folder.iterdir():
@@ -153,14 +155,14 @@ def test_the_files_of_a_killed_worker_do_no_harm(source, folder, kept_bytes):
 
 
 @pytest.mark.long
-def test_a_full_disk_is_not_used(source, folder, monkeypatch):
+def test_reading_works_without_free_disk_space(source, folder, monkeypatch):
     leave_room(monkeypatch, 0)
     assert read(cut(source)) == TABLE.to_pylist()
     assert not [*folder.iterdir()]
 
 
 @pytest.mark.long
-def test_the_bytes_of_a_changed_object_are_not_shared(s3, source, folder):
+def test_bytes_of_changed_object_are_not_shared(s3, source, folder):
     split = cut(source)[0]
     s3.put("a/b/c.parquet", bytes(split.file_size))
     with pytest.raises(InputChangedError):

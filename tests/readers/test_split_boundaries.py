@@ -60,7 +60,7 @@ def hostile_cell(draw: random.Random, separator: str) -> str:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_rows_are_those_of_the_csv_module(tmp_path: Path, seed: int) -> None:
+def test_csv_rows_match_csv_module_for_any_split_boundaries(tmp_path: Path, seed: int) -> None:
     draw = random.Random(seed)
     separator = draw.choice([",", ";", "\t", "|", ", "])
     encoding = draw.choice(["utf-8", "utf-8-sig", "utf-16", "cp932"])  # there, ポ ends with "|"
@@ -84,7 +84,7 @@ def test_rows_are_those_of_the_csv_module(tmp_path: Path, seed: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(70))
-def test_bad_rows_are_the_same_wherever_the_cuts_are(tmp_path: Path, seed: int) -> None:
+def test_bad_rows_do_not_depend_on_split_boundaries(tmp_path: Path, seed: int) -> None:
     draw = random.Random(seed)
     pieces = [b"a", b'"', b'"', b",", b",", b"\n", b"\n", b"\r", b"\xff", b" ", b"\xef\xbb\xbf"]
     data = b"x,y\n" + b"".join(draw.choices(pieces, k=150)) + b'\nend"\n1,2\n'
@@ -99,7 +99,7 @@ def test_bad_rows_are_the_same_wherever_the_cuts_are(tmp_path: Path, seed: int) 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
-def test_other_records(tmp_path: Path, seed: int) -> None:
+def test_text_and_json_records_do_not_depend_on_split_boundaries(tmp_path: Path, seed: int) -> None:
     draw = random.Random(seed)
     path = tmp_path / "a"
     pieces = ["a", "é", "\n", "\n", "\r\n", "\r", "\n>", "\n//\n", "|", "\u2028", "\ufeff"]
@@ -119,7 +119,7 @@ def test_other_records(tmp_path: Path, seed: int) -> None:
     check_cuts(draw, path, array.encode(encoding), JsonArray(path), expected)
 
 
-def test_ignored_bytes_do_not_move_the_cuts_of_records(tmp_path: Path) -> None:
+def test_ignored_invalid_bytes_do_not_shift_record_boundaries(tmp_path: Path) -> None:
     path = tmp_path / "a"
     files = TextRecords(path, begin="[^ ]", errors="ignore")
     expected = [(2 * number, "a\n b") for number in range(30)]
@@ -135,7 +135,7 @@ def test_a_sample_ends_with_a_whole_row(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("row", ["1,radio\n", '1,"Main Street\nRome"\n', '"1",""\n'])
-def test_cutting_reads_an_ordinary_file_once(
+def test_planning_splits_reads_ordinary_file_only_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, row: str
 ) -> None:
     path = tmp_path / "a.csv"

@@ -28,7 +28,7 @@ STRICT_NAMESPACES = {
         ("-P1DT12H", timedelta(hours=-36)),
     ],
 )
-def test_cells_have_the_same_values(tmp_path, written, value):
+def test_strict_workbook_has_same_values_as_ordinary_workbook(tmp_path, written, value):
     book = openpyxl.Workbook()
     book.active.append(["city", "amount", "when"])
     book.active.append(["Rome", 7.5, value])

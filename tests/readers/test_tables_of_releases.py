@@ -250,7 +250,7 @@ def test_every_release_reads_plain_tables(readings):
     assert [outcome.answer for outcome in outcomes.values()] == [table.answer] * 5
 
 
-def test_what_a_release_has_read_rightly_is_read_rightly(readings):
+def test_tables_read_correctly_by_old_releases_are_still_read_correctly(readings):
     lost = [
         table.description
         for table, outcomes in readings
@@ -261,7 +261,7 @@ def test_what_a_release_has_read_rightly_is_read_rightly(readings):
     assert lost == []
 
 
-def test_no_error_has_become_a_wrong_answer(readings):
+def test_tables_rejected_by_old_releases_do_not_give_wrong_results(readings):
     wrong = [
         table.description
         for table, outcomes in readings
@@ -271,7 +271,7 @@ def test_no_error_has_become_a_wrong_answer(readings):
     assert wrong == []
 
 
-def test_a_restored_reading_has_one_warning_with_the_argument(readings):
+def test_table_fixed_since_0_4_0_warns_once_with_confirming_argument(readings):
     restored = [
         (table, outcomes[None].warnings)
         for table, outcomes in readings
@@ -285,7 +285,7 @@ def test_a_restored_reading_has_one_warning_with_the_argument(readings):
 
 
 @pytest.mark.filterwarnings("ignore::map_reduce.errors.MapReduceWarning")
-def test_the_advice_for_a_lost_reading_gives_the_answer(readings):
+def test_hint_for_table_no_longer_detected_gives_correct_result(readings):
     lost = [
         (table, outcomes[None])
         for table, outcomes in readings

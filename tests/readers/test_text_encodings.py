@@ -56,7 +56,7 @@ LETTERS = st.lists(st.sampled_from(["\n", "\r\n", "\r", "a", "some words", "ü"]
 @pytest.mark.parametrize("encoding", [*CUT, *NOT_CUT])
 @given(text=LETTERS, split_bytes=st.integers(1, 40), read_bytes=st.integers(1, 40))
 @example("ਊ\nĀ\n਀\n" * 3, 5, 3)
-def test_lines_are_those_of_the_text(
+def test_lines_match_source_text_for_any_encoding(
     encoding: str, text: str, split_bytes: int, read_bytes: int
 ) -> None:
     data = text.encode(encoding, "ignore")
@@ -76,7 +76,9 @@ def test_lines_are_those_of_the_text(
 @pytest.mark.long
 @pytest.mark.parametrize("encoding", CUT)
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_a_large_file_is_cut(small: None, tmp_path: Path, encoding: str, end: str) -> None:
+def test_large_file_is_split_for_each_encoding_and_line_ending(
+    small: None, tmp_path: Path, encoding: str, end: str
+) -> None:
     path = tmp_path / "a"
     path.write_bytes(f"some words{end}".encode(encoding.removesuffix("-sig")) * 3)
     if encoding not in MARKED:
@@ -88,7 +90,7 @@ def test_a_large_file_is_cut(small: None, tmp_path: Path, encoding: str, end: st
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "utf-16-be", "cp1252", "utf-7"])
-def test_bad_bytes_are_one_line_each(small: None, tmp_path: Path, encoding: str) -> None:
+def test_invalid_bytes_affect_only_their_line(small: None, tmp_path: Path, encoding: str) -> None:
     def encoded(text: str) -> bytes:
         return text.encode({"utf-16": "utf-16-le"}.get(encoding, encoding))
 
@@ -105,7 +107,7 @@ def test_bad_bytes_are_one_line_each(small: None, tmp_path: Path, encoding: str)
 
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
-def test_wide_text_without_its_mark(tmp_path: Path, encoding: str) -> None:
+def test_utf_16_or_32_without_bom_needs_explicit_encoding(tmp_path: Path, encoding: str) -> None:
     """Read as UTF-8 it would be letters with zeros between them."""
     path = tmp_path / "a"
     path.write_bytes("name,größe\r\nx,1\r\n".encode(encoding))
@@ -117,7 +119,7 @@ def test_wide_text_without_its_mark(tmp_path: Path, encoding: str) -> None:
         line_records(path, encoding=encoding[:6])
 
 
-def test_zeros_in_text_are_letters(tmp_path: Path) -> None:
+def test_null_bytes_in_text_are_preserved(tmp_path: Path) -> None:
     path = tmp_path / "a"
     path.write_bytes(b"a\0b\n\0\0\0\0\0\0\0\0\nlog line\n")
     assert line_records(path) == [(0, "a\0b"), (1, "\0" * 8), (2, "log line")]
@@ -139,7 +141,7 @@ def test_a_byte_order_mark_sets_the_encoding(data: bytes, encoding: str) -> None
         assert data[start:].decode(encoding).strip() == "a"
 
 
-def test_marks_alone_are_no_text(tmp_path: Path) -> None:
+def test_file_with_only_a_bom_has_no_lines(tmp_path: Path) -> None:
     path = tmp_path / "a"
     for mark in (codecs.BOM_UTF8, codecs.BOM_UTF16_LE):
         path.write_bytes(mark)
@@ -148,13 +150,13 @@ def test_marks_alone_are_no_text(tmp_path: Path) -> None:
         assert len(line_records(path)) == 1
 
 
-def test_a_carriage_return_beside_line_feeds_is_a_letter(tmp_path: Path) -> None:
+def test_lone_carriage_return_is_kept_if_file_has_line_feeds(tmp_path: Path) -> None:
     path = tmp_path / "a"
     path.write_bytes(b"10%\r50%\r100%\ndone\n")
     assert line_records(path) == [(0, "10%\r50%\r100%"), (1, "done")]
 
 
-def test_no_such_encoding() -> None:
+def test_unknown_or_non_text_encoding_is_rejected() -> None:
     for name in ("no-such", "rot13", "utf\0"):
         with pytest.raises(InputEncodingError, match="is not a text encoding"):
             line_ends(TextFormat(name))
@@ -170,7 +172,9 @@ def test_no_such_encoding() -> None:
         (b"\xca\xfe\xba\xbe\x00\x01\x02\x03", "probably damaged"),
     ],
 )
-def test_advice_suits_the_file(tmp_path: Path, data: bytes, says: str) -> None:
+def test_encoding_error_hint_depends_on_file_content(
+    tmp_path: Path, data: bytes, says: str
+) -> None:
     path = tmp_path / "a"
     path.write_bytes(data)
     with pytest.raises(InputEncodingError) as caught:

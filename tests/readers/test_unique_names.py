@@ -35,36 +35,36 @@ def rows_of(folder, kind, lines, **arguments):
         ("a,b,", "a b C"),
     ],
 )
-def test_no_cell_is_lost(tmp_path, kind, written, names):
+def test_duplicate_or_empty_column_names_lose_no_cells(tmp_path, kind, written, names):
     row = {name: str(at) for at, name in enumerate(names.split())}
     line = ",".join(row.values())
     found = rows_of(tmp_path, kind, [written, line, written, line])
     assert [[*each.items()] for each in found] == [[*row.items()]] * 2
 
 
-def test_of_equal_given_names_the_last_stays(tmp_path):
+def test_last_duplicate_in_explicit_header_keeps_its_name(tmp_path):
     found = rows_of(tmp_path, Csv, ["1,2,3"], header=["x", "x", "x"])
     assert found == [{"x.1": "1", "x.2": "2", "x": "3"}]
 
 
 @pytest.mark.parametrize("kind", [Csv, Excel])
-def test_empty_columns_at_the_end_are_left_out(tmp_path, kind):
+def test_trailing_empty_columns_are_omitted(tmp_path, kind):
     assert rows_of(tmp_path, kind, ["a,a,,", "1,2,,"]) == [{"a": "1", "a.1": "2"}]
 
 
-def test_a_title_is_not_filled_up_with_letters(tmp_path):
+def test_title_row_is_not_padded_with_generated_column_names(tmp_path):
     with pytest.raises(InputUnreadableError, match="skip_lines=1"):
         rows_of(tmp_path, Csv, ["Sales,May,,", "a,b,c,d", "1,2,3,4"], skip_lines=0)
 
 
 @given(st.lists(st.sampled_from(["", " ", "a", "a.1", "a.1.1", "a.2", "B", "B.1", "C"])))
-def test_names_differ_and_written_ones_stay_at_their_first_column(written):
+def test_column_names_are_unique_and_first_occurrence_keeps_its_name(written):
     names = [*name_columns(dict(enumerate(written))).values()]
     assert len(set(names)) == len(written)
     assert all(names[written.index(name)] == name for name in written if name.strip())
 
 
-def test_letters_are_those_of_spreadsheets():
+def test_column_letters_follow_spreadsheet_convention():
     assert " ".join(map(column_letter, (0, 25, 26, 701, 702, 16_383))) == "A Z AA ZZ AAA XFD"
 
 
@@ -72,13 +72,13 @@ def test_letters_are_those_of_spreadsheets():
     ("first_lines", "message"),
     [("7,7,7,7,7\n", "seem to be data: '7, 7,"), ("In,,Out,,All\na,b,c,d,e\n", "group names")],
 )
-def test_odd_rows_of_names_are_warned_of(tmp_path, first_lines, message):
+def test_suspicious_header_row_causes_warning(tmp_path, first_lines, message):
     (path := tmp_path / "a.csv").write_text(first_lines + "1,2,3,4,5\n" * 4)
     with pytest.warns(MapReduceWarning, match=message):
         warn_of_non_data_rows(describe_input(Csv(path, skip_lines=0)))
 
 
-def test_columns_and_rows_agree(tmp_path):
+def test_columnar_and_row_paths_use_same_generated_names(tmp_path):
     (path := tmp_path / "a.csv").write_text(("n,,n,,n,\n" + "1,a,2,b,3,c\n" * 100) * 2)
     with ServerInterface(quiet=True) as server:
         for function in (

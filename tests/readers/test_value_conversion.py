@@ -35,7 +35,7 @@ def loaded(line):
         return Undecodable
 
 
-def test_json_lines_are_those_of_the_json_module():
+def test_json_line_values_match_json_module():
     draw = random.Random(0)
     for _ in range(500):
         lines = draw.choices(JSON_LINES * 8 + UNUSUAL_LINES + UNDECODABLE_LINES, k=12)
@@ -45,7 +45,7 @@ def test_json_lines_are_those_of_the_json_module():
         assert repr(json_records(pieces, keep_bad=True)) == repr(expected), data
 
 
-def test_an_undecodable_byte_is_located_after_valid_pieces():
+def test_encoding_error_offset_accounts_for_earlier_chunks():
     with pytest.raises(InputEncodingError, match="at offset 5:"):
         json_records([(b"1\n2\n", 4), (b'"\xff"\n', 8)], keep_bad=False)
 
@@ -73,7 +73,7 @@ def arrow_columns(pa, draw):
         yield pa.array([n if n is None else Decimal(f"{n}e-{kind.scale}") for n in unscaled], kind)
 
 
-def test_columns_converted_through_text_have_the_values_of_pyarrow(monkeypatch):
+def test_columns_converted_via_strings_match_pyarrow(monkeypatch):
     pa = pytest.importorskip("pyarrow")
     from map_reduce.readers.tables import arrow_values
 

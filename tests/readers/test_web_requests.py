@@ -94,7 +94,7 @@ def read(splits):
         ("/a/../b%3A", "/b%3A"),
     ],
 )
-def test_addresses_and_redirects_are_requested_as_given(web, other, given, sent):
+def test_urls_and_redirects_are_requested_verbatim(web, other, given, sent):
     assert read(submit(f"http://{web.host}{given}")) == LINES
     assert web.paths() == {sent or given}
     web.redirects["/moved"] = f"http://{other.host}{given}"
@@ -102,14 +102,14 @@ def test_addresses_and_redirects_are_requested_as_given(web, other, given, sent)
     assert other.paths() == {sent or given}
 
 
-def test_letters_outside_ascii_are_escaped(web):
+def test_non_ascii_characters_in_url_are_percent_encoded(web):
     web.redirects["/%C3%A4"] = "ö".encode().decode("latin-1")
     assert read(submit(web.address("ä"))) == LINES
     assert web.paths() == {"/%C3%A4", "/%C3%B6"}
 
 
 @pytest.mark.parametrize("way", ["address", "headers", "session"])
-def test_only_the_named_server_gets_a_password(web, other, way):
+def test_password_is_not_sent_to_other_host_after_redirect(web, other, way):
     web.redirects = {"/a": web.address("b"), "/b": other.address("c")}
     headers = {"headers": {"Authorization": LOGIN}}
     options = {"address": {}, "headers": headers, "session": {"client_kwargs": headers}}[way]
@@ -129,7 +129,7 @@ def test_only_the_named_server_gets_a_password(web, other, way):
         (f"machine 127.0.0.1 {SECRET}", {}, None),
     ],
 )
-def test_logins_of_netrc(web, tmp_path, monkeypatch, caplog, netrc, options, login):
+def test_credentials_are_read_from_netrc(web, tmp_path, monkeypatch, caplog, netrc, options, login):
     (tmp_path / "netrc").write_text(f"{netrc} login eva password {SECRET}\n")
     monkeypatch.setenv("NETRC", str(tmp_path / "netrc"))
     assert read(submit(web.address("a"), **options)) == LINES
@@ -147,7 +147,7 @@ def test_a_proxy_is_used_except_for_no_proxy(web, other, monkeypatch):
     assert other.requests[0][1]["Proxy-Authorization"] == LOGIN
 
 
-def test_a_proxy_that_fails_is_named(web, monkeypatch):
+def test_proxy_failure_names_proxy_without_its_password(web, monkeypatch):
     monkeypatch.setenv("no_proxy", "")
     with refusing() as nobody:
         monkeypatch.setenv("http_proxy", f"eva:{SECRET}@{nobody}")
@@ -156,7 +156,7 @@ def test_a_proxy_that_fails_is_named(web, monkeypatch):
     assert SECRET not in str(caught.value)
 
 
-def test_the_choice_of_a_proxy(monkeypatch):
+def test_no_proxy_matches_domains_subnets_and_ipv6(monkeypatch):
     monkeypatch.setenv("https_proxy", "")
     monkeypatch.setenv("all_proxy", "127.0.0.1:1")
     monkeypatch.setenv("no_proxy", ".inner.test, 127.1.0.0/16,::1")
@@ -175,7 +175,7 @@ def waits(monkeypatch):
     return waits
 
 
-def test_retry_after_is_awaited(web, waits):
+def test_retry_after_header_is_honoured(web, waits):
     web.refusals = iter([(429, {"Retry-After": "7"})] * 6)
     splits = submit(web.address("a"))
     web.refusals = iter([(503, {"Retry-After": "60"})])
@@ -191,7 +191,7 @@ def test_retry_after_has_a_limit(web, waits, seconds, expected):
     assert waits == expected
 
 
-def test_short_ranges_are_continued(web):
+def test_short_range_responses_are_continued(web):
     web.range_bytes_max = 97
     assert read(submit(web.address("a"))) == LINES
     with pytest.raises(InputUnreadableError, match="instead of the whole file"):
@@ -203,7 +203,7 @@ def mirrors(names, data=TEXT, date=DATE):
 
 
 @pytest.mark.parametrize("choice", ["in turn", "by chance", "by connection", "each new"])
-def test_mirrors_with_their_own_etags(web, monkeypatch, choice):
+def test_mirrors_with_different_etags_are_read_correctly(web, monkeypatch, choice):
     monkeypatch.setattr(range_reader, "RANGE_BYTES_MIN", 100)
     chance, turns, connections = random.Random(1), itertools.cycle("ab"), {}
 
@@ -223,7 +223,7 @@ def test_mirrors_with_their_own_etags(web, monkeypatch, choice):
     assert read(splits) == LINES
 
 
-def test_a_mirror_with_other_bytes_is_not_mixed_in(web):
+def test_data_from_mirror_with_different_content_is_not_used(web):
     versions = itertools.cycle([(TEXT, {"ETag": "a"}), (TEXT.upper(), {"ETag": "b"})])
     web.version, web.range_bytes_max = lambda request: next(versions), 200
     assert read(submit(web.address("a"))) == LINES
@@ -233,7 +233,7 @@ def test_a_mirror_with_other_bytes_is_not_mixed_in(web):
 @pytest.mark.parametrize(
     ("names", "date"), [("c", DATE), ("cd", DATE), (range(999), DATE.replace("08:", "09:"))]
 )
-def test_a_change_on_mirrors_is_noticed(web, names, date):
+def test_content_change_on_mirrors_is_detected(web, names, date):
     web.version = mirrors(itertools.cycle("ab"))
     splits = submit(web.address("a"))
     web.version = mirrors(itertools.cycle(names), TEXT.upper(), date)

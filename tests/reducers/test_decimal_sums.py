@@ -35,7 +35,7 @@ def combine(reducer, runs):
 @example([["1.004" + "1" * 30]], decimal.Context())
 @example([["1.0001", "-1", "0"]], decimal.Context(prec=4))
 @example([["1000"], ["1.004"] * 9], decimal.Context(prec=4))
-def test_the_result_is_that_of_the_sequential_sum(texts, context):
+def test_combined_decimal_sum_matches_sequential_sum(texts, context):
     runs = [[*map(Decimal, run)] for run in texts]
     values = [value for run in runs for value in run]
     with decimal.localcontext(context):
@@ -48,13 +48,13 @@ def test_the_result_is_that_of_the_sequential_sum(texts, context):
             assert repr(reducer("key", again)) == expected
 
 
-def test_many_decimals_among_ints_become_one_run():
+def test_combiner_stores_mixed_decimals_and_ints_as_one_run():
     part = reducers.sum.combine("key", [Decimal("1.25"), 2] * 100)
     assert [*map(type, part.content[-1])] == [WrittenRun]
     assert repr(reducers.sum("key", [part])) == "Decimal('325.00')"
 
 
-def test_an_exact_sum_keeps_the_flags_of_the_context():
+def test_exact_sum_preserves_decimal_context_flags():
     with decimal.localcontext(decimal.Context(flags=[decimal.Rounded])) as context:
         assert reducers.sum("key", [Decimal(1), Decimal(2)]) == 3
         assert context.flags[decimal.Rounded]

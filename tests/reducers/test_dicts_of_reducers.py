@@ -44,7 +44,7 @@ def on_disk(values, folder):
 
 
 @pytest.mark.long
-def test_a_function_that_changes_its_list_disturbs_no_other(tmp_path):
+def test_reducer_mutating_its_values_does_not_affect_other_reducers(tmp_path):
     values = random.Random(1).sample(range(10**6), 70_000)
     for given in (list(values), on_disk(values, tmp_path)):
         result = as_reducer(EVERYTHING)("k", given)
@@ -53,7 +53,7 @@ def test_a_function_that_changes_its_list_disturbs_no_other(tmp_path):
         assert given == values
 
 
-def test_values_are_combined_only_if_all_parts_combine():
+def test_dict_has_combiner_only_if_all_reducers_have_one():
     assert assemble(by_remainder, as_reducer(BOUNDED), None).combine is None
     assert assemble(by_remainder, as_reducer({"a": take_largest}), None).combine is None
     nested = {**COMBINING, "inner": {"n": reducers.count, "different": reducers.distinct}}
@@ -105,12 +105,12 @@ def test_values_on_disk_are_not_copied_to_memory(kind, tmp_path, monkeypatch):
         ({"m": statistics.median}, "'m' .* must take two arguments"),
     ],
 )
-def test_wrong_dicts_are_refused_at_once(wrong, message):
+def test_invalid_reducer_dict_is_rejected_when_job_is_created(wrong, message):
     with pytest.raises(FunctionError, match=message):
         Job(by_remainder, wrong)
 
 
-def test_anything_else_stays_as_it_is():
+def test_as_reducer_returns_non_dict_arguments_unchanged():
     for reduce in (take_largest, reducers.sum, None):
         assert as_reducer(reduce) is reduce
 
@@ -123,7 +123,7 @@ def test_the_command_line_loads_a_dict_from_a_file(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("parts", [COMBINING, EVERYTHING], ids=["combined", "not combined"])
-def test_jobs_take_a_dict(parts):
+def test_jobs_accept_dict_of_reducers(parts):
     data = [number * 37 % 101 / 7 for number in range(300)]
     expected = {key: one_by_one(parts, data[key::3]) for key in range(3)}
     assert testing.sequential(data, by_remainder, parts) == expected
@@ -136,7 +136,7 @@ def test_jobs_take_a_dict(parts):
 
 
 @pytest.mark.slow
-def test_a_key_that_is_larger_than_the_memory_of_a_worker():
+def test_key_larger_than_worker_memory_is_reduced():
     def numbers(index, start):
         return (("k", float(number)) for number in range(start, 4_000_000, 40))
 

@@ -61,7 +61,7 @@ def emit(key, value):
     return [(key, value)]
 
 
-def test_there_are_those_that_the_documentation_names():
+def test_all_builtin_reducers_are_exported_and_documented():
     assert map_reduce.reducers is reducers
     assert {"sum", "count", "mean", "min", "max", "first", "last", "distinct", "collect"} <= set(
         SINGLE
@@ -72,7 +72,7 @@ def test_there_are_those_that_the_documentation_names():
             assert getattr(reducers, name).__doc__
 
 
-def test_floats_of_few_bits_do_not_round_other_numbers():
+def test_float32_values_do_not_reduce_precision_of_mixed_sum():
     assert reducers.sum("k", [1001, Float32(0.5), 0.25]) == 1001.75
     assert reducers.mean("k", [Float32(0.5), 1001]) == 500.75
     assert type(reducers.sum("k", [Float32(8), Float32(9)])) is Float32
@@ -85,7 +85,7 @@ def test_reducers_are_pickled_by_name(name):
     assert pickle.loads(dumps((reducer,)))[0] is reducer
 
 
-def test_a_top_is_pickled_with_its_key_function():
+def test_top_reducer_is_pickled_with_its_key_function():
     top = pickle.loads(dumps(reducers.top(2, key=lambda text: -len(text))))
     assert top("k", ["aaa", "b", "cc", "d"]) == ["b", "d"]
     assert repr(top) == "reducers.top(2, key=…)"
@@ -112,27 +112,27 @@ def test_a_top_is_pickled_with_its_key_function():
         ("collect", [2, 1, 2], [2, 1, 2]),
     ],
 )
-def test_direct_calls(name, values, expected):
+def test_direct_call_returns_expected_value_and_type(name, values, expected):
     got = getattr(reducers, name)("key", values)
     assert got == expected
     assert type(got) is type(expected)
 
 
-def test_top_and_bottom_keep_the_order_of_equals():
+def test_top_and_bottom_keep_order_of_ties():
     words = ["bb", "a", "cc", "d", "eee"]
     assert reducers.top(3, key=len)("k", words) == ["eee", "bb", "cc"]
     assert reducers.bottom(3, key=len)("k", words) == ["a", "d", "bb"]
 
 
 @pytest.mark.parametrize("make", [lambda: reducers.top(0), lambda: reducers.bottom("3")])
-def test_top_of_nothing_is_refused(make):
+def test_top_rejects_invalid_k_and_key(make):
     with pytest.raises(FunctionError, match="k must be a whole number, at least 1"):
         make()
     with pytest.raises(FunctionError, match="key must be a function, not int"):
         reducers.top(1, key=3)
 
 
-def test_which_of_them_may_be_a_combiner_beside_another_reduce():
+def test_only_some_builtin_reducers_can_be_combiner_for_custom_reduce():
     def reduce(key, values):
         return sum(values)
 
@@ -144,7 +144,7 @@ def test_which_of_them_may_be_a_combiner_beside_another_reduce():
     assert Job(emit, reducers.mean, reducers.mean)
 
 
-def test_the_command_line_knows_them_by_name():
+def test_command_line_resolves_builtin_reducers_by_name():
     assert load_function("mean", "reduce") is reducers.mean
     assert load_function("top(3)", "reduce")("k", [1, 5, 3, 4]) == [5, 4, 3]
     for text in ("top", "Reducer", "nosuch", "top(x)"):

@@ -47,7 +47,7 @@ def combine_at_random(reducer, values, draw):
 
 
 @pytest.mark.parametrize("name", DRAWS)
-def test_the_median_is_that_of_statistics(name):
+def test_median_matches_statistics_module(name):
     for values in samples(name):
         before, expected = list(values), repr(statistics.median(values))
         assert repr(median("k", values)) == repr(quantile(0.5)("k", iter(values))) == expected
@@ -55,7 +55,7 @@ def test_the_median_is_that_of_statistics(name):
 
 
 @pytest.mark.parametrize("name", DRAWS)
-def test_stdev_is_that_of_statistics_however_it_was_combined(name):
+def test_stdev_matches_statistics_module_for_any_combining_order(name):
     draw = random.Random(1)
     for values in samples(name):
         result = stdev("k", values)
@@ -66,7 +66,7 @@ def test_stdev_is_that_of_statistics_however_it_was_combined(name):
 
 
 @pytest.mark.parametrize("name", ["ints", "floats", "floats of all sizes"])
-def test_quantiles_are_those_of_numpy_on_tiny_and_sorted_data_too(name):
+def test_quantiles_match_numpy_including_tiny_and_sorted_data(name):
     numpy = pytest.importorskip("numpy")
     for values in [[7], *samples(name)]:
         for q in (0, 0.01, 0.25, 0.29, 1 / 3, 0.75, 0.95, 0.999, 1):
@@ -96,11 +96,11 @@ def test_quantiles_are_those_of_numpy_on_tiny_and_sorted_data_too(name):
     ],
     ids=repr,
 )
-def test_special_values(reducer, values, expected):
+def test_edge_cases_like_nan_infinity_and_dates_give_expected_results(reducer, values, expected):
     assert repr(reducer("k", values)) == repr(expected)
 
 
-def test_numbers_of_numpy_do_not_overflow():
+def test_numpy_scalars_do_not_overflow():
     numpy = pytest.importorskip("numpy")
     assert median("k", numpy.array([100, 120], "int8")) == 110
     assert quantile(numpy.float64(0.25))("k", numpy.array([-100, 100], "int8")) == -50
@@ -128,19 +128,19 @@ def test_errors_name_the_key_and_the_value(reducer, bad):
 
 @pytest.mark.parametrize("reducer", ALL, ids=repr)
 @pytest.mark.parametrize("other", [Decimal(2), timedelta(2), 2j], ids=repr)
-def test_values_that_do_not_go_together(reducer, other):
+def test_incompatible_value_types_raise_error_naming_the_key(reducer, other):
     with pytest.raises(TypeError, match="key 'Oslo'") as caught:
         reducer("Oslo", [1.5, other])
     assert repr(other) in str(caught.value)
 
 
 @pytest.mark.parametrize("q", [-0.1, 95, math.nan, Decimal("NaN"), "0.5", None, True, [0.5]])
-def test_q_is_from_0_to_1(q):
+def test_quantile_rejects_q_outside_0_to_1(q):
     with pytest.raises(FunctionError, match="q must be a number from 0 to 1"):
         quantile(q)
 
 
-def test_the_command_line_and_pickles_know_them():
+def test_statistics_reducers_load_by_name_and_are_picklable():
     assert load_function("median", "reduce") is reducers.median
     assert load_function("stdev", "reduce") is reducers.stdev
     loaded = pickle.loads(pickle.dumps(load_function("quantile(0.95)", "reduce")))

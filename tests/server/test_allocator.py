@@ -30,7 +30,7 @@ print(before - used_kib())
 """
 
 
-def test_pages_between_live_objects_are_given_back():
+def test_free_pages_between_live_objects_are_returned_to_os():
     done = subprocess.run(
         [sys.executable, "-c", HOLED], capture_output=True, text=True, check=False
     )
@@ -40,7 +40,7 @@ def test_pages_between_live_objects_are_given_back():
     assert int(done.stdout) > 20_000, "of 60 MB hardly anything is given back"
 
 
-def test_it_is_done_no_more_often_than_it_should():
+def test_trim_runs_at_most_once_per_interval():
     allocator, calls = Allocator(), []
     allocator._trim = lambda: calls.append(0)
     for now_s in (5.0, 5.0 + TRIM_INTERVAL_S / 2, 5.0 + TRIM_INTERVAL_S, 6.0 + TRIM_INTERVAL_S):

@@ -51,18 +51,18 @@ class Story:
         return self.end
 
 
-def test_the_first_in_turn_begins_at_once_where_nobody_is_in_a_ring() -> None:
+def test_first_node_in_order_creates_ring_immediately_if_none_exists() -> None:
     story = Story()
     assert story.run(A, [C, B]) == "founded"
     assert story.now == 0.0
     assert story.asked == [(B, C)]
 
 
-def test_nobody_begins_a_ring_beside_one_that_is_there() -> None:
+def test_node_joins_existing_ring_instead_of_creating_one() -> None:
     assert Story(ring_at_s=0.0).run(A, [B]) == "joined"
 
 
-def test_a_node_that_waits_says_once_what_it_waits_for(caplog: pytest.LogCaptureFixture) -> None:
+def test_waiting_node_logs_reason_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
     story = Story()
     story.run(C, [A, B])
@@ -70,7 +70,7 @@ def test_a_node_that_waits_says_once_what_it_waits_for(caplog: pytest.LogCapture
     assert sum("none of the nodes to join answers" in text for text in caplog.messages) == 1
 
 
-def test_the_others_wait_for_their_turn_and_join_meanwhile() -> None:
+def test_later_nodes_wait_their_turn_and_join_if_ring_appears() -> None:
     late = Story(ring_at_s=TURN_S / 2)
     assert late.run(B, [A, C]) == "joined"
     alone = Story()
@@ -78,7 +78,7 @@ def test_the_others_wait_for_their_turn_and_join_meanwhile() -> None:
     assert alone.now == pytest.approx(2 * TURN_S)
 
 
-def test_a_ring_that_the_node_does_not_fit_into_is_an_error_and_no_reason_to_begin_one() -> None:
+def test_incompatible_ring_raises_error_instead_of_creating_new_ring() -> None:
     def join(seeds: Sequence[Address]) -> None:
         raise ConfigError("replicas is 5 here and 3 there")
 
@@ -87,7 +87,7 @@ def test_a_ring_that_the_node_does_not_fit_into_is_an_error_and_no_reason_to_beg
 
 
 @given(st.integers(2, 40), st.integers(0, 39))
-def test_everybody_is_asked_in_the_end_a_few_at_a_time(nodes: int, me: int) -> None:
+def test_all_seeds_are_contacted_in_small_batches(nodes: int, me: int) -> None:
     addresses = [Address(f"10.0.0.{number}", 9000) for number in range(1, nodes + 1)]
     story = Story()
     story.run(addresses[me % nodes], addresses)
@@ -96,12 +96,12 @@ def test_everybody_is_asked_in_the_end_a_few_at_a_time(nodes: int, me: int) -> N
         assert {a for seeds in story.asked for a in seeds} == set(addresses[:-1])
 
 
-def test_turns_go_by_number_and_names_come_last() -> None:
+def test_addresses_sort_numerically_with_host_names_last() -> None:
     name = Address("node", 9000)
     assert sort_addresses([name, C, B, A, B]) == [A, B, C, name]
 
 
-def test_a_name_of_several_addresses_stands_for_all_of_them() -> None:
+def test_host_name_expands_to_all_its_addresses() -> None:
     names = {"node": ["10.0.0.2", "10.0.0.9"], "one": ["10.0.0.3"]}
     seeds = [Address("node", 9000), Address("one", 9001), Address("later", 1)]
 
@@ -113,14 +113,14 @@ def test_a_name_of_several_addresses_stands_for_all_of_them() -> None:
     assert expand_seeds(seeds, resolve) == [A, B, *seeds]
 
 
-def test_the_own_host_is_as_given_or_what_the_machine_is_called() -> None:
+def test_own_host_is_explicit_value_or_resolved_from_host_name() -> None:
     assert own_host("10.1.2.3", lambda host: pytest.fail("looked up")) == "10.1.2.3"
     assert own_host("auto", lambda host: ["127.0.1.1", "10.0.0.7"]) == "10.0.0.7"
     with pytest.raises(ConfigError, match="is known only on this machine"):
         own_host("auto", lambda host: ["127.0.1.1"])
 
 
-def test_a_name_that_is_not_known_yet_is_waited_for(caplog: pytest.LogCaptureFixture) -> None:
+def test_node_waits_for_unresolved_name_until_timeout(caplog: pytest.LogCaptureFixture) -> None:
     story = Story()
 
     def resolve(host: str) -> Sequence[str]:
@@ -138,7 +138,7 @@ def test_a_name_that_is_not_known_yet_is_waited_for(caplog: pytest.LogCaptureFix
     assert story.now == pytest.approx(20 + NAME_WAIT_S_MAX, abs=2)
 
 
-def test_a_node_waits_until_its_name_no_longer_has_the_address_of_another_machine() -> None:
+def test_node_waits_while_own_name_resolves_to_another_machine() -> None:
     story = Story()
     elsewhere = "192.0.2.1"  # reserved for documentation: no machine has it
 
@@ -154,7 +154,7 @@ def test_a_node_waits_until_its_name_no_longer_has_the_address_of_another_machin
     assert resolve_own_host(elsewhere, lambda host: [host]) == [elsewhere], "it is not a name"
 
 
-def test_names_are_looked_up_again_until_all_nodes_behind_them_are_known() -> None:
+def test_seed_names_are_resolved_repeatedly_to_discover_all_nodes() -> None:
     behind = {"node": ["10.0.0.2"]}
     remembered: set[Address] = set()
     seeds = [Address("node", 9000), C]

@@ -12,7 +12,7 @@ from map_reduce.server import configs
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 
 
-def test_the_promised_settings_and_their_defaults():
+def test_public_settings_have_documented_defaults():
     assert configs.REQUEST_TIMEOUT == 0.5
     assert configs.MAX_TASK_TIMEOUT == 300
     assert configs.ITEMS_PER_CHUNK == 16
@@ -67,24 +67,24 @@ def test_an_empty_environment_gives_the_defaults():
         ("MR_MAX_TASK_TIMEOUT", "1e99", "and 604800, got"),
     ],
 )
-def test_a_wrong_value_is_refused_by_the_name_of_its_variable(variable, text, says):
+def test_invalid_value_error_names_environment_variable(variable, text, says):
     with pytest.raises(ConfigError, match=says) as caught:
         ClusterConfig.from_environment({variable: text})
     assert variable in str(caught.value)
 
 
-def test_replicas_need_a_successor_list_to_stand_on():
+def test_replica_count_requires_enough_successors():
     with pytest.raises(ConfigError, match="MR_SUCCESSORS"):
         ClusterConfig(replicas=5, successors=3)
 
 
-def test_settings_that_must_agree_are_plain_values():
+def test_cluster_settings_include_every_config_field():
     assert set(ClusterConfig().settings()) == {
         field.name for field in dataclasses.fields(ClusterConfig)
     }
 
 
-def test_a_ring_that_lacks_a_new_setting_has_its_default():
+def test_setting_missing_from_older_ring_is_compared_as_default():
     theirs = ClusterConfig().settings()
     del theirs["backups"]
     assert ClusterConfig().differs_from(theirs, "there") == ""
@@ -92,7 +92,7 @@ def test_a_ring_that_lacks_a_new_setting_has_its_default():
     assert ClusterConfig(backups=0).differs_from(theirs, "there") == says
 
 
-def test_configurations_do_not_change():
+def test_cluster_config_is_immutable():
     with pytest.raises(dataclasses.FrozenInstanceError):
         ClusterConfig().replicas = 3  # type: ignore[misc]
 
@@ -100,9 +100,7 @@ def test_configurations_do_not_change():
 @pytest.mark.parametrize(
     ("processors", "memory_mb", "slots"), [(8, 8192, 8), (64, 512, 4), (2, 100, 1)]
 )
-def test_a_node_starts_no_more_workers_than_its_memory_is_enough_for(
-    processors, memory_mb, slots, monkeypatch
-):
+def test_default_worker_count_is_limited_by_memory(processors, memory_mb, slots, monkeypatch):
     monkeypatch.setattr(configs.machine, "processors", lambda: processors)
     monkeypatch.setattr(configs.machine, "memory_bytes", lambda: memory_mb << 20)
     assert NodeConfig().slots == slots
@@ -111,7 +109,7 @@ def test_a_node_starts_no_more_workers_than_its_memory_is_enough_for(
 @pytest.mark.parametrize(
     ("memory_mb", "slots", "advice"), [(512, 4, ""), (512, 24, "MR_SLOTS=4"), (100, 1, "memory")]
 )
-def test_too_many_workers_for_the_memory_are_noticed(memory_mb, slots, advice, monkeypatch):
+def test_too_many_workers_for_available_memory_gives_hint(memory_mb, slots, advice, monkeypatch):
     monkeypatch.setattr(configs.machine, "memory_bytes", lambda: memory_mb << 20)
     message = configs.crowding(slots)
     assert advice in message

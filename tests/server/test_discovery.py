@@ -29,19 +29,19 @@ def path(tmp_path):
     return tmp_path / "state" / "cluster.json"
 
 
-def test_the_cluster_file_is_read_back_as_written(path):
+def test_cluster_file_round_trips(path):
     write_cluster_file(CONTENT, path)
     assert read_cluster_file(path) == CONTENT
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert [entry.name for entry in path.parent.iterdir()] == ["cluster.json"]
 
 
-def test_no_file_is_no_cluster(path):
+def test_missing_cluster_file_means_no_cluster(path):
     assert read_cluster_file(path) is None
     assert find_cluster(None, {"MAP_REDUCE_CLUSTER_FILE": str(path)}) is None
 
 
-def test_the_argument_comes_before_the_environment_before_the_file(path):
+def test_address_precedence_is_argument_then_environment_then_file(path):
     write_cluster_file(CONTENT, path)
     environ = {"MAP_REDUCE_CLUSTER_FILE": str(path)}
     by_file = find_cluster(None, environ)
@@ -58,7 +58,7 @@ def test_the_argument_comes_before_the_environment_before_the_file(path):
     assert by_argument.addresses == (Address("127.0.0.1", 3),)
 
 
-def test_an_address_from_the_file_is_asked_with_its_certificates(path):
+def test_address_listed_in_cluster_file_uses_its_certificates(path):
     write_cluster_file(msgspec.structs.replace(CONTENT, certs_folder="/certs"), path)
     environ = {"MAP_REDUCE_CLUSTER_FILE": str(path)}
     second, stranger = find_cluster("127.0.0.1:9001", environ), find_cluster("127.0.0.1:1", environ)
@@ -70,7 +70,7 @@ def test_an_address_from_the_file_is_asked_with_its_certificates(path):
     assert find_cluster("127.0.0.1:9001", {**environ, "MR_CERTS_FOLDER": "x"}).certs_folder is None
 
 
-def test_a_file_that_others_may_write_is_not_believed(path):
+def test_cluster_file_writable_by_others_is_rejected(path):
     write_cluster_file(CONTENT, path)
     os.chmod(path, 0o622)
     with pytest.raises(ConfigError, match="another user"):
@@ -78,14 +78,14 @@ def test_a_file_that_others_may_write_is_not_believed(path):
 
 
 @pytest.mark.parametrize("text", ["", "{", '{"addresses": 3}', "[]"])
-def test_a_damaged_file_says_which_it_is(path, text):
+def test_corrupt_cluster_file_error_names_file(path, text):
     path.parent.mkdir()
     path.write_text(text)
     with pytest.raises(ConfigError, match=r"cluster\.json is damaged"):
         read_cluster_file(path)
 
 
-def test_only_the_own_clusters_file_is_removed(path):
+def test_cluster_file_is_removed_only_for_matching_cluster_id(path):
     write_cluster_file(CONTENT, path)
     remove_cluster_file(path, "another")
     assert path.exists()
@@ -94,19 +94,19 @@ def test_only_the_own_clusters_file_is_removed(path):
     remove_cluster_file(path, "abc")
 
 
-def test_a_cluster_elsewhere_stays_the_users_choice_while_it_is_stopped(path):
+def test_cluster_file_of_remote_cluster_is_kept_after_stop(path):
     write_cluster_file(msgspec.structs.replace(CONTENT, pid=0), path)
     remove_cluster_file(path, "abc")
     assert path.exists()
 
 
-def test_the_file_is_in_the_users_state_folder():
+def test_cluster_file_is_in_users_state_folder():
     environ = {"XDG_STATE_HOME": "/state"}
     assert str(cluster_file_path(environ)) == "/state/map-reduce/cluster.json"
     assert str(cluster_file_path({})).endswith(".local/state/map-reduce/cluster.json")
 
 
 @pytest.mark.parametrize("text", ["", "9000", ":9000", "host:", "host:http", "h:99999", "::1:9000"])
-def test_an_invalid_address_is_refused(text):
+def test_invalid_address_is_rejected(text):
     with pytest.raises(ConfigError, match="not an address"):
         find_cluster(text, {})

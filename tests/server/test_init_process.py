@@ -39,7 +39,7 @@ sys.exit(7)
 
 @pytest.mark.skipif(sys.platform != "linux", reason="containers are Linux's")
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 7), (signal.SIGUSR1, 138)])
-def test_orphans_are_reaped_signals_handed_on_and_the_status_is_the_nodes(
+def test_init_process_reaps_orphans_forwards_signals_and_returns_node_status(
     number: signal.Signals, status: int
 ) -> None:
     with subprocess.Popen([sys.executable, "-c", PROGRAM], stdout=subprocess.PIPE) as first:

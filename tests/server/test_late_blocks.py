@@ -11,7 +11,7 @@ from map_reduce.messages.identifiers import digest_of
 from map_reduce.server.handlers import block_handlers
 
 
-def test_a_block_that_was_admitted_before_the_deletion_is_deleted_too():
+def test_block_written_during_job_deletion_is_deleted_too():
     store, deletions = MemoryBlockStore(), DeletedJobs(lambda: 0.0)
     repair = SimpleNamespace(refuses=lambda ref: None, handle=None, deletions=deletions)
 

@@ -9,7 +9,7 @@ from map_reduce.server.log_tail import LINES_MAX, WarningBuffer
 from map_reduce.testing import ChaosCluster
 
 
-def test_only_the_last_warnings_are_kept_and_links_lose_their_secrets():
+def test_buffer_keeps_latest_warnings_and_redacts_url_secrets():
     tail, log = WarningBuffer(), logging.Logger("node")
     log.addHandler(tail)
     for number in range(LINES_MAX + 5):
@@ -21,7 +21,7 @@ def test_only_the_last_warnings_are_kept_and_links_lose_their_secrets():
 
 
 @pytest.mark.slow
-def test_the_view_of_the_nodes_has_their_warnings():
+def test_ring_view_includes_node_warnings():
     with ChaosCluster(3, settings={"MR_DEAD_AFTER": "1"}) as cluster:
         cluster.kill(cluster.running[-1])
         report = cluster.await_report(

@@ -10,7 +10,7 @@ from map_reduce.cli.logs import JsonFormatter, set_up_logging
 from map_reduce.errors import ConfigError
 
 
-def test_a_record_is_one_line_of_json_with_its_error() -> None:
+def test_log_record_with_exception_is_one_json_line() -> None:
     try:
         raise ValueError("what\nwent wrong")
     except ValueError:
@@ -30,6 +30,6 @@ def test_a_record_is_one_line_of_json_with_its_error() -> None:
     ("environ", "named"),
     [({"MR_LOG_LEVEL": "LOUD"}, "MR_LOG_LEVEL='LOUD'"), ({"MR_LOG_FORMAT": "xml"}, "'xml'")],
 )
-def test_an_invalid_log_level_or_format_is_named(environ: dict[str, str], named: str) -> None:
+def test_invalid_log_level_or_format_is_reported(environ: dict[str, str], named: str) -> None:
     with pytest.raises(ConfigError, match=named):
         set_up_logging(environ)

@@ -100,7 +100,7 @@ def figures(text: str) -> dict[str, float]:
 # ------------------------------------------------------------------ health
 
 
-def test_health_has_the_words_for_what_is_wrong(server: MonitoringServer) -> None:
+def test_health_endpoint_lists_problem_codes(server: MonitoringServer) -> None:
     assert ask(server.address, "/health").status == 503, "there is no node yet"
     found = [FINE]
     server.watch(lambda: found[0])
@@ -115,7 +115,7 @@ def test_health_has_the_words_for_what_is_wrong(server: MonitoringServer) -> Non
     assert ask(server.address, "/metrics").status == 200
 
 
-def test_a_frozen_node_is_noticed(
+def test_endpoints_return_503_while_node_is_frozen(
     server: MonitoringServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(monitoring, "REFRESH_S_MAX", 0.1)
@@ -137,7 +137,7 @@ def test_a_frozen_node_is_noticed(
     assert ask(server.address, "/health").status == 200
 
 
-def test_a_node_that_does_not_answer_itself_is_ill(server: MonitoringServer) -> None:
+def test_node_failing_self_check_is_unhealthy(server: MonitoringServer) -> None:
     def look() -> Vitals:
         raise Unreachable("127.0.0.1:1 does not answer")
 
@@ -146,7 +146,7 @@ def test_a_node_that_does_not_answer_itself_is_ill(server: MonitoringServer) -> 
     assert json.loads(ask(server.address, "/health").text)["problems"] == [{"word": "ring"}]
 
 
-def test_there_is_nothing_else(server: MonitoringServer) -> None:
+def test_unknown_paths_and_methods_are_rejected(server: MonitoringServer) -> None:
     assert ask(server.address, "/").status == 404
     assert ask(server.address, "/health", "HEAD") == (503, "application/json", "")
     assert ask(server.address, "/health", "POST").status == 501
@@ -175,7 +175,7 @@ def test_prometheus_reads_the_published_metrics(server: MonitoringServer, accept
     assert "user's text" not in reply.text
 
 
-def test_without_the_client_of_prometheus_there_is_still_health(
+def test_health_endpoint_works_without_prometheus_client(
     server: MonitoringServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "map_reduce.server.metrics", None)
@@ -186,7 +186,7 @@ def test_without_the_client_of_prometheus_there_is_still_health(
     assert "prometheus-client" in missing.text
 
 
-def test_dashboard_goes_by_labels_that_there_are(server: MonitoringServer) -> None:
+def test_grafana_dashboard_uses_only_existing_labels(server: MonitoringServer) -> None:
     server.watch(lambda: FINE)
     labels = {
         sample.name: {*sample.labels, "job", "instance"}  # Prometheus adds these two
@@ -225,24 +225,24 @@ def test_dashboard_and_documentation_name_the_published_metrics(server: Monitori
 # ------------------------------------------------------------------ the address
 
 
-def test_a_port_alone_is_on_loopback() -> None:
+def test_metrics_port_without_host_defaults_to_loopback() -> None:
     assert parse_metrics_address("") is None
     assert parse_metrics_address("9100") == Address("127.0.0.1", 9100)
     assert parse_metrics_address("[::]:9100") == Address("::", 9100)
 
 
 @pytest.mark.parametrize("text", [":9100", "host", "70000", "-1", "1.2.3.4"])
-def test_an_invalid_metrics_address_is_refused(text: str) -> None:
+def test_invalid_metrics_address_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="MR_METRICS_ADDRESS"):
         NodeConfig(metrics_address=text)
 
 
-def test_a_port_that_is_taken_has_its_setting_named(server: MonitoringServer) -> None:
+def test_metrics_port_in_use_error_names_setting(server: MonitoringServer) -> None:
     with pytest.raises(ConfigError, match=f"MR_METRICS_ADDRESS.*{server.address.port}"):
         MonitoringServer(server.address)
 
 
-def test_each_node_of_a_cluster_here_has_a_port_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_local_cluster_node_gets_own_metrics_port(monkeypatch: pytest.MonkeyPatch) -> None:
     def launch(**given: Any) -> Any:
         return SimpleNamespace(process=None, **given)
 

@@ -61,7 +61,7 @@ def asked(logged: dict[Member, int]) -> Callable[[Iterable[Member]], dict[Member
     return lambda members: {member: logged[member] for member in members if member in logged}
 
 
-def test_a_node_that_is_gone_is_missing_until_another_comes(tmp_path: Path) -> None:
+def test_lost_node_counts_as_missing_until_replaced(tmp_path: Path) -> None:
     count = NodeCounter({C}.__contains__, tmp_path)
     count.update([A, B, C])
     count.update([A, B])  # also one that was stopped: its data is still there
@@ -74,7 +74,7 @@ def test_a_node_that_is_gone_is_missing_until_another_comes(tmp_path: Path) -> N
     assert NodeCounter({C}.__contains__, tmp_path).last.wanted == 2
 
 
-def test_a_node_that_has_just_died_is_not_missed_if_fewer_are_accepted(tmp_path: Path) -> None:
+def test_accepting_ring_size_also_covers_node_that_just_died(tmp_path: Path) -> None:
     count = NodeCounter(lambda member: False, tmp_path)
     count.update([A, B, C])
     count.accept()
@@ -84,9 +84,7 @@ def test_a_node_that_has_just_died_is_not_missed_if_fewer_are_accepted(tmp_path:
     assert count.count()[:2] == (1, 2)
 
 
-def test_without_data_folders_a_node_that_leaves_is_not_missed_also_if_that_is_known_later() -> (
-    None
-):
+def test_node_without_data_folder_is_not_missing_after_graceful_leave() -> None:
     left: set[Member] = set()
     count = NodeCounter(left.__contains__)
     count.update([A, B, C])
@@ -100,7 +98,7 @@ def test_without_data_folders_a_node_that_leaves_is_not_missed_also_if_that_is_k
     assert count.last.wanted == 1
 
 
-def test_after_all_were_stopped_the_one_that_does_not_come_back_is_missed(tmp_path: Path) -> None:
+def test_node_that_does_not_return_after_full_restart_is_missing(tmp_path: Path) -> None:
     count = NodeCounter({B, C}.__contains__, tmp_path, ports)
     count.update([A, B, C])
     count.update([A, B])
@@ -118,7 +116,7 @@ def test_after_all_were_stopped_the_one_that_does_not_come_back_is_missed(tmp_pa
     assert again.places() == {1: A.address, 2: B.address, 3: C.address}
 
 
-def test_nodes_that_came_back_at_each_others_addresses_are_not_missed(tmp_path: Path) -> None:
+def test_nodes_returning_with_swapped_addresses_are_not_missing(tmp_path: Path) -> None:
     NodeCounter(lambda member: False, tmp_path, ports).update([A, B, C, D])
     logged: dict[Member, int] = {}
     count = NodeCounter(lambda member: False, tmp_path, asked(logged))
@@ -133,7 +131,7 @@ def test_nodes_that_came_back_at_each_others_addresses_are_not_missed(tmp_path: 
     ]
 
 
-def test_a_frozen_node_is_distinguished_from_one_that_is_gone() -> None:
+def test_frozen_node_is_distinguished_from_missing_node() -> None:
     count = NodeCounter(lambda member: False)
     count.update([A, B, C])
     count.update([A])
@@ -148,7 +146,7 @@ def test_a_frozen_node_is_distinguished_from_one_that_is_gone() -> None:
     assert [problem.text for problem in health.problems()] == [logged]
 
 
-def test_each_missing_node_keeps_its_time_over_a_restart(tmp_path, monkeypatch) -> None:
+def test_missing_since_time_survives_restart(tmp_path, monkeypatch) -> None:
     def since_after(count: NodeCounter, members: list[Member], at_s: float) -> dict[int, float]:
         monkeypatch.setattr(node_count, "time", SimpleNamespace(time=lambda: at_s))
         count.update(members)
@@ -164,7 +162,7 @@ def test_each_missing_node_keeps_its_time_over_a_restart(tmp_path, monkeypatch) 
     assert since_after(count, [A], 50) == {2: 50, 3: 20}
 
 
-def test_a_node_with_expired_certificates_is_not_one_to_start() -> None:
+def test_node_with_expired_certificate_gets_no_restart_hint() -> None:
     count = NodeCounter(lambda member: False)
     count.update([A, B])
     count.update([A])
@@ -178,7 +176,7 @@ def test_a_node_with_expired_certificates_is_not_one_to_start() -> None:
     assert (cause.word, cause.description) == ("certificates", "n:2: the certificate has expired")
 
 
-def test_a_number_without_addresses_is_read(tmp_path: Path) -> None:
+def test_node_count_file_without_addresses_is_readable(tmp_path: Path) -> None:
     (tmp_path / "nodes").write_text("3\n")
     count = NodeCounter(lambda member: False, tmp_path)
     count.update([A, B])
@@ -188,7 +186,7 @@ def test_a_number_without_addresses_is_read(tmp_path: Path) -> None:
 # ------------------------------------------------------------------ disks
 
 
-def test_a_disk_fills_and_has_room_again() -> None:
+def test_full_disk_rejects_data_until_enough_space_is_free() -> None:
     disk = DiskSpace(100_000 * MIB, 50_000 * MIB)
     room = DiskSpaceMonitor([Path("data")], 256, lambda folder: disk)
     assert (room.refusal(), room.shortage()) == ("", "")
@@ -205,7 +203,7 @@ def test_a_disk_fills_and_has_room_again() -> None:
     room.check()
 
 
-def test_a_folder_that_has_vanished_with_its_disk_takes_no_data(tmp_path: Path) -> None:
+def test_vanished_data_folder_rejects_data(tmp_path: Path) -> None:
     folder = tmp_path / "data"
     folder.mkdir()
     room = DiskSpaceMonitor([folder], 0)
@@ -221,11 +219,11 @@ def test_a_folder_that_has_vanished_with_its_disk_takes_no_data(tmp_path: Path) 
     ("days", "text"),
     [(3.2, "in 3 days"), (-1 / 24, "1 hour ago"), (0.01, "in less than an hour")],
 )
-def test_times_are_reported_in_words(days: float, text: str) -> None:
+def test_durations_are_formatted_as_words(days: float, text: str) -> None:
     assert format_days(days) == text
 
 
-def test_of_a_small_disk_little_is_kept_free() -> None:
+def test_small_disk_has_smaller_free_space_reserve() -> None:
     disk = DiskSpace(64 * MIB, 7 * MIB)
     room = DiskSpaceMonitor([Path("data")], 256, lambda folder: disk)
     assert not room.refusal()
@@ -236,7 +234,7 @@ def test_of_a_small_disk_little_is_kept_free() -> None:
 # ------------------------------------------------------------------ all of it
 
 
-def test_each_problem_has_its_word_and_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_each_problem_has_code_and_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
     clock = Clock()
     own, late = SimpleNamespace(failure=""), [""]
@@ -291,7 +289,7 @@ def test_each_problem_has_its_word_and_is_logged_once(caplog: pytest.LogCaptureF
     assert caplog.messages[10:] == ["solved: problem with certificates"]
 
 
-def test_certificates_that_end_are_reported_again_at_their_end(
+def test_expiring_certificates_are_reported_again_on_expiry(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     clock, ends_at_s = Clock(), [time.time() + 3600]

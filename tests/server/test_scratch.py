@@ -23,7 +23,7 @@ def temporary(tmp_path, monkeypatch):
     return tmp_path
 
 
-def test_it_is_there_until_it_is_closed(temporary):
+def test_scratch_folder_exists_until_closed(temporary):
     scratch = ScratchFolder()
     folder = scratch.folder("blocks")
     (folder / "x").write_text("x")
@@ -32,7 +32,7 @@ def test_it_is_there_until_it_is_closed(temporary):
     assert list(temporary.iterdir()) == []
 
 
-def test_a_living_nodes_folder_is_left_alone(temporary):
+def test_running_nodes_folder_is_not_removed(temporary):
     one = ScratchFolder()
     two = ScratchFolder()
     assert one.path.exists()
@@ -40,7 +40,7 @@ def test_a_living_nodes_folder_is_left_alone(temporary):
     two.close()
 
 
-def test_the_folder_of_a_killed_process_is_removed_by_the_next(temporary):
+def test_killed_process_folder_is_removed_by_next_process(temporary):
     code = (
         "import os, signal; from map_reduce.util.scratch import ScratchFolder as Scratch;"
         "Scratch().folder('blocks'); os.kill(os.getpid(), signal.SIGKILL)"
@@ -54,7 +54,7 @@ def test_the_folder_of_a_killed_process_is_removed_by_the_next(temporary):
     scratch.close()
 
 
-def test_a_folder_is_not_taken_for_abandoned_before_it_is_locked(temporary, monkeypatch):
+def test_new_folder_is_not_removed_as_abandoned_before_locking(temporary, monkeypatch):
     def sweep_and_lock(descriptor):
         monkeypatch.setattr("map_reduce.util.scratch.lock_file", lock_file)
         remove_abandoned()
@@ -68,7 +68,7 @@ def test_a_folder_is_not_taken_for_abandoned_before_it_is_locked(temporary, monk
 
 @pytest.mark.skipif(os.name != "posix", reason="it imitates macOS")
 @pytest.mark.parametrize(("chosen", "used"), [("T", "C"), ("own", "own")])
-def test_macos_gets_no_chance_to_delete_unused_files(tmp_path, monkeypatch, chosen, used):
+def test_scratch_folder_avoids_macos_temporary_file_cleaner(tmp_path, monkeypatch, chosen, used):
     for name in ("T", "C", "own"):
         (tmp_path / name).mkdir()
     (abandoned := tmp_path / used / f"{PREFIX}abandoned").mkdir()
@@ -100,7 +100,7 @@ def imitate_machine(monkeypatch, host, boot, file_system):
         ("container", "2", "ext4", sys.platform == "linux"),
     ],
 )
-def test_a_machine_trusts_only_its_own_locks(
+def test_folder_is_removed_only_if_its_lock_is_reliable_on_this_machine(
     temporary, monkeypatch, host, boot, file_system, is_removed
 ):
     imitate_machine(monkeypatch, "a.example", "1", file_system)
@@ -111,7 +111,7 @@ def test_a_machine_trusts_only_its_own_locks(
     scratch.close()
 
 
-def test_a_file_server_keeps_the_folders_of_its_clients(temporary, monkeypatch):
+def test_file_server_does_not_remove_its_clients_folders(temporary, monkeypatch):
     imitate_machine(monkeypatch, "client", "1", "nfs")
     scratch = ScratchFolder()
     imitate_machine(monkeypatch, "server", "2", "ext4")
@@ -121,7 +121,7 @@ def test_a_file_server_keeps_the_folders_of_its_clients(temporary, monkeypatch):
 
 
 @pytest.mark.parametrize(("file_system", "is_removed"), [("xfs", True), ("wekafs", False)])
-def test_folders_of_releases_are_removed_from_local_disks(
+def test_old_release_folders_are_removed_only_from_local_disks(
     temporary, monkeypatch, file_system, is_removed
 ):
     (folder := temporary / f"{PREFIX}old").mkdir()
@@ -131,7 +131,7 @@ def test_folders_of_releases_are_removed_from_local_disks(
     assert folder.exists() != is_removed
 
 
-def test_a_disk_without_locks_can_be_used(temporary, monkeypatch):
+def test_file_system_without_locks_is_usable(temporary, monkeypatch):
     def refuse(descriptor):
         raise OSError(errno.ENOLCK, "No locks available")
 
@@ -144,7 +144,7 @@ def test_a_disk_without_locks_can_be_used(temporary, monkeypatch):
     assert list(temporary.iterdir()) == []
 
 
-def test_folders_of_others_are_not_touched(temporary):
+def test_unrelated_folders_are_not_touched(temporary):
     (temporary / f"{PREFIX}without-a-lock").mkdir()
     (temporary / "something-else").mkdir()
     ScratchFolder().close()

@@ -10,7 +10,7 @@ from map_reduce import ServerInterface
 from map_reduce.errors import Unreachable
 
 
-def test_a_failure_is_shared_by_those_that_waited_for_the_same_list(monkeypatch):
+def test_concurrent_callers_share_failure_of_member_lookup(monkeypatch):
     with ServerInterface(slots=1, quiet=True) as cluster:
         access, asked = cluster._session, []
 

@@ -44,7 +44,7 @@ def peers() -> Peers:
     return Peers(StandaloneTransport(), timeout_s=1, me=ME)
 
 
-def test_a_lone_ring_answers_as_a_ring_of_one_node() -> None:
+def test_standalone_ring_responds_like_one_node_ring() -> None:
     clock, cluster = MonotonicClock(), ClusterConfig()
     lone, whole = StandaloneRing(peers(), clock, cluster), build_ring(peers(), clock, cluster)
     whole.create()
@@ -77,7 +77,7 @@ def whole(store: MemoryBlockStore, end_job: Any, changed: Any) -> BlockRepair:
 
 
 @pytest.mark.parametrize("repair_of", [lone, whole])
-def test_no_block_of_an_ended_job_comes_back(
+def test_blocks_of_finished_job_are_rejected(
     repair_of: Callable[..., StandaloneRepair | BlockRepair],
 ) -> None:
     """With neighbours and without: the same answers to the same requests."""
@@ -102,12 +102,12 @@ def test_no_block_of_an_ended_job_comes_back(
     assert "has ended" in str(repair.refuses(ref))
 
 
-def test_no_other_node_can_be_asked() -> None:
+def test_standalone_transport_cannot_contact_other_nodes() -> None:
     with pytest.raises(NotListening):
         StandaloneTransport().call(Address("other", 1), Request("", None, Ping()), 1.0)
 
 
-def test_a_script_with_a_data_folder_keeps_its_input_on_a_disk_that_is_nearly_full(
+def test_embedded_node_with_data_folder_accepts_input_on_nearly_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(disk_space, "RESERVE_FRACTION_MAX", 1.0)

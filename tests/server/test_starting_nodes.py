@@ -40,7 +40,7 @@ def start() -> Iterator[Start]:
         yield begin
 
 
-def test_a_node_waits_for_the_start_of_the_one_that_it_joins(
+def test_joining_node_waits_for_seed_node_to_start(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     refused = threading.Event()
@@ -65,7 +65,7 @@ def test_a_node_waits_for_the_start_of_the_one_that_it_joins(
 
 
 @pytest.mark.long
-def test_a_node_begins_a_ring_if_the_one_that_it_was_to_join_is_in_none(
+def test_node_creates_ring_if_seed_node_is_in_no_ring(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(service, "JOIN_S_MAX", 0.1)

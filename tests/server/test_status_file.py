@@ -73,7 +73,7 @@ def test_nothing_is_written_without_a_dashboard(tmp_path: Path) -> None:
     assert files(tmp_path) == []
 
 
-def test_a_watcher_sees_jobs_without_their_results(tmp_path: Path) -> None:
+def test_viewer_sees_job_status_without_results(tmp_path: Path) -> None:
     showing = StatusFileWriter(answer, printed(), lambda: tmp_path)
     assert list(read_status_files(tmp_path)) == []
     showing.step()
@@ -89,7 +89,7 @@ def test_a_watcher_sees_jobs_without_their_results(tmp_path: Path) -> None:
     assert files(tmp_path) == [], "nobody looks any more"
 
 
-def test_the_file_of_a_dead_script_is_removed(tmp_path: Path) -> None:
+def test_dead_scripts_status_file_is_removed(tmp_path: Path) -> None:
     left, damaged = tmp_path / "host-1", tmp_path / "host-2"
     left.write_bytes(b"")
     os.utime(left, (left.stat().st_mtime - STATUS_STALE_S - 1,) * 2)
@@ -111,7 +111,7 @@ def test_a_missing_home_folder_is_looked_up_only_once() -> None:
     assert len(tries) == 1
 
 
-def test_the_dashboard_has_the_jobs_of_scripts_without_a_cluster(
+def test_dashboard_shows_jobs_of_scripts_without_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))  # without the jobs of other tests
@@ -136,7 +136,7 @@ def test_the_dashboard_has_the_jobs_of_scripts_without_a_cluster(
         shown.answer("secrets")
 
 
-def test_the_command_is_reported_as_a_shell_takes_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_current_command_is_shell_quoted(monkeypatch: pytest.MonkeyPatch) -> None:
     main = sys.modules["__main__"]
     monkeypatch.setattr(main, "__spec__", None)
     monkeypatch.setattr(sys, "argv", ["my jobs.py", "it's"])
@@ -153,7 +153,7 @@ def test_the_command_is_reported_as_a_shell_takes_it(monkeypatch: pytest.MonkeyP
     assert current_command() == ""
 
 
-def test_a_short_script_leaves_a_description_for_an_open_dashboard(
+def test_short_script_leaves_status_file_for_open_dashboard(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))

@@ -19,7 +19,7 @@ threading.Event().wait()
 """
 
 
-def test_a_node_that_cannot_stop_in_time_ends_in_order() -> None:
+def test_node_exits_with_status_zero_after_shutdown_timeout() -> None:
     ended = subprocess.run(
         [sys.executable, "-c", WAITS], capture_output=True, text=True, timeout=60
     )
@@ -30,7 +30,7 @@ def test_a_node_that_cannot_stop_in_time_ends_in_order() -> None:
 NODE = (sys.executable, "-m", "map_reduce", "node", "--port", "0")
 
 
-def test_a_node_stops_in_order_when_its_terminal_is_closed() -> None:
+def test_node_shuts_down_cleanly_on_sighup() -> None:
     def as_in_a_terminal() -> None:  # even if the tests themselves run under nohup
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
@@ -43,7 +43,7 @@ def test_a_node_stops_in_order_when_its_terminal_is_closed() -> None:
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")
-def test_a_node_that_nohup_has_started_outlives_its_terminal() -> None:
+def test_node_started_with_nohup_ignores_sighup() -> None:
     with subprocess.Popen(["nohup", *NODE], stdout=subprocess.PIPE, text=True) as node:
         assert node.stdout is not None
         assert "is up" in node.stdout.readline()

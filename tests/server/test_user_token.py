@@ -20,7 +20,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "state" / "token"
 
 
-def test_it_is_made_once_and_is_private(path: Path) -> None:
+def test_token_is_created_once_with_private_permissions(path: Path) -> None:
     first = user_token(path)
     assert user_token(path).secret == first.secret
     assert len(first.secret) == 32
@@ -29,13 +29,13 @@ def test_it_is_made_once_and_is_private(path: Path) -> None:
     assert [entry.name for entry in path.parent.iterdir()] == ["token"]
 
 
-def test_many_that_make_it_at_once_agree(path: Path) -> None:
+def test_concurrent_creation_yields_one_token(path: Path) -> None:
     with ThreadPoolExecutor(8) as threads:
         secrets = {token.secret for token in threads.map(lambda _: user_token(path), range(32))}
     assert len(secrets) == 1
 
 
-def test_one_that_others_may_have_read_is_not_used(path: Path) -> None:
+def test_token_accessible_to_other_users_is_rejected(path: Path) -> None:
     user_token(path)
     for mode in (0o640, 0o604, 0o620):
         path.chmod(mode)
@@ -43,7 +43,7 @@ def test_one_that_others_may_have_read_is_not_used(path: Path) -> None:
             user_token(path)
 
 
-def test_no_file_of_anybody_else_is_followed(path: Path) -> None:
+def test_symlink_folder_or_fifo_as_token_file_is_rejected(path: Path) -> None:
     user_token(path)
     link = path.with_name("link")
     link.symlink_to(path)
@@ -59,7 +59,7 @@ def test_no_file_of_anybody_else_is_followed(path: Path) -> None:
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="needs to give a file away")
-def test_one_of_another_user_is_not_used(path: Path) -> None:
+def test_token_owned_by_another_user_is_rejected(path: Path) -> None:
     user_token(path)
     os.chown(path, 65534, 65534)
     with pytest.raises(ConfigError, match="not a file owned by this user"):
@@ -67,7 +67,7 @@ def test_one_of_another_user_is_not_used(path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "00", "x" * 64, "0" * 66, "é" * 32])
-def test_a_damaged_one_says_so(path: Path, text: str) -> None:
+def test_corrupt_token_file_is_reported(path: Path, text: str) -> None:
     path.parent.mkdir()
     path.write_text(text)
     path.chmod(0o600)
@@ -75,20 +75,20 @@ def test_a_damaged_one_says_so(path: Path, text: str) -> None:
         user_token(path)
 
 
-def test_a_place_that_cannot_be_written_to(tmp_path: Path) -> None:
+def test_unwritable_token_path_raises_config_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigError, match="cannot be"):
         user_token(tmp_path / "file" / "token")
 
 
-def test_the_path_of_the_token_follows_the_environment(tmp_path: Path) -> None:
+def test_token_path_follows_environment(tmp_path: Path) -> None:
     assert token_path({"MAP_REDUCE_TOKEN_FILE": "/x/y"}) == Path("/x/y")
     assert token_path({"XDG_STATE_HOME": "/x"}) == Path("/x/map-reduce/token")
     home = Path.home() / ".local" / "state" / "map-reduce" / "token"
     assert token_path({}) == home
 
 
-def test_certificates_go_before_the_token(tmp_path: Path, path: Path) -> None:
+def test_certificates_take_precedence_over_token(tmp_path: Path, path: Path) -> None:
     environ = {"MAP_REDUCE_TOKEN_FILE": str(path)}
     assert isinstance(credentials(None, None, environ), Token)
     folder = make_folder(tmp_path / "n1")

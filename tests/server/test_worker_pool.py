@@ -13,7 +13,7 @@ from map_reduce.server.worker_pool import NICENESS, open_pool, start_workers_ear
 from map_reduce.workers.confinement import Limits
 
 
-def test_every_setting_of_workers_reaches_them() -> None:
+def test_every_worker_setting_is_passed_to_workers() -> None:
     config = NodeConfig(
         slots=2,
         worker_open_files_max=100,
@@ -33,7 +33,7 @@ def test_every_setting_of_workers_reaches_them() -> None:
     assert (launch.hash_seed, launch.user, launch.niceness) == (5, None, NICENESS)
 
 
-def test_an_error_while_a_scripts_node_starts_is_raised_as_it_is(
+def test_embedded_node_startup_error_is_raised_unchanged(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def refuse(*_: object, **__: object) -> None:
@@ -51,7 +51,7 @@ def test_an_error_while_a_scripts_node_starts_is_raised_as_it_is(
 
 
 @pytest.mark.parametrize(("configured", "given"), [(None, 0), (100, 100)])
-def test_workers_of_a_script_can_open_as_many_files_as_it(
+def test_embedded_workers_inherit_scripts_open_file_limit_by_default(
     configured: int | None, given: int
 ) -> None:
     config = NodeConfig() if configured is None else NodeConfig(worker_open_files_max=configured)

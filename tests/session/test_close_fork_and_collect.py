@@ -42,7 +42,7 @@ def stuck(number, item):
     hang()
 
 
-def test_a_job_ends_with_its_node():
+def test_job_is_lost_when_embedded_node_closes():
     with ServerInterface(slots=1, quiet=True) as server:
         job = server.startup(["a"], stuck, total)
     with pytest.raises(JobLostError, match="closed"):
@@ -52,7 +52,7 @@ def test_a_job_ends_with_its_node():
     server.close()
 
 
-def test_the_workers_of_a_job_do_not_stay_while_its_large_results_are_fetched(monkeypatch):
+def test_workers_exit_while_large_results_are_still_being_fetched(monkeypatch):
     # The rounds of the master and of the job's watcher would also end them, but later.
     has_told, tell = threading.Event(), JobMaster.announce_end
     monkeypatch.setattr(MasterRegistry, "announce_ends", lambda masters: None)
@@ -66,7 +66,7 @@ def test_the_workers_of_a_job_do_not_stay_while_its_large_results_are_fetched(mo
         assert not psutil.pid_exists(worker)
 
 
-def test_closing_wakes_a_thread_that_waits_for_a_result():
+def test_close_wakes_thread_waiting_for_result():
     server = ServerInterface(slots=1, quiet=True)
     job = server.startup(["a"], stuck, total)
     heard = []
@@ -90,7 +90,7 @@ def test_a_handle_keeps_its_node_alive():
     job._keeper.close()
 
 
-def test_a_second_waiter_has_a_time_limit_of_its_own():
+def test_second_waiter_has_its_own_timeout():
     with ServerInterface(slots=1, quiet=True) as server:
         job = server.startup(["a"], stuck, total)
         entered = threading.Event()
@@ -174,7 +174,7 @@ def test_a_node_joins_a_ring_whose_members_are_busy(found):
             assert second.peers.cluster_id == first.peers.cluster_id
 
 
-def test_a_fork_leaves_its_parents_node_alone(tmp_path):
+def test_forked_child_does_not_affect_parents_node(tmp_path):
     script = tmp_path / "forking.py"
     script.write_text(FORKING)
     done = subprocess.run(
@@ -183,7 +183,7 @@ def test_a_fork_leaves_its_parents_node_alone(tmp_path):
     assert done.stdout == "[('a', 200), ('b', 100)]\n", done.stderr
 
 
-def test_closing_goes_on_after_a_part_that_fails(capsys):
+def test_close_continues_after_component_fails(capsys):
     node = Node(
         MemoryTransport(MemoryNetwork()),
         config=NodeConfig(host=EMBEDDED.host, port=EMBEDDED.port, slots=1),
@@ -198,7 +198,7 @@ def test_closing_goes_on_after_a_part_that_fails(capsys):
     node.close()  # and nothing is left, as is looked at after each test
 
 
-def test_a_closed_standard_error_is_no_obstacle(tmp_path):
+def test_job_runs_with_closed_stderr(tmp_path):
     script = tmp_path / "script.py"
     script.write_text(
         "from map_reduce import ServerInterface\n"

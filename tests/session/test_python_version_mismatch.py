@@ -37,7 +37,7 @@ def address(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[str]
         assert main(["stop"]) == 0
 
 
-def test_a_ring_of_another_python_is_skipped_with_a_notice_unless_it_was_named(
+def test_ring_with_other_python_version_is_skipped_unless_explicitly_named(
     address: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     advice = "run `map-reduce stop`, and then `map-reduce cluster`"
@@ -61,7 +61,7 @@ def test_a_ring_of_another_python_is_skipped_with_a_notice_unless_it_was_named(
 
 
 @pytest.mark.slow
-def test_a_ring_of_another_python_can_be_inspected(
+def test_ring_with_other_python_version_can_be_inspected(
     address: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["ring"]) == main(["ping", "--address", address]) == main(["jobs"]) == 0

@@ -89,7 +89,7 @@ def is_running(pid):
     return state.stdout.strip()[:1] not in (b"", b"Z")
 
 
-def test_open_ports_need_no_ssh_even_if_a_node_has_ended(site):
+def test_reachable_ports_need_no_ssh_even_if_node_is_down(site):
     client = site.connect("a", is_required=False)
     assert client.call(site.node, PING_REQUEST, PATIENCE_S) == Done()
     with pytest.raises(NotListening):
@@ -97,7 +97,7 @@ def test_open_ports_need_no_ssh_even_if_a_node_has_ended(site):
     assert site.hosts() == []
 
 
-def test_one_login_serves_both_ports_after_the_network_has_changed(site, monkeypatch):
+def test_one_ssh_login_serves_both_ports_after_network_change(site, monkeypatch):
     client = site.connect("a", "b", is_required=False)
     reject_direct_connections(monkeypatch)
     for request in (PING_REQUEST, PIECE_REQUEST):
@@ -105,7 +105,7 @@ def test_one_login_serves_both_ports_after_the_network_has_changed(site, monkeyp
     assert site.hosts() == ["a"]
 
 
-def test_a_firewall_does_not_look_like_an_ended_node_if_ssh_fails(site, monkeypatch):
+def test_firewall_is_not_mistaken_for_stopped_node_when_ssh_fails(site, monkeypatch):
     client = site.connect("locked", "off", is_required=False)
     reject_direct_connections(monkeypatch)
 
@@ -119,19 +119,19 @@ def test_a_firewall_does_not_look_like_an_ended_node_if_ssh_fails(site, monkeypa
     assert site.hosts().count("locked") == 1  # a server bans clients that insist
 
 
-def test_hosts_that_fail_are_passed_over(site):
+def test_failing_ssh_hosts_are_skipped(site):
     client = site.connect("off", "locked", "strict", "a", "b")
     assert client.call(site.node, PING_REQUEST, PATIENCE_S) == Done()
     assert [host for host, pid in site.logins() if is_running(pid)] == ["a"]
 
 
-def test_a_login_that_hangs_is_overtaken_and_ended(site, monkeypatch):
+def test_hanging_login_is_killed_when_next_host_succeeds(site, monkeypatch):
     monkeypatch.setattr(tunnel_module, "NEXT_HOST_S", 0.1)
     site.connect("frozen", "a")
     assert [host for host, pid in site.logins() if is_running(pid)] == ["a"]
 
 
-def test_another_host_is_used_if_ssh_ends(site):
+def test_next_host_is_used_if_ssh_exits(site):
     client = site.connect("a", "b")
     assert client.call(site.node, PING_REQUEST, PATIENCE_S) == Done()
     ((_, pid),) = site.logins()
@@ -141,7 +141,7 @@ def test_another_host_is_used_if_ssh_ends(site):
     assert site.hosts() == ["a", "b"]
 
 
-def test_a_refusal_and_a_foreign_certificate_are_seen_through_ssh(site):
+def test_connection_refused_and_untrusted_certificate_are_detected_through_ssh(site):
     client = site.connect("a")
     with pytest.raises(NotListening):
         client.call(site.reserve_port(), PING_REQUEST, PATIENCE_S)
@@ -149,7 +149,7 @@ def test_a_refusal_and_a_foreign_certificate_are_seen_through_ssh(site):
         client.call(site.serve("other", authority=FOREIGN_AUTHORITY), PING_REQUEST, PATIENCE_S)
 
 
-def test_a_node_that_the_host_does_not_reach_has_not_refused(site):
+def test_no_route_from_tunnel_host_is_not_reported_as_connection_refused(site):
     with pytest.raises(Unreachable, match=r"apart cannot reach it .*No route") as caught:
         site.connect("apart").call(site.node, PING_REQUEST, PATIENCE_S)
     assert type(caught.value) is Unreachable
@@ -163,7 +163,7 @@ def test_a_node_that_the_host_does_not_reach_has_not_refused(site):
         ("off", "No route to host", False),
     ],
 )
-def test_the_error_says_why_there_is_no_tunnel(site, host, words, has_answered):
+def test_error_explains_why_tunnel_failed(site, host, words, has_answered):
     with pytest.raises(NoNodeError, match=words) as caught:
         site.connect(host)
     assert caught.value.untrusted == has_answered
@@ -183,7 +183,7 @@ sys.stdin.read()
 """
 
 
-def test_a_killed_script_leaves_nothing_even_if_its_child_lives_on(site):
+def test_killed_script_leaves_no_ssh_or_folder_even_if_child_survives(site):
     command = [sys.executable, "-c", KILLED_SCRIPT, *site.ssh]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as script:
         folder = Path(script.stdout.readline().decode().strip())
@@ -196,7 +196,7 @@ def test_a_killed_script_leaves_nothing_even_if_its_child_lives_on(site):
 
 
 @pytest.mark.parametrize("variables", [{}, {"MR_CERTS_FOLDER": "/certs"}])
-def test_a_known_address_has_the_route_of_the_cluster_file(tmp_path, variables):
+def test_address_listed_in_cluster_file_uses_its_ssh_route(tmp_path, variables):
     route, path = SshRoute(("a",)), tmp_path / "cluster.json"
     write_cluster_file(ClusterFile("c", ("127.0.0.1:9000",), 0, route=route), path)
     environ = {"MAP_REDUCE_CLUSTER_FILE": str(path), **variables}

@@ -25,7 +25,7 @@ class Event(threading.Event):
         return self.is_set()
 
 
-def test_a_change_between_asking_and_pausing_ends_the_pause() -> None:
+def test_change_between_request_and_pause_interrupts_pause() -> None:
     changes = ChangeListeners()
     with changes.hearing("a job") as event:
         hearing = ChangeWaiter(event, is_notified=True)
@@ -35,7 +35,7 @@ def test_a_change_between_asking_and_pausing_ends_the_pause() -> None:
         assert event.is_set()
 
 
-def test_a_change_before_asking_does_not() -> None:
+def test_change_before_request_does_not_interrupt_pause() -> None:
     event = Event()
     event.set()
     hearing = ChangeWaiter(event, is_notified=True)
@@ -44,20 +44,20 @@ def test_a_change_before_asking_does_not() -> None:
     assert not event.is_set()
 
 
-def test_a_thread_that_is_notified_waits_longer_between_requests() -> None:
+def test_notified_thread_polls_less_often() -> None:
     notified, not_notified = Event(), Event()
     ChangeWaiter(notified, is_notified=True).pause(1.0, 2.0)
     ChangeWaiter(not_notified, is_notified=False).pause(1.0, 2.0)
     assert (notified.waited_s, not_notified.waited_s) == ([2.0], [1.0])
 
 
-def test_requests_are_held_if_the_node_is_in_another_process() -> None:
+def test_long_polling_is_used_only_for_node_in_another_process() -> None:
     assert ChangeWaiter(Event(), is_notified=True).listen(LONG_S) == 0.0
     assert ChangeWaiter(Event(), is_notified=False).listen(LONG_S) == LONG_S
     assert ChangeWaiter(Event(), is_notified=False).listen(-1.0) == 0.0
 
 
-def test_a_request_held_for_the_full_time_is_repeated_at_once() -> None:
+def test_expired_long_poll_is_repeated_immediately() -> None:
     event = Event()
     hearing = ChangeWaiter(event, is_notified=False)
     hearing.listen(1e-9)
@@ -69,7 +69,7 @@ def test_a_request_held_for_the_full_time_is_repeated_at_once() -> None:
     assert event.waited_s == [1.0]
 
 
-def test_changes_of_other_names_wake_no_listener_and_removed_listeners_are_forgotten() -> None:
+def test_only_matching_listeners_are_woken_and_removed_listeners_are_dropped() -> None:
     changes = ChangeListeners()
     with changes.hearing("a") as first, changes.hearing("b") as other, changes.hearing("a") as same:
         changes.note("a")
@@ -78,7 +78,7 @@ def test_changes_of_other_names_wake_no_listener_and_removed_listeners_are_forgo
     assert not changes._waiting
 
 
-def test_the_end_of_a_job_is_announced_in_the_process_of_its_node() -> None:
+def test_job_completion_wakes_listener_in_nodes_process() -> None:
     with ServerInterface(slots=1, quiet=True) as server:
         job = server.startup(
             [1, 2], lambda key, value: [(0, value)], lambda key, values: sum(values)

@@ -73,7 +73,7 @@ class Memory:
         (abs, False),
     ],
 )
-def test_changes_of_outer_variables_are_found(function, expected):
+def test_mutation_of_outer_variables_is_detected(function, expected):
     rows = read([{"a": 1}])
     for pipeline in (rows.filter(function), rows.assign(b=function), rows.count_by(function)):
         planned = plan_pipeline(pipeline._step, ACTION, plan.StoreItems())
@@ -81,12 +81,12 @@ def test_changes_of_outer_variables_are_found(function, expected):
 
 
 @pytest.mark.parametrize(("function", "expected"), [(abs, True), (set_threads, False)])
-def test_a_function_can_set_the_environment_before_numpy_is_imported(function, expected):
+def test_table_packages_are_not_preloaded_if_function_sets_environment(function, expected):
     planned = plan_pipeline(read([1]).map(function)._step, ACTION, plan.WriteFiles("parquet"))
     assert bool(list_table_packages(planned.plan)) is expected
 
 
-def test_per_worker_is_state_but_packages_are_still_imported_early():
+def test_per_worker_counts_as_state_but_still_allows_preloading():
     value = per_worker(list)
     rows = read([1]).map(lambda item: value())
     planned = plan_pipeline(rows._step, ACTION, plan.WriteFiles("parquet"))
@@ -94,7 +94,7 @@ def test_per_worker_is_state_but_packages_are_still_imported_early():
     assert "pyarrow" in list_table_packages(planned.plan)
 
 
-def test_per_worker_counts_for_all_functions_of_its_module(monkeypatch):
+def test_per_worker_global_marks_all_functions_in_module_as_stateful(monkeypatch):
     assert not keeps_state(change_only_own, counts_per_worker=True)
     monkeypatch.setitem(globals(), "log", per_worker(list))
     assert keeps_state(change_only_own, counts_per_worker=True)

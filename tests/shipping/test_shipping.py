@@ -208,7 +208,7 @@ UNPICKLABLE = {
 @pytest.mark.long
 @pytest.mark.parametrize("case", UNPICKLABLE)
 @pytest.mark.parametrize("role", ["map", "reduce", "combine"])
-def test_an_object_that_does_not_pickle_is_named(case, role):
+def test_unpicklable_object_is_named_in_the_error(case, role):
     function, text = UNPICKLABLE[case]
     functions = {"map": fine, "reduce": fine, "combine": fine} | {role: function}
     if text is None:
@@ -231,7 +231,7 @@ def in_a_notebook(monkeypatch, *cells):
     return main
 
 
-def test_the_advice_for_a_global_variable_can_be_pasted(monkeypatch):
+def test_hint_for_unpicklable_global_is_runnable_code(monkeypatch):
     main = in_a_notebook(
         monkeypatch,
         "import functools, sqlite3\ndef total(key, values): return 1",
@@ -257,7 +257,7 @@ def test_the_advice_for_a_global_variable_can_be_pasted(monkeypatch):
         "map = around(text, broken, other)",
     ],
 )
-def test_a_variable_that_does_not_unpickle_is_found(monkeypatch, uses):
+def test_variable_that_fails_to_unpickle_is_identified(monkeypatch, uses):
     main = in_a_notebook(
         monkeypatch,
         "class Broken:\n    def __reduce__(self): return int, ('other',)",
@@ -269,7 +269,7 @@ def test_a_variable_that_does_not_unpickle_is_found(monkeypatch, uses):
     assert arrival.find_unloadable_variable(pickle_functions(Job(main.total, main.total))) == ""
 
 
-def test_imports_are_the_same_with_the_same_packages_modules_and_variables(monkeypatch):
+def test_import_digest_depends_on_packages_modules_and_environment(monkeypatch):
     pytest.importorskip("numpy")
     before = digest_of_imports()
     assert before == digest_of_imports() != b""
@@ -284,7 +284,7 @@ def test_imports_are_the_same_with_the_same_packages_modules_and_variables(monke
     assert digest_of_imports() == before
 
 
-def test_packages_of_the_functions_are_named(monkeypatch):
+def test_packages_used_by_job_functions_are_detected(monkeypatch):
     helper = type(sys)("helper")
     helper.np = pytest.importorskip("numpy")
     monkeypatch.setitem(sys.modules, "helper", helper)
@@ -334,7 +334,7 @@ def test_locks_and_thread_locals_are_recreated_when_unpickled():
     assert waiting.get(timeout=5) == "first"
 
 
-def test_functions_with_decorators_of_wrapt():
+def test_functions_with_wrapt_decorators_are_picklable():
     wrapt = pytest.importorskip("wrapt")
 
     @wrapt.decorator
@@ -373,7 +373,7 @@ def forks():
 
 
 @pytest.mark.parametrize("kind", [ThreadPoolExecutor, ProcessPoolExecutor])
-def test_a_pool_of_the_script_is_made_anew(forks, kind):
+def test_executor_pool_is_recreated_when_unpickled(forks, kind):
     pool = kind(3, initializer=start_with, initargs=(1, 2))
 
     def uses_it(key, value):
@@ -386,7 +386,7 @@ def test_a_pool_of_the_script_is_made_anew(forks, kind):
         assert found.submit(started_with).result(timeout=30) == (1, 2)
 
 
-def test_functions_travel_from_a_folder_that_was_deleted(tmp_path, monkeypatch):
+def test_functions_are_picklable_after_cwd_is_deleted(tmp_path, monkeypatch):
     gone = tmp_path / "gone"
     gone.mkdir()
     monkeypatch.chdir(gone)
@@ -400,7 +400,7 @@ class Item:
     lock: object = field(default_factory=threading.Lock)
 
 
-def test_items_that_do_not_pickle_are_named():
+def test_unpicklable_items_are_named_in_the_error():
     with pytest.raises(
         InputTypeError, match=r"^item 12 cannot be sent to workers: it has the attribute"
     ):
@@ -420,7 +420,7 @@ def test_items_that_do_not_pickle_are_named():
 
 
 @pytest.mark.long
-def test_a_long_linked_list_is_named_once():
+def test_too_deep_linked_list_raises_error_naming_its_class():
     class Node:
         def __init__(self, following):
             self.following = following
@@ -437,7 +437,7 @@ def test_a_long_linked_list_is_named_once():
 
 
 @pytest.mark.long
-def test_the_search_is_bounded():
+def test_search_for_unpicklable_object_is_bounded():
     wide = [[n] for n in range(100_000)]
     wide.append(threading.Lock())
     with pytest.raises(InputTypeError, match="item 0 cannot be sent to workers"):
@@ -450,14 +450,14 @@ def test_the_search_is_bounded():
     assert len(str(raised.value)) < 2_000
 
 
-def test_the_tuple_is_map_reduce_combine():
+def test_functions_are_pickled_as_map_reduce_combine_tuple():
     functions = pickle.loads(pickle_functions(Job(fine, lambda key, values: sum(values))))
     assert functions[0](1, 2) == [(1, 2)]
     assert functions[1]("k", [1, 2]) == 3
     assert functions[2] is None
 
 
-def test_plain_items_are_a_plain_pickle():
+def test_plain_items_are_pickled_without_class_references():
     items = [1, "two", (3.0, None), {"four": b"5"}]
     for some in (items, items[:3]):
         data = pickle_items(some)
@@ -466,7 +466,7 @@ def test_plain_items_are_a_plain_pickle():
         assert named.isdisjoint({"GLOBAL", "STACK_GLOBAL", "REDUCE", "BUILD"})
 
 
-def test_modules_that_the_user_registered_stay_registered():
+def test_modules_registered_with_cloudpickle_stay_registered():
     module = sys.modules[__name__]
     cloudpickle.register_pickle_by_value(module)
     try:
@@ -486,7 +486,7 @@ class Tagged:
 Tagged.first = Tagged()
 
 
-def test_results_leave_the_classes_of_this_process_alone():
+def test_unpickling_results_does_not_modify_local_classes():
     data = dump_bytes([Tagged()], ValuePickler)
     Tagged.tag = "changed since"
     method = Tagged.__dict__["method"]
@@ -503,14 +503,14 @@ def measures_much(key, value):
     return [(key, len(much))]
 
 
-def test_data_of_a_module_is_refused_if_it_is_too_large(monkeypatch):
+def test_oversized_module_data_is_rejected(monkeypatch):
     """It must not be left out: map would then see what the module had on import."""
     monkeypatch.setattr(shipping, "FUNCTIONS_BYTES_MAX", 1 << 19)
     with pytest.raises(FunctionError, match="take more than"):
         pickle_functions(Job(measures_much, measures_much))
 
 
-def test_a_package_with_too_large_a_change_is_sent_without_it(monkeypatch):
+def test_oversized_monkeypatch_is_omitted_with_warning(monkeypatch):
     monkeypatch.setattr(shipping, "FUNCTIONS_BYTES_MAX", 1 << 19)
     place = ("string", "digits"), much
     monkeypatch.setattr("map_reduce.shipping.monkeypatches.changed_by_script", lambda: [place])
@@ -552,7 +552,7 @@ def test_unpickling_does_not_call_the_metaclass_of_a_package_again(monkeypatch):
     assert made == ["Mine"]
 
 
-def test_unpickling_makes_classes_this_process_does_not_have():
+def test_unpickling_recreates_classes_missing_in_this_process():
     def make():
         class Local:
             def __eq__(self, other):
@@ -575,13 +575,13 @@ class Samples:
         return bytes, (pickle.PickleBuffer(self.content),)
 
 
-def test_large_arrays_arrive():
+def test_large_buffers_survive_pickling():
     samples = Samples()
     functions = pickle.loads(pickle_functions(Job(lambda key, value: samples, fine)))
     assert functions[0](1, 2) == Samples.content
 
 
-def test_functions_that_bring_too_much_are_refused(monkeypatch):
+def test_functions_exceeding_size_limit_are_rejected(monkeypatch):
     monkeypatch.setattr(shipping, "FUNCTIONS_BYTES_MAX", 1 << 20)
     assert pickle_functions(Job(fine, fine))
     with pytest.raises(FunctionError, match="take more than 1 MiB"):

@@ -368,9 +368,9 @@ def report(tmp_path_factory):
 
 
 @pytest.mark.parametrize("check", CHECKS)
-def test_on_a_node_without_the_modules(report, check):
+def test_shipped_code_works_in_process_without_script_modules(report, check):
     assert report[check] == ""
 
 
-def test_every_check_is_listed(report):
+def test_report_contains_exactly_the_expected_checks(report):
     assert sorted(report) == sorted(CHECKS)

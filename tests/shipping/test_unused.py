@@ -54,7 +54,7 @@ def test_unused_attributes_that_do_not_pickle_are_not_sent():
 
 @pytest.mark.long
 @pytest.mark.parametrize("method", ["rows", "by_name"])
-def test_an_unpicklable_attribute_that_a_method_uses_is_named(method):
+def test_unpicklable_attribute_used_by_method_is_named_in_the_error(method):
     with pytest.raises(FunctionError, match=r"has the attribute 'database' \(sqlite3.Connection\)"):
         pickle_functions(Job(getattr(App(), method), App().reduce))
 
@@ -87,5 +87,5 @@ class Cases(unittest.TestCase):
             pickle_functions(Job(lambda number, name: self.app.read(name), reduce))
 
 
-def test_functions_defined_in_a_method():
+def test_closure_over_self_ships_only_the_attributes_it_uses():
     [] = Cases().run().errors

@@ -35,18 +35,18 @@ def test_regression_seeds_pass(seed, capsys):
     assert main(["--seed", str(seed)]) == 0, capsys.readouterr().out
 
 
-def test_a_sample_of_seeds_passes(capsys):
+def test_sampled_seeds_pass(capsys):
     assert main(["--seeds", "25"]) == 0, capsys.readouterr().out
 
 
-def test_uploads_survive_the_node_that_passes_them_on_and_the_end_of_another_job():
+def test_uploads_survive_relay_node_death_and_deletion_of_another_job():
     outcomes = [run_plan(draw_plan(seed, uploads=True)) for seed in (*range(12), 27)]
     assert not [outcome.violation for outcome in outcomes if outcome.violation]
     for event in ("deaths while passing a part on", "uploads that sent nothing"):
         assert any(outcome.work[event] for outcome in outcomes)
 
 
-def test_a_run_is_decided_by_its_seed_alone():
+def test_same_seed_gives_same_run_across_processes():
     outcome = run_plan(draw_plan(1))
     assert outcome.violation is None
     assert outcome.digest == DIGEST
@@ -78,7 +78,7 @@ def test_tracing_does_not_change_a_run():
         for name in sorted(MUTANTS.keys() - RARE)
     ],
 )
-def test_a_block_layer_without_one_of_its_rules_is_found_out(name):
+def test_simulator_detects_block_layer_mutants(name):
     for seed in range(SEEDS_MAX):
         if run_plan(draw_plan(seed), mutant=MUTANTS[name]).violation:
             print(f"{name}: found after {seed + 1} seeds")
@@ -87,27 +87,27 @@ def test_a_block_layer_without_one_of_its_rules_is_found_out(name):
 
 
 @pytest.mark.parametrize("deaths", [[0, 1], [1, 2], [0, 2]])
-def test_nothing_is_lost_with_two_of_three_keepers_at_the_same_instant(deaths):
+def test_no_block_is_lost_when_two_of_three_holders_die_simultaneously(deaths):
     outcome = run_plan(plan_deaths(1, deaths, holders=3))
     assert blocks_lost(outcome) == 0
     assert outcome.work["reads done"] == 12
 
 
 @pytest.mark.parametrize("deaths", [[0, 1, 2, 3], [4, 3, 2, 1]])
-def test_nothing_is_lost_with_four_of_five_one_after_the_other(deaths):
+def test_no_block_is_lost_when_four_of_five_holders_die_in_sequence(deaths):
     outcome = run_plan(plan_deaths(2, deaths, apart_s=REPAIR_S))
     assert blocks_lost(outcome) == 0
     assert outcome.work["reads done"] == 12
 
 
-def test_a_block_is_lost_only_if_all_nodes_that_hold_it_are_lost():
+def test_block_is_lost_only_if_all_holders_are_lost():
     assert blocks_lost(run_plan(plan_deaths(1, [0, 1, 2], holders=3))) == 1
     assert blocks_lost(run_plan(plan_deaths(1, [0, 1, 2], holders=3, data_folders=True))) == 0
     assert blocks_lost(run_plan(plan_deaths(1, [0, 1, 2, 3]))) == 0
     assert blocks_lost(run_plan(plan_deaths(1, [0, 1, 2, 3, 4]))) >= 1
 
 
-def test_a_failure_prints_the_command_that_repeats_it(capsys):
+def test_failure_prints_reproduction_command(capsys):
     assert main(["--mutant", "acknowledge-one-copy", "--seed", "0"]) == 1
     printed = capsys.readouterr().out
     again, smaller = (

@@ -31,23 +31,23 @@ RARE = {"any-master-may-take-a-report"}
 """Mutants that thousands of seeds did not show: ``tests/scheduling`` has tests of their rules."""
 
 
-def test_jobs_are_right_whoever_dies():
+def test_jobs_are_correct_despite_node_deaths_and_cancellations():
     outcomes = [carry_out(with_cancels(draw_plan(seed))) for seed in range(16)]
     assert [outcome.violation for outcome in outcomes] == [None] * 16
     assert sum(outcome.takeovers for outcome in outcomes) >= 3
 
 
-def test_jobs_are_right_if_nodes_return_with_their_disks():
+def test_jobs_are_correct_when_nodes_restart_with_their_disks():
     outcomes = [carry_out(with_restarts(draw_plan(seed))) for seed in range(8)]
     assert [outcome.violation for outcome in outcomes] == [None] * 8
 
 
 @pytest.mark.parametrize("seed", [0, 1, 3])
-def test_a_job_ends_on_nodes_whose_every_step_is_slow(seed):
+def test_job_finishes_on_overloaded_nodes(seed):
     assert carry_out(with_overload(draw_plan(seed))).violation is None
 
 
-def test_each_silent_master_of_a_ring_that_is_not_overloaded_is_replaced_as_quickly():
+def test_consecutive_master_failures_do_not_slow_down_takeover():
     acts = tuple(JobFault(at_s * 1_000_000, "vanish", (-1,)) for at_s in (2, 6))
     run = CheckedRun(JobPlan(1, True, 5, 1, 60, True, 0.0, 0.0, acts), SyntheticWork())
     epochs = []
@@ -59,7 +59,7 @@ def test_each_silent_master_of_a_ring_that_is_not_overloaded_is_replaced_as_quic
 
 @pytest.mark.parametrize("heavy", [False, True])
 @pytest.mark.parametrize("down_s", [{0: 1, 1: 1.5, 2: 3}, {2: 1}], ids=["all", "not the master"])
-def test_restarted_nodes_go_on_from_their_outputs_and_repeats_are_counted(down_s, heavy):
+def test_restarted_nodes_reuse_outputs_and_reruns_are_counted(down_s, heavy):
     acts = tuple(JobFault(6_000_000, "restart", (n,), int(s * 1e6)) for n, s in down_s.items())
     plan = JobPlan(1, False, 3, 1, 9 if heavy else 45, True, 0.0, 0.0, acts, heavy=heavy)
     run = CheckedRun(plan, SyntheticWork())
@@ -74,21 +74,21 @@ def test_restarted_nodes_go_on_from_their_outputs_and_repeats_are_counted(down_s
     assert figures.repeated >= len(down_s)
 
 
-def test_a_new_master_can_map_again_for_a_reduce_attempt_that_it_has_adopted():
+def test_new_master_can_rerun_map_task_for_adopted_reduce_attempt():
     run = CheckedRun(with_cancels(draw_plan(1798319814)), SyntheticWork())
     assert run.run().violation is None
     run.cluster.schedulers[-1].reported.clear()
     assert "mapped again" in run._check_repeated_work()
 
 
-def test_a_seed_decides_everything():
+def test_same_seed_gives_same_run():
     assert carry_out(draw_plan(7)) == carry_out(draw_plan(7))
     assert draw_plan(7) != draw_plan(8)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(MUTANTS.keys() - RARE))
-def test_the_judge_catches_mutants(name):
+def test_simulator_detects_mutants(name):
     plan = draw_plan(FOUND_BY[name])
     if "cancel" in name:
         plan = with_cancels(plan)
@@ -97,14 +97,14 @@ def test_the_judge_catches_mutants(name):
     assert carry_out(plan).violation is None
 
 
-def test_a_failure_names_the_command_that_repeats_it(capsys):
+def test_failure_prints_reproduction_command(capsys):
     name = "tell-the-end-at-once"
     assert main(["--seed", "0", "--mutant", name]) == 1
     output = capsys.readouterr().out
     assert f"python -m simulation.jobs --seed 0 --mutant {name} --trace" in output
 
 
-def test_every_mutant_leaves_everything_as_it_was():
+def test_every_mutant_restores_patched_attribute():
     before = {name: m.owner.__dict__[m.attribute] for name, m in MUTANTS.items()}
     for name in MUTANTS:
         with mutated(name):

@@ -16,11 +16,11 @@ from simulation.loops.run import run_plan
 
 
 @pytest.mark.parametrize("seed", range(16))
-def test_nothing_goes_wrong(seed):
+def test_sampled_seeds_pass(seed):
     assert run_plan(draw_plan(seed)).violation is None
 
 
-def test_a_seed_decides_everything():
+def test_same_seed_gives_same_run():
     first, again, other = (run_plan(draw_plan(seed)).digest for seed in (1, 1, 3))
     assert first == again != other
 
@@ -50,7 +50,7 @@ MUTANTS = {
 
 @pytest.mark.long
 @pytest.mark.parametrize(("owner", "name", "mutant", "rule", "seed"), MUTANTS.values(), ids=MUTANTS)
-def test_the_judge_notices_a_missing_rule(monkeypatch, owner, name, mutant, rule, seed):
+def test_simulator_detects_mutants(monkeypatch, owner, name, mutant, rule, seed):
     monkeypatch.setattr(owner, name, mutant)
     violations = (run_plan(draw_plan(later)).violation for later in range(seed, seed + 200))
     assert any(violation.startswith(f"{rule}:") for violation in filter(None, violations))

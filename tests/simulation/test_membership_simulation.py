@@ -34,14 +34,14 @@ ONE_WAY = (
 )
 
 
-def test_pauses_below_ten_seconds_deaf_links_and_storms_kill_nobody() -> None:
+def test_short_pauses_and_network_faults_cause_no_false_deaths() -> None:
     acts = draw_faults(12, 100, 3, (1.0, 10.0))
     assert sum(act.kind == RingActKind.PAUSE for act in acts) >= 6
     assert false_deaths(12, 100, 3, acts, RingMember) == []
     assert false_deaths(12, 100, 3, acts, PlainMember) != []
 
 
-def test_a_link_that_carries_nothing_kills_nobody_but_without_witnesses() -> None:
+def test_broken_link_causes_false_deaths_only_without_witnesses() -> None:
     assert false_deaths(6, 60, 1, ONE_WAY, RingMember) == []
     assert false_deaths(6, 60, 1, ONE_WAY, mutants.UnconfirmedDeaths) != []
 
@@ -70,7 +70,7 @@ CALLED_DEAD_JUST_NOW = (*START, PlanEvent(5 * S, RingActKind.PAUSE, (2,), 23_500
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_the_judge_catches_mutants_of_the_detector_and_the_view(
+def test_simulator_detects_failure_detector_and_view_mutants(
     kind: type[RingMember], acts: tuple[PlanEvent, ...], seed: int, told: str
 ) -> None:
     settings = RingRunSettings(seed, members=6, quiet_s_max=60, successors_max=2)
@@ -82,33 +82,33 @@ def test_the_judge_catches_mutants_of_the_detector_and_the_view(
     assert told in violation
 
 
-def test_fewer_false_deaths_than_plain_swim() -> None:
+def test_detector_has_fewer_false_deaths_than_plain_swim() -> None:
     table = suspicion(12, 80, 1)
     plain, ours = map(int, table.column("false deaths"))
     assert ours == 0 < plain
 
 
 @pytest.mark.slow
-def test_most_lookups_take_one_hop_while_members_come_and_go() -> None:
+def test_most_lookups_take_one_hop_under_churn() -> None:
     (share,) = one_hop(40, [0.5], 10, 1).column("share")
     assert float(share) > 0.95
     (blind,) = one_hop(40, [0.5], 10, 1, view_max=2).column("share")
     assert float(blind) < 0.9, "without the view they take more"
 
 
-def test_wrong_verdicts_are_undone() -> None:
+def test_ring_recovers_from_false_deaths() -> None:
     table = wrongly_suspected(20, 0.2, 40, 1, seed=1)
     assert table.column("called dead") == [4]
     assert float(table.column("ideal after s")[0]) < 10
 
 
-def test_two_halves_become_one_ring() -> None:
+def test_partitioned_rings_merge_after_network_heals() -> None:
     table = partition(12, 1.5, 1, seed=1)
     assert table.column("rings meanwhile") == [2]
     assert float(table.column("ideal after s")[0]) < 120
 
 
-def test_a_ring_whose_first_member_dies_early_is_whole_or_refuses() -> None:
+def test_early_death_of_first_member_leaves_ring_ideal_or_not_serving() -> None:
     table = bootstrap(8, [1, 20, 3000], seed=1)
     counts = (table.column(name) for name in ("serve", "cut off", "refused"))
     for *numbers, outcome in zip(*counts, table.column("outcome"), strict=True):
@@ -116,12 +116,12 @@ def test_a_ring_whose_first_member_dies_early_is_whole_or_refuses() -> None:
         assert outcome in ("ideal", "nobody serves")
 
 
-def test_the_command_prints_a_table(capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_prints_table(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["one-hop", "--members", "6", "--seconds", "5", "--changes", "0"]) == 0
     assert "in one hop" in capsys.readouterr().out
 
 
-def test_the_ring_closes_sooner_after_a_kill_than_after_silence() -> None:
+def test_ring_heals_sooner_after_kill_than_after_silent_failure() -> None:
     ((_, killed_s, _, vanished_s, _),) = closing([5], 2, seed=1).rows
     assert 5 <= float(killed_s) < 10
     assert 20 <= float(vanished_s) < 30

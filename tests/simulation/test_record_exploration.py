@@ -25,27 +25,27 @@ class OneIsEnough(Proposer):
         pytest.param("late-writes", marks=pytest.mark.slow),
     ],
 )
-def test_nothing_is_wrong_in_any_order(name):
+def test_invariants_hold_in_every_interleaving(name):
     explored = Explorer(SCENARIOS[name]).explore(100)
     assert explored.whole
     assert explored.violation is None
     assert explored.states > 1000
 
 
-def test_the_number_of_states_is_that_of_the_protocol_and_no_accident():
+def test_state_counts_are_deterministic_and_match_manual_count():
     first, again = (Explorer(SCENARIOS["two-writers"]).explore(5).new for _ in range(2))
     assert first == again
     assert first[:3] == [1, 8, 35]  # by hand: 6 requests and 2 ends of patience, and so on
 
 
-def test_minorities_are_found_out():
+def test_exploration_detects_minority_quorums():
     explored = Explorer(SCENARIOS["two-writers"], OneIsEnough).explore(12)
     assert "does not build on" in explored.violation or "both" in explored.violation
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_change_of_members_on_top_of_what_was_merely_seen_is_found_out():
+def test_exploration_detects_reconfiguration_without_identity_write():
     kind = MUTANTS["no-identity-write"].proposer
     scenario = SCENARIOS["the-only-one-replaced-in-two-goes"]
     explored = Explorer(scenario, kind).explore(23)
@@ -53,7 +53,7 @@ def test_a_change_of_members_on_top_of_what_was_merely_seen_is_found_out():
     assert Explorer(scenario).explore(len(explored.new)).violation is None
 
 
-def test_the_command_prints_the_explored_states(capsys):
+def test_command_prints_exploration_summary(capsys):
     assert main(["--explore", "one-of-three-replaced"]) == 0
     assert "states, all that can happen; nothing wrong" in capsys.readouterr().out
     assert main(["--explore", "two-writers", "--depth", "5"]) == 0

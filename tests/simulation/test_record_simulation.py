@@ -28,11 +28,11 @@ def test_regression_seeds_pass(seed, capsys):
 
 
 @pytest.mark.parametrize("first", range(0, 60, 20))
-def test_a_sample_of_seeds_passes(first, capsys):
+def test_sampled_seeds_pass(first, capsys):
     assert main(["--seed", str(first), "--seeds", "20"]) == 0, capsys.readouterr().out
 
 
-def test_a_run_is_decided_by_its_seed_alone():
+def test_same_seed_gives_same_run_across_processes():
     outcome = run_plan(draw_plan(1))
     assert outcome.violation is None
     assert outcome.digest == DIGEST
@@ -56,13 +56,13 @@ def test_tracing_does_not_change_a_run():
     assert run_plan(draw_plan(1), readable=True).digest == DIGEST
 
 
-def test_other_seeds_are_other_runs():
+def test_different_seed_gives_different_run():
     assert run_plan(draw_plan(2)).digest != DIGEST
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(MUTANTS.keys() - HARMLESS_ALONE))
-def test_a_protocol_without_one_of_its_rules_is_found_out(name):
+def test_simulator_detects_protocol_mutants(name):
     for seed in range(SEEDS_MAX):
         if run_plan(draw_plan(seed), mutant=MUTANTS[name]).violation:
             print(f"{name}: found after {seed + 1} seeds")
@@ -77,11 +77,11 @@ def users_can_see(name, seeds):
 
 
 @pytest.mark.parametrize("name", ["new-majority-only", "current-successors", "blind-retry"])
-def test_wrong_majorities_are_found_by_their_histories_alone(name):
+def test_quorum_mutants_are_detectable_from_client_histories(name):
     assert users_can_see(name, range(SEEDS_MAX))
 
 
-def test_a_failure_prints_the_command_that_repeats_it(capsys):
+def test_failure_prints_reproduction_command(capsys):
     assert main(["--mutant", "current-successors", "--seed", "1"]) == 1
     printed = capsys.readouterr().out
     again, smaller = (

@@ -13,25 +13,25 @@ from simulation.ring.world import in_ring_order
 pytestmark = pytest.mark.long
 
 
-def test_three_members_hold_and_heal_in_every_state() -> None:
+def test_three_member_ring_keeps_invariants_and_heals_in_every_state() -> None:
     findings = explore(SmallRing(in_ring_order(3), 2), 10_000, healing=True)
     assert findings.wrong == []
     assert findings.exhausted
     assert findings.states > 250
 
 
-def test_three_members_with_one_successor_hold_and_heal() -> None:
+def test_three_member_ring_with_one_successor_keeps_invariants() -> None:
     findings = explore(SmallRing(in_ring_order(3), 1), 10_000)
     assert findings.wrong == []
     assert findings.exhausted
 
 
-def test_four_members_hold_in_the_explored_states() -> None:
+def test_four_member_ring_keeps_invariants_in_explored_states() -> None:
     findings = explore(SmallRing(in_ring_order(4), 2), 3_000)
     assert findings.wrong == []
 
 
-def test_late_answers_and_wrong_drops_heal() -> None:
+def test_ring_heals_after_late_replies_and_false_failure_detections() -> None:
     late = SmallRing(in_ring_order(3), 2, late_replies=True)
     assert explore(late, 1_000, healing=True).wrong == []
     dropping = SmallRing(in_ring_order(4), 2, wrong_drops=True, crashes=False, settled=True)
@@ -41,7 +41,7 @@ def test_late_answers_and_wrong_drops_heal() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("late_replies", [False, True])
 @pytest.mark.parametrize("successors_max", [1, 2])
-def test_three_members_that_learn_of_deaths_by_asking(
+def test_three_member_ring_heals_when_deaths_are_detected_by_failed_requests(
     successors_max: int, late_replies: bool
 ) -> None:
     ring = SmallRing(in_ring_order(3), successors_max, by_asking=True, late_replies=late_replies)
@@ -59,15 +59,13 @@ def test_three_members_that_learn_of_deaths_by_asking(
         (mutants.AdoptsUnasked, True, "R1"),
     ],
 )
-def test_the_exploration_catches_mutants(
-    kind: type[RingMember], by_asking: bool, found: str
-) -> None:
+def test_exploration_detects_mutants(kind: type[RingMember], by_asking: bool, found: str) -> None:
     ring = SmallRing(in_ring_order(3), 2, kind=kind, by_asking=by_asking)
     wrong, *_ = explore(ring, 5_000, healing="heal" in found).wrong
     assert found in wrong
 
 
-def test_the_exploration_finds_the_double_loop_that_only_candidates_heal() -> None:
+def test_exploration_finds_permanent_double_loop_without_view_candidates() -> None:
     ring = SmallRing(
         in_ring_order(4),
         2,
@@ -80,7 +78,7 @@ def test_the_exploration_finds_the_double_loop_that_only_candidates_heal() -> No
     assert "does not heal" in wrong
 
 
-def test_a_violation_comes_with_the_steps_that_lead_to_it() -> None:
+def test_violation_includes_steps_to_reproduce() -> None:
     ring = SmallRing(in_ring_order(3), 2, kind=mutants.AdoptsUnasked, by_asking=True)
     told = [line for line in explore(ring, 5_000).wrong if line.split()[0] in "abc"]
     state = ring.start()
@@ -104,7 +102,7 @@ def double_loop(kind: type[RingMember]) -> tuple[SmallRing, SmallState]:
     return ring, state
 
 
-def test_a_double_loop_heals_by_candidate_injection_and_not_without() -> None:
+def test_double_loop_heals_only_with_candidate_injection() -> None:
     ring, state = double_loop(RingMember)
     assert ring.heals(state, set())
     ring, state = double_loop(mutants.NoViewCandidates)

@@ -60,23 +60,23 @@ def test_regression_seeds_pass(settings: RingRunSettings) -> None:
 
 @pytest.mark.parametrize("accurate", [True, False])
 @pytest.mark.parametrize("members", [3, 6, 9])
-def test_a_sample_of_seeds_passes(members: int, accurate: bool) -> None:
+def test_sampled_seeds_pass(members: int, accurate: bool) -> None:
     for seed in range(500, 504):
         settings = RingRunSettings(seed, members=members, seconds=40, faults=8, accurate=accurate)
         assert run(settings).violation is None, settings.flags()
 
 
 @pytest.mark.parametrize("accurate", [True, False])
-def test_one_seed_gives_one_trace_on_every_python(accurate: bool) -> None:
+def test_same_seed_gives_same_trace_on_every_python_version(accurate: bool) -> None:
     settings = RingRunSettings(7, members=5, seconds=20, faults=6, accurate=accurate)
     assert run(settings).digest == run(settings).digest == TRACES[accurate]
 
 
-def test_another_seed_gives_another_trace() -> None:
+def test_different_seeds_give_different_traces() -> None:
     assert len({run(RingRunSettings(seed, members=3, seconds=10)).digest for seed in range(4)}) == 4
 
 
-def test_the_trace_does_not_depend_on_the_hashing_of_strings() -> None:
+def test_trace_is_independent_of_hash_seed() -> None:
     flags = [
         "--seed",
         "7",
@@ -114,12 +114,12 @@ def test_the_trace_does_not_depend_on_the_hashing_of_strings() -> None:
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_the_judge_catches_mutants(kind: type[RingMember], settings: RingRunSettings) -> None:
+def test_simulator_detects_mutants(kind: type[RingMember], settings: RingRunSettings) -> None:
     assert run(settings).violation is None
     assert run(settings, kind).violation is not None
 
 
-def test_a_failure_prints_how_to_see_it_again(
+def test_failure_prints_reproduction_command(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(RingMember, "_list_from", mutants.UntruncatedLists._list_from)
@@ -130,17 +130,17 @@ def test_a_failure_prints_how_to_see_it_again(
     assert main(again.split("simulation ")[1].split()) == 1
 
 
-def test_shrinking_keeps_what_is_needed() -> None:
+def test_shrinking_keeps_only_events_needed_for_failure() -> None:
     assert shrink(40, lambda kept: {3, 17, 31} <= set(kept)) == [3, 17, 31]
     assert shrink(5, lambda kept: True) == [4]
 
 
-def test_a_ring_of_many_seeds_is_summed_up(capsys: pytest.CaptureFixture[str]) -> None:
+def test_multi_seed_run_prints_summary(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "2", "--members", "3", "--seconds", "5", "--faults", "1"]) == 0
     assert "2 runs, 0 failed" in capsys.readouterr().out
 
 
-def test_no_seed_is_begun_after_the_time_is_over(capsys: pytest.CaptureFixture[str]) -> None:
+def test_no_new_seed_starts_after_time_limit(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "1000000", "--minutes", "0"]) == 0
     assert capsys.readouterr().out.startswith("1 runs")
 
@@ -158,7 +158,7 @@ def test_no_seed_is_begun_after_the_time_is_over(capsys: pytest.CaptureFixture[s
     ],
     ids=lambda value: value[-1] if isinstance(value, list) else "",
 )
-def test_flags_that_make_no_sense_are_named(
+def test_invalid_flags_exit_with_usage_error(
     flags: list[str], told: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     try:

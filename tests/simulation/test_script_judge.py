@@ -26,7 +26,7 @@ def judge(log, plan=PLAN, **more):
     return [*find_violations(plan, events, slots=9, **more)]
 
 
-def test_a_right_log_passes():
+def test_valid_log_passes():
     assert judge(f"{CALLS}, {RESULTS}") == []
 
 
@@ -43,22 +43,22 @@ def test_a_right_log_passes():
         (f"{CALLS}, got 0", "the outcome is None"),
     ],
 )
-def test_a_broken_rule_is_noticed(log, violation):
+def test_rule_violation_is_detected(log, violation):
     [found] = judge(log)
     assert violation in found
 
 
-def test_the_calls_of_a_killed_node_can_come_on_top():
+def test_extra_concurrent_calls_are_allowed_after_node_is_killed():
     assert judge(f"begin 0, begin 1, end 0, end 1, {RESULTS}", node_killed_s=0.5) == []
 
 
-def test_a_limit_on_calls_must_be_used_up():
+def test_call_limit_error_before_limit_is_reached_is_violation():
     [found] = judge("begin 0, end 0, outcome 0 CallLimitError", replace(PLAN, story="overspent"))
     assert "after 1 calls" in found
 
 
 @pytest.mark.parametrize(("sizes", "what"), [((10, 0), "items"), ((0, 10), "results")])
-def test_bytes_ahead_of_the_loop_are_counted(monkeypatch, sizes, what):
+def test_excessive_read_ahead_bytes_are_detected(monkeypatch, sizes, what):
     monkeypatch.setattr("simulation.real_scripts.judge.BYTES_MAX", 15)
     plan = replace(PLAN, sizes=(sizes,))
     in_turn = "read 0, begin 0, end 0, got 0, read 1, begin 1, end 1, got 1, outcome 0 done"
@@ -67,7 +67,7 @@ def test_bytes_ahead_of_the_loop_are_counted(monkeypatch, sizes, what):
     assert f"of {what} were ahead" in found
 
 
-def test_three_short_rounds_have_every_kind_of_their_stories():
+def test_three_short_rounds_cover_every_short_scenario_and_kind():
     plans = [plan for seed in range(3) for plan in draw_round(seed, Path(), is_long=False)]
     short = {name: story for name, story in STORIES.items() if not story.is_long}
     expected = {(name, kind) for name, story in short.items() for kind in story.kinds}

@@ -67,7 +67,7 @@ def known(world: RingWorld) -> dict[str, tuple[object, ...]]:
     ("members", "successors_max", "view_max"),
     [(1, 4, 9), (2, 4, 9), (4, 4, 9), (5, 4, 9), (40, 3, 60), (40, 3, 8)],
 )
-def test_a_settled_ring_equals_one_that_joined(
+def test_prebuilt_ring_equals_ring_built_by_joins(
     members: int, successors_max: int, view_max: int
 ) -> None:
     there = settled(members, successors_max, view_max)
@@ -75,26 +75,26 @@ def test_a_settled_ring_equals_one_that_joined(
     assert known(there) == known_after_joining(members, successors_max, view_max)
 
 
-def test_a_settled_ring_does_not_change() -> None:
+def test_prebuilt_ring_is_stable() -> None:
     world = settled(60, 4)
     before = known(world)
     world.run_until(20 * SECOND_US)
     assert known(world) == before
 
 
-def test_a_missing_finger_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_comparison_detects_missing_fingers(monkeypatch: pytest.MonkeyPatch) -> None:
     grown = known_after_joining(40, 3, 8)
     monkeypatch.setattr(FingerTable, "found", lambda self, start, owner: self.skip(start))
     assert known(settled(40, 3, 8)) != grown
 
 
 @pytest.mark.parametrize("accurate", [True, False])
-def test_a_run_can_begin_with_a_settled_ring(accurate: bool) -> None:
+def test_simulation_can_start_from_prebuilt_ring(accurate: bool) -> None:
     settings = RingRunSettings(5, members=40, placed=36, seconds=20, faults=10, accurate=accurate)
     assert run_plan(settings, draw_plan(settings)).violation is None
 
 
-def test_the_owner_is_the_first_at_or_behind_a_place() -> None:
+def test_owner_is_first_member_at_or_after_identifier() -> None:
     circle = settled(9, 4).judge.circle()
     for i, member in enumerate(circle.members):
         assert circle.owner(member.identifier) == member

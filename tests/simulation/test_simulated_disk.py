@@ -83,7 +83,7 @@ def perform(one, step):
 
 @given(st.lists(steps, max_size=25))
 @settings(max_examples=150, deadline=None)
-def test_the_simulated_store_answers_like_the_real_one(steps):
+def test_simulated_store_behaves_like_real_store(steps):
     logging.disable(logging.ERROR)
     try:
         with tempfile.TemporaryDirectory() as folder:

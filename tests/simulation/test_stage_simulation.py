@@ -10,7 +10,7 @@ from simulation.blocks import judge
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2, 4))]
 )
-def test_no_item_is_lost_and_no_stage_runs_again(seed):
+def test_node_losses_cause_no_lost_items_or_stage_reruns(seed):
     plan = stages.draw_plan(seed)
     verdict = stages.run_plan(plan)
     assert verdict.violation is None
@@ -21,7 +21,7 @@ def test_no_item_is_lost_and_no_stage_runs_again(seed):
 @pytest.mark.parametrize(
     ("module", "seed"), [(transfer, 0), (anti_entropy, 3)], ids=["stored", "repaired"]
 )
-def test_with_one_copy_fewer_the_pipeline_fails(monkeypatch, module, seed):
+def test_pipeline_fails_with_one_fewer_intermediate_copy(monkeypatch, module, seed):
     monkeypatch.setattr(module, "intermediate_copies", lambda members: 2)
     monkeypatch.setitem(judge.INTERMEDIATE_COPIES, 5, 2)  # so only the pipeline can notice
     assert "J2: the job has failed" in stages.run_plan(stages.draw_plan(seed)).violation

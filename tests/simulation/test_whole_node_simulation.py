@@ -11,12 +11,12 @@ TAKEN_OVER = 4
 
 
 @pytest.mark.long
-def test_jobs_are_right_on_whole_nodes(capsys):
+def test_jobs_are_correct_on_fully_simulated_nodes(capsys):
     assert main(["--seed", "0", "--seeds", "6"]) == 0, capsys.readouterr().out
 
 
 @pytest.mark.long
-def test_a_seed_decides_everything_and_the_judge_sees_a_rule_missing():
+def test_run_is_deterministic_and_missing_takeover_is_detected():
     first, again = (run_plan(draw_plan(TAKEN_OVER)) for _ in range(2))
     assert first.violation is None
     assert first.work["takeovers"] == 1
@@ -25,11 +25,11 @@ def test_a_seed_decides_everything_and_the_judge_sees_a_rule_missing():
         assert "J5" in (run_plan(draw_plan(TAKEN_OVER)).violation or "")
 
 
-def test_a_plan_without_its_faults_passes_so_that_it_can_shrink():
+def test_plan_passes_with_all_faults_removed():
     assert run_plan(draw_plan(TAKEN_OVER).keeping(())).violation is None
 
 
-def test_the_judge_sees_a_node_that_does_not_forget_a_released_job(
+def test_simulator_detects_node_that_retains_released_job(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     over = MasterRegistry.over

@@ -100,11 +100,11 @@ def assert_as_written(name: str, story: str) -> None:
 
 
 @pytest.mark.parametrize("name", STORIES)
-def test_the_story_is_as_written(name: str) -> None:
+def test_protocol_trace_matches_golden_file(name: str) -> None:
     assert_as_written(name, tell(name))
 
 
-def test_witnesses_that_wait_to_join_do_not_block_the_verdict() -> None:
+def test_witnesses_waiting_to_join_do_not_block_failure_detection() -> None:
     settings = RingRunSettings(seed=267, members=6, seconds=30, quiet_s_max=30)
     verdict = run_plan(settings, draw_plan(settings), readable=True)
     assert not verdict.violation

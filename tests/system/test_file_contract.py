@@ -25,7 +25,7 @@ def path(tmp_path):
     return path
 
 
-def test_files_are_binary_and_offsets_leave_the_position(tmp_path):
+def test_positional_io_is_binary_and_keeps_file_position(tmp_path):
     descriptor = files.open_descriptor(tmp_path / "new", os.O_RDWR | os.O_CREAT | os.O_EXCL)
     with open(descriptor, "rb"):
         os.write(descriptor, BINARY)
@@ -39,13 +39,13 @@ def test_files_are_binary_and_offsets_leave_the_position(tmp_path):
     assert (tmp_path / "new").read_bytes() == b"\n" + BINARY[1:] + b"!"
 
 
-def test_a_file_is_written_over(path):
+def test_write_file_overwrites_existing_content(path):
     files.write_file(path, b"\n")
     assert path.read_bytes() == b"\n"
 
 
 @pytest.mark.parametrize(("code", "falls_back"), [(errno.ENOTSUP, True), (errno.EIO, False)])
-def test_a_disk_without_a_full_sync_gets_a_plain_one(monkeypatch, code, falls_back):
+def test_unsupported_full_fsync_falls_back_to_fsync(monkeypatch, code, falls_back):
     def refuse(*_):
         raise OSError(code, os.strerror(code))
 
@@ -59,7 +59,7 @@ def test_a_disk_without_a_full_sync_gets_a_plain_one(monkeypatch, code, falls_ba
     assert synced == [7] * falls_back
 
 
-def test_errors_have_their_usual_classes(path):
+def test_file_operations_raise_standard_exception_types(path):
     with pytest.raises(FileExistsError):
         files.open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
     for operation in (files.open_unfollowed, files.sync_path):
@@ -77,7 +77,7 @@ def test_threads_read_at_their_own_offsets(path):
         assert b"".join(read) == BINARY * 100
 
 
-def test_appending_goes_to_the_end_that_another_writer_has_left(path):
+def test_two_appending_writers_do_not_overwrite_each_other(path):
     with (
         open(path, "ab", buffering=0, opener=files.open_descriptor) as first,
         open(path, "ab", buffering=0, opener=files.open_descriptor) as second,
@@ -87,7 +87,7 @@ def test_appending_goes_to_the_end_that_another_writer_has_left(path):
     assert path.read_bytes() == BINARY + b"121"
 
 
-def test_a_deletable_file_outlives_its_name(path):
+def test_open_file_stays_readable_after_rename_and_delete(path):
     with open(path, "rb", opener=files.DELETABLE) as file:
         files.replace_file(path, moved := path.with_name("moved"))
         files.delete_file(moved)
@@ -97,7 +97,7 @@ def test_a_deletable_file_outlives_its_name(path):
     assert not os.listdir(path.parent)
 
 
-def test_a_lock_excludes_other_locks_but_no_reader(path):
+def test_file_lock_blocks_other_locks_but_not_readers(path):
     with open(path, "rb") as second:
         with open(path, "ab", opener=files.DELETABLE) as first:
             files.lock_file(first.fileno())
@@ -112,7 +112,7 @@ def test_a_lock_excludes_other_locks_but_no_reader(path):
         files.lock_file(second.fileno(), wait=True)
 
 
-def test_the_lock_of_a_killed_process_is_free(path):
+def test_file_lock_is_released_when_holder_is_killed(path):
     code = (
         "import sys; from map_reduce.system import files; file = open(sys.argv[1]);"
         "files.lock_file(file.fileno()); print(flush=True); input()"
@@ -138,7 +138,7 @@ def test_the_lock_of_a_killed_process_is_free(path):
     ],
     ids=["replace", "delete", "remove"],
 )
-def test_a_scanner_that_holds_a_file_is_waited_for(path, monkeypatch, operation, left):
+def test_operation_is_retried_while_virus_scanner_holds_file(path, monkeypatch, operation, left):
     with open(path, "rb") as scanner:
         monkeypatch.setattr(time, "sleep", lambda seconds: scanner.close())
         operation(path)
@@ -154,20 +154,20 @@ def test_a_file_that_stays_open_is_named_in_the_error(path, monkeypatch):
             files.delete_file(path)
 
 
-def test_an_equal_file_can_be_in_use(path):
+def test_replacing_open_file_with_identical_content_succeeds(path):
     (new := path.with_name("new")).write_bytes(BINARY)
     with open(path, "rb"):
         files.replace_equal_file(new, path)
     assert [file.read_bytes() for file in path.parent.iterdir()] == [BINARY]
 
 
-def test_a_tree_goes_with_its_read_only_files(path):
+def test_remove_tree_deletes_read_only_files(path):
     path.chmod(0o400)
     files.remove_tree(path.parent)
     assert not path.parent.exists()
 
 
-def test_sizes_and_the_owner(path):
+def test_disk_size_owner_and_file_identity_are_reported(path):
     total_bytes, free_bytes = files.disk_bytes(path.parent)
     assert total_bytes > free_bytes > 0
     assert path.stat().st_uid == files.user_id()
@@ -175,7 +175,7 @@ def test_sizes_and_the_owner(path):
     assert [files.file_identity(status)[1] for status in huge] == [5, 4, 1 << 63 | 5]
 
 
-def test_a_private_folder_is_closed_to_writers(tmp_path):
+def test_private_folder_is_not_writable_by_others(tmp_path):
     (folder := tmp_path / "private").mkdir(0o700)
     assert not files.is_open_to_others(folder, folder.stat(), 0o022)
 
@@ -192,13 +192,13 @@ def test_a_private_folder_is_closed_to_writers(tmp_path):
         ("NO_ACCESS_CONTROL", True, True),
     ],
 )
-def test_access_lists(entries, can_write, can_read):
+def test_windows_acl_grants_to_everyone_are_detected(entries, can_write, can_read):
     assert grants_to_everyone(f"D:{entries}", reading=False) == can_write
     assert grants_to_everyone(f"D:{entries}", reading=True) == can_read
 
 
 @pytest.mark.parametrize("data", [b"", b"x"])
-def test_a_pipe_is_looked_at_without_reading(data):
+def test_checking_for_empty_pipe_consumes_no_data(data):
     reading, writing = os.pipe()
     os.write(writing, data)
     os.close(writing)

@@ -44,7 +44,7 @@ class Created:
         return getattr(self._status, name)
 
 
-def test_the_cache_sees_a_change_that_keeps_size_and_times(server, tmp_path, monkeypatch):
+def test_cache_detects_change_with_same_size_and_timestamps(server, tmp_path, monkeypatch):
     fstat, path = os.fstat, tmp_path / "in.txt"
     monkeypatch.setattr(os, "fstat", lambda descriptor: Created(fstat(descriptor)))
     if not IS_WINDOWS:
@@ -57,7 +57,7 @@ def test_the_cache_sees_a_change_that_keeps_size_and_times(server, tmp_path, mon
         ]
 
 
-def test_no_folder_with_an_open_file_needs_to_be_renamed(tmp_path, monkeypatch):
+def test_scratch_and_cache_cleanup_work_without_renaming_folders(tmp_path, monkeypatch):
     def refusing(rename):
         def checked(source, target):
             if os.path.isdir(source):
@@ -102,7 +102,7 @@ def deep(tmp_path, short_paths_only):
     return tmp_path.joinpath(*["ä b" * 30] * 3)
 
 
-def test_all_modes_of_saving_with_long_paths_and_any_letters(server, deep):
+def test_all_save_modes_work_with_long_unicode_paths(server, deep):
     for mode in ("error", "overwrite", "append"):
         saved = server.read(ROWS).save(deep / "out.csv", mode=mode)
         assert {path.parent for path in saved} == {deep / "out.csv"}
@@ -111,14 +111,14 @@ def test_all_modes_of_saving_with_long_paths_and_any_letters(server, deep):
     assert server.read(Csv(deep / "on*.csv")).collect() == ROWS
 
 
-def test_partitions_of_parquet_with_long_paths(server, deep):
+def test_partitioned_parquet_works_with_long_paths(server, deep):
     pytest.importorskip("pyarrow")
     server.read(ROWS).save(deep / "out.parquet", partition_by="city")
     read = server.read(Parquet(deep / "out.parquet")).collect()
     assert sorted(read, key=ROWS.index) == ROWS
 
 
-def test_a_last_line_is_completed_if_its_writer_cannot_be_seen(tmp_path, monkeypatch):
+def test_partial_last_line_is_awaited_if_writers_cannot_be_detected(tmp_path, monkeypatch):
     path = tmp_path / "log"
     path.write_bytes(b"one\ntw")
     monkeypatch.setattr(growing_files, "CAN_SEE_WRITERS", False)

@@ -78,7 +78,7 @@ def test_a_time_zone_is_applied_without_tzset(zone, monkeypatch):
 
 @posix_only
 @pytest.mark.long
-def test_jobs_run_without_optional_modules_and_refuse_what_needs_them(run, tmp_path):
+def test_missing_optional_modules_fail_only_features_that_need_them(run, tmp_path):
     (tmp_path / "a.bz2").write_bytes(pytest.importorskip("bz2").compress(b"a\n"))
     body = """
 print(list(server.map(abs, [-1])), server.read([1, 2]).map(str).collect())
@@ -96,7 +96,7 @@ print(len(server.history()) > 0)
 
 @posix_only
 @pytest.mark.long
-def test_the_doctor_says_that_it_needs_ssl():
+def test_doctor_reports_missing_ssl_module():
     program = f"{LACKING}import runpy; runpy.run_module('map_reduce', run_name='__main__')"
     done = subprocess.run([sys.executable, "-c", program, "doctor"], capture_output=True, text=True)
     assert done.returncode == EXIT_USAGE
@@ -104,7 +104,7 @@ def test_the_doctor_says_that_it_needs_ssl():
     assert "Traceback" not in done.stderr
 
 
-def test_the_doctor_advises_no_compiler_on_free_threaded_python(monkeypatch):
+def test_doctor_suggests_regular_build_on_free_threaded_python(monkeypatch):
     from map_reduce.cli import doctor
 
     monkeypatch.setattr(doctor.native, "compiled", None)
@@ -115,7 +115,7 @@ def test_the_doctor_advises_no_compiler_on_free_threaded_python(monkeypatch):
 
 @posix_only
 @pytest.mark.long
-def test_a_failure_in_preparing_a_worker_does_not_blame_the_functions(run):
+def test_worker_setup_failure_is_not_blamed_on_user_functions(run):
     body = """
 try:
     list(server.map(abs, [-1]))
@@ -126,7 +126,7 @@ except errors.JobError as error:
 
 
 @pytest.mark.long
-def test_a_slow_check_of_the_functions_is_no_warning_without_a_cluster(run):
+def test_slow_function_check_causes_no_warning_without_cluster(run):
     body = """
 from map_reduce.client.checks import function_check
 function_check.CHECK_S_MAX = 0
@@ -146,7 +146,7 @@ print(server.read([2, 1]).map(abs).sort().collect())
     ],
     ids=["optimized", "strict", "isolated", "without a fork server"],
 )
-def test_workers_have_the_flags_of_the_script(run, flags, first):
+def test_workers_inherit_interpreter_flags_of_script(run, flags, first):
     body = """
 def describe(_):
     names = "optimize dont_write_bytecode no_site no_user_site utf8_mode bytes_warning dev_mode"
@@ -161,7 +161,7 @@ print(len(server.read([0]).flat_map(lambda _: ["a", "a".encode()]).distinct().co
 
 @posix_only
 @pytest.mark.long
-def test_the_utf8_mode_changes_only_the_keys_of_code_that_depends_on_it(run):
+def test_utf8_mode_changes_cache_keys_only_of_affected_code(run):
     body = """
 from map_reduce.fingerprints import process, walk
 
@@ -175,7 +175,7 @@ for word in ("open", "len"):
 
 
 @pytest.mark.slow
-def test_optimizing_changes_only_the_keys_of_code_that_depends_on_it(run, tmp_path):
+def test_optimize_flag_changes_cache_keys_only_of_affected_code(run, tmp_path):
     (tmp_path / "checks.py").write_text(
         "def is_checked():\n    assert (seen := True)\n    return 'seen' in locals()\n"
     )
@@ -216,7 +216,7 @@ print(list(server.map(lambda _: host_name(), [0])) == [str(os.getpid())])
 
 
 @pytest.mark.parametrize(("hard", "expected"), [(10240, 112), (256, 14)])
-def test_idle_workers_fit_into_the_limit_of_open_files(hard, expected, monkeypatch):
+def test_idle_worker_count_respects_open_files_limit(hard, expected, monkeypatch):
     from map_reduce.workers.pool import idle
 
     limits = [256]
@@ -227,7 +227,7 @@ def test_idle_workers_fit_into_the_limit_of_open_files(hard, expected, monkeypat
 
 @pytest.mark.skipif(not IS_WINDOWS, reason="only Windows has such folders")
 @pytest.mark.long
-def test_workers_search_the_folders_of_add_dll_directory(run, tmp_path):
+def test_workers_inherit_add_dll_directory_paths(run, tmp_path):
     body = """
 import ctypes, shutil, _bz2
 shutil.copy(_bz2.__file__, "site/own_library.dll")
@@ -238,7 +238,7 @@ print(list(server.map(lambda name: bool(ctypes.CDLL(name)), ["own_library.dll"])
 
 
 @pytest.mark.long
-def test_a_folder_that_the_script_has_left_can_be_deleted(run):
+def test_previous_working_directory_of_script_can_be_deleted(run):
     body = """
 import psutil
 from waiting import eventually

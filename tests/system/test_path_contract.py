@@ -26,7 +26,7 @@ def windows(monkeypatch):
         (r"\\host\share\data\a", r"\\?\UNC\host\share\data\a", "//host/share/"),
     ],
 )
-def test_drives_and_shares(native, long, root):
+def test_windows_drive_and_unc_paths_are_normalized(native, long, root):
     path = paths.with_slashes(native)
     assert paths.split_root(path) == (root, "data/a")
     assert paths.long_folder(path) == paths.long_folder(long) == long
@@ -36,31 +36,31 @@ def test_drives_and_shares(native, long, root):
 
 
 @pytest.mark.usefixtures("windows")
-def test_no_relative_path_leads_to_another_drive():
+def test_relative_path_across_drives_stays_absolute():
     assert paths.relative_path(r"C:\a\b\c", "C:/a") == "b/c"
     assert paths.relative_path(r"D:\a\b", "C:/a") == "D:/a/b"
 
 
 @pytest.mark.usefixtures("windows")
-def test_an_address_can_have_a_drive():
+def test_file_url_can_contain_drive_letter():
     assert paths.path_from_file_url("/C:/a") == paths.path_from_file_url("C:\\a") == "C:/a"
     assert paths.path_from_file_url("host/a") == ""
 
 
 @pytest.mark.usefixtures("windows")
-def test_saved_files_get_no_name_that_windows_reserves():
+def test_reserved_windows_file_names_are_escaped():
     assert [*map(file_name, ["NUL", "con.txt", "conga"])] == ["%4EUL", "%63on.txt", "conga"]
     assert name_partition_folder.__wrapped__("firm", "Inc.") == "firm=Inc%2E/"
 
 
 @pytest.mark.posix
-def test_other_systems_keep_all_names():
+def test_names_are_not_escaped_outside_windows():
     assert paths.with_slashes("a\\b") == paths.long_folder("a\\b") == "a\\b"
     assert file_name("NUL") == "NUL"
     assert name_partition_folder("firm", "Inc.") == "firm=Inc./"
 
 
-def test_a_native_pattern_gives_paths_with_slashes(tmp_path):
+def test_native_glob_returns_paths_with_forward_slashes(tmp_path):
     (tmp_path / "a").mkdir()
     (tmp_path / "a" / "b.txt").touch()
     found = local_search.find_local_files(str(tmp_path / "**" / "*.txt"))
@@ -70,7 +70,7 @@ def test_a_native_pattern_gives_paths_with_slashes(tmp_path):
 @pytest.mark.parametrize(
     ("fold", "name", "pattern"), [(str.lower, "A.CSV", "a*.csv"), (paths._compose, "a\u0308", "ä*")]
 )
-def test_patterns_compare_names_as_their_system_does(tmp_path, monkeypatch, fold, name, pattern):
+def test_glob_uses_platform_rules_to_compare_names(tmp_path, monkeypatch, fold, name, pattern):
     monkeypatch.setattr(local_search, "FOLD_NAME", fold)
     (tmp_path / name).mkdir()
     (tmp_path / name / name).touch()

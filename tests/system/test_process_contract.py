@@ -32,7 +32,7 @@ def make_large_value():
     return pages
 
 
-def test_a_poller_tells_what_is_ready():
+def test_poller_reports_ready_descriptors():
     ours, theirs = processes.socket_pair()
     with ours, theirs, closing(processes.Wakeup()) as wakeup:
         poller = processes.new_poller()
@@ -46,7 +46,7 @@ def test_a_poller_tells_what_is_ready():
         assert [number for number, _ in poller.poll(None)] == [ours.fileno()]
 
 
-def test_reading_output_leaves_the_writer_alone_and_no_file_behind(tmp_path):
+def test_output_file_is_readable_while_written_and_deleted_on_close(tmp_path):
     reading = processes.create_output(tmp_path / "output")
     writing = processes.open_output(tmp_path / "output")
     os.write(writing, b"a\nb\x1a")
@@ -58,7 +58,7 @@ def test_reading_output_leaves_the_writer_alone_and_no_file_behind(tmp_path):
     assert os.listdir(tmp_path) == []
 
 
-def test_a_file_that_is_made_appending_keeps_the_lines_of_others(tmp_path):
+def test_make_appending_preserves_lines_of_other_writers(tmp_path):
     with open(tmp_path / "log", "wb", 0) as own, open(tmp_path / "log", "ab", 0) as other:
         processes.make_appending(own.fileno())
         other.write(b"first\n")
@@ -66,13 +66,13 @@ def test_a_file_that_is_made_appending_keeps_the_lines_of_others(tmp_path):
     assert (tmp_path / "log").read_bytes() == b"first\nsecond\n"
 
 
-def test_the_clock_counts_seconds():
+def test_awake_clock_advances_in_seconds():
     before_s, began_s = processes.awake_s(), time.monotonic()
     eventually(lambda: processes.awake_s() > before_s + 0.1)
     assert time.monotonic() > began_s + 0.05
 
 
-def test_the_first_environment_lacks_what_was_set_later(monkeypatch):
+def test_initial_environment_excludes_variables_set_later(monkeypatch):
     monkeypatch.setenv("SET_BY_THE_SCRIPT", "1")
     first = processes.initial_environment()
     assert "PATH" in first
@@ -80,7 +80,7 @@ def test_the_first_environment_lacks_what_was_set_later(monkeypatch):
 
 
 @pytest.mark.posix
-def test_the_umask_is_read():
+def test_read_umask_returns_current_umask():
     before = os.umask(0o027)
     try:
         assert processes.read_umask() == 0o027
@@ -88,7 +88,7 @@ def test_the_umask_is_read():
         os.umask(before)
 
 
-def test_an_alarm_interrupts_its_block():
+def test_alarm_interrupts_code_in_its_with_block():
     def ring(*_):
         raise TimeoutError
 
@@ -102,7 +102,7 @@ def wait_for_a_future():
 
 
 @pytest.mark.parametrize("wait", [lambda: signals.Event().wait(), wait_for_a_future])
-def test_ctrl_c_ends_a_wait(wait):
+def test_ctrl_c_interrupts_blocking_wait(wait):
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     timer = threading.Timer(0.05, signals.interrupt_main, (threading.get_ident(), signal.SIGINT))
     try:
@@ -113,7 +113,7 @@ def test_ctrl_c_ends_a_wait(wait):
         signal.signal(signal.SIGINT, before)
 
 
-def test_an_event_is_awaited_until_it_is_set():
+def test_event_wait_blocks_until_set_or_timeout():
     event = signals.Event()
     assert not event.wait(0.15)
     threading.Timer(0.15, event.set).start()
@@ -121,7 +121,7 @@ def test_an_event_is_awaited_until_it_is_set():
 
 
 @pytest.mark.parametrize("has_proc", [True, False])
-def test_large_values_count_with_their_size(has_proc, monkeypatch):
+def test_memory_probes_reflect_large_allocation(has_proc, monkeypatch):
     if not has_proc:
         monkeypatch.setattr(machine, "PROC", os.devnull)
         monkeypatch.setattr(machine, "STATM", f"{os.devnull}/statm")
@@ -132,14 +132,14 @@ def test_large_values_count_with_their_size(has_proc, monkeypatch):
         assert len(value) / 2 < probe() - earlier < 2 * len(value)
 
 
-def test_the_machine_tells_its_memory_and_load():
+def test_load_meter_reports_plausible_memory_and_cpu_load():
     load = machine_load.LoadMeter().measure()
     assert 0 < load.memory_used_bytes < load.memory_bytes
     assert 0 <= load.processors_busy <= load.processors
     assert machine.memory_bytes() > LARGE
 
 
-def test_a_limit_of_memory_holds_without_the_kernel():
+def test_memory_limit_is_enforced_without_kernel_support():
     bound = memory_limits._MeasuredBound(16, machine.read_process_memory(os.getpid()))
 
     def exceed():
@@ -158,14 +158,14 @@ def test_a_limit_of_memory_holds_without_the_kernel():
 
 
 @pytest.mark.parametrize("command", ["node", "cluster", "up", "use host:1", "stop"])
-def test_commands_for_clusters_are_refused_on_windows(command, monkeypatch, capsys):
+def test_cluster_commands_are_rejected_on_windows(command, monkeypatch, capsys):
     monkeypatch.setattr(system, "IS_WINDOWS", True)
     assert main(command.split()) == EXIT_USAGE
     assert "Use WSL" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "dask", "ray"])
-def test_clusters_and_engines_are_refused_on_windows(address, monkeypatch):
+def test_clusters_and_engines_are_rejected_on_windows(address, monkeypatch):
     monkeypatch.setattr(system, "IS_WINDOWS", True)
     with pytest.raises(ConfigError, match="Use WSL"):
         ServerInterface(address)

@@ -38,13 +38,17 @@ def check(server: ServerInterface, data: Any) -> None:
 
 
 @pytest.mark.parametrize("kind", SAMPLES)
-def test_kinds_of_files(server: ServerInterface, tmp_path: Path, kind: str) -> None:
+def test_testing_tools_accept_every_file_kind(
+    server: ServerInterface, tmp_path: Path, kind: str
+) -> None:
     path = tmp_path / "a"
     path.write_bytes(SAMPLES[kind].of(["ann", "bob", "eve"]))
     check(server, SAMPLES[kind].files(path))
 
 
-def test_paths_patterns_and_collections(server: ServerInterface, tmp_path: Path) -> None:
+def test_testing_tools_accept_paths_globs_and_collections(
+    server: ServerInterface, tmp_path: Path
+) -> None:
     import pyarrow as pa
 
     first, second = tmp_path / "a.txt", tmp_path / "b.txt"
@@ -56,7 +60,7 @@ def test_paths_patterns_and_collections(server: ServerInterface, tmp_path: Path)
         check(server, data)
 
 
-def test_jobs_and_datasets(
+def test_testing_tools_accept_jobs_and_datasets(
     server: ServerInterface, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     unrelated = types.ModuleType("unrelated")  # was pickled earlier, and has no source
@@ -78,7 +82,7 @@ def test_jobs_and_datasets(
     assert len(job.result()) == 3
 
 
-def test_a_pipe() -> None:
+def test_sequential_accepts_pipe() -> None:
     reading, writing = os.pipe()
     with open(reading), open(writing, "w") as pipe:
         pipe.write("x\ny\n")
@@ -87,14 +91,14 @@ def test_a_pipe() -> None:
     assert found == {"x": 0, "y": 1}
 
 
-def test_a_text_is_not_taken_for_its_letters() -> None:
+def test_plain_string_is_not_iterated_as_characters() -> None:
     with pytest.raises(InputMissingError, match=r"pass a list: \[text\]"):
         sequential("some words", describe, reducers.collect)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("with_items", [False, True])
-def test_files_under_chaos(tmp_path: Path, with_items: bool) -> None:
+def test_run_under_chaos_accepts_files(tmp_path: Path, with_items: bool) -> None:
     path = tmp_path / "a.txt"
     path.write_text("x\n")
     data = [Files(path), iter("y")] if with_items else str(path)

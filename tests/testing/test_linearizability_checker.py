@@ -105,12 +105,12 @@ WRONG = {
 
 
 @pytest.mark.parametrize("name", RIGHT)
-def test_a_right_history_is_found_right(name):
+def test_linearizable_history_is_accepted(name):
     assert find_violation(RIGHT[name]) is None
 
 
 @pytest.mark.parametrize("name", WRONG)
-def test_a_wrong_history_is_found_wrong(name):
+def test_non_linearizable_history_is_rejected(name):
     assert find_violation(WRONG[name])
 
 
@@ -144,7 +144,7 @@ def operations(draw):
     return Operation(kind, arguments.get(kind, (1,)), called, returned, result)
 
 
-def test_a_write_of_what_is_there_may_be_needed_later():
+def test_write_of_current_value_can_be_linearized_later():
     at_once = {"called": 0, "returned": 0}
     history = [
         Operation("write", (0,), result=0, **at_once),
@@ -155,17 +155,17 @@ def test_a_write_of_what_is_there_may_be_needed_later():
 
 
 @given(st.lists(operations(), max_size=5))
-def test_the_checker_agrees_with_trying_every_order(history):
+def test_checker_agrees_with_brute_force(history):
     assert (find_violation(history) is None) == linearizable_by_brute_force(history)
 
 
-def test_long_histories_with_unknown_outcomes_are_quick():
+def test_long_history_with_unknown_outcomes_is_tractable():
     history = [op("write", 1000 + i, at=(i,)) for i in range(12)]
     history += [op("add", 1, at=(100 + 3 * i, 105 + 3 * i), result=i + 1) for i in range(200)]
     assert find_violation(history) is None
 
 
 @given(st.lists(operations(), max_size=5), st.permutations(range(5)))
-def test_hints_about_the_order_do_not_change_the_verdict(history, places):
+def test_ordering_hints_do_not_change_verdict(history, places):
     placed = [replace(o, place=places[i]) for i, o in enumerate(history)]
     assert (find_violation(placed) is None) == (find_violation(history) is None)

@@ -30,7 +30,7 @@ def total(word, counts):
 
 
 @pytest.mark.long
-def test_result_and_counters_equal_those_of_the_sequential_run():
+def test_result_and_counters_match_sequential_run():
     simulated = simulate(LINES, words, total, seeds=range(12))
     assert simulated.result == sequential(LINES, words, total)
     assert simulated.runs == 12
@@ -48,7 +48,7 @@ def added(key, values):
 
 
 @pytest.mark.long
-def test_maps_that_run_once_more_for_the_digits_of_a_sum_are_no_fault():
+def test_map_rerun_for_exact_float_sum_is_not_a_violation():
     simulated = simulate([1e16, *[1] * 39], by_one_key, added, seeds=range(0, 30, 3))
     assert simulated.result == {"a": 1e16}
     assert simulated.takeovers >= 1
@@ -63,7 +63,7 @@ def test_every_kind_of_item_input_can_be_simulated(data):
 
 
 @pytest.mark.long
-def test_a_job_that_sorts_does_so_whoever_dies():
+def test_sorted_job_stays_sorted_under_node_failures():
     def spread(number, line):
         return [(f"{number * 7919 % 1009:04}{word}", number) for word in line.split()]
 
@@ -87,7 +87,7 @@ def unsorted():
         yield
 
 
-def test_results_too_large_for_a_message_come_back_whole():
+def test_results_larger_than_message_limit_are_returned_intact():
     def long(word, counts):
         return word * 200_000
 
@@ -95,7 +95,7 @@ def test_results_too_large_for_a_message_come_back_whole():
     assert len(simulated.result["a"]) == 200_000
 
 
-def test_a_function_with_state_is_detected():
+def test_stateful_function_is_detected():
     def numbered(number, line, seen=[0]):  # noqa: B006  that is the mistake
         seen[0] += 1
         return [(line, seen[0])]
@@ -134,12 +134,12 @@ def test_the_smallest_failing_set_of_faults_is_reported():
     assert re.search(r"with only these faults.*:\n  +\d+\.\d\d s: \w+ the master", reported)
 
 
-def test_an_exception_of_a_users_function_is_raised():
+def test_user_function_exception_is_raised():
     with pytest.raises(ZeroDivisionError):
         simulate([1, 0], lambda n, x: [(1 // x, 1)], total)
 
 
-def test_a_function_that_raises_in_a_copy_fails_the_job():
+def test_function_that_raises_only_in_workers_fails_simulation():
     here = []
 
     def once(number, line):
@@ -154,12 +154,12 @@ def test_a_function_that_raises_in_a_copy_fails_the_job():
         simulate(LINES, once, total, seeds=range(9))
 
 
-def test_a_function_that_cannot_be_sent_to_workers_is_explained():
+def test_unpicklable_function_raises_clear_error():
     lock = threading.Lock()
     with pytest.raises(FunctionError, match="map cannot be sent to workers"):
         simulate(["a"], lambda n, x: [(lock.locked(), 1)], total)
 
 
-def test_an_attempt_that_is_run_twice_leaves_the_files_of_others_alone():
+def test_duplicate_attempt_does_not_touch_other_attempts_files():
     simulated = simulate([1e16, *[1] * 39], by_one_key, added, seeds=[20920])
     assert simulated.result == {"a": 1e16}

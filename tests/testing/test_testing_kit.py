@@ -32,7 +32,7 @@ def total(word, counts):
 
 
 @given(st.lists(st.text("ab ", max_size=8), max_size=20))
-def test_the_reference_counts_as_counting_does(lines):
+def test_sequential_reference_matches_plain_counting(lines):
     every = [word for line in lines for word in line.split()]
     expected = {word: every.count(word) for word in every}
     assert sequential(lines, words, total) == expected
@@ -43,7 +43,7 @@ def test_the_reference_counts_as_counting_does(lines):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_the_examples_of_the_page_are_tests_that_pass(tmp_path):
+def test_documented_example_tests_pass(tmp_path):
     """All blocks are one file, as the page says."""
     (tmp_path / "test_revenue.py").write_text("\n".join(EXAMPLES))
     done = subprocess.run(
@@ -59,7 +59,7 @@ def test_the_examples_of_the_page_are_tests_that_pass(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_wrong_result_is_reported_with_the_seed_and_the_differences():
+def test_wrong_result_is_reported_with_seed_and_differences():
     def unsteady(number, item):
         return [(item, random.SystemRandom().random()), ("steady", 1)]
 
@@ -96,7 +96,7 @@ Event().wait()
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="only Linux wakes them")
-def test_paused_nodes_end_with_the_program_that_has_paused_them(tmp_path):
+def test_paused_nodes_exit_when_test_program_is_killed(tmp_path):
     program = subprocess.Popen(
         [sys.executable, "-c", PAUSING],
         stdout=subprocess.PIPE,
@@ -112,7 +112,7 @@ def test_paused_nodes_end_with_the_program_that_has_paused_them(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_nodes_log_their_stacks_and_their_decisions():
+def test_nodes_log_stack_dumps_and_scheduling_decisions():
     with ChaosCluster(2, settings={"MR_LOG_LEVEL": "DEBUG"}) as cluster:
         with cluster.server() as server:
             server.startup(["secret word"] * 40, words, total).result(60)

@@ -21,20 +21,20 @@ def test_the_changelog_names_each_accepted_difference(accepted):
     assert accepted.words in " ".join(section.split())
 
 
-def test_a_seed_gives_one_program_that_compiles():
+def test_generated_program_is_deterministic_and_compiles():
     for seed in range(200):
         assert draw_program(seed) == draw_program(seed)
         compile(draw_program(seed), f"seed {seed}", "exec")
 
 
 @pytest.mark.parametrize("step", [".map(draw)", "show_log(", "check", "split, "])
-def test_the_short_round_draws_logs_skips_and_uses_startup(step):
+def test_short_ci_round_covers_randomness_logging_skipping_and_startup(step):
     count = re.search(r"releases --seed 0 --programs (\d+)", (ROOT / ".ci/run").read_text())[1]
     programs = map(draw_program, range(int(count)))
     assert any(step in program and '"id": list(range(0))' not in program for program in programs)
 
 
-def test_the_comparison_fails_in_a_clone_without_the_release(tmp_path):
+def test_comparison_fails_in_clone_without_release_commit(tmp_path):
     subprocess.run(["git", "init", "--quiet", "--bare", tmp_path], check=True)
     variables = {"GIT_DIR": str(tmp_path), "PYTHONPATH": str(ROOT / "tests/support")}
     command = [sys.executable, ROOT / "tests/upgrades/compare_releases.py"]
@@ -43,7 +43,7 @@ def test_the_comparison_fails_in_a_clone_without_the_release(tmp_path):
     assert re.search(f"FAILED.* {LAST_RELEASE}.*git fetch --unshallow", ended.stdout)
 
 
-def test_each_plain_program_works_with_a_release():
+def test_each_plain_program_targets_an_existing_release():
     """A program that names the next version would never be compared."""
     assert PLAIN_PROGRAMS
     assert {read_first_release(path) for path in PLAIN_PROGRAMS.values()} <= set(COMMITS)
@@ -90,12 +90,12 @@ ITEMS, CALLS = "line 5, items", "line 6, paid calls"
         ({"line 4, error": "MapError"}, {"line 4, error": "OutputError"}, []),
     ],
 )
-def test_other_texts_new_errors_and_more_calls_are_differences(old, new, labels):
+def test_changed_output_new_errors_and_extra_calls_count_as_differences(old, new, labels):
     found = find_differences({(0, FIRST_RUN): old}, {(0, FIRST_RUN): new})
     assert [one.label for one in found] == labels
 
 
-def test_a_run_after_the_upgrade_may_cost_only_as_much_as_a_second_run():
+def test_run_after_upgrade_must_make_no_more_calls_than_cached_rerun():
     old = {(0, FIRST_RUN): {CALLS: "5"}, (0, SECOND_RUN): {CALLS: "0"}}
     found = find_differences(old, {(0, UPGRADED_RUN): {CALLS: "5"}})
     assert list(found) == [Difference(0, UPGRADED_RUN, CALLS, "0", "5")]
@@ -109,14 +109,14 @@ def is_accepted(versions, seed, subject, old, new, earlier=None):
     return any(accepts(one, difference, runs) for one in select_accepted(*versions))
 
 
-def test_a_difference_is_accepted_only_across_its_release():
+def test_difference_is_accepted_only_across_release_that_introduced_it():
     difference = 0, "type of id in Parquet", "int64", "int32"
     assert is_accepted([(0, 4, 0), (0, 6, 0)], *difference)
     assert not is_accepted([(0, 5, 0), (0, 6, 0)], *difference)
     assert not is_accepted([(0, 4, 0), (0, 6, 0)], 0, "type of id in Parquet", "int64", "double")
 
 
-def test_a_restored_result_must_be_the_earlier_one_and_follow_a_saved_table():
+def test_restored_result_is_accepted_only_if_it_matches_older_release_after_save():
     saving, other = (
         next(seed for seed in range(100) if reads_saved_parquet(draw_program(seed)) == wanted)
         for wanted in (True, False)
@@ -129,7 +129,7 @@ def test_a_restored_result_must_be_the_earlier_one_and_follow_a_saved_table():
     assert not is_accepted(versions, saving, "paid calls", "0", "5", "5")
 
 
-def test_a_failure_shows_the_program_and_the_command_that_repeats_it():
+def test_failure_report_shows_program_and_reproduction_command():
     difference = Difference(7, SECOND_RUN, ITEMS, f"{'x' * 900}12.99", f"{'x' * 900}12.990")
     text = describe_breaks(Comparison("0.4.0", [difference], [], 1), "0.5.0")
     assert "scripts/suites/releases --old 0.4.0 --new 0.5.0 --seed 7\n" in text
@@ -178,7 +178,7 @@ KNOWN_BREAKS = {
 @pytest.mark.slow
 @pytest.mark.posix
 @pytest.mark.timeout(1200)
-def test_random_programs_find_the_known_breaks_of_a_release(tmp_path):
+def test_random_programs_detect_known_breaking_changes(tmp_path):
     """To save time, only the first five programs with the steps of each break are run.
 
     If the programs have changed and miss a break, draw its steps more often.

@@ -39,7 +39,7 @@ def test_lazy_imports_are_found():
     assert found == (ImportStatement(0, "a.b", ()), ImportStatement(0, "c", ("d",)))
 
 
-def test_the_variables_that_imports_set_are_found():
+def test_variables_bound_by_imports_are_found():
     code = function("def f(): import a.b, c.d.e as g; from h.i import j, k as m; from . import n")
     assert dict(bytecode.find_imported_variables(code)) == {
         "a": ("a",),
@@ -64,14 +64,14 @@ def test_the_variables_that_imports_set_are_found():
         ("c = a.b", NameUse.ALIASES),
     ],
 )
-def test_the_use_of_a_dotted_name_is_found(before, text, use):
+def test_dotted_name_usage_is_classified(before, text, use):
     found = bytecode.find_dotted_names(module(before + text))
     uses = {its_use for path, its_use in found if path == ("a", "b")}
     assert uses | {NameUse.READS} == {use, NameUse.READS}
     assert use in uses
 
 
-def test_globals_are_found_in_inner_code_too():
+def test_globals_are_found_in_nested_code_objects():
     code = function("def f(x):\n global a\n a = x.attribute\n return lambda y: [b for _ in y]")
     assert [*bytecode.global_names(code)] == ["a", "b"]
 
@@ -80,6 +80,6 @@ def test_globals_are_found_in_inner_code_too():
     ("body", "is_used"),
     [("value, key", True), ("lambda: key", True), ("value.key, 'key'", False)],
 )
-def test_the_use_of_an_argument_is_found(body, is_used):
+def test_argument_usage_is_detected(body, is_used):
     code = function(f"def f(key, value): return {body}")
     assert bytecode.uses_argument(code, "key") == is_used

@@ -32,7 +32,7 @@ def test_each_library_reads_what_the_other_writes(data, other):
     assert decompress(other.compress(data, 1), len(data), "it") == data
 
 
-def test_data_that_does_not_shrink_is_left():
+def test_incompressible_data_is_not_compressed():
     assert not compression.may_shrink(io.BytesIO(NOISE))
     assert compress(NOISE[:5000]) is None
     assert compress(b"") is None
@@ -43,13 +43,13 @@ def test_data_that_does_not_shrink_is_left():
     [zlib.compress(bytes(1 << 22)), zlib.compress(bytes(999)), SHORT[:-1], b"plain text", b""],
     ids=["longer", "shorter", "cut", "plain", "empty"],
 )
-def test_other_data_than_stated_is_refused_within_the_stated_size(data):
+def test_size_mismatch_is_rejected_without_exceeding_declared_size(data):
     output = io.BytesIO()
     with pytest.raises(BlockCorruptError, match="block b"):
         output.writelines(decompress_file(io.BytesIO(data), 1000, "block b"))
     assert output.tell() <= 1000
 
 
-def test_one_machine_compresses_only_on_demand():
+def test_local_data_is_compressed_only_at_compression_setting_2():
     assert [n for n in range(3) if compression.is_wanted(n, is_local=True)] == [2]
     assert [n for n in range(3) if compression.is_wanted(n, is_local=False)] == [1, 2]

@@ -20,7 +20,7 @@ def interruptible() -> Iterator[None]:
     signal.signal(signal.SIGINT, before)
 
 
-def test_a_handler_runs_when_the_answer_is_there() -> None:
+def test_signal_handler_runs_after_outermost_block_exits() -> None:
     deferred, done = DeferredSignals(), []
 
     def answer() -> None:
@@ -39,7 +39,7 @@ def test_a_handler_runs_when_the_answer_is_there() -> None:
         signal.raise_signal(signal.SIGINT)
 
 
-def test_one_handler_that_raises_keeps_no_other_from_its_place() -> None:
+def test_raising_handler_does_not_stop_others_from_running_or_being_restored() -> None:
     received: list[int] = []
 
     def note(number: int, frame: FrameType | None) -> None:
@@ -64,7 +64,7 @@ def test_one_handler_that_raises_keeps_no_other_from_its_place() -> None:
         signal.signal(signal.SIGALRM, before)
 
 
-def test_a_finalizer_may_ask_the_node_while_handlers_are_put_back() -> None:
+def test_block_can_be_reentered_while_handlers_are_being_restored() -> None:
     class Collecting(DeferredSignals):
         def _restore(self) -> None:
             with self:
@@ -77,7 +77,7 @@ def test_a_finalizer_may_ask_the_node_while_handlers_are_put_back() -> None:
     assert signal.getsignal(signal.SIGINT) is before
 
 
-def test_other_threads_are_not_concerned() -> None:
+def test_block_can_be_entered_from_non_main_thread() -> None:
     deferred, entered = DeferredSignals(), threading.Event()
 
     def enter() -> None:

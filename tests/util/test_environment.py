@@ -16,5 +16,5 @@ from map_reduce.util.environment import looks_secret
         *[("TOKENIZERS_PARALLELISM", False), ("KEYBOARD", False), ("PATH", False)],
     ],
 )
-def test_secret_variables_are_known_by_their_names(name: str, secret: bool) -> None:
+def test_secret_variables_are_recognised_by_name(name: str, secret: bool) -> None:
     assert looks_secret(name) is secret

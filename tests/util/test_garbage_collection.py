@@ -41,7 +41,7 @@ def test_garbage_collection_resumes_after_an_error():
     assert gc.isenabled()
 
 
-def test_garbage_that_was_made_meanwhile_is_found_later():
+def test_garbage_created_during_pause_is_collected_later():
     with gc_paused():
         left = weakref.ref(Knot())
     gc.collect()
@@ -49,7 +49,7 @@ def test_garbage_that_was_made_meanwhile_is_found_later():
 
 
 @pytest.mark.parametrize("made", [10, MANY_OBJECTS + 10])
-def test_garbage_does_not_pile_up_in_a_program_that_uses_it_again_and_again(made):
+def test_repeated_pauses_do_not_accumulate_garbage(made):
     knots = weakref.WeakSet()
     for _ in range(2 * USES_PER_COLLECTION):
         knots.update(Knot() for _ in range(20))

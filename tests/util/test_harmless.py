@@ -82,27 +82,27 @@ UNSURE = {
 
 
 @pytest.mark.parametrize("name", HARMLESS)
-def test_plain_functions_are_harmless(name):
+def test_plain_functions_are_proven_not_to_use_randomness(name):
     assert is_harmless(HARMLESS[name])
 
 
 @pytest.mark.parametrize("name", UNSURE)
-def test_no_way_to_a_generator_is_harmless(name):
+def test_functions_that_might_reach_a_random_generator_are_not_harmless(name):
     assert not is_harmless(UNSURE[name])
 
 
-def test_a_replaced_function_of_the_library_is_not_trusted(monkeypatch):
+def test_monkeypatched_stdlib_function_is_not_trusted(monkeypatch):
     monkeypatch.setattr(re, "split", noise)
     assert not is_harmless(HARMLESS["module"])
 
 
-def test_unproved_code_can_change_tables_and_variables():
+def test_mutable_globals_are_untrusted_if_other_code_can_change_them():
     others = ColumnUsageAnalysis([rebinds])
     assert is_harmless(HARMLESS["cell"], others)
     assert not is_harmless(HARMLESS["helper"], others)
     assert not is_harmless(HARMLESS["tables"], others)
 
 
-def test_flat_items_have_no_objects_of_the_user():
+def test_is_flat_rejects_items_containing_user_objects():
     assert all(map(is_flat, (1.5, {"a": None}, ({"a": 1}, {"b": "x"}))))
     assert not any(map(is_flat, (Noisy(), {Noisy(): 1}, ({"a": Noisy()}, 1), iter([]))))

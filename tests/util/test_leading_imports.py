@@ -20,7 +20,7 @@ CASES = {
 
 @pytest.mark.parametrize("kind", ["def", "async def"])
 @pytest.mark.parametrize("body", CASES)
-def test_only_imports_before_all_other_statements_count(kind, body):
+def test_only_imports_before_all_other_statements_are_found(kind, body):
     namespace = {}
     exec(f"{kind} function(x):\n {body}", namespace)
     assert [*find_leading_imports(namespace["function"].__code__)] == CASES[body]
@@ -43,7 +43,7 @@ GLOBALS = {
 
 
 @pytest.mark.parametrize("body", GLOBALS)
-def test_only_globals_before_the_first_branch_count(body):
+def test_only_globals_used_before_first_branch_are_found(body):
     namespace = {}
     exec(f"def function(x):\n {body}", namespace)
     found = find_leading_globals(namespace["function"].__code__)

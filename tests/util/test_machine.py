@@ -40,13 +40,13 @@ def groups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Groups:
     return Groups(tmp_path)
 
 
-def test_without_groups_all_of_the_machine(groups: Groups) -> None:
+def test_whole_machine_is_available_without_cgroups(groups: Groups) -> None:
     groups.cgroup_file.unlink()
     assert groups.processors() == 8
     assert groups.memory_mb() > 100
 
 
-def test_version_2_the_tightest_of_all_parents(groups: Groups) -> None:
+def test_cgroup_v2_uses_tightest_limit_of_all_ancestors(groups: Groups) -> None:
     groups.cgroup_file.write_text("0::/user/service\n")
     groups.write("cgroup.controllers", "cpu memory")
     groups.write("user/service/memory.max", "max")
@@ -59,7 +59,7 @@ def test_version_2_the_tightest_of_all_parents(groups: Groups) -> None:
     assert (groups.memory_mb(), groups.processors()) == (32, 1)
 
 
-def test_version_1_the_tightest_of_all_parents(groups: Groups) -> None:
+def test_cgroup_v1_uses_tightest_limit_of_all_ancestors(groups: Groups) -> None:
     groups.cgroup_file.write_text("5:cpu,cpuacct:/a/b\n4:memory:/a/b\n1:name=systemd:/x\n0::/\n")
     groups.write("memory/a/b/memory.limit_in_bytes", 9223372036854771712)
     groups.write("memory/a/memory.limit_in_bytes", 64 * MIB)
@@ -71,14 +71,14 @@ def test_version_1_the_tightest_of_all_parents(groups: Groups) -> None:
     assert (groups.memory_mb(), groups.processors()) == (64, 2)
 
 
-def test_a_container_sees_its_own_group_as_the_root(groups: Groups) -> None:
+def test_limit_is_found_when_container_cgroup_is_mounted_as_root(groups: Groups) -> None:
     groups.cgroup_file.write_text("4:memory:/docker/0123\n0::/../other\n")
     groups.write("memory/memory.limit_in_bytes", 64 * MIB)
     groups.write("unified/memory.max", 48 * MIB)
     assert groups.memory_mb() == 48
 
 
-def test_cgroup_v2_headroom_is_that_of_the_fullest_group(
+def test_cgroup_v2_headroom_comes_from_fullest_group(
     groups: Groups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     groups.cgroup_file.write_text("0::/pod/container\n")
@@ -100,7 +100,9 @@ def test_cgroup_v2_headroom_is_that_of_the_fullest_group(
     assert room.look() is None
 
 
-def test_cgroup_v1_headroom(groups: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cgroup_v1_headroom_includes_page_cache_and_swap(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch
+) -> None:
     groups.cgroup_file.write_text("4:memory:/docker/0123\n")
     groups.write("memory/memory.limit_in_bytes", 64 * MIB)
     groups.write("memory/memory.usage_in_bytes", 60 * MIB)
@@ -116,7 +118,7 @@ def test_cgroup_v1_headroom(groups: Groups, monkeypatch: pytest.MonkeyPatch) -> 
         assert room.look() == MemoryHeadroom(left_mb * MIB, 64 * MIB)
 
 
-def test_a_group_without_usage_figures_is_not_watched(groups: Groups) -> None:
+def test_cgroup_without_usage_statistics_is_not_monitored(groups: Groups) -> None:
     groups.cgroup_file.write_text("0::/pod\n")
     groups.write("cgroup.controllers", "memory")
     groups.write("pod/memory.max", 64 * MIB)
@@ -155,13 +157,13 @@ done = True
 
 
 @pytest.mark.long
-def test_a_look_at_a_frame_does_not_stop_all_threads():
+def test_inspecting_thread_frames_does_not_deadlock():
     """On Python 3.11 a collection in sys._current_frames would."""
     subprocess.run([sys.executable, "-c", LOOKS_AMONG_THREADS], check=True, timeout=60)
 
 
 @pytest.mark.linux
-def test_the_memory_of_a_node_counts_its_workers(monkeypatch, tmp_path):
+def test_node_memory_usage_includes_its_workers(monkeypatch, tmp_path):
     no_groups = tmp_path, tmp_path / "cgroup"
     used_mb = machine.read_process_memory(os.getpid()) >> 20
     monkeypatch.setenv(machine.NODE_MEMORY_VARIABLE, f"{os.getpid()} {2 * used_mb + 500}")

@@ -83,7 +83,7 @@ def test_the_order_is_total_and_sorting_follows_it(values):
 
 @few
 @given(values_of_a_kind, st.integers())
-def test_the_order_of_two_does_not_depend_on_the_others(values, seed):
+def test_relative_order_of_two_values_is_independent_of_other_values(values, seed):
     ordered = in_order(values)
     chosen = random.Random(seed).sample(range(len(ordered)), len(ordered) // 2)
     part = [ordered[at] for at in sorted(chosen)]
@@ -116,14 +116,14 @@ def test_none_comes_first_and_nan_last(values, expected):
         ([NAN, "a"], {NAN, "a"}),
     ],
 )
-def test_values_that_cannot_be_compared_are_named(values, two):
+def test_incomparable_values_are_named_in_the_error(values, two):
     with pytest.raises(IncomparableError) as caught:
         in_order(values)
     assert set(map(repr, caught.value.values)) == set(map(repr, two))
     assert "cannot be compared" in str(caught.value)
 
 
-def test_equals_stay_in_the_order_in_which_they_came():
+def test_sort_is_stable():
     levels = [Level(n % 3, n) for n in range(30)]
     assert [level.name for level in in_order(levels)] == [
         *range(0, 30, 3), *range(1, 30, 3), *range(2, 30, 3)
@@ -154,7 +154,7 @@ def test_equals_stay_in_the_order_in_which_they_came():
         ([None, Level(1, "a")], Ranked),
     ],
 )
-def test_the_quickest_way_that_is_right_is_taken(values, key):
+def test_fastest_valid_sort_key_is_chosen(values, key):
     assert choose_sort_key(values) is key
 
 
@@ -192,7 +192,7 @@ def test_deeply_nested_values_are_compared_in_one_pass(depth):
     assert len(str(caught.value)) < 300
 
 
-def test_a_value_that_contains_itself_is_refused():
+def test_self_referential_value_raises_recursion_error():
     endless = [1]
     endless.append(endless)
     with pytest.raises(RecursionError, match="nested more than"):
@@ -210,7 +210,7 @@ NAT = library_type(
 )()
 
 
-def test_missing_values_of_pandas_come_first():
+def test_pandas_na_sorts_first_and_nat_sorts_last():
     assert [*map(id, in_order([3, NA, None, 1, NA]))] == [*map(id, [None, NA, NA, 1, 3])]
     assert in_order([("b", 1), ("a", NA), ("a", 0)])[0][1] is NA
     day = datetime.date(2020, 1, 1)

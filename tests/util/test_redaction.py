@@ -71,7 +71,7 @@ def error_text(data: object) -> str:
 
 
 @pytest.mark.parametrize("link", LINKS)
-def test_errors_and_logs_of_an_address(
+def test_url_secrets_do_not_appear_in_errors_or_logs(
     web: WebServer, link: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(timeouts, "RETRY_DELAYS_S", (0.001,))
@@ -103,7 +103,7 @@ def test_errors_and_logs_of_an_address(
         "127.0.0.1/a.txt?token={secret}",
     ],
 )
-def test_errors_of_malformed_addresses(web: WebServer, address: str) -> None:
+def test_secrets_in_malformed_urls_do_not_appear_in_errors(web: WebServer, address: str) -> None:
     assert HIDDEN not in error_text(Files(address.format(secret=HIDDEN)))
 
 
@@ -116,13 +116,13 @@ def test_errors_of_malformed_addresses(web: WebServer, address: str) -> None:
         "s3://arn:aws:s3:eu-west-1:1:accesspoint/photos/a@2x.png",
     ],
 )
-def test_text_without_secrets_stays(text: str) -> None:
+def test_text_without_secrets_is_unchanged(text: str) -> None:
     assert redact(text) == text
     if " " not in text:
         assert public_name(text) == text
 
 
-def test_commands_lose_only_their_secrets() -> None:
+def test_only_secrets_are_redacted_from_command_arguments() -> None:
     words = ["--token", HIDDEN, f"--api-key={HIDDEN}", f"DB_PASSWORD={HIDDEN}"]
     words += [f"--url=http://host/a?s={HIDDEN}", f"curl -s http://host/a?s={HIDDEN} | wc"]
     words += ["--tokenizer", "words", "--key", "city", "s3://b/a?.txt"]
@@ -136,11 +136,11 @@ def test_commands_lose_only_their_secrets() -> None:
     assert pickle.loads(masked)[6:-1] == words[6:-1]
 
 
-def test_the_name_of_a_job() -> None:
+def test_url_query_is_redacted_from_job_name() -> None:
     assert Job(max, min, name=f"of http://host/a?s={HIDDEN}").name == "of http://host/a?…"
 
 
-def test_an_old_history_opens_and_is_shown_without_secrets(tmp_path: Path) -> None:
+def test_secrets_in_old_history_are_redacted_on_display(tmp_path: Path) -> None:
     command = f"map-reduce run 'http://host/a?s={HIDDEN}' --map words"
     old = PastJob(
         "a" * 64, f"http://host/a?s={HIDDEN}", 1.0, 2.0, 1, Progress("done"), 0, command=command
@@ -177,7 +177,9 @@ with ServerInterface() as server:
 
 
 @pytest.mark.long
-def test_commands_and_scripts_leave_no_secret_behind(web: WebServer, tmp_path: Path) -> None:
+def test_commands_and_scripts_leak_no_secrets_to_output_or_state_folder(
+    web: WebServer, tmp_path: Path
+) -> None:
     state = tmp_path / "state"
     (tmp_path / "jobs.py").write_text(FUNCTIONS)
     (tmp_path / "script.py").write_text(SCRIPT)
@@ -214,7 +216,7 @@ def test_commands_and_scripts_leave_no_secret_behind(web: WebServer, tmp_path: P
         assert not any(HIDDEN.encode() in part for part in (data, *pickles))
 
 
-def test_the_repr_of_files_has_their_arguments_but_no_credentials() -> None:
+def test_input_repr_shows_arguments_but_not_credentials() -> None:
     table = Csv("a", types={"n": int}, missing=["-"], columns=["n"], storage_options={"k": HIDDEN})
     assert repr(table).endswith("types={'n': <class 'int'>}, missing=('-',), columns=('n',))")
     assert HIDDEN not in repr(table)

@@ -33,7 +33,7 @@ def _key(monkeypatch: pytest.MonkeyPatch) -> None:
         *(base64.b64encode(f"{user}:{KEY}".encode()) for user in ("a", "an", "ann")),
     ],
 )
-def test_concealed_data_lacks_the_value_and_comes_back_whole(held: str | bytes) -> None:
+def test_conceal_removes_secret_and_reveal_restores_it(held: str | bytes) -> None:
     data = pickle.dumps({"headers": [held]})
     concealed = conceal(data, known_secrets())
     assert (held if isinstance(held, bytes) else held.encode())[-20:-4] not in concealed
@@ -42,7 +42,7 @@ def test_concealed_data_lacks_the_value_and_comes_back_whole(held: str | bytes) 
         pickle.loads(concealed)
 
 
-def test_only_replay_accepts_another_value(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changed_secret_is_accepted_only_for_replay(monkeypatch: pytest.MonkeyPatch) -> None:
     concealed = conceal(pickle.dumps(KEY), known_secrets())
     monkeypatch.setenv(NAME, KEY.upper())
     assert pickle.loads(reveal(concealed, accepts_others=True)) == KEY.upper()
@@ -56,7 +56,7 @@ def test_only_replay_accepts_another_value(monkeypatch: pytest.MonkeyPatch) -> N
         reveal(concealed, accepts_others=True)
 
 
-def test_a_value_is_found_between_two_chunks_of_a_file(tmp_path: Path) -> None:
+def test_secret_spanning_chunk_boundary_is_concealed(tmp_path: Path) -> None:
     data = bytes(secret_values.CHUNK_BYTES - 5) + KEY.encode()
     (path := tmp_path / "entry").write_bytes(data)
     conceal_file(path, known_secrets())
@@ -64,7 +64,7 @@ def test_a_value_is_found_between_two_chunks_of_a_file(tmp_path: Path) -> None:
     assert reveal(path.read_bytes()) == data
 
 
-def test_a_file_is_closed_before_it_is_deleted_as_windows_demands(tmp_path, monkeypatch):
+def test_file_is_closed_before_deletion_as_windows_requires(tmp_path, monkeypatch):
     (path := tmp_path / "entry").write_bytes(KEY.encode())
     os.link(path, other := tmp_path / "other")
     opened, unlink = [], os.unlink
@@ -85,7 +85,7 @@ def test_a_file_is_closed_before_it_is_deleted_as_windows_demands(tmp_path, monk
     assert other.read_bytes() == KEY.encode()
 
 
-def test_texts_lose_the_value_and_its_shortened_ends() -> None:
+def test_redact_removes_full_and_truncated_secrets() -> None:
     assert redact(f"{KEY} has expired") == "… has expired"
     assert redact(shown(f"key {KEY}", 20)) == "'key '…"
     assert redact(f"{KEY[:10]}...{KEY[-10:]}") == "..."
@@ -95,12 +95,12 @@ def test_texts_lose_the_value_and_its_shortened_ends() -> None:
     ]
 
 
-def test_the_name_of_a_file_does_not_depend_on_the_environment() -> None:
+def test_public_file_name_does_not_depend_on_secret_variables() -> None:
     assert public_name(f"https://host/{KEY}/a") == f"https://host/{KEY}/a"
 
 
 @pytest.mark.parametrize("value", ["4096", "postgres", "100000000", __file__], ids=range(4))
-def test_words_numbers_and_paths_are_no_secrets(
+def test_words_numbers_and_paths_are_not_treated_as_secrets(
     value: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(NAME, value)
@@ -108,14 +108,16 @@ def test_words_numbers_and_paths_are_no_secrets(
 
 
 @pytest.mark.parametrize("value", [NAME, "map-reduce"])
-def test_concealed_data_outlasts_the_masking_of_an_everyday_value(
+def test_concealed_data_survives_masking_of_common_value(
     value: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SECRET_NAME", value)
     assert reveal(mask(conceal(KEY.encode(), known_secrets()))) == KEY.encode()
 
 
-def test_a_script_can_replace_the_environment_by_a_dict(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_redaction_works_if_os_environ_is_replaced_by_a_dict(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(os, "environ", dict(os.environ))
         assert redact(KEY) == "…"

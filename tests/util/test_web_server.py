@@ -29,7 +29,7 @@ def begun(server: WebServer) -> socket.socket:
     return connection
 
 
-def test_the_oldest_request_makes_room_for_a_new_one() -> None:
+def test_oldest_connection_is_dropped_when_server_is_full() -> None:
     with ExitStack() as stack:
         server = serve(Hello, 1e6)
         stack.callback(server.close)
@@ -42,7 +42,7 @@ def test_the_oldest_request_makes_room_for_a_new_one() -> None:
         assert slow[2].recv(100) == b"hello"
 
 
-def test_a_request_ends_in_time_however_slow() -> None:
+def test_incomplete_request_is_closed_after_timeout() -> None:
     with ExitStack() as stack:
         server = serve(Hello, 0.1)
         stack.callback(server.close)

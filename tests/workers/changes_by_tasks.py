@@ -1,4 +1,4 @@
-"""What tasks do to their process in test_worker_leftovers.py: small, as each imports it."""
+"""What tasks do to their process in test_worker_reuse.py: small, as each imports it."""
 
 from __future__ import annotations
 

@@ -76,7 +76,7 @@ def test_slots_are_shared_by_priority():
 
 
 @pytest.mark.long
-def test_on_one_slot_jobs_share_the_time_and_not_the_number_of_tasks():
+def test_jobs_on_one_slot_get_equal_time_not_equal_task_counts():
     slots = Slots(1)
     slots.add("quick", 5000)
     slots.add("slow", 500)
@@ -85,7 +85,7 @@ def test_on_one_slot_jobs_share_the_time_and_not_the_number_of_tasks():
     assert 0.8 < counts["quick"] * 0.1 / (counts["slow"] * 2) < 1.25
 
 
-def test_a_late_job_does_not_make_up_for_the_time_it_missed():
+def test_late_job_gets_no_credit_for_time_before_it_arrived():
     slots = Slots(1)
     slots.add("early", 1000)
     slots.run(100, {"early": 1})
@@ -96,7 +96,7 @@ def test_a_late_job_does_not_make_up_for_the_time_it_missed():
     assert abs(counts["early"] - counts["late"]) <= 2
 
 
-def test_within_a_job_it_is_first_come_first_served():
+def test_tasks_of_one_job_run_in_fifo_order():
     slots = Slots(1)
     slots.add("job", 5)
     taken = [slots.queue.take().number for _ in range(5)]
@@ -127,7 +127,7 @@ def job(name):
     return JobKey(name, b"")
 
 
-def test_a_task_taken_ahead_is_the_next_and_does_not_count_as_running():
+def test_prefetched_task_is_next_in_order_and_not_counted_as_running():
     slots = Slots(1)
     slots.add("a", 3)
     queue = slots.queue
@@ -140,7 +140,7 @@ def test_a_task_taken_ahead_is_the_next_and_does_not_count_as_running():
     assert queue.take().number == 3
 
 
-def test_tasks_are_taken_ahead_from_one_job_until_its_turn_ends():
+def test_tasks_are_prefetched_from_one_job_until_its_time_slice_ends():
     slots = Slots(1)
     slots.add("a", 5)
     slots.add("b", 1)
@@ -157,7 +157,7 @@ def test_tasks_are_taken_ahead_from_one_job_until_its_turn_ends():
     assert queue.take_ahead(job("b")) is None
 
 
-def test_a_task_put_back_is_the_next_of_its_job():
+def test_requeued_task_runs_next_in_its_job():
     slots = Slots(1)
     slots.add("a", 3)
     queue = slots.queue
@@ -169,7 +169,7 @@ def test_a_task_put_back_is_the_next_of_its_job():
     assert queue.take() is queue.take_ahead(job("a")) is None
 
 
-def test_a_job_keeps_what_it_has_used_while_one_of_it_is_taken_ahead():
+def test_job_keeps_its_usage_while_it_has_a_prefetched_task():
     slots = Slots(1)
     slots.add("a", 2)
     queue = slots.queue
@@ -184,7 +184,7 @@ def test_a_job_keeps_what_it_has_used_while_one_of_it_is_taken_ahead():
     assert [queue.take().order.attempt.job_id for _ in range(3)] == ["b", "a", "b"]
 
 
-def test_nothing_is_left_of_a_job_whose_last_was_taken_ahead_and_forgotten():
+def test_job_state_is_removed_when_last_prefetched_task_is_discarded():
     slots = Slots(1)
     slots.add("a", 1)
     ahead = slots.queue.take_ahead(job("a"))
@@ -193,7 +193,7 @@ def test_nothing_is_left_of_a_job_whose_last_was_taken_ahead_and_forgotten():
     assert slots.queue._shares == {}
 
 
-def test_a_slot_goes_on_with_its_job_for_a_turn():
+def test_slot_stays_with_its_job_for_a_time_slice():
     """Each change of the job takes another process."""
     slots = Slots(1)
     for job in "abcd":
@@ -207,7 +207,7 @@ def test_a_slot_goes_on_with_its_job_for_a_turn():
     assert changes <= 4 * 20 / 10 + 4
 
 
-def test_a_job_keeps_only_other_jobs_waiting():
+def test_own_queued_tasks_do_not_count_as_other_jobs_waiting():
     slots = Slots(1)
     slots.add("loop", 2)
     job = slots.queue.take().job

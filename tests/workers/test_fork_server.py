@@ -75,7 +75,7 @@ def _describe_process(index: int, item: Any) -> Any:
             yield "open", os.readlink(f"/proc/self/fd/{number}").partition(":")[0]
 
 
-def test_they_are_forks_of_one_process_and_share_nothing(scratch: Path, tmp_path: Path) -> None:
+def test_workers_fork_from_one_process_and_share_no_state(scratch: Path, tmp_path: Path) -> None:
     gates = [Gate(tmp_path / str(number)) for number in range(2)]
     with two_workers(scratch) as pool:
         ends = [start(pool, order(_describe_process, [gate.path])) for gate in gates]
@@ -118,7 +118,7 @@ def test_a_new_worker_has_the_current_environment_folder_and_umask(
         wait_until_gone(former)
 
 
-def test_a_node_whose_program_has_blocked_sigchld_notices_ends(scratch: Path) -> None:
+def test_worker_exit_is_detected_when_sigchld_is_blocked(scratch: Path) -> None:
     def leave(index: int, item: Any) -> Any:
         os._exit(3)
 
@@ -130,7 +130,7 @@ def test_a_node_whose_program_has_blocked_sigchld_notices_ends(scratch: Path) ->
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
 
-def test_workers_go_on_and_a_new_fork_server_starts_if_theirs_is_killed(
+def test_killed_fork_server_is_replaced_and_its_workers_survive(
     scratch: Path,
     gate: Gate,
     monkeypatch: pytest.MonkeyPatch,
@@ -190,12 +190,12 @@ with ServerInterface(quiet=True, slots=1) as server:
 """
 
 
-def test_the_modules_for_pipelines_are_shared_once_the_script_runs_one() -> None:
+def test_pipeline_modules_are_preloaded_after_first_pipeline() -> None:
     printed = subprocess.check_output([sys.executable, "-c", LOOPS_AROUND_A_PIPELINE], text=True)
     assert printed.split() == ["False", "True"]
 
 
-def test_a_worker_without_its_fork_server_ends_with_the_pool(scratch: Path, gate: Gate) -> None:
+def test_orphaned_worker_exits_when_pool_closes(scratch: Path, gate: Gate) -> None:
     with process_pool(scratch) as pool:
         start(pool, order(telling(gate, forever), [0]))
         worker = int(gate.wait())
@@ -205,9 +205,7 @@ def test_a_worker_without_its_fork_server_ends_with_the_pool(scratch: Path, gate
     wait_until_gone(worker)
 
 
-def test_a_worker_that_its_fork_server_has_paused_goes_on_when_that_dies(
-    scratch: Path, gate: Gate
-) -> None:
+def test_paused_worker_resumes_when_its_fork_server_dies(scratch: Path, gate: Gate) -> None:
     with process_pool(scratch) as pool:
         start(pool, order(telling(gate, forever), [0]))
         worker = psutil.Process(int(gate.wait()))
@@ -218,9 +216,7 @@ def test_a_worker_that_its_fork_server_has_paused_goes_on_when_that_dies(
         eventually(lambda: worker.status() != psutil.STATUS_STOPPED)
 
 
-def test_a_fork_server_that_is_suspended_is_replaced(
-    scratch: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_suspended_fork_server_is_replaced(scratch: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handle, "REAP_WAIT_S", 0.1)
     monkeypatch.setattr(idle, "REFILL_DELAY_S", 1e3)  # none is asked of the fork server meanwhile
     with process_pool(scratch) as pool:
@@ -246,7 +242,7 @@ def test_a_fork_server_that_is_suspended_is_replaced(
         ("import os, sys; 'forkserver' in ' '.join(sys.orig_argv) and os._exit(7)", "status 7"),
     ],
 )
-def test_without_a_fork_server_each_worker_is_an_interpreter(
+def test_workers_start_as_fresh_interpreters_if_fork_server_is_unusable(
     scratch: Path,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -264,7 +260,9 @@ def test_without_a_fork_server_each_worker_is_an_interpreter(
     assert says in caplog.text
 
 
-def test_interpreters_end_as_forks_do(scratch: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exit_status_of_spawned_worker_is_reported_as_for_forked_worker(
+    scratch: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(spawner, "HAS_FORK_SERVER", False)
     with process_pool(scratch) as pool:
         for die, how in (
@@ -288,7 +286,7 @@ class Filling(CgroupMemory):
         return MemoryHeadroom((300 << 20) - used, 300 << 20)
 
 
-def test_workers_with_interpreters_of_their_own_are_watched_too(
+def test_oom_guard_also_monitors_spawned_workers(
     scratch: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fill(index: int, item: int) -> list[tuple[str, int]]:
@@ -312,7 +310,7 @@ def test_a_worker_without_its_own_process_group_is_killed_too() -> None:
     assert process.wait(60) == -signal.SIGKILL
 
 
-def test_pythons_that_open_no_files_in_memory_have_templates_too(scratch, monkeypatch):
+def test_fork_server_works_without_memfd_create(scratch, monkeypatch):
     monkeypatch.delattr(os, "memfd_create", raising=False)  # as in conda's
     with two_workers(scratch) as pool:
         assert len({*(psutil.Process(pid).ppid() for pid in spare_pids(pool))}) == 1
@@ -342,5 +340,5 @@ sys.exit(parent == os.getpid() or os.path.exists(f"/proc/{{parent}}"))
 
 
 @pytest.mark.parametrize("odd", ["os.close(0)", "signal.signal(signal.SIGCHLD, signal.SIG_IGN)"])
-def test_odd_scripts_have_a_fork_server_that_ends_with_them(odd: str) -> None:
+def test_fork_server_starts_and_exits_despite_closed_stdin_or_ignored_sigchld(odd: str) -> None:
     subprocess.run([sys.executable, "-c", ODD_SCRIPT.format(odd=odd)], check=True, timeout=60)

@@ -39,7 +39,7 @@ def test_last_messages_come_before_the_hangup(kind, unread, poll, monkeypatch):
         assert [*until_hangup(ours, 5)] == [b"last"]
 
 
-def test_a_peer_that_never_stops_talking_is_given_up():
+def test_waiting_for_hangup_times_out_if_peer_keeps_sending():
     def answer_each():
         for data in until_hangup(ours, 0.05):
             theirs.send(data)

@@ -118,7 +118,7 @@ def _use(worker: Worker) -> int:
         *[(24, 512, 0.1, 0.5), (64, 16384, 8, 0.1)],
     ],
 )
-def test_workers_that_fill_memory_at_any_speed_never_use_it_up(
+def test_workers_are_killed_before_memory_runs_out_at_any_allocation_rate(
     workers: int, limit_mb: int, gib_per_s: float, late_s: float
 ) -> None:
     crowd = Crowd(workers, limit_mb, gib_per_s, late_s).live(
@@ -128,7 +128,7 @@ def test_workers_that_fill_memory_at_any_speed_never_use_it_up(
     assert crowd.ended >= 3
 
 
-def test_workers_can_stay_just_below_the_limit_and_all_run() -> None:
+def test_workers_just_below_memory_limit_keep_running() -> None:
     crowd = Crowd(4, 2048, 1, 0.002)
     for worker in crowd.workers:
         worker.most_bytes = 0.23 * LIMIT
@@ -139,7 +139,7 @@ def test_workers_can_stay_just_below_the_limit_and_all_run() -> None:
     assert not crowd.is_shared
 
 
-def test_a_worker_is_not_ended_for_the_memory_of_others() -> None:
+def test_worker_is_not_killed_for_memory_used_by_other_processes() -> None:
     crowd = Crowd(1, 2048, 1, 0.002)
     crowd.workers[0].most_bytes = 20 * MIB
     crowd.other_bytes = LIMIT - 21 * MIB
@@ -147,7 +147,7 @@ def test_a_worker_is_not_ended_for_the_memory_of_others() -> None:
     assert not crowd.workers[0].is_stopped
 
 
-def test_workers_that_waited_go_on_one_by_one() -> None:
+def test_paused_workers_resume_one_at_a_time() -> None:
     crowd = Crowd(4, 512, 0, 0)
     crowd.other_bytes = 350 * MIB
     oom_kill, *others = crowd.workers
@@ -163,7 +163,7 @@ def test_workers_that_waited_go_on_one_by_one() -> None:
     assert waiting == [3, 2, 1, 0, 0]
 
 
-def test_without_a_limit_nothing_is_watched(tmp_path: Path) -> None:
+def test_guard_is_inactive_without_memory_limit(tmp_path: Path) -> None:
     guard = OomGuard(CgroupMemory(tmp_path))
     worker = Worker(7)
     guard.check([worker])
@@ -206,7 +206,7 @@ def start() -> Iterator[Start]:
         process.communicate(b"\n")
 
 
-def test_the_largest_worker_is_found_with_all_that_it_has_started(start: Start) -> None:
+def test_largest_worker_is_determined_including_its_children(start: Start) -> None:
     script, small, large = start(90, "script"), start(1), start(30)
     assert find_largest_worker([small, large], [script, small, large]).pid == large
     child = start(60, "script", group=small)
@@ -219,7 +219,7 @@ def test_the_largest_worker_is_found_with_all_that_it_has_started(start: Start) 
     )
 
 
-def test_workers_and_all_that_they_have_started_share_a_processor_for_a_while(start: Start) -> None:
+def test_workers_and_their_children_are_pinned_to_one_cpu_and_restored(start: Start) -> None:
     usual = os.sched_getaffinity(0)
     worker, other = start(1), start(1, "script")
     child = start(1, "script", group=worker)
@@ -250,7 +250,7 @@ with open(path) as file:
 """
 
 
-def test_the_kernel_prefers_workers_also_of_a_node_with_a_high_score_as_in_kubernetes() -> None:
+def test_worker_oom_score_is_maximal_under_high_node_score_as_in_kubernetes() -> None:
     output_text = subprocess.run(
         [sys.executable, "-c", SCORES], capture_output=True, text=True
     ).stdout

@@ -49,7 +49,7 @@ def make_preloadable(monkeypatch: pytest.MonkeyPatch, *names: str) -> None:
         monkeypatch.setattr(module, "PRELOADABLE_MODULES", module.PRELOADABLE_MODULES | {*names})
 
 
-def test_from_the_third_job_on_they_come_from_the_fork_server(scratch: Path) -> None:
+def test_packages_are_preloaded_by_fork_server_from_third_job_on(scratch: Path) -> None:
     drawn: list[Any] = []
     was_ahead: list[bool] = []
 
@@ -74,7 +74,7 @@ def test_from_the_third_job_on_they_come_from_the_fork_server(scratch: Path) -> 
         assert len(set(numbers)) == len(drawn)  # a fork that begins with packages has its own seeds
 
 
-def test_the_packages_of_earlier_jobs_do_not_count_against_a_limit_of_memory(
+def test_preloaded_packages_do_not_count_against_memory_limit(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "bulky.py").write_text("import numpy\nTABLE = b'x' * (150 << 20)\n")
@@ -171,7 +171,7 @@ def test_slow_packages_are_imported_once_for_all_workers_of_a_first_job(
             assert [result_of(end.outcome()) for end in ends] == [{"is ahead": [is_ahead]}] * 2
 
 
-def test_the_package_of_the_items_of_a_loop_is_imported_before_the_fork() -> None:
+def test_package_of_loop_items_is_preloaded() -> None:
     script = (
         "import os, map_reduce\n"
         "def is_ahead(pair):\n"
@@ -211,7 +211,7 @@ def test_packages_of_earlier_jobs_stay_imported_if_later_jobs_need_more(
     assert [*fork_server.modules] == ["numpy", "pytest"]
 
 
-def test_a_job_whose_modules_hide_others_causes_no_preloading(
+def test_job_whose_modules_shadow_installed_modules_causes_no_preloading(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(process_state.PROCESS, "files", {"mine": "/home/a/mine.py"})
@@ -232,7 +232,7 @@ def test_repeated_jobs_preload_only_listed_modules(scratch: Path, in_script: boo
         assert [*server.modules] == ["numpy", "numpy.random"]
 
 
-def test_failed_preload_leaves_nothing_behind_for_the_patched_import(
+def test_failed_preload_does_not_break_later_patched_import(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "dated").mkdir()
@@ -273,7 +273,9 @@ def packages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(tmp_path)
 
 
-def test_a_fork_server_imports_more_unless_it_has_workers(scratch: Path, packages: None) -> None:
+def test_fork_server_preloads_more_packages_only_while_it_has_no_workers(
+    scratch: Path, packages: None
+) -> None:
     with process_pool(scratch, warm=0, in_script=True) as pool:
         pool._spawner.preload(["first"])
         server = eventually(lambda: pool._spawner._preloaded_server(b""))
@@ -294,13 +296,15 @@ def test_unlisted_package_of_a_job_is_not_preloaded(
     assert unlisted is None
 
 
-def test_a_job_does_not_wait_for_packages_of_others(scratch: Path, packages: None) -> None:
+def test_job_does_not_wait_for_preloading_of_unrelated_packages(
+    scratch: Path, packages: None
+) -> None:
     with process_pool(scratch, in_script=True) as pool:
         pool._spawner.preload(["first", "second", "endless"])
         assert importers_of(pool, "first") != [None]
 
 
-def test_workers_that_save_parquet_begin_with_its_packages(tmp_path: Path) -> None:
+def test_parquet_packages_are_preloaded_for_workers_that_save_parquet(tmp_path: Path) -> None:
     parquet = pytest.importorskip("pyarrow.parquet")
 
     def make_row(name):
@@ -312,7 +316,7 @@ def test_workers_that_save_parquet_begin_with_its_packages(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("action", ["pipeline", "job"])
-def test_the_first_workers_that_read_a_table_begin_with_pyarrow(tmp_path: Path, action) -> None:
+def test_pyarrow_is_preloaded_for_first_workers_that_read_a_table(tmp_path: Path, action) -> None:
     pa = pytest.importorskip("pyarrow")
     pytest.importorskip("pyarrow.parquet").write_table(pa.table({"a": [1]}), tmp_path / "a.parquet")
     table = Parquet(tmp_path / "a.parquet")

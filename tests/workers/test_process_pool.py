@@ -54,7 +54,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.linux  # others need psutil
-def test_it_imports_nothing_that_user_code_does_not_need(pool: ProcessWorkerPool) -> None:
+def test_worker_imports_no_unneeded_modules(pool: ProcessWorkerPool) -> None:
     def loaded(index: int, item: Any) -> Any:
         return [("modules", list(sys.modules))]
 
@@ -66,7 +66,7 @@ def test_it_imports_nothing_that_user_code_does_not_need(pool: ProcessWorkerPool
     assert [name for name in modules if name.startswith(unneeded + layers)] == []
 
 
-def test_strings_hash_alike_in_every_process(scratch: Path) -> None:
+def test_string_hashes_are_equal_in_all_workers(scratch: Path) -> None:
     def hashed(index: int, item: Any) -> Any:
         return [(os.environ["PYTHONHASHSEED"], hash("a text"))]
 
@@ -78,7 +78,7 @@ def test_strings_hash_alike_in_every_process(scratch: Path) -> None:
     assert list(found[0]) == ["77"]
 
 
-def test_it_finds_modules_where_this_process_does(
+def test_worker_inherits_sys_path(
     pool: ProcessWorkerPool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "module_of_the_test.py").write_text("ANSWER = 42")
@@ -92,7 +92,7 @@ def test_it_finds_modules_where_this_process_does(
     assert run(pool, ask, [0]) == {"answer": [42]}
 
 
-def test_a_file_in_the_current_folder_takes_no_modules_place(
+def test_file_in_cwd_does_not_shadow_worker_modules(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("socket", "threading", "map_reduce"):
@@ -104,13 +104,13 @@ def test_a_file_in_the_current_folder_takes_no_modules_place(
         assert run(pool, lambda index, item: [(item, os.getcwd())], [0]) == {0: [str(tmp_path)]}
 
 
-def test_an_order_larger_than_a_socket_takes_at_once(pool: ProcessWorkerPool) -> None:
+def test_task_larger_than_socket_buffer_is_delivered(pool: ProcessWorkerPool) -> None:
     text = "y" * 5_000_000
     assert run(pool, lambda index, item: [(index, len(item))], [text]) == {0: [5_000_000]}
 
 
 @pytest.mark.linux
-def test_it_gives_way_to_daemons_in_time_and_in_memory(pool: ProcessWorkerPool) -> None:
+def test_worker_has_lower_cpu_priority_and_higher_oom_score(pool: ProcessWorkerPool) -> None:
     def ranks(index: int, item: Any) -> Any:
         with open("/proc/self/oom_score_adj") as file:
             return [("nice", os.nice(0)), ("badness", int(file.read()))]
@@ -118,7 +118,7 @@ def test_it_gives_way_to_daemons_in_time_and_in_memory(pool: ProcessWorkerPool) 
     assert run(pool, ranks, [0]) == {"nice": [min(19, os.nice(0) + 5)], "badness": [500]}
 
 
-def test_processor_time_is_counted(pool: ProcessWorkerPool) -> None:
+def test_cpu_time_is_reported(pool: ProcessWorkerPool) -> None:
     def work(index: int, item: Any) -> Any:
         return [("sum", sum(range(1_000_000)))]
 
@@ -130,13 +130,13 @@ def test_processor_time_is_counted(pool: ProcessWorkerPool) -> None:
 # ------------------------------------------------------------------ how it ends
 
 
-def test_a_slot_wakes_by_itself_when_the_time_is_over(pool: ProcessWorkerPool) -> None:
+def test_timeout_fires_while_user_code_holds_the_gil(pool: ProcessWorkerPool) -> None:
     ends = start(pool, order(lambda index, item: without_the_lock(), [0], timeout_s=0.1))
     assert ends.failed().failure.kind == "TaskTimeoutError"
 
 
 @pytest.mark.parametrize("then", [forever, without_the_lock, waiting_for_a_child])
-def test_a_task_that_runs_too_long_is_ended(
+def test_task_is_killed_after_timeout(
     pool: ProcessWorkerPool, gate: Gate, clock: SlotClock, then: Callable[[], Any]
 ) -> None:
     ends = start(pool, order(telling(gate, then), [0], timeout_s=77.5))
@@ -149,7 +149,9 @@ def test_a_task_that_runs_too_long_is_ended(
     assert process_of(pool) != pid
 
 
-def test_a_timeout_reports_roughly_where_it_was(pool: ProcessWorkerPool, clock: SlotClock) -> None:
+def test_timeout_error_reports_approximate_record(
+    pool: ProcessWorkerPool, clock: SlotClock
+) -> None:
     def slow_third(index: int, item: Any) -> Any:
         if index == 2:
             forever()
@@ -200,7 +202,7 @@ def _write_into_the_connection() -> None:
         ),
     ],
 )
-def test_a_death_is_an_outcome_in_words(
+def test_worker_death_is_reported_with_its_cause(
     pool: ProcessWorkerPool, die: Callable[[], None], how: str
 ) -> None:
     before = process_of(pool)
@@ -213,7 +215,7 @@ def test_a_death_is_an_outcome_in_words(
 
 
 @pytest.mark.parametrize("last", [0, 40])
-def test_a_traced_attempt_names_the_exact_record_it_died_at(
+def test_traced_attempt_reports_exact_record_of_worker_death(
     pool: ProcessWorkerPool, last: int
 ) -> None:
     def die_at(index: int, item: Any) -> Any:
@@ -235,7 +237,7 @@ def test_a_traced_attempt_names_the_exact_record_it_died_at(
     ],
     ids=["exit", "crash", "kill", "forever"],
 )
-def test_a_traced_attempt_reports_the_record_that_it_ended_at(
+def test_traced_attempt_reports_suspect_record_on_crash_or_timeout(
     pool: ProcessWorkerPool,
     gate: Gate,
     clock: SlotClock,
@@ -272,7 +274,7 @@ def test_no_record_is_blamed_for_a_death_between_records(pool: ProcessWorkerPool
 
 
 @pytest.mark.posix
-def test_a_death_is_seen_though_a_forked_child_lives_on(
+def test_worker_death_is_detected_while_its_forked_child_is_alive(
     pool: ProcessWorkerPool, gate: Gate
 ) -> None:
     path = gate.path
@@ -294,7 +296,7 @@ def test_a_death_is_seen_though_a_forked_child_lives_on(
         os.kill(forked, signal.SIGKILL)
 
 
-def test_a_task_stopped_before_its_report_is_not_reported(
+def test_task_stopped_after_finishing_but_before_reporting_is_discarded(
     pool: ProcessWorkerPool, scratch: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plain, ended = pool._finished, threading.Event()
@@ -313,7 +315,7 @@ def test_a_task_stopped_before_its_report_is_not_reported(
     assert files_in(scratch) == []
 
 
-def test_a_callback_that_fails_costs_its_slot_nothing(pool: ProcessWorkerPool) -> None:
+def test_failing_callback_leaves_slot_usable(pool: ProcessWorkerPool) -> None:
     def fault(outcome: Outcome, made: OutputData) -> None:
         raise ZeroDivisionError
 
@@ -336,7 +338,9 @@ def test_stopping_kills_the_process_and_its_children(pool: ProcessWorkerPool, ga
 
 
 @pytest.mark.parametrize("then", [forever, without_the_lock, waiting_for_a_child])
-def test_closing_kills_what_runs(scratch: Path, gate: Gate, then: Callable[[], Any]) -> None:
+def test_closing_pool_kills_running_tasks(
+    scratch: Path, gate: Gate, then: Callable[[], Any]
+) -> None:
     with process_pool(scratch) as pool:
         ends = start(pool, order(telling(gate, then), [0]))
         gate.wait()
@@ -350,12 +354,12 @@ def test_closing_kills_a_process_that_is_suspended(scratch: Path) -> None:
         start(pool, order(the_list, ["z" * 5_000_000]))
 
 
-def test_closing_at_once_is_fine(scratch: Path) -> None:
+def test_pool_can_be_closed_immediately_after_start(scratch: Path) -> None:
     with process_pool(scratch, slots=3, warm=3):
         pass
 
 
-def test_processes_start_when_there_is_work_for_them(scratch: Path, gate: Gate) -> None:
+def test_workers_are_started_on_demand(scratch: Path, gate: Gate) -> None:
     with process_pool(scratch, slots=3) as pool:
         assert len(spare_pids(pool)) == 1
         for running in (1, 2):
@@ -365,12 +369,12 @@ def test_processes_start_when_there_is_work_for_them(scratch: Path, gate: Gate) 
             assert len(workers_of()) == 2 * running
 
 
-def test_a_job_goes_on_in_the_process_that_it_has(scratch: Path) -> None:
+def test_job_reuses_its_worker_process(scratch: Path) -> None:
     with process_pool(scratch, slots=3) as pool:
         assert len({process_of(pool) for _ in range(10)}) == 1
 
 
-def test_processes_without_work_end_when_memory_is_short(
+def test_idle_workers_exit_when_memory_is_low(
     scratch: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with process_pool(scratch) as pool:
@@ -381,7 +385,7 @@ def test_processes_without_work_end_when_memory_is_short(
         assert process_of(pool) not in (waiting, *clean)
 
 
-def test_expected_work_starts_few_forks_or_all_interpreters(scratch: Path) -> None:
+def test_expecting_work_prestarts_few_forked_or_all_spawned_workers(scratch: Path) -> None:
     with process_pool(scratch, slots=3) as pool:
         pool.expect()
         pids = spare_pids(pool)
@@ -392,7 +396,7 @@ def test_expected_work_starts_few_forks_or_all_interpreters(scratch: Path) -> No
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_a_slot_takes_a_process_that_is_being_started_unless_that_fails(
+def test_slot_waits_for_starting_worker_and_starts_its_own_on_failure(
     scratch: Path, monkeypatch: pytest.MonkeyPatch, fails: bool
 ) -> None:
     is_starting, is_wanted, starters = threading.Event(), threading.Event(), []
@@ -437,7 +441,7 @@ def _python_that(folder: Path, monkeypatch: pytest.MonkeyPatch, script: str) -> 
 
 
 @pytest.mark.posix  # a shell script stands in for Python
-def test_processes_that_do_not_start_are_reported_and_not_tried_for_ever(
+def test_worker_start_failure_is_reported_after_limited_retries(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls = _python_that(tmp_path, monkeypatch, "echo no memory for that >&2; exit 9")
@@ -452,7 +456,7 @@ def test_processes_that_do_not_start_are_reported_and_not_tried_for_ever(
     assert 1 < len(calls.read_text().split()) <= calls_max
 
 
-def test_a_process_that_does_not_get_ready_is_ended(
+def test_worker_startup_times_out(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _python_that(tmp_path, monkeypatch, "exec sleep 1000")
@@ -463,7 +467,7 @@ def test_a_process_that_does_not_get_ready_is_ended(
 
 
 @pytest.mark.posix  # Windows starts the base interpreter
-def test_a_missing_interpreter_is_named(
+def test_missing_interpreter_is_named_in_the_error(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "executable", str(tmp_path / "nowhere" / "python"))
@@ -483,13 +487,13 @@ def test_an_attempt_that_waits_for_a_process_can_be_stopped(
     assert ends.is_empty
 
 
-def test_a_process_is_replaced_after_so_many_tasks(scratch: Path) -> None:
+def test_worker_is_replaced_after_maximum_number_of_tasks(scratch: Path) -> None:
     with process_pool(scratch, tasks_per_worker_max=3) as pool:
         pids = [process_of(pool) for _ in range(7)]
     assert [pids.count(pid) for pid in dict.fromkeys(pids)] == [3, 3, 1]
 
 
-def test_attempts_share_the_folder_of_their_process_and_leave_no_files_there(
+def test_attempts_share_worker_folder_and_leave_only_their_outputs(
     pool: ProcessWorkerPool, scratch: Path
 ) -> None:
     def failing(index: int, item: Any) -> Any:
@@ -530,7 +534,7 @@ def test_the_files_of_an_attempt_that_dies_are_deleted(
     assert not any(path.is_dir() for path in scratch.iterdir())
 
 
-def test_many_tasks_of_which_some_die_all_get_an_answer(scratch: Path) -> None:
+def test_every_task_gets_an_outcome_when_some_workers_die(scratch: Path) -> None:
     def now_and_then(index: int, item: int) -> Any:
         if item % 10 == 3:
             os._exit(item)
@@ -549,7 +553,7 @@ def test_many_tasks_of_which_some_die_all_get_an_answer(scratch: Path) -> None:
             assert list(result_of(outcome)) == [number]
 
 
-def test_no_process_is_started_ahead_while_all_slots_are_at_work(scratch: Path) -> None:
+def test_no_spare_worker_is_started_while_all_slots_are_busy(scratch: Path) -> None:
     gates = [Gate(scratch.parent / f"gate-{number}") for number in range(2)]
     with process_pool(scratch, slots=2) as pool:
         for number, gate in enumerate(gates):
@@ -561,7 +565,7 @@ def test_no_process_is_started_ahead_while_all_slots_are_at_work(scratch: Path) 
         assert not at_work & {*spare_pids(pool)}
 
 
-def test_nor_is_one_started_when_a_slot_of_a_full_pool_has_just_become_free(
+def test_spare_worker_start_is_delayed_after_slot_of_full_pool_frees_up(
     scratch: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gates = [Gate(scratch.parent / f"gate-{number}") for number in range(2)]

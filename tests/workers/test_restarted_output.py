@@ -13,7 +13,7 @@ from map_reduce.messages import MapOutput, MapWork, Skipping
 from map_reduce.workers.pool.pool import ProcessWorkerPool
 
 
-def test_the_file_of_a_run_that_failed_is_gone_where_the_next_attempt_needs_none(
+def test_restarted_attempt_deletes_partial_output_file(
     pool: ProcessWorkerPool, scratch: Path
 ) -> None:
     def large_or_small(index: int, item: Any) -> Any:

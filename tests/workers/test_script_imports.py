@@ -121,7 +121,7 @@ def test_warning_filter_applies_to_a_category_that_is_imported_later(
 
 
 @pytest.mark.long
-def test_workers_import_registering_modules_after_the_initializer(
+def test_workers_import_plugin_modules_after_the_initializer(
     install: Install, tmp_path: Path
 ) -> None:
     register = "import host\nhost.SEEN.append(__name__)"

@@ -101,7 +101,7 @@ def line_up(
     return pid, present, ends
 
 
-def test_tasks_lined_up_for_a_process_run_there_in_turn(
+def test_queued_tasks_run_sequentially_in_same_worker(
     pool: ProcessWorkerPool, gate: Gate, way_on: Gate
 ) -> None:
     pid, present, ends = line_up(pool, gate, way_on)
@@ -122,7 +122,7 @@ def test_only_the_running_task_is_blamed_if_its_process_dies(
     assert pid not in others
 
 
-def test_a_next_attempt_that_dies_is_blamed_itself(
+def test_crash_in_prefetched_attempt_is_blamed_on_that_attempt(
     pool: ProcessWorkerPool, gate: Gate, way_on: Gate
 ) -> None:
     start(pool, order(held(gate, way_on), [0], task=100))
@@ -138,7 +138,7 @@ def test_a_next_attempt_that_dies_is_blamed_itself(
     assert pid not in [pid_of(ended.outcome()) for ended in behind]
 
 
-def test_a_process_that_must_not_go_on_does_not_begin_the_next_attempt(
+def test_worker_unfit_for_reuse_does_not_start_prefetched_attempt(
     pool: ProcessWorkerPool, gate: Gate, way_on: Gate
 ) -> None:
     pid, present, ends = line_up(pool, gate, way_on, lambda: os.close(1))
@@ -147,7 +147,7 @@ def test_a_process_that_must_not_go_on_does_not_begin_the_next_attempt(
     assert pid not in [pid_of(ended.outcome()) for ended in ends]
 
 
-def test_the_next_attempt_is_stopped_and_the_current_attempt_goes_on(
+def test_stopping_prefetched_attempt_does_not_affect_current_attempt(
     pool: ProcessWorkerPool, gate: Gate, way_on: Gate
 ) -> None:
     pid, present, ends = line_up(pool, gate, way_on)
@@ -159,7 +159,7 @@ def test_the_next_attempt_is_stopped_and_the_current_attempt_goes_on(
     assert ends[0].is_empty
 
 
-def test_the_current_attempt_is_stopped_and_the_next_attempt_is_made(
+def test_stopping_current_attempt_moves_prefetched_attempt_to_new_worker(
     pool: ProcessWorkerPool, gate: Gate, way_on: Gate
 ) -> None:
     pid, present, ends = line_up(pool, gate, way_on)
@@ -169,7 +169,7 @@ def test_the_current_attempt_is_stopped_and_the_next_attempt_is_made(
     wait_until_gone(pid)
 
 
-def test_a_job_is_stopped_with_all_that_its_processes_were_sent(
+def test_stopping_job_cancels_current_and_prefetched_attempts(
     pool: ProcessWorkerPool, gate: Gate, way_on: Gate
 ) -> None:
     pid, present, ends = line_up(pool, gate, way_on)
@@ -179,7 +179,7 @@ def test_a_job_is_stopped_with_all_that_its_processes_were_sent(
     assert all(ended.is_empty for ended in (present, *ends))
 
 
-def test_a_next_attempt_that_is_stopped_just_as_it_begins_is_ended(
+def test_prefetched_attempt_stopped_just_as_it_starts_is_killed(
     pool: ProcessWorkerPool,
     gate: Gate,
     way_on: Gate,
@@ -221,13 +221,15 @@ def test_a_next_attempt_that_is_stopped_just_as_it_begins_is_ended(
 
 
 @pytest.mark.slow
-def test_a_pool_that_closes_reports_neither(scratch: Path, gate: Gate, way_on: Gate) -> None:
+def test_closing_pool_reports_neither_current_nor_prefetched_attempt(
+    scratch: Path, gate: Gate, way_on: Gate
+) -> None:
     with process_pool(scratch) as pool:
         _, present, ends = line_up(pool, gate, way_on)
     assert all(ended.is_empty for ended in (present, *ends))
 
 
-def test_the_deadline_of_the_next_attempt_is_counted_from_its_own_beginning(
+def test_timeout_of_prefetched_attempt_starts_when_it_runs(
     pool: ProcessWorkerPool, gate: Gate, way_on: Gate, clock: SlotClock
 ) -> None:
     _, present, ends = line_up(pool, gate, way_on, timeout_s=AGES_S / 100)
@@ -237,7 +239,7 @@ def test_the_deadline_of_the_next_attempt_is_counted_from_its_own_beginning(
     pid_of(ends[0].outcome())
 
 
-def test_the_current_attempt_runs_out_of_time_alone(
+def test_timeout_of_current_attempt_does_not_fail_prefetched_attempt(
     pool: ProcessWorkerPool, gate: Gate, way_on: Gate, clock: SlotClock
 ) -> None:
     start(pool, order(held(gate, way_on), [0], task=100))
@@ -250,7 +252,7 @@ def test_the_current_attempt_runs_out_of_time_alone(
     assert len({pid_of(ended.outcome()) for ended in ends}) == 1
 
 
-def test_none_waits_behind_a_long_one(
+def test_attempt_prefetched_behind_slow_attempt_moves_to_another_worker(
     scratch: Path, gate: Gate, way_on: Gate, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pool_slot, "SLOW_ATTEMPT_S", 0.02)
@@ -274,7 +276,7 @@ def test_none_waits_behind_a_long_one(
 
 
 @pytest.mark.slow
-def test_processes_are_replaced_after_as_many_attempts_as_ever(
+def test_prefetching_respects_maximum_tasks_per_worker(
     scratch: Path, gate: Gate, way_on: Gate
 ) -> None:
     with process_pool(scratch, tasks_per_worker_max=3) as pool:
@@ -287,7 +289,7 @@ def test_processes_are_replaced_after_as_many_attempts_as_ever(
 
 
 @pytest.mark.parametrize("long_s", [0.0, pytest.param(AGES_S, marks=pytest.mark.slow)])
-def test_every_attempt_is_answered_once_whichever_messages_cross(
+def test_every_attempt_gets_exactly_one_outcome_despite_message_races(
     scratch: Path, monkeypatch: pytest.MonkeyPatch, long_s: float
 ) -> None:
     """With 0 s all that a process was told of is asked for at once, as it begins perhaps."""

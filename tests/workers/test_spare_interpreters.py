@@ -41,7 +41,7 @@ def prepare(pool):
     eventually(lambda: pool._idle._spares)
 
 
-def test_the_next_workers_start_while_all_slots_are_at_work(scratch, gate):
+def test_spare_workers_start_while_all_slots_are_busy(scratch, gate):
     with process_pool(scratch, slots=2, warm=2) as pool:
         for task in range(2):
             start(pool, order(telling(gate, forever), [0], task=task))
@@ -49,7 +49,7 @@ def test_the_next_workers_start_while_all_slots_are_at_work(scratch, gate):
         assert len(spare_pids(pool)) == 2
 
 
-def test_a_spare_worker_has_the_packages_of_the_script(scratch, install):
+def test_spare_worker_preloads_packages_of_script(scratch, install):
     install("")
     with process_pool(scratch, warm=0, in_script=True) as pool:
         prepare(pool)
@@ -69,7 +69,7 @@ def test_spare_worker_does_not_preload_unlisted_package(scratch, install, monkey
 @pytest.mark.parametrize(
     "code", ["import time; time.sleep(1000)", "import os; os._exit(7)", "1 / 0"]
 )
-def test_a_package_that_hangs_or_crashes_stops_no_job_that_does_not_need_it(scratch, install, code):
+def test_hanging_or_crashing_preload_does_not_block_unrelated_job(scratch, install, code):
     install(code)
     with process_pool(scratch, warm=0, in_script=True) as pool:
         prepare(pool)

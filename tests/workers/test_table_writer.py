@@ -33,7 +33,7 @@ def written(folder: Path, *parts: dict[Any, Any]) -> Any:
 
 
 @pytest.mark.parametrize("inline_bytes_max", [0, 1 << 20])
-def test_parts_with_other_columns(
+def test_parts_with_different_columns_are_merged_into_one_schema(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, inline_bytes_max: int
 ) -> None:
     monkeypatch.setattr(output_writer, "INLINE_BYTES_MAX", inline_bytes_max)
@@ -46,12 +46,14 @@ def test_parts_with_other_columns(
     }
 
 
-def test_nothing(tmp_path: Path) -> None:
+def test_no_results_give_empty_table(tmp_path: Path) -> None:
     assert written(tmp_path).num_rows == 0
 
 
 @pytest.mark.parametrize("parts", [({"a": 1, "b": "x"},), ({"a": 1}, {"b": "x"})])
-def test_results_without_a_common_type(tmp_path: Path, parts: tuple[dict[str, Any], ...]) -> None:
+def test_results_without_common_type_raise_error_with_hint(
+    tmp_path: Path, parts: tuple[dict[str, Any], ...]
+) -> None:
     with pytest.raises(UserCodeFailure) as stopped:
         written(tmp_path, *parts)
     assert "or save the results in another format" in str(stopped.value.original)

@@ -13,7 +13,7 @@ from map_reduce.workers.trace_file import TraceEntry, TraceWriter, read_trace
 
 
 @given(st.lists(st.text(st.characters(exclude_categories=["Cs"]), max_size=100), min_size=1))
-def test_the_last_text_is_read(texts: list[str]) -> None:
+def test_read_trace_returns_last_written_text(texts: list[str]) -> None:
     with TemporaryDirectory() as folder:
         path = Path(folder, "note")
         note = TraceWriter(path)
@@ -24,19 +24,19 @@ def test_the_last_text_is_read(texts: list[str]) -> None:
         assert read_trace(path) == texts[-1]
 
 
-def test_there_is_none_before_the_first(tmp_path: Path) -> None:
+def test_unwritten_or_missing_trace_reads_as_empty(tmp_path: Path) -> None:
     TraceWriter(tmp_path / "note").close()
     assert read_trace(tmp_path / "note") == ""
     assert read_trace(tmp_path / "nowhere") == ""
 
 
 @pytest.mark.parametrize("data", [b"", b"\1", b"\3" * 4097])
-def test_a_file_that_is_no_trace_says_nothing(tmp_path: Path, data: bytes) -> None:
+def test_invalid_trace_file_reads_as_empty(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "note").write_bytes(data)
     assert read_trace(tmp_path / "note") == ""
 
 
-def test_long_text_is_cut_and_what_is_not_unicode_is_replaced(tmp_path: Path) -> None:
+def test_long_text_is_truncated_and_surrogates_are_replaced(tmp_path: Path) -> None:
     note = TraceWriter(tmp_path / "note")
     note.write("é" * 5000)
     assert set(read_trace(tmp_path / "note").rstrip("\ufffd")) == {"é"}
@@ -45,7 +45,7 @@ def test_long_text_is_cut_and_what_is_not_unicode_is_replaced(tmp_path: Path) ->
     note.close()
 
 
-def test_a_death_in_the_middle_of_writing_leaves_the_text_before(tmp_path: Path) -> None:
+def test_torn_write_keeps_previous_text(tmp_path: Path) -> None:
     path = tmp_path / "note"
     note = TraceWriter(path)
     note.write("first")
@@ -72,7 +72,7 @@ def test_a_death_in_the_middle_of_writing_leaves_the_text_before(tmp_path: Path)
     st.text(st.characters(exclude_categories=["Cs", "Cc"]), max_size=200),
     st.text(st.characters(exclude_categories=["Cs"]), max_size=200),
 )
-def test_a_trace_about_a_record_is_read_back(
+def test_trace_entry_round_trips(
     phase: str, position: int, begun_s: float, where: str, record: str
 ) -> None:
     entry = TraceEntry(phase, position, begun_s, where, record)
@@ -80,11 +80,11 @@ def test_a_trace_about_a_record_is_read_back(
 
 
 @pytest.mark.parametrize("text", ["", "item 3", "map\0x\01.0\0where\0", "map\01\0", "\0\0\0\0"])
-def test_a_text_that_names_no_record(text: str) -> None:
+def test_malformed_trace_entry_parses_as_none(text: str) -> None:
     assert TraceEntry.parse(text) is None
 
 
-def test_a_long_place_is_cut_and_the_record_still_reported() -> None:
+def test_long_location_is_truncated_and_record_is_kept() -> None:
     entry = TraceEntry("map", 3, 1.0, "x" * 5000, "'r'")
     read = TraceEntry.parse(entry.text())
     assert read is not None

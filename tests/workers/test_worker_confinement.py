@@ -40,7 +40,7 @@ HARMLESS = {"PATH": "/bin", "HOME": "/home/a", "LANG": "C", "KEYBOARD": "us", "M
 HARMLESS |= {"TOKENIZERS_PARALLELISM": "false", "COOKIECUTTER_CONFIG": "x", "SECRETARY": "x"}
 
 
-def test_variables_that_look_like_secrets_are_left_out() -> None:
+def test_secret_variables_are_removed_unless_allowed() -> None:
     assert without_secrets({**SECRETS, **HARMLESS}, frozenset()) == HARMLESS
     wanted = frozenset({"DB_PASSWORD", "GITHUB_TOKEN"})
     kept = without_secrets({**SECRETS, **HARMLESS}, wanted)
@@ -51,7 +51,9 @@ def _environment(index: int, item: Any) -> Any:
     return [(name, 1) for name in os.environ]
 
 
-def test_user_code_does_not_see_them(scratch: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_code_does_not_see_secret_variables(
+    scratch: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name, value in SECRETS.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("HARMLESS", "1")
@@ -71,7 +73,7 @@ def _descriptors(index: int, item: Any) -> Any:
 
 
 @pytest.mark.linux
-def test_user_code_does_not_see_what_its_node_has_open(scratch: Path, tmp_path: Path) -> None:
+def test_user_code_does_not_inherit_file_descriptors_of_node(scratch: Path, tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_text("x")
     with (
@@ -110,7 +112,7 @@ def _open_much(index: int, item: Any) -> Any:
 
 
 @pytest.mark.posix
-def test_limits_hold_and_an_error_says_which(scratch: Path, tmp_path: Path) -> None:
+def test_resource_limits_are_enforced_and_reported(scratch: Path, tmp_path: Path) -> None:
     with process_pool(scratch, limits=Limits(open_files_max=100, file_mb_max=1)) as pool:
         seen = run(pool, _limits, ["x"])
         assert seen == {"limits": [(0, 0), (100, 100), (1 << 20, 1 << 20)]}
@@ -124,7 +126,7 @@ def test_limits_hold_and_an_error_says_which(scratch: Path, tmp_path: Path) -> N
 
 
 @pytest.mark.posix
-def test_open_files_can_be_limited_by_the_system_alone(scratch: Path) -> None:
+def test_zero_open_files_limit_keeps_system_limit(scratch: Path) -> None:
     with process_pool(scratch, limits=Limits(open_files_max=0)) as pool:
         (_, (soft, hard), _) = run(pool, _limits, ["x"])["limits"]
     assert hard == resource.getrlimit(resource.RLIMIT_NOFILE)[1]

@@ -57,7 +57,7 @@ def received(data: bytes, pieces: list[int]) -> list[FromWorker]:
 
 @settings(max_examples=30)
 @given(st.lists(MESSAGES, max_size=5), st.lists(st.integers(1, 20)))
-def test_messages_arrive_whole_however_the_stream_is_cut(
+def test_messages_are_reassembled_for_any_stream_fragmentation(
     messages: list[FromWorker], pieces: list[int]
 ) -> None:
     data = b"".join(encode_frame(message) for message in messages)
@@ -80,24 +80,24 @@ def test_invalid_messages_of_a_worker_are_protocol_errors(body: bytes) -> None:
         received(len(body).to_bytes(4, "big") + body, [])
 
 
-def test_an_announced_length_is_bounded() -> None:
+def test_oversized_length_prefix_is_rejected() -> None:
     with pytest.raises(ProtocolError, match="the limit is"):
         received(b"\xff\xff\xff\xff", [])
 
 
-def test_a_frame_that_is_too_long_is_not_made(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_encoding_oversized_frame_raises_protocol_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(frames, "FRAME_BYTES_MAX", 100)
     with pytest.raises(ProtocolError, match="the limit is 100"):
         encode_frame(Report(1, 2, 3, "x" * 100))
 
 
-def test_text_that_is_not_unicode_is_not_sent() -> None:
+def test_encoding_lone_surrogate_raises_protocol_error() -> None:
     with pytest.raises(ProtocolError, match="Unicode"):
         encode_frame(Report(1, 2, 3, "\udcff"))
 
 
 @pytest.mark.posix  # on Windows, a path is text
-def test_an_order_arrives_with_its_paths_whatever_their_bytes() -> None:
+def test_run_message_preserves_non_utf_8_paths() -> None:
     strange = Path(os.fsdecode(b"/tmp/\xff strange"))
     local = LocalInput(strange, strange / "split", (LocalSource(strange / "source", 3, 4),))
     wanted = order(the_list, [1])

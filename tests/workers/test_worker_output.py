@@ -40,7 +40,7 @@ def written(
     return ends, lines
 
 
-def test_output_errors_and_child_processes_are_captured_in_order(pool: ProcessWorkerPool) -> None:
+def test_stdout_stderr_and_child_output_are_captured_in_order(pool: ProcessWorkerPool) -> None:
     def say(index: int, item: Any) -> Any:
         print("printed", "\udcff", "ä")
         print("warned", file=sys.stderr)
@@ -64,7 +64,7 @@ def test_output_errors_and_child_processes_are_captured_in_order(pool: ProcessWo
     assert {line.phase for line in lines} == {"whole"}
 
 
-def test_each_line_belongs_to_its_attempt(pool: ProcessWorkerPool) -> None:
+def test_each_line_is_attributed_to_its_attempt(pool: ProcessWorkerPool) -> None:
     def say(index: int, item: Any) -> Any:
         print(item)
         return []
@@ -92,7 +92,7 @@ def test_the_last_lines_are_reported_with_the_failure(pool: ProcessWorkerPool, w
     ]
 
 
-def test_an_attempt_that_begins_anew_counts_its_lines_anew(pool: ProcessWorkerPool) -> None:
+def test_restarted_attempt_restarts_line_numbering(pool: ProcessWorkerPool) -> None:
     def floats_at_last(index: int, item: Any) -> Any:
         print("record", index)
         return [(key, 1) for key in range(2000)] if index < 2 else [("x", 0.5)]
@@ -102,7 +102,7 @@ def test_an_attempt_that_begins_anew_counts_its_lines_anew(pool: ProcessWorkerPo
     assert {line.place: line.text for line in lines} == {n: f"record {n}" for n in range(3)}
 
 
-def test_much_is_captured_whole_and_takes_no_room_for_long(
+def test_large_output_is_captured_completely(
     pool: ProcessWorkerPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("map_reduce.workers.pool.output_reader.FREED_BYTES", 1 << 20)

@@ -69,7 +69,9 @@ def test_only_root_can_change_the_user() -> None:
 
 
 @needs_root
-def test_folders_are_shared_and_nothing_else(tmp_path: Path, nobody: WorkerUser) -> None:
+def test_shared_folders_get_minimal_permissions_and_umask_is_checked(
+    tmp_path: Path, nobody: WorkerUser
+) -> None:
     through, readable = tmp_path / "through", tmp_path / "readable"
     through.mkdir()
     readable.mkdir()
@@ -87,7 +89,7 @@ def test_folders_are_shared_and_nothing_else(tmp_path: Path, nobody: WorkerUser)
 
 @needs_root
 @pytest.mark.parametrize("trick", ["link", "hard link", "folder", "root's"])
-def test_an_output_that_leads_elsewhere_is_not_taken(
+def test_output_that_is_a_link_or_not_owned_by_worker_is_rejected(
     tmp_path: Path, nobody: WorkerUser, trick: str
 ) -> None:
     secret, output = tmp_path / "secret", tmp_path / "output"
@@ -107,7 +109,7 @@ def test_an_output_that_leads_elsewhere_is_not_taken(
 
 
 @needs_root
-def test_an_output_is_its_nodes_then(tmp_path: Path, nobody: WorkerUser) -> None:
+def test_output_ownership_is_transferred_to_node(tmp_path: Path, nobody: WorkerUser) -> None:
     output = tmp_path / "output"
     output.write_text("x")
     os.chown(output, nobody.uid, nobody.gid)
@@ -117,7 +119,9 @@ def test_an_output_is_its_nodes_then(tmp_path: Path, nobody: WorkerUser) -> None
 
 
 @pytest.mark.parametrize("trick", ["link", "pipe", "folder", "long"])
-def test_a_trace_that_leads_elsewhere_is_not_read(tmp_path: Path, trick: str) -> None:
+def test_trace_that_is_a_link_special_file_or_oversized_is_ignored(
+    tmp_path: Path, trick: str
+) -> None:
     note = tmp_path / "note"
     if trick == "link":
         (tmp_path / "other").write_bytes(b"\1" + bytes(4096))
@@ -142,7 +146,9 @@ def _who(index: int, item: Any) -> Any:
 
 
 @needs_python
-def test_user_code_is_another_user(scratch: Path, tmp_path: Path, nobody: WorkerUser) -> None:
+def test_user_code_runs_as_configured_user(
+    scratch: Path, tmp_path: Path, nobody: WorkerUser
+) -> None:
     key, split = tmp_path / "key.pem", tmp_path / "blocks" / "split"
     key.write_text("secret")
     key.chmod(0o600)
@@ -164,7 +170,9 @@ def test_user_code_is_another_user(scratch: Path, tmp_path: Path, nobody: Worker
 
 
 @needs_python
-def test_a_node_whose_workers_are_another_user(tmp_path: Path, nobody: WorkerUser) -> None:
+def test_full_job_succeeds_with_workers_running_as_another_user(
+    tmp_path: Path, nobody: WorkerUser
+) -> None:
     """A whole job, with input and map outputs in files."""
     from map_reduce.client.server_interface import ServerInterface
 

@@ -42,9 +42,7 @@ def node(work: str, gate: Gate, scratch: Path) -> Iterator[tuple[subprocess.Pope
 
 
 @pytest.mark.parametrize("work", ["forever", "without_the_lock", "waiting_for_a_child"])
-def test_a_node_that_is_killed_takes_its_workers_along(
-    work: str, gate: Gate, scratch: Path
-) -> None:
+def test_workers_exit_when_node_is_killed(work: str, gate: Gate, scratch: Path) -> None:
     with node(work, gate, scratch) as (process, workers):
         process.kill()
         wait_until_gone(*workers)
@@ -67,7 +65,7 @@ def test_a_fork_of_the_node_keeps_no_workers_alive(gate: Gate, scratch: Path) ->
 
 
 @pytest.mark.posix
-def test_ctrl_c_does_not_reach_the_workers_and_close_ends_them(gate: Gate, scratch: Path) -> None:
+def test_ctrl_c_does_not_reach_workers_and_close_terminates_them(gate: Gate, scratch: Path) -> None:
     with node("forever", gate, scratch) as (process, workers):
         assert process.stdout is not None
         os.killpg(process.pid, signal.SIGINT)

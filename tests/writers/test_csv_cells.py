@@ -15,7 +15,7 @@ CELLS = (None, "", " ", "plain", "é\\", "a,b", '"', "a\r", "\nb", "a;b", "\t", 
 
 @pytest.mark.parametrize("also_quoted", ["", ";\t", ",;\t|\ufeff"])
 @pytest.mark.parametrize("quoting", [csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
-def test_cells_are_quoted_as_by_the_csv_module(also_quoted: str, quoting: int) -> None:
+def test_cell_quoting_matches_csv_module(also_quoted: str, quoting: int) -> None:
     format_row = csv_row_formatter(also_quoted, quote_all=quoting == csv.QUOTE_ALL)
     end = "\r\n" + also_quoted  # the module quotes a cell with any of these characters
     for cells in (cells for count in range(4) for cells in product(CELLS, repeat=count)):
@@ -24,7 +24,7 @@ def test_cells_are_quoted_as_by_the_csv_module(also_quoted: str, quoting: int) -
         assert format_row(cells) == file.getvalue().removesuffix(end) + "\n"
 
 
-def test_the_methods_of_a_subclass_of_str_change_no_cell() -> None:
+def test_overridden_methods_of_str_subclass_do_not_affect_quoting() -> None:
     class Markup(str):
         def replace(self, *arguments):
             return self

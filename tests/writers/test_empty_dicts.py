@@ -33,7 +33,7 @@ def read(path):
 
 @SHAPES
 @pytest.mark.parametrize("single_file", [False, True])
-def test_they_are_read_back(tmp_path, wrap, single_file):
+def test_empty_dicts_round_trip_through_parquet(tmp_path, wrap, single_file):
     values, path = [wrap({}), None, wrap({})], tmp_path / "out.parquet"
     save(values, path, single_file=single_file)
     assert read(path) == values
@@ -42,7 +42,7 @@ def test_they_are_read_back(tmp_path, wrap, single_file):
 @SHAPES
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("appends", [False, True])
-def test_they_get_the_keys_of_other_files(tmp_path, wrap, order, appends):
+def test_empty_dicts_get_keys_from_other_files_in_dataset(tmp_path, wrap, order, appends):
     values = [wrap({}), wrap({"year": 1900})][::order]
     for part in (values[:1], values[1:]) if appends else (values,):
         save(part, tmp_path, mode="append")
@@ -51,7 +51,7 @@ def test_they_get_the_keys_of_other_files(tmp_path, wrap, order, appends):
 
 
 @SHAPES
-def test_the_placeholder_does_not_spread_to_later_files(tmp_path, wrap):
+def test_empty_dict_placeholder_does_not_leak_into_later_files(tmp_path, wrap):
     save([wrap({})], tmp_path / "a")
     schema = read_schema(Parquet(tmp_path / "a"), with_types=True)
     save([wrap({}), wrap({"year": 1})], tmp_path / "b", lambda: schema)

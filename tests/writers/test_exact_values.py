@@ -278,7 +278,7 @@ def test_frame_columns_are_read_exactly(column: Any, expected: Any) -> None:
         ),
     ],
 )
-def test_indexes(
+def test_pandas_index_is_read_as_columns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, index: Any, expected: Any, form: str
 ) -> None:
     monkeypatch.setattr(tables, "ROWS_MAX", 1)
@@ -300,13 +300,13 @@ def test_unreadable_metadata_of_pandas_is_ignored(tmp_path: Path) -> None:
     assert read(as_input(table, "parquet", tmp_path)) == [{"x": 7}]
 
 
-def test_an_index_with_the_name_of_a_column() -> None:
+def test_index_with_same_name_as_column_does_not_overwrite_it() -> None:
     frame = pd.DataFrame({"x": [7]})
     assert read(frame.set_index("x", drop=False)) == [{"x": 7}]
     assert read(frame.rename_axis("x")) == [{"x": 7, "index": 0}]
 
 
-def test_a_frame_without_columns_has_its_rows() -> None:
+def test_frame_without_columns_yields_empty_rows() -> None:
     assert read(pd.DataFrame(index=range(2))) == [{}, {}]
 
 
@@ -319,7 +319,7 @@ def test_a_frame_without_columns_has_its_rows() -> None:
         (b"parquet-mr ", date(1, 1, 1), 1000, datetime(1, 1, 1, 0, 0, 0, 1)),
     ],
 )
-def test_int96_as_other_writers_store_it(
+def test_int96_timestamps_from_other_writers_are_read_exactly(
     tmp_path: Path, writer: bytes, day: date, nanoseconds: int, value: datetime
 ) -> None:
     path = tmp_path / "rows"
@@ -338,7 +338,7 @@ def test_int96_as_other_writers_store_it(
     assert [value for batch in batches for value in batch["x"].to_pylist()] == expected
 
 
-def test_the_sample_of_a_frame_has_no_bad_records() -> None:
+def test_frame_sample_omits_bad_records() -> None:
     source: Any = describe_input(pa.table({"x": pa.array([1 << 30, None], pa.date32())}))
     [picked] = sample_frame_rows(source.records)
     assert pickle.loads(picked.data) == [(1, {"x": None}, "", 1)]
@@ -371,7 +371,7 @@ print([[*batch.values] for batch in batches_of(split, None, keep_bad=True)])
     ("pandas", "expected"),
     [("with", "[[{'x': Period('2024-03', 'M')}]]"), ("without", "unreadable value of column 'x'")],
 )
-def test_periods_in_a_process_that_has_not_imported_pandas(
+def test_period_columns_in_fresh_process_are_readable_only_with_pandas(
     tmp_path: Path, pandas: str, expected: str
 ) -> None:
     pd.DataFrame({"x": [MONTH]}).to_parquet(tmp_path / "rows")
@@ -450,7 +450,7 @@ def written(values: list[Any], form: str, folder: Path) -> list[Any]:
         )
     ],
 )
-def test_results_become_exact_columns(
+def test_results_are_written_exactly_or_raise_error_naming_the_column(
     tmp_path: Path, values: list[Any], expected: Any, form: str
 ) -> None:
     if expected is BAD:
@@ -475,7 +475,7 @@ def test_results_become_exact_columns(
 
 
 @pytest.mark.parametrize("form", ["arrow", "pandas", "one batch", "batches", "tasks"])
-def test_means_of_decimals_with_and_without_places(tmp_path: Path, form: str) -> None:
+def test_decimal_means_with_different_scales_are_written_exactly(tmp_path: Path, form: str) -> None:
     function = maps.fields("k", number="n")
     means = [
         reducers.mean("a", [function(0, {"k": "a", "n": Decimal(text)})[0][1] for text in texts])
@@ -489,14 +489,14 @@ def test_small_ints_with_none_are_floats_in_pandas() -> None:
     assert [*map(str, frame.dtypes)] == ["Int64", "float64"]
 
 
-def test_no_column_replaces_another() -> None:
+def test_colliding_column_names_are_renamed_or_rejected() -> None:
     table = build_table(["a"], [{"value_key": 1, "key": 2}])
     assert table.to_pylist() == [{"key": "a", "value_key": 1, "value_value_key": 2}]
     with pytest.raises(ConfigError, match="must be unique"):
         build_table(["a"], [1], ["n", "n"])
 
 
-def test_a_type_that_parquet_lacks(tmp_path: Path) -> None:
+def test_type_unsupported_by_parquet_raises_error_naming_the_column(tmp_path: Path) -> None:
     table = pa.table({"value": pa.array([(1, 1, 1)], pa.month_day_nano_interval())})
     with pytest.raises(OutputError, match="column 'value'"):
         write_parquet(tmp_path / "a.parquet", lambda: [table])
@@ -521,7 +521,9 @@ def test_a_type_that_parquet_lacks(tmp_path: Path) -> None:
         ({DAY: "a", str(DAY): "b"}, BAD, BAD),
     ],
 )
-def test_results_as_text(value: Any, as_json: Any, as_csv: Any) -> None:
+def test_results_are_encoded_as_json_and_csv_or_raise_output_error(
+    value: Any, as_json: Any, as_csv: Any
+) -> None:
     for form, expected in (("jsonl", as_json), ("csv", as_csv)):
         if expected is BAD:
             with pytest.raises(OutputError, match="It is 'k': "):
@@ -550,7 +552,7 @@ def test_results_as_text(value: Any, as_json: Any, as_csv: Any) -> None:
         *[(value, BAD) for value in (np.timedelta64(1, "ns"), np.datetime64(1, "ns"))],
     ],
 )
-def test_numbers_of_fields(value: Any, expected: Any) -> None:
+def test_number_field_is_converted_exactly_or_rejected(value: Any, expected: Any) -> None:
     function = maps.fields("k", number="n")
     if expected is BAD:
         with pytest.raises(ValueError, match="field 'n' is not a number"):

@@ -118,7 +118,7 @@ def outcome(make_table, *arguments):
 @example(tasks(1, 2**70), None, UNKNOWN)
 @example(tasks((None, {"a": 1}), (Point(2, 3), None), Secret("x")), None, UNKNOWN)
 @example([[{1: 1}, {True: 2}] * ROWS_PER_SHAPE_MIN], None, UNKNOWN)
-def test_columns_stand_for_their_items(batches, names, schema):
+def test_columnar_batches_give_same_table_as_their_items(batches, names, schema):
     types = TableTypes("frame", schema)
     items = sent([*chain.from_iterable(batches)])
     packed = [pack_columns(batch) or sent(batch) for batch in batches]
@@ -129,7 +129,7 @@ def test_columns_stand_for_their_items(batches, names, schema):
 
 @pytest.mark.parametrize("cell", PACKED, ids=["bool", "int", "float", "str", "date", "datetime"])
 @given(data=st.data())
-def test_packed_cells_are_those_of_pyarrow(cell, data):
+def test_packed_cells_match_pyarrow_array(cell, data):
     cells = [*data.draw(st.lists(cell | st.none())), data.draw(cell)]
     packed = pack_cells(cells)
     assert packed.to_arrow().type == pa.array(cells).type
@@ -141,11 +141,11 @@ def test_packed_cells_are_those_of_pyarrow(cell, data):
     [1, {"a": "x"}, (1, 2, 3), [1], Point(1, 2), Order(1, 2), ((1, 2), {"a": 3}), ({"a": 1}, None)],
     ids=repr,
 )
-def test_usual_items_leave_no_objects_to_the_script(item):
+def test_common_items_are_stored_entirely_as_packed_cells(item):
     assert {*map(type, pack_columns(*tasks(item)).cells.values())} == {PackedCells}
 
 
-def test_iterators_and_cycles_stay_items():
+def test_items_with_iterators_or_cycles_are_not_converted_to_columns():
     cycle = {}
     cycle["a"] = [cycle]
     assert [*map(pack_columns, tasks({"a": iter([1])}, cycle))] == [None, None]

@@ -63,11 +63,11 @@ class Colour(enum.Enum):
         ([{}], {"value": [None]}),
     ],
 )
-def test_columns(items, columns):
+def test_items_are_converted_to_expected_columns(items, columns):
     assert [*items_to_table(iter(items)).to_pydict().items()] == [*columns.items()]
 
 
-def test_names_replace_those_of_the_columns():
+def test_explicit_names_replace_default_column_names():
     assert items_to_table([("a", 1)], ["word", "n"]).to_pylist() == [{"word": "a", "n": 1}]
     assert items_to_table([], ["word", "n"]).to_pydict() == {"word": [], "n": []}
     with pytest.raises(ConfigError, match=r"2 columns \(key, value\)"):
@@ -93,7 +93,7 @@ def test_errors_show_the_row():
     ],
     ids=ascii,
 )
-def test_json_has_the_values_of_a_job_s_files(value):
+def test_jsonl_item_encoder_matches_job_json_encoder(value):
     for item in (value, {"a": [value], "b": 1}):
         line = item_encoder("jsonl")(item)
         expected = json.loads(json_encoder()(item), parse_float=Decimal)
@@ -103,6 +103,6 @@ def test_json_has_the_values_of_a_job_s_files(value):
 
 
 @pytest.mark.parametrize("format", ["pickle", "parquet.gz", "csv.bz2", "json", None])
-def test_other_formats_are_refused(format):
+def test_unsupported_formats_are_rejected(format):
     with pytest.raises(ConfigError):
         check_format(format, TASK_FORMATS)

@@ -16,7 +16,7 @@ class Label(BaseModel):
     secret: str = Field("", exclude=True)
 
 
-def test_a_model_is_a_row_and_a_value():
+def test_pydantic_model_is_written_as_row_or_nested_value():
     label = Label(tags=["a"])
     fields = {"tags": ["a"]}
     assert items_to_table([label]).to_pylist() == [fields]
@@ -25,7 +25,7 @@ def test_a_model_is_a_row_and_a_value():
     assert json_encoder(compact=True)([label, RootModel(1)]) == '[{"tags":["a"]},{"root":1}]'
 
 
-def test_a_model_that_lists_itself_is_a_list_in_json():
+def test_model_with_to_list_method_is_encoded_as_json_list():
     class Tags(Label):
         def to_list(self):
             return self.tags
@@ -39,7 +39,7 @@ def test_only_equal_models_are_duplicates():
 
 @pytest.mark.parametrize("shape", [(), (2,), (2, 3)])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_a_torch_tensor_is_an_array(shape, dtype):
+def test_torch_tensor_is_written_like_numpy_array(shape, dtype):
     torch = pytest.importorskip("torch")
     tensor = torch.ones(shape, dtype=getattr(torch, dtype), requires_grad=True)
     assert items_to_table([{"v": tensor}]) == items_to_table([{"v": torch.ones(shape).numpy()}])

@@ -20,7 +20,9 @@ parquet = pytest.importorskip("pyarrow.parquet")
 @pytest.mark.parametrize(
     ("other", "expected"), [("a", [False, True]), (["a"], [True, True])], ids=["flat", "nested"]
 )
-def test_only_columns_that_repeat_values_get_dictionaries(tmp_path, monkeypatch, other, expected):
+def test_only_columns_with_repeated_values_are_dictionary_encoded(
+    tmp_path, monkeypatch, other, expected
+):
     monkeypatch.setattr(writer, "GROUP_ROWS_MIN", 20)
     table, path = pa.table({"id": range(50), "other": [other] * 50}), tmp_path / "a.parquet"
     writer.write_parquet(path, lambda: (table[at : at + 10] for at in range(0, 50, 10)))
@@ -30,7 +32,7 @@ def test_only_columns_that_repeat_values_get_dictionaries(tmp_path, monkeypatch,
 
 
 @pytest.mark.parametrize("rows_in_table", [1, 100])
-def test_a_row_group_ends_at_a_size(tmp_path, monkeypatch, rows_in_table):
+def test_row_group_size_is_limited_in_bytes(tmp_path, monkeypatch, rows_in_table):
     monkeypatch.setattr(writer, "GROUP_BYTES", 10_000)
     table, path = pa.table({"image": [b"%1000d" % n for n in range(100)]}), tmp_path / "a.parquet"
     starts = range(0, 100, rows_in_table)
@@ -39,14 +41,14 @@ def test_a_row_group_ends_at_a_size(tmp_path, monkeypatch, rows_in_table):
     assert parquet.read_table(path) == table
 
 
-def test_a_shared_dictionary_does_not_make_groups_small(tmp_path, monkeypatch):
+def test_shared_dictionary_does_not_shrink_row_groups(tmp_path, monkeypatch):
     monkeypatch.setattr(writer, "GROUP_BYTES", 10_000)
     table = pa.table({"name": pa.array([f"{n:1000}" for n in range(100)]).dictionary_encode()})
     writer.write_parquet(tmp_path / "a.parquet", lambda: [table])
     assert parquet.read_metadata(tmp_path / "a.parquet").num_row_groups == 1
 
 
-def test_a_lack_of_memory_is_no_error_of_conversion(monkeypatch):
+def test_out_of_memory_is_not_reported_as_conversion_error(monkeypatch):
     def fail(values):
         raise pa.ArrowMemoryError("malloc failed")
 
@@ -58,13 +60,13 @@ def test_a_lack_of_memory_is_no_error_of_conversion(monkeypatch):
 @pytest.mark.parametrize(
     ("value", "advice"), [(object(), "keep the bytes"), ([1, "a", {}], "jsonl")]
 )
-def test_json_is_advised_only_if_it_can_hold_the_row(value, advice):
+def test_error_suggests_json_only_if_json_can_represent_the_row(value, advice):
     with pytest.raises(OutputError, match=advice):
         items_to_table([{"x": value}])
 
 
 @pytest.mark.parametrize("code", "?bBhHiIlLqQefd")
-def test_numbers_and_vectors_of_numpy_need_no_trial(code, monkeypatch):
+def test_numpy_scalars_and_vectors_skip_trial_conversion(code, monkeypatch):
     vector = np.array([0, 1, -1]).astype(code)
     row = {"vector": vector[::2], "empty": vector[:0], "number": vector[-1]}
     assert items_to_table([row])["vector"].to_pylist() == [vector[::2].tolist()]
@@ -73,7 +75,7 @@ def test_numbers_and_vectors_of_numpy_need_no_trial(code, monkeypatch):
 
 
 @pytest.mark.parametrize("text", ["-19.99", "0E-10", "1E+71", "1E-71", "9" * 38])
-def test_usual_decimals_need_no_trial(text, monkeypatch):
+def test_common_decimals_skip_trial_conversion(text, monkeypatch):
     row = {"price": Decimal(text)}
     assert items_to_table([row]).to_pylist() == [row]
     monkeypatch.delattr("map_reduce.writers.items.table_of_columns")
@@ -81,13 +83,13 @@ def test_usual_decimals_need_no_trial(text, monkeypatch):
 
 
 @pytest.mark.parametrize("text", ["Infinity", "1E+90", "1E-90", "0." + "1" * 90])
-def test_other_decimals_fail_at_their_row(text):
+def test_unrepresentable_decimal_fails_during_row_conversion(text):
     with pytest.raises(OutputError, match="column 'price'"):
         item_to_table_row({"price": Decimal(text)})
 
 
 @pytest.mark.parametrize("code", ["complex64", ">f4"])
-def test_other_vectors_fail_at_their_row(code):
+def test_unsupported_vector_dtype_fails_during_row_conversion(code):
     with pytest.raises(OutputError, match="column 'vector'"):
         item_to_table_row({"vector": np.ones(2, code)})
 
@@ -110,6 +112,6 @@ def test_rows_of_scalars_are_not_copied_cell_by_cell(monkeypatch):
     assert item_to_table_row(dict(enumerate(cells)))[1] == cells
 
 
-def test_int_beyond_every_column_type_fails_at_its_row():
+def test_int_too_large_for_any_column_type_fails_during_row_conversion():
     with pytest.raises(OutputError, match="column 'id'"):
         item_to_table_row({"name": "a", "id": 10**80})

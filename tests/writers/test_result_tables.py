@@ -47,7 +47,9 @@ class Place(NamedTuple):
         ({"\ud83d": "ü", "x": None}, {"key": ["\ufffd", "x"], "value": ["ü", None]}),
     ],
 )
-def test_columns(results: dict[Any, Any], columns: dict[str, list[Any]]) -> None:
+def test_results_are_converted_to_expected_columns(
+    results: dict[Any, Any], columns: dict[str, list[Any]]
+) -> None:
     assert build_table([*results], [*results.values()]).to_pydict() == columns
 
 
@@ -58,7 +60,7 @@ def test_columns(results: dict[Any, Any], columns: dict[str, list[Any]]) -> None
         *[(1 << 300, False), ((1, 1j), False), (object(), False), ([1, "a"], False)],
     ],
 )
-def test_a_result_that_no_column_can_hold(value: Any, fits: bool) -> None:
+def test_result_that_fits_no_column_type_is_rejected(value: Any, fits: bool) -> None:
     if fits:
         assert check_fits_table("a", value) is value
     else:
@@ -67,6 +69,6 @@ def test_a_result_that_no_column_can_hold(value: Any, fits: bool) -> None:
 
 
 @pytest.mark.parametrize("value", ["text", 1 << 300, object()])
-def test_a_value_that_does_not_fit_its_column_is_named(value: Any) -> None:
+def test_value_that_does_not_fit_its_column_is_reported_with_its_key(value: Any) -> None:
     with pytest.raises(OutputError, match=r"column 'value' cannot hold this value .* It is 3: "):
         build_table([0, 1, 2, 3, 4], [1, 2, 3, value, 5])

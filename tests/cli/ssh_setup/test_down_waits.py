@@ -15,7 +15,7 @@ WAIT_S = 60
 
 
 @pytest.mark.slow
-def test_a_job_goes_on_while_three_nodes_become_one(tmp_path, monkeypatch):
+def test_job_continues_while_ring_shrinks_from_three_nodes_to_one(tmp_path, monkeypatch):
     def sum_when_open(key, values):
         (tmp_path / "held").touch()
         eventually((tmp_path / "open").exists)

@@ -150,7 +150,7 @@ def laptop(site):
     return site
 
 
-def test_scripts_use_the_master_and_leave_it_as_it_was(laptop):
+def test_scripts_reuse_ssh_control_master_and_leave_it_running(laptop):
     assert ON_THE_CLUSTER in laptop.run_python("job.py")
     with laptop.start("job.py", "never") as script:
         assert "connected\n" in script.stdout
@@ -161,7 +161,7 @@ def test_scripts_use_the_master_and_leave_it_as_it_was(laptop):
 
 
 @pytest.mark.real_time("a script looks for another way for a limited time")
-def test_a_script_asks_for_the_second_factor_and_goes_on_after_it(laptop, tmp_path):
+def test_script_prompts_for_second_factor_and_resumes_after_login(laptop, tmp_path):
     with laptop.start("job.py", tmp_path / "go") as script:
         assert "connected\n" in script.stdout
         laptop.ssh("-O", "exit", "guarded")
@@ -172,7 +172,7 @@ def test_a_script_asks_for_the_second_factor_and_goes_on_after_it(laptop, tmp_pa
 
 
 @pytest.mark.real_time("a script looks for another way for a limited time")
-def test_a_silent_master_is_passed_over_and_survives(laptop, tmp_path):
+def test_unresponsive_control_master_is_bypassed_but_not_killed(laptop, tmp_path):
     laptop.go_through("plain")
     assert laptop.ssh("plain", "true") == 0
     with laptop.start("job.py", tmp_path / "go") as script:
@@ -184,7 +184,7 @@ def test_a_silent_master_is_passed_over_and_survives(laptop, tmp_path):
     laptop.ssh("-O", "exit", "plain")
 
 
-def test_a_dead_master_at_the_jump_host_is_named_with_the_command_that_ends_it(laptop):
+def test_dead_jump_host_control_master_is_reported_with_exit_command(laptop):
     laptop.go_through("plain")
     laptop.configure("Host plain\n ConnectTimeout 1")
     with laptop.silence_logins(JUMP_HOST):
@@ -196,7 +196,7 @@ def test_a_dead_master_at_the_jump_host_is_named_with_the_command_that_ends_it(l
         assert ON_THE_CLUSTER in laptop.run_python("job.py")
 
 
-def test_a_slow_proxy_gets_the_users_time(laptop, tmp_path):
+def test_slow_proxy_honors_users_connect_timeout(laptop, tmp_path):
     proxy = f"Host plain\n ProxyCommand sh -c 'sleep 11; exec ssh -F {SSH_CONFIG} -W %h:%p gate'"
     laptop.go_through("plain")
     laptop.configure(f"{proxy}\n ConnectTimeout 60")
@@ -206,7 +206,7 @@ def test_a_slow_proxy_gets_the_users_time(laptop, tmp_path):
     assert "ConnectTimeout of 1 s" in User(laptop.namespace, tmp_path).run(*up, status=1)
 
 
-def test_up_names_the_causes_that_the_configuration_hides(laptop, tmp_path):
+def test_up_reports_ssh_errors_despite_quiet_log_level(laptop, tmp_path):
     laptop.configure("Host plain\n LogLevel QUIET\n User nobody-here")
     up = ("up", "plain", "off", f"--ssh-config={SSH_CONFIG}")
     output = User(laptop.namespace, tmp_path).run(*up, status=1)

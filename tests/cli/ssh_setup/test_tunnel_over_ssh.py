@@ -214,7 +214,7 @@ def run(laptop):
         run.script.kill()
 
 
-def test_the_hosts_share_nothing_with_the_laptop_and_are_closed_to_it(site):
+def test_hosts_share_no_files_with_client_and_block_direct_connections(site):
     for host in site.nodes:
         paths = [site.folder, Path(map_reduce.__file__), Path(pyarrow.__file__), sys.executable]
         homes = [f"{other.home}/." for other in site.nodes if other is not host]
@@ -226,7 +226,7 @@ def test_the_hosts_share_nothing_with_the_laptop_and_are_closed_to_it(site):
         assert "timed out" in site.run_python("-c", connect, host.address, status=1)
 
 
-def test_the_programs_of_the_readme_run_unchanged(laptop):
+def test_readme_programs_run_unchanged(laptop):
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     *programs, words = re.findall(r"```python\n(.*?)```", readme, re.DOTALL)
     for program in programs:
@@ -248,7 +248,7 @@ def test_the_programs_of_the_readme_run_unchanged(laptop):
     assert not laptop.list_own_jobs()
 
 
-def test_a_job_reads_and_writes_parquet(laptop):
+def test_job_reads_and_writes_parquet(laptop):
     sales = {"shop": [number % 3 for number in range(3000)], "amount": [*range(3000)]}
     pyarrow.parquet.write_table(pyarrow.table(sales), laptop.folder / "sales.parquet")
     shutil.rmtree(laptop.folder / "totals.parquet", ignore_errors=True)
@@ -259,7 +259,7 @@ def test_a_job_reads_and_writes_parquet(laptop):
     assert not laptop.list_own_jobs()
 
 
-def test_a_key_reaches_the_functions_and_nobody_else(laptop):
+def test_secret_is_passed_to_functions_but_not_exposed_elsewhere(laptop):
     for host in laptop.nodes:
         assert not [line for line in list_processes(host.namespace).values() if KEY in line]
     folders = [str(laptop.folder), *(str(host.home) for host in laptop.nodes)]
@@ -292,21 +292,21 @@ def test_the_dashboard_shows_all_nodes(laptop):
     assert not ring["health"]["problems"]
 
 
-def test_no_port_listens_on_the_laptop(laptop, run):
+def test_client_opens_no_listening_port(laptop, run):
     assert not list_sockets(laptop.namespace, "--listening")
     peers = {line.split()[-1] for line in list_sockets(laptop.namespace, "state", "established")}
     assert peers == {f"{laptop.hosts[JUMP_HOST].address}:22"}
     run.check_answer()
 
 
-def test_a_killed_script_leaves_no_ssh(laptop, run):
+def test_killed_script_leaves_no_ssh_process(laptop, run):
     laptop.await_tunnel()
     run.script.kill()
     laptop.await_no_process()
 
 
 @pytest.mark.real_time("a script looks for another way for a limited time")
-def test_a_script_goes_on_when_the_laptop_returns_with_another_address(laptop, run):
+def test_script_resumes_when_client_reconnects_with_new_ip_address(laptop, run):
     old, new = (f"{address}/24" for address in LAPTOP_ADDRESSES)
     (ssh,) = laptop.await_tunnel()
     laptop.change_network("link", "set", "down")
@@ -326,7 +326,7 @@ def test_a_script_goes_on_when_the_laptop_returns_with_another_address(laptop, r
 
 
 @pytest.mark.real_time("a script looks for another way for a limited time")
-def test_a_script_changes_to_ssh_when_the_ports_close(laptop):
+def test_script_falls_back_to_ssh_when_ports_become_unreachable(laptop):
     closed, trusted = f"{LAPTOP_ADDRESSES[0]}/24", f"{SUBNET}.201/24"
     laptop.change_network("address", "delete", closed)
     laptop.change_network("address", "add", trusted)
@@ -340,7 +340,7 @@ def test_a_script_changes_to_ssh_when_the_ports_close(laptop):
         run.check_answer()
 
 
-def test_a_second_machine_goes_through_a_host_without_a_node(laptop, tmp_path):
+def test_second_client_tunnels_through_host_without_node(laptop, tmp_path):
     certs = laptop.folder / ".local/state/map-reduce/deployment/certs"
     laptop.run("certs", "issue", "--client=bob", f"--folder={certs}")
     bob = User(laptop.namespace, tmp_path)
@@ -352,7 +352,7 @@ def test_a_second_machine_goes_through_a_host_without_a_node(laptop, tmp_path):
 
 
 @pytest.mark.real_time("a script looks for another way for a limited time")
-def test_the_answer_is_right_when_the_host_of_the_tunnel_dies(laptop, run):
+def test_result_is_correct_when_tunnel_host_dies(laptop, run):
     laptop.has_cluster = False
     (host,) = laptop.await_tunnel().values()
     host.kill()
@@ -362,7 +362,7 @@ def test_the_answer_is_right_when_the_host_of_the_tunnel_dies(laptop, run):
 
 
 @pytest.mark.real_time("a script looks for another way for a limited time")
-def test_the_answer_is_right_when_the_host_of_the_tunnel_hangs(laptop, run):
+def test_result_is_correct_when_tunnel_host_hangs(laptop, run):
     laptop.has_cluster = False
     (host,) = laptop.await_tunnel().values()
     try:
@@ -374,7 +374,7 @@ def test_the_answer_is_right_when_the_host_of_the_tunnel_hangs(laptop, run):
         host.kill()
 
 
-def test_down_removes_a_host_and_waits_for_the_others(laptop):
+def test_down_removes_one_host_and_waits_for_remaining_ring(laptop):
     laptop.has_cluster = False
     laptop.run("down", NODES[0])
     assert len(json.loads(laptop.run("status", "--json"))["nodes"]) == 2
@@ -382,7 +382,7 @@ def test_down_removes_a_host_and_waits_for_the_others(laptop):
 
 
 @pytest.mark.parametrize("host", ["strict", "inner"])
-def test_up_says_that_a_server_forbids_forwarding(site, tmp_path, host):
+def test_up_reports_ssh_server_that_forbids_forwarding(site, tmp_path, host):
     output = User(site.namespace, tmp_path).run("up", host, f"--ssh-config={SSH_CONFIG}", status=1)
     assert "forbids forwarding" in output
     assert not site.hosts[host].programs()

@@ -43,7 +43,7 @@ def connect(tmp_path):
         yield connect
 
 
-def test_a_command_ends_the_earlier_agent_of_its_host_only(connect):
+def test_new_agent_terminates_previous_agent_on_same_host_only(connect):
     earlier, other = connect("a"), connect("b")
     connect("a")
     assert other.request("b", "try_ports", targets=[]) == []
@@ -51,7 +51,7 @@ def test_a_command_ends_the_earlier_agent_of_its_host_only(connect):
         earlier.request("a", "try_ports", targets=[])
 
 
-def test_a_node_that_was_told_to_stop_is_awaited_and_not_taken_for_running(connect):
+def test_stopping_node_is_awaited_and_not_reported_as_running(connect):
     first = connect()
     folder = Path(first.facts["a"].folder)
     folder.mkdir(parents=True)
@@ -77,7 +77,7 @@ def test_a_node_that_was_told_to_stop_is_awaited_and_not_taken_for_running(conne
 
 @pytest.mark.long
 @pytest.mark.parametrize("changed", ["packages", "python"])
-def test_a_release_with_other_packages_or_another_python_does_not_count(connect, changed):
+def test_installed_release_is_ignored_if_packages_or_python_changed(connect, changed):
     release = Path(connect().facts["a"].folder) / "releases" / "one"
     package = release / "lib" / "python3" / "site-packages" / "tool-1.dist-info"
     package.mkdir(parents=True)
@@ -93,7 +93,7 @@ def test_a_release_with_other_packages_or_another_python_does_not_count(connect,
     assert connect().facts["a"].releases == ()
 
 
-def test_the_words_of_a_shell_that_refuses_are_passed_on(connect):
+def test_output_of_rejecting_login_shell_is_reported(connect):
     refusing = Deployment(ssh=("sh", "-c", "echo This account is closed; exit 1"))
     (message,) = connect(deployment=refusing).describe_failures()
     assert "This account is closed" in message

@@ -64,7 +64,7 @@ def log_in(deployment, **flags):
         return fleet.describe_failures()
 
 
-def test_a_line_of_the_file_gives_flags_to_its_hosts():
+def test_hosts_file_line_applies_flags_to_its_hosts():
     text = "a b --python ~/py --init='module load x # y' # Bob's\nc#d\n"
     flags = {"python": "~/py", "init": "module load x # y"}
     assert parse_hosts_file(text) == [SshHost("a", **flags), SshHost("b", **flags), SshHost("c")]
@@ -73,17 +73,17 @@ def test_a_line_of_the_file_gives_flags_to_its_hosts():
 @pytest.mark.parametrize(
     "line", ["a --init module load x", "a --init", "a --init 'x", "--python x", "a --port 1"]
 )
-def test_a_wrong_line_of_the_file_is_named(line):
+def test_invalid_hosts_file_line_is_reported_with_line_number(line):
     with pytest.raises(ConfigError, match="line 2 of"):
         parse_hosts_file(f"b\n{line}")
 
 
-def test_several_lines_of_shell_are_refused():
+def test_multiline_init_command_is_rejected():
     with pytest.raises(ConfigError, match="one line"):
         SshHost("a").with_flags(init="true\ntrue")
 
 
-def test_flags_change_only_the_hosts_that_they_are_given_with():
+def test_flags_change_only_the_named_hosts():
     a, b = (SshHost(name, f"{name}.lan", "py", "line") for name in "ab")
     merged = merge_hosts([a, b], [SshHost("a"), SshHost("b", init=""), SshHost("c")])
     assert merged == [a, SshHost("b", "b.lan", "py", ""), SshHost("c")]
@@ -100,7 +100,7 @@ def test_flags_change_only_the_hosts_that_they_are_given_with():
         ("true", "has no Python"),
     ],
 )
-def test_the_line_runs_in_a_login_shell_before_python_is_looked_for(ssh, init, words):
+def test_init_command_runs_in_login_shell_before_python_lookup(ssh, init, words):
     failures = log_in(Deployment(ssh=ssh), python="site-python", init=init)
     assert words in failures[0] if words else not failures
 
@@ -116,14 +116,14 @@ def test_the_line_runs_in_a_login_shell_before_python_is_looked_for(ssh, init, w
         ("command exec sh", "module load python", "the Bash profile"),
     ],
 )
-def test_the_line_runs_if_the_profile_starts_another_shell(ssh, end, init, words):
+def test_init_command_runs_if_profile_starts_another_shell(ssh, end, init, words):
     Path(ssh[-1], ".profile").write_text(f"{PROFILE}{end}\n")
     failures = log_in(Deployment(ssh=ssh), python="site-python", init=init)
     assert words in failures[0] if words else not failures
 
 
 @linux_only
-def test_the_one_python_of_an_older_file_serves_the_hosts_that_have_it(ssh):
+def test_legacy_global_python_setting_applies_only_where_python_exists(ssh):
     assert not log_in(
         Deployment(
             ssh=(*ssh[:2], ssh[2].replace('"$PATH"', "/bin"), ssh[3]), python="~/opt/site-python"
@@ -139,7 +139,7 @@ def test_the_one_python_of_an_older_file_serves_the_hosts_that_have_it(ssh):
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.real_time("up and down wait a limited time for real nodes")
-def test_the_life_of_a_host_with_a_line_and_a_key(ssh, tmp_path):
+def test_up_and_down_with_init_command_keep_secret_variable_private(ssh, tmp_path):
     def run(*words, machine="first", status=0):
         environment = {**os.environ, "XDG_STATE_HOME": str(tmp_path / machine), "API_KEY": key}
         environment.pop("MAP_REDUCE_ADDRESS", None)

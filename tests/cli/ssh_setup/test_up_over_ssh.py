@@ -90,7 +90,7 @@ def node_pids(*hosts):
     return [json.loads(host.node_file("node.json").read_text())["pid"] for host in hosts]
 
 
-def test_the_life_of_a_cluster(tmp_path):
+def test_cluster_lifecycle_from_up_to_down(tmp_path):
     unfit = ["off", "stranger", "bare", "full", "walled"]
     jumps = {"a": JUMP_HOST, "off": JUMP_HOST}
     with machines([*"abcd", JUMP_HOST, *unfit], jumps) as (namespace, hosts):

@@ -59,7 +59,7 @@ def fetched(built):
 
 
 @pytest.mark.slow
-def test_one_other_version_leaves_the_rest_as_on_this_machine(build, tmp_path):
+def test_pinning_one_package_keeps_local_versions_of_other_packages(build, tmp_path):
     for name in ("left", "right"):
         write_wheel(tmp_path, name, 1)
         write_wheel(tmp_path, name, 2)
@@ -69,7 +69,7 @@ def test_one_other_version_leaves_the_rest_as_on_this_machine(build, tmp_path):
     assert note.startswith("left is 2 for the hosts but 1 on this machine;")
 
 
-def test_a_package_can_depend_on_this_library_and_never_gets_a_strangers(build, tmp_path):
+def test_dependency_on_this_library_is_never_fetched_from_index(build, tmp_path):
     write_wheel(tmp_path, "mine", 1, "map-reduce[lz4]")
     write_wheel(tmp_path, "lz4", 99)
     write_wheel(tmp_path, "map_reduce", 99, "missing")
@@ -77,7 +77,7 @@ def test_a_package_can_depend_on_this_library_and_never_gets_a_strangers(build, 
 
 
 @pytest.mark.slow
-def test_a_change_in_a_local_package_makes_a_new_release(build, tmp_path):
+def test_changed_local_package_creates_new_release(build, tmp_path):
     names = []
     for code in ("first", "second"):
         write_wheel(tmp_path, "mine", 1, code=code)
@@ -85,12 +85,12 @@ def test_a_change_in_a_local_package_makes_a_new_release(build, tmp_path):
     assert names[0] != names[1]
 
 
-def test_a_package_that_does_not_exist_is_named(build):
+def test_nonexistent_package_is_named_in_error(build):
     with pytest.raises(HostError, match=r"nowhere.*correct the requirements"):
         build("nowhere")
 
 
-def test_conditions_in_requirements_are_judged_for_the_hosts(build, tmp_path):
+def test_environment_markers_are_evaluated_for_target_hosts(build, tmp_path):
     there, here = "platform_machine == 'other'", "platform_machine != 'other'"
     write_wheel(tmp_path, "model", 1, f"driver; {there}", f"apple; {here}")
     write_wheel(tmp_path, "driver", 1, tag=OTHER.wheel_tags()[0])
@@ -102,7 +102,7 @@ def test_conditions_in_requirements_are_judged_for_the_hosts(build, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tag", ["any", "macosx_11_0_arm64"])
-def test_a_project_is_built_for_another_platform_unless_it_is_compiled(build, tmp_path, tag):
+def test_local_project_is_built_for_other_platform_unless_compiled(build, tmp_path, tag):
     (project := tmp_path / "project").mkdir()
     (project / "backend.py").write_text(COPYING_BACKEND)
     (project / "pyproject.toml").write_text(
@@ -119,7 +119,7 @@ def test_a_project_is_built_for_another_platform_unless_it_is_compiled(build, tm
 
 
 @pytest.mark.parametrize("folder", ["native", KERNEL_SOURCES], ids=["clone", "installed"])
-def test_the_library_is_sent_with_its_c_sources(tmp_path, monkeypatch, folder):
+def test_library_is_sent_with_c_sources(tmp_path, monkeypatch, folder):
     (source := tmp_path / folder / "kernel.c").parent.mkdir(parents=True)
     (package := tmp_path / "map_reduce").mkdir(exist_ok=True)
     source.touch()
@@ -168,7 +168,7 @@ def laptop(tmp_path, monkeypatch):
     return laptop
 
 
-def test_the_scope_chooses_nothing_the_complete_extras_or_all(laptop):
+def test_package_scope_selects_nothing_installed_extras_or_all_packages(laptop):
     laptop.install("openpyxl", "xml", "unused; extra == 'more'", "old; python_version < '3'")
     laptop.install("xml", "openpyxl")
     laptop.install("unused")
@@ -180,7 +180,7 @@ def test_the_scope_chooses_nothing_the_complete_extras_or_all(laptop):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scope", ["extras", "all"])
-def test_a_package_gives_way_to_requirements_that_break_it(laptop, tmp_path, scope):
+def test_package_conflicting_with_requirements_is_not_sent(laptop, tmp_path, scope):
     laptop.install("s3fs", "shared==1")
     laptop.install("lz4", "shared>=1")
     laptop.install("shared")
@@ -197,7 +197,7 @@ def test_a_package_gives_way_to_requirements_that_break_it(laptop, tmp_path, sco
 
 
 @pytest.mark.slow
-def test_what_cannot_be_sent_is_named_and_the_rest_is_sent(laptop, tmp_path, monkeypatch):
+def test_unsendable_packages_are_reported_and_others_are_sent(laptop, tmp_path, monkeypatch):
     monkeypatch.setattr(package_choice, "is_like_this_machine", lambda _: False)
     monkeypatch.setattr(release, "can_copy", lambda *_: True)
     laptop.install("mine", **{"direct_url.json": '{"dir_info": {"editable": true}}'})
@@ -220,7 +220,7 @@ def test_what_cannot_be_sent_is_named_and_the_rest_is_sent(laptop, tmp_path, mon
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scope", ["add_extras", "add_all"])
-def test_a_need_of_the_hosts_platform_alone_is_fetched_or_named(laptop, tmp_path, scope):
+def test_host_only_dependency_is_fetched_or_reported(laptop, tmp_path, scope):
     def choose():
         choice = package_choice.PackageChoice(OTHER, laptop.base, {}, laptop.folder)
         getattr(choice, scope)()
@@ -234,7 +234,7 @@ def test_a_need_of_the_hosts_platform_alone_is_fetched_or_named(laptop, tmp_path
     assert choose().chosen.keys() == {"lz4", "driver", "tool"}
 
 
-def test_the_name_of_a_release_follows_the_content_and_needs_no_packing(laptop, monkeypatch):
+def test_release_name_depends_on_content_without_building_wheels(laptop, monkeypatch):
     monkeypatch.delattr(release, "_write_wheel")
     names = []
     for code in ("one", "one", "two"):
@@ -243,7 +243,7 @@ def test_the_name_of_a_release_follows_the_content_and_needs_no_packing(laptop, 
     assert names[0] == names[1] != names[2]
 
 
-def test_programs_and_data_of_a_package_work_on_the_host(laptop, tmp_path):
+def test_package_scripts_and_data_files_work_on_host(laptop, tmp_path):
     code = "import sys; print(open(sys.prefix + '/share/word').read())"
     files = {"../../../bin/tool": f"#!/laptop/python\n{code}", "../../../share/word": "hello"}
     laptop.install("tool", files=files)
@@ -254,7 +254,7 @@ def test_programs_and_data_of_a_package_work_on_the_host(laptop, tmp_path):
     assert subprocess.check_output([host / "bin/tool"], text=True) == "hello\n"
 
 
-def test_the_scope_is_remembered_until_a_flag_changes_it(tmp_path, monkeypatch):
+def test_package_scope_persists_until_flag_changes_it(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(
         "map_reduce.cli.ssh_setup.up.bring_up",

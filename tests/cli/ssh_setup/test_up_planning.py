@@ -31,12 +31,12 @@ CURRENT = HostFacts("10.0.0.1", "/home/a", LINUX, 1 << 30, ("new",), "certs", SE
 @pytest.mark.parametrize(
     "text", ["", "-v", "a@-v", "a b", "a;b", "$(a)", "`a`", "a'b", "a\n", "a=", "a=-b", "a:22"]
 )
-def test_names_that_could_be_more_than_text_are_refused(text):
+def test_unsafe_host_names_are_rejected(text):
     with pytest.raises(ConfigError):
         parse_host(text)
 
 
-def test_hosts_are_read_and_merged():
+def test_hosts_file_is_parsed_and_merged_with_known_hosts():
     named = parse_hosts_file("al@a  # first\n\nb=fd00::2\nal@a\n")
     known = SshHost("al@a", "10.0.0.1")
     assert merge_hosts([known], named) == [known, SshHost("b", "fd00::2")]
@@ -44,7 +44,7 @@ def test_hosts_are_read_and_merged():
         merge_hosts([known], [SshHost("al@a", "10.0.0.2")])
 
 
-def test_the_name_of_python_stays_text_for_the_hosts_shell(tmp_path):
+def test_python_path_is_quoted_for_remote_shell(tmp_path):
     python = tmp_path / "it's $(a) `b`; python"
     python.symlink_to(sys.executable)
 
@@ -58,7 +58,7 @@ def test_the_name_of_python_stays_text_for_the_hosts_shell(tmp_path):
     assert run(tmp_path / "missing").returncode == NO_PYTHON_STATUS
 
 
-def test_a_python_that_uv_has_installed_is_found(tmp_path):
+def test_python_installed_by_uv_is_found(tmp_path):
     (tmp_path / ".local/bin").mkdir(parents=True)
     (tmp_path / f".local/bin/python{PYTHON}").symlink_to(sys.executable)
     command = ["/bin/sh", "-c", ssh_command(Deployment(), SshHost("a"))[-1]]
@@ -77,13 +77,13 @@ def test_a_python_that_uv_has_installed_is_found(tmp_path):
         ("Could not resolve hostname a", "correct the name", True),
     ],
 )
-def test_the_cause_is_found_among_the_messages_of_ssh(output, words, is_unreachable):
+def test_failure_cause_is_extracted_from_ssh_output(output, words, is_unreachable):
     error = explain_exit(Deployment(), SshHost("a"), 255, output)
     assert words in str(error)
     assert isinstance(error, HostUnreachableError) == is_unreachable
 
 
-def test_a_file_in_place_of_a_host_is_recognised():
+def test_file_name_given_as_host_suggests_hosts_flag():
     assert "--hosts" in str(explain_exit(Deployment(), SshHost(__file__), 255, "Could not resolve"))
 
 
@@ -97,7 +97,7 @@ def test_a_file_in_place_of_a_host_is_recognised():
         ((), "new-again", "new"),
     ],
 )
-def test_packages_are_never_installed_over_those_in_use(intact, in_use, chosen):
+def test_release_in_use_is_never_overwritten(intact, in_use, chosen):
     facts = msgspec.structs.replace(CURRENT, releases=intact, running=NodeSetup(in_use, {}))
     assert planning.choose_release(facts, "new") == chosen
 
@@ -112,23 +112,23 @@ def test_packages_are_never_installed_over_those_in_use(intact, in_use, chosen):
         ({"running": NodeSetup("old", {}), "releases": ("old",)}, ["install", "restart"]),
     ],
 )
-def test_a_host_gets_only_the_steps_that_it_needs(facts, steps):
+def test_host_plan_contains_only_needed_steps(facts, steps):
     plan = planning.plan_host(msgspec.structs.replace(CURRENT, **facts), SETUP, "certs")
     assert [step for step, is_needed in plan._asdict().items() if is_needed] == steps
 
 
-def test_closed_ports_are_blamed_on_few_hosts_and_on_new_ones():
+def test_closed_ports_are_attributed_to_fewest_hosts_preferring_new_hosts():
     closed = [ClosedPort("c", "a", 9000, "timed out"), ClosedPort("c", "b", 9000, "timed out")]
     assert [*planning.blame_closed_ports(closed, ())] == ["c"]
     assert [*planning.blame_closed_ports(closed, {"c"})] == ["a", "b"]
 
 
-def test_a_lost_host_is_only_forgotten_for_a_new_one():
+def test_lost_host_is_dropped_only_when_new_host_replaces_it():
     assert planning.choose_replaced(["a", "b", "c"], ["a", "d"], added=1) == ["b"]
     assert planning.choose_replaced(["a"], [], added=0) == []
 
 
-def test_flags_change_what_is_remembered():
+def test_flags_update_saved_deployment_unless_change_requires_down():
     known = Deployment(is_up=True, environment={"A": "1", "B": "2"})
     assert planning.apply_flags(known, {}, ["A=", "C=x=y"]).environment == {"B": "2", "C": "x=y"}
     for changes in ({"port": 9100}, {"python_version": "3.9"}):
@@ -140,20 +140,20 @@ def test_flags_change_what_is_remembered():
         planning.apply_flags(known, {}, ["MR_PORT=1"])
 
 
-def test_hosts_with_an_older_c_library_get_their_own_wheels():
+def test_hosts_with_older_glibc_get_their_own_wheels():
     assert LINUX.runs_programs_of(LINUX._replace(glibc=(2, 17)))
     assert not LINUX.runs_programs_of(LINUX._replace(glibc=(2, 36)))
     assert LINUX.wheel_tags()[0] == "manylinux_2_28_x86_64"
 
 
-def test_requirements_cannot_ask_an_index_for_this_library(tmp_path):
+def test_requirements_naming_this_library_are_rejected(tmp_path):
     (tmp_path / "first.txt").write_text("numpy\n-r second.txt\n")
     (tmp_path / "second.txt").write_text("-r first.txt\nMap_Reduce[s3]>=0.1\n")
     with pytest.raises(ConfigError, match="up installs map-reduce itself"):
         read_requirements(tmp_path / "first.txt")
 
 
-def test_a_wheel_is_installed_with_its_programs_and_only_inside(tmp_path):
+def test_wheel_is_installed_with_scripts_and_path_traversal_is_rejected(tmp_path):
     prefix, wheel = tmp_path / "a b", tmp_path / "tool.whl"
     (prefix / "bin").mkdir(parents=True)
     (prefix / "bin" / "python").symlink_to(sys.executable)

@@ -35,7 +35,7 @@ def remember(tmp_path, monkeypatch):
     ],
 )
 @pytest.mark.parametrize("arguments", [["up"], ["down", "a"]])
-def test_nodes_of_another_protocol_are_not_changed_one_by_one(
+def test_partial_change_of_cluster_with_other_protocol_is_rejected(
     remember, capsys, arguments, fields, version, command
 ):
     with socket.create_server(("127.0.0.1", 0)) as node:
@@ -46,6 +46,6 @@ def test_nodes_of_another_protocol_are_not_changed_one_by_one(
     assert command in told
 
 
-def test_the_protocol_changes_after_down():
+def test_protocol_can_change_after_down():
     changed = apply_flags(Deployment(is_up=False), {"protocol": PROTOCOL_NUMBER}, ())
     assert changed.protocol == PROTOCOL_NUMBER

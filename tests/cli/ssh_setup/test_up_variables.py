@@ -11,7 +11,7 @@ from map_reduce.cli.ssh_setup.state import Deployment
 from map_reduce.errors import ConfigError
 
 
-def test_a_name_alone_takes_this_machines_value_each_time_that_it_is_given(monkeypatch):
+def test_env_flag_without_value_copies_current_local_value(monkeypatch):
     monkeypatch.setenv("API_KEY", "first")
     known = apply_flags(Deployment(), {}, ["API_KEY"])
     monkeypatch.setenv("API_KEY", "second")
@@ -28,7 +28,7 @@ def test_a_name_alone_takes_this_machines_value_each_time_that_it_is_given(monke
         ("sk-made-up", "needs the name of a variable"),
     ],
 )
-def test_a_variable_that_cannot_be_passed_on_is_refused_without_its_value(monkeypatch, flag, words):
+def test_invalid_variable_is_rejected_without_printing_its_value(monkeypatch, flag, words):
     monkeypatch.delenv("UNSET", raising=False)
     monkeypatch.setenv("EMPTY", "")
     monkeypatch.setenv("BYTES", "made-up\udcff")
@@ -37,13 +37,13 @@ def test_a_variable_that_cannot_be_passed_on_is_refused_without_its_value(monkey
     assert "made-up" not in str(caught.value)
 
 
-def test_names_that_look_secret_are_added_to_those_that_the_user_lists():
+def test_secret_looking_names_are_added_to_worker_variables():
     assert expose_to_workers({"REGION": "north"}) == {"REGION": "north"}
     given = {"API_KEY": "1", "REGION": "north", "MR_WORKER_VARIABLES": "A_TOKEN,NETRC"}
     assert expose_to_workers(given) == {**given, "MR_WORKER_VARIABLES": "A_TOKEN,NETRC API_KEY"}
 
 
-def test_only_the_user_can_read_what_is_remembered(monkeypatch, tmp_path):
+def test_deployment_file_is_readable_only_by_owner(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     path = state.deployment_folder() / state.STATE_NAME
     umask = os.umask(0)

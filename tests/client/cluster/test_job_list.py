@@ -22,7 +22,7 @@ def line(phase="map", epoch=1, waiting_for=()):
     return JobLine("job", "words", Progress(phase), epoch=epoch, waiting_for=waiting_for)
 
 
-def test_the_latest_masters_answer_wins():
+def test_entry_from_master_with_highest_epoch_wins():
     lines = [("old:1", line("map", 1)), ("new:1", line("reduce", 2)), ("w:1", line("watched", 2))]
     for order in (lines, lines[::-1]):
         assert merge_job_lines(order) == [
@@ -30,7 +30,7 @@ def test_the_latest_masters_answer_wins():
         ]
 
 
-def test_without_a_master_watchers_report_the_missing_nodes():
+def test_watchers_report_missing_nodes_if_job_has_no_master():
     lines = [("old:1", line("map", 1)), ("w:1", line("watched", 2, (GONE,)))]
     assert merge_job_lines(lines) == [
         JobInfo("job", "words", "watched", "", 2, ("gone:9",), waits_for="gone:9")
@@ -44,7 +44,7 @@ def test_watcher_that_knows_the_final_phase_wins_over_other_watchers():
         assert merge_job_lines(order) == [JobInfo("job", "words", "done", "", 1)]
 
 
-def test_kept_job_older_than_the_listed_history_is_shown_as_done(monkeypatch):
+def test_retained_job_older_than_listed_history_is_shown_as_done(monkeypatch):
     history = [
         JobInfo(f"{n}", "", "done", "", 1, ended_at_s=1e9 - n, kept=False) for n in range(99)
     ]
@@ -57,13 +57,13 @@ def test_kept_job_older_than_the_listed_history_is_shown_as_done(monkeypatch):
     assert [job.phase for job in listing._kept_jobs(None)] == ["done"]
 
 
-def test_a_missing_node_is_distinguished_from_the_one_now_at_its_address():
+def test_missing_node_is_distinguished_from_new_node_at_same_address():
     assert format_missing_nodes([GONE], ["here:1"]) == "gone:9"
     moved = format_missing_nodes([GONE, GONE, "gone:8", "here:1"], ["here:1"])
     assert moved == "2 nodes that were at gone:9 and gone:8 and the node that was at here:1"
 
 
-def test_a_job_without_a_master_shows_no_time(monkeypatch):
+def test_job_without_master_shows_no_submit_time_or_duration(monkeypatch):
     status = JobStatus("job", "words", Progress("watched"), (), 0, None, None)
     source = SimpleNamespace(status=lambda tally: status)
     monkeypatch.setattr(records, "find_any_job", lambda access, beginning: "job")
@@ -79,7 +79,7 @@ def test_a_job_without_a_master_shows_no_time(monkeypatch):
 
 
 @pytest.mark.long
-def test_jobs_are_listed_and_attached_to():
+def test_submitted_job_is_listed_and_can_be_attached():
     with ServerInterface(quiet=True, slots=1) as server:
         assert server.jobs() == []
         job = server.startup(["a b"], lambda n, line: [(w, 1) for w in line.split()], count)
@@ -90,7 +90,7 @@ def test_jobs_are_listed_and_attached_to():
 
 @pytest.mark.long
 @pytest.mark.real_time("results expire after a second")
-def test_results_that_nobody_fetches_are_deleted_when_the_jobs_time_is_over():
+def test_unfetched_results_are_deleted_after_their_ttl():
     with ServerInterface(quiet=True, slots=1) as server:
         options = Options(result_ttl_s=1)
         kept = server.startup(["a"], lambda n, line: [(line, 1)], count)

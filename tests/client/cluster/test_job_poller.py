@@ -50,21 +50,21 @@ class Ring:
         return self.asked
 
 
-def test_only_the_presumed_master_is_asked_and_may_hold_its_answer() -> None:
+def test_only_presumed_master_is_long_polled() -> None:
     ring = Ring()
     source = ring.source(MASTER)
     for _ in range(2):
         assert ring.ask(source) == [(MASTER.address, HOLD_S)]
 
 
-def test_an_unknown_master_is_looked_up_first() -> None:
+def test_unknown_master_is_located_before_long_polling() -> None:
     ring = Ring()
     source = ring.source(None)
     assert ring.ask(source) == [(MASTER.address, 0.0)]
     assert ring.ask(source) == [(MASTER.address, HOLD_S)]
 
 
-def test_a_silent_master_gets_no_long_poll_until_it_answers_again() -> None:
+def test_unresponsive_master_is_not_long_polled_until_it_responds() -> None:
     ring = Ring()
     source = ring.source(MASTER)
     ring.silent = {MASTER.address}
@@ -76,7 +76,7 @@ def test_a_silent_master_gets_no_long_poll_until_it_answers_again() -> None:
     assert ring.ask(source) == [(MASTER.address, HOLD_S)]
 
 
-def test_another_master_is_asked_as_soon_as_it_is_named() -> None:
+def test_poller_switches_to_new_master_as_soon_as_it_is_reported() -> None:
     ring = Ring()
     source = ring.source(MASTER)
     ring.says = dict.fromkeys(ring.says, THIRD)
@@ -84,7 +84,7 @@ def test_another_master_is_asked_as_soon_as_it_is_named() -> None:
     assert ring.ask(source) == [(THIRD.address, HOLD_S)]
 
 
-def test_a_node_that_reports_an_ended_job_may_not_hold_its_answer() -> None:
+def test_node_that_reports_finished_job_is_not_long_polled() -> None:
     ring = Ring()
     ring.says[OTHER.address] = MASTER
     ring.silent = {MASTER.address}
@@ -94,7 +94,7 @@ def test_a_node_that_reports_an_ended_job_may_not_hold_its_answer() -> None:
     assert ring.ask(source) == [(OTHER.address, 0.0)]
 
 
-def test_a_job_that_nobody_knows_is_lost_at_once() -> None:
+def test_job_unknown_to_all_nodes_raises_job_lost_immediately() -> None:
     ring = Ring()
     ring.says = dict.fromkeys(ring.says)
     with pytest.raises(JobLostError):

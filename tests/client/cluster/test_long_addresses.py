@@ -29,12 +29,12 @@ def columns_of_identifiers(text: str) -> set[int]:
     return starts
 
 
-def test_status() -> None:
+def test_status_table_stays_aligned_with_long_addresses() -> None:
     text = status_text(ClusterStatus("c", tuple(NODES.values()), ()))
     assert len(columns_of_identifiers(text)) == 1, text
 
 
-def test_ring() -> None:
+def test_ring_table_stays_aligned_with_long_addresses() -> None:
     places = tuple(Place(member, "member", False, None, (), (), (), ()) for member in NODES)
     report = RingReport(
         "c",
@@ -50,6 +50,6 @@ def test_ring() -> None:
     assert len(columns_of_identifiers(text)) == 1, text
 
 
-def test_a_silent_node_has_a_space_after_its_address() -> None:
+def test_long_address_of_unresponsive_node_is_followed_by_a_space() -> None:
     text = status_text(ClusterStatus("c", (NODES[SHORT],), (POD,)))
     assert f"{POD}  does not answer" in text

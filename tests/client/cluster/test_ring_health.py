@@ -58,26 +58,26 @@ def list_findings(
     return [str(finding) for finding in diagnose_ring(report, nodes, complete=complete)]
 
 
-def test_a_healthy_ring_has_no_findings() -> None:
+def test_healthy_ring_has_no_findings() -> None:
     assert list_findings(WELL, complete=True) == []
     assert exit_status([]) == 0
     assert format_ring_report(WELL).endswith("the ring is ideal")
 
 
-def test_a_ring_with_a_problem_is_not_called_ideal() -> None:
+def test_ring_with_missing_node_is_not_reported_as_ideal() -> None:
     text = format_ring_report(WELL, ClusterHealth.of_ring(WELL, 3))
     assert "ideal" not in text
     assert text.startswith("problem with nodes (status 6): 2 of 3 nodes are in the ring\n  to do:")
     assert "a ring of 2, NOT WHOLE" in text
 
 
-def test_the_numbers_of_the_rules_are_only_in_the_json() -> None:
+def test_text_report_omits_rule_numbers() -> None:
     report = replace(WELL, wrong=("R3: 2 rings instead of one",))
     assert "2 rings instead of one" in format_ring_report(report)
     assert "R3" not in format_ring_report(report) + format_ring_report(WELL)
 
 
-def test_waiting_says_once_what_it_waits_for(monkeypatch, capsys) -> None:
+def test_wait_prints_repeated_reason_only_once(monkeypatch, capsys) -> None:
     answers = [NoNodeError("no cluster is known"), NoNodeError("no cluster is known"), WELL]
     monkeypatch.setattr(commands, "ring_report", mock.Mock(side_effect=answers))
     monkeypatch.setattr(commands, "POLL_S", 0.0)
@@ -104,7 +104,7 @@ def test_each_category_has_an_exit_status_and_the_lowest_wins() -> None:
     assert exit_status(diagnose_ring(replace(report, wrong=(), flaws=()))) == 3
 
 
-def test_the_users_number_of_nodes_overrides_the_one_that_nodes_report() -> None:
+def test_expected_node_count_argument_overrides_count_reported_by_nodes() -> None:
     report = replace(WELL, nodes={A: node(A, ("nodes", "2 of 3"))})
     assert list_findings(report, 2) == []
     assert list_findings(report, 4) == [
@@ -112,7 +112,7 @@ def test_the_users_number_of_nodes_overrides_the_one_that_nodes_report() -> None
     ]
 
 
-def test_missing_copies_are_a_problem_only_if_completeness_is_required() -> None:
+def test_missing_replicas_are_a_problem_only_if_completeness_is_required() -> None:
     health = BlocksHealth((ArcHealth(A, 10, 10, 4, True),), ())
     report = replace(WELL, health=health, records=RecordsHealth(3, ("a",), (), ()))
     assert list_findings(report) == []
@@ -142,7 +142,9 @@ def lacking(*blocks: str, **changes: Any) -> RingReport:
     ],
     ids=["busy", "lost copy", "unsettled ring", "outage"],
 )
-def test_a_wait_ends_when_only_new_blocks_lack_copies(command, reports, monkeypatch) -> None:
+def test_health_wait_stops_when_only_new_blocks_are_under_replicated(
+    command, reports, monkeypatch
+) -> None:
     ask = mock.Mock(side_effect=reports)
     if command == "ring":
         monkeypatch.setattr(commands, "POLL_S", 0)
@@ -188,12 +190,12 @@ def test_jobs_that_wait_for_lost_records_are_a_problem(
 
 
 @pytest.mark.parametrize("wrong", [{"wait_s": -1.0}, {"wait_s": float("nan")}, {"nodes": 0}])
-def test_a_time_or_number_that_makes_no_sense_is_refused(wrong: dict[str, Any]) -> None:
+def test_invalid_wait_time_or_node_count_is_rejected(wrong: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=r"--(wait|nodes) must be .*, got (-1|nan|0)$"):
         ring(None, None, **wrong)
 
 
-def test_ping_soon_gives_up_a_node_that_is_frozen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ping_times_out_on_frozen_node(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(contact, "CLUSTER_SILENT_S", float("inf"))
     monkeypatch.setattr(contact, "CONNECT_TIMEOUT_S", 0.1)
     monkeypatch.setattr(commands, "PING_S_MAX", 0.2)

@@ -38,7 +38,7 @@ LEFT_OUT = {
 
 
 @pytest.mark.parametrize("field", NodeStatus.__struct_fields__)
-def test_each_field_that_a_node_answers_with_is_shown(field: str) -> None:
+def test_status_output_shows_every_node_status_field(field: str) -> None:
     node = msgspec.structs.replace(sample(NodeStatus), problems=(HealthProblem("disk", "full"),))
     changed = msgspec.structs.replace(node, **{field: other(getattr(node, field))})
     for show, left_out in LEFT_OUT.items():
@@ -47,7 +47,7 @@ def test_each_field_that_a_node_answers_with_is_shown(field: str) -> None:
         assert (now == then) == (field in left_out), message
 
 
-def test_a_node_answers_with_each_field() -> None:
+def test_node_fills_every_status_field() -> None:
     [constructed] = [
         call
         for call in ast.walk(ast.parse(textwrap.dedent(inspect.getsource(Node._status))))
@@ -56,7 +56,7 @@ def test_a_node_answers_with_each_field() -> None:
     assert {keyword.arg for keyword in constructed.keywords} == {*NodeStatus.__struct_fields__}
 
 
-def test_a_node_that_is_a_child_of_this_process_has_ended_once_it_is_a_zombie() -> None:
+def test_zombie_node_process_is_not_reported_as_running() -> None:
     access: Any = None  # nodes on this machine are not asked
     command = [sys.executable, "-c", "input()"]
     with subprocess.Popen(command, stdin=subprocess.PIPE) as process:

@@ -25,7 +25,7 @@ def failure(error: BaseException, advice: str = "") -> Failure:
     )
 
 
-def test_a_failure_message_is_parsed_into_its_parts() -> None:
+def test_failure_message_is_parsed_into_fields() -> None:
     with pytest.raises(ZeroDivisionError) as raised:
         inverse(0)
     reported = failure(raised.value, "an advice")
@@ -44,7 +44,7 @@ def test_a_failure_message_is_parsed_into_its_parts() -> None:
     )
 
 
-def test_any_other_failure_is_shown_in_full() -> None:
+def test_unstructured_failure_message_is_shown_in_full() -> None:
     text = "for 30 s there has been no node.\nStart one."
     shown = failure_view(Failure("NoNodeError", text))
     assert (shown["what"], shown["where"], shown["frames"]) == (text, "", [])
@@ -54,7 +54,7 @@ def test_any_other_failure_is_shown_in_full() -> None:
     assert "nested too deep" in failure_view(reported)["what"]
 
 
-def test_the_list_has_the_items_and_failures_of_a_running_job() -> None:
+def test_running_job_entry_shows_item_counts_and_first_failure() -> None:
     progress = Progress("map", items=ItemProgress(103, 200, Failures(11, "KeyError: 'txet'")))
     items = job_entry(JobLine("0" * 64, "labels", progress), "")["items"]
     assert (items["counts"], items["first"]) == ("103/200, 11 failed", "KeyError: 'txet'")

@@ -80,7 +80,7 @@ def access(nodes: ManyNodes) -> Iterator[Session]:
     connection.close()
 
 
-def test_all_views_together_ask_a_hundred_nodes_at_a_time(
+def test_all_views_together_query_at_most_100_nodes_per_refresh(
     nodes: ManyNodes, access: Session
 ) -> None:
     source = ClusterSource(access, "many nodes")
@@ -91,7 +91,7 @@ def test_all_views_together_ask_a_hundred_nodes_at_a_time(
     assert nodes.asked[FindSuccessor] < 100  # one walk round the ring
 
 
-def test_all_nodes_are_known_after_enough_rounds(
+def test_repeated_refreshes_eventually_query_every_node(
     monkeypatch: pytest.MonkeyPatch, nodes: ManyNodes, access: Session
 ) -> None:
     monkeypatch.setattr(sources, "REFRESH_S", 0.0)
@@ -102,7 +102,9 @@ def test_all_nodes_are_known_after_enough_rounds(
     assert nodes.asked[GetNode] == 1000
 
 
-def test_prints_come_from_a_hundred_nodes_at_a_time(nodes: ManyNodes, access: Session) -> None:
+def test_task_output_is_fetched_from_100_nodes_per_request(
+    nodes: ManyNodes, access: Session
+) -> None:
     source = ClusterSource(access, "many nodes")
     assert len(source.answer(f"prints/{JOB}")["lines"]) == QUERIED_MAX == nodes.asked[GetOutput]
     for _ in range(9):

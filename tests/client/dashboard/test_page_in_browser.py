@@ -98,7 +98,7 @@ def total(key: Any, values: list[Any]) -> Any:
     return sum(values)
 
 
-def test_a_job_is_watched_until_its_end(browser: Any, script: Any, tmp_path: Path) -> None:
+def test_job_page_updates_until_job_finishes(browser: Any, script: Any, tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     job = script.startup([str(pipe)], blocking_map, total, name=EVIL)
@@ -118,7 +118,7 @@ def test_a_job_is_watched_until_its_end(browser: Any, script: Any, tmp_path: Pat
     assert job.result() == {EVIL: 0}
 
 
-def test_a_pipeline_is_watched_until_a_later_stage_fails(
+def test_pipeline_page_updates_until_later_stage_fails(
     browser: Any, script: Any, tmp_path: Path
 ) -> None:
     pipe = tmp_path / "pipe"
@@ -145,7 +145,9 @@ def test_a_pipeline_is_watched_until_a_later_stage_fails(
         fits(page)
 
 
-def test_a_running_step_shows_its_failures_first(browser: Any, script: Any, tmp_path: Path) -> None:
+def test_running_job_page_shows_first_failure_at_top(
+    browser: Any, script: Any, tmp_path: Path
+) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     texts = script.read(["1", EVIL, ""], options=Options(on_bad_record="skip"))
@@ -170,7 +172,7 @@ def busy(number: int, item: str) -> list[tuple[str, int]]:
     return [(item, 1)]
 
 
-def test_a_scripts_job_has_its_prints_and_its_profile(browser: Any, script: Any) -> None:
+def test_script_job_page_shows_printed_output_and_profile(browser: Any, script: Any) -> None:
     named = types.FunctionType(busy.__code__.replace(co_name=EVIL), globals(), "busy")
     shown = DashboardServer(ScriptSource(None))  # as of map-reduce dashboard
     try:
@@ -188,7 +190,7 @@ def test_a_scripts_job_has_its_prints_and_its_profile(browser: Any, script: Any)
         shown.close()
 
 
-def test_a_failure_is_shown_with_its_record_and_the_users_code(browser: Any, script: Any) -> None:
+def test_failure_is_shown_with_input_record_and_user_code(browser: Any, script: Any) -> None:
     job = script.startup([EVIL, EVIL[:0]], inverse, total)
     with opened(browser, f"{script.dashboard()}/job/{job.id}") as page:
         failure = page.locator(".failure")
@@ -206,7 +208,9 @@ def test_a_failure_is_shown_with_its_record_and_the_users_code(browser: Any, scr
         job.result()
 
 
-def test_two_runs_are_compared_when_their_results_are_gone(browser: Any, script: Any) -> None:
+def test_two_runs_can_be_compared_after_their_results_are_released(
+    browser: Any, script: Any
+) -> None:
     jobs = [script.startup(["a", "b"] * size, inverse, total, name="twice") for size in (1, 9)]
     for job in jobs:
         job.result()
@@ -217,7 +221,7 @@ def test_two_runs_are_compared_when_their_results_are_gone(browser: Any, script:
         fits(page)
 
 
-def test_a_link_is_for_one_browser(browser: Any, script: Any) -> None:
+def test_login_link_works_in_only_one_browser(browser: Any, script: Any) -> None:
     link = script.dashboard()
     with opened(browser, link) as page:
         page.get_by_role("heading", name="Jobs").wait_for()
@@ -233,7 +237,7 @@ def test_a_link_is_for_one_browser(browser: Any, script: Any) -> None:
     context.close()
 
 
-def test_a_job_is_found_and_cancelled_after_a_question(
+def test_job_can_be_searched_and_cancelled_after_confirmation(
     browser: Any, script: Any, tmp_path: Path
 ) -> None:
     pipe = tmp_path / "pipe"
@@ -260,7 +264,7 @@ def refuse(number: int, item: str) -> list[tuple[str, int]]:
     raise ValueError(f"\x1b[31mred\x1b[0m {item}")
 
 
-def test_bad_records_can_be_read(browser: Any, script: Any) -> None:
+def test_bad_record_table_is_readable_at_all_viewport_widths(browser: Any, script: Any) -> None:
     job = script.startup(["x" * 150] * 30, refuse, total, options=Options(on_bad_record="skip"))
     job.result()
     with opened(browser, f"{script.dashboard()}/job/{job.id}") as page:
@@ -284,9 +288,7 @@ class Changed:
         return {**self.source.answer(question), **self.values}
 
 
-def test_problems_are_on_top_of_every_view_and_old_data_is_marked(
-    browser: Any, script: Any
-) -> None:
+def test_every_view_shows_cluster_problems_and_marks_stale_data(browser: Any, script: Any) -> None:
     job = script.startup(["a"], inverse, total)
     job.result()
     lost = MissingNode(Address("b.example", 9000), since_s=1e9)
@@ -329,14 +331,14 @@ class WarningNode(ManyNodes):
         return {**large_ring_view(self.members, {node.member: node}, {}, 5), "where": question}
 
 
-def test_a_chosen_node_shows_its_last_warnings_as_text(browser: Any) -> None:
+def test_selected_node_shows_recent_warnings_as_plain_text(browser: Any) -> None:
     source = WarningNode(3)
     with closing(DashboardServer(source)) as shown, opened(browser, f"{shown.link()}/ring") as page:
         page.locator("tbody").get_by_role("link", name=str(source.members[1].address)).click()
         page.get_by_text("the disk <b>is</b> slow").wait_for()
 
 
-def test_a_large_ring_is_drawn_as_a_whole(browser: Any) -> None:
+def test_large_ring_page_is_searchable_and_has_bounded_element_count(browser: Any) -> None:
     shown = DashboardServer(ManyNodes(200))
     try:
         with opened(browser, f"{shown.link()}/ring") as page:
@@ -356,7 +358,7 @@ def test_a_large_ring_is_drawn_as_a_whole(browser: Any) -> None:
 
 
 @pytest.mark.real_time("a node that answers late is shown as silent")
-def test_a_node_dies_while_the_ring_is_looked_at(browser: Any) -> None:
+def test_ring_page_updates_when_node_dies(browser: Any) -> None:
     with (
         LocalCluster(4) as cluster,
         ServerInterface(str(cluster.nodes[0].address), quiet=True) as server,

@@ -88,38 +88,40 @@ def with_session(session: str) -> dict[str, str]:
 # ------------------------------------------------------------------ the link
 
 
-def test_a_link_opens_the_page_once(page: DashboardServer) -> None:
+def test_login_link_works_only_once(page: DashboardServer) -> None:
     key = page.link().partition("#")[2]
     session = json.loads(ask(page, "/enter", "POST", key).text)
     assert json.loads(ask(page, "/answers/jobs", **with_session(session)).text)["values"]
     assert ask(page, "/enter", "POST", key).status == 403
 
 
-def test_a_logged_in_browser_can_make_a_link_for_another_one(page: DashboardServer) -> None:
+def test_only_logged_in_browser_can_create_login_link(page: DashboardServer) -> None:
     link_reply = ask(page, "/link", "POST", **with_session(log_in(page)))
     assert ask(page, "/enter", "POST", json.loads(link_reply.text)).status == 200
     assert ask(page, "/link", "POST").status == 401
 
 
 @pytest.mark.parametrize("key", ["", "0" * 43, "x" * 5000, "\xff\x00"])
-def test_an_invalid_key_is_refused(page: DashboardServer, key: str) -> None:
+def test_invalid_login_key_is_rejected(page: DashboardServer, key: str) -> None:
     assert ask(page, "/enter", "POST", key).status == 403
 
 
 @pytest.mark.parametrize("session", ["", "0" * 43, "é"])
-def test_answers_need_a_session(page: DashboardServer, session: str) -> None:
+def test_data_request_without_valid_session_is_rejected(
+    page: DashboardServer, session: str
+) -> None:
     reply = ask(page, "/answers/jobs", **with_session(session))
     assert reply.status == 401
     assert "onerror" not in reply.text
 
 
-def test_a_key_is_no_session_and_a_session_no_key(page: DashboardServer) -> None:
+def test_login_key_and_session_token_are_not_interchangeable(page: DashboardServer) -> None:
     key = page.link().partition("#")[2]
     assert ask(page, "/answers/jobs", **with_session(key)).status == 401
     assert ask(page, "/enter", "POST", log_in(page)).status == 403
 
 
-def test_links_and_sessions_do_not_pile_up() -> None:
+def test_number_of_login_keys_and_sessions_is_bounded() -> None:
     sessions = SessionStore()
     keys = [sessions.new_key() for _ in range(KEYS_MAX + 1)]
     assert sessions.redeem(keys[0]) is None
@@ -132,7 +134,7 @@ def test_links_and_sessions_do_not_pile_up() -> None:
     assert not sessions.is_valid(first)
 
 
-def test_behind_a_proxy_the_link_is_to_the_address_there() -> None:
+def test_login_link_uses_configured_proxy_url() -> None:
     server = DashboardServer(
         FakeJobs(), reached_by=["one.example", "https://jobs.example.org/team"]
     )
@@ -150,14 +152,14 @@ def test_behind_a_proxy_the_link_is_to_the_address_there() -> None:
 
 @pytest.mark.parametrize("path", ["/", "/page.js", "/answers/jobs"])
 @pytest.mark.parametrize("host", ["evil.example", "127.0.0.1.evil.example", "", "[::"])
-def test_other_host_names_are_refused(page: DashboardServer, path: str, host: str) -> None:
+def test_unknown_host_header_is_rejected(page: DashboardServer, path: str, host: str) -> None:
     """Else a domain that points to loopback could have a browser read the page."""
     reply = ask(page, path, Host=host, **with_session(log_in(page)))
     assert reply.status == 403
 
 
 @pytest.mark.parametrize("host", ["localhost:8000", "127.0.0.1", "[::1]:80", "jobs.example.org"])
-def test_a_tunnel_and_a_proxy_that_was_named_may_pass_it_on(
+def test_requests_through_tunnel_or_configured_proxy_are_accepted(
     page: DashboardServer, host: str
 ) -> None:
     assert ask(page, "/", Host=host).status == 200
@@ -178,9 +180,7 @@ def test_a_tunnel_and_a_proxy_that_was_named_may_pass_it_on(
     ],
     ids=str,
 )
-def test_requests_that_other_sites_make_are_refused(
-    page: DashboardServer, headers: dict[str, str]
-) -> None:
+def test_cross_site_requests_are_rejected(page: DashboardServer, headers: dict[str, str]) -> None:
     session, key = log_in(page), page.link().partition("#")[2]
     assert ask(page, "/answers/jobs", **headers, **with_session(session)).status == 403
     assert ask(page, "/enter", "POST", key, **headers).status == 403
@@ -196,11 +196,11 @@ def test_other_sites_cannot_read_or_frame_the_page(page: DashboardServer) -> Non
 
 
 @pytest.mark.parametrize("path", ["/nothing", "/../server.py", "/page.css/", "//etc/passwd"])
-def test_there_are_no_files_but_those_of_the_page(page: DashboardServer, path: str) -> None:
+def test_paths_other_than_page_assets_return_404(page: DashboardServer, path: str) -> None:
     assert ask(page, path).status == 404
 
 
-def test_the_page_has_no_data_and_loads_nothing_from_elsewhere(page: DashboardServer) -> None:
+def test_page_assets_are_small_and_load_no_external_resources(page: DashboardServer) -> None:
     names = ("", "page.css", "base.js", "charts.js", "job.js", "jobs.js", "ring.js", "page.js")
     files = [ask(page, f"/{name}") for name in names]
     assert [file.status for file in files] == [200] * len(files)
@@ -213,7 +213,7 @@ def test_the_page_has_no_data_and_loads_nothing_from_elsewhere(page: DashboardSe
 # ------------------------------------------------------------------ cancelling
 
 
-def test_only_the_page_itself_can_cancel_a_job() -> None:
+def test_cancel_requires_same_origin_post_with_session() -> None:
     jobs, job_id = FakeJobs(), "a" * 64
     with contextlib.closing(DashboardServer(jobs)) as page:
         session = with_session(log_in(page))
@@ -240,14 +240,14 @@ def test_only_the_page_itself_can_cancel_a_job() -> None:
 # ------------------------------------------------------------------ answers
 
 
-def test_users_text_arrives_as_it_is(page: DashboardServer) -> None:
+def test_user_strings_are_returned_unchanged_as_json(page: DashboardServer) -> None:
     reply = ask(page, "/answers/jobs", **with_session(log_in(page)))
     assert reply.headers["Content-Type"] == "application/json"
     assert reply.headers["X-Content-Type-Options"] == "nosniff"
     assert json.loads(reply.text) == {"values": {"name": TEXT}, "problem": "", "gone": False}
 
 
-def test_an_answer_that_a_page_has_is_not_sent_again(page: DashboardServer) -> None:
+def test_matching_etag_returns_304(page: DashboardServer) -> None:
     session = log_in(page)
     tag = ask(page, "/answers/jobs", **with_session(session)).headers["ETag"]
     again = ask(page, "/answers/jobs", If_None_Match=tag, **with_session(session))
@@ -255,11 +255,11 @@ def test_an_answer_that_a_page_has_is_not_sent_again(page: DashboardServer) -> N
     assert float(again.headers[AGE_HEADER]) >= 0
 
 
-def test_an_unknown_question_is_not_found(page: DashboardServer) -> None:
+def test_unknown_data_endpoint_returns_404(page: DashboardServer) -> None:
     assert ask(page, "/answers/secrets", **with_session(log_in(page))).status == 404
 
 
-def test_fifty_pages_ask_the_cluster_once() -> None:
+def test_concurrent_requests_share_one_cluster_query() -> None:
     jobs = FakeJobs()
     answers = ResponseCache(jobs, lambda: 0.0)
     pages = [threading.Thread(target=answers.get, args=["jobs"]) for _ in range(50)]
@@ -270,7 +270,7 @@ def test_fifty_pages_ask_the_cluster_once() -> None:
     assert jobs.asked == 1
 
 
-def test_expensive_answers_are_cached_longer() -> None:
+def test_expensive_responses_are_cached_longer() -> None:
     clock = [0.0]
 
     class SlowJobs(FakeJobs):
@@ -286,7 +286,7 @@ def test_expensive_answers_are_cached_longer() -> None:
     assert jobs.asked * 0.1 / clock[0] <= 0.021
 
 
-def test_the_last_answers_stay_while_the_cluster_is_silent() -> None:
+def test_last_good_response_is_served_while_queries_fail() -> None:
     clock, jobs = [0.0], FakeJobs()
     answers = ResponseCache(jobs, lambda: clock[0])
     answers.get("jobs")
@@ -302,13 +302,13 @@ def test_the_last_answers_stay_while_the_cluster_is_silent() -> None:
     assert "ValueError" in responses[2]["problem"]
 
 
-def test_a_port_that_is_taken_is_named(page: DashboardServer) -> None:
+def test_error_for_port_in_use_names_the_port(page: DashboardServer) -> None:
     port = int(page.address.rstrip("/").rpartition(":")[2])
     with pytest.raises(ConfigError, match=str(port)):
         DashboardServer(FakeJobs(), port=port)
 
 
-def test_open_pages_see_the_end_before_the_server_goes() -> None:
+def test_close_waits_until_open_pages_receive_final_response() -> None:
     jobs = FakeJobs()
     server = DashboardServer(jobs)
     session = with_session(log_in(server))
@@ -321,7 +321,7 @@ def test_open_pages_see_the_end_before_the_server_goes() -> None:
     assert not closing.is_alive()
 
 
-def test_a_response_from_before_the_close_does_not_count_as_the_last_one() -> None:
+def test_drain_is_not_finished_by_response_created_before_it() -> None:
     jobs = FakeJobs()
     answers = ResponseCache(jobs)
     early = answers.get("jobs")
@@ -336,7 +336,7 @@ def test_a_response_from_before_the_close_does_not_count_as_the_last_one() -> No
     assert not closing.is_alive()
 
 
-def test_without_a_page_nothing_is_waited_for() -> None:
+def test_close_does_not_wait_if_no_page_is_open() -> None:
     closing = threading.Thread(target=DashboardServer(FakeJobs()).close, args=[1e6])
     closing.start()
     closing.join(30.0)

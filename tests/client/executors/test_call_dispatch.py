@@ -133,7 +133,7 @@ def test_each_future_gets_the_result_or_the_error_of_its_own_call(pool):
     assert pool.batches[1] == items[:20]  # so the errors are in the middle of a batch
 
 
-def test_the_results_of_a_map_come_in_order_up_to_a_crash(pool):
+def test_map_yields_results_in_order_until_worker_crashes(pool):
     results, got = MapRecipient(), []
     results.count = 40
     pool.add(results, [*range(12), "crashes", *range(13, 40)])
@@ -144,7 +144,7 @@ def test_the_results_of_a_map_come_in_order_up_to_a_crash(pool):
 
 
 @pytest.mark.parametrize(("waits_for_all", "sizes"), [(True, [3, 3]), (False, [3, 1, 1, 1])])
-def test_the_last_calls_share_a_batch_only_if_they_are_awaited_together(pool, waits_for_all, sizes):
+def test_last_queued_calls_share_a_batch_only_if_awaited_together(pool, waits_for_all, sizes):
     eventually(pool.submit("keeps the sender waiting").running)
     maps = MapRecipient(), MapRecipient()
     for results in maps:
@@ -156,7 +156,7 @@ def test_the_last_calls_share_a_batch_only_if_they_are_awaited_together(pool, wa
     assert [*map(len, pool.batches[1:])] == sizes
 
 
-def test_a_cancelled_call_is_not_sent_and_shifts_no_result(pool):
+def test_cancelled_call_is_not_sent_and_does_not_shift_other_results(pool):
     futures = [*map(pool.submit, range(40))]
     assert futures[30].cancel()
     pool.open()
@@ -165,7 +165,7 @@ def test_a_cancelled_call_is_not_sent_and_shifts_no_result(pool):
     assert [item for batch in pool.batches for item in batch] == others
 
 
-def test_a_run_that_ends_fails_only_unanswered_calls_and_another_one_begins(pool):
+def test_aborted_run_fails_only_pending_calls_and_next_call_starts_new_run(pool):
     pool.open()
     answered = pool.submit(1)
     assert get_outcome(answered) == 1
@@ -173,7 +173,7 @@ def test_a_run_that_ends_fails_only_unanswered_calls_and_another_one_begins(pool
     assert get_outcome(pool.submit(2)) == 2
 
 
-def test_calls_that_come_after_the_end_of_an_idle_run_go_to_another_one(pool):
+def test_calls_submitted_after_idle_run_exits_start_new_run(pool):
     pool.open()
     pool.submit("is the last before a restart").result(WAIT_S)
     assert [*map(get_outcome, [*map(pool.submit, range(9))])] == [*range(9)]

@@ -45,7 +45,7 @@ def record_data_sent(monkeypatch):
     return sizes
 
 
-def test_many_functions_are_one_job_and_closures_share_processes(server):
+def test_different_functions_run_in_one_job_and_closures_share_workers(server):
     known = {job.id for job in server.history()}
     with server.executor() as pool:
         closures = [pool.submit(lambda n=n: (n, os.getpid())) for n in range(40)]
@@ -58,7 +58,7 @@ def test_many_functions_are_one_job_and_closures_share_processes(server):
 
 
 @pytest.mark.filterwarnings("error")
-def test_a_call_that_kills_its_worker_fails_alone(server):
+def test_worker_crash_fails_only_the_crashing_call(server):
     def work(number):
         return os._exit(7) if number == 150 else number
 
@@ -71,14 +71,14 @@ def test_a_call_that_kills_its_worker_fails_alone(server):
 
 
 @pytest.mark.real_time("the time limit holds for the quick call too")
-def test_a_call_that_takes_too_long_fails_alone(server):
+def test_timeout_fails_only_the_slow_call(server):
     with server.executor(options=Options(timeout_s=2)) as pool:
         slow, quick = pool.submit(signal.pause), pool.submit(abs, -1)
     assert isinstance(slow.exception(), TaskTimeoutError)
     assert quick.result() == 1
 
 
-def test_a_cancel_ends_only_the_calls_that_run(server, gate, tmp_path):
+def test_job_cancel_fails_running_calls_and_executor_stays_usable(server, gate, tmp_path):
     def cancel():
         (job,) = eventually(lambda: [job for job in server.jobs() if job.phase == "map"])
         server.attach(job.id).cancel()
@@ -94,7 +94,7 @@ def test_a_cancel_ends_only_the_calls_that_run(server, gate, tmp_path):
         assert pool.submit(abs, -2).result(WAIT_S) == 2
 
 
-def test_a_function_that_workers_cannot_load_fails_alone(server, gate):
+def test_unloadable_function_fails_only_its_own_call(server, gate):
     class Unloadable:
         def __reduce__(self):
             return int, ("x",)
@@ -109,7 +109,7 @@ def test_a_function_that_workers_cannot_load_fails_alone(server, gate):
     assert all(future.result() for future in (before, *after))
 
 
-def test_a_shared_array_travels_once_and_each_call_sees_it_as_it_was(server, monkeypatch):
+def test_shared_array_is_sent_once_per_version_and_snapshotted_at_submit(server, monkeypatch):
     numpy = pytest.importorskip("numpy")
     stored = record_data_sent(monkeypatch)
 
@@ -126,7 +126,7 @@ def test_a_shared_array_travels_once_and_each_call_sees_it_as_it_was(server, mon
     assert sum(stored) // array.nbytes == 2
 
 
-def test_the_bundle_names_the_packages_of_a_call_so_that_nodes_can_import_them_ahead():
+def test_code_bundle_lists_packages_used_by_call_arguments():
     numpy = pytest.importorskip("numpy")
     bundled = []
     packer = CallSerializer(lambda definitions, function: bundled.append(definitions))
@@ -134,7 +134,7 @@ def test_the_bundle_names_the_packages_of_a_call_so_that_nodes_can_import_them_a
     assert [[*definitions] for definitions in bundled] == [["numpy"]]
 
 
-def test_errors_name_what_cannot_be_sent(server):
+def test_error_names_unpicklable_argument_or_global(server):
     namespace = {"__name__": "__main__", "numbers": (n for n in [1])}
     exec("def take(): return next(numbers)", namespace)
     with server.executor() as pool:
@@ -144,12 +144,12 @@ def test_errors_name_what_cannot_be_sent(server):
 
 
 @pytest.mark.parametrize("option", [{"cache": True}, {"seed": 0}, {"on_bad_record": "skip"}])
-def test_options_for_whole_inputs_are_refused(server, option):
+def test_options_for_whole_inputs_are_rejected(server, option):
     with pytest.raises(ConfigError, match=f"{next(iter(option))}.*server.map"):
         server.executor(options=Options(**option))
 
 
-def test_ctrl_c_ends_running_calls(server):
+def test_ctrl_c_cancels_running_and_queued_calls(server):
     pool = server.executor()
     running = pool.submit(signal.pause)
     pool.submit(abs, 1).result(WAIT_S)
@@ -167,7 +167,7 @@ def press_ctrl_c():
     signal.signal(signal.SIGINT, before)
 
 
-def test_the_handler_of_ctrl_c_stays_as_asyncio_expects_it(server, press_ctrl_c):
+def test_executor_leaves_default_sigint_handler_and_wakeup_fd_unchanged(server, press_ctrl_c):
     with server.executor() as pool:
         pool.submit(abs, 1)
         assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
@@ -175,7 +175,7 @@ def test_the_handler_of_ctrl_c_stays_as_asyncio_expects_it(server, press_ctrl_c)
 
 
 @pytest.mark.parametrize("cancels", [False, True])
-def test_shutdown_in_answer_to_ctrl_c_ends_the_running_call(server, press_ctrl_c, gate, cancels):
+def test_shutdown_while_handling_ctrl_c_cancels_running_call(server, press_ctrl_c, gate, cancels):
     path = gate.path
     with server.executor(1) as pool:
         running = pool.submit(lambda: path.touch() or hang())
@@ -189,7 +189,7 @@ def test_shutdown_in_answer_to_ctrl_c_ends_the_running_call(server, press_ctrl_c
     assert later[-1].cancelled() if cancels else [one.result() for one in later] == [1] * 5
 
 
-def test_cancelling_after_a_caught_ctrl_c_ends_the_running_call(server, press_ctrl_c):
+def test_cancel_futures_after_caught_ctrl_c_cancels_running_call(server, press_ctrl_c):
     pool = server.executor()
     running = pool.submit(hang)
     eventually(running.running)
@@ -200,7 +200,9 @@ def test_cancelling_after_a_caught_ctrl_c_ends_the_running_call(server, press_ct
 
 
 @pytest.mark.parametrize("way", ["goes on", "submits again", "ignores it in workers"])
-def test_calls_outlast_ctrl_c_if_the_script_wants_them(server, press_ctrl_c, gate, way):
+def test_running_call_survives_ctrl_c_if_script_continues_or_ignores_it(
+    server, press_ctrl_c, gate, way
+):
     ignoring = {"initializer": signal.signal, "initargs": (signal.SIGINT, signal.SIG_IGN)}
     with server.executor(**ignoring if way == "ignores it in workers" else {}) as pool:
         running = pool.submit(gate.waiter())
@@ -215,7 +217,7 @@ def test_calls_outlast_ctrl_c_if_the_script_wants_them(server, press_ctrl_c, gat
     assert running.result()
 
 
-def test_workers_per_node_counts_the_processes_of_all_functions(server):
+def test_workers_per_node_limits_processes_across_all_functions(server):
     def others(pids):
         return os.getpid(), [pid for pid in pids if os.path.exists(f"/proc/{pid}")]
 
@@ -225,7 +227,7 @@ def test_workers_per_node_counts_the_processes_of_all_functions(server):
     assert (first == second, alive) == (False, [])
 
 
-def test_arguments_that_cannot_be_honoured_are_named(server):
+def test_unpicklable_initargs_and_invalid_chunksize_are_reported(server):
     with server.executor(initializer=print, initargs=[(n for n in [1])]) as pool:
         assert "the initializer with its initargs cannot" in str(pool.submit(abs, 1).exception())
         with pytest.warns(MapReduceWarning, match="chunksize must be >= 1"):
@@ -233,7 +235,7 @@ def test_arguments_that_cannot_be_honoured_are_named(server):
 
 
 @pytest.mark.filterwarnings("error")
-def test_the_end_of_the_server_ends_its_executors():
+def test_closing_server_shuts_down_its_executors():
     with ServerInterface(slots=1, quiet=True) as server:
         pool = server.executor()
         future = pool.submit(abs, -1)
@@ -247,7 +249,7 @@ def test_the_end_of_the_server_ends_its_executors():
     assert future.cancelled() or isinstance(future.exception(), MapReduceError)
 
 
-def test_a_script_with_its_own_module_that_forgets_shutdown(tmp_path):
+def test_script_that_exits_without_shutdown_finishes_its_calls(tmp_path):
     (tmp_path / "helpers.py").write_text("OFFSET = 0\ndef shift(n): return n + OFFSET")
     done = run_script(
         tmp_path,

@@ -13,7 +13,7 @@ def test_each_future_has_its_own_result_or_error(server):
     assert isinstance(futures[1].exception(), ValueError)
 
 
-def test_an_iterable_that_wraps_a_generator_can_change_the_function(server):
+def test_map_sees_function_state_changed_by_generator_backed_iterable(server):
     settings = {}
 
     class ProgressBar:
@@ -35,12 +35,12 @@ def joblib(server):
         yield joblib
 
 
-def test_joblib_calls_in_workers_and_keeps_the_order(joblib):
+def test_joblib_runs_calls_in_workers_and_preserves_order(joblib):
     results = joblib.Parallel()(joblib.delayed(lambda n: (n, os.getpid()))(n) for n in range(200))
     assert [n for n, _ in results] == [*range(200)]
     assert os.getpid() not in {pid for _, pid in results}
 
 
-def test_joblib_raises_the_error_of_a_call(joblib):
+def test_joblib_reraises_exception_from_call(joblib):
     with pytest.raises(ValueError, match="invalid literal"):
         joblib.Parallel()(joblib.delayed(int)(text) for text in "1x3")

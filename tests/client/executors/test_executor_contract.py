@@ -71,7 +71,7 @@ def test_submit_passes_arguments_and_keywords_of_any_name(pool):
     assert pool.submit(os.getpid).result(WAIT_S) != os.getpid()
 
 
-def test_map_keeps_the_order_and_raises_in_the_place_of_the_item(pool):
+def test_map_preserves_order_and_raises_at_failing_item(pool):
     assert list(pool.map(pow, range(500), [2] * 600, chunksize=7)) == [n * n for n in range(500)]
     results = pool.map(operator.truediv, [1, 1, 1], [2, 0, 4])
     assert next(results) == 0.5
@@ -79,7 +79,7 @@ def test_map_keeps_the_order_and_raises_in_the_place_of_the_item(pool):
         next(results)
 
 
-def test_an_exception_belongs_to_its_future_and_has_the_traceback(pool):
+def test_exception_is_set_on_its_future_with_remote_traceback(pool):
     bad, good, exits = pool.submit(decline, "no"), pool.submit(abs, -1), pool.submit(sys.exit, 3)
     error = bad.exception(WAIT_S)
     assert (type(error), error.args) == (Declined, ("no",))
@@ -90,13 +90,13 @@ def test_an_exception_belongs_to_its_future_and_has_the_traceback(pool):
     assert type(interrupted.exception(WAIT_S)) is KeyboardInterrupt
 
 
-def test_what_cannot_be_pickled_fails_alone(pool):
+def test_unpicklable_argument_or_result_fails_only_its_own_call(pool):
     for future in (pool.submit(repr, threading.Lock()), pool.submit(threading.Lock)):
         assert "pickle" in str(future.exception(WAIT_S))
     assert pool.submit(abs, -1).result(WAIT_S) == 1
 
 
-def test_a_slow_call_holds_back_no_other(pool, gate):
+def test_slow_call_does_not_block_other_calls(pool, gate):
     slow, quick = pool.submit(eventually, gate.path.exists), pool.submit(abs, -1)
     assert futures.wait([slow, quick], WAIT_S, futures.FIRST_COMPLETED) == ({quick}, {slow})
     with pytest.raises(futures.TimeoutError):
@@ -109,14 +109,14 @@ def test_a_slow_call_holds_back_no_other(pool, gate):
     assert next(completed).result()
 
 
-def test_a_callback_can_submit(pool):
+def test_done_callback_can_submit_new_call(pool):
     later = queue.Queue()
     first = pool.submit(abs, -2)
     first.add_done_callback(lambda done: later.put(pool.submit(pow, done.result(), 3)))
     assert later.get(timeout=WAIT_S).result(WAIT_S) == 8
 
 
-def test_a_cancelled_call_is_not_made(pool, gate, tmp_path):
+def test_cancelled_call_does_not_run(pool, gate, tmp_path):
     before = [pool.submit(eventually, gate.path.exists) for _ in range(MORE_THAN_ARE_SENT)]
     last = pool.submit(os.mkdir, tmp_path / "made")
     assert last.cancel()
@@ -125,7 +125,7 @@ def test_a_cancelled_call_is_not_made(pool, gate, tmp_path):
     assert not (tmp_path / "made").exists()
 
 
-def test_asyncio_can_use_it(pool):
+def test_executor_works_with_asyncio_run_in_executor(pool):
     async def main():
         loop = asyncio.get_running_loop()
         return await asyncio.gather(*(loop.run_in_executor(pool, abs, -n) for n in range(3)))
@@ -133,7 +133,7 @@ def test_asyncio_can_use_it(pool):
     assert asyncio.run(main()) == [0, 1, 2]
 
 
-def test_shutdown_waits_for_all_calls_and_takes_no_more(new_pool):
+def test_shutdown_waits_for_all_calls_and_rejects_new_ones(new_pool):
     with new_pool() as pool:
         submitted = [pool.submit(abs, -n) for n in range(50)]
     assert [future.result(0) for future in submitted] == [*range(50)]
@@ -142,7 +142,7 @@ def test_shutdown_waits_for_all_calls_and_takes_no_more(new_pool):
     pool.shutdown()
 
 
-def test_shutdown_can_cancel_the_calls_that_wait(new_pool, gate):
+def test_shutdown_with_cancel_futures_cancels_queued_calls(new_pool, gate):
     pool = new_pool()
     pool.submit(abs, 1).result(WAIT_S)
     submitted = [pool.submit(eventually, gate.path.exists) for _ in range(MORE_THAN_ARE_SENT)]
@@ -165,7 +165,7 @@ def test_shutdown_can_cancel_the_calls_that_wait(new_pool, gate):
         ({"threads": 1}, TypeError, "threads"),
     ],
 )
-def test_bad_arguments_are_errors(new_pool, pool, arguments, error, text):
+def test_invalid_constructor_arguments_raise(new_pool, pool, arguments, error, text):
     needs_python(pool, (3, 11))
     with pytest.raises(error, match=text):
         new_pool(**arguments)
@@ -181,7 +181,7 @@ def measure_too():
     return measure()
 
 
-def test_one_worker_makes_the_calls_one_after_another_in_their_order(new_pool, pool):
+def test_single_worker_runs_calls_sequentially_in_submit_order(new_pool, pool):
     assert pool._max_workers == 2
     with new_pool(1) as single:
         assert single._max_workers == 1
@@ -206,13 +206,13 @@ def count_factors():
     return len(factors)
 
 
-def test_the_initializer_runs_once_in_a_process_and_for_all_functions(new_pool):
+def test_initializer_runs_once_per_process_and_applies_to_all_functions(new_pool):
     with new_pool(2, FORK, add_factors, (3, 4)) as pool:
         assert [*pool.map(list_factors, range(20))] == [[3, 4]] * 20
         assert pool.submit(count_factors).result(WAIT_S) == 2
 
 
-def test_an_initializer_that_fails_breaks_the_pool(new_pool, gate):
+def test_failing_initializer_breaks_the_pool(new_pool, gate):
     with new_pool(1, initializer=decline_after, initargs=(gate.path,)) as pool:
         submitted = [pool.submit(abs, 1) for _ in range(MORE_THAN_ARE_SENT)]
         gate.open()
@@ -226,14 +226,14 @@ def decline_after(path):
     decline("no")
 
 
-def test_a_process_is_replaced_after_its_calls(new_pool, pool):
+def test_worker_is_replaced_after_max_tasks_per_child(new_pool, pool):
     needs_python(pool, (3, 11))
     with new_pool(1, SPAWN, max_tasks_per_child=2) as pool:
         pids = [pool.submit(os.getpid).result(WAIT_S) for _ in range(5)]
     assert [pids.index(pid) for pid in pids] == [0, 0, 2, 2, 4]
 
 
-def test_map_with_a_buffer_reads_only_so_far_ahead(pool):
+def test_buffersize_limits_how_far_map_reads_ahead(pool):
     needs_python(pool, (3, 14))
     numbers = count()
     results = pool.map(operator.neg, numbers, chunksize=2, buffersize=3)
@@ -248,7 +248,7 @@ class ExitsOnArrival:
         return sys.exit, (1,)
 
 
-def test_a_call_that_ends_a_process_is_an_error(new_pool):
+def test_call_that_kills_its_worker_sets_exception_on_future(new_pool):
     with new_pool() as pool:
         assert pool.submit(ExitsOnArrival).exception(WAIT_S) is not None
     with new_pool() as pool:
@@ -261,7 +261,7 @@ def begin_and_hang(path):
 
 
 @pytest.mark.parametrize("method", ["terminate_workers", "kill_workers"])
-def test_workers_can_be_ended(new_pool, gate, method):
+def test_terminating_or_killing_workers_fails_running_call(new_pool, gate, method):
     with new_pool() as pool:
         needs_python(pool, (3, 14))
         running = pool.submit(begin_and_hang, gate.path)

@@ -27,7 +27,7 @@ def append(kept, item):
     return [*kept]
 
 
-def test_plain_and_other_arguments_and_results(pool):
+def test_map_round_trips_arguments_and_results_of_mixed_types(pool):
     assert [*pool.map(pow, range(10_000), [2] * 9000)] == [n * n for n in range(9000)]
     items = [1, "a", (), ("b", ""), [None], {"c": 2.5}, KeyError, b"d", None]
     assert [*pool.map(lambda item: item, items)] == items
@@ -35,7 +35,7 @@ def test_plain_and_other_arguments_and_results(pool):
     assert [*pool.map(abs, [])] == []
 
 
-def test_a_class_of_the_script_does_not_travel_back_with_its_objects(pool):
+def test_script_class_definition_is_not_sent_back_with_results(pool):
     kind = namedtuple("Box", "number")
 
     def wrap(number):
@@ -69,7 +69,7 @@ def test_each_call_has_its_own_copy_of_the_function_and_the_arguments(pool):
     [("x", ValueError), (threading.Lock(), InputTypeError), ("exit", WorkerDiedError)],
     ids=["raises", "does not pickle", "crashes"],
 )
-def test_an_error_comes_in_its_place_and_later_calls_still_run(pool, tmp_path, bad, error):
+def test_error_is_raised_at_failing_item_and_later_calls_still_run(pool, tmp_path, bad, error):
     def work(item):
         if item == "exit":
             os._exit(1)
@@ -83,7 +83,7 @@ def test_an_error_comes_in_its_place_and_later_calls_still_run(pool, tmp_path, b
     assert got == [*range(50)]
 
 
-def test_a_timeout_cancels_the_calls_that_wait(server, gate, tmp_path):
+def test_timeout_cancels_queued_calls(server, gate, tmp_path):
     wait = gate.waiter()
     with server.executor() as pool:
         results = pool.map(lambda n: wait() and (tmp_path / str(n)).touch(), range(99), timeout=0)
@@ -93,7 +93,7 @@ def test_a_timeout_cancels_the_calls_that_wait(server, gate, tmp_path):
     assert not (tmp_path / "98").exists()
 
 
-def test_shutdown_can_cancel_the_calls_that_wait(server, gate):
+def test_shutdown_with_cancel_futures_cancels_queued_calls(server, gate):
     wait = gate.waiter()
     with server.executor() as pool:
         results = pool.map(lambda _: wait(), range(99))
@@ -104,7 +104,7 @@ def test_shutdown_can_cancel_the_calls_that_wait(server, gate):
 
 
 @pytest.mark.parametrize("way", ["map", "submit"])
-def test_a_large_partial_is_sent_once(pool, monkeypatch, way):
+def test_large_functools_partial_is_sent_once(pool, monkeypatch, way):
     sizes, put = [], node_links.PutData
     monkeypatch.setattr(
         node_links, "PutData", lambda name, data: sizes.append(len(data)) or put(name, data)

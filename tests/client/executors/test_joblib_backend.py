@@ -22,24 +22,24 @@ def backend(server):
         yield
 
 
-def test_one_slot_is_a_worker_too():
+def test_call_runs_in_worker_process_even_with_one_slot():
     with ServerInterface(slots=1, quiet=True) as server:
         assert Parallel(backend=server.joblib_backend())([delayed(os.getpid)()]) != [os.getpid()]
 
 
-def test_an_argument_that_cannot_be_sent_is_an_error_also_late_in_the_input(backend):
+def test_unpicklable_argument_raises_even_if_late_in_input(backend):
     with pytest.raises(InputTypeError, match="generator"):
         Parallel()(delayed(repr)(value) for value in [*range(20), (n for n in [1])])
 
 
-def test_two_parallels_at_a_time(backend):
+def test_two_parallel_objects_can_run_concurrently(backend):
     first = Parallel(return_as="generator")(delayed(abs)(-n) for n in range(30))
     assert next(first) == 0
     assert Parallel()(delayed(str)(n) for n in range(3)) == ["0", "1", "2"]
     assert [*first] == [*range(1, 30)]
 
 
-def test_n_jobs_limits_the_calls_at_a_time(tmp_path):
+def test_n_jobs_limits_concurrent_calls(tmp_path):
     def count_company(number):
         (tmp_path / str(number)).touch()
         take_time(0.1)  # others get the chance to begin
@@ -53,12 +53,12 @@ def test_n_jobs_limits_the_calls_at_a_time(tmp_path):
 
 
 @pytest.mark.parametrize("argument", [{"mmap_mode": "r+"}, {"idle_worker_timeout": 5}])
-def test_an_argument_without_effect_is_named(backend, argument):
+def test_ignored_parallel_argument_warns(backend, argument):
     with pytest.warns(MapReduceWarning, match=f"{next(iter(argument))}=.* has no effect"):
         assert Parallel(**argument)([]) == []
 
 
-def test_a_parallel_that_is_used_again_keeps_its_workers_if_nothing_has_changed(backend):
+def test_reused_parallel_object_keeps_its_workers(backend):
     with Parallel() as parallel:
         pids = {parallel([delayed(lambda: os.getpid())()])[0] for _ in range(5)}
     assert len(pids) <= 2

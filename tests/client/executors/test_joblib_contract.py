@@ -28,31 +28,31 @@ def backend(new_backend):
 
 
 @pytest.mark.parametrize("return_as", ["list", "generator"])
-def test_results_come_in_order(backend, return_as):
+def test_results_are_returned_in_input_order(backend, return_as):
     results = Parallel(return_as=return_as)(delayed(pow)(n, exp=2) for n in range(100))
     assert [*results] == [n * n for n in range(100)]
 
 
-def test_no_jobs_are_an_error(backend):
+def test_n_jobs_zero_raises_value_error(backend):
     with pytest.raises(ValueError, match="n_jobs"):
         Parallel(n_jobs=0)([delayed(int)("1")])
 
 
-def test_an_error_ends_the_other_calls_and_the_parallel_can_go_on(backend):
+def test_error_aborts_other_calls_and_parallel_stays_usable(backend):
     with Parallel() as parallel:
         with pytest.raises(ValueError, match="invalid literal"):
             parallel([delayed(signal.pause)(), delayed(int)("x")])
         assert parallel([delayed(int)("1")]) == [1]
 
 
-def test_a_nested_parallel_stays_in_its_worker(backend):
+def test_nested_parallel_runs_in_same_worker_process(backend):
     def nested():
         return {os.getpid(), *Parallel(2)(delayed(os.getpid)() for _ in range(4))}
 
     assert [len(pids) for pids in Parallel()([delayed(nested)()])] == [1]
 
 
-def test_each_use_of_a_parallel_sees_the_present_globals(backend):
+def test_reused_parallel_sees_current_globals(backend):
     script = {"__name__": "__main__", "weights": [0]}
     exec("def helper(): return weights[0]\ndef read(): return helper()", script)
     with Parallel() as parallel:
@@ -67,6 +67,6 @@ def test_the_initializer_runs_in_each_worker(backend):
     assert parallel(inverse(n) for n in (3, 7)) == ["0.33", "0.14"]
 
 
-def test_threads_of_numeric_libraries_can_be_limited(new_backend):
+def test_inner_max_num_threads_sets_openblas_thread_limit(new_backend):
     with joblib.parallel_config(backend=new_backend(), inner_max_num_threads=3):
         assert Parallel(2)([delayed(os.getenv)("OPENBLAS_NUM_THREADS")]) == ["3"]

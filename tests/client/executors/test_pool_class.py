@@ -46,7 +46,7 @@ def run(tmp_path):
     return run
 
 
-def test_the_methods_give_the_standard_results(pool):
+def test_pool_methods_return_same_results_as_multiprocessing_pool(pool):
     assert pool._processes == len(pool._pool) == 2
     assert pool.map(len, [(1, 2), ()], 1) == [2, 0]
     assert pool.starmap(pow, zip([2, 3], [3, 2], strict=True)) == [8, 9]
@@ -55,7 +55,7 @@ def test_the_methods_give_the_standard_results(pool):
 
 
 @pytest.mark.long
-def test_the_globals_of_a_module_do_not_travel_back_with_its_objects(run):
+def test_module_globals_are_not_sent_back_with_results(run):
     models = """
         TABLE = None
 
@@ -80,13 +80,13 @@ def test_the_globals_of_a_module_do_not_travel_back_with_its_objects(run):
     assert run(script, models=models) == ["True"]
 
 
-def test_an_inline_pool_calls_in_the_script():
+def test_inline_pool_runs_calls_in_script_process():
     with ServerInterface("inline", quiet=True) as server, server.pool(4) as pool:
         assert pool.apply(os.getpid) == os.getpid()
         assert [*pool.imap(abs, [-1, -2])] == pool.map(abs, [-1, -2]) == [1, 2]
 
 
-def test_imap_goes_on_after_an_error(pool):
+def test_imap_continues_after_an_error(pool):
     results = pool.imap(int, "x2")
     with pytest.raises(ValueError, match="invalid literal") as caught:
         next(results)
@@ -94,7 +94,7 @@ def test_imap_goes_on_after_an_error(pool):
     assert [*results] == [2]
 
 
-def test_close_lets_calls_and_lazy_input_go_on_and_join_waits_for_callbacks(pool, gate):
+def test_close_lets_pending_work_finish_and_join_waits_for_callbacks(pool, gate):
     items = queue.SimpleQueue()
     called = []
     result = pool.apply_async(gate.waiter(), callback=called.append)
@@ -136,7 +136,7 @@ class Unloadable:
 
 
 @pytest.mark.long
-def test_a_failure_concerns_only_its_own_result(pool, capsys):
+def test_failure_affects_only_its_own_call(pool, capsys):
     with pytest.raises(InputTypeError):
         pool.apply(id, [multiprocessing.Lock()])
     with pytest.raises(MaybeEncodingError):
@@ -152,7 +152,7 @@ def test_a_failure_concerns_only_its_own_result(pool, capsys):
 
 
 @pytest.mark.filterwarnings("ignore:the pool could not run a call")
-def test_a_failing_initializer_ends_an_endless_imap(server):
+def test_failing_initializer_stops_infinite_imap(server):
     with server.pool(1, int, ["x"]) as pool:
         results = pool.imap(abs, itertools.count())
         with pytest.raises(RuntimeError, match="the initializer failed"):
@@ -173,7 +173,7 @@ def test_more_processes_than_slots_cause_a_warning(server):
 
 
 @pytest.mark.long
-def test_calls_can_wait_for_each_other_after_quick_ones(tmp_path):
+def test_calls_that_wait_for_each_other_run_concurrently_after_fast_calls(tmp_path):
     def meet(name):
         if name:
             (tmp_path / name).touch()
@@ -186,13 +186,13 @@ def test_calls_can_wait_for_each_other_after_quick_ones(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore:unclosed running")
-def test_a_dropped_pool_finishes_its_calls_and_ends_its_workers():
+def test_unreferenced_pool_finishes_its_calls_and_stops_its_workers():
     pid = Pool(1).apply_async(os.getpid).get()
     eventually(lambda: gc.collect() >= 0 and not psutil.pid_exists(pid))
 
 
 @pytest.mark.long
-def test_a_pool_keeps_no_earlier_pool_and_no_globals_after_its_end(run):
+def test_terminated_pool_and_its_globals_can_be_garbage_collected(run):
     script = """
         import gc, weakref
         from map_reduce import Pool
@@ -212,7 +212,7 @@ def test_a_pool_keeps_no_earlier_pool_and_no_globals_after_its_end(run):
 
 
 @pytest.mark.long
-def test_a_later_import_keeps_the_seed_of_the_initializer(run):
+def test_later_import_preserves_random_seed_set_by_initializer(run):
     script = """
         import numpy, other
         from map_reduce import Pool
@@ -226,7 +226,7 @@ def test_a_later_import_keeps_the_seed_of_the_initializer(run):
 
 
 @pytest.mark.long
-def test_a_later_import_undoes_nothing_and_repeats_nothing(run):
+def test_later_import_in_worker_does_not_undo_or_repeat_module_setup(run):
     script = """
         import logging, os, sys
         import base, plugin
@@ -264,7 +264,7 @@ def test_a_later_import_undoes_nothing_and_repeats_nothing(run):
 
 
 @pytest.mark.long
-def test_all_functions_share_the_workers_and_the_globals_of_the_start(run):
+def test_all_functions_share_workers_and_globals_from_pool_creation(run):
     script = """
         import decimal, functools, sys
         import first, second
@@ -327,7 +327,7 @@ def test_all_functions_share_the_workers_and_the_globals_of_the_start(run):
 
 @pytest.mark.long
 @pytest.mark.posix
-def test_nested_pools_ctrl_c_and_the_end_of_the_script(run):
+def test_pool_handles_nesting_ctrl_c_and_script_exit(run):
     script = """
         import os, signal, threading, time
         from map_reduce import Pool
@@ -370,7 +370,7 @@ def test_nested_pools_ctrl_c_and_the_end_of_the_script(run):
     "create",
     ["Pool", "partial(Pool, context=context)", "ServerInterface('embedded', quiet=True).pool"],
 )
-def test_shared_objects_in_initargs_use_the_standard_class(run, create):
+def test_shared_objects_in_initargs_fall_back_to_multiprocessing_pool(run, create):
     script = f"""
         import multiprocessing, types, warnings
         from functools import partial
@@ -402,7 +402,7 @@ def test_shared_objects_in_initargs_use_the_standard_class(run, create):
 
 
 @pytest.mark.long
-def test_manager_proxy_in_initargs_keeps_our_workers(run):
+def test_manager_proxy_in_initargs_does_not_cause_fallback(run):
     script = """
         import multiprocessing
         from map_reduce import Pool
@@ -433,7 +433,7 @@ def test_output_of_an_import_is_not_repeated_by_workers(run):
 
 @pytest.mark.long
 @pytest.mark.parametrize("method", ["map", "imap"])
-def test_pool_that_runs_during_an_import_stops_with_an_error(run, method):
+def test_pool_started_at_import_time_raises_instead_of_recursing(run, method):
     script = """
         import warnings
         from map_reduce.errors import FunctionError

@@ -107,7 +107,7 @@ LARGE_VALUES = pytest.mark.parametrize(
 @pytest.mark.long
 @LARGE_VALUES
 @pytest.mark.parametrize(("tasks_max", "expected"), [(None, [0, 0, 0]), (1, [0, 1, 0])])
-def test_changed_global_reaches_only_new_workers(server, script, create, tasks_max, expected):
+def test_changed_global_is_visible_only_to_new_workers(server, script, create, tasks_max, expected):
     script.data = data = create()
     define(script, first="data[0]", second="data[0]")
     with server.pool(1, maxtasksperchild=tasks_max) as pool:
@@ -120,7 +120,7 @@ def test_changed_global_reaches_only_new_workers(server, script, create, tasks_m
 
 @pytest.mark.long
 @LARGE_VALUES
-def test_writes_to_shared_file_stay_in_their_own_copy(server, script, create):
+def test_write_to_large_global_does_not_affect_its_separate_copy(server, script, create):
     script.data = script.alias = create()
     define(script, write="data.__setitem__(0, 1)", read="data[0], alias[0]")
     with server.pool(1) as pool:

@@ -60,7 +60,7 @@ each_program = pytest.mark.parametrize(
 
 
 @each_program
-def test_on_this_machine(program):
+def test_library_results_on_local_pool_match_sequential_run(program):
     expected = program(SimpleNamespace(map=map))
     with Pool(3) as pool:
         assert program(pool) == expected
@@ -68,7 +68,7 @@ def test_on_this_machine(program):
 
 @pytest.mark.posix
 @each_program
-def test_on_a_ring_that_loses_a_node(program):
+def test_library_results_match_sequential_run_after_node_is_killed(program):
     expected = program(SimpleNamespace(map=map))
     rounds = itertools.count()
     with ChaosCluster(3) as ring, ring.server() as server, server.pool() as pool:
@@ -83,7 +83,7 @@ def test_on_a_ring_that_loses_a_node(program):
     assert next(rounds) > 6
 
 
-def test_individuals_of_deap_can_be_returned_and_sent_again(server):
+def test_deap_individuals_can_be_returned_and_sent_again(server):
     """Each time that DEAP unpickles a class, the new one replaces that in its module."""
     creator = pytest.importorskip("deap.creator")
     creator.create("Genes", list)

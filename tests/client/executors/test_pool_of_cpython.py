@@ -18,7 +18,7 @@ DIFFERENCES = {
 """The tests that must fail, each with a part of its error. docs/reference/pool.md lists them."""
 
 
-def test_only_the_listed_differences_fail(monkeypatch):
+def test_cpython_pool_tests_pass_except_for_known_differences(monkeypatch):
     theirs = pytest.importorskip(
         "test._test_multiprocessing", reason="the standard pool of this Python comes without tests"
     )

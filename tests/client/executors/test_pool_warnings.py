@@ -68,7 +68,7 @@ def test_calls_that_a_worker_cannot_start_warn_once(
     assert reason in text
 
 
-def test_errors_that_the_program_receives_or_causes_do_not_warn(server, recorded):
+def test_delivered_errors_and_user_exceptions_do_not_warn(server, recorded):
     lock = multiprocessing.Lock()
     errors = []
     with server.pool() as pool:
@@ -117,7 +117,9 @@ def test_writable_views_of_shared_memory_are_detected(shared_array):
         memory.unlink()
 
 
-def test_private_and_read_only_views_and_memmaps_are_not_detected(shared_array, tmp_path):
+def test_private_views_read_only_views_and_memmaps_are_not_flagged_as_shared(
+    shared_array, tmp_path
+):
     shared_array.flags.writeable = False
     views = [
         shared_array,
@@ -148,7 +150,7 @@ def test_nested_shared_object_is_found(create):
     assert not holds_shared_object(eval("lambda: shared", {"shared": shared}))
 
 
-def test_other_unpicklable_initargs_remain_an_error(server):
+def test_generator_in_initargs_raises_function_error(server):
     with pytest.raises(FunctionError, match="generator"):
         server.pool(1, id, [(n for n in "ab")])
 

@@ -57,7 +57,7 @@ def test_cancel_fails_queued_and_later_pool_calls(server, tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["0"]
 
 
-def test_pool_avoids_node_that_the_package_check_reports(server, monkeypatch):
+def test_pool_avoids_node_that_fails_package_check(server, monkeypatch):
     lacking, other = server._session.recent_members()
     monkeypatch.setattr(package_check, "check_packages", lambda *_: frozenset([lacking]))
 

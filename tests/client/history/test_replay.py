@@ -29,7 +29,7 @@ def inverse(word: str, values: list[int]) -> float:
     return 1 / sum(values)
 
 
-def test_the_record_at_which_map_failed() -> None:
+def test_replay_reruns_failed_map_call_in_current_process() -> None:
     SEEN.clear()
     with ServerInterface(slots=1, quiet=True) as server:
         job = server.startup(["1", "two"], numbers, inverse)
@@ -45,7 +45,7 @@ def test_the_record_at_which_map_failed() -> None:
 
 
 @pytest.mark.long
-def test_the_command_replays_with_stored_functions(tmp_path: Path) -> None:
+def test_replay_command_uses_stored_functions(tmp_path: Path) -> None:
     (tmp_path / "jobs.py").write_text(
         "def numbers(number, line):\n    return [('sum', int(line))]\n"
     )
@@ -72,7 +72,9 @@ def test_the_command_replays_with_stored_functions(tmp_path: Path) -> None:
     assert again.endswith("ValueError: invalid literal for int() with base 10: 'two'\n")
 
 
-def test_a_debugger_opens_where_reduce_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replay_with_pdb_opens_debugger_at_failed_reduce_frame(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     opened: list[TracebackType] = []
     monkeypatch.setattr("pdb.post_mortem", opened.append)
     with ServerInterface(slots=1, quiet=True) as server:
@@ -84,7 +86,7 @@ def test_a_debugger_opens_where_reduce_failed(monkeypatch: pytest.MonkeyPatch) -
     assert (frame.f_code.co_name, frame.f_locals["values"]) == ("inverse", [1, -1])
 
 
-def test_records_that_were_left_out() -> None:
+def test_skipped_bad_records_can_be_replayed() -> None:
     with ServerInterface(slots=1, quiet=True) as server:
         lines = ["1", "two", "three"]
         job = server.startup(lines, numbers, inverse, options=Options(on_bad_record="skip:2"))

@@ -89,12 +89,14 @@ class Hosts:
         ("SS", "", ""),
     ],
 )
-def test_a_majority_reads_but_the_cache_keeps_its_keys(path, hosts, readers, with_cache):
+def test_file_is_read_by_node_majority_unless_cache_keys_would_change(
+    path, hosts, readers, with_cache
+):
     assert Hosts(hosts).readers_of(path) == readers
     assert Hosts(hosts).readers_of(path, stable=True) == with_cache
 
 
-def test_a_mounted_file_is_cut_as_if_it_was_sent(path, monkeypatch):
+def test_mounted_file_gets_same_splits_as_uploaded_file(path, monkeypatch):
     monkeypatch.setattr(text_splits, "BLOCK_BYTES_MIN", 100)
     path.write_bytes(b"id,text\n" + b'1,"two\nlines"\n' * 100)
 
@@ -107,13 +109,13 @@ def test_a_mounted_file_is_cut_as_if_it_was_sent(path, monkeypatch):
     assert cut("MMM") == cut("LLL")
 
 
-def test_a_mounted_file_that_cannot_be_cut_so_is_sent_if_results_show_cuts(path):
+def test_compressed_mounted_file_is_uploaded_if_splits_can_affect_results(path):
     path.write_bytes(gzip.compress(path.read_bytes()))
     assert not Hosts("MMM").readers_of(path)
     assert Hosts("MMM").readers_of(path, hides_splits=True)
 
 
-def test_a_file_is_sent_if_the_nodes_cannot_unpack_it(path, monkeypatch):
+def test_file_is_uploaded_if_nodes_cannot_decompress_it(path, monkeypatch):
     def refuse(session, needs):
         raise ConfigError("no node has lz4")
 
@@ -121,7 +123,7 @@ def test_a_file_is_sent_if_the_nodes_cannot_unpack_it(path, monkeypatch):
     assert not Hosts("MMM").readers_of(path)
 
 
-def test_sending_a_large_file_is_told_once(path, monkeypatch, capsys):
+def test_upload_of_large_file_is_reported_once(path, monkeypatch, capsys):
     hosts = Hosts("DLL")
     hosts.readers_of(path)
     assert not capsys.readouterr().err
@@ -157,7 +159,7 @@ def on_two_nodes():
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_same_file", [True, False])
-def test_a_node_that_was_not_asked_reads_only_the_same_file(
+def test_unchecked_node_reads_file_only_if_fingerprint_matches(
     on_two_nodes, path, monkeypatch, is_same_file
 ):
     find = InputSplitter._find_readers
@@ -175,7 +177,9 @@ def test_a_node_that_was_not_asked_reads_only_the_same_file(
 
 
 @pytest.mark.long
-def test_a_mounted_file_is_sent_only_if_the_script_can_delete_it(on_two_nodes, path, monkeypatch):
+def test_mounted_file_is_uploaded_only_if_script_could_delete_it_during_job(
+    on_two_nodes, path, monkeypatch
+):
     sent = []
     monkeypatch.setattr(growing_files, "file_identity", lambda status: (0, status.st_ino))
     monkeypatch.setattr(upload_policy, "report_upload", lambda *given: sent.append(given))
@@ -193,7 +197,7 @@ def test_a_mounted_file_is_sent_only_if_the_script_can_delete_it(on_two_nodes, p
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["a.txt", "*.txt"])
-def test_a_missing_file_was_searched_only_here(on_two_nodes, tmp_path, name):
+def test_missing_file_error_says_only_local_machine_was_searched(on_two_nodes, tmp_path, name):
     missing = str(tmp_path / name)
     with pytest.raises(InputMissingError, match=r"no file.*Only this script's machine"):
         on_two_nodes.read(missing).count()

@@ -81,7 +81,9 @@ def shrink(patch, piece_bytes, read_bytes):
 )
 @example([b"\n\n\n"], 1, 1, ".txt")
 @example([b"", b"x" * 100 + b"\ny"], 5, 3, ".txt")
-def test_splits_and_blocks_hold_every_line_once(contents, piece_bytes, read_bytes, ending):
+def test_splits_and_blocks_contain_every_line_exactly_once(
+    contents, piece_bytes, read_bytes, ending
+):
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
         shrink(patch, piece_bytes, read_bytes)
         paths = [Path(folder, f"{n}{ending}") for n in range(len(contents))]
@@ -106,7 +108,7 @@ def test_splits_and_blocks_hold_every_line_once(contents, piece_bytes, read_byte
 
 
 @given(lines=st.lists(st.integers(0, 30), min_size=1, max_size=60), pieces=st.integers(1, 12))
-def test_a_file_is_cut_into_even_parts(lines, pieces):
+def test_file_splits_are_contiguous_and_evenly_sized(lines, pieces):
     content = b"".join(b"x" * length + b"\n" for length in lines)
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
         part = max(1, len(content) // pieces)
@@ -127,7 +129,7 @@ def write(folder, name, data):
     return path
 
 
-def test_stamps_and_totals(tmp_path):
+def test_plan_records_file_metadata_and_total_bytes(tmp_path):
     paths = [write(tmp_path, "a", b"one\n"), write(tmp_path, "b", b""), tmp_path / "a"]
     plan = plan_file_splits(describe_input(paths), 2)
     status = os.stat(paths[0])
@@ -141,7 +143,7 @@ def test_stamps_and_totals(tmp_path):
     assert plan.total_bytes == 8
 
 
-def test_a_small_file_is_one_split_and_many_slots_get_more(tmp_path):
+def test_split_count_grows_with_file_size_and_slots(tmp_path):
     path = write(tmp_path, "a", b"word\n" * 1_000_000)
     files = describe_input(path)
     assert len(plan_file_splits(files, 1).splits) == 4
@@ -178,14 +180,14 @@ def test_a_small_compressed_file_is_one_split(tmp_path, ending):
 
 
 @pytest.mark.parametrize(("ending", "splits"), [(".gz", 2), (".bz2", 1), (".xz", 1)])
-def test_a_large_gzip_file_is_shared_by_the_workers(small, tmp_path, ending, splits):
+def test_large_gzip_file_gets_multiple_splits(small, tmp_path, ending, splits):
     path = write(tmp_path, "a" + ending, PACK[ending](b"line\n" * 100))
     assert len(plan_file_splits(describe_input(path), 2).splits) == splits
 
 
 @pytest.mark.parametrize("ending", [".gz", ".bz2", ".xz"])
 @pytest.mark.parametrize("damage", ["cut", "noise"])
-def test_a_damaged_archive_is_named(tmp_path, ending, damage):
+def test_damaged_compressed_file_error_names_the_file(tmp_path, ending, damage):
     packed = PACK[ending](os.urandom(3000))
     data = {"cut": packed[:-100], "noise": packed[:200] + bytes(200) + packed[400:]}
     path = write(tmp_path, "a" + ending, data[damage])
@@ -215,7 +217,7 @@ def test_utf7_text_becomes_one_split_and_utf8_blocks(content):
 @pytest.mark.parametrize(
     "encoding", ["latin-1", "cp1252", "shift_jis", "gb18030", "euc-jp", "big5"]
 )
-def test_supersets_of_ascii_are_cut_as_bytes(small, tmp_path, encoding):
+def test_ascii_compatible_encodings_are_split_without_transcoding(small, tmp_path, encoding):
     path = write(tmp_path, "a", "some words\n".encode(encoding) * 10)
     files = describe_input(Files(path, encoding=encoding))
     assert len(plan_file_splits(files, 2).splits) > 5
@@ -223,7 +225,7 @@ def test_supersets_of_ascii_are_cut_as_bytes(small, tmp_path, encoding):
 
 
 @pytest.mark.parametrize("errors", ["replace", "surrogatepass", "ignore"])
-def test_recoding_keeps_what_the_error_handler_makes(tmp_path, errors):
+def test_transcoding_preserves_output_of_codec_error_handler(tmp_path, errors):
     data = "a\nb".encode("utf-16-le") + b"\x00\xd8" + "\nc".encode("utf-16-le")
     path = write(tmp_path, "a", data)
     blocks = list(
@@ -234,13 +236,13 @@ def test_recoding_keeps_what_the_error_handler_makes(tmp_path, errors):
 
 
 @pytest.mark.parametrize("before", [0, 3, 10, 1001])
-def test_bytes_that_cannot_be_recoded_are_named(small, tmp_path, before):
+def test_transcoding_error_names_file_and_byte_offset(small, tmp_path, before):
     path = write(tmp_path, "a", b"a" * before + b"\n\xff\n")
     with pytest.raises(InputEncodingError, match=rf"/a is not utf-7: .* at offset {before + 1}:"):
         list(read_file_blocks(describe_input(Files(path, encoding="utf-7")), 2))
 
 
-def test_a_file_that_may_not_be_read(tmp_path, monkeypatch):
+def test_permission_error_raises_input_unreadable_error(tmp_path, monkeypatch):
     path = write(tmp_path, "a", b"x\n")
     files = describe_input(path)
 
@@ -253,7 +255,7 @@ def test_a_file_that_may_not_be_read(tmp_path, monkeypatch):
             read()
 
 
-def test_a_file_that_shrinks_meanwhile(small, tmp_path, monkeypatch):
+def test_file_truncated_during_splitting_raises_input_changed_error(small, tmp_path, monkeypatch):
     path = write(tmp_path, "a", b"x" * 100)
     real = line_boundaries.find_line_boundaries
 
@@ -322,7 +324,9 @@ def test_lines_are_counted_in_one_thread_if_no_other_can_start(
     assert plan_file_splits(describe_input(path), 2) == expected
 
 
-def test_a_file_that_shrinks_while_it_is_counted(small, four_processors, tmp_path, monkeypatch):
+def test_file_truncated_during_line_count_raises_input_changed_error(
+    small, four_processors, tmp_path, monkeypatch
+):
     path = write(tmp_path, "a", b"line\n" * 1000)
     real = line_endings.count_line_ends
 

@@ -51,21 +51,21 @@ def names(data):
         (Files(Path("sub/d.txt")), ["sub/d.txt"]),
     ],
 )
-def test_files(folder, data, expected):
+def test_file_inputs_resolve_to_expected_file_names(folder, data, expected):
     assert names(data) == expected
 
 
-def test_a_file_whose_name_looks_like_a_pattern_is_that_file(folder):
+def test_existing_file_with_glob_characters_is_read_literally(folder):
     (folder / "[ab].txt").write_text("x")
     assert names("[ab].txt") == ["[ab].txt"]
 
 
-def test_a_link_is_read_under_its_own_name(folder):
+def test_symlink_is_read_under_its_own_name(folder):
     (folder / "link").symlink_to("a.txt")
     assert names("link") == ["link"]
 
 
-def test_files_carry_encoding_and_errors(folder):
+def test_files_input_keeps_encoding_and_errors_arguments(folder):
     source = describe_input(Files("a.txt", encoding="latin-1", errors="replace"))
     assert source.format == TextFormat("latin-1", "replace")
 
@@ -107,7 +107,7 @@ def test_files_carry_encoding_and_errors(folder):
         (Files("a.txt", errors="lenient"), InputEncodingError, "errors='lenient'"),
     ],
 )
-def test_invalid_inputs_are_refused(folder, data, error, text):
+def test_invalid_inputs_are_rejected(folder, data, error, text):
     (folder / "broken").symlink_to("nowhere")
     with pytest.raises(error, match=re.escape(text)) as raised:
         describe_input(data)
@@ -115,13 +115,13 @@ def test_invalid_inputs_are_refused(folder, data, error, text):
     assert len(str(raised.value)) < 600
 
 
-def test_only_text_with_spaces_gets_the_hint_to_pass_a_list(folder):
+def test_missing_file_error_for_plain_path_has_no_list_hint(folder):
     for data in (Files("missing.txt"), Path("missing.txt")):
         with pytest.raises(InputMissingError, match=r"no file 'missing.txt' in '[^;]*'$"):
             describe_input(data)
 
 
-def test_a_failing_stat_is_an_input_error(folder, monkeypatch):
+def test_failing_stat_raises_input_unreadable_error(folder, monkeypatch):
     def denied(path):
         raise PermissionError(13, "Permission denied", path)
 
@@ -130,7 +130,7 @@ def test_a_failing_stat_is_an_input_error(folder, monkeypatch):
         describe_input("a.txt")
 
 
-def test_a_mapping_gives_its_pairs():
+def test_mapping_input_yields_key_value_pairs():
     for mapping in ({"a": 1, "b": 2}, collections.ChainMap({"a": 1, "b": 2})):
         source = describe_input(mapping)
         assert isinstance(source, ItemInput)
@@ -161,7 +161,7 @@ class OldSequence:
         ([[Path("a")]], 1, [[Path("a")]]),
     ],
 )
-def test_items(data, length, items):
+def test_iterable_input_yields_unkeyed_items(data, length, items):
     source = describe_input(data)
     assert isinstance(source, ItemInput)
     assert not source.keyed
@@ -169,18 +169,18 @@ def test_items(data, length, items):
     assert list(source.records) == items
 
 
-def test_an_iterator_is_left_untouched():
+def test_describe_input_does_not_consume_iterator():
     iterator = iter([1, 2, 3])
     describe_input(iterator)
     assert next(iterator) == 1
 
 
-def test_an_open_file_gives_its_lines(folder):
+def test_open_file_input_yields_its_lines(folder):
     with open("a.txt") as file:
         assert list(describe_input(file).records) == ["a.txt\n"]
 
 
-def test_a_file_whose_name_is_no_text_is_refused_by_name(tmp_path):
+def test_non_utf8_file_name_is_rejected_and_shown_in_error(tmp_path):
     path = os.fsencode(tmp_path) + b"/bad\xff.txt"
     with open(path, "w"):
         pass

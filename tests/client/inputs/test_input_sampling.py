@@ -31,7 +31,7 @@ def taken_items(sample):
 
 @settings(max_examples=30)
 @given(st.integers(0, 5000), st.floats(0.001, 1))
-def test_items(count, share):
+def test_list_sample_has_bounded_size_and_spans_whole_input(count, share):
     sample = sample_inputs(describe_inputs(list(range(0, 3 * count, 3))), share, SLOTS, PER_CHUNK)
     sampled = taken_items(sample)
     assert all(item == 3 * index for index, item in sampled)
@@ -43,7 +43,7 @@ def test_items(count, share):
         assert max(index for index, _ in sampled) >= count * 7 // 8
 
 
-def test_mappings_and_other_containers():
+def test_mappings_and_sets_can_be_sampled():
     pairs = {f"k{n}": n for n in range(3000)}
     assert set(taken_items(sample_inputs(describe_inputs(pairs), 0.01, 1, 10))) < set(pairs.items())
     whole = sample_inputs(describe_inputs({"a": 1}), 0.01, 1, 10)
@@ -51,7 +51,7 @@ def test_mappings_and_other_containers():
     assert taken_items(sample_inputs(describe_inputs({5, 6}), 1.0, 1, 10)) == [(0, 5), (1, 6)]
 
 
-def test_an_iterator_is_left_alone():
+def test_iterator_is_rejected_without_being_consumed():
     source = iter(range(10))
     with pytest.raises(InputTypeError, match="iterator"):
         sample_inputs(describe_inputs(source), 1.0, 1, 10)
@@ -65,7 +65,9 @@ def test_an_iterator_is_left_alone():
     encoding=st.sampled_from(["utf-8", "utf-16"]),
     piece_bytes=st.integers(1, 200),
 )
-def test_files(lines, ending, encoding, piece_bytes):
+def test_file_sample_contains_whole_lines_with_correct_line_numbers(
+    lines, ending, encoding, piece_bytes
+):
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
         patch.setattr(text_splits, "SPLIT_BYTES_MIN", 50)
         patch.setattr(costs, "SAMPLE_CHUNK_BYTES_MIN", piece_bytes)
@@ -101,7 +103,7 @@ def test_many_small_files_are_sampled_evenly(tmp_path):
     assert sum(len(piece.data) for piece in sample.pieces) * sample.scale == pytest.approx(total)
 
 
-def test_a_share_of_one_samples_the_whole_input():
+def test_fraction_of_one_samples_whole_input():
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "a")
         path.write_text("one\ntwo\nthree")
@@ -116,7 +118,7 @@ def in_ring(*sizes):
 
 @settings(max_examples=30)
 @given(st.lists(st.integers(1, 50), max_size=40), st.floats(0.001, 1))
-def test_an_input_in_the_ring_is_sampled_by_whole_splits(sizes, share):
+def test_input_stored_in_ring_is_sampled_by_whole_splits(sizes, share):
     source = in_ring(*sizes)
     sample = sample_inputs([source], share, SLOTS, PER_CHUNK)
     assert set(sample.pieces) <= set(source.splits)
@@ -127,7 +129,7 @@ def test_an_input_in_the_ring_is_sampled_by_whole_splits(sizes, share):
     assert sample.scale * sampled == pytest.approx(sum(sizes))
 
 
-def test_several_inputs_are_one_sample(tmp_path):
+def test_several_inputs_are_combined_into_one_sample(tmp_path):
     path = tmp_path / "a.txt"
     path.write_text("some words\n" * 10)
     sources = [in_ring(*[100] * 80), *describe_inputs(path)]
@@ -140,7 +142,7 @@ def test_several_inputs_are_one_sample(tmp_path):
     assert text.text in both.text
 
 
-def test_a_sample_to_be_sorted_gives_records_of_its_own(tmp_path):
+def test_sort_sample_converts_text_to_records_with_file_and_line_number(tmp_path):
     path = tmp_path / "a.txt"
     path.write_text("".join(f"line {n}\n" for n in range(10)))
     sample = sample_inputs([in_ring(5), *describe_inputs(path)], 1.0, SLOTS, PER_CHUNK)

@@ -123,7 +123,7 @@ def as_seen(item):
         lambda: itertools.groupby(range(COUNT), lambda number: number // 7),
     ],
 )
-def test_items_are_what_a_loop_sees(items):
+def test_items_are_snapshotted_when_yielded(items):
     seen = [as_seen(item) for item in items()]
     for source in (describe_input(items()), with_reservoir(describe_input(items()))):
         chunks = item_chunks(source, 2, 16)
@@ -131,7 +131,7 @@ def test_items_are_what_a_loop_sees(items):
         assert got == seen
 
 
-def test_a_sample_for_sorting_is_of_what_items_were():
+def test_sort_sample_uses_item_snapshots():
     read = with_reservoir(describe_input(cleared_once_handled()))
     for _ in item_chunks(read, 2, 16):
         pass
@@ -151,7 +151,7 @@ def list_documents(count):
         (lambda: itertools.chain(range(16), [list_documents(1)] * 600), 16),
     ],
 )
-def test_cached_chunks_end_where_releases_have_ended_them(items, longest, monkeypatch):
+def test_cached_chunk_boundaries_match_earlier_releases(items, longest, monkeypatch):
     monkeypatch.setattr(item_splits, "CHUNK_BYTES_TARGET", 3000)
     chunks = item_splits.stable_chunks(describe_input(items()), 1)
     assert max(len(pickle.loads(chunk.data)) for chunk in chunks) == longest
@@ -161,7 +161,7 @@ def read(*inputs):
     return restore([*stable_items(*inputs)])
 
 
-def test_objects_that_stay_as_they_are_are_not_copied():
+def test_objects_that_need_no_snapshot_are_not_copied():
     large = bytearray(snapshots.REPEATED_BYTES_MAX)
     items = [Counting(), object(), [[0]], lambda: 0, ElementTree, (1, large), large, large, large]
     items += [[Counting().__next__], [threading.Lock()]]
@@ -174,7 +174,7 @@ def test_each_call_has_its_own_copy_of_a_small_repeated_item():
     assert len({id(value[0]) for _, value in rows}) == 5
 
 
-def test_a_large_object_is_kept_once_beside_settings_that_change(monkeypatch):
+def test_large_object_shared_by_changing_items_is_stored_once(monkeypatch):
     monkeypatch.setattr(snapshots, "COMPARED_BYTES_MAX", 0)
     table = [*range(10_000)]
     marker = object()
@@ -186,7 +186,7 @@ def test_a_large_object_is_kept_once_beside_settings_that_change(monkeypatch):
         assert settings["marker"] is marker
 
 
-def test_a_change_of_a_large_object_after_the_last_comparison_warns(monkeypatch):
+def test_undetected_change_of_large_shared_object_warns(monkeypatch):
     monkeypatch.setattr(snapshots, "COMPARED_BYTES_MAX", 0)
     with pytest.warns(MapReduceWarning, match="share a large SimpleNamespace"):
         read(large_part_changed_late())
@@ -194,7 +194,7 @@ def test_a_change_of_a_large_object_after_the_last_comparison_warns(monkeypatch)
 
 @pytest.mark.long
 @pytest.mark.parametrize("address", ["embedded", "inline"])
-def test_every_kind_of_run_sees_the_settings_of_each_item(address):
+def test_every_api_sees_item_state_as_of_its_yield(address):
     def level(item, *_):
         return item[1]["level"]
 

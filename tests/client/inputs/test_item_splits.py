@@ -29,7 +29,7 @@ def read_records(chunks):
     known=st.booleans(),
     bytes_max=st.sampled_from([50, 300, 64 << 20]),
 )
-def test_chunks_hold_every_item_once_in_order(data, slots, per_chunk, known, bytes_max):
+def test_chunks_contain_every_item_once_in_order(data, slots, per_chunk, known, bytes_max):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(chunking, "CHUNK_BYTES_MAX", bytes_max)
         patch.setattr(chunking, "CHUNK_BYTES_TARGET", bytes_max // 2)
@@ -41,7 +41,7 @@ def test_chunks_hold_every_item_once_in_order(data, slots, per_chunk, known, byt
 
 
 @given(st.dictionaries(st.one_of(st.text(), st.integers()), st.integers()))
-def test_pairs_of_a_mapping(mapping):
+def test_chunks_of_mapping_contain_its_key_value_pairs(mapping):
     chunks = list(item_chunks(describe_input(mapping), 2, 3))
     assert list(read_records(chunks)) == list(mapping.items())
 
@@ -72,7 +72,7 @@ def test_a_few_small_items_are_one_chunk():
     assert counts(range(8), per_chunk=1) == [8]
 
 
-def test_known_lengths_give_each_slot_a_handful_of_chunks_and_short_last_ones():
+def test_sized_input_gets_few_chunks_per_slot_and_shorter_final_chunks():
     assert counts(range(900)) == [120] * 6 + [60, 60, 30, 30]
     assert len(counts(range(16_000), slots=64)) == 5 * 64
     assert counts(range(800), slots=1) == [200] * 4
@@ -82,12 +82,12 @@ def test_known_lengths_give_each_slot_a_handful_of_chunks_and_short_last_ones():
     assert len(counts(range(1000), slots=5)) == 20
 
 
-def test_unknown_lengths_give_growing_chunks():
+def test_unsized_input_gets_growing_chunks():
     assert counts(iter(large_items(100))) == [16, 32, 52]
     assert counts(iter(range(1000))) == [128, 256, 512, 104]
 
 
-def test_chunks_of_large_items_stay_near_the_target_and_under_the_bound(monkeypatch):
+def test_chunks_of_large_items_stay_near_target_size_and_below_maximum(monkeypatch):
     monkeypatch.setattr(chunking, "CHUNK_BYTES_TARGET", 1_000)
     monkeypatch.setattr(chunking, "CHUNK_BYTES_MAX", 10_000)
     data = [f"{n:0100}" for n in range(5_000)]
@@ -98,7 +98,7 @@ def test_chunks_of_large_items_stay_near_the_target_and_under_the_bound(monkeypa
         assert max(len(chunk.data) for chunk in chunks) <= 10_000
 
 
-def test_a_wrong_length_loses_no_items():
+def test_iterable_with_wrong_len_loses_no_items():
     class Liar:
         def __len__(self):
             return 20
@@ -110,14 +110,14 @@ def test_a_wrong_length_loses_no_items():
     assert [item for _, item in read_records(chunks)] == list(range(100))
 
 
-def test_an_iterator_is_read_only_as_far_as_asked():
+def test_iterator_is_consumed_only_for_requested_chunks():
     source = itertools.count()
     chunks = item_chunks(describe_input(source), 2, 16)
     consumed = next(chunks).count + next(chunks).count
     assert next(source) == consumed
 
 
-def test_an_exception_of_the_iterable_comes_through():
+def test_exception_from_iterable_propagates():
     def broken():
         yield 1
         raise ZeroDivisionError("mine")
@@ -126,7 +126,7 @@ def test_an_exception_of_the_iterable_comes_through():
         list(item_chunks(describe_input(broken()), 2))
 
 
-def test_an_item_that_does_not_pickle_is_named():
+def test_error_names_unpicklable_item():
     data = [*range(40), iter_forever(), 41]
     with pytest.raises(
         InputTypeError, match=r"^item 40 cannot be sent to workers: it is a generator"
@@ -153,7 +153,7 @@ def iter_forever():
         (6_000, 30, 120),
     ],
 )
-def test_many_slots_get_several_chunks_each_only_if_that_can_pay(length, slots, chunks):
+def test_many_slots_get_several_chunks_each_only_if_input_is_large_enough(length, slots, chunks):
     sizes = chunk_sizes(length, slots, items_per_chunk=16)
     assert len(sizes) == chunks
     assert sum(sizes[:-1]) < length <= sum(sizes)

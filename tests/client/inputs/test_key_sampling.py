@@ -34,7 +34,7 @@ def picked(data):
 
 @pytest.mark.parametrize("count", [0, 1, 5, 4096, 4097, 50_000])
 @pytest.mark.parametrize("kind", [list, iter])
-def test_items_with_their_numbers_evenly_and_shuffled(count, kind):
+def test_item_sample_is_evenly_spaced_shuffled_and_keeps_indexes(count, kind):
     read, pairs = picked(kind([3 * n for n in range(count)]))
     assert read == [3 * n for n in range(count)]
     assert all(item == 3 * index for index, item in pairs)
@@ -48,13 +48,13 @@ def test_items_with_their_numbers_evenly_and_shuffled(count, kind):
         assert [index for index, _ in pairs] != numbers
 
 
-def test_a_mapping_keeps_its_keys():
+def test_mapping_sample_keeps_its_keys():
     read, pairs = picked({"a": 1, "b": 2})
     assert read == [("a", 1), ("b", 2)]
     assert sorted(pairs) == [("a", 1), ("b", 2)]
 
 
-def test_large_items_are_fewer(monkeypatch):
+def test_fewer_items_are_sampled_if_items_are_large(monkeypatch):
     monkeypatch.setattr(reservoir, "BYTES_MAX", 10_000)
     _, pairs = picked(["x" * 1000] * 100)
     assert 4 <= len(pairs) <= 10
@@ -64,7 +64,7 @@ def test_large_items_are_fewer(monkeypatch):
     assert len(pairs) >= 5
 
 
-def test_lines_of_files_from_all_over(tmp_path):
+def test_lines_are_sampled_evenly_across_files(tmp_path):
     large, small = tmp_path / "large.txt", tmp_path / "small.txt"
     large.write_text("".join(f"line {n:07}\r\n" for n in range(300_000)))
     small.write_text("only\n")
@@ -82,7 +82,7 @@ def test_lines_of_files_from_all_over(tmp_path):
 
 
 @pytest.mark.parametrize("files", [1, 8])
-def test_more_text_is_sampled_at_more_places(files, tmp_path, monkeypatch):
+def test_larger_text_input_is_sampled_at_more_offsets(files, tmp_path, monkeypatch):
     """Or else a sorted input would have partitions that grow with it."""
     monkeypatch.setattr(key_ranges, "PARTITION_INPUT_BYTES", 8 * 2000)
     monkeypatch.setattr(key_ranges, "BYTES_MAX", key_ranges.POSITIONS_MIN * 8 * 200)
@@ -96,14 +96,14 @@ def test_more_text_is_sampled_at_more_places(files, tmp_path, monkeypatch):
     assert len(numbers) <= reservoir.RECORDS_MAX
 
 
-def test_long_lines_at_many_places_are_fewer(tmp_path, monkeypatch):
+def test_sample_of_long_lines_stays_near_byte_limit(tmp_path, monkeypatch):
     monkeypatch.setattr(key_ranges, "PARTITION_INPUT_BYTES", 40_000)
     (tmp_path / "a.txt").write_text("".join(f"{n:20000}\n" for n in range(500)))
     _, pairs = picked(tmp_path / "a.txt")
     assert key_ranges.BYTES_MAX / 2 < sum(len(line) for _, line in pairs) < 2 * key_ranges.BYTES_MAX
 
 
-def test_large_whole_files_are_neither_more_nor_fewer(tmp_path, monkeypatch):
+def test_large_whole_files_are_sampled_at_minimum_number_of_positions(tmp_path, monkeypatch):
     monkeypatch.setattr(key_ranges, "PARTITION_INPUT_BYTES", 100_000)
     for number in range(2 * key_ranges.POSITIONS_MIN):
         (tmp_path / f"{number}.txt").write_text(f"{number:200000}")
@@ -111,7 +111,7 @@ def test_large_whole_files_are_neither_more_nor_fewer(tmp_path, monkeypatch):
     assert len(pairs) == key_ranges.POSITIONS_MIN
 
 
-def test_records_are_picked_from_compressed_files(tmp_path):
+def test_compressed_files_are_sampled(tmp_path):
     with gzip.open(tmp_path / "a.gz", "wt") as file:
         file.writelines(f"{n}\n" for n in range(20_000))
     (tmp_path / "b.txt").write_bytes(b"no line end, and \xff")
@@ -121,7 +121,7 @@ def test_records_are_picked_from_compressed_files(tmp_path):
     assert lines & {str(n) for n in range(20_000)}
 
 
-def test_picking_skips_unreadable_and_empty_files(tmp_path):
+def test_sampling_skips_unreadable_and_empty_files(tmp_path):
     (tmp_path / "a.gz").write_bytes(gzip.compress(b"no")[:-9])
     (tmp_path / "empty.txt").touch()
     assert picked([tmp_path / "a.gz", tmp_path / "empty.txt"])[1] == []
@@ -136,7 +136,7 @@ def test_a_few_splits_of_an_input_in_the_ring_are_sampled(tmp_path):
     assert items.count == 2
 
 
-def test_many_files_are_not_compared_with_one_another(tmp_path):
+def test_sampling_many_files_makes_linear_number_of_path_comparisons(tmp_path):
     """So that the time grows with their number, not with its square."""
     compared = 0
 

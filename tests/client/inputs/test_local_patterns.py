@@ -33,7 +33,7 @@ def matching_files(pattern: str) -> list[str]:
 
 
 @pytest.mark.parametrize("pattern", ["logs/**/*.log", "logs/**", "**/*.log", "**/logs/**/*.log"])
-def test_links_within_are_not_followed(logs: Path, pattern: str) -> None:
+def test_symlinks_into_searched_folder_add_no_duplicates(logs: Path, pattern: str) -> None:
     before = matching_files(pattern)
     (logs / "current").symlink_to("2025")
     (logs / "self").symlink_to(".")
@@ -44,13 +44,13 @@ def test_links_within_are_not_followed(logs: Path, pattern: str) -> None:
 
 
 @pytest.mark.parametrize("pattern", ["logs/*/*.log", "logs/*/a.log", "logs/*/**/*.log"])
-def test_a_star_that_finds_a_file_twice_gives_it_once(logs: Path, pattern: str) -> None:
+def test_file_matched_twice_through_symlink_is_listed_once(logs: Path, pattern: str) -> None:
     before = matching_files(pattern)
     (logs / "1st").symlink_to("2025")
     assert matching_files(pattern) == before
 
 
-def test_a_folder_whose_name_is_a_pattern(logs: Path) -> None:
+def test_folder_name_with_glob_characters_is_matched_literally(logs: Path) -> None:
     (logs / "copy [1]" / "x").mkdir(parents=True)
     (logs / "copy [1]" / "x" / "e.log").touch()
     for pattern in ("logs/copy [1]/*/*.log", "logs/copy [1]/**/*.log"):
@@ -59,19 +59,19 @@ def test_a_folder_whose_name_is_a_pattern(logs: Path) -> None:
         find_local_files("logs/copy [1]/*.log")
 
 
-def test_links_to_files_elsewhere_are_read(logs: Path) -> None:
+def test_symlinks_to_files_outside_folder_are_matched(logs: Path) -> None:
     """As /var/log/containers has them."""
     (logs.parent / "elsewhere").write_text("x\n")
     (logs / "e.log").symlink_to("../elsewhere")
     assert matching_files("logs/*.log") == ["c.log", "e.log"]
 
 
-def test_hard_links_are_files_of_their_own(logs: Path) -> None:
+def test_hard_links_count_as_separate_files(logs: Path) -> None:
     os.link(logs / "c.log", logs / "d.log")
     assert matching_files("logs/*.log") == ["c.log", "d.log"]
 
 
-def test_folders_elsewhere_are_named(logs: Path) -> None:
+def test_recursive_glob_warns_of_skipped_symlink_to_outside_folder(logs: Path) -> None:
     (logs.parent / "disk2").mkdir()
     (logs.parent / "disk2" / "x.log").touch()
     (logs / "more").symlink_to("../disk2")
@@ -82,18 +82,18 @@ def test_folders_elsewhere_are_named(logs: Path) -> None:
 
 
 @pytest.mark.parametrize("pattern", ["logs/*/../c.log", "logs/**/./c.log", "logs//c.*"])
-def test_a_pattern_can_have_the_dots_and_slashes_of_a_path(pattern: str) -> None:
+def test_pattern_can_contain_dot_segments_and_extra_slashes(pattern: str) -> None:
     assert matching_files(pattern) == ["c.log"]
 
 
-def test_a_slash_at_the_end_matches_only_folders() -> None:
+def test_trailing_slash_matches_only_folders() -> None:
     with pytest.raises(InputMissingError, match="matches only directories"):
         find_local_files("logs/*/")
     assert matching_files("logs/**/") == matching_files("logs/**")
 
 
 @pytest.mark.parametrize("pattern", ["logs/**/*.log", "logs/*/*.log"])
-def test_folders_that_cannot_be_looked_into_are_named(
+def test_unreadable_folder_is_skipped_with_warning(
     logs: Path, pattern: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = os.scandir
@@ -110,7 +110,7 @@ def test_folders_that_cannot_be_looked_into_are_named(
         assert matching_files(pattern) == ["2026/c.log"]
 
 
-def test_an_address_that_was_a_path() -> None:
+def test_url_passed_as_path_object_raises_with_hint() -> None:
     with pytest.raises(InputMissingError, match=r"pass the str 's3://books/a\*.txt', not a Path"):
         describe_input(Path("s3://books/a*.txt"))
     with pytest.raises(OutputError, match="pass the str 's3://books/out', not a Path"):
@@ -137,7 +137,7 @@ def test_a_list_of_file_names_causes_a_warning(logs: Path) -> None:
             describe_input(items)
 
 
-def test_files_that_cannot_be_read_may_be_left_out(logs: Path) -> None:
+def test_skip_unreadable_omits_unreadable_files(logs: Path) -> None:
     (logs / "gone.log").symlink_to("nowhere")
     odd = os.fsencode(logs) + b"/\xff.log"
     with open(odd, "w"):
@@ -169,6 +169,6 @@ def test_files_that_cannot_be_read_may_be_left_out(logs: Path) -> None:
         ("*/*.log", []),
     ],
 )
-def test_names_that_match_in_the_folder_itself(pattern: str, expected: list[str]) -> None:
+def test_pattern_matches_expected_top_level_file_names(pattern: str, expected: list[str]) -> None:
     wanted, names = PathPattern(pattern.split("/")), ["a.log", ".b.log", "A.LOG"]
     assert [name for name in names if wanted.matches((name,))] == expected

@@ -103,14 +103,14 @@ def test_few_files_get_one_split_each(tmp_path):
     assert len(make_plan(paths, 2)) == 8
 
 
-def test_many_files_share_as_many_splits_as_the_slots_can_use(tmp_path):
+def test_small_files_are_grouped_according_to_slot_count(tmp_path):
     paths = write_all(tmp_path, [10] * 64)
     assert counts(make_plan(paths, 2)) == [8] * 8
     assert counts(make_plan(paths, 1)) == [16] * 4
     assert counts(make_plan(paths, 16)) == [1] * 64
 
 
-def test_one_large_file_does_not_leave_the_small_ones_to_one_slot(tmp_path, monkeypatch):
+def test_small_files_get_several_splits_despite_one_large_file(tmp_path, monkeypatch):
     monkeypatch.setattr(text_module, "SPLIT_BYTES_MIN", 100)
     paths = [*write_all(tmp_path, [10] * 40), tmp_path / "large.gz"]
     paths[-1].write_bytes(b"x" * 5000)
@@ -119,7 +119,7 @@ def test_one_large_file_does_not_leave_the_small_ones_to_one_slot(tmp_path, monk
     assert sorted(counts(splits[:-1])) == [4, 6, 6, 6, 6, 6, 6]
 
 
-def test_splits_are_as_large_as_those_of_one_file_of_that_size(tmp_path, monkeypatch):
+def test_small_files_get_as_many_splits_as_one_file_of_same_total_size(tmp_path, monkeypatch):
     monkeypatch.setattr(text_module, "SPLIT_BYTES_MIN", 100)
     monkeypatch.setattr(text_module, "SPLIT_BYTES_MAX", 400)
     small = write_all(tmp_path, [20, 50, 30] * 80)
@@ -130,7 +130,7 @@ def test_splits_are_as_large_as_those_of_one_file_of_that_size(tmp_path, monkeyp
     assert max(map(get_split_bytes, shared_by)) <= 500
 
 
-def test_parts_of_a_file_are_not_shared(tmp_path, monkeypatch):
+def test_splits_of_large_file_are_not_grouped_with_small_files(tmp_path, monkeypatch):
     monkeypatch.setattr(text_module, "SPLIT_BYTES_MIN", 100)
     monkeypatch.setattr(text_module, "SPLIT_BYTES_MAX", 100)
     paths = write_all(tmp_path, [5] * 5 + [250] + [5] * 5)
@@ -139,7 +139,7 @@ def test_parts_of_a_file_are_not_shared(tmp_path, monkeypatch):
     assert (splits[1].start, splits[1].end) == (0, splits[2].start)
 
 
-def test_packed_files_share_splits_with_others(tmp_path):
+def test_compressed_files_share_splits_with_plain_files(tmp_path):
     paths = [*write_all(tmp_path, [5] * 20), *write_all(tmp_path, [5] * 20, ".gz")]
     paths.sort()  # one of each by turns
     splits = make_plan(paths, 1)
@@ -148,7 +148,7 @@ def test_packed_files_share_splits_with_others(tmp_path):
 
 
 @pytest.mark.long
-def test_a_split_has_no_more_files_than_an_order_can_name(tmp_path):
+def test_number_of_files_per_split_is_limited(tmp_path):
     paths = write_all(tmp_path, [1] * 20) * 110
     assert max(counts(make_plan(paths, 1))) <= FILES_PER_SPLIT_MAX
     assert sum(counts(make_plan(paths, 1))) == 2200
@@ -159,7 +159,7 @@ PATHS = st.lists(st.text(min_size=1, max_size=5), min_size=2, max_size=5)
 
 
 @given(paths=PATHS, prefix=st.sampled_from(["", "/data/", "/data/ä"]))
-def test_files_come_out_as_they_went_in(paths, prefix):
+def test_multi_file_split_round_trips_its_files(paths, prefix):
     form = TextFormat("ascii", "ignore")
     texts = [
         FileText(prefix + path, 0, size, 0, size, 10 * size, form, 11 * size)
@@ -173,7 +173,7 @@ def test_files_come_out_as_they_went_in(paths, prefix):
     assert msgspec.msgpack.decode(encoded, type=Split) == split
 
 
-def test_an_order_has_room_for_the_longest_paths():
+def test_split_with_longest_paths_fits_message_size_limit():
     paths = [f"{number:04}".ljust(4096, "/") for number in range(FILES_PER_SPLIT_MAX)]
     seen = 0, 1, 0, 1, 1 << 62, TextFormat(), 1 << 31
     split = FileTexts.of([FileText(path, *seen) for path in paths])
@@ -181,7 +181,7 @@ def test_an_order_has_room_for_the_longest_paths():
     assert 3 * len(msgspec.msgpack.encode(split)) < 2 * MESSAGE_BYTES_MAX
 
 
-def test_a_specification_has_room_for_a_million_files():
+def test_million_files_fit_job_specification_size_limit():
     texts = [
         FileText(
             f"/data/measurements/of/many/small/files/2026/07/sensor-{number:06}.txt",

@@ -51,7 +51,9 @@ def numbered_lines(text: str) -> list[tuple[int, str]]:
     slots=st.integers(1, 2),
     all_packed=st.lists(st.booleans(), min_size=9, max_size=9),
 )
-def test_lines_of_files(texts, encoding, piece_bytes, read_bytes, slots, all_packed):
+def test_file_lines_round_trip_through_splits_and_blocks(
+    texts, encoding, piece_bytes, read_bytes, slots, all_packed
+):
     with tempfile.TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
         for bound in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
             patch.setattr(text_splits, bound, piece_bytes)
@@ -87,7 +89,7 @@ def as_block_splits(files, folder):
     keyed=st.booleans(),
     bytes_max=st.sampled_from([20, 200, 1 << 20]),
 )
-def test_items_and_pairs(data, keyed, bytes_max):
+def test_list_items_and_dict_pairs_round_trip_through_chunks(data, keyed, bytes_max):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(chunking, "CHUNK_BYTES_MAX", bytes_max)
         given_as = {str(n): item for n, item in enumerate(data)} if keyed else data

@@ -162,7 +162,7 @@ KINDS = {
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_a_grown_file_keeps_all_splits_but_the_last(name, tmp_path, monkeypatch):
+def test_appending_to_file_changes_only_last_existing_split(name, tmp_path, monkeypatch):
     kind, make = KINDS[name]
     path = write(tmp_path / "log", make(3000))
     before = digests(kind(path))
@@ -176,13 +176,13 @@ def test_a_grown_file_keeps_all_splits_but_the_last(name, tmp_path, monkeypatch)
     assert records(after) == records(split(kind(path)))
 
 
-def test_other_files_and_slots_change_no_split(tmp_path):
+def test_splits_do_not_depend_on_other_files_or_slot_count(tmp_path):
     log, other = write(tmp_path / "b", lines(3000)), write(tmp_path / "a", lines(30_000, 7))
     alone = split(log, slots=1)
     assert split([other, log], slots=50).splits[-len(alone.splits) :] == alone.splits
 
 
-def test_a_rotated_log_keeps_its_digests_in_another_place(tmp_path):
+def test_rotated_log_keeps_its_digests_under_new_path(tmp_path):
     log = write(tmp_path / "log", lines(3000))
     before = split(log).contents
     for old, new in zip(before, split(log.rename(tmp_path / "log.1")).contents, strict=True):
@@ -191,22 +191,22 @@ def test_a_rotated_log_keeps_its_digests_in_another_place(tmp_path):
         assert new.files == (str(tmp_path / "log.1"),)
 
 
-def test_files_that_begin_alike_differ(tmp_path):
+def test_files_with_same_prefix_have_different_digests(tmp_path):
     first, second = (write(tmp_path / end, lines(300) + end) for end in "ab")
     assert digests(first) != digests(second)
 
 
-def test_the_same_bytes_at_other_line_numbers_differ(tmp_path):
+def test_same_bytes_at_different_line_numbers_have_different_digests(tmp_path):
     before = digests(write(tmp_path / "log", lines(3000)))
     assert not {*before} & {*digests(write(tmp_path / "log", lines(3000).replace(" ", "\n", 1)))}
 
 
-def test_another_header_changes_all_parts_of_a_table(tmp_path):
+def test_changed_csv_header_changes_all_split_digests(tmp_path):
     before = digests(Csv(write(tmp_path / "a", csv_text(3000))))
     assert not {*before} & {*digests(Csv(write(tmp_path / "a", "m" + csv_text(3000)[1:])))}
 
 
-def test_each_way_of_reading_has_its_own_digest(tmp_path, settled):
+def test_each_format_and_encoding_has_its_own_digest(tmp_path, settled):
     path = write(tmp_path / "a", "[1,2]\n")
     ways = [Files(path), Files(path, encoding="latin-1"), Files(path, errors="replace")]
     ways += [JsonLines(path), JsonArray(path), WholeFiles(path)]
@@ -214,13 +214,13 @@ def test_each_way_of_reading_has_its_own_digest(tmp_path, settled):
 
 
 @pytest.mark.parametrize("sees_files", [True, False])
-def test_the_path_counts_where_it_is_the_key(tmp_path, sees_files):
+def test_path_affects_digest_only_for_whole_file_input(tmp_path, sees_files):
     paths = [write(tmp_path / name, "same") for name in "ab"]
     assert len({*digests(WholeFiles(*paths), sees_files=sees_files)}) == 2
     assert len({*digests(Files(*paths), sees_files=sees_files)}) == 1
 
 
-def test_packed_files_and_arrays_are_one_split(tmp_path):
+def test_compressed_files_and_json_arrays_are_one_split(tmp_path):
     packed = write(tmp_path / "a.gz", gzip.compress(lines(9000).encode()))
     with zipfile.ZipFile(tmp_path / "a.zip", "w") as archive:
         archive.writestr("a", lines(9000))
@@ -231,7 +231,7 @@ def test_packed_files_and_arrays_are_one_split(tmp_path):
 
 
 @pytest.mark.long
-def test_parts_of_a_table_depend_on_its_partition_columns(tmp_path):
+def test_parquet_split_digests_depend_on_partition_columns(tmp_path):
     pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     path = write(tmp_path / "year=1" / "a", "")
     parquet.write_table(pa.table({"n": range(5000)}), path, row_group_size=500)
@@ -246,7 +246,7 @@ def test_parts_of_a_table_depend_on_its_partition_columns(tmp_path):
 
 
 @pytest.mark.long
-def test_only_very_many_tiny_files_share_splits(tmp_path):
+def test_tiny_files_share_splits_only_if_there_are_very_many(tmp_path):
     paths = [write(tmp_path / f"{n:04}", f"{n}\n") for n in range(1500)]
     assert len(digests(paths[:500])) == 500
     result, before = split(paths), {*digests(paths)}
@@ -263,7 +263,7 @@ def test_copies_of_one_file_share_splits_of_a_limited_size(tmp_path):
     assert [len(each.files) for each in last if isinstance(each, FileTexts)] == [256, 256]
 
 
-def test_an_unreadable_file_fails_or_has_no_content(tmp_path):
+def test_unreadable_file_raises_or_has_no_digest_if_skipped(tmp_path):
     files = Files(write(tmp_path / "a", "a\n"), write(tmp_path / "b", b"%PDF-" + bytes(9000)))
     with pytest.raises(InputUnreadableError, match="PDF"):
         split(files)
@@ -293,9 +293,7 @@ def test_a_rewrite_with_the_same_inode_size_and_mtime_is_noticed(tmp_path, settl
 
 
 @pytest.mark.parametrize(("age_s", "is_trusted"), [(-60, False), (0.01, False), (60, True)])
-def test_a_file_that_has_only_just_changed_is_read_again(
-    age_s, is_trusted, tmp_path, hashed, monkeypatch
-):
+def test_recently_modified_file_is_hashed_again(age_s, is_trusted, tmp_path, hashed, monkeypatch):
     path = write(tmp_path / "log", "a\n")
     now_ns = path.stat().st_ctime_ns + int(age_s * 1e9)
     monkeypatch.setattr(content_chunking, "time", SimpleNamespace(time_ns=lambda: now_ns))
@@ -304,7 +302,7 @@ def test_a_file_that_has_only_just_changed_is_read_again(
     assert len(hashed) == (1 if is_trusted else 2)
 
 
-def test_a_file_that_changes_while_it_is_hashed_is_not_trusted(tmp_path, settled, monkeypatch):
+def test_file_modified_during_hashing_is_reported_as_changed(tmp_path, settled, monkeypatch):
     path = write(tmp_path / "log", "a\n")
 
     def hash_range(*arguments):
@@ -316,7 +314,7 @@ def test_a_file_that_changes_while_it_is_hashed_is_not_trusted(tmp_path, settled
     assert not checksums.is_unchanged(split(path).contents[0].stamps[0])
 
 
-def test_stamps_hold_while_a_log_only_grows(tmp_path, settled, monkeypatch):
+def test_split_checksums_stay_valid_while_log_only_grows(tmp_path, settled, monkeypatch):
     path = write(tmp_path / "log", lines(3000))
     all_stamps = [content.stamps[0] for content in split(path).contents]
     with monkeypatch.context() as patch:
@@ -331,7 +329,7 @@ def test_stamps_hold_while_a_log_only_grows(tmp_path, settled, monkeypatch):
 
 
 @pytest.mark.parametrize("damage", ["garbage", "cut off", "row"])
-def test_a_damaged_memo_is_replaced(damage, tmp_path, settled, hashed):
+def test_damaged_metadata_cache_is_rebuilt(damage, tmp_path, settled, hashed):
     path, memo = write(tmp_path / "log", lines(3000)), tmp_path / "cache/files/memo.sqlite"
     first = split(path)
     data = memo.read_bytes()
@@ -344,7 +342,7 @@ def test_a_damaged_memo_is_replaced(damage, tmp_path, settled, hashed):
     assert not hashed
 
 
-def test_a_memo_that_cannot_be_used_costs_only_time(tmp_path, settled, monkeypatch):
+def test_unusable_metadata_cache_does_not_change_splits(tmp_path, settled, monkeypatch):
     path, memo = write(tmp_path / "log", lines(30)), tmp_path / "cache/files/memo.sqlite"
     first = split(path)
     monkeypatch.setattr(metadata_cache, "LOCK_WAIT_S", 0)
@@ -358,7 +356,7 @@ def test_a_memo_that_cannot_be_used_costs_only_time(tmp_path, settled, monkeypat
     assert split(path) == first
 
 
-def test_the_memo_drops_its_oldest_values(tmp_path, monkeypatch):
+def test_metadata_cache_evicts_oldest_entries(tmp_path, monkeypatch):
     monkeypatch.setattr(metadata_cache, "MEMO_BYTES_MAX", 100_000)
     keys = [b"%d" % number for number in range(2000)]
     for start in range(0, 2000, 50):
@@ -367,7 +365,7 @@ def test_the_memo_drops_its_oldest_values(tmp_path, monkeypatch):
     assert (tmp_path / "cache/files/memo.sqlite").stat().st_size < 200_000
 
 
-def test_blocks_of_a_grown_file_or_pipe_stay(tmp_path, monkeypatch):
+def test_uploaded_blocks_keep_digests_when_file_or_pipe_input_grows(tmp_path, monkeypatch):
     monkeypatch.setattr(file_splits, "BLOCK_BYTES", 100_000)
     path = write(tmp_path / "log", lines(50_000))
     result = split(path, sees_files=False)
@@ -391,12 +389,12 @@ def test_blocks_of_a_grown_file_or_pipe_stay(tmp_path, monkeypatch):
         ({"mtime": 1.5}, False),
     ],
 )
-def test_only_strong_validators_are_versions(info, is_strong):
+def test_only_strong_validators_are_used_as_file_versions(info, is_strong):
     assert bool(strong_version(info)) == is_strong
 
 
 @pytest.mark.slow
-def test_remote_files_are_known_by_their_versions(tmp_path, monkeypatch):
+def test_remote_files_are_identified_by_their_versions(tmp_path, monkeypatch):
     pytest.importorskip("moto", reason="of the extra test")
     from loopback_only import loopback_only
     from store_servers import nothing_kept, s3_server, web_server
@@ -433,7 +431,7 @@ def test_appended_items_change_only_the_last_chunk(make):
     assert len(after) < 200
 
 
-def test_equal_items_with_other_keys_differ():
+def test_equal_items_with_different_keys_have_different_digests():
     assert len({*digests([0] * 64)}) == 4
     assert digests({0: 1}) != digests([(0, 1)])
 
@@ -450,7 +448,7 @@ def test_chunks_have_whole_batches_and_bounded_bytes(monkeypatch):
     assert len({*digests(items)} - {*before}) <= 3
 
 
-def test_iterators_within_items_count():
+def test_contents_of_iterator_items_affect_digest():
     assert digests([iter([1])]) != digests([iter([2])])
 
 
@@ -462,12 +460,12 @@ def test_appended_rows_change_only_the_last_chunk():
     assert not {*digests(pa.table({"m": range(100)}))} & {*before}
 
 
-def test_stored_inputs_keep_their_contents():
+def test_stored_input_has_same_digests_as_original():
     stored = Cluster().splitter().store(describe_input(iter(range(100))))
     assert digests(stored) == digests(range(100))
 
 
-def test_blocks_in_the_ring_are_known_by_their_bytes_if_these_are_plain(tmp_path):
+def test_blocks_in_ring_have_digests_only_if_they_contain_plain_data(tmp_path):
     def content(data):
         cluster = Cluster()
         splits = cluster.splitter(stable=False).store(describe_input(data)).splits
@@ -479,7 +477,7 @@ def test_blocks_in_the_ring_are_known_by_their_bytes_if_these_are_plain(tmp_path
     assert content([SimpleNamespace()]) is None
 
 
-def test_each_pickle_of_a_result_has_to_be_plain():
+def test_result_part_has_digest_only_if_all_its_pickles_are_plain_data():
     plain, other = pickle.dumps(([1], [2])), pickle.dumps(([1], [SimpleNamespace()]))
     parts = [PartItems(plain * 2, None, 2, index) for index in (None, 0)]
     *known, unknown = split(RingInput((*parts, PartItems(plain + other, None, 2)))).contents

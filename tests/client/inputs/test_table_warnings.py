@@ -52,7 +52,7 @@ def test_rows_that_are_not_data_cause_a_warning(
     assert re.search(says, warning_for(path, **how))
 
 
-def test_an_array_read_as_lines(tmp_path: Path) -> None:
+def test_json_array_read_as_json_lines_warns(tmp_path: Path) -> None:
     path = tmp_path / "a.json"
     path.write_text('[{"a": 1}, {"a": 2}]\n')
     assert "one JSON array. To map its items, pass JsonArray" in warning_for(path, JsonLines)
@@ -60,7 +60,7 @@ def test_an_array_read_as_lines(tmp_path: Path) -> None:
     assert warning_for(path, JsonLines) == ""
 
 
-def test_the_advice_leaves_them_out(tmp_path: Path) -> None:
+def test_arguments_suggested_by_warning_skip_non_data_rows(tmp_path: Path) -> None:
     path = tmp_path / "a.csv"
     path.write_text(f"city,amount,days\n,EUR,\n{ROWS}")
     advice = re.search(r"header=(\[.*\]), skip_lines=(\d)", warning_for(path))
@@ -74,7 +74,7 @@ def test_the_advice_leaves_them_out(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
-def test_the_last_row_of_a_large_table(tmp_path: Path, encoding: str) -> None:
+def test_total_row_at_end_of_large_table_warns(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "a.csv"
     text = "city,amount,days\n" + ROWS * (INSPECTED_BYTES // len(ROWS) * 20)
     path.write_text(text, encoding=encoding)
@@ -100,7 +100,7 @@ def test_the_last_row_of_a_large_table(tmp_path: Path, encoding: str) -> None:
         'a,b\n1,"2\n',  # told by whoever reads it
     ],
 )
-def test_data_is_left_alone(tmp_path: Path, text: str) -> None:
+def test_ordinary_data_rows_do_not_warn(tmp_path: Path, text: str) -> None:
     path = tmp_path / "a.csv"
     path.write_text(text)
     assert warning_for(path) == ""

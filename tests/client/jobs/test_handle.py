@@ -84,7 +84,7 @@ def make_job(clock: Clock, replies: Iterator[Any]) -> JobHandle:
     return job
 
 
-def test_silence_counts_from_the_failure_not_from_the_request(
+def test_job_lost_timeout_starts_when_request_fails_not_when_it_is_sent(
     clock: Clock,
 ) -> None:
     lost = Unreachable("the node was killed")
@@ -101,7 +101,7 @@ def test_an_unreachable_job_is_reported_as_lost(clock: Clock) -> None:
     assert JOB_LOST_S < clock.now_s - 100.0 < JOB_LOST_S + 3.0
 
 
-def test_silent_nodes_get_longer_to_answer(clock: Clock) -> None:
+def test_unresponsive_nodes_get_longer_timeout(clock: Clock) -> None:
     job = make_job(clock, iter([(10.0, Unreachable("busy"))] * 3 + [(0.0, DONE)]))
     ask = job._monitor._poller.status
 
@@ -136,7 +136,7 @@ def make_remote_job(clock, silent_s, probed=Unreachable):
     return job
 
 
-def test_a_client_without_its_network_says_so_once_and_goes_on(clock, caplog):
+def test_client_without_network_warns_once_and_keeps_waiting(clock, caplog):
     make_remote_job(clock, 10 * CLUSTER_SILENT_S).wait()
     assert len(caplog.messages) == 1
     assert "has this machine lost its network?" in caplog.text
@@ -146,13 +146,13 @@ def test_a_client_without_its_network_says_so_once_and_goes_on(clock, caplog):
     ("probed", "limit_s"),
     [(Unreachable, CUT_OFF_S_MAX), (NotListening, CLUSTER_SILENT_S)],
 )
-def test_only_a_client_that_is_cut_off_waits_long(clock, probed, limit_s):
+def test_long_timeout_applies_only_if_client_has_lost_its_network(clock, probed, limit_s):
     with pytest.raises(JobLostError, match="could not be reached"):
         make_remote_job(clock, 2 * CUT_OFF_S_MAX, probed).wait()
     assert limit_s < clock.now_s - 100.0 < limit_s + 15.0
 
 
-def test_a_transfer_is_repeated_if_the_nodes_are_on_other_machines(clock, monkeypatch):
+def test_transfer_is_retried_only_if_nodes_are_remote(clock, monkeypatch):
     monkeypatch.setattr(outage, "RETRY_S", 0.0)
     job = make_remote_job(clock, 10 * CLUSTER_SILENT_S)
     assert outage.retry_during_outage(job._session, job._monitor._poller.status) == DONE
@@ -162,7 +162,7 @@ def test_a_transfer_is_repeated_if_the_nodes_are_on_other_machines(clock, monkey
         outage.retry_during_outage(job._session, job._monitor._poller.status)
 
 
-def test_a_loopback_address_behind_ssh_is_on_another_machine(clock):
+def test_loopback_address_of_ssh_tunnel_is_treated_as_remote(clock):
     job = make_remote_job(clock, 10 * CLUSTER_SILENT_S)
     job._session.entries, job._session.is_tunnelled = (Address("127.0.0.1", 9),), True
     job.wait()
@@ -186,7 +186,7 @@ def test_a_waiting_client_warns_once_of_missing_nodes(
     assert "job a job is waiting for gone:9: most nodes with its state" in caplog.text
 
 
-def test_a_job_used_as_a_collection_points_to_its_result_method(clock: Clock) -> None:
+def test_iterating_over_job_raises_with_hint_to_call_result(clock: Clock) -> None:
     job = make_job(clock, iter([(0.0, DONE)]))
     for use in (list, dict, iter):
         with pytest.raises(TypeError, match=r"job\.result\(\)"):

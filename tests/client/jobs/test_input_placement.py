@@ -38,25 +38,25 @@ def test_blocks_are_spread_evenly():
     assert max(map(placed.count, MEMBERS)) < 1.6 * 400 / len(MEMBERS)
 
 
-def test_nodes_that_have_more_get_less():
+def test_heavily_loaded_nodes_get_fewer_blocks():
     loads = {member: 0.0 if number < 4 else 1e9 for number, member in enumerate(MEMBERS)}
     placed = owners(loads, 100)
     assert sum(loads[owner] == 0 for owner in placed) > 80
 
 
-def test_a_block_gets_its_first_possible_name_if_no_node_is_known():
+def test_block_gets_first_candidate_name_if_no_node_is_known():
     placement = BlockPlacement(())
     assert placement.choose(["a", "b"], 1) == "a"
 
 
-def test_the_loads_are_known_with_the_slots():
+def test_capacity_returns_slot_count_and_node_loads():
     with ServerInterface(slots=1) as cluster:
         slots, loads = cluster._session.capacity()
     assert slots == 1
     assert len(loads) == 1
 
 
-def test_the_slots_are_asked_for_once_for_jobs_in_a_row(monkeypatch):
+def test_repeated_capacity_queries_send_one_request(monkeypatch):
     with ServerInterface(slots=1) as cluster:
         access, asked = cluster._session, []
         request = access.peers.request

@@ -81,7 +81,7 @@ WAYS: dict[str, Callable[[ServerInterface, JobHandle, Path], object]] = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("way", WAYS)
-def test_the_next_job_has_all_workers(
+def test_ctrl_c_cancels_job_and_frees_all_workers_for_next_job(
     server: ServerInterface, tmp_path: Path, capsys: pytest.CaptureFixture[str], way: str
 ) -> None:
     job = server.startup(ENDLESS, stuck, total, name="mistake")
@@ -95,7 +95,7 @@ def test_the_next_job_has_all_workers(
     assert [job.result(WAIT_S) for job in again] == [{0: 1}, {0: 1}]
 
 
-def test_jobs_that_were_started_beside_it_end_too(
+def test_ctrl_c_also_cancels_other_running_jobs(
     server: ServerInterface, capsys: pytest.CaptureFixture[str]
 ) -> None:
     jobs = [server.startup([1], stuck, total) for _ in range(2)]
@@ -104,7 +104,7 @@ def test_jobs_that_were_started_beside_it_end_too(
     assert [job.state for job in jobs] == ["cancelled", "cancelled"]
 
 
-def test_a_job_whose_data_is_still_read_was_not_started(
+def test_ctrl_c_while_reading_input_reports_job_as_not_started(
     server: ServerInterface, capsys: pytest.CaptureFixture[str]
 ) -> None:
     reads = threading.Event()
@@ -119,7 +119,9 @@ def test_a_job_whose_data_is_still_read_was_not_started(
     assert server.jobs() == []
 
 
-def test_leaving_the_block_reports_the_cancelled_jobs(capsys: pytest.CaptureFixture[str]) -> None:
+def test_ctrl_c_inside_with_block_reports_cancelled_jobs(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     def program() -> None:
         with ServerInterface(slots=2, quiet=True) as server:
             server.startup(ENDLESS, stuck, total, name="mine")
@@ -130,7 +132,7 @@ def test_leaving_the_block_reports_the_cancelled_jobs(capsys: pytest.CaptureFixt
     assert "(mine) is cancelled" in capsys.readouterr().err
 
 
-def test_a_second_interrupt_ends_only_the_waiting() -> None:
+def test_interrupt_during_cleanup_stops_waiting_but_cleanup_finishes() -> None:
     begun, go_on, done = threading.Event(), threading.Event(), threading.Event()
 
     def action() -> None:
@@ -158,7 +160,7 @@ def test_an_unfinished_job_causes_a_warning_at_close(
         lost.result()
 
 
-def test_a_task_has_a_node_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_created_inside_task_uses_embedded_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would wait for a slot of its cluster, while it has one itself."""
     monkeypatch.setattr(bootstrap, "may_have_cluster_config", lambda: True)
     monkeypatch.delenv("MAP_REDUCE_ADDRESS", raising=False)

@@ -15,29 +15,29 @@ def line(phase, work_key="work"):
 
 
 @pytest.mark.parametrize("phase", ["waiting", "map", "reduce", "watched"])
-def test_equal_job_without_claim_is_awaited(phase):
+def test_rerun_waits_for_equivalent_unclaimed_job(phase):
     assert choose_predecessors("work", TICKET, [line(phase)], {}) == {"job"}
 
 
 @pytest.mark.parametrize("work_key", ["other work", ""])
-def test_job_with_other_work_key_is_ignored(work_key):
+def test_rerun_ignores_job_with_different_work_key(work_key):
     assert not choose_predecessors("work", TICKET, [line("map", work_key)], {})
 
 
-def test_claimed_job_is_ignored():
+def test_rerun_ignores_job_claimed_by_another_client():
     assert not choose_predecessors("work", TICKET, [line("map")], {"job": NO_TICKET})
 
 
 @pytest.mark.parametrize("phase", ["done", "failed", "cancelled"])
-def test_ended_job_is_ignored_even_if_a_watcher_lists_it(phase):
+def test_rerun_ignores_finished_job_even_if_watcher_lists_it(phase):
     assert not choose_predecessors("work", TICKET, [line("watched"), line(phase)], {}, ["job"])
 
 
-def test_only_earlier_waiting_runs_are_awaited():
+def test_rerun_waits_only_for_runs_with_earlier_tickets():
     claims = {"earlier": TICKET - 1, "own": TICKET, "later": TICKET + 1}
     assert choose_predecessors("work", TICKET, [], claims) == {"earlier"}
 
 
 @pytest.mark.parametrize("lines", [[], [line("map")]])
-def test_predecessor_stays_awaited_after_it_is_submitted_and_claimed(lines):
+def test_rerun_keeps_waiting_for_predecessor_after_it_is_submitted_and_claimed(lines):
     assert choose_predecessors("work", TICKET, lines, {"job": NO_TICKET}, ["job"]) == {"job"}

@@ -103,7 +103,7 @@ def assert_told_once(caplog):
 
 
 @pytest.mark.parametrize("step", [submit, wait, fetch])
-def test_a_script_waits_for_slow_nodes_and_says_so_once(session, nodes, caplog, step):
+def test_client_waits_for_slow_nodes_and_warns_once(session, nodes, caplog, step):
     assert step(session) == DONE
     nodes.slow_until_s += OVERLOAD_S
     assert step(session) == DONE
@@ -111,7 +111,7 @@ def test_a_script_waits_for_slow_nodes_and_says_so_once(session, nodes, caplog, 
 
 
 @pytest.mark.parametrize("step", [submit, wait, fetch])
-def test_the_wait_for_slow_nodes_has_an_end(session, nodes, step):
+def test_wait_for_slow_nodes_eventually_times_out(session, nodes, step):
     nodes.slow_until_s = math.inf
     kind = JobLostError if step is wait else Unreachable
     with pytest.raises(kind, match="no reply" if step is fetch else "overloaded"):
@@ -119,14 +119,14 @@ def test_the_wait_for_slow_nodes_has_an_end(session, nodes, step):
     assert SLOW_S_MAX <= nodes.now_s < SLOW_S_MAX + CLUSTER_SILENT_S
 
 
-def test_a_request_for_the_status_does_not_outlast_an_overload(session, nodes):
+def test_status_request_times_out_instead_of_waiting_for_overloaded_nodes(session, nodes):
     session.members = lambda: ask(session)
     with pytest.raises(Unreachable, match="has not answered"):
         fetch_node_statuses(session)
     assert nodes.now_s < 2 * CLUSTER_SILENT_S
 
 
-def test_a_job_is_lost_soon_after_its_slow_nodes_have_ended(session, nodes):
+def test_job_is_reported_lost_soon_after_slow_nodes_exit(session, nodes):
     nodes.are_gone_then = True
     with pytest.raises(JobLostError):
         wait(session)
@@ -172,13 +172,15 @@ def wait_while_blocked(session, nodes, until_s):
     wait(session, status)
 
 
-def test_nobody_is_advised_to_restart_slow_nodes(session, nodes, caplog):
+def test_warning_does_not_suggest_restarting_slow_nodes(session, nodes, caplog):
     wait_while_blocked(session, nodes, OVERLOAD_S + CLUSTER_SILENT_S / 2)
     assert_told_once(caplog)
 
 
 @pytest.mark.parametrize("slow_until_s", [0.0, math.inf], ids=["replaced", "frozen"])
-def test_nodes_that_never_serve_the_job_are_named_in_the_end(session, nodes, caplog, slow_until_s):
+def test_warning_eventually_suggests_restarting_nodes_that_never_serve_job(
+    session, nodes, caplog, slow_until_s
+):
     nodes.slow_until_s = slow_until_s
     wait_while_blocked(session, nodes, 2 * SLOW_S_MAX)
     assert caplog.text.count("Start them again") == 1

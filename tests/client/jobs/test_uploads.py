@@ -79,14 +79,14 @@ def test_an_input_is_sent_again_only_if_it_has_changed(script):
     assert script.sent == 2
 
 
-def test_the_blocks_of_two_jobs_share_a_file_on_each_node(ring, script):
+def test_identical_blocks_of_two_jobs_share_one_file_per_node(ring, script):
     refs = [script.store(script.data) for _ in range(2)]
     assert [count_copies(ring, ref) for ref in refs] == [NODES, NODES]
     files = {path.stat().st_ino for path in find_files(ring, f"**/{refs[0].digest.hex()}*")}
     assert (len(files), script.sent) == (NODES, 1)
 
 
-def test_other_functions_with_the_same_array_send_only_themselves(ring, script):
+def test_array_shared_by_different_functions_is_uploaded_once(ring, script):
     for code in (b"short", b"longer" * 99):
         ref = script.store(pack(code, [memoryview(script.data)], 0), are_functions=True)
         assert count_copies(ring, ref) == NODES
@@ -94,9 +94,7 @@ def test_other_functions_with_the_same_array_send_only_themselves(ring, script):
 
 
 @pytest.mark.parametrize(("losses", "sent"), [(1, 1), (NODES, 2)])
-def test_a_damaged_part_is_replaced_by_another_node_or_else_by_the_script(
-    ring, script, losses, sent
-):
+def test_damaged_cached_upload_is_restored_from_another_node_or_script(ring, script, losses, sent):
     digest = script.store(script.data).digest
     for path in find_files(ring, f"{KEPT}/{digest.hex()}*")[:losses]:
         path.unlink()  # the first block stays sound
@@ -105,7 +103,7 @@ def test_a_damaged_part_is_replaced_by_another_node_or_else_by_the_script(
     assert script.sent == sent
 
 
-def test_nodes_that_build_nothing_get_the_block_from_the_script(ring, script):
+def test_script_uploads_block_directly_if_nodes_do_not_assemble_it(ring, script):
     send = script.peers.send
 
     def order_nothing(peer, message, *rest):
@@ -117,7 +115,7 @@ def test_nodes_that_build_nothing_get_the_block_from_the_script(ring, script):
 
 
 @pytest.mark.slow
-def test_the_parts_of_a_killed_script_are_freed_and_those_of_an_idle_one_stay(ring, script):
+def test_cached_uploads_are_freed_for_killed_script_but_kept_for_idle_script(ring, script):
     digest = script.store(script.data).digest
     earlier = {*find_files(ring, f"{KEPT}/*kept*")}
     code = f"""import os, map_reduce
@@ -132,7 +130,7 @@ os.kill(os.getpid(), 9)"""
 
 
 @pytest.mark.slow
-def test_a_part_whose_only_keeper_dies_is_sent_to_one_other_node():
+def test_upload_is_resent_to_one_other_node_if_its_only_receiver_dies():
     with ChaosCluster(NODES, keep_data=True) as ring, ring.server() as server:
         script = Script(server)
         send_series = script.peers.send_series

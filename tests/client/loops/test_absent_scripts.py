@@ -69,7 +69,7 @@ def list_phases(server):
 
 
 @pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="it stops a process")
-def test_a_stopped_script_keeps_its_call_until_it_is_killed(node, server, monkeypatch):
+def test_call_of_suspended_script_keeps_running_until_script_is_killed(node, server, monkeypatch):
     pool, sweeps = node._parts.local.pool, []
     with subprocess.Popen([sys.executable, "-c", SCRIPT, str(node.address)]) as script:
         try:
@@ -83,7 +83,9 @@ def test_a_stopped_script_keeps_its_call_until_it_is_killed(node, server, monkey
     eventually(lambda: not pool.busy() and list_phases(server) == ["cancelled"])
 
 
-def test_a_script_that_was_cut_off_goes_on_with_all_its_calls(node, server, is_cut_off, gate):
+def test_disconnected_script_resumes_without_losing_or_repeating_calls(
+    node, server, is_cut_off, gate
+):
     wait, folder = gate.waiter(), gate.path.parent
 
     def call(number):
@@ -105,7 +107,7 @@ def test_a_script_that_was_cut_off_goes_on_with_all_its_calls(node, server, is_c
     eventually(lambda: list_phases(server) == ["done"])
 
 
-def test_the_loop_of_a_script_that_is_cut_off_can_be_cancelled(node, server, is_cut_off, capsys):
+def test_loop_of_disconnected_script_can_be_cancelled(node, server, is_cut_off, capsys):
     results = server.map(abs, range(10**9))
     next(results)
     [job] = eventually(server.jobs)

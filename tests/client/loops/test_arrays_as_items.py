@@ -14,7 +14,7 @@ parquet = pytest.importorskip("pyarrow.parquet")
 RECORD = [("a", "i4"), ("b", "f8")]
 
 
-def test_arrays_arrive_unchanged_and_writable(server):
+def test_arrays_round_trip_unchanged_and_writable(server):
     arrays = [np.array(3.0), np.zeros((0, 3)), np.arange(12).reshape(3, 4)[:, ::2], np.ones(40_000)]
     arrays += [np.array([[1, None]]), np.array([(1, 2.0)], RECORD)]
     results = server.map(lambda array, _: (array, array.flags.writeable), arrays, np.eye(6))
@@ -25,20 +25,20 @@ def test_arrays_arrive_unchanged_and_writable(server):
 
 
 @pytest.mark.long
-def test_a_frame_is_one_item_and_iterates_as_its_names(server):
+def test_dataframe_is_one_item_in_a_list_and_yields_column_names_as_input(server):
     frame = pd.DataFrame({"a": [1], "b": [2], "c": [3]})
     assert list(server.map(str.upper, frame)) == ["A", "B", "C"]
     [doubled] = server.map(lambda whole: whole * 2, [frame])
     assert doubled.equals(frame * 2)
 
 
-def test_a_batch_step_can_return_a_frame(server):
+def test_map_batches_can_return_dataframe(server):
     rows = server.read([{"a": 1}]).map_batches(lambda batch: pd.DataFrame(batch).assign(b=2))
     assert rows.collect() == [{"a": 1, "b": 2}]
 
 
 @pytest.mark.long
-def test_a_matrix_is_saved_in_a_cell_of_parquet(server, tmp_path):
+def test_matrix_is_saved_as_nested_list_in_parquet(server, tmp_path):
     server.read([2]).map(lambda n: {"matrix": np.eye(2) * n}).save(tmp_path / "out", "parquet")
     assert parquet.read_table(tmp_path / "out")["matrix"].to_pylist() == [[[2, 0], [0, 2]]]
 
@@ -54,6 +54,6 @@ def test_a_matrix_is_saved_in_a_cell_of_parquet(server, tmp_path):
         (pd.DataFrame({"a": [1]}, ["mean"]), [{"index": "mean", "a": 1}], None),
     ],
 )
-def test_cells_become_lists_and_dicts(cell, in_table, in_json):
+def test_numpy_and_pandas_cells_are_converted_to_lists_and_dicts(cell, in_table, in_json):
     assert items_to_table([{"cell": cell}])["cell"].to_pylist() == [in_table]
     assert json.loads(json_encoder()(cell)) == (in_json or in_table)

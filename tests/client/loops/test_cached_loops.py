@@ -47,7 +47,7 @@ def sent(monkeypatch):
 
 
 @pytest.mark.parametrize("kind", [list, iter])
-def test_only_new_items_reach_a_worker(server, cached, sent, kind):
+def test_only_uncached_items_are_sent_to_workers(server, cached, sent, kind):
     first = [*server.map(ask, kind(range(0, 600, 2)), concurrency=4, options=cached)]
     sent.clear()
     items = [*range(0, 300, 2), 7, *range(300, 600, 2), 9]
@@ -59,7 +59,7 @@ def test_only_new_items_reach_a_worker(server, cached, sent, kind):
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [None, 1])
 @pytest.mark.parametrize("step", [{"retry": 2}, {"version": "1"}, {"dedupe": True}], ids=str)
-def test_loops_and_pipelines_find_each_others_answers(server, step, seed):
+def test_loops_and_pipelines_share_cached_results(server, step, seed):
     run = uuid.uuid4().hex
     items, options = [run, Review(run), {run: Decimal("1.5")}], Options(cache=True, seed=seed)
     of_loop = [*server.map(ask, items, options=options, **step)]
@@ -70,7 +70,7 @@ def test_loops_and_pipelines_find_each_others_answers(server, step, seed):
 
 
 @pytest.mark.long
-def test_answers_that_a_lane_finds_are_counted_and_then_need_no_worker(server, cached, sent):
+def test_cache_hit_in_worker_updates_counters_and_next_run_needs_no_worker(server, cached, sent):
     letters, items = counter("letters"), [Review("a"), Review("bc")]
 
     def measure(review):
@@ -86,14 +86,14 @@ def test_answers_that_a_lane_finds_are_counted_and_then_need_no_worker(server, c
 
 
 @pytest.mark.long
-def test_equal_objects_that_share_an_answer_cause_a_warning(server, cached):
+def test_equal_items_that_share_a_cached_result_warn(server, cached):
     stored = server.read([Decimal(1)], options=cached).map(ask, retry=1).collect()
     for _ in ("found by a lane", "found by the script"):
         with pytest.warns(MapReduceWarning, match="copies of the same answer"):
             assert [*server.map(ask, [Decimal(1)] * 2, retry=1, options=cached)] == stored * 2
 
 
-def test_a_second_loop_finds_the_results_of_one_that_is_still_open(server, cached):
+def test_second_loop_reuses_results_of_loop_that_is_still_open(server, cached):
     results = server.map(ask, "abc", retry=1, options=cached)
     first = [*itertools.islice(results, 3)]
     assert [*server.map(ask, "abc", retry=1, options=cached)] == first
@@ -121,7 +121,7 @@ def test_changed_limits_warn_once_before_any_call(server, cached, is_loop, befor
     assert run(before) == first
 
 
-def test_a_long_loop_warns_once_that_it_calls_equal_items(server, cached, monkeypatch):
+def test_long_loop_with_duplicate_items_suggests_dedupe_once(server, cached, monkeypatch):
     monkeypatch.setattr(loop_cache, "WATCHED_ITEMS", 4)
     with pytest.warns(MapReduceWarning) as caught:
         assert len({*server.map(ask, iter("ababcabab"), retry=1, options=cached)}) == 9
@@ -129,7 +129,7 @@ def test_a_long_loop_warns_once_that_it_calls_equal_items(server, cached, monkey
     assert "item 5 equals" in text
 
 
-def test_links_to_lost_answers_are_passed_over():
+def test_lookup_skips_references_to_missing_cached_results():
     rows = {
         SCRIPT_PREFIX + bytes(16): [StoredAnswer(n, bytes([n]), {}, False, ()) for n in (1, 2)],
         b"\2": [StoredAnswer(3, pickle.dumps("paid"), {}, False, ())],
@@ -147,7 +147,7 @@ def test_links_to_lost_answers_are_passed_over():
 
 
 @pytest.mark.long
-def test_stored_answers_keep_their_classes_and_their_counters(server, cached):
+def test_cached_results_keep_their_classes_and_counters(server, cached):
     letters = counter("letters")
 
     def review(text):
@@ -162,7 +162,7 @@ def test_stored_answers_keep_their_classes_and_their_counters(server, cached):
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [str, Review])
-def test_an_answer_that_used_its_origin_is_not_reused_elsewhere(server, cached, kind):
+def test_result_that_depends_on_origin_is_not_reused_at_another_position(server, cached, kind):
     def locate(item):
         return item, origin().number
 
@@ -172,7 +172,7 @@ def test_an_answer_that_used_its_origin_is_not_reused_elsewhere(server, cached, 
 
 
 @pytest.mark.long
-def test_stored_answers_before_an_error_come_out_and_later_ones_do_not(server, cached):
+def test_cached_results_are_yielded_only_up_to_first_error(server, cached):
     def invert(number):
         return 1 / number
 
@@ -185,7 +185,7 @@ def test_stored_answers_before_an_error_come_out_and_later_ones_do_not(server, c
 
 
 @pytest.mark.long
-def test_a_slow_new_item_holds_back_no_stored_answer(server, cached, gate):
+def test_slow_uncached_item_does_not_delay_unordered_cached_results(server, cached, gate):
     wait, got = gate.waiter(), []
 
     def work(number):
@@ -200,7 +200,7 @@ def test_a_slow_new_item_holds_back_no_stored_answer(server, cached, gate):
 
 
 @pytest.mark.long
-def test_stored_answers_behind_a_slow_item_take_bounded_memory(server, cached, gate, monkeypatch):
+def test_cached_results_behind_slow_item_use_bounded_memory(server, cached, gate, monkeypatch):
     wait, numbers, has_capacity = gate.waiter(), itertools.count(), map_loop.MapLoop._has_capacity
 
     def work(number):
@@ -219,7 +219,7 @@ def test_stored_answers_behind_a_slow_item_take_bounded_memory(server, cached, g
 
 
 @pytest.mark.long
-def test_an_answer_is_stored_for_the_contents_that_its_call_has_seen(server, cached):
+def test_result_is_cached_under_item_contents_at_call_time(server, cached):
     def rows():
         yield from ([number] for number in range(-40, 0))
         row = [0]
@@ -241,7 +241,7 @@ def test_equal_items_share_one_call_and_each_has_a_copy(server, sent, monkeypatc
 
 
 @pytest.mark.long
-def test_equal_items_draw_the_numbers_of_a_pipeline(server):
+def test_deduplicated_loop_draws_same_random_numbers_as_pipeline(server):
     def draw(_):
         return random.random()
 
@@ -251,7 +251,7 @@ def test_equal_items_draw_the_numbers_of_a_pipeline(server):
 
 
 @pytest.mark.long
-def test_all_equal_items_of_a_failed_call_are_bad_records(server):
+def test_all_duplicates_of_failed_item_count_as_bad_records(server):
     def parse(rule):
         options = Options(on_bad_record=rule)
         return [*server.map(int, ["1", "x", "x", "x", "2"], dedupe=True, options=options)]

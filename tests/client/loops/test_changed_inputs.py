@@ -13,7 +13,7 @@ COUNT = 60
 
 
 @pytest.mark.parametrize("kind", [list, set, deque, dict.fromkeys])
-def test_answered_items_can_be_removed(server, kind):
+def test_processed_items_can_be_removed_from_input_during_loop(server, kind):
     todo = kind(range(COUNT))
     remove = todo.pop if isinstance(todo, dict) else todo.remove
     for number in server.map(abs, todo, concurrency=2, dedupe=True):
@@ -21,7 +21,7 @@ def test_answered_items_can_be_removed(server, kind):
     assert not todo
 
 
-def test_appended_items_are_called(server):
+def test_items_appended_during_loop_are_processed_with_warning(server):
     todo = [*range(COUNT)]
     results = server.map(abs, todo, concurrency=1, dedupe=True)
     next(results)
@@ -39,13 +39,13 @@ def test_items_that_are_removed_before_their_turn_are_not_read():
     assert [*items] == [*"bde"]
 
 
-def test_a_loop_that_misses_items_warns(server):
+def test_removing_items_during_loop_warns_that_items_may_be_missed(server):
     todo = [*range(COUNT)]
     with pytest.warns(MapReduceWarning, match="may have missed others"):
         [todo.remove(number) for number in server.map(abs, todo, concurrency=1)]
 
 
-def test_a_cursor_can_run_other_statements(server):
+def test_reusing_input_cursor_in_loop_body_processes_all_rows_and_warns(server):
     with closing(sqlite3.connect(":memory:")) as database:
         cursor = database.execute("create table todo (number)")
         cursor.executemany("insert into todo values (?)", zip(range(COUNT)))

@@ -90,7 +90,7 @@ def run_program(kind, folder, how=None, after_calls=ITEMS, is_slow=False):
 @pytest.mark.real_time("a pause of the machine delays the storing of answers before a SIGKILL")
 @pytest.mark.parametrize("kills", [3, pytest.param(10, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("kind", ["map", "pipeline"])
-def test_a_killed_run_goes_on_and_gives_the_answers_of_one_run(kind, kills, tmp_path):
+def test_repeatedly_killed_run_resumes_with_consistent_results(kind, kills, tmp_path):
     rng = random.Random(f"{kind} {kills}")
     signals = ([signal.SIGKILL, signal.SIGINT, signal.SIGTERM] * kills)[:kills]
     rng.shuffle(signals)

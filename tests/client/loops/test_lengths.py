@@ -20,7 +20,7 @@ class Stream:
         raise self.error
 
 
-def test_the_shortest_length_counts_only_if_all_are_known():
+def test_item_count_is_shortest_length_only_if_all_lengths_are_known():
     assert count_items([[1, 2, 3], "ab"]) == 2
     assert count_items([[1], Stream()]) is None
     assert count_items([range(1 << 70)]) is None
@@ -28,7 +28,7 @@ def test_the_shortest_length_counts_only_if_all_are_known():
 
 @pytest.mark.long
 @pytest.mark.parametrize("error", [TypeError, NotImplementedError])
-def test_an_input_whose_length_fails_is_read_everywhere(error):
+def test_every_api_accepts_input_whose_len_raises(error):
     items = Stream(error)
     with ServerInterface("embedded", slots=1, quiet=True) as server, server.executor() as pool:
         assert list(server.map(abs, items)) == [1, 2, 3]

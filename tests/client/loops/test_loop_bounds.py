@@ -33,7 +33,7 @@ def test_a_batch_ends_when_its_items_become_large(wrap):
 
 
 @pytest.mark.parametrize("can_change", [True, False])
-def test_small_items_that_share_a_large_object_fill_their_batch(can_change):
+def test_large_shared_object_does_not_reduce_batch_size(can_change):
     shared = bytes(2 * feeder.READ_BYTES_MAX)
     items = input_of(zip(range(30_000), itertools.repeat(shared)), can_change=can_change)
     assert [number for number, _ in items.read(20_000)] == [*range(20_000)]
@@ -69,7 +69,7 @@ def test_a_batch_ends_when_its_results_become_large(server, arrived, options):
 @pytest.mark.long
 @pytest.mark.parametrize("ordered", [True, False])
 @pytest.mark.parametrize("way", [{}, {"concurrency": 4}, {"dedupe": True}], ids=str)
-def test_a_loop_ends_however_little_can_wait(server, monkeypatch, ordered, way):
+def test_loop_finishes_with_minimal_result_buffer(server, monkeypatch, ordered, way):
     monkeypatch.setattr(map_loop, "WAITING_BYTES_MAX", 1)
     items = [number % 70 for number in range(100)]
     results = [*server.map(abs, items, ordered=ordered, **way)]
@@ -77,7 +77,7 @@ def test_a_loop_ends_however_little_can_wait(server, monkeypatch, ordered, way):
 
 
 @pytest.mark.long
-def test_equal_items_get_their_large_results_a_few_at_a_time(server, monkeypatch):
+def test_large_results_of_duplicate_items_are_delivered_in_small_groups(server, monkeypatch):
     monkeypatch.setattr(call_feeder, "READ_BYTES_MAX", MIB)
     counts, feed = [], call_feeder.CallFeeder.feed
 
@@ -94,7 +94,7 @@ def test_equal_items_get_their_large_results_a_few_at_a_time(server, monkeypatch
 
 
 @pytest.mark.long
-def test_the_rest_of_a_batch_waits_for_a_slow_loop(server, monkeypatch):
+def test_slow_consumer_pauses_remainder_of_batch_with_large_results(server, monkeypatch):
     monkeypatch.setattr(map_loop, "WAITING_BYTES_MAX", MIB)
     schedulers, create = [], run._create_scheduler
     monkeypatch.setattr(
@@ -110,7 +110,7 @@ def test_the_rest_of_a_batch_waits_for_a_slow_loop(server, monkeypatch):
 
 
 @pytest.mark.long
-def test_large_items_are_read_only_as_far_ahead_as_the_calls_need(server, monkeypatch):
+def test_read_ahead_of_large_items_is_bounded(server, monkeypatch):
     monkeypatch.setattr(run, "AHEAD_BYTES_MAX", MIB)
     read = itertools.count()
     items = (bytes(MIB * (next(read) >= 1000)) for _ in range(5000))

@@ -6,7 +6,7 @@ from map_reduce.client.loops import driver
 from map_reduce.messages.identifiers import Address, Member
 
 
-def test_a_node_that_has_shown_a_loop_learns_of_its_end_also_after_a_restart(monkeypatch):
+def test_final_loop_state_is_sent_to_node_even_after_it_restarts(monkeypatch):
     monkeypatch.setattr(driver, "describe_loop", Mock())
     monkeypatch.setattr(driver, "without_secrets", Mock())
     monkeypatch.setattr(driver, "replace", lambda state, job: state)

@@ -9,7 +9,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("length", [17, 200])
-def test_the_first_calls_share_no_object(server, length):
+def test_first_calls_get_separate_copies_of_arguments_and_closure(server, length):
     kept = []
 
     def append(items):
@@ -22,7 +22,7 @@ def test_the_first_calls_share_no_object(server, length):
     assert len({*map(id, results)}) == 16
 
 
-def test_a_generator_can_change_the_function_of_an_executors_map(server):
+def test_executor_map_sees_function_state_changed_by_input_generator(server):
     settings = {}
 
     def list_keys():

@@ -16,7 +16,7 @@ def run_command(*arguments):
     return done.stdout + done.stderr
 
 
-def test_show_counts_the_failed_task_and_replay_has_the_users_frames(tmp_path, monkeypatch):
+def test_show_counts_failed_task_and_replay_prints_only_user_frames(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     with ServerInterface(slots=1, quiet=True) as server, pytest.raises(ZeroDivisionError):
         [*server.map(lambda a, b: a / b, [1, 1], [1, 0])]

@@ -27,7 +27,7 @@ def cluster():
 
 
 @pytest.mark.slow
-def test_a_small_job_gets_slots_beside_an_endless_loop(cluster, gate):
+def test_small_job_gets_slots_while_infinite_loop_runs(cluster, gate):
     path, got = gate.path, []
     items = itertools.takewhile(lambda _: not path.exists(), itertools.count())
     with cluster.server() as server:
@@ -41,7 +41,7 @@ def test_a_small_job_gets_slots_beside_an_endless_loop(cluster, gate):
 
 
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 3}], ids=str)
-def test_a_loop_outlasts_a_network_that_loses_all_answers(cluster, monkeypatch, limits):
+def test_loop_survives_temporary_loss_of_all_responses(cluster, monkeypatch, limits):
     is_lost, losses = threading.Event(), []
     with cluster.server() as server:
         peers = server._session.peers
@@ -64,7 +64,7 @@ def test_a_loop_outlasts_a_network_that_loses_all_answers(cluster, monkeypatch, 
         assert [*got, *results] == [[n] * 30_000 for n in range(ITEMS)]
 
 
-def test_an_idle_executor_outlasts_a_cancel(cluster):
+def test_idle_executor_stays_usable_after_job_cancel(cluster):
     with cluster.server() as server, server.executor() as pool:
         assert pool.submit(abs, -1).result(30) == 1
         [job] = eventually(lambda: [job for job in server.jobs() if job.phase == "map"])
@@ -83,7 +83,7 @@ def test_another_client_can_cancel_a_loop(cluster):
             list(results)
 
 
-def test_an_unexpected_error_of_a_link_ends_the_loop(cluster, monkeypatch):
+def test_unexpected_error_in_node_connection_is_raised_by_loop(cluster, monkeypatch):
     def run_out_of_memory(*_):
         raise MemoryError
 
@@ -105,7 +105,7 @@ def sent(monkeypatch):
     return sizes
 
 
-def test_a_model_leaves_the_script_once_until_it_changes(cluster, sent):
+def test_large_model_is_uploaded_once_until_it_changes(cluster, sent):
     model = pytest.importorskip("numpy").ones(MODEL_BYTES, "u1")
 
     def predict(weights, number):
@@ -123,7 +123,7 @@ def test_a_model_leaves_the_script_once_until_it_changes(cluster, sent):
 
 
 @pytest.mark.parametrize("kept", [None, "freed"])
-def test_a_model_that_nodes_do_not_keep_is_sent_to_each(cluster, monkeypatch, kept):
+def test_model_is_sent_directly_if_nodes_do_not_cache_it(cluster, monkeypatch, kept):
     model = b"m" * MODEL_BYTES
     monkeypatch.setattr(Uploads, "offer", lambda *_, **__: lambda member: kept)
     with cluster.server() as server:
@@ -165,7 +165,7 @@ def impatient(monkeypatch):
     monkeypatch.setattr(driver, "UNRESPONSIVE_ROUNDS_MAX", 0)
 
 
-def test_each_result_comes_once_if_a_node_is_killed_and_one_is_stopped(
+def test_each_result_is_yielded_once_if_nodes_are_killed_and_paused(
     cluster, gate, impatient, monkeypatch
 ):
     lost, lose = set(), driver.LoopDriver._lose
@@ -186,7 +186,7 @@ def test_each_result_comes_once_if_a_node_is_killed_and_one_is_stopped(
 
 
 @pytest.mark.slow
-def test_loops_on_five_nodes_end_while_one_is_still_stopped(gate):
+def test_loops_on_five_nodes_finish_while_one_node_is_still_paused(gate):
     def disturb(readers):
         cluster.kill(cluster.nodes[1])
         cluster.pause(cluster.nodes[2])

@@ -33,7 +33,7 @@ def results_before(error, results, match=None):
 
 
 @pytest.mark.parametrize("limits", [{"concurrency": 2}, {"retry": 2}], ids=str)
-def test_all_later_results_arrive_while_a_call_hangs(server, gate, limits):
+def test_unordered_loop_yields_all_later_results_while_one_call_hangs(server, gate, limits):
     wait = gate.waiter()
     results = server.map(lambda n: n or wait(), range(50), ordered=False, **limits)
     assert sorted(itertools.islice(results, 49)) == [*range(1, 50)]
@@ -42,7 +42,7 @@ def test_all_later_results_arrive_while_a_call_hangs(server, gate, limits):
 
 
 @pytest.mark.parametrize("kind", [list, iter])
-def test_all_later_calls_begin_while_a_call_hangs(server, gate, kind):
+def test_all_later_calls_start_while_one_call_hangs(server, gate, kind):
     wait, path = gate.waiter(), gate.path
 
     def work(number):
@@ -53,7 +53,7 @@ def test_all_later_calls_begin_while_a_call_hangs(server, gate, kind):
     assert [*server.map(work, kind(range(50)), concurrency=3)] == [0, True, *range(2, 50)]
 
 
-def test_an_endless_generator_goes_on_while_a_call_hangs(server):
+def test_loop_over_infinite_generator_continues_while_one_call_hangs(server):
     results = server.map(lambda n: n or hang(), itertools.count(), ordered=False, concurrency=4)
     assert len({*itertools.islice(results, 200)}) == 200
     results.close()
@@ -74,12 +74,12 @@ def test_the_concurrency_is_reached_and_not_exceeded(server, gate, tmp_path):
     assert max(server.map(work, range(20), concurrency=5)) == 5
 
 
-def test_large_items_and_results_arrive_whole(server):
+def test_large_items_and_results_round_trip_intact(server):
     items = [random.randbytes(size) for size in (10, 5000, 300_000, 3_000_000, 200_000, 10)]
     assert [*server.map(lambda data: data * 2, items, concurrency=3)] == [d * 2 for d in items]
 
 
-def test_the_lines_of_a_worker_are_printed_in_the_order_of_its_items(gate, capfd):
+def test_worker_output_is_printed_in_item_order(gate, capfd):
     wait, path = gate.waiter(), gate.path
 
     def work(number):
@@ -93,7 +93,7 @@ def test_the_lines_of_a_worker_are_printed_in_the_order_of_its_items(gate, capfd
     assert capfd.readouterr().out.splitlines() == expected
 
 
-def test_calls_have_their_origin_and_only_the_last_try_counts(server, tmp_path):
+def test_calls_see_their_origin_and_only_final_retry_updates_counters(server, tmp_path):
     def work(item):
         counter("items").add()
         if not (path := tmp_path / item).exists():
@@ -115,12 +115,12 @@ def test_calls_have_their_origin_and_only_the_last_try_counts(server, tmp_path):
 
 
 @pytest.mark.parametrize("limits", [{"concurrency": 1}, {"retry": 2}], ids=str)
-def test_a_seed_gives_the_numbers_of_a_loop_without_limits(server, limits):
+def test_seeded_random_numbers_do_not_depend_on_call_limits(server, limits):
     draw = partial(server.map, lambda _: random.random(), [0] * 40, options=Options(seed=1))
     assert [*draw(**limits)] == [*draw()]
 
 
-def test_an_error_that_outlasts_its_retries_comes_in_its_place(server, tmp_path):
+def test_error_is_raised_at_failing_item_after_retries_are_exhausted(server, tmp_path):
     def work(number):
         with open(tmp_path / str(number), "a") as file:
             file.write("x")
@@ -132,13 +132,13 @@ def test_an_error_that_outlasts_its_retries_comes_in_its_place(server, tmp_path)
 
 
 @pytest.mark.real_time("the time limit holds for the quick calls too")
-def test_a_call_that_takes_too_long_fails_in_its_place(server):
+def test_timeout_is_raised_at_slow_item(server):
     options = Options(timeout_s=0.7)
     results = server.map(lambda n: n < 3 or hang(), range(4), options=options, concurrency=4)
     assert results_before(TaskTimeoutError, results, "item 3") == [True] * 3
 
 
-def test_a_crash_comes_in_its_place_or_is_left_out(server):
+def test_worker_crash_is_raised_at_its_item_or_skipped(server):
     crash = partial(server.map, lambda n: os._exit(1) if n == 2 else n, range(4), concurrency=4)
     assert results_before(WorkerDiedError, crash(), "item 2") == [0, 1]
     with pytest.warns(MapReduceWarning, match="1 bad record"):
@@ -146,7 +146,7 @@ def test_a_crash_comes_in_its_place_or_is_left_out(server):
 
 
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 4}], ids=str)
-def test_a_result_that_does_not_pickle_fails_in_its_place_or_is_left_out(server, limits):
+def test_unpicklable_result_is_raised_at_its_item_or_skipped(server, limits):
     loop = partial(server.map, lambda n: threading.Lock() if n == 333 else n, range(500), **limits)
     assert results_before(BadPairError, loop(), "lock") == [*range(333)]
     with pytest.warns(MapReduceWarning, match="1 bad record"):
@@ -165,7 +165,7 @@ def test_exactly_calls_max_calls_are_made(server, tmp_path):
     assert len(os.listdir(tmp_path)) == 18
 
 
-def test_lanes_give_a_slot_to_another_job_and_lose_no_item(server, gate):
+def test_call_streams_yield_slot_to_another_job_without_losing_items(server, gate):
     path = gate.path
     items = itertools.takewhile(lambda _: not path.exists(), itertools.count())
     results, got = server.map(abs, items, concurrency=4, rate="200/s"), []

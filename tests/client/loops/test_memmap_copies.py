@@ -52,7 +52,9 @@ def compared(monkeypatch):
 
 
 @pytest.mark.parametrize("has_page_map", [True, False])
-def test_each_write_reaches_the_file_and_undoes_no_other(stored, send, monkeypatch, has_page_map):
+def test_writes_to_copy_are_flushed_without_overwriting_other_writes(
+    stored, send, monkeypatch, has_page_map
+):
     if not has_page_map:
         monkeypatch.setattr(pages, "_reports_writes", lambda: False)
     expected = np.zeros(stored.shape, "i8")
@@ -95,7 +97,7 @@ def test_a_call_sees_what_the_script_wrote_before_it_was_submitted(stored, send)
             assert copy[5, 5] == stored[5, 5]
 
 
-def test_a_call_that_has_waited_sees_the_writes_of_other_workers(stored, send):
+def test_queued_call_sees_writes_of_other_workers(stored, send):
     reader, writer = send(stored), send(stored)
     other_worker = memmaps._watched.pop()
     for value in (1, 2, 3):

@@ -9,7 +9,7 @@ import pytest
 from map_reduce import Options
 
 
-def test_calls_of_async_functions(server):
+def test_async_calls_accept_infinite_timeout(server):
     async def double(n):
         return 2 * n
 
@@ -18,7 +18,7 @@ def test_calls_of_async_functions(server):
 
 
 @pytest.mark.long
-def test_commands_in_the_shell(tmp_path):
+def test_run_command_accepts_infinite_task_timeout(tmp_path):
     (tmp_path / "in.txt").write_text("a\n")
     flags = [tmp_path / "in.txt", "--mapper", "cat", "--task-timeout", "inf"]
     command = [sys.executable, "-m", "map_reduce", "run", *flags]

@@ -18,7 +18,7 @@ from map_reduce.client.progress import format_percent_done
 from map_reduce.errors import JobCancelledError, JobLostError, MapError, MapReduceWarning
 
 
-def test_a_job_that_takes_more_items_has_no_share_that_is_done(server):
+def test_loop_over_unsized_input_shows_no_completion_percentage(server):
     results = server.map(abs, count())
     next(results)
     (job,) = server.jobs()
@@ -27,7 +27,7 @@ def test_a_job_that_takes_more_items_has_no_share_that_is_done(server):
     results.close()
 
 
-def test_a_loop_is_a_job_that_the_dashboard_shows_and_that_can_be_cancelled(server, gate):
+def test_loop_appears_in_dashboard_and_can_be_cancelled(server, gate):
     wait = gate.waiter()
     results = server.map(lambda n: n < 1 or wait(), range(2))
     next(results)
@@ -41,7 +41,7 @@ def test_a_loop_is_a_job_that_the_dashboard_shows_and_that_can_be_cancelled(serv
 
 
 @pytest.mark.long
-def test_the_list_of_jobs_has_the_remaining_time_of_a_loop_over_a_list(server):
+def test_job_list_shows_remaining_time_for_loop_over_list(server):
     results = server.map(take_time, [0.1] * 500)
     assert any(any(job.remaining_s for job in server.jobs()) for _ in results)
     results.close()
@@ -60,7 +60,7 @@ def test_the_explanation_of_a_loop_lists_its_steps(server, limits):
     assert steps[1].name.startswith("map(float) at test_open_loops.py:")
 
 
-def test_the_history_says_how_each_loop_has_ended(server):
+def test_history_records_final_state_of_each_loop(server):
     eventually(lambda: not server.jobs())
     known = {job.id for job in server.history()}
     list(server.map(abs, [1]))
@@ -76,7 +76,7 @@ def test_the_history_says_how_each_loop_has_ended(server):
 
 
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 2}], ids=str)
-def test_a_loop_that_is_left_leaves_no_data_on_its_node(server, limits):
+def test_closed_loop_leaves_no_files_on_its_node(server, limits):
     def list_files():
         folder = Path(tempfile.gettempdir())
         return [
@@ -93,7 +93,7 @@ def test_a_loop_that_is_left_leaves_no_data_on_its_node(server, limits):
 
 
 @pytest.mark.long
-def test_a_script_that_only_loops_imports_nothing_of_masters_rings_and_blocks():
+def test_loop_only_script_does_not_import_master_ring_or_block_modules():
     script = (
         "import sys, map_reduce\n"
         "server = map_reduce.ServerInterface(slots=1, quiet=True)\n"
@@ -110,7 +110,7 @@ def test_a_script_that_only_loops_imports_nothing_of_masters_rings_and_blocks():
     }
 
 
-def test_loops_say_that_their_server_was_closed(gate, capfd):
+def test_iterating_after_server_close_raises_with_hint(gate, capfd):
     wait = gate.waiter()
 
     def block(number):

@@ -16,7 +16,7 @@ def waiting_at(number, gate):
 
 
 @pytest.mark.parametrize("get", [iter, lambda steps: steps.start()], ids=["pipeline", "handle"])
-def test_a_loop_begins_before_the_last_item_ends(server, gate, get):
+def test_iteration_yields_results_before_last_item_finishes(server, gate, get):
     got = []
     for item in get(server.read(range(40)).map(waiting_at(39, gate))):
         gate.open()
@@ -24,20 +24,20 @@ def test_a_loop_begins_before_the_last_item_ends(server, gate, get):
     assert got == [*range(39), True]
 
 
-def test_unordered_items_pass_a_slow_one(server, gate):
+def test_unordered_stream_is_not_blocked_by_slow_item(server, gate):
     items = server.read(range(9)).map(waiting_at(0, gate)).stream(ordered=False)
     assert sorted(next(items) for _ in range(8)) == list(range(1, 9))
     gate.open()
     assert list(items) == [True]
 
 
-def test_leaving_a_loop_cancels_the_run(server, gate):
+def test_breaking_out_of_pipeline_iteration_cancels_run(server, gate):
     for _ in server.read(range(9)).map(waiting_at(8, gate)):
         break
     eventually(lambda: not server.jobs())
 
 
-def test_leaving_the_loop_over_a_handle_leaves_the_run_alone(server, gate):
+def test_breaking_out_of_handle_iteration_does_not_cancel_run(server, gate):
     handle = server.read(range(9)).map(waiting_at(8, gate)).start()
     for _ in handle:
         break
@@ -45,7 +45,7 @@ def test_leaving_the_loop_over_a_handle_leaves_the_run_alone(server, gate):
     assert handle.result() == [*range(8), True]
 
 
-def test_a_wait_for_items_can_time_out(server, gate):
+def test_stream_timeout_raises_and_run_continues(server, gate):
     handle = server.read([0]).map(waiting_at(0, gate)).start()
     with pytest.raises(JobTimeoutError):
         handle.stream(timeout_s=0.01)
@@ -53,7 +53,7 @@ def test_a_wait_for_items_can_time_out(server, gate):
     assert list(handle) == [True]
 
 
-def test_an_error_in_a_file_is_raised_when_the_loop_gets_there(server, tmp_path):
+def test_error_for_bad_line_is_raised_after_preceding_results(server, tmp_path):
     path = tmp_path / "numbers.txt"
     path.write_text("".join(f"{number}\n" for number in [*range(5000), "x", 1, "y"]))
     got = []
@@ -63,7 +63,7 @@ def test_an_error_in_a_file_is_raised_when_the_loop_gets_there(server, tmp_path)
 
 
 @pytest.mark.parametrize("door", ["pipeline", "file", "map"])
-def test_a_result_that_cannot_be_sent_fails_in_its_place(server, tmp_path, door):
+def test_unpicklable_result_raises_after_preceding_results(server, tmp_path, door):
     def convert(item):
         return threading.Lock() if int(item) == 2345 else int(item)
 
@@ -76,7 +76,7 @@ def test_a_result_that_cannot_be_sent_fails_in_its_place(server, tmp_path, door)
     assert got == list(range(2345))
 
 
-def test_an_error_in_a_batch_comes_after_the_whole_batches_before_it(server):
+def test_batch_error_is_raised_after_preceding_complete_batches(server):
     got = []
     with pytest.raises(MapError):
         got += server.read(range(999)).map_batches(
@@ -86,7 +86,7 @@ def test_an_error_in_a_batch_comes_after_the_whole_batches_before_it(server):
 
 
 @pytest.mark.parametrize("ordered", [True, False])
-def test_the_items_after_a_shuffle_come_at_the_end(server, ordered):
+def test_stream_after_sort_yields_items_in_sorted_order(server, ordered):
     assert list(server.read([3, 1, 2]).sort().stream(ordered=ordered)) == [1, 2, 3]
 
 
@@ -95,7 +95,7 @@ def part(split, first=0, end=0):
 
 
 @pytest.mark.parametrize("ordered", [True, False])
-def test_parts_that_a_new_master_lists_again_are_handed_out_once(ordered):
+def test_parts_listed_again_by_new_master_are_yielded_once(ordered):
     parts, order = [part(0, 0, 5), part(0, 5), part(1), part(2)], PartOrder(ordered=ordered)
     got = [
         *order.add([parts[2], parts[0]]),
@@ -106,7 +106,7 @@ def test_parts_that_a_new_master_lists_again_are_handed_out_once(ordered):
 
 
 @pytest.mark.parametrize(("epoch", "expected"), [(1, (2, 7)), (2, (2, 8)), (3, (3, 1))])
-def test_the_position_in_a_stream_belongs_to_one_master(epoch, expected):
+def test_stream_position_is_valid_only_for_one_master_epoch(epoch, expected):
     status = JobStatus("job", "", Progress(), (), 0, None, None, epoch=epoch, ready=(part(0),))
     position, parts = take_ready(status, StreamPosition(2, 7))
     assert position == StreamPosition(*expected)

@@ -26,7 +26,7 @@ def remote(cluster):
 
 
 @pytest.mark.parametrize("is_remote", [False, True])
-def test_a_pool_prints_the_exact_bytes_before_each_result(
+def test_pool_forwards_exact_output_bytes_before_each_result(
     server, remote, is_remote, capsysbinary, monkeypatch
 ):
     def write(data):
@@ -60,7 +60,7 @@ RUNS = {
 
 
 @pytest.mark.parametrize("kind", RUNS)
-def test_other_runs_say_once_where_the_lines_are(remote, capsys, kind):
+def test_other_apis_print_hint_about_logs_command_once(remote, capsys, kind):
     list(RUNS[kind](remote, len, ["silent"]))
     assert "printed" not in capsys.readouterr().err
     for word in ("first", "second"):

@@ -33,14 +33,14 @@ def test_an_endless_input_is_read_in_windows(server, small_windows):
     assert next(numbers) == 64
 
 
-def test_a_slow_input_gives_results_before_its_window_is_full(server, monkeypatch):
+def test_slow_input_yields_results_before_its_window_is_full(server, monkeypatch):
     monkeypatch.setattr(windows, "READ_S_MAX", 0.0)
     numbers = itertools.count()
     assert next(server.map(abs, numbers, options=CACHE)) == 0
     assert next(numbers) < 100
 
 
-def test_the_next_window_waits_for_the_rate(server, small_windows, monkeypatch):
+def test_rate_limit_delays_next_window(server, small_windows, monkeypatch):
     pauses = []
 
     class Time:
@@ -60,7 +60,7 @@ def test_the_next_window_waits_for_the_rate(server, small_windows, monkeypatch):
 
 
 @each_way
-def test_items_are_numbered_through_all_windows(server, way, small_windows):
+def test_items_are_numbered_continuously_across_windows(server, way, small_windows):
     got = []
     with pytest.raises(MapError, match="at item 30 "):
         got += server.map(lambda n: origin().number + 0 // (n - 30), range(10**20), **way)
@@ -78,7 +78,7 @@ def test_random_numbers_do_not_depend_on_windows(server, retry, small_windows):
 
 
 @pytest.mark.parametrize("count", [3, 20])
-def test_an_error_of_the_input_follows_the_results_before_it(server, count, small_windows):
+def test_input_error_is_raised_after_preceding_results(server, count, small_windows):
     got, items = [], (n + 0 // (n - count) for n in range(99))
     with pytest.raises(ZeroDivisionError):
         got += server.map(abs, items, options=CACHE)
@@ -88,7 +88,7 @@ def test_an_error_of_the_input_follows_the_results_before_it(server, count, smal
 @pytest.mark.parametrize(
     ("limit", "fails"), [("skip:3", True), ("skip:4", False), ("skip:10%", False)]
 )
-def test_the_limit_for_bad_records_holds_for_all_windows(server, limit, fails, small_windows):
+def test_bad_record_limit_applies_across_windows(server, limit, fails, small_windows):
     options = Options(on_bad_record=limit, cache=True)
     results = server.map(lambda n: 1 / (n not in (1, 2, 20, 21)), range(40), options=options)
     with warnings.catch_warnings():
@@ -107,7 +107,7 @@ def test_bad_records_are_added_up_over_more_than_two_windows(server, small_windo
         list(results)
 
 
-def test_results_of_calls_arrive_while_later_calls_run(server, gate):
+def test_results_are_yielded_while_later_calls_run(server, gate):
     wait, got = gate.waiter(), []
     for result in server.read(range(20)).map(lambda n: n < 2 or wait(), concurrency=4):
         got.append(result)
@@ -116,7 +116,7 @@ def test_results_of_calls_arrive_while_later_calls_run(server, gate):
 
 
 @each_way
-def test_a_longer_list_reuses_the_results_that_a_left_loop_has_got(server, way):
+def test_longer_list_reuses_cached_results_of_abandoned_loop(server, way):
     items = [f"{random.random()} {n}" for n in range(40)]
 
     def draw(item):
@@ -126,7 +126,7 @@ def test_a_longer_list_reuses_the_results_that_a_left_loop_has_got(server, way):
     assert list(server.map(draw, items, **way))[:36] == first
 
 
-def test_the_bar_counts_the_items_of_all_windows(monkeypatch):
+def test_progress_bar_counts_items_across_windows(monkeypatch):
     shown = []
     monkeypatch.setattr(ProgressBar, "show", lambda _, progress: shown.append(progress))
     bar = windows.WindowBar("map", True, 1000)

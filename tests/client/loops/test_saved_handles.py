@@ -11,7 +11,7 @@ def text_of(paths):
 
 
 @pytest.mark.long
-def test_the_items_of_a_pipeline_stay(server, tmp_path):
+def test_pipeline_results_stay_available_after_save(server, tmp_path):
     handle = server.read(range(10)).map(lambda n: n * n).start()
     squares = server.read(handle)
     saved = text_of(handle.save(tmp_path / "first"))
@@ -22,14 +22,14 @@ def test_the_items_of_a_pipeline_stay(server, tmp_path):
 
 
 @pytest.mark.long
-def test_the_results_of_a_job_stay(server, tmp_path):
+def test_job_results_stay_available_after_save(server, tmp_path):
     job = server.startup(["a", "a"], lambda _, word: [(word, 1)], reducers.sum)
     assert text_of(job.save(tmp_path / "first")) == text_of(job.save(tmp_path / "second"))
     assert server.read(job).collect() == [("a", 2)]
     assert job.result() == {"a": 2}
 
 
-def test_files_of_tasks_stay_until_they_are_released(server, tmp_path):
+def test_task_output_files_can_be_saved_again_until_released(server, tmp_path):
     lines = [f"{number:099}" for number in range(3000)]
     handle = server.read(lines).start(save_as="lines")
     for path in handle.save(tmp_path / "first"):
@@ -40,7 +40,7 @@ def test_files_of_tasks_stay_until_they_are_released(server, tmp_path):
         handle.save(tmp_path / "third")
 
 
-def test_a_pipeline_that_saves_itself_is_released(server, tmp_path):
+def test_pipeline_save_releases_its_run(server, tmp_path):
     pipeline = server.read([1, 2]).map(abs)
     pipeline.save(tmp_path / "out")
     assert pipeline._last_run.is_released

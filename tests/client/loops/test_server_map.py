@@ -50,25 +50,25 @@ def results_before(error, results):
 
 
 @each_way
-def test_results_come_in_the_order_of_the_items(server, way):
+def test_results_are_yielded_in_input_order(server, way):
     assert list(server.map(lambda n: n * n, range(3000), **way)) == [n * n for n in range(3000)]
 
 
 @pytest.mark.long
 @each_way
-def test_several_iterables_end_with_the_shortest(server, way):
+def test_multiple_iterables_stop_at_shortest(server, way):
     assert list(server.map(pow, itertools.count(), [2, 3, 4], **way)) == [0, 1, 16]
 
 
 @each_way
-def test_no_items_give_no_results(server, way):
+def test_empty_input_yields_no_results(server, way):
     assert list(server.map(str, [], **way)) == []
 
 
 @pytest.mark.long
 @each_way
 @pytest.mark.parametrize("items", [[Path("a.txt")], "a.txt", {"key": 1}, b"ab"], ids=repr)
-def test_items_are_never_files_or_pairs(server, items, way):
+def test_items_are_not_interpreted_as_files_or_key_value_pairs(server, items, way):
     assert list(server.map(repr, items, **way)) == list(map(repr, items))
 
 
@@ -79,7 +79,7 @@ def test_an_async_function_gets_several_arguments(server):
     assert list(server.map(add, [1, 2], [10, 20])) == [11, 22]
 
 
-def test_an_item_that_a_generator_changes_later_arrives_as_it_was(server):
+def test_item_mutated_by_generator_after_yield_is_snapshotted(server):
     def rows():
         row = {}
         for row["n"] in range(500):
@@ -88,7 +88,7 @@ def test_an_item_that_a_generator_changes_later_arrives_as_it_was(server):
     assert list(server.map(lambda row: row["n"], rows())) == list(range(500))
 
 
-def test_an_endless_input_is_read_only_a_little_ahead_and_leaving_cancels(server, gate):
+def test_infinite_input_has_bounded_read_ahead_and_close_cancels_job(server, gate):
     # Later calls wait: otherwise one worker can make thousands of them while the other starts.
     wait, numbers = gate.waiter(), itertools.count()
     results = server.map(lambda n: n if n < 3 else wait(), numbers)
@@ -98,7 +98,7 @@ def test_an_endless_input_is_read_only_a_little_ahead_and_leaving_cancels(server
     eventually(lambda: not server.jobs())
 
 
-def test_a_slow_item_holds_back_only_the_order(server, gate):
+def test_slow_item_does_not_block_later_calls(server, gate):
     wait, path = gate.waiter(), gate.path
 
     def work(number):
@@ -125,7 +125,7 @@ def test_results_behind_a_slow_item_take_bounded_memory(server, gate, monkeypatc
     assert seen[0] < 100
 
 
-def test_unordered_results_come_as_they_are_ready(server, gate):
+def test_unordered_results_are_yielded_as_they_complete(server, gate):
     wait, got = gate.waiter(), []
     for result in server.map(lambda n: n or wait(), range(100), ordered=False):
         got.append(result)
@@ -136,7 +136,7 @@ def test_unordered_results_come_as_they_are_ready(server, gate):
 
 
 @each_way
-def test_an_error_comes_in_the_place_of_its_item(server, way):
+def test_error_is_raised_after_results_of_preceding_items(server, way):
     got, error = results_before(
         MapError, server.map(lambda n: n + 0 // (n - 700), range(900), **way)
     )
@@ -144,7 +144,7 @@ def test_an_error_comes_in_the_place_of_its_item(server, way):
     assert "at item 700" in str(error)
 
 
-def test_the_first_bad_item_decides_even_if_a_later_one_fails_sooner(server, gate):
+def test_error_of_earliest_item_is_raised_even_if_later_item_fails_first(server, gate):
     wait, path = gate.waiter(), gate.path
 
     def work(number):
@@ -157,13 +157,13 @@ def test_the_first_bad_item_decides_even_if_a_later_one_fails_sooner(server, gat
     assert "KeyError: True" in str(error)
 
 
-def test_a_crash_comes_in_the_place_of_its_item(server):
+def test_worker_crash_is_raised_after_results_of_preceding_items(server):
     results = server.map(lambda n: os._exit(1) if n == 300 else n, range(500))
     assert results_before(WorkerDiedError, results)[0] == list(range(300))
 
 
 @each_way
-def test_an_error_of_the_input_comes_after_the_results_before_it(server, way):
+def test_input_error_is_raised_after_results_of_preceding_items(server, way):
     items = (10 // n for n in (5, 2, 0, 1))
     assert results_before(ZeroDivisionError, server.map(str, items, **way))[0] == ["2", "5"]
 
@@ -179,26 +179,26 @@ def test_an_error_of_the_input_comes_after_the_results_before_it(server, way):
     ],
     ids=["count", "count in lanes", "share", "share of a generator"],
 )
-def test_the_bad_item_that_is_too_many_fails_in_its_place(server, limit, kind, limits, end):
+def test_error_is_raised_at_item_that_exceeds_bad_record_limit(server, limit, kind, limits, end):
     bad, options = (1, 120, 150, 151), Options(on_bad_record=limit)
     results = server.map(lambda n: n // (n not in bad), kind(range(200)), options=options, **limits)
     assert results_before(BadRecordsError, results)[0] == [n for n in range(end) if n not in bad]
 
 
-def test_as_many_bad_items_as_the_share_allows_are_left_out(server):
+def test_bad_items_are_skipped_up_to_percentage_limit(server):
     options = Options(on_bad_record="skip:10%")
     with pytest.warns(MapReduceWarning, match="4 bad records"):
         assert len([*server.map(lambda n: 1 / (n > 3), range(40), options=options)]) == 36
 
 
-def test_bad_items_can_be_left_out(server):
+def test_bad_items_can_be_skipped(server):
     with pytest.warns(MapReduceWarning, match="1 bad record was skipped"):
         results = list(server.map(int, ["1", "x", "3"], options=Options(on_bad_record="skip")))
     assert results == [1, 3]
 
 
 @pytest.mark.long
-def test_a_seed_gives_the_numbers_of_a_pipeline(server):
+def test_seeded_loop_draws_same_random_numbers_as_pipeline(server):
     def draw(_):
         return random.random()
 
@@ -229,14 +229,14 @@ def test_calls_have_no_time_limit_unless_the_options_set_one(monkeypatch):
     ],
     ids=["function", "no items", "no iterable", "rate", "options"],
 )
-def test_arguments_are_checked_before_the_loop(server, arguments, keywords, error, text):
+def test_arguments_are_validated_before_iteration(server, arguments, keywords, error, text):
     with pytest.raises(error, match=text):
         server.map(*arguments, **keywords)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("way", ["batches", "limits", "cached calls", "dedupe"])
-def test_an_item_that_cannot_be_sent_fails_in_its_place(server, way):
+def test_unpicklable_item_raises_after_results_of_preceding_items(server, way):
     items = [*range(700), threading.Lock(), *range(50)]
     got, error = results_before(InputTypeError, server.map(abs, items, **WAYS[way]))
     assert got == list(range(700))
@@ -254,7 +254,7 @@ def test_stop_iteration_in_the_function_is_an_error_that_names_the_item(server, 
 
 @pytest.mark.long
 @each_way
-def test_a_repeated_array_travels_with_the_function_and_each_call_has_a_copy(server, way):
+def test_repeated_array_is_sent_with_function_and_each_call_gets_a_copy(server, way):
     numpy = pytest.importorskip("numpy")
     array = numpy.zeros(1 << 18)
 
@@ -270,7 +270,7 @@ def test_a_repeated_array_travels_with_the_function_and_each_call_has_a_copy(ser
     assert list(items) == ["<array>"] * 2
 
 
-def test_the_results_of_a_collection_have_a_length_until_the_loop_begins(server):
+def test_results_of_sized_input_have_length_until_iteration_starts(server):
     items = [-1, -2]
     results = server.map(abs, items)
     items.append(-3)
@@ -293,7 +293,7 @@ def test_the_results_have_no_length_if_it_could_be_wrong(server):
             len(results)
 
 
-def test_results_with_a_length_pass_for_a_generator(server):
+def test_sized_results_still_behave_like_a_generator(server):
     results = server.map(abs, [])
     assert results
     assert iter(results) is results
@@ -305,7 +305,7 @@ def test_results_with_a_length_pass_for_a_generator(server):
 
 
 @pytest.mark.long
-def test_results_that_were_read_do_not_keep_their_input(server):
+def test_exhausted_results_release_their_input(server):
     items = {-1}
     results, watched = server.map(abs, items), weakref.ref(items)
     del items
@@ -314,7 +314,7 @@ def test_results_that_were_read_do_not_keep_their_input(server):
     assert watched() is None
 
 
-def test_the_results_are_a_generator_that_says_when_the_calls_run(server):
+def test_results_are_a_generator_whose_repr_explains_lazy_evaluation(server):
     results = server.map(abs, [-1, -2])
     assert inspect.isgenerator(results)  # or numpy.sum would return it without a word
     assert "as in list(server.map(...))" in repr(results)

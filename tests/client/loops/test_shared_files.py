@@ -63,14 +63,14 @@ WAYS = {
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_writes_reach_the_file(server, fill, output, way):
+def test_worker_writes_to_memmap_are_flushed_to_file(server, fill, output, way):
     WAYS[way](server, fill, output)
     assert output[:, -1].tolist() == [1, 2, 3, 4]
 
 
 @pytest.mark.parametrize("order", "CF")
 @pytest.mark.parametrize("dtype", ["i2", "c16", "i1,f8"])
-def test_views_with_any_layout(server, tmp_path, order, dtype):
+def test_writes_through_memmap_views_of_any_layout_are_flushed(server, tmp_path, order, dtype):
     array = np.memmap(tmp_path / "array", dtype, "w+", offset=3, shape=(5, 6), order=order)
     expected = np.zeros((5, 6), dtype)
 
@@ -85,7 +85,9 @@ def test_views_with_any_layout(server, tmp_path, order, dtype):
     assert array.tolist() == expected.tolist()
 
 
-def test_calls_keep_their_scratch_space(server, output, tmp_path):
+def test_concurrent_calls_keep_their_own_memmap_writes_and_warn_of_conflict(
+    server, output, tmp_path
+):
     def use(scratch, number):
         scratch[0] = number
         (tmp_path / "began").touch()
@@ -103,7 +105,7 @@ def test_calls_keep_their_scratch_space(server, output, tmp_path):
     assert any("the same element" in str(warning.message) for warning in caught)
 
 
-def test_a_lost_update_is_reported(server, output):
+def test_lost_memmap_update_warns(server, output):
     def add_one(total, _):
         total[0, 0] += 1
         return total[0, 0]
@@ -114,7 +116,7 @@ def test_a_lost_update_is_reported(server, output):
     assert any("the same element" in str(warning.message) for warning in caught)
 
 
-def test_the_calls_of_joblib_map_the_file_itself(server, output, tmp_path):
+def test_joblib_calls_memory_map_the_original_file(server, output, tmp_path):
     joblib = pytest.importorskip("joblib")
 
     def add_and_look(row):
@@ -133,7 +135,7 @@ def test_the_calls_of_joblib_map_the_file_itself(server, output, tmp_path):
         assert parallel([joblib.delayed(np.sum)(output)]) == [1]
 
 
-def test_a_replaced_file_is_read_and_writes_are_reported(server, fill, output, tmp_path):
+def test_memmap_of_replaced_file_is_readable_and_writes_warn(server, fill, output, tmp_path):
     output[:] = 2
     (tmp_path / "output").unlink()
     (tmp_path / "output").write_bytes(other := bytes(2 * output.nbytes))
@@ -143,7 +145,9 @@ def test_a_replaced_file_is_read_and_writes_are_reported(server, fill, output, t
     assert (tmp_path / "output").read_bytes() == other
 
 
-def test_private_mappings_and_results_are_copies(server, fill, output, tmp_path):
+def test_writes_to_copy_on_write_memmaps_and_results_do_not_change_file(
+    server, fill, output, tmp_path
+):
     private = np.memmap(tmp_path / "output", float, "c")
     list(server.map(fill, [private], [1000]))
     [result] = server.map(lambda row: row, [output[0]])
@@ -152,7 +156,7 @@ def test_private_mappings_and_results_are_copies(server, fill, output, tmp_path)
 
 
 @pytest.mark.parametrize("is_item", [False, True])
-def test_the_cache_says_that_it_skips_writes(server, fill, output, is_item):
+def test_cached_loop_warns_that_cache_hits_skip_memmap_writes(server, fill, output, is_item):
     arguments = (fill, [output], [0]) if is_item else (partial(fill, output), [0])
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -197,7 +201,7 @@ log("the end")
 """
 
 
-def test_logs_and_the_files_of_a_module_keep_everything(tmp_path):
+def test_worker_writes_to_logs_and_module_level_files_are_not_lost(tmp_path):
     (tmp_path / "shared.py").write_text(MODULE)
     (tmp_path / "script.py").write_text(SCRIPT)
     done = subprocess.run(

@@ -53,7 +53,7 @@ def check_refused(server, shared, use, words):
         list(server.map(lambda _: use(shared), [0]))
 
 
-def test_the_objects_of_a_manager(server, manager):
+def test_manager_proxies_work_in_workers(server, manager):
     progress, lock, total = manager.Queue(), manager.Lock(), manager.Value("i", 0)
     done, names, nested = manager.Event(), manager.Namespace(), manager.dict(seen=manager.list())
 
@@ -71,7 +71,7 @@ def test_the_objects_of_a_manager(server, manager):
 
 
 @pytest.mark.long
-def test_a_manager_with_another_key_in_all_ways(server, other_manager):
+def test_manager_with_custom_authkey_works_in_every_api(server, other_manager):
     found = other_manager.list()
     list(server.map(lambda to, n: to.append(n), repeat(found), [1, 2]))
     server.read([3]).map(lambda n: found.append(n)).collect()
@@ -83,7 +83,7 @@ def test_a_manager_with_another_key_in_all_ways(server, other_manager):
     assert sorted(found) == [1, 2, 3, 4, 5, 6]
 
 
-def test_an_object_outlives_a_killed_worker(server, manager):
+def test_managed_object_survives_killed_worker(server, manager):
     found = manager.list()
 
     def die_once(number):
@@ -95,14 +95,14 @@ def test_an_object_outlives_a_killed_worker(server, manager):
     assert list(found) == [7, 7]
 
 
-def test_no_pickle_has_the_key(other_manager):
+def test_pickles_do_not_contain_manager_authkey(other_manager):
     found = other_manager.list([1])
     items = pickle_items([found])
     assert KEY not in items + pickle_functions(Job(lambda *_: found, max), private=True)
     assert list(pickle.loads(items)[0]) == [1]
 
 
-def test_a_manager_is_refused_on_another_machine(server, other_manager, monkeypatch):
+def test_manager_proxy_is_rejected_on_another_machine(server, other_manager, monkeypatch):
     stamp = managers.get_file_identity
     monkeypatch.setattr(managers, "_key_files", {})
     monkeypatch.setattr(managers, "get_file_identity", lambda path: (*stamp(path)[:2], "elsewhere"))
@@ -112,24 +112,24 @@ def test_a_manager_is_refused_on_another_machine(server, other_manager, monkeypa
 @pytest.mark.parametrize(
     ("kind", "arguments"), [("Lock", ()), ("SimpleQueue", ()), ("Value", "i"), ("Array", ("i", 2))]
 )
-def test_locks_queues_and_shared_values(server, kind, arguments):
+def test_multiprocessing_locks_queues_and_values_are_rejected(server, kind, arguments):
     shared = getattr(multiprocessing.get_context("fork"), kind)(*arguments)
     check_refused(server, shared, repr, r"multiprocessing\.[\w.]+\)?, which cannot be pickled")
 
 
-def test_a_pool(server):
+def test_thread_pool_object_is_rejected(server):
     with ThreadPool(1) as pool:
         check_refused(server, pool, repr, "ThreadPool")
     pool.join()
 
 
-def test_a_queue_of_threads_as_an_item(server):
+def test_queue_queue_as_item_is_rejected_with_hint(server):
     with pytest.raises(MapReduceError, match=f"item 0.*{ADVICE}"):
         list(server.map(repr, [queue.Queue()]))
 
 
 @pytest.mark.long
-def test_a_connection_fails_only_if_it_is_used(server):
+def test_pipe_connection_raises_only_if_worker_uses_it(server):
     here, there = multiprocessing.Pipe()
     with here, there:
         check_refused(server, there, lambda end: end.fileno(), "a multiprocessing connection")

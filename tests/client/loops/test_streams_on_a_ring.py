@@ -23,7 +23,7 @@ def kill(node):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_open", [False, True], ids=["pipeline", "map"])
-def test_each_item_comes_once_although_the_master_is_killed(gate, is_open):
+def test_each_result_is_yielded_once_even_if_master_is_killed(gate, is_open):
     wait = gate.waiter()
 
     def label(number):
@@ -46,7 +46,7 @@ def test_each_item_comes_once_although_the_master_is_killed(gate, is_open):
 
 
 @pytest.mark.slow
-def test_the_items_before_a_failure_outlive_the_master(gate):
+def test_results_before_a_failure_are_yielded_after_master_is_killed(gate):
     wait = gate.waiter()
 
     def invert(number):
@@ -67,7 +67,7 @@ def test_the_items_before_a_failure_outlive_the_master(gate):
         assert got == [0, 1, 2]
 
 
-def test_a_loop_that_draws_its_bar_notices_that_the_cluster_is_gone(monkeypatch):
+def test_loop_with_progress_bar_raises_when_cluster_is_lost(monkeypatch):
     monkeypatch.setattr(outage, "JOB_LOST_S", 1.0)
     with (
         LocalCluster(1, slots=1) as cluster,

@@ -27,7 +27,7 @@ def has_reader():
     return any(thread.name == "map-reduce-input" for thread in threading.enumerate())
 
 
-def test_a_read_that_takes_too_long_ends_after_its_current_item(monkeypatch):
+def test_slow_input_read_stops_after_current_item(monkeypatch):
     def numbers():
         for number in range(10_000):
             if number == 1000:
@@ -42,7 +42,7 @@ def test_a_read_that_takes_too_long_ends_after_its_current_item(monkeypatch):
     assert items.has_more
 
 
-def test_a_thread_reads_no_more_than_a_batch_of_large_items():
+def test_reader_thread_buffers_at_most_one_batch_of_large_items():
     large = (bytes(1 << 20) for _ in range(500))
     items = ThreadedInput(large, None, start_singly=False, can_change=True)
     assert not items.is_empty()
@@ -54,7 +54,7 @@ def test_a_thread_reads_no_more_than_a_batch_of_large_items():
 
 @pytest.mark.long
 @each_way
-def test_a_loop_can_fill_its_own_input(server, way):
+def test_loop_body_can_feed_its_own_input_queue(server, way):
     def find_links(page):
         return [link for link in (2 * page, 2 * page + 1) if link < 40]
 
@@ -71,7 +71,7 @@ def test_a_loop_can_fill_its_own_input(server, way):
 @pytest.mark.long
 @each_way
 @pytest.mark.parametrize("count", [0, 60])
-def test_a_thread_keeps_the_items_as_they_were_and_the_error_in_its_place(server, way, count):
+def test_reader_thread_snapshots_items_and_raises_input_error_in_order(server, way, count):
     def rows():
         row = {}
         for row["n"] in range(count):
@@ -85,7 +85,7 @@ def test_a_thread_keeps_the_items_as_they_were_and_the_error_in_its_place(server
 
 
 @pytest.mark.long
-def test_the_thread_sees_context_variables_and_ends_with_the_loop(server):
+def test_reader_thread_inherits_context_variables_and_exits_with_loop(server):
     unit = contextvars.ContextVar("unit")
     unit.set("m")
     results = server.map(str.upper, (unit.get() for _ in itertools.count()), read_in_thread=True)
@@ -98,7 +98,7 @@ def test_the_thread_sees_context_variables_and_ends_with_the_loop(server):
 @pytest.mark.long
 @pytest.mark.parametrize("count", [1, 100])
 @each_way
-def test_by_default_a_waiting_input_causes_one_warning(server, way, count, monkeypatch, gate):
+def test_blocking_input_warns_once_without_read_in_thread(server, way, count, monkeypatch, gate):
     monkeypatch.setattr(map_loop, "INPUT_WAIT_S_MAX", 0.2)
     threads, wait = set(), gate.waiter()
 
@@ -126,7 +126,7 @@ def test_by_default_a_waiting_input_causes_one_warning(server, way, count, monke
 
 
 @pytest.mark.long
-def test_leaving_a_loop_frees_its_generator_at_once(server):
+def test_abandoning_loop_closes_input_generator(server):
     def numbers():
         try:
             yield from itertools.count()
@@ -138,6 +138,6 @@ def test_leaving_a_loop_frees_its_generator_at_once(server):
     eventually(lambda: ended)
 
 
-def test_a_loop_that_runs_as_jobs_refuses_a_thread(server):
+def test_read_in_thread_is_rejected_for_cached_loop(server):
     with pytest.raises(ConfigError, match="read_in_thread=True does not work with the cache"):
         server.map(abs, [1], options=Options(cache=True), read_in_thread=True)

@@ -8,7 +8,7 @@ from map_reduce import ServerInterface
 from map_reduce.errors import WorkerDiedError
 
 
-def test_living_workers_differ_and_a_new_one_takes_a_free_number(tmp_path_factory):
+def test_live_workers_have_distinct_names_and_replacement_reuses_free_number(tmp_path_factory):
     def meet(folder):
         import multiprocessing
 

@@ -50,7 +50,7 @@ def embed(read, tmp_path):
         ),
     ],
 )
-def test_only_bad_items_are_lost_and_a_limit_counts_their_batch_once(embed, arguments):
+def test_only_bad_items_are_skipped_and_limit_counts_their_batch_once(embed, arguments):
     bad = [0, 5, 6, 63]
     good = [number for number in NUMBERS if number not in bad]
     step = embed(bad, "skip:2", **arguments)
@@ -62,7 +62,7 @@ def test_only_bad_items_are_lost_and_a_limit_counts_their_batch_once(embed, argu
 
 
 @pytest.mark.parametrize("dedupe", [False, True])
-def test_a_share_is_one_of_items(embed, dedupe):
+def test_percentage_limit_counts_items_not_batches(embed, dedupe):
     assert len(embed([1, 20, 40], "skip:5%", dedupe=dedupe).collect()) == 61
     with pytest.raises(BadRecordsError, match=r"6\.25 %"):
         embed([1, 2, 20, 40], "skip:5%", dedupe=dedupe).collect()
@@ -75,7 +75,7 @@ def test_a_second_run_sends_only_the_bad_item(embed, sent):
     assert sent() == [[21]]
 
 
-def test_a_search_does_not_retry_the_bad_item(embed, sent):
+def test_search_for_bad_item_does_not_retry_it(embed, sent):
     assert len(embed([21], retry=Retry(3, backoff_s=0)).collect()) == 63
     assert sent().count([21]) == 1
 
@@ -87,22 +87,22 @@ def wrap_lost_connection(text):
 
 
 @pytest.mark.parametrize("error", [ConnectionError, wrap_lost_connection])
-def test_an_outage_is_not_searched(embed, sent, error):
+def test_outage_does_not_trigger_search_for_bad_items(embed, sent, error):
     assert embed(NUMBERS, error=error).collect() == []
     assert len(sent()) == 4
 
 
-def test_an_outage_with_an_unknown_error_gets_few_probes(embed, sent):
+def test_outage_with_unknown_error_causes_few_extra_calls(embed, sent):
     assert embed(NUMBERS, size=2).collect() == []
     assert len(sent()) <= 32 + 8 + 32 / 4
 
 
-def test_a_search_takes_no_calls_from_calls_max(embed):
+def test_search_for_bad_item_does_not_use_up_calls_max(embed):
     with pytest.warns(Warning, match="a batch of 16 items failed as a whole"):
         assert embed([1], calls_max=4).collect() == NUMBERS[16:]
 
 
-def test_a_job_that_cannot_skip_makes_no_search(embed, sent):
+def test_batch_is_not_searched_if_bad_records_cannot_be_skipped(embed, sent):
     with pytest.raises(MapError):
         embed([1], "fail").collect()
     assert {*map(len, sent())} == {16}

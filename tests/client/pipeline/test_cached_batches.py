@@ -37,7 +37,7 @@ def embed(read, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("as_file", [False, True])
-def test_an_edit_costs_a_few_batches(embed, as_file):
+def test_editing_input_recomputes_only_a_few_batches(embed, as_file):
     sizes = sorted(map(len, embed(TEXTS, as_file=as_file, concurrency=4)))
     assert 5 <= sizes[1] <= sizes[-1] <= 10
     assert 3 <= len(embed(EDITED, as_file=as_file, concurrency=4)) <= 12
@@ -56,14 +56,14 @@ def test_only_new_items_are_sent(embed, arguments):
 
 
 @pytest.mark.long
-def test_stored_batches_serve_single_items(embed):
+def test_results_cached_per_batch_are_reused_with_per_item(embed):
     embed(TEXTS, concurrency=4)
     assert embed(TEXTS, per_item=True) == []
     assert embed(TEXTS[::-3], per_item=True) == []
 
 
 @pytest.mark.long
-def test_the_rows_of_frames_are_single_results(read, calls):
+def test_dataframe_rows_are_cached_individually(read, calls):
     pytest.importorskip("pandas")
     double = calls.noting("double", lambda frame: frame.assign(twice=2 * frame["n"]))
     for numbers in ([1, 2, 3], [3, 1]):
@@ -73,14 +73,14 @@ def test_the_rows_of_frames_are_single_results(read, calls):
     assert calls.count("double") == 1
 
 
-def test_take_calls_one_batch(read, calls):
+def test_take_processes_only_one_batch(read, calls):
     steps = read(TEXTS, options=Options(cache=True)).map_batches(calls.noting("ask"), 10, retry=2)
     assert steps.take(3) == TEXTS[:3]
     assert calls.count("ask") == 1
 
 
 @pytest.mark.long
-def test_a_wrong_number_of_results_is_retried_and_then_an_error(read, calls):
+def test_wrong_number_of_results_is_retried_and_then_raises(read, calls):
     short = calls.noting("short", lambda batch: batch[1:])
     with pytest.raises(MapError, match=r"got 3 items and returned 2.*\n.*map_batches\(noted\)"):
         read([1, 2, 3]).map_batches(short, per_item=True, retry=2).start().result()
@@ -107,7 +107,7 @@ print(len(open("sent").read()))
 
 
 @pytest.mark.long
-def test_batches_of_the_last_release_are_not_paid_again(tmp_path):
+def test_batches_cached_by_earlier_release_are_not_recomputed(tmp_path):
     versions = Versions(tmp_path)
     assert versions.script("0.3.0", COUNT_SENT) == "100"
     assert versions.script(None, COUNT_SENT, "per_item") == "100"

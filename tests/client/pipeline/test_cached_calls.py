@@ -20,7 +20,7 @@ def run(job):
     return job.result(), job.report.cache
 
 
-def test_calls_are_reused_whatever_their_limits_and_the_other_steps_are(read, calls, options):
+def test_cached_calls_are_reused_after_limits_and_other_steps_change(read, calls, options):
     ask = calls.noting("ask")
     read(range(5), options=options()).map(ask, concurrency=2).collect()
     later = read(range(-1, 6), options=options()).filter(bool).map(ask, rate="1000/s", retry=2)
@@ -81,7 +81,7 @@ def test_the_report_says_that_the_function_has_changed(server, options):
 
 
 @pytest.mark.slow
-def test_answers_that_need_many_lookups_are_found_in_their_order(read, calls, options):
+def test_results_that_need_many_cache_lookups_keep_their_order(read, calls, options):
     ask = calls.noting("ask", lambda n: bytes([n]) * (600_000 if n % 3 else 1))
     read(range(0, 80, 2), options=options()).map(ask, concurrency=2).count()
     answers = read(range(60), options=options()).map(ask, retry=2)

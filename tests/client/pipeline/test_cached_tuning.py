@@ -33,7 +33,7 @@ def run(pipeline):
     return items, [stage.is_reused for stage in handle.progress.stages if stage.label]
 
 
-def test_cheap_steps_have_the_plan_of_a_run_without_a_cache(read, sales):
+def test_cheap_steps_have_same_plan_with_and_without_cache(read, sales):
     def explain(options):
         joined = sales(options).filter(lambda row: row["id"]).join(read(SHOPS), "shop", merge=True)
         return joined.aggregate("city", total=("price", reducers.sum)).sort("city").explain()
@@ -43,7 +43,9 @@ def test_cheap_steps_have_the_plan_of_a_run_without_a_cache(read, sales):
 
 
 @pytest.mark.parametrize("is_broadcast", [True, False])
-def test_stored_rows_never_serve_steps_that_see_more(read, sales, monkeypatch, is_broadcast):
+def test_cached_pruned_rows_are_not_reused_by_steps_that_need_more_columns(
+    read, sales, monkeypatch, is_broadcast
+):
     monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 1 << 20 if is_broadcast else -1)
     rows = (
         sales().filter(lambda row: row["id"] > 9).join(read(SHOPS), "shop", merge=True).sort("id")
@@ -55,13 +57,13 @@ def test_stored_rows_never_serve_steps_that_see_more(read, sales, monkeypatch, i
     assert rows.collect() == [ROWS[10] | SHOPS[1], ROWS[11] | SHOPS[2]]
 
 
-def test_entries_of_a_feed_depend_on_its_columns(sales):
+def test_cache_entries_of_input_depend_on_columns_read(sales):
     rows = sales().filter(lambda row: row["id"] == 1).rebalance()
     assert rows.select("price").collect() == [{"price": 10}]
     assert rows.collect() == [ROWS[1]]
 
 
-def test_steps_in_reduce_tasks_are_a_part_of_the_stored_stage(sales, monkeypatch):
+def test_changing_steps_fused_into_reduce_tasks_does_not_reuse_stale_stage(sales, monkeypatch):
     monkeypatch.setattr(reduce_fusion, "ITEMS_MIN", 0)
     counts = sales().count_by("shop")
     doubled = counts.map(lambda pair: ("all", 2 * pair[1]))
@@ -73,7 +75,7 @@ def test_steps_in_reduce_tasks_are_a_part_of_the_stored_stage(sales, monkeypatch
     assert counts.map(lambda pair: ("all", pair[1])).collect() == [("all", 4)] * 3
 
 
-def test_a_costly_step_outlasts_edits_that_see_more_columns(sales, calls):
+def test_costly_step_stays_cached_when_later_steps_use_other_columns(sales, calls):
     ask = calls.noting("ask")
     rows = sales().filter(lambda row: ask(row["id"]) == 1).sort("id")
     assert "all columns, for the cache, since filter(" in rows.select("price").explain()
@@ -82,7 +84,7 @@ def test_a_costly_step_outlasts_edits_that_see_more_columns(sales, calls):
     assert calls.count("ask") == len(ROWS)
 
 
-def test_a_costly_map_reads_few_columns_and_outlasts_a_new_branch(sales, calls):
+def test_costly_map_prunes_columns_and_stays_cached_after_adding_branch(sales, calls):
     ask, rows = calls.noting("ask"), sales()
     notes = rows.map(lambda row: ask(row["note"]))
     assert "1 of 4 columns" in notes.explain()
@@ -91,25 +93,25 @@ def test_a_costly_map_reads_few_columns_and_outlasts_a_new_branch(sales, calls):
     assert calls.count("ask") == len(ROWS)
 
 
-def test_cheap_steps_use_the_stages_of_a_stable_plan(sales, calls):
+def test_cheap_steps_reuse_stages_cached_by_stable_plan(sales, calls):
     rows = sales().sort("price")
     rows.map(calls.noting("ask")).collect()
     assert run(rows.select("id")) == ([{"id": row["id"]} for row in ROWS], [True, True, False])
 
 
-def test_a_version_keeps_stored_rows_whole(sales):
+def test_cache_version_disables_column_pruning_of_stored_rows(sales):
     rows = sales(Options(cache=Cache(version="1"))).sort("id").select("price")
     assert "all columns, for the version" in rows.explain()
 
 
-def test_the_entries_of_cheap_steps_do_not_give_a_loop_the_tuned_plan(sales):
+def test_costly_step_reads_all_columns_even_if_pruned_stages_are_cached(sales):
     rows = sales().sort("price")
     rows.select("id").collect()
     searched = rows.filter(lambda row: any(row["id"] == one for one in (1, 2))).sort("id")
     assert "all columns, for the cache, since filter(" in searched.select("id").explain()
 
 
-def test_a_job_on_a_sorted_handle_is_paid_once(server, sales, calls):
+def test_second_job_on_sorted_handle_reuses_cached_calls(server, sales, calls):
     ask = calls.noting("ask")
     for _ in range(2):
         handle = sales().sort("shop").start()
@@ -120,7 +122,7 @@ def test_a_job_on_a_sorted_handle_is_paid_once(server, sales, calls):
     assert calls.count("ask") == len(ROWS)
 
 
-def test_a_later_field_is_in_a_key_only_if_it_is_set(monkeypatch):
+def test_newly_added_plan_field_enters_cache_key_only_if_set(monkeypatch):
     monkeypatch.setitem(FORMS, plan.SampleItems, "Sample fraction seed")
     sample = plan.SampleItems(0.5, 1)
     assert describe_form(sample) == ("Sample", [0.5, 1])

@@ -31,7 +31,7 @@ with ServerInterface() as server:
 """
 
 
-def test_a_run_uses_the_whole_limit_and_the_next_one_needs_exactly_the_rest(read, calls):
+def test_run_stops_at_calls_max_and_next_run_makes_only_remaining_calls(read, calls):
     numbers = read(range(70), options=Options(cache=Cache(values=uuid.uuid4().hex)))
     asked = numbers.map(calls.noting("ask"), concurrency=4, calls_max=35)
     with pytest.raises(CallLimitError, match=r"test_call_limit.py.*calls_max=35.*in the cache"):
@@ -43,7 +43,7 @@ def test_a_run_uses_the_whole_limit_and_the_next_one_needs_exactly_the_rest(read
 
 @pytest.mark.long
 @pytest.mark.workers
-def test_a_cancelled_run_keeps_every_answer(read, calls, tmp_path):
+def test_cancelled_run_caches_all_completed_calls(read, calls, tmp_path):
     def answer(n):
         if n == 5 and not (tmp_path / "waiting").exists():
             (tmp_path / "waiting").touch()
@@ -60,7 +60,7 @@ def test_a_cancelled_run_keeps_every_answer(read, calls, tmp_path):
 
 
 @pytest.mark.long
-def test_the_flag_limits_a_run_and_names_the_function(tmp_path, monkeypatch, capsys):
+def test_calls_max_flag_limits_run_and_error_names_function(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "lines.txt").write_text("a\nb\nc\n")
     (tmp_path / "paid.py").write_text("def ask(number, line): return [(line, 1)]")
@@ -71,7 +71,7 @@ def test_the_flag_limits_a_run_and_names_the_function(tmp_path, monkeypatch, cap
 
 
 @pytest.mark.long
-def test_retries_of_a_job_count(server, calls):
+def test_retries_count_toward_calls_max(server, calls):
     ask = calls.noting("ask", lambda n: 1 / 0)
     options = Options(retry=Retry(9, backoff_s=0), calls_max=4)
     with pytest.raises(CallLimitError):
@@ -80,14 +80,14 @@ def test_retries_of_a_job_count(server, calls):
 
 
 @pytest.mark.long
-def test_the_limit_holds_across_the_rounds_of_take(read, calls):
+def test_calls_max_applies_across_rounds_of_take(read, calls):
     with pytest.raises(CallLimitError, match="calls_max=5"):
         read(range(50)).filter(calls.noting("ask", lambda n: n > 40), calls_max=5).take(2)
     assert calls.count("ask") == 5
 
 
 @pytest.mark.long
-def test_the_limit_holds_in_a_loop_over_a_generator(server, calls):
+def test_calls_max_applies_to_loop_over_generator(server, calls):
     first = server._session.cluster.items_per_chunk * 2
     with pytest.raises(CallLimitError):
         list(
@@ -98,7 +98,7 @@ def test_the_limit_holds_in_a_loop_over_a_generator(server, calls):
 
 @pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_signal_keeps_every_answer(tmp_path, monkeypatch, number):
+def test_run_stopped_by_signal_caches_all_completed_calls(tmp_path, monkeypatch, number):
     monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path / "cache"))
     (tmp_path / "script.py").write_text(SCRIPT)
     (tmp_path / "stop").touch()

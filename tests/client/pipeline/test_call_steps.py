@@ -20,7 +20,7 @@ async def parse(text):
     return int(text)
 
 
-def test_each_kind_of_step_gives_what_it_gives_on_a_list(read):
+def test_async_map_filter_flat_map_and_map_batches_return_expected_items(read):
     async def is_small(number):
         return number < 8
 
@@ -62,14 +62,14 @@ def test_explain_shows_a_stage_for_each_step_and_calls_nothing(read, calls):
     ],
     ids=["branches", "sort", "top", "join", "first items of branches"],
 )
-def test_each_item_is_called_once(read, calls, finish, expected):
+def test_function_is_called_once_per_item(read, calls, finish, expected):
     asked = read(range(6)).map(calls.noting("ask"), concurrency=3)
     assert finish(asked, read) == expected
     assert calls.count("ask") == 6
 
 
 @pytest.mark.long
-def test_take_calls_only_the_items_that_it_returns(read, calls):
+def test_take_processes_only_the_items_that_it_returns(read, calls):
     first, second = calls.noting("first"), calls.noting("second")
     steps = read(itertools.count()).map(first, concurrency=50).map(str).map(second, retry=2)
     assert steps.take(3) == ["0", "1", "2"]
@@ -77,21 +77,21 @@ def test_take_calls_only_the_items_that_it_returns(read, calls):
 
 
 @pytest.mark.long
-def test_take_after_a_sort_calls_only_the_first_items(read, calls):
+def test_take_after_sort_processes_only_first_items(read, calls):
     steps = read(range(500)).sort(reverse=True).map(calls.noting("ask"), concurrency=50)
     assert steps.take(2) == [499, 498]
     assert calls.count("ask") == 2
 
 
 @pytest.mark.long
-def test_take_calls_more_items_while_a_filter_drops_them(read, calls):
+def test_take_processes_more_items_while_filter_drops_them(read, calls):
     asked = read(range(5000)).map(calls.noting("ask"), concurrency=50)
     assert asked.filter(lambda number: number % 5 == 4).take(3) == [4, 9, 14]
     assert calls.count("ask") < 30
 
 
 @pytest.mark.long
-def test_take_calls_one_batch(read, calls):
+def test_take_processes_only_one_batch(read, calls):
     large = [str(number) * 50_000 for number in range(9)]
     steps = read(large).map_batches(calls.noting("ask"), size=4, concurrency=5)
     assert steps.take(3) == large[:3]
@@ -99,7 +99,7 @@ def test_take_calls_one_batch(read, calls):
 
 
 @pytest.mark.long
-def test_origins_are_those_of_the_input(read, letters):
+def test_origin_refers_to_input_file_and_line(read, letters):
     steps = read(letters).filter(lambda line: line != "a").map(lambda _: origin(), concurrency=2)
     assert steps.collect() == steps.take(5) == [(str(letters), 1), (str(letters), 2)]
 
@@ -132,7 +132,7 @@ def test_a_step_that_has_failed_inline_can_be_replayed_by_another_program():
 
 
 @pytest.mark.long
-def test_a_bad_record_before_the_batches_does_not_make_them_smaller(tmp_path):
+def test_skipped_bad_record_does_not_shrink_later_batches(tmp_path):
     (path := tmp_path / "numbers.txt").write_text("1\nx\n2\n3\n")
     with ServerInterface("embedded", slots=1, quiet=True) as server:  # so no task is divided
         numbers = server.read(path, options=Options(on_bad_record="skip:1")).map(int)
@@ -140,7 +140,7 @@ def test_a_bad_record_before_the_batches_does_not_make_them_smaller(tmp_path):
 
 
 @pytest.mark.long
-def test_wrong_limits_are_refused_where_they_are_written(read):
+def test_invalid_call_limits_are_rejected_when_step_is_defined(read):
     items = read([1])
     for write, kind, message in [
         (lambda: items.map(str, concurrency=0), ConfigError, "at least 1"),
@@ -155,7 +155,7 @@ def test_wrong_limits_are_refused_where_they_are_written(read):
 
 @pytest.mark.slow
 @pytest.mark.workers
-def test_an_exit_in_a_task_of_the_function_does_not_end_the_event_loop(read):
+def test_system_exit_in_asyncio_task_is_reported_as_map_error(read):
     async def leave():
         raise SystemExit(3)
 

@@ -91,16 +91,16 @@ def test_a_function_without_a_loop_is_cheap(name):
 
 
 @pytest.mark.parametrize("name", COSTLY)
-def test_any_loop_is_costly(name):
+def test_function_with_any_loop_is_costly(name):
     assert is_costly(plan.MapItems(COSTLY[name]))
 
 
-def test_a_ready_made_search_is_costly_and_a_sum_is_not():
+def test_builtin_regex_map_is_costly_but_builtin_sum_is_not():
     assert is_costly(plan.ApplyReadyMade(maps.groups("(a+) (b)")))
     total = steps.ReduceStep("reduce", "job.py:2", (read([(1, 2)]),), reducers.sum, None)
     assert not find_costly_steps(total).steps
 
 
 @pytest.mark.parametrize("item", [PATTERN, count_down])
-def test_items_can_have_loops_too(item):
+def test_input_items_whose_code_can_loop_count_as_costly(item):
     assert find_costly_steps(read([item])).steps

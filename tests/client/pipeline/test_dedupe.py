@@ -67,7 +67,7 @@ def calls(tmp_path):
     ],
     ids=["map", "filter", "flat_map"],
 )
-def test_equal_items_are_called_once(server, calls, method, function, expected, options):
+def test_equal_items_share_one_call(server, calls, method, function, expected, options):
     items = getattr(server.read(WORDS, options=options), method)(calls.of(function), dedupe=True)
     assert items.map(lambda item: item).collect() == expected
     assert sorted(calls.take()) == sorted(map(repr, set(WORDS)))
@@ -83,7 +83,7 @@ def test_each_item_has_its_own_copy_and_origin(server):
     assert items.map(add_origin).collect() == [["a", 0], ["b", 0], ["a", 1], ["a", 1]]
 
 
-def test_items_of_different_types_are_different(server):
+def test_equal_values_of_different_types_are_not_deduplicated(server):
     items = [1, 1.0, True, {"a": [1]}, {"a": [1]}, None]
     assert [*server.map(repr, items, dedupe=True)] == [*map(repr, items)]
 
@@ -104,7 +104,7 @@ def test_every_item_of_a_failed_call_is_a_bad_record(server, calls):
 
 @pytest.mark.long
 @pytest.mark.parametrize("run", [methodcaller("collect"), methodcaller("take", 2)], ids=repr)
-def test_equal_bad_records_count_and_the_warning_names_their_cause(server, run):
+def test_duplicate_bad_records_count_toward_limit_and_warning_names_cause(server, run):
     def numbers(rule):
         options = Options(on_bad_record=rule)
         return server.read(["1", "x", "x", "x", "2"], options=options).map(int, dedupe=True)
@@ -118,7 +118,7 @@ def test_equal_bad_records_count_and_the_warning_names_their_cause(server, run):
 
 
 @pytest.mark.long
-def test_a_share_of_bad_records_is_one_of_all_items(server):
+def test_bad_record_percentage_is_based_on_all_items_including_duplicates(server):
     options = Options(on_bad_record="skip:10%")
     assert server.read(["1"] * 19 + ["x"], options=options).map(int, dedupe=True).count() == 19
     with pytest.raises(BadRecordsError, match="3 of 20 records"):
@@ -126,13 +126,13 @@ def test_a_share_of_bad_records_is_one_of_all_items(server):
 
 
 @pytest.mark.long
-def test_server_map_needs_one_length_and_limits_the_different_items(server):
+def test_server_map_accepts_infinite_argument_and_calls_max_counts_distinct_items(server):
     powers = server.map(pow, [2, 3, 2, 3], itertools.repeat(2), dedupe=True, calls_max=2)
     assert [*powers] == [4, 9, 4, 9]
 
 
 @pytest.mark.long
-def test_take_calls_few_items_and_each_once(server, calls):
+def test_take_processes_few_items_and_each_only_once(server, calls):
     numbers = server.read([0] * 5 + [1, 0, 1] + [*range(2, 500)]).map(calls.of(abs), dedupe=True)
     assert numbers.filter(bool).take(3) == [1, 1, 2]
     assert len(made := calls.take()) == len(set(made)) < 20
@@ -146,7 +146,7 @@ def test_take_draws_the_same_numbers_as_collect(server):
 
 @pytest.mark.long
 @pytest.mark.parametrize("options", [Options(), Options(seed=1, cache=True)], ids=["plain", "seed"])
-def test_batches_have_only_different_items(server, calls, options):
+def test_batches_contain_only_distinct_items(server, calls, options):
     function = calls.of(partial(map, len))
     lengths = server.read(WORDS, options=options).map_batches(function, 3, dedupe=True)
     assert lengths.estimate()[0][1:5] == (7, 4, 0, 2)
@@ -158,18 +158,18 @@ def test_batches_have_only_different_items(server, calls, options):
 
 
 @pytest.mark.long
-def test_the_results_of_batches_can_be_the_items(server):
+def test_output_of_map_batches_can_be_deduplicated(server):
     assert server.read(WORDS).map_batches(list, 3).map(str, dedupe=True).collect() == WORDS
 
 
 @pytest.mark.long
-def test_wrong_uses_are_refused(server):
+def test_non_boolean_dedupe_is_rejected(server):
     with pytest.raises(ConfigError, match="True or False"):
         server.read(WORDS).map(len, dedupe="yes")
 
 
 @pytest.mark.long
-def test_estimate_prints_what_is_known(server, calls):
+def test_estimate_reports_known_call_counts_without_calling(server, calls):
     lengths = server.read(WORDS).map(calls.of(len), rate="1/min", dedupe=True)
     other = server.read([1]).map(abs, retry=2)
     assert str(lengths.map(str, retry=2).concat(other).estimate()).splitlines() == [

@@ -15,7 +15,7 @@ DAY = date(2026, 1, 1)
 
 
 @pytest.mark.parametrize("is_cached", [False, True])
-def test_equal_rows_are_one_key(read, is_cached):
+def test_equal_rows_are_merged_despite_column_order_and_numeric_type(read, is_cached):
     ones = (1, 1.0, True, Decimal("1.00"), Fraction(1))
     rows = [{"a": one, "b": other} for other in (None, DAY, "x") for one in ones]
     rows += [{"b": float("nan"), "a": one} for one in ones]
@@ -24,7 +24,7 @@ def test_equal_rows_are_one_key(read, is_cached):
     assert sorted(str(row["b"]) for row in found) == ["2026-01-01", "None", "nan", "x"]
 
 
-def test_flat_keys_are_equal_if_their_rows_are():
+def test_flattened_keys_are_equal_exactly_if_rows_are_equal():
     rows = [{}, {"a": 1}, {"b": 1}, {"a": None}, {"a": [1]}, {"a": (1,)}, {1: 1}, {1.0: True}, (1,)]
     rows += [{"a": 1, "b": 2}, {"b": 2, "a": 1}, {"b": 1, "a": 2}, {"a": {"b": None}}]
     rows += [MappingProxyType({"a": Fraction(1)})]
@@ -33,12 +33,12 @@ def test_flat_keys_are_equal_if_their_rows_are():
     assert keys.are_plain([flattened({"a": 1, "b": None, "c": DAY})])
 
 
-def test_the_key_of_a_row_stays_that_of_cached_entries():
+def test_row_key_format_stays_compatible_with_cache_entries():
     row = {"a": 1, "b": None, "c": 0.5}
     assert frozen(row) == frozen(MappingProxyType(row)) == (dict, frozenset(row.items()))
 
 
-def test_the_cells_of_a_usual_row_are_not_visited_one_by_one(monkeypatch):
+def test_cells_of_simple_row_are_not_canonicalized_individually(monkeypatch):
     key = frozen({"a": 1, "b": "x", "c": 0.5, "d": Decimal(1), "e": DAY})
     visited, form_of = [], keys.canonical_form
     monkeypatch.setattr(keys, "canonical_form", lambda part: visited.append(part) or form_of(part))

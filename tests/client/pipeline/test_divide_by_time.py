@@ -54,7 +54,9 @@ def can_share(monkeypatch):
         collect_with_set_up,
     ],
 )
-def test_only_the_option_shares_this_work(run, by_time, inline, can_share, tmp_path):
+def test_tasks_with_visible_boundaries_are_divisible_only_with_divide_by_time(
+    run, by_time, inline, can_share, tmp_path
+):
     run(inline.read([{"n": 1}], options=Options(divide_by_time=by_time)), tmp_path / "out")
     assert {*can_share} == {by_time}
 
@@ -63,20 +65,20 @@ def test_only_the_option_shares_this_work(run, by_time, inline, can_share, tmp_p
     ("options", "combine", "expected"),
     [(Options(), None, False), (BY_TIME, None, True), (BY_TIME, add, False)],
 )
-def test_a_job_is_shared_unless_it_has_its_own_combiner(
+def test_job_tasks_are_divisible_unless_job_has_custom_combiner(
     options, combine, expected, inline, can_share
 ):
     inline.startup([1], lambda *pair: [pair], reducers.sum, combine, options=options).result()
     assert {*can_share} == {expected}
 
 
-def test_the_parts_of_a_cached_persist_do_not_depend_on_time(inline, can_share):
+def test_tasks_of_cached_persist_are_not_divided_by_time(inline, can_share):
     inline.read([1], options=Options(cache=True, divide_by_time=True)).map(abs).persist().collect()
     assert can_share == [False, True]
 
 
 @pytest.mark.long
-def test_small_lists_and_small_parts_become_few_files(tmp_path, monkeypatch):
+def test_divide_by_time_saves_small_inputs_in_fewer_files(tmp_path, monkeypatch):
     monkeypatch.delitem(sys.modules, PER_WORKER_MODULE)
     numbers = range(20_000)
     with ServerInterface("embedded", slots=6, quiet=True) as server:
@@ -92,6 +94,6 @@ def test_small_lists_and_small_parts_become_few_files(tmp_path, monkeypatch):
             assert len(save(data, seed=seed, divide_by_time=True)) <= 3 < len(save(data, seed=seed))
 
 
-def test_the_option_is_true_or_false():
+def test_non_boolean_divide_by_time_is_rejected():
     with pytest.raises(ConfigError, match="divide_by_time must be True or False, got 'no'"):
         Options(divide_by_time="no")

@@ -58,7 +58,9 @@ def list_reasons(division):
         (ITEMS.sort(), save("csv.gz", single_file=True), [SAVED_FILES, None]),
     ],
 )
-def test_each_stage_has_its_reason_until_the_option_lifts_it(pipeline, action, expected):
+def test_each_stage_reports_why_it_is_indivisible_unless_divide_by_time_is_set(
+    pipeline, action, expected
+):
     assert list_reasons(decide(pipeline, action)) == expected
     assert list_reasons(decide(pipeline, action, divide_by_time=False)) == expected
     assert not any(list_reasons(decide(pipeline, action, divide_by_time=True)))
@@ -69,7 +71,7 @@ def test_each_stage_has_its_reason_until_the_option_lifts_it(pipeline, action, e
     ("pipeline", "expected"),
     [(COMBINED, COMBINER), (ITEMS.filter(bool).map_batches(sorted), BATCHES)],
 )
-def test_option_does_not_lift_rules_that_protect_results(pipeline, expected, by_time):
+def test_divide_by_time_does_not_override_rules_that_protect_results(pipeline, expected, by_time):
     assert decide(pipeline, save("parquet"), divide_by_time=by_time).find_reason() == expected
 
 
@@ -84,11 +86,13 @@ def test_option_does_not_lift_rules_that_protect_results(pipeline, expected, by_
         (ITEMS, LOOP, {"divide_by_time": True}, False),
     ],
 )
-def test_job_begins_small_only_if_its_parts_are_unseen(pipeline, action, settings, expected):
+def test_job_starts_with_few_tasks_only_if_task_boundaries_are_invisible(
+    pipeline, action, settings, expected
+):
     assert decide(pipeline, action, **settings).begins_small is expected
 
 
-def test_explain_names_the_reason_only_if_there_is_one():
+def test_explain_shows_reason_only_if_tasks_cannot_be_divided():
     with ServerInterface("inline", quiet=True) as server:
         items = server.read([1]).filter(bool)
         assert "divided" not in items.explain()

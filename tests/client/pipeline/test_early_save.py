@@ -48,7 +48,7 @@ def spoil(row):
         ),
     ],
 )
-def test_the_files_are_those_of_a_stage_of_their_own(server, tmp_path, shuffle, options):
+def test_reduce_tasks_write_same_files_as_separate_save_stage(server, tmp_path, shuffle, options):
     early = shuffle(server.read(ROWS))
     late = early.flat_map(lambda row: [row])  # reduce tasks do not run this step before a save
     files = [*map(Path.read_bytes, early.save(tmp_path / "early", **options))]
@@ -59,14 +59,14 @@ def test_the_files_are_those_of_a_stage_of_their_own(server, tmp_path, shuffle, 
 
 
 @pytest.mark.long
-def test_a_bad_item_keeps_its_number_among_all(server, tmp_path):
+def test_error_reports_global_index_of_bad_item(server, tmp_path):
     with pytest.raises(MapError, match=f"at item {BAD} "):
         server.read(ROWS).map(spoil).sort("n").save(tmp_path, "jsonl")
 
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore:1 bad record")
-def test_a_share_of_bad_items_counts_those_that_are_saved_already(server, tmp_path):
+def test_bad_record_percentage_includes_items_saved_by_reduce_tasks(server, tmp_path):
     options = Options(on_bad_record=Skip(share=1.1 / len(ROWS)))
     pipeline = server.read(ROWS, options=options).map(spoil).sort("n")
     assert numbers_in(pipeline.save(tmp_path, "jsonl")) == [*range(BAD), *range(BAD + 1, len(ROWS))]
@@ -74,7 +74,7 @@ def test_a_share_of_bad_items_counts_those_that_are_saved_already(server, tmp_pa
 
 
 @pytest.mark.long
-def test_slow_steps_are_left_to_the_last_stage(server, tmp_path, calls):
+def test_slow_steps_are_deferred_to_last_stage(server, tmp_path, calls):
     def step(row):
         if row["n"] == 0:
             take_time(0.1)
@@ -86,7 +86,7 @@ def test_slow_steps_are_left_to_the_last_stage(server, tmp_path, calls):
     assert calls.count("step") == len(ROWS)
 
 
-def test_a_finished_file_is_never_joined_with_those_of_a_divided_task():
+def test_file_saved_early_is_not_merged_with_files_of_divided_task():
     def file(name, *span):
         return OutputPart(1, name, None, "text", span=PartSpan(*span) if span else None)
 

@@ -24,7 +24,7 @@ def count_rows(paths: list[Any]) -> list[int]:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_a_file_is_filled_in_few_attempts_whatever_the_sizes_of_rows(seed):
+def test_fill_file_approaches_size_limit_in_few_writes_for_any_row_sizes(seed):
     chance = random.Random(seed)
     sizes = [0, *accumulate(int(chance.paretovariate(0.7)) for _ in range(5000))]
     limit, written = chance.choice([1, 100, 10_000, 10**12]), []
@@ -43,7 +43,7 @@ def test_a_file_is_filled_in_few_attempts_whatever_the_sizes_of_rows(seed):
 
 @pytest.mark.long
 @pytest.mark.parametrize("format", ["jsonl", "jsonl.gz", "csv", "csv.gz", "parquet"])
-def test_files_are_nearly_as_large_as_allowed(server, tmp_path, format):
+def test_file_sizes_are_close_to_bytes_per_file(server, tmp_path, format):
     paths = server.read(ROWS).start().save(tmp_path / "a", format, bytes_per_file=40_000)
     sizes = [path.stat().st_size for path in paths]
     assert 36_000 <= min(sizes[:-1]) <= max(sizes) <= 40_000
@@ -54,7 +54,7 @@ def test_files_are_nearly_as_large_as_allowed(server, tmp_path, format):
 
 
 @pytest.mark.long
-def test_another_header_counts_too(server, tmp_path):
+def test_custom_header_counts_toward_bytes_per_file(server, tmp_path):
     header = ["a" * 300, "b"]
     paths = server.read(ROWS[:99]).save(tmp_path, "csv", header=header, bytes_per_file=1000)
     assert max(path.stat().st_size for path in paths) <= 1000
@@ -64,7 +64,7 @@ def test_another_header_counts_too(server, tmp_path):
 @pytest.mark.long
 @pytest.mark.parametrize("partition_by", [None, "half"])
 @pytest.mark.parametrize("has_frames", [False, True])
-def test_rows_are_limited_in_all_modes(server, tmp_path, partition_by, has_frames):
+def test_rows_per_file_applies_in_all_save_modes(server, tmp_path, partition_by, has_frames):
     expected = [row | {"half": at // 1500} for at, row in enumerate(ROWS)]
     rows = server.read([0]).flat_map(lambda _: expected)
     if has_frames:
@@ -81,13 +81,13 @@ def test_rows_are_limited_in_all_modes(server, tmp_path, partition_by, has_frame
 
 
 @pytest.mark.long
-def test_no_rows_give_one_file(server, tmp_path):
+def test_empty_result_is_saved_as_one_file(server, tmp_path):
     nothing = server.read([1]).filter(lambda _: False)
     assert count_rows(nothing.save(tmp_path, "parquet", rows_per_file=5)) == [0]
 
 
 @pytest.mark.long
-def test_what_cannot_be_limited_is_refused(server, tmp_path, monkeypatch):
+def test_invalid_or_unsupported_file_limits_are_rejected(server, tmp_path, monkeypatch):
     rows = server.read(ROWS[:5])
     with pytest.raises(ConfigError, match="rows_per_file needs a folder"):
         rows.save(tmp_path / "a.csv", single_file=True, rows_per_file=2)
@@ -103,7 +103,7 @@ def test_what_cannot_be_limited_is_refused(server, tmp_path, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"partition_by": "half"}], ids=["plain", "partitions"])
-def test_few_large_rows_wait_for_the_writer(server, tmp_path, options):
+def test_writer_buffers_only_a_few_large_rows(server, tmp_path, options):
     def images(_):
         import tracemalloc
 

@@ -55,7 +55,9 @@ def typed(rows):
 
 @pytest.mark.long
 @pytest.mark.parametrize("format", KINDS)
-def test_values_survive_from_rows_and_from_parquet(read, table, tmp_path, format):
+def test_values_and_types_round_trip_through_frames_from_rows_and_parquet(
+    read, table, tmp_path, format
+):
     def check(frame):
         assert type(frame) is KINDS[format]
         assert 0 < len(frame) <= 4
@@ -67,7 +69,7 @@ def test_values_survive_from_rows_and_from_parquet(read, table, tmp_path, format
 
 
 @pytest.mark.long
-def test_no_row_becomes_a_python_object(read, tmp_path):
+def test_frame_steps_do_not_convert_rows_to_python_objects(read, tmp_path):
     """Python has no date for these days, so any row that was made would be an error."""
     days = pa.table({"day": pa.array(range(10**8, 10**8 + 50), pa.date32()), "n": range(50)})
     pq.write_table(days, tmp_path / "days.parquet")
@@ -88,7 +90,7 @@ def test_no_row_becomes_a_python_object(read, tmp_path):
 
 
 @pytest.mark.long
-def test_frames_give_the_partitions_that_rows_give(read, table, tmp_path):
+def test_frames_and_rows_are_saved_in_same_partitions(read, table, tmp_path):
     def save(pipeline, name, by=("city", "day")):
         paths = pipeline.save(tmp_path / name, "parquet", partition_by=by)
         return {path.parent.relative_to(tmp_path / name) for path in paths}
@@ -109,7 +111,7 @@ def test_pandas_gets_the_columns_of_parquet_with_their_types(read, tmp_path):
     assert saved(steps, tmp_path / "out").schema == pa.schema({"n": "int8", "key": "string"})
 
 
-def test_frames_have_their_size_across_record_batches(read, table):
+def test_frame_size_is_respected_across_record_batches(read, table):
     sizes = read(Parquet(*table.paths, batches=True)).map_batches(
         lambda t: [len(t)], 3, format="arrow"
     )
@@ -120,7 +122,7 @@ def test_frames_have_their_size_across_record_batches(read, table):
 
 
 @pytest.mark.long
-def test_items_that_are_no_rows_get_the_columns_of_saved_items(read):
+def test_pairs_become_key_and_value_columns(read):
     assert read([("a", 1)]).map_batches(same, format="pandas").collect() == [
         {"key": "a", "value": 1}
     ]
@@ -138,7 +140,7 @@ def test_items_that_are_no_rows_get_the_columns_of_saved_items(read):
     ],
     ids=["pandas", "polars", "batch", "table", "relation"],
 )
-def test_any_step_of_several_items_can_return_a_frame(read, make):
+def test_flat_map_and_map_batches_can_return_frames(read, make):
     async def later(_):
         return make()
 
@@ -148,7 +150,7 @@ def test_any_step_of_several_items_can_return_a_frame(read, make):
 
 
 @pytest.mark.long
-def test_columns_and_streams_as_results(read):
+def test_step_can_return_series_or_arrow_reader_but_not_lazy_frame(read):
     def run(function, format):
         return read([{"k": "a", "v": 1}]).map_batches(function, format=format).collect()
 
@@ -161,7 +163,7 @@ def test_columns_and_streams_as_results(read):
 
 
 @pytest.mark.long
-def test_frames_and_rows_with_other_columns_share_a_file(read, tmp_path):
+def test_frames_and_rows_with_different_columns_are_saved_in_one_schema(read, tmp_path):
     def make(n):
         frames = [pl.DataFrame({"a": [1], "s": ["x"]}), pd.DataFrame({"b": [2], "a": [0.5]})]
         return [*frames, [{"s": "y"}], pa.table({"a": [9]})[:0]][n]
@@ -174,19 +176,19 @@ def test_frames_and_rows_with_other_columns_share_a_file(read, tmp_path):
 
 
 @pytest.mark.long
-def test_objects_that_arrow_cannot_hold_stay_items(read):
+def test_frame_that_arrow_cannot_represent_falls_back_to_python_rows(read):
     steps = read([0]).flat_map(lambda _: pd.DataFrame({"a": [1, "x"]}))
     assert (steps.collect(), steps.count()) == ([{"a": 1}, {"a": "x"}], 2)
 
 
 @pytest.mark.long
-def test_a_branch_that_takes_rows_still_gets_rows(read, table):
+def test_row_branch_still_gets_rows_if_other_branch_uses_frames(read, table):
     rows = read(table)
     assert rows.map_batches(same, format="arrow").concat(rows).collect() == ROWS * 2
 
 
 @pytest.mark.long
-def test_take_and_managed_calls(read, table):
+def test_frames_work_with_take_and_async_calls(read, table):
     async def later(frame):
         return frame
 
@@ -208,7 +210,7 @@ def test_an_error_names_the_step(read, table):
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [None, 1])
-def test_only_the_bad_row_is_left_out(read, table, tmp_path, seed):
+def test_only_bad_row_of_frame_is_skipped(read, table, tmp_path, seed):
     rows = read(table, options=Options(on_bad_record="skip:1", seed=seed))
     with pytest.warns(MapReduceWarning):
         result = saved(rows.map_batches(refuse_seven, format="pandas"), tmp_path / "out")
@@ -216,7 +218,7 @@ def test_only_the_bad_row_is_left_out(read, table, tmp_path, seed):
 
 
 @pytest.mark.long
-def test_a_seed_reaches_the_generator_of_the_function(read, table):
+def test_seed_applies_to_random_generator_in_frame_function(read, table):
     generator = random.Random()
 
     def draw(seed):
@@ -231,7 +233,7 @@ def test_a_seed_reaches_the_generator_of_the_function(read, table):
 
 @pytest.mark.long
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 2}], ids=["plain", "managed"])
-def test_the_cache_knows_the_function_and_the_format(read, table, tmp_path, calls, limits):
+def test_cache_key_includes_function_and_frame_format(read, table, tmp_path, calls, limits):
     def run(name, format, column):
         noted = calls.noting("f", lambda f: pa.table({column: [type(f).__name__] * len(f)}))
         steps = read(table, options=Options(cache=True)).map_batches(noted, format=format, **limits)
@@ -245,7 +247,7 @@ def test_the_cache_knows_the_function_and_the_format(read, table, tmp_path, call
 
 
 @pytest.mark.long
-def test_counts_are_of_rows(read, table):
+def test_count_reports_rows_not_frames(read, table):
     def count(frame):
         counter("rows").add(len(frame))
         return frame
@@ -256,7 +258,7 @@ def test_counts_are_of_rows(read, table):
 
 
 @pytest.mark.long
-def test_the_format_and_its_library_are_checked_at_once(read, monkeypatch):
+def test_unknown_format_or_missing_library_is_rejected_immediately(read, monkeypatch):
     with pytest.raises(ConfigError, match=r"'panda'.*pandas"):
         read([]).map_batches(same, format="panda")
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None if name == "polars" else 1)
@@ -265,7 +267,7 @@ def test_the_format_and_its_library_are_checked_at_once(read, monkeypatch):
 
 
 @pytest.mark.long
-def test_arrays_of_any_shape_in_cells(read, tmp_path):
+def test_array_cells_of_any_shape_are_saved_as_nested_lists(read, tmp_path):
     cube = np.arange(8, dtype="float32").reshape(2, 2, 2)
     row = {"cube": cube, "turned": cube[0].T, "point": np.array(1), "inside": {"a": [cube[0]]}}
     [found] = saved(read([row]), tmp_path / "out").to_pylist()

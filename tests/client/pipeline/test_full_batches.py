@@ -75,7 +75,7 @@ def slowly(item):
 
 
 @pytest.mark.parametrize("has_files", [False, True])
-def test_slow_tasks_are_divided_where_batches_end(read, tmp_path, has_files):
+def test_slow_tasks_are_divided_at_batch_boundaries(read, tmp_path, has_files):
     for number in range(160):
         (tmp_path / f"{number:03}.png").write_bytes(bytes([number]) * 10)
     source = WholeFiles(str(tmp_path / "*.png"), binary=True) if has_files else range(160)

@@ -22,7 +22,7 @@ class Image:
         return self.size
 
 
-def test_each_step_counts_what_it_passes_on():
+def test_each_step_counts_its_output_items():
     chain = fusion.in_batches(lambda batch: batch[:1], 4, LABEL, fusion.AS_PLACEHOLDERS)
     chain = fusion.expand(lambda number: iter([number] * 2), LABEL, chain)
     chain = fusion.transform(abs, LABEL, fusion.select(lambda number: number % 2, LABEL, chain))
@@ -30,14 +30,14 @@ def test_each_step_counts_what_it_passes_on():
     assert [count.items_out for count in chain.counts] == [10, 5, 10, 3]
 
 
-def test_no_item_is_taken_before_it_is_needed():
+def test_chain_consumes_input_lazily():
     items = iter(range(10))
     chain = fusion.select(lambda number: number > 2, LABEL, fusion.AS_VALUES)
     assert (next(chain.many(items)), next(items)) == ((None, 3), 4)
 
 
 @pytest.mark.parametrize("where", ["alone", "before a sample", "after a batch"])
-def test_large_items_of_a_generator_do_not_pile_up(where):
+def test_large_items_from_generator_do_not_accumulate_in_memory(where):
     alive = weakref.WeakSet()
 
     def frames(_):
@@ -53,7 +53,7 @@ def test_large_items_of_a_generator_do_not_pile_up(where):
     assert max(len(alive) for _ in chain.one(Placed("", 0))) <= 2 * fusion.ITEMS_AT_FIRST
 
 
-def test_a_batch_has_no_origin_even_if_its_results_are_taken_at_once():
+def test_origin_raises_in_batch_step_even_if_results_are_consumed_eagerly():
     chain = fusion.in_batches(
         lambda _: [origin()], 1, LABEL, fusion.AS_PAIRS._replace(many=lambda items: iter([*items]))
     )
@@ -61,7 +61,7 @@ def test_a_batch_has_no_origin_even_if_its_results_are_taken_at_once():
         list(chain.one("a line"))
 
 
-def test_the_next_step_sees_what_a_generator_changes_later():
+def test_next_step_sees_mutation_made_by_generator_after_yield():
     def sessions(count):
         for number in range(count):
             yield (pages := [])
@@ -87,7 +87,7 @@ def test_a_worker_keeps_no_item_of_a_finished_task(read):
 @pytest.mark.long
 @pytest.mark.parametrize("how", ["inner", "left", "semi", "anti"])
 @pytest.mark.parametrize("on", ["a", ["a", "b"]], ids=["one column", "two columns"])
-def test_usual_and_unusual_keys_join_alike(read, how, on):
+def test_join_handles_int_float_none_and_nan_keys_consistently(read, how, on):
     keys = [1, 2, 3, None, 1.0, float("nan")]
     lefts = [{"a": keys[at % 6], "b": "x", "at": at} for at in range(24_000)]
     rights = [{"a": key, "b": "x", "n": n} for n, key in enumerate([1, 2, 2, None])]

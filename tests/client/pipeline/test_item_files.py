@@ -101,14 +101,14 @@ def many_rows(count):
 
 @pytest.mark.parametrize("format", FORMATS)
 @pytest.mark.parametrize("tasks", [[], [[], []]])
-def test_no_items_give_one_empty_file(save, format, tasks):
+def test_empty_input_is_saved_as_one_empty_file(save, format, tasks):
     paths = save(format, *tasks)
     assert len(paths) == 1
     assert read(format, paths) == []
 
 
 @pytest.mark.parametrize("format", FORMATS)
-def test_files_keep_the_order_and_are_copies_of_what_tasks_wrote(save, format, tmp_path):
+def test_saved_files_preserve_order_and_are_copies_of_task_files(save, format, tmp_path):
     items = many_rows(3000)
     if format.startswith(("lines", "text")):
         items = [row["text"] for row in items]
@@ -124,7 +124,7 @@ def test_files_keep_the_order_and_are_copies_of_what_tasks_wrote(save, format, t
 @pytest.mark.long
 @pytest.mark.parametrize("format", TABLE_FORMATS)
 @pytest.mark.parametrize("count", [2, 2500])
-def test_columns_grow_within_and_between_tasks(save, format, count):
+def test_new_columns_can_appear_within_and_between_tasks(save, format, count):
     tasks = [[*many_rows(count), {"z": "x" * 200_000, "id": 1}], [{}], [{"a": 1.5, "id": 2}]]
     paths = save(format, *tasks, batch=count)
     names = ["id", "text", "z", "a"]
@@ -139,7 +139,7 @@ def test_columns_grow_within_and_between_tasks(save, format, count):
 @pytest.mark.parametrize("batch", [1, 10])
 @pytest.mark.parametrize("cuts", [(), (1,), (2,), (1, 2)])
 @pytest.mark.parametrize("order", [1, -1])
-def test_the_sides_of_a_join_keep_their_names(save, format, batch, cuts, order):
+def test_joined_pairs_get_consistent_column_names_across_tasks(save, format, batch, cuts, order):
     items = [(None, {"id": 1}), ({"id": 2}, None), ({"id": 3, "a": 4}, {"b": 5, "id": 6})][::order]
     rows = [
         {"id": None, "a": None, "id_right": 1, "b": None},
@@ -162,7 +162,7 @@ HOSTILE = [
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("text", HOSTILE)
 @pytest.mark.parametrize("format", ["csv-raw", "jsonl"])
-def test_hostile_cells_and_names(save, format, text):
+def test_special_characters_in_cells_and_column_names_round_trip(save, format, text):
     for names in (["v"], [text], ["v", "w"], [text, "w"], ["v", text], [text, f"x{text}"]):
         for count in (1, 5):
             items = [dict.fromkeys(names, f"{text}{'x' * at}y") for at in range(count)]
@@ -170,14 +170,14 @@ def test_hostile_cells_and_names(save, format, text):
 
 
 @pytest.mark.parametrize("text", [*HOSTILE, "", " ", " a ", "\ufeffa", "\n", "a\r\nb"])
-def test_cells_survive_a_new_header(save, text):
+def test_csv_cells_are_preserved_when_header_is_extended(save, text):
     paths = save("csv-raw", [{"a": text}], [{"a": text, "b": "1"}])
     with open(paths[0], newline="", encoding="utf-8") as file:
         assert [*csv.reader(file)] == [["a", "b"], [text, ""]]
     assert read("csv-raw", paths[1:]) == [{"a": text.replace("\r\n", "\n"), "b": "1"}]
 
 
-def test_the_text_of_csv(save):
+def test_csv_output_has_expected_quoting_and_formula_escaping(save):
     item = {
         "=a": "=1",
         "b": -1,
@@ -191,19 +191,19 @@ def test_the_text_of_csv(save):
     assert save("csv", ["", None, "a"])[0].read_text() == 'value\n""\n""\na\n'
 
 
-def test_the_size_of_a_part_includes_its_columns(tmp_path):
+def test_part_size_includes_column_metadata(tmp_path):
     row = {f"größe {at}": at for at in range(300)}
     assert write_part([row], "csv", tmp_path / "plain", 1).columns == ()
     part = write_part([(row, row)], "csv", tmp_path / "joined", 1)
     assert part_bytes(part) >= len(msgspec.msgpack.encode(part))
 
 
-def test_names_that_look_like_formulas_keep_their_columns(save):
+def test_formula_like_column_names_stay_aligned_across_files(save):
     paths = save("csv", [{"=a": 1}], [{"b": 2, "=a": 3}])
     assert read("csv", paths) == [{"'=a": "1", "b": ""}, {"'=a": "3", "b": "2"}]
 
 
-def test_lines(save):
+def test_lines_format_round_trips_items_as_strings(save):
     items = ["", " a\t", "\u2028\x0b", 1, 2.5, Decimal("1.0"), ""]
     assert read("lines", save("lines", items)) == [*map(str, items)]
 
@@ -215,14 +215,16 @@ def test_parquet_files_get_common_types(save):
 
 
 @pytest.mark.parametrize(("tasks", "batch"), [([[1, "a"]], 9), ([[1, "a"]], 1), ([[1], ["a"]], 9)])
-def test_a_column_of_parquet_has_one_type(save, tasks, batch, tmp_path):
+def test_incompatible_types_in_parquet_column_raise_and_leave_no_files(
+    save, tasks, batch, tmp_path
+):
     with pytest.raises(OutputError, match="column 'value' cannot hold"):
         save("parquet", *tasks, batch=batch)
     assert not [*tmp_path.glob("out/*")]
 
 
 @pytest.mark.parametrize("format", ["jsonl", "csv", "parquet"])
-def test_later_changes_to_an_item_do_not_reach_the_file(save, format):
+def test_mutating_item_after_yield_does_not_change_saved_file(save, format):
     def items():
         item = {"a": [1]}
         yield item
@@ -255,7 +257,7 @@ def circle():
         ("parquet", {"bad": {1: 2}}),
     ],
 )
-def test_an_unwritable_item_leaves_no_trace(format, item, tmp_path):
+def test_unwritable_item_raises_and_leaves_writer_unchanged(format, item, tmp_path):
     encode = item_encoder(format)
     writer = open_file_writer(format, PIPELINE, tmp_path / "part", digests=False)
     with closing(writer):

@@ -28,7 +28,7 @@ def orders(read, path):
     return read(Csv(path, types={"id": int, "amount": Decimal}))
 
 
-def test_types_follow_the_steps(read, orders, path):
+def test_schema_is_propagated_through_steps(read, orders, path):
     whole = {"id": int, "City": str, "amount": Decimal}
     inferred = read(Csv(path, types="infer"))
     figures = {
@@ -59,14 +59,14 @@ def test_types_follow_the_steps(read, orders, path):
 
 
 @pytest.mark.long
-def test_a_join_without_pairs_has_the_columns_of_one_with_pairs(orders):
+def test_empty_join_has_same_arrow_schema_as_non_empty_join(orders):
     pytest.importorskip("pyarrow")
     pairs = orders.select("id", "City").join(orders.select("id", "City"), "id")
     assert pairs.filter(lambda pair: False).to_arrow().schema == pairs.to_arrow().schema
     assert pairs.schema() is None
 
 
-def test_the_types_of_parquet_and_of_partitions(read, tmp_path):
+def test_schema_includes_parquet_and_partition_column_types(read, tmp_path):
     pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     table = pa.table({"n": pa.array([1], pa.int8()), "note": pa.array([None], pa.string())})
     (folder := tmp_path / "day=2026-03-01").mkdir()
@@ -76,7 +76,7 @@ def test_the_types_of_parquet_and_of_partitions(read, tmp_path):
     assert read(files).schema() == {"n": int, "note": str, "day": date}
 
 
-def test_parquet_is_read_by_its_path_and_text_stays_lines(read, tmp_path):
+def test_parquet_is_detected_from_path_and_text_file_is_still_read_as_lines(read, tmp_path):
     pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     (folder := tmp_path / "all.parquet").mkdir()
     parquet.write_table(pa.Table.from_pylist(ROWS), file := folder / "a.parquet")
@@ -85,7 +85,7 @@ def test_parquet_is_read_by_its_path_and_text_stays_lines(read, tmp_path):
     assert read([*map(read, inputs)]).collect() == [*ROWS * 4, "let"]
 
 
-def test_a_workbook_is_read_by_its_path(read, tmp_path):
+def test_excel_workbook_is_detected_from_path(read, tmp_path):
     book = pytest.importorskip("openpyxl").Workbook()
     for row in (["city", "amount"], ["Rome", 5]):
         book.active.append(row)
@@ -93,7 +93,7 @@ def test_a_workbook_is_read_by_its_path(read, tmp_path):
     assert read(tmp_path / "a.xlsx").collect() == [{"city": "Rome", "amount": 5}]
 
 
-def test_drop_and_rename_keep_the_order_and_the_input(read, orders):
+def test_drop_and_rename_preserve_column_order_and_do_not_mutate_input(read, orders):
     changed = orders.drop("city").rename({"id": "amount"}, amount="id")
     assert [[*row.items()] for row in changed.take(1)] == [[("amount", 1), ("id", Decimal("5.5"))]]
     rows = read(ROWS).map(lambda row: row)
@@ -106,12 +106,12 @@ def test_drop_and_rename_read_only_the_columns_that_are_needed(orders):
     assert renamed.collect() == [{"total": Decimal("12.5")}]
 
 
-def test_the_cache_tells_names_apart(read):
+def test_cache_distinguishes_different_renames(read):
     rows = read(ROWS[:1], options=Options(cache=True)).drop("city", "amount")
     assert [rows.rename(id=name).collect() for name in "ab"] == [[{"a": 1}], [{"b": 1}]]
 
 
-def test_mistakes_in_drop_and_rename(read, orders):
+def test_invalid_drop_and_rename_arguments_raise(read, orders):
     with pytest.raises(KeyError, match=r"no column 'amont'.*amount"):
         orders.drop("amont").count()
     with pytest.raises(ValueError, match="two columns the name 'City'"):
@@ -129,14 +129,14 @@ def test_mistakes_in_drop_and_rename(read, orders):
             add_step()
 
 
-def test_aggregate_after_group_by(read):
+def test_aggregate_after_group_by_warns_with_hint(read):
     groups = read(ROWS).group_by("city")
     with pytest.warns(MapReduceWarning, match=re.escape("write aggregate('city', …)")):
         assert groups.aggregate(n=reducers.count).collect() == [{"n": 1}]
     groups.aggregate(largest=(lambda group: len(group[1]), reducers.max))
 
 
-def test_operators_say_what_to_write_and_a_pipeline_is_no_sequence(read):
+def test_len_and_indexing_of_pipeline_raise_with_hints(read):
     rows = read(ROWS)
     with pytest.raises(TypeError, match=r"count\(\)"):
         len(rows)
@@ -154,7 +154,7 @@ def list_warnings(action):
     return [str(one.message) for one in caught if one.category is MapReduceWarning]
 
 
-def test_a_variable_of_a_loop_is_named_once(read):
+def test_late_bound_loop_variable_warns_once(read):
     def get(row):
         return row[column]
 
@@ -165,14 +165,14 @@ def test_a_variable_of_a_loop_is_named_once(read):
     assert "'column' has changed since assign('id_copy')" in text
 
 
-def test_a_global_of_a_loop_is_named_although_its_step_has_run(read):
+def test_late_bound_global_warns_even_if_its_step_has_already_run(read):
     script = {"__name__": "__main__", "numbers": read(range(9))}
     loop = "for k in (2, 3):\n numbers = numbers.filter(lambda n: n % k)\n numbers.count()"
     [text] = list_warnings(lambda: exec(loop, script))
     assert "'k' has changed" in text
 
 
-def test_variables_that_are_meant_cause_no_warning(read):
+def test_intentionally_changed_or_default_bound_variables_do_not_warn(read):
     least = 1
     numbers = read(range(4)).filter(lambda n: n >= least)
     assert numbers.count() == 3

@@ -29,7 +29,7 @@ def table(tmp_path_factory):
 
 
 @pytest.mark.skipif(compiled is None, reason="needs the compiled module")
-def test_lazy_rows_are_a_sequence_of_the_rows():
+def test_lazy_rows_support_indexing_slicing_and_iteration():
     from map_reduce.readers.tables.arrow_values import lazy_rows
 
     rows = lazy_rows(pa.RecordBatch.from_pylist(ROWS))
@@ -50,7 +50,7 @@ def test_the_error_of_a_filter_shows_the_whole_row(read, table):
 @pytest.mark.long
 @pytest.mark.parametrize("key", ["key", ["key", "id"]])
 @pytest.mark.parametrize("how", ["semi", "anti", "inner", "left"])
-def test_a_join_after_a_filter_gives_and_counts_the_same_rows(read, table, how, key):
+def test_join_after_filter_returns_correct_rows_and_step_counts(read, table, how, key):
     others = [{"key": 3, "id": 19_003}, {"key": 4.0, "id": 18_004}, {"key": 5, "id": 19_055}]
     get_key = itemgetter(*[key] if key == "key" else key)
     kept, keys = [row for row in ROWS if row["price"] % 1 < 0.3], {*map(get_key, others)}
@@ -65,14 +65,14 @@ def test_a_join_after_a_filter_gives_and_counts_the_same_rows(read, table, how, 
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_filtered", [False, True])
-def test_the_keys_of_skipped_rows_are_checked(read, table, is_filtered):
+def test_key_type_mismatch_warns_even_if_join_skips_rows_lazily(read, table, is_filtered):
     rows = read(table).filter(lambda row: row["key"]) if is_filtered else read(table)
     with pytest.warns(UserWarning, match="These never match"):
         assert rows.join(read([{"id": "3"}]), "id", "semi").collect() == []
 
 
 @pytest.mark.long
-def test_a_large_column_among_many_unread_ones_comes_in_small_batches(tmp_path):
+def test_large_column_is_read_in_small_batches_despite_many_unread_columns(tmp_path):
     unread = {f"c{number}": [0] * 200 for number in range(200)}
     texts = [f"{number:50000}" for number in range(200)]
     parquet.write_table(pa.table({"text": texts} | unread), tmp_path / "wide.parquet")
@@ -83,7 +83,7 @@ def test_a_large_column_among_many_unread_ones_comes_in_small_batches(tmp_path):
 
 
 @pytest.mark.skipif(compiled is None, reason="needs the compiled module")
-def test_columns_of_other_types_are_converted_at_once_unless_a_row_is_bad():
+def test_other_column_types_are_converted_eagerly_unless_a_value_is_invalid():
     from map_reduce.readers.tables.arrow_values import lazy_rows
 
     rows = [{"id": n, "tags": [n], "is_odd": bool(n % 2)} for n in range(3)]

@@ -44,12 +44,12 @@ def test_a_filter_sees_only_its_columns_while_it_drops_most_rows():
     [is_early, lambda row: row["key"] == 1 and "note" in row, lambda row: len(row) == 3],
     ids=["one column", "in", "whole row"],
 )
-def test_a_filter_passes_on_whole_rows(keep):
+def test_filter_outputs_rows_with_all_columns(keep):
     chain = fusion.select(keep, LABEL, fusion.AS_PAIRS)
     assert [*chain.many(lazy())] == [*filter(keep, ROWS)]
 
 
-def test_the_failure_of_a_filter_has_the_whole_row():
+def test_filter_failure_reports_row_with_all_columns():
     chain = fusion.select(lambda row: 1 / (row["id"] - 7), LABEL, fusion.AS_PAIRS)
     with pytest.raises(StepFailure) as raised:
         list(chain.many(lazy()))
@@ -65,7 +65,7 @@ def test_the_failure_of_a_filter_has_the_whole_row():
         (("key", "missing"), [], True, range(12)),
     ],
 )
-def test_rows_are_skipped_by_their_keys(names, keys, keeps_matches, ids):
+def test_skip_by_key_keeps_only_expected_rows(names, keys, keeps_matches, ids):
     skip_by_key(rows := lazy(), names, dict.fromkeys(keys), keeps_matches)
     assert [*map(itemgetter("id"), rows)] == [*ids]
 
@@ -79,7 +79,7 @@ JOINS = {
 
 
 @pytest.mark.parametrize(("keeps", "keeps_unmatched", "join"), JOINS.values(), ids=JOINS)
-def test_a_join_gives_and_counts_what_it_does_on_dicts(keeps, keeps_unmatched, join):
+def test_join_on_lazy_rows_has_same_results_and_counts_as_on_dicts(keeps, keeps_unmatched, join):
     alone = join_on_key([1], keeps, keeps_unmatched)
     assert [*alone.many(lazy())] == [item for row in ROWS for item in join(row)]
 
@@ -90,7 +90,7 @@ def test_a_join_gives_and_counts_what_it_does_on_dicts(keeps, keeps_unmatched, j
     assert [count.items_out for count in chain.counts] == [5, 5, len(expected)]
 
 
-def test_a_filter_gets_the_rows_that_a_join_drops():
+def test_filter_still_runs_on_rows_that_later_join_drops():
     chain = fusion.select(lambda row: 1 / (row["id"] - 7), LABEL, join_on_key([1], True))
     with pytest.raises(StepFailure):
         list(chain.many(lazy()))

@@ -25,13 +25,13 @@ def either_way(request, monkeypatch):
 
 @pytest.mark.long
 @pytest.mark.parametrize("count", [0, 1, 7000, 50_000])
-def test_limit_gives_the_first_items(read, either_way, count):
+def test_limit_returns_first_items(read, either_way, count):
     odd = read(range(30_000)).filter(lambda n: n % 2).limit(count)
     assert odd.map(str).collect() == [*map(str, range(1, 30_000, 2))][:count]
 
 
 @pytest.mark.long
-def test_calls_after_a_limit(read, either_way, calls):
+def test_step_after_limit_is_called_only_for_kept_items(read, either_way, calls):
     paid = read(range(20_000)).limit(9).map(calls.noting("paid"), concurrency=4)
     assert paid.collect() == [*range(9)]
     assert calls.count("paid") == 9
@@ -39,21 +39,21 @@ def test_calls_after_a_limit(read, either_way, calls):
 
 
 @pytest.mark.long
-def test_limit_reads_and_calls_only_the_beginning(read, calls):
+def test_limit_on_infinite_input_processes_only_first_items(read, calls):
     endless = read(itertools.count()).map(calls.noting("paid"), concurrency=4)
     assert endless.limit(5).count() == 5
     assert calls.count("paid") == 5
 
 
 @pytest.mark.long
-def test_a_branch_before_a_limit_is_called_once(read, calls):
+def test_step_shared_by_limit_and_another_branch_runs_once(read, calls):
     numbers = read(range(6)).map(calls.noting("map"))
     assert numbers.limit(2).concat(numbers).collect() == [0, 1, *range(6)]
     assert calls.count("map") == 6
 
 
 @pytest.mark.long
-def test_paths_stay_items_and_lines_become_rows(read, tmp_path):
+def test_limit_keeps_path_items_and_allows_csv_column_access(read, tmp_path):
     assert read(["a"]).map(Path).limit(1).collect() == [Path("a")]
     (path := tmp_path / "sales.csv").write_text("city,n\nRome,1\nRome,2\nOslo,3\n")
     assert read(path).limit(2).count_by("city").collect() == [("Rome", 2)]
@@ -70,7 +70,7 @@ def test_tasks_keep_only_their_best_for_a_limit_after_a_sort(read, options):
 
 
 @pytest.mark.long
-def test_a_seed_fixes_which_groups_are_first(read):
+def test_seed_makes_limit_after_count_by_deterministic(read):
     counts = read(range(300), options=Options(seed=1)).count_by(lambda n: n % 50)
     assert counts.limit(5).sort().collect() == sorted(counts.collect()[:5])
     draws = counts.limit(5).map(lambda _: random.random())
@@ -78,7 +78,7 @@ def test_a_seed_fixes_which_groups_are_first(read):
 
 
 @pytest.mark.long
-def test_errors_have_the_number_that_the_step_has_in_the_pipeline(read):
+def test_error_step_number_counts_persist_and_limit_steps(read):
     with pytest.raises(ValueError, match=r"step 5, map\(int\) at test_limit_and_persist"):
         read(["a"]).map(str).persist().map(str).limit(1).map(int).collect()
 
@@ -100,7 +100,7 @@ def test_persist_runs_once_until_it_is_released(read, calls, tmp_path):
 
 
 @pytest.mark.long
-def test_persisted_lines_become_rows_that_are_kept_too(read, tmp_path):
+def test_persisted_csv_path_keeps_its_rows_until_released(read, tmp_path):
     (path := tmp_path / "sales.csv").write_text("city,n\nRome,1\nRome,2\n")
     kept = read(path).persist()
     assert kept.count_by("city").collect() == [("Rome", 2)]
@@ -126,7 +126,7 @@ def test_only_a_persisted_pipeline_can_be_released(read):
 
 
 @pytest.mark.long
-def test_items_that_no_pipeline_can_use_are_released(read, monkeypatch):
+def test_persisted_items_are_released_on_garbage_collection(read, monkeypatch):
     kept, released = read([1]).persist(), threading.Event()
     kept.count()
     handle = kept._step.persisted.handle
@@ -137,7 +137,7 @@ def test_items_that_no_pipeline_can_use_are_released(read, monkeypatch):
 
 
 @pytest.mark.long
-def test_on_a_ring_the_items_stay_as_long_as_the_script():
+def test_persisted_items_on_ring_ignore_ttl_and_are_released_on_close():
     with ChaosCluster(2) as cluster, cluster.server() as server:
         kept = server.read(range(5), options=Options(result_ttl_s=1)).persist()
         assert kept.sort(reverse=True).limit(2).collect() == [4, 3]

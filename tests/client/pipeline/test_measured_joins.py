@@ -24,9 +24,7 @@ def check(pipeline, expected):
 
 
 @pytest.mark.parametrize("is_left", [True, False])
-def test_the_side_with_the_larger_input_is_broadcast_if_its_steps_leave_little(
-    read, calls, is_left
-):
+def test_side_with_larger_input_is_broadcast_if_it_is_small_after_filtering(read, calls, is_left):
     few = read([*FEW, *[None] * 5000]).filter(calls.noting("filter"))
     sides = [(few, FEW), (read(MANY), MANY)][:: 1 if is_left else -1]
     (left, lefts), (right, rights) = sides
@@ -47,13 +45,13 @@ def test_the_side_with_the_larger_input_is_broadcast_if_its_steps_leave_little(
         (lambda rows: rows, "right"),
     ],
 )
-def test_a_filtered_side_is_stored_first_unless_that_changes_a_seen_order(read, end, side):
+def test_filtered_side_is_stored_first_unless_output_order_would_change(read, end, side):
     lefts, rights = (read([{"n": n} for n in range(count)]) for count in (200, 100))
     text = end(lefts.filter(bool).join(rights, "n", merge=True)).explain()
     assert (text.index("a list of 200") < text.index("a list of 100")) == (side == "left")
 
 
-def test_a_filtered_side_from_far_more_input_is_not_stored(read):
+def test_filtered_side_is_not_stored_first_if_its_input_is_much_larger(read):
     lefts, rights = (read([{"n": n} for n in range(count)]) for count in (350, 100))
     text = lefts.filter(bool).join(rights, "n", merge=True).count_by("n").explain()
     assert text.index("a list of 100") < text.index("a list of 350")
@@ -79,7 +77,7 @@ def test_a_side_that_is_larger_than_a_filtered_one_need_not_be_picklable(read):
 
 
 @pytest.mark.parametrize("how", ["left", "right", "semi", "anti"])
-def test_a_small_side_that_the_join_keeps_narrows_the_large_one(read, calls, how):
+def test_small_side_of_outer_join_prefilters_large_side(read, calls, how):
     lefts, rights = (MANY, FEW) if how == "right" else (FEW, MANY)
     key = calls.noting("key", lambda item: item[0])
     check(read(lefts).join(read(rights), key, how), join_lists(lefts, rights, how))
@@ -88,7 +86,7 @@ def test_a_small_side_that_the_join_keeps_narrows_the_large_one(read, calls, how
 
 @pytest.mark.parametrize("key", ["key", ["key", "twin"]])
 @pytest.mark.parametrize("how", ["left", "right", "semi", "anti"])
-def test_rows_are_narrowed_by_their_columns(read, how, key):
+def test_join_on_named_columns_prefilters_large_side_correctly(read, how, key):
     sides = (MANY, FEW) if how == "right" else (FEW, MANY)
     lefts, rights = ([*side, (None, "none")] for side in sides)
 
@@ -118,6 +116,6 @@ def test_expanded_side_is_not_stored_if_the_join_is_only_counted(read):
     assert handle.report.stored_bytes < 10_000
 
 
-def test_iterators_of_expanded_side_reach_later_steps_as_lists(read):
+def test_iterators_in_expanded_side_are_passed_to_later_steps_as_lists(read):
     joined = join_expanded_side(read, lambda number: (0, number, iter("ab")))
     assert joined.count_by(lambda item: len(item[2])).collect() == [(2, 50)]

@@ -42,11 +42,11 @@ from map_reduce.scheduling.jobs import stages
         ),
     ],
 )
-def test_names_and_their_order(keys, left, right, merged):
+def test_merged_row_has_expected_column_names_and_order(keys, left, right, merged):
     assert repr(MergeRows.for_keys(*keys)((left, right))) == repr(merged)
 
 
-def test_items_that_are_not_dicts(read):
+def test_merge_rejects_items_that_are_not_dicts(read):
     joined = read([{"k": 1}]).join(read([(1, 2)]), left_on="k", right_on=0, merge=True)
     with pytest.raises(MapReduceError, match=r"needs dicts, but the right item is \(1, 2\)") as got:
         joined.collect()
@@ -80,26 +80,26 @@ def test_a_missing_side_has_none_in_all_its_columns(read, either_way, seed):
     assert in_order(outer) == rows(names, both, only_left, *only_right)
 
 
-def test_a_right_join_without_a_match(read, either_way):
+def test_unmatched_row_of_right_join_keeps_key_and_fills_left_with_none(read, either_way):
     joined = read([{"k": 1, "a": 2}]).join(read([{"b": 4, "k": 3}]), "k", "right", merge=True)
     assert in_order(joined) == rows("k a b", (3, None, 4))
 
 
-def test_columns_outlast_the_thinning_of_samples(read, monkeypatch):
+def test_all_columns_are_kept_when_samples_are_limited(read, monkeypatch):
     monkeypatch.setattr(stages, "SAMPLES_MAX", 1)
     right = read([{"k": 1}]).concat(read([{"k": 2, "late": 0}]))
     joined = read([{"k": 1}]).join(right, "k", "outer", merge=True)
     assert in_order(joined) == rows("k late", (1, None), (2, 0))
 
 
-def test_a_file_with_only_a_header_has_columns(read, either_way, tmp_path):
+def test_header_only_file_contributes_its_columns(read, either_way, tmp_path):
     (tmp_path / "empty.csv").write_text("k,city\n")
     empty = read(tmp_path / "empty.csv")
     joined = read([{"k": "1"}]).join(empty, "k", "left", merge=True)
     assert joined.collect() == [{"k": "1", "city": None}]
 
 
-def test_the_columns_that_are_known_without_rows(read, tmp_path):
+def test_columns_are_inferred_from_plan_without_reading_rows(read, tmp_path):
     pyarrow, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     (tmp_path / "year=1").mkdir()
     table = pyarrow.table({"k": [1], "a": [2]})[:0]
@@ -119,16 +119,16 @@ def test_the_columns_that_are_known_without_rows(read, tmp_path):
         assert find_columns(pipeline._step) == tuple(names.split())
 
 
-def test_unknown_columns_are_told(read):
+def test_empty_side_with_unknown_columns_warns(read):
     with pytest.warns(MapReduceWarning, match="the right side has no rows.*select"):
         assert read([{"k": 1}]).join(read([]), "k", "left", merge=True).collect() == [{"k": 1}]
 
 
-def test_the_cache_keeps_the_columns(read, either_way):
+def test_cached_join_keeps_columns_of_missing_side(read, either_way):
     left = read([{"k": 1}], options=Options(cache=True))
     joined = left.join(read([{"k": 2, "a": 3}]), "k", "left", merge=True)
     assert joined.collect() == joined.collect() == [{"k": 1, "a": None}]
 
 
-def test_a_semi_join_has_nothing_to_merge(read):
+def test_semi_join_ignores_merge(read):
     assert read([(1, 2)]).join(read([(1, 3)]), 0, "semi", merge=True).collect() == [(1, 2)]

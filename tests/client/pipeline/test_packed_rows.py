@@ -29,7 +29,7 @@ class Name(str):
     ],
     ids=ascii,
 )
-def test_simple_rows_are_packed_and_all_items_come_back(item, is_packed):
+def test_simple_rows_are_packed_into_bytes_and_all_items_round_trip(item, is_packed):
     items = [item, {"a": 1}, item, {}]
     assert (type(pack_items([item])[0]) is bytes) == is_packed
     for some in (items[:1], items):
@@ -38,6 +38,6 @@ def test_simple_rows_are_packed_and_all_items_come_back(item, is_packed):
             assert [*map(pickle.dumps, unpacked)] == [*map(pickle.dumps, some)]
 
 
-def test_a_long_text_that_rows_share_is_not_copied_for_each():
+def test_long_string_shared_by_rows_is_not_duplicated():
     text = "x" * 100_000
     assert len(pickle.dumps(pack_items([{"n": n, "text": text} for n in range(100)]))) < 300_000

@@ -38,7 +38,7 @@ def write_folders(root, kind):
 
 
 @pytest.mark.parametrize("kind", [Csv, JsonLines, JsonArray, Parquet])
-def test_partitions_get_their_types(read, tmp_path, kind):
+def test_partition_columns_get_declared_types(read, tmp_path, kind):
     path = write_folders(tmp_path, kind)
     rows = read(kind(path, partitions=TYPES))
     assert told(rows.collect) == (ROWS, [])
@@ -57,7 +57,7 @@ def day_of(row):
 
 
 @pytest.mark.parametrize("kind", [Csv, JsonLines, Parquet])
-def test_only_a_column_that_is_used_causes_a_warning(server, tmp_path, kind):
+def test_undeclared_partition_column_warns_only_if_used(server, tmp_path, kind):
     files = kind(write_folders(tmp_path / "in", kind))
     rows = server.read(files)
     names = server.read([{"n": "1"}])
@@ -76,7 +76,7 @@ def test_only_a_column_that_is_used_causes_a_warning(server, tmp_path, kind):
 
 
 @pytest.mark.parametrize("kind", [Csv, JsonLines, Parquet])
-def test_a_copy_loses_no_column_silently(server, tmp_path, kind):
+def test_using_whole_rows_warns_if_partition_columns_are_missing(server, tmp_path, kind):
     rows = server.read(kind(write_folders(tmp_path / "in", kind)))
     for action in (
         rows.collect,
@@ -90,7 +90,7 @@ def test_a_copy_loses_no_column_silently(server, tmp_path, kind):
         assert are_missing == ([] if kind is Parquet else [True])
 
 
-def test_a_type_that_depends_on_the_folders_that_are_read(server, tmp_path):
+def test_partition_type_that_depends_on_matched_folders_warns(server, tmp_path):
     parquet, pyarrow = map(pytest.importorskip, ("pyarrow.parquet", "pyarrow"))
     for month in ("09", "10", "11"):
         (tmp_path / f"month={month}").mkdir()
@@ -109,7 +109,7 @@ def test_a_type_that_depends_on_the_folders_that_are_read(server, tmp_path):
     assert count("month=1?", 10) == count("*", 10, partitions={"month": int}) == (1, [])
 
 
-def test_folders_that_need_no_warning(read, tmp_path):
+def test_no_warning_if_path_names_partition_or_files_contain_column(read, tmp_path):
     path = write_folders(tmp_path, Csv)
     assert told(read(Csv(tmp_path / FOLDERS[0] / "*")).map(day_of).collect) == ([None], [])
     for folder in FOLDERS:
@@ -117,7 +117,7 @@ def test_folders_that_need_no_warning(read, tmp_path):
     assert told(read(Csv(path)).map(day_of).collect) == (["y"] * 2, [])
 
 
-def test_equal_files_in_other_partitions_have_their_own_entries(read, tmp_path):
+def test_equal_files_in_different_partitions_have_separate_cache_entries(read, tmp_path):
     files = Csv(write_folders(tmp_path / "in", Csv), partitions=TYPES, columns=["n", "paid"])
     options = Options(cache=Cache(version=str(tmp_path)))
     for path in ("paid=true", "paid=false"):
@@ -130,7 +130,7 @@ def test_equal_files_in_other_partitions_have_their_own_entries(read, tmp_path):
     ("partitions", "message"),
     [({"payd": bool}, "a folder such as payd=.*'paid'"), ({"paid": int}, "'false' for 'paid'")],
 )
-def test_partitions_that_do_not_fit(tmp_path, partitions, message):
+def test_partitions_argument_that_does_not_match_folders_raises(tmp_path, partitions, message):
     with pytest.raises(InputUnreadableError, match=message):
         list(read_records(Csv(write_folders(tmp_path, Csv), partitions=partitions)))
 
@@ -145,12 +145,12 @@ def test_partitions_that_do_not_fit(tmp_path, partitions, message):
         {"types": {"year": "infer"}},
     ],
 )
-def test_wrong_arguments(arguments):
+def test_invalid_csv_arguments_are_rejected(arguments):
     with pytest.raises(ConfigError):
         Csv("a.csv", **arguments)
 
 
-def test_named_types_override_inferred_ones(tmp_path):
+def test_explicit_types_override_inferred_types(tmp_path):
     (path := tmp_path / "a.csv").write_text("Zip Code,n,id,ok\n10115,1,007,yes\n")
     files = Csv(path, types={"zip_code": str, "id": int, "ok": bool, "*": "infer"})
     [record] = read_records(files)
@@ -162,7 +162,7 @@ def test_named_types_override_inferred_ones(tmp_path):
         list(read_records(Csv(path, types={"town": str, "*": "infer"})))
 
 
-def test_cells_that_prevent_a_type(read, tmp_path):
+def test_warning_names_cells_that_prevent_type_inference(read, tmp_path):
     columns = {
         "marker": ["1.5", "n/a"] * 30,
         "word": ["2026-01-02"] * 59 + ["soon"],
@@ -184,7 +184,7 @@ def test_cells_that_prevent_a_type(read, tmp_path):
     assert ([row["marker"] for row in rows[:2]], texts) == ([1.5, None], [])
 
 
-def test_a_column_that_is_empty_in_the_sample(read, tmp_path):
+def test_column_that_is_empty_in_inference_sample_warns(read, tmp_path):
     text = "id,stars,note\n" + f"{'x' * 999},,\n" * 700 + "y,5,fine\n"
     (path := tmp_path / "a.csv.gz").write_bytes(gzip.compress(text.encode()))
     rows = read(Csv(path, types="infer"))

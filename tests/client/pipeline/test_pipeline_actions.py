@@ -32,12 +32,12 @@ def test_take_maps_only_what_it_needs(read, terabyte, calls):
     assert calls.count("map") == 13
 
 
-def test_take_goes_on_until_a_filter_has_let_enough_through(read, terabyte):
+def test_take_continues_until_enough_items_pass_filter(read, terabyte):
     rare = read(terabyte).map(int).filter(lambda n: n % 10_000 == 0)
     assert rare.take(3) == [0, 10_000, 20_000]
 
 
-def test_take_after_batches_that_change_the_number_of_items(read, terabyte, calls):
+def test_take_works_after_map_batches_that_changes_item_count(read, terabyte, calls):
     numbers = read(terabyte).map(int)
     sums = numbers.map_batches(calls.noting("batch", lambda batch: [sum(batch)]), size=2)
     assert sums.take(3) == [1, 5, 9]
@@ -45,7 +45,7 @@ def test_take_after_batches_that_change_the_number_of_items(read, terabyte, call
     assert numbers.map_batches(lambda batch: batch * 2, size=2).take(5) == [0, 1, 0, 1, 2]
 
 
-def test_take_ends_an_endless_flat_map(read):
+def test_take_stops_infinite_flat_map(read):
     assert read([5]).flat_map(itertools.count).take(2) == [5, 6]
 
 
@@ -54,7 +54,7 @@ def test_take_does_not_store_all_items_to_rebalance_them(read, calls):
     assert calls.count("map") == 2
 
 
-def test_take_gives_what_there_is(read):
+def test_take_returns_at_most_the_available_items(read):
     assert read([1, 2]).take(5) == [1, 2]
     assert read([1, 2]).take(0) == []
     assert read([1, 1]).count_by().take(5) == [(1, 2)]
@@ -69,7 +69,7 @@ def test_a_handle_can_be_awaited_and_attached_to(server, read):
     assert server.attach(handle.id).result() == [1, 2]
 
 
-def test_tables(read):
+def test_to_arrow_and_to_pandas_return_all_rows(read):
     assert read(ROWS).to_arrow().to_pylist() == ROWS
     assert read([("a", 1)]).to_pandas(["word", "n"]).to_dict("list") == {"word": ["a"], "n": [1]}
     assert read([]).to_pandas().empty
@@ -87,7 +87,7 @@ def test_saved_items_can_be_read_again(read, tmp_path, format, count):
     assert read(READERS[form](tmp_path / "out")).collect() == items
 
 
-def test_a_folder_that_is_in_use_is_refused_before_anything_runs(read, tmp_path, calls):
+def test_non_empty_output_folder_is_rejected_before_anything_runs(read, tmp_path, calls):
     with pytest.raises(OutputError):
         read([1]).map(calls.noting("map")).save(tmp_path)
     assert not calls.count("map")

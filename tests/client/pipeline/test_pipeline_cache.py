@@ -92,7 +92,7 @@ def test_a_join_maps_only_the_new_file_of_a_side(read, calls, logs, tmp_path, ho
 
 
 @pytest.mark.long
-def test_the_smaller_side_of_a_join_can_become_the_larger_one(read, calls, logs, tmp_path):
+def test_cached_join_side_is_reused_after_other_side_outgrows_it(read, calls, logs, tmp_path):
     def action():
         left = read(logs / "*", options=CACHE).map(calls.noting("left", int))
         right = read(tmp_path / "*.txt").map(calls.noting("right", int))
@@ -113,7 +113,7 @@ def summed(read, calls, logs, options=CACHE):
     return pairs.reduce_by_key(calls.noting("add", lambda key, values: sum(values)))
 
 
-def test_a_later_step_changes_and_the_stored_stage_is_reused(read, calls, logs):
+def test_cached_stage_is_reused_after_later_step_changes(read, calls, logs):
     def action(function, options=CACHE):
         handle = summed(read, calls, logs, options).map(calls.noting("later", function)).start()
         return sorted(handle.result()), handle.counters, handle.progress.records
@@ -124,7 +124,7 @@ def test_a_later_step_changes_and_the_stored_stage_is_reused(read, calls, logs):
 
 
 @pytest.mark.long
-def test_another_reduce_and_another_kind_of_group_keep_the_entries(read, calls, logs):
+def test_map_output_is_reused_after_reducer_changes(read, calls, logs):
     pairs = read(logs / "*", options=CACHE).map(
         calls.noting("parse", lambda line: (len(line), line))
     )
@@ -134,7 +134,7 @@ def test_another_reduce_and_another_kind_of_group_keep_the_entries(read, calls, 
 
 
 @pytest.mark.long
-def test_steps_on_groups_do_not_run_again(read, calls, logs):
+def test_map_after_group_by_is_cached(read, calls, logs):
     sizes = (
         read(logs / "*", options=CACHE).group_by(len).map(calls.noting("size", lambda g: len(g[1])))
     )
@@ -153,7 +153,7 @@ def test_two_equal_branches_are_both_reused(read, calls, logs):
 
 @pytest.mark.long
 @pytest.mark.workers
-def test_a_function_that_cannot_be_sent_is_named(read, logs):
+def test_error_names_step_of_unpicklable_function(read, logs):
     unsendable = (letter for letter in "ab")
     with pytest.raises(FunctionError, match="step 1"):
         read(logs / "*", options=CACHE).map(lambda line: unsendable).collect()
@@ -166,7 +166,7 @@ def test_items_that_do_not_pickle_can_be_counted(read, logs):
 
 
 @pytest.mark.long
-def test_take_stores_nothing_that_a_whole_run_would_mistake_for_all(read, calls, logs):
+def test_take_does_not_cache_partial_output_as_complete(read, calls, logs):
     numbers = read(logs / "*", options=CACHE).map(calls.noting("parse", int))
     assert numbers.take(2) == [0, 1]
     assert numbers.rebalance().concat(numbers).take(2) == [0, 1]
@@ -185,7 +185,7 @@ def test_a_version_does_not_mix_up_two_steps_on_one_input(read, logs):
 
 
 @pytest.mark.long
-def test_a_renamed_file_gives_its_new_name(read, logs):
+def test_origin_reports_new_name_of_renamed_file(read, logs):
     names = (
         read(logs / "*", options=CACHE).map(lambda _: Path(origin().file).name).distinct().sort()
     )
@@ -212,7 +212,7 @@ def test_bad_records_of_a_stored_stage_are_listed_and_count_against_the_limit(re
 
 
 @pytest.mark.long
-def test_a_stage_that_has_lost_a_record_by_chance_is_not_reused(read, logs, tmp_path):
+def test_stage_that_skipped_record_after_transient_error_is_not_reused(read, logs, tmp_path):
     service = tmp_path / "service"
 
     def parse(line):
@@ -257,7 +257,7 @@ def test_a_stage_whose_file_has_changed_during_the_run_is_not_stored(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.workers
-def test_a_run_that_has_failed_in_a_later_stage_goes_on_within_it(read, calls, logs, tmp_path):
+def test_rerun_resumes_within_failed_later_stage(read, calls, logs, tmp_path):
     repaired = tmp_path / "repaired"
 
     def later(text):
@@ -277,7 +277,7 @@ def test_a_run_that_has_failed_in_a_later_stage_goes_on_within_it(read, calls, l
 
 
 @pytest.mark.long
-def test_an_iterator_is_known_by_its_items_and_explain_leaves_it_alone(read, calls):
+def test_iterator_is_cached_by_its_items_and_explain_does_not_consume_it(read, calls):
     def numbers():
         return read(iter(range(20)), options=CACHE).map(calls.noting("negate", lambda n: -n))
 
@@ -287,7 +287,7 @@ def test_an_iterator_is_known_by_its_items_and_explain_leaves_it_alone(read, cal
 
 
 @pytest.mark.long
-def test_a_damaged_stage_is_made_again(calls, logs, tmp_path, monkeypatch):
+def test_damaged_cached_stage_is_recomputed(calls, logs, tmp_path, monkeypatch):
     monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path / "cache"))
     with ServerInterface(slots=1, quiet=True) as server:
         sums = summed(server.read, calls, logs)
@@ -298,7 +298,7 @@ def test_a_damaged_stage_is_made_again(calls, logs, tmp_path, monkeypatch):
 
 
 @pytest.mark.long
-def test_it_says_what_it_reuses(read, calls, logs):
+def test_explain_progress_and_report_show_reused_stages(read, calls, logs):
     texts = summed(read, calls, logs).map(str)
     assert "cache" not in summed(read, calls, logs, None).explain()
     texts.collect()
@@ -353,7 +353,7 @@ with ServerInterface(slots=int(sys.argv[1]), quiet=True) as server:
 
 
 @pytest.mark.long
-def test_a_killed_script_goes_on_in_its_later_stage_with_its_own_classes(logs, tmp_path):
+def test_killed_script_with_custom_classes_resumes_at_later_stage(logs, tmp_path):
     def script(*arguments, text=SCRIPT):
         (tmp_path / "job.py").write_text(text)
         (tmp_path / "calls").write_text("")
@@ -369,7 +369,7 @@ def test_a_killed_script_goes_on_in_its_later_stage_with_its_own_classes(logs, t
 
 
 @pytest.mark.slow
-def test_a_ring_serves_the_next_client_even_just_after_a_death(calls, logs):
+def test_ring_cache_serves_next_client_even_right_after_node_dies(calls, logs):
     def action(function):
         with ring.server() as server:
             sums = summed(server.read, calls, logs)

@@ -134,7 +134,7 @@ def test_an_item_that_cannot_be_saved_is_named_and_leaves_no_files(read, letters
         ),
     ],
 )
-def test_advice_fits_pipelines(read, advice, build):
+def test_error_hints_refer_to_pipeline_steps(read, advice, build):
     text = error_of(build(read([1])))
     assert advice in text
     assert re.search(HERE, text)
@@ -142,14 +142,14 @@ def test_advice_fits_pipelines(read, advice, build):
 
 
 @pytest.mark.long
-def test_a_misspelt_column(read, tmp_path):
+def test_misspelled_column_error_suggests_correct_name(read, tmp_path):
     (tmp_path / "t.csv").write_text("city,n\nLima,1\n")
     assert "did you mean 'city'" in error_of(read(Csv(tmp_path / "t.csv")).count_by("citty"))
 
 
 @pytest.mark.long
 @pytest.mark.workers
-def test_a_function_that_cannot_be_sent_is_named(read):
+def test_error_names_step_of_unpicklable_function(read):
     other = read([1])
     with socket.socket() as connection:
         text = error_of(other.map(str).filter(lambda _: connection.fileno()), FunctionError)
@@ -224,13 +224,13 @@ def six_copies(item):
     ],
 )
 @pytest.mark.workers
-def test_a_timeout_is_for_one_call(read, build, count):
+def test_timeout_applies_to_each_call_separately(read, build, count):
     assert build(read(["a"], options=Options(timeout_s=1))).count() == count
 
 
 @pytest.mark.long
 @pytest.mark.workers
-def test_an_endless_generator_is_stopped(read):
+def test_infinite_generator_times_out(read):
     endless = read(["a"], options=Options(timeout_s=0.3)).flat_map(yield_for_ever)
     assert "item 0" in error_of(endless.filter(str.isdigit), TaskTimeoutError)
 
@@ -253,7 +253,7 @@ def hang_after_some(_):
     ],
 )
 @pytest.mark.workers
-def test_a_call_that_hangs_among_many_is_named(read, build, place):
+def test_timeout_error_identifies_hanging_call_among_many(read, build, place):
     pipeline = build(read([5], options=Options(timeout_s=1)))
     assert re.search(place, error_of(pipeline, TaskTimeoutError))
 
@@ -274,7 +274,7 @@ def test_a_call_that_hangs_among_many_is_named(read, build, place):
     ],
 )
 @pytest.mark.workers
-def test_a_bad_record_is_left_out_and_listed_with_its_step(read, build, result):
+def test_bad_record_is_skipped_and_listed_with_its_step(read, build, result):
     handle = build(read(["a", "b", "c"], options=allowing(1))).start()
     assert sorted(handle.result()) == result
     [skipped] = handle.skipped
@@ -282,7 +282,7 @@ def test_a_bad_record_is_left_out_and_listed_with_its_step(read, build, result):
 
 
 @pytest.mark.long
-def test_the_limit_of_bad_records_holds_for_all_stages_together(read):
+def test_bad_record_limit_applies_across_all_stages(read):
     def twice(options):
         return read([1, 0, 2], options=options).map(invert).sort().map(invert)
 
@@ -294,7 +294,7 @@ def test_the_limit_of_bad_records_holds_for_all_stages_together(read):
 
 
 @pytest.mark.long
-def test_previews_leave_bad_records_out(read):
+def test_take_and_top_skip_bad_records(read):
     numbers = read([1, 0, 2, 0, 0], options=allowing(1))
     assert numbers.map(invert).take(2) == [1, 0]
     assert read([1, 0, 2], options=allowing(1)).top(2, key=invert) == [1, 2]
@@ -302,7 +302,7 @@ def test_previews_leave_bad_records_out(read):
 
 @pytest.mark.long
 @pytest.mark.workers
-def test_the_command_replays_the_failed_step(read):
+def test_replay_command_reruns_failed_step(read):
     handle = read([1, 0]).sort().map(lambda n: 1 // n).start()
     with pytest.raises(ZeroDivisionError):
         handle.result()
@@ -312,7 +312,7 @@ def test_the_command_replays_the_failed_step(read):
     assert "1 // n" in done.stderr
 
 
-def test_a_filter_on_a_table_skips_whole_rows_whatever_share_it_keeps(server, tmp_path):
+def test_bad_parquet_rows_are_reported_with_all_columns(server, tmp_path):
     parquet = pytest.importorskip("pyarrow.parquet")
     rows = [{"a": number, "b": -number} for number in range(3000)]
     parquet.write_table(

@@ -47,15 +47,15 @@ def test_the_example_of_server_map_runs(server, empty_folder):
     assert not failed
 
 
-def test_a_foreign_name_says_what_to_write(read):
+def test_method_name_from_other_library_raises_with_hint(read):
     with pytest.raises(AttributeError, match=r"no attribute 'union'; write concat\(other\)"):
         read([1]).union(read([2]))
 
 
 @pytest.mark.parametrize("name", ["head", "nonsense", "_repr_html_", "__deepcopy__"])
-def test_probes_find_nothing(read, name):
+def test_hasattr_is_false_for_probed_attribute_names(read, name):
     assert not hasattr(read([1]), name)
 
 
-def test_no_method_has_a_hint():
+def test_hints_exist_only_for_names_that_are_not_methods():
     assert not {*METHOD_HINTS} & {*METHODS}

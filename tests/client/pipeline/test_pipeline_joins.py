@@ -36,7 +36,7 @@ RIGHTS = [(key, f"r{n}") for n, key in enumerate([1.0, True, 1, 3, None, math.na
 
 
 @pytest.mark.parametrize("how", KINDS)
-def test_each_kind(read, how):
+def test_every_join_type_matches_nested_loop_result(read, how):
     for lefts, rights in [(LEFTS, RIGHTS), (RIGHTS, LEFTS), (LEFTS, []), ([], RIGHTS)]:
         joined = read(lefts).join(read(rights), on=0, how=how)
         assert same_items(joined, nested_loops(lefts, rights, how))
@@ -45,7 +45,7 @@ def test_each_kind(read, how):
 @pytest.mark.long
 @pytest.mark.parametrize("how", KINDS)
 @pytest.mark.workers
-def test_each_kind_if_no_side_can_be_broadcast(read, how):
+def test_every_shuffled_join_type_matches_nested_loop_result(read, how):
     def padded(items):
         padding = read(range(700), options=SMALL_MEMORY).map(lambda n: (f"{n:10000}", ""))
         return read(items).concat(padding)
@@ -76,7 +76,7 @@ def test_positional_keys_match_in_all_kinds_of_items(read, on):
             join([bad])
 
 
-def test_several_columns_with_a_missing_one(read):
+def test_multi_column_key_containing_none_does_not_match(read):
     lefts = [{"a": 1, "b": 2}, {"a": 1, "b": None}]
     rights = [{"x": 1, "y": 2}, {"x": 1, "y": None}]
     joined = read(lefts).join(read(rights), left_on=["a", "b"], right_on=["x", "y"])
@@ -103,7 +103,7 @@ def test_one_key_can_have_more_rows_than_fit_in_memory(read, key, is_left):
     assert max(parts) < 12_000
 
 
-def test_wrong_arguments(read):
+def test_invalid_join_arguments_are_rejected(read):
     rows = read([{"a": 1}])
     for arguments, message in [
         ({}, "needs a key for both sides"),

@@ -28,7 +28,7 @@ def test_a_large_shuffle_spills_with_the_default_options(step):
         assert handle.report.spilled_bytes > 0
 
 
-def test_a_limit_of_growth_does_not_rise_with_what_earlier_tasks_have_left():
+def test_memory_growth_limit_ignores_memory_left_by_earlier_tasks():
     used = [1000]
 
     def measure():
@@ -43,7 +43,7 @@ def test_a_limit_of_growth_does_not_rise_with_what_earlier_tasks_have_left():
     assert gauge.is_over()
 
 
-def test_a_limit_of_growth_leaves_a_lower_limit():
+def test_memory_growth_limit_does_not_raise_lower_existing_limit():
     gauge = MemoryGauge(500, lambda: 1000)
     gauge.limit_growth(100)
     assert gauge.bound_bytes == 500

@@ -30,7 +30,7 @@ def test_a_step_that_two_branches_use_is_planned_once(read):
     assert "shuffle" not in plan
 
 
-def test_combining_is_shown(read):
+def test_explain_shows_whether_combiner_is_used(read):
     assert "combined" in read({1: 1}).reduce_by_key(reducers.sum).explain()
     assert "combined" not in read({1: 1}).reduce_by_key(lambda _, values: values).explain()
 
@@ -53,7 +53,7 @@ def test_the_smaller_side_of_a_join_is_the_one_to_broadcast(read):
     assert "broadcast" not in small.join(large, on=abs, how="outer").explain()
 
 
-def test_too_many_stages(read):
+def test_pipeline_with_too_many_stages_is_rejected(read):
     pipeline = read([1])
     for _ in range(300):
         pipeline = pipeline.distinct()
@@ -61,7 +61,7 @@ def test_too_many_stages(read):
         pipeline.explain()
 
 
-def test_wrong_arguments_are_refused_where_the_step_is_written(read):
+def test_invalid_arguments_are_rejected_when_step_is_defined(read):
     async def fetch(item):
         return item
 

@@ -47,7 +47,7 @@ def test_groups_of_rows_can_be_sorted(read):
     assert read(rows).group_by("k").sort().collect() == [("a", rows[1:]), ("b", rows[:1])]
 
 
-def test_several_columns(read):
+def test_sort_by_several_columns_matches_sorted(read):
     rows = [{"a": n % 2, "b": -n % 5, "n": n} for n in range(40)]
     assert read(rows).sort(["a", "b"]).collect() == sorted(rows, key=itemgetter("a", "b"))
 
@@ -72,7 +72,7 @@ def test_top_keeps_ties_in_their_order(read):
         [(1, {"a": 1}), (1, {"a": 2})],
     ],
 )
-def test_keys_without_an_order_are_named_with_their_step(read, keys):
+def test_incomparable_keys_raise_error_that_names_step(read, keys):
     with pytest.raises(BadKeyError, match=r"(?s)cannot be sorted.*in step 1, sort\(\) at ") as info:
         read(keys).sort().collect()
     assert "sort=True" not in str(info.value)
@@ -81,7 +81,7 @@ def test_keys_without_an_order_are_named_with_their_step(read, keys):
         read(keys).top(1)
 
 
-def test_an_error_in_the_comparison_of_a_key_is_the_users(read):
+def test_exception_in_key_comparison_is_raised_as_user_error(read):
     class Broken:
         def __lt__(self, other):
             raise LookupError("no order today")

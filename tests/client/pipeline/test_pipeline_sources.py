@@ -24,15 +24,15 @@ def assert_gives(pipeline, items):
 
 @pytest.mark.parametrize("items", [[], [None, None], [3, "a", (1, 2), {"k": [1]}]])
 @pytest.mark.parametrize("kind", [list, iter])
-def test_items(read, kind, items):
+def test_iterable_input_yields_its_items(read, kind, items):
     assert_gives(read(kind(items)), items)
 
 
-def test_a_mapping_gives_its_pairs(read):
+def test_mapping_input_yields_key_value_pairs(read):
     assert_gives(read({"b": 1, "a": 2}), [("b", 1), ("a", 2)])
 
 
-def test_text_files(read, letters, tmp_path):
+def test_text_files_are_read_as_lines_or_whole_files(read, letters, tmp_path):
     (tmp_path / "more.txt.gz").write_bytes(gzip.compress(b"d\n"))
     (tmp_path / "empty.txt").touch()
     assert_gives(read(str(tmp_path / "*.txt*")), list("abcd"))
@@ -41,7 +41,7 @@ def test_text_files(read, letters, tmp_path):
     assert read(letters).map(lambda _: origin()).collect() == [(str(letters), n) for n in range(3)]
 
 
-def test_tables(read, tmp_path):
+def test_dataframe_csv_jsonl_and_parquet_are_read_as_rows(read, tmp_path):
     frame = pd.DataFrame(ROWS)
     frame.to_csv(tmp_path / "t.csv", index=False)
     frame.to_json(tmp_path / "t.jsonl", orient="records", lines=True)
@@ -51,7 +51,7 @@ def test_tables(read, tmp_path):
     assert read([*files, Parquet(tmp_path / "t.parquet")]).take(9) == ROWS * 3
 
 
-def test_a_pipe_serves_several_runs(read, tmp_path):
+def test_named_pipe_can_be_read_by_several_runs(read, tmp_path):
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     writer = threading.Thread(target=pipe.write_text, args=("a\nb\n",), daemon=True)
@@ -60,7 +60,7 @@ def test_a_pipe_serves_several_runs(read, tmp_path):
     writer.join()
 
 
-def test_data_in_the_cluster(server, read, letters):
+def test_jobs_datasets_and_handles_can_be_inputs(server, read, letters):
     job = server.startup(["a"], lambda _, word: [(word, 1)], reducers.sum)
     dataset, started = server.dataset({"b": 2}), read([3, 4]).start()
     items = [("a", 1), ("b", 2), 3, 4, "a", "b", "c"]
@@ -73,13 +73,13 @@ def test_a_list_of_pipelines_is_concatenated(read):
     assert_gives(read([read([1]).map(str), read([2, 3])]), ["1", 2, 3])
 
 
-def test_an_endless_generator_can_be_previewed_again(read):
+def test_take_can_be_repeated_on_infinite_generator(read):
     numbers = read(itertools.count())
     assert numbers.filter(lambda n: n % 1000 == 0).take(3) == [0, 1000, 2000]
     assert read(["first"]).concat(numbers).take(3) == ["first", 0, 1]
 
 
-def test_a_generator_that_has_failed_does_not_give_fewer_items_later(read):
+def test_rereading_failed_generator_raises_instead_of_returning_fewer_items(read):
     pipeline = read(1 // n for n in (1, 0))
     with pytest.raises((InputError, ZeroDivisionError)):
         pipeline.collect()
@@ -87,7 +87,7 @@ def test_a_generator_that_has_failed_does_not_give_fewer_items_later(read):
         pipeline.collect()
 
 
-def test_wrong_inputs(read, tmp_path):
+def test_invalid_or_missing_input_raises(read, tmp_path):
     with pytest.raises(InputTypeError):
         read(5).collect()
     with pytest.raises(InputMissingError):

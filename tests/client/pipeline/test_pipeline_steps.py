@@ -26,7 +26,7 @@ def test_steps_on_items_keep_the_order(read):
     assert result == [str(m) for n in numbers if n % 3 for m in (n, -n)]
 
 
-def test_a_thousand_steps(read):
+def test_pipeline_with_thousand_steps_runs(read):
     pipeline = read([1, 2])
     for _ in range(1000):
         pipeline = pipeline.map(lambda n: n + 1)
@@ -41,7 +41,7 @@ def test_a_generator_can_be_an_item(read):
 
 
 @pytest.mark.long
-def test_classes_of_the_script_are_items_and_keys():
+def test_script_defined_classes_work_as_items_and_keys():
     script = """
 import dataclasses, enum
 from map_reduce import ServerInterface
@@ -73,7 +73,7 @@ def test_groups_by_several_columns_keep_the_order_of_values(read):
     assert groups == {(n % 2, n % 3): rows[n::6] for n in range(6)}
 
 
-def test_reduce_by_key(read):
+def test_reduce_by_key_accepts_function_or_dict_of_reducers(read):
     pairs = read([("a", 1), ("b", 5), ("a", 4)])
     assert dict(pairs.reduce_by_key(lambda _, values: values)) == {"a": [1, 4], "b": [5]}
     several = pairs.reduce_by_key({"n": reducers.count, "median": reducers.median})
@@ -83,7 +83,7 @@ def test_reduce_by_key(read):
     ]
 
 
-def test_distinct_keeps_the_first_of_equals(read):
+def test_distinct_keeps_first_of_equal_items(read):
     @dataclass
     class Point:
         x: list
@@ -136,7 +136,7 @@ def test_slow_batches_stay_whole(read):
 
 
 @pytest.mark.workers
-def test_counters_and_prints_of_all_stages(read, printed):
+def test_counters_and_printed_output_are_collected_from_all_stages(read, printed):
     def see(item):
         counter("seen").add()
         print("seen in a step:", item)
@@ -164,7 +164,7 @@ def test_a_group_can_be_larger_than_memory(read):
     assert texts.group_by(len).count() == 1
 
 
-def test_record_is_located_once_for_all_of_its_items(inline_server, monkeypatch):
+def test_origin_is_computed_once_per_input_record(inline_server, monkeypatch):
     located = []
     record_origin = cursor.record_origin
 

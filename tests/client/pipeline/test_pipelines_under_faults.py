@@ -123,7 +123,7 @@ def check_outcome(cluster, job_id):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("empty")
-def test_a_pipeline_is_cancelled_in_a_later_stage(cluster, server, tmp_path):
+def test_cancel_in_later_stage_frees_slots_and_data(cluster, server, tmp_path):
     gate = Gate(tmp_path)
     handle = totals(server, gate, "summed").start()
     gate.await_workers()
@@ -206,7 +206,7 @@ def test_a_cancellation_is_not_lost_between_short_stages(server, tmp_path):
             handle.result(WAIT_S)
 
 
-def test_progress_does_not_go_down_from_stage_to_stage(server):
+def test_progress_never_decreases_across_stages(server):
     handle = totals(server, None, "").sort().distinct().start()
     seen = [handle.progress]
     while seen[-1].phase != "done":
@@ -218,7 +218,7 @@ def test_progress_does_not_go_down_from_stage_to_stage(server):
     assert (seen[-1].fraction, seen[-1].records) == (1, len(NUMBERS) + len(NAMES))
 
 
-def test_the_master_dies_within_a_stage(cluster, server, tmp_path):
+def test_pipeline_survives_master_death_within_stage(cluster, server, tmp_path):
     gate = Gate(tmp_path)
     handle = totals(server, gate, "read", lambda number: number == 399).start()
     gate.await_workers()
@@ -229,7 +229,7 @@ def test_the_master_dies_within_a_stage(cluster, server, tmp_path):
 
 
 @pytest.mark.parametrize("step", ["summed", "sorted"])
-def test_the_master_dies_before_any_task_of_a_later_stage_is_done(cluster, server, tmp_path, step):
+def test_pipeline_survives_master_death_at_start_of_later_stage(cluster, server, tmp_path, step):
     gate = Gate(tmp_path)
     handle = totals(server, gate, step).start()
     gate.await_workers()
@@ -244,7 +244,7 @@ def test_the_master_dies_before_any_task_of_a_later_stage_is_done(cluster, serve
 
 
 @pytest.mark.slow
-def test_a_pipeline_without_a_master_is_attached_as_a_pipeline(cluster, server, tmp_path):
+def test_attach_returns_pipeline_handle_even_without_master(cluster, server, tmp_path):
     gate = Gate(tmp_path)
     handle = totals(server, gate, "summed").start()
     gate.await_workers()
@@ -258,7 +258,7 @@ def test_a_pipeline_without_a_master_is_attached_as_a_pipeline(cluster, server, 
     check_outcome(cluster, handle.id)
 
 
-def test_a_worker_node_dies_during_a_broadcast_join(cluster, server, tmp_path):
+def test_broadcast_join_survives_worker_node_death(cluster, server, tmp_path):
     gate = Gate(tmp_path)
     handle = totals(server, gate, "joined", lambda pair: pair[0][1] >= 100).start()
     gate.await_workers(3)
@@ -269,7 +269,7 @@ def test_a_worker_node_dies_during_a_broadcast_join(cluster, server, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_ring_that_is_restarted_in_a_later_stage_goes_on_there(cluster, server, tmp_path):
+def test_pipeline_resumes_at_later_stage_after_ring_restart(cluster, server, tmp_path):
     gate = Gate(tmp_path)
     first_stage_again = tmp_path / "restarted"
 
@@ -291,7 +291,7 @@ def test_a_ring_that_is_restarted_in_a_later_stage_goes_on_there(cluster, server
 
 
 @pytest.mark.slow
-def test_later_stages_need_none_of_the_nodes_on_which_the_job_began(cluster, server, tmp_path):
+def test_pipeline_finishes_after_all_original_nodes_are_replaced(cluster, server, tmp_path):
     gate = Gate(tmp_path)
     handle = totals(server, gate, "read").start()
     gate.await_workers()

@@ -109,7 +109,9 @@ def draw_pipeline(chance, sales, shops):
     return left.join(right, on="id", how=how, merge=True).aggregate(by, n=reducers.count)
 
 
-def test_random_pipelines_give_the_same_without_pruning(sales, shops, ending, monkeypatch):
+def test_random_pipelines_return_same_results_with_and_without_pruning(
+    sales, shops, ending, monkeypatch
+):
     chance = random.Random(ending)
     for number in range(8):
         pipeline = draw_pipeline(chance, sales, shops)
@@ -139,7 +141,7 @@ def join_lists(left, right):
     return [(one, other) for one in left for other in right if one["id"] == other["id"]]
 
 
-def test_random_unions_of_rows_give_what_lists_give(sales, shops, ending, monkeypatch):
+def test_random_dict_unions_match_plain_python_results(sales, shops, ending, monkeypatch):
     chance = random.Random(ending)
     for number, first in enumerate(UNIONS):
         monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", -1 if number % 2 else 1 << 20)
@@ -162,7 +164,7 @@ class Counting:
         return {"n": len(row)}
 
 
-def test_a_union_is_not_followed_if_something_could_see_it(read, sales, shops):
+def test_dict_union_is_not_pruned_if_user_code_could_notice(read, sales, shops):
     others = read([1]).map(lambda _: Counting())
     united = sales.join(others, left_on="id", right_on=lambda _: 1).map(lambda p: p[0] | p[1])
     assert united.map(lambda row: row["n"]).collect() == [5] * 5
@@ -172,7 +174,7 @@ def test_a_union_is_not_followed_if_something_could_see_it(read, sales, shops):
     assert " of " not in notes(copies.map(price, dedupe=True))[0]
 
 
-def test_a_seed_gives_the_same_numbers(read, sales, monkeypatch):
+def test_pruning_does_not_change_seeded_random_numbers(read, sales, monkeypatch):
     seeded = read(sales, options=Options(seed=3)).filter(price).distinct("id")
     drawn = seeded.map(lambda row: (row["id"], random.random()))
     pruned = drawn.collect()
@@ -180,7 +182,7 @@ def test_a_seed_gives_the_same_numbers(read, sales, monkeypatch):
     assert pruned == drawn.collect()
 
 
-def test_a_misspelt_name_is_compared_with_all_columns(sales, shops):
+def test_misspelled_column_error_also_considers_pruned_columns(sales, shops):
     joined = sales.filter(price).join(shops, on="id", merge=True)
     with pytest.raises(KeyError, match=r"'note'.*the columns are id, city, Unit Price, note, day"):
         joined.count_by("nots").collect()
@@ -193,7 +195,9 @@ SKIP = Options(on_bad_record="skip")
 STORED = "all columns, for on_bad_record: the rows are stored, and a bad one is shown whole"
 
 
-def test_with_bad_records_only_stored_rows_are_read_whole(read, sales, shops, monkeypatch):
+def test_skipping_bad_records_disables_pruning_only_for_stored_rows(
+    read, sales, shops, monkeypatch
+):
     sales = read(sales, options=SKIP)
     counts = sales.filter(price).count_by("id")
     assert notes(counts) == ["2 of 5 columns: id, Unit Price"]
@@ -260,7 +264,7 @@ SAFE = {
 
 @pytest.mark.parametrize("broadcasts", [True, False])
 @pytest.mark.parametrize("name", SAFE)
-def test_rows_that_cannot_fail_later_are_stored_as_without_the_option(
+def test_rows_that_cannot_fail_later_are_pruned_even_when_skipping(
     read, sales, shops, name, broadcasts, monkeypatch
 ):
     monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 1 << 20 if broadcasts else -1)
@@ -278,7 +282,7 @@ def test_rows_that_cannot_fail_later_are_stored_as_without_the_option(
 @pytest.mark.parametrize("broadcasts", [True, False])
 @pytest.mark.parametrize(("cell", "is_safe"), [("text", True), (b"\xff", False)])
 @pytest.mark.filterwarnings("ignore:.*skipped")
-def test_a_save_of_simple_cells_needs_no_whole_rows(
+def test_saving_simple_cells_allows_pruning_when_skipping(
     read, tmp_path, cell, is_safe, broadcasts, monkeypatch
 ):
     monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 1 << 20 if broadcasts else -1)
@@ -292,7 +296,7 @@ def test_a_save_of_simple_cells_needs_no_whole_rows(
     assert len((tmp_path / "out.jsonl").read_text().splitlines()) == (2 if is_safe else 1)
 
 
-def test_the_integers_of_a_text_file_can_fail_in_parquet(
+def test_saving_csv_integers_as_parquet_disables_pruning_when_skipping(
     read, sales, ending, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(pruning, "prune_columns", prune := Mock(wraps=pruning.prune_columns))
@@ -300,7 +304,7 @@ def test_the_integers_of_a_text_file_can_fail_in_parquet(
     assert bool(prune.call_args.kwargs["whole_for"]) is (ending == "csv")
 
 
-def test_rows_that_can_lack_a_column_are_stored_whole(read, sales, shops, tmp_path, ending):
+def test_rows_that_might_miss_a_column_are_stored_unpruned(read, sales, shops, tmp_path, ending):
     sales = read(sales, options=SKIP)
     write(tmp_path / f"mixed/a.{ending}", SHOPS)
     kind = type(write(tmp_path / f"mixed/b.{ending}", [{"id": 1, "city": "F"}]))
@@ -310,7 +314,7 @@ def test_rows_that_can_lack_a_column_are_stored_whole(read, sales, shops, tmp_pa
     assert STORED in notes(merge(sales.assign(x=lambda row: [row["id"]]), shops).count_by("x"))
 
 
-def test_a_filter_does_not_change_the_source_of_a_bad_pair(read, sales, shops):
+def test_filter_does_not_change_reported_origin_of_bad_join_pair(read, sales, shops):
     filtered = read(sales, options=SKIP).filter(price).filter(price).filter(price)
     totals = filtered.join(shops, on="id", merge=True).aggregate(total=(invert, reducers.sum))
     _, saved, _ = run_with_bad_records(totals)
@@ -318,7 +322,7 @@ def test_a_filter_does_not_change_the_source_of_a_bad_pair(read, sales, shops):
     assert "sales." in saved[0].partition("file=")[2]
 
 
-def test_damage_in_an_unseen_column_is_a_bad_record(read, tmp_path):
+def test_corrupt_pruned_column_counts_as_bad_record(read, tmp_path):
     pq.write_table(pa.table({"id": range(9), "other": range(9)}), path := tmp_path / "a.parquet")
     with path.open("r+b") as file:
         file.seek(pq.read_metadata(path).row_group(0).column(1).data_page_offset)
@@ -330,14 +334,14 @@ def test_damage_in_an_unseen_column_is_a_bad_record(read, tmp_path):
 
 
 @pytest.mark.workers
-def test_a_record_that_ends_its_worker_is_saved_whole(read, sales):
+def test_record_that_crashes_worker_is_saved_with_all_columns(read, sales):
     ending = read(sales, options=SKIP).map(lambda row: price(row) != 3 or os._exit(1))
     _, [saved], [shown] = run_with_bad_records(ending)
     assert "'note': 'n3'" in saved
     assert "n3" in shown
 
 
-def test_nested_names_partitions_and_columns_of_some_files(read, tmp_path):
+def test_pruning_handles_nested_partition_and_file_specific_columns(read, tmp_path):
     write(tmp_path / "year=1/a.parquet", [{"user": {"id": 1}, "x": 1.5, "y": "y"}])
     write(tmp_path / "year=2/b.parquet", [{"user": {"id": 2}, "x": 2.5, "late": 3}])
     write(tmp_path / "year=3/c.parquet", [{"user": {"id": 3}}])
@@ -362,7 +366,7 @@ BAD_COLUMNS = {
 
 
 @pytest.mark.parametrize("kind", BAD_COLUMNS)
-def test_a_bad_value_in_an_unseen_column_counts_only_if_records_are_skipped(read, tmp_path, kind):
+def test_bad_value_in_pruned_column_is_detected_only_when_skipping(read, tmp_path, kind):
     other = BAD_COLUMNS[kind]
     pq.write_table(pa.table({"id": range(len(other)), "other": other}), tmp_path / "a.parquet")
     table = read(Parquet(tmp_path / "a.parquet"))
@@ -386,7 +390,7 @@ def test_a_bad_value_in_an_unseen_column_counts_only_if_records_are_skipped(read
     ],
     ids=["type", "cells", "encoding"],
 )
-def test_a_bad_row_of_csv_is_bad_in_any_column(read, tmp_path, line, problem):
+def test_bad_csv_row_is_detected_even_in_pruned_column(read, tmp_path, line, problem):
     (tmp_path / "a.csv").write_bytes(b"id,n,text\n" + b"1,1,a\n" * 100 + line + b"\n")
     ids = read(Csv(tmp_path / "a.csv", types={"n": int}, encoding="utf-8")).select("id")
     with pytest.raises(Exception, match=problem):
@@ -396,7 +400,7 @@ def test_a_bad_row_of_csv_is_bad_in_any_column(read, tmp_path, line, problem):
     assert problem in saved
 
 
-def test_with_types_a_row_of_empty_cells_has_missing_values(read, tmp_path):
+def test_typed_csv_row_of_empty_cells_becomes_none_values(read, tmp_path):
     (path := tmp_path / "a.csv").write_text("id,text\n1,a\n,\n\n2,b\n,\n")
     rows = read(Csv(path, types={"id": int, "text": str}, empty_rows="keep")).collect()
     empty = None, None
@@ -406,7 +410,7 @@ def test_with_types_a_row_of_empty_cells_has_missing_values(read, tmp_path):
     assert read(Csv(path, columns=["id"])).count() == 2
 
 
-def test_rows_of_csv_are_blank_or_headers_by_all_their_cells(read, tmp_path):
+def test_blank_and_header_csv_rows_are_detected_from_all_cells_despite_pruning(read, tmp_path):
     (tmp_path / "a.csv").write_text("id,text\n1,a\n,b\n,\nid,text\nid,é\n", encoding="utf-8")
     rows = read(Csv(tmp_path / "a.csv"))
     assert rows.map(lambda row: row["id"]).collect() == ["1", "", "id"]

@@ -97,7 +97,7 @@ def test_a_count_reads_one_column_so_that_no_row_is_empty(sales):
 
 
 @pytest.mark.parametrize("name", ["city", "city_right", "city_right_right"])
-def test_a_merge_reads_all_columns_that_decide_a_name_with_a_suffix(sales, shops, name):
+def test_merge_reads_all_columns_that_determine_suffixed_name(sales, shops, name):
     merged = sales.join(shops, on="id", merge=True).select(name)
     assert columns_read(merged) == [["id", "city"], ["id", "city", "city_right"]]
 
@@ -117,7 +117,7 @@ def test_each_side_of_a_pair_has_its_own_columns(sales, shops, function, expecte
 
 
 @pytest.mark.parametrize("how", ["semi", "anti"])
-def test_a_join_that_only_filters_reads_the_key_of_its_right_side(sales, shops, how):
+def test_semi_and_anti_joins_read_only_key_of_right_side(sales, shops, how):
     kept = sales.join(shops, left_on="note", right_on="size", how=how)
     assert columns_read(kept) == [SALES, ["size"]]
     assert columns_read(kept.select("id")) == [["id", "note"], ["size"]]
@@ -136,12 +136,12 @@ def test_columns_are_dropped_from_a_copy_of_the_row():
     assert row == {"id": 1, "note": "a"}
 
 
-def test_stored_rows_can_be_kept_whole(sales):
+def test_whole_for_prevents_dropping_columns_from_stored_rows(sales):
     pipeline = sales.filter(price).sort("id").select("id")
     assert columns_dropped(pipeline, whole_for="a reason") == []
 
 
-def test_with_bad_records_only_a_feed_that_stores_no_rows_leaves_columns_out(sales):
+def test_skipping_bad_records_prunes_only_inputs_whose_rows_are_not_stored(sales):
     def unread(pipeline):
         skipping = read(pipeline, Options(on_bad_record="skip"))
         planned = skipping._plan(ACTION, plan.StoreItems(), runs=False)

@@ -62,7 +62,7 @@ def test_the_cases_have_all_combinations_of_options():
 
 
 @seeds(6, 50)
-def test_inline(server, broadcasts, seeds):
+def test_results_match_plain_python_inline(server, broadcasts, seeds):
     for seed in seeds:
         seed = 2 * seed + broadcasts
         check(draw_case(server, seed), seed)
@@ -70,14 +70,14 @@ def test_inline(server, broadcasts, seeds):
 
 @pytest.mark.long
 @seeds(2, 27, are_costly=True)
-def test_embedded(worker_server, broadcasts, seeds):
+def test_results_match_plain_python_on_embedded_node(worker_server, broadcasts, seeds):
     for seed in seeds:
         seed = 6000 + 2 * seed + broadcasts
         check(draw_case(worker_server, seed), seed)
 
 
 @pytest.mark.long
-def test_the_script_and_workers_use_the_cache_of_each_other(inline_server, worker_server):
+def test_inline_and_worker_runs_share_cache_entries(inline_server, worker_server):
     for seed in (seed for seed in range(7000, 7008) if "cache" in draw_options(seed)):
         first, second = (inline_server, worker_server)[:: 1 if seed % 2 else -1]
         check(draw_case(first, seed), seed)
@@ -91,7 +91,7 @@ def test_the_script_and_workers_use_the_cache_of_each_other(inline_server, worke
 
 @pytest.mark.long
 @seeds(6, 40)
-def test_with_bad_records(server, seeds):
+def test_results_match_plain_python_with_bad_records(server, seeds):
     drawn = (seed for seed in count(5000) if "on_bad_record" in draw_options(seed))
     for seed in islice(drawn, seeds.start, seeds.stop):
         check(draw_case(server, seed), seed)
@@ -104,7 +104,7 @@ def steps_in_small_reduce_tasks(monkeypatch):
 
 @pytest.mark.long
 @seeds(2, 10)
-def test_without_steps_in_reduce_tasks(server, broadcasts, seeds, monkeypatch):
+def test_results_match_plain_python_without_reduce_fusion(server, broadcasts, seeds, monkeypatch):
     monkeypatch.setattr(reduce_fusion, "with_later_steps", lambda plan, **_: plan)
     for seed in seeds:
         check(draw_case(server, 3000 + 2 * seed + broadcasts), 3000 + 2 * seed + broadcasts)
@@ -112,7 +112,7 @@ def test_without_steps_in_reduce_tasks(server, broadcasts, seeds, monkeypatch):
 
 @pytest.mark.long
 @seeds(4, 30)
-def test_with_tiny_thresholds(server, seeds, monkeypatch):
+def test_results_match_plain_python_with_tiny_join_thresholds(server, seeds, monkeypatch):
     """Only some sides are broadcast, all rows are packed, and large sides are narrowed."""
     monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 600)
     monkeypatch.setattr(join_planner, "PACKED_SIDE_BYTES_MIN", 0)
@@ -124,7 +124,7 @@ def test_with_tiny_thresholds(server, seeds, monkeypatch):
 @pytest.mark.long
 @pytest.mark.parametrize("how", JOINS)
 @pytest.mark.workers
-def test_every_join_with_a_hot_key_and_none_keys(server, broadcasts, how):
+def test_every_join_type_handles_hot_key_and_none_keys(server, broadcasts, how):
     left = [((1, None, 1, number)[number % 4], number) for number in range(400)]
     right = [((None, 1, 3 * number)[min(number % 10, 2)], -number) for number in range(150)]
     pipeline = server.read(left).join(server.read(right), on=0, how=how)
@@ -134,7 +134,7 @@ def test_every_join_with_a_hot_key_and_none_keys(server, broadcasts, how):
 
 @pytest.mark.long
 @seeds(2, 16, are_costly=True)
-def test_on_a_ring(seeds):
+def test_results_match_plain_python_on_ring(seeds):
     with ChaosCluster(3) as cluster, cluster.server() as server:
         for seed in seeds:
             check(draw_case(server, 1000 + seed), 1000 + seed)
@@ -143,7 +143,7 @@ def test_on_a_ring(seeds):
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("slots", [1, 3, 32])
-def test_with_forced_dividing(slots, monkeypatch):
+def test_results_match_plain_python_with_forced_task_division(slots, monkeypatch):
     """Slots always count as idle, and any rest as long."""
     script = os.getpid()
     counted = random_pipelines.counted
@@ -186,7 +186,7 @@ def test_with_forced_dividing(slots, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.workers
-def test_with_spilling(server):
+def test_results_match_plain_python_with_spilling(server):
     spilled_bytes = 0
     for seed in range(6):
         case = draw_case(server, 2000 + seed, (40, 3000), SIMULATED)
@@ -199,7 +199,7 @@ def test_with_spilling(server):
 
 @pytest.mark.slow
 @pytest.mark.workers
-def test_a_join_and_a_sort_of_more_than_the_memory_of_workers(server):
+def test_join_and_sort_succeed_with_data_larger_than_worker_memory(server):
     def pad(number):
         return number * 7919 % 30_000, random.Random(number).randbytes(5000)
 
@@ -219,7 +219,7 @@ def simulate_seed(server, seed):
 @pytest.mark.long
 @seeds(8, 26, are_costly=True)
 @pytest.mark.workers
-def test_in_the_simulator_with_faults(server, seeds):
+def test_results_are_correct_under_simulated_faults(server, seeds):
     verdicts = {seed: simulate_seed(server, seed)[0] for seed in seeds}
     assert {seed: v.violation for seed, v in verdicts.items() if v.violation} == {}
     assert sum(verdict.takeovers for verdict in verdicts.values()) >= 3
@@ -227,7 +227,7 @@ def test_in_the_simulator_with_faults(server, seeds):
 
 @seeds(2, 12)
 @pytest.mark.workers
-def test_in_the_simulator_with_nodes_that_return_with_their_disks(server, seeds):
+def test_results_are_correct_under_simulated_node_restarts(server, seeds):
     for seed in seeds:
         verdict, _ = simulate_case(
             draw_case(server, seed, SMALL, SIMULATED), with_restarts(draw_plan(seed))
@@ -236,7 +236,7 @@ def test_in_the_simulator_with_nodes_that_return_with_their_disks(server, seeds)
 
 
 @pytest.mark.workers
-def test_short_stages_do_not_keep_the_master_from_reading_a_cancellation(server, monkeypatch):
+def test_master_notices_cancellation_despite_many_short_stages(server, monkeypatch):
     """The end of each stage renews the lease, so no other renewal is ever due."""
     monkeypatch.setattr(pool, "WORK_MS", (40, 40))
     pipeline = server.read([1])
@@ -252,7 +252,7 @@ def test_short_stages_do_not_keep_the_master_from_reading_a_cancellation(server,
 @pytest.mark.long
 @pytest.mark.parametrize("name", STAGE_MUTANTS)
 @pytest.mark.workers
-def test_the_judge_catches_mutants(server, name):
+def test_simulation_checker_detects_injected_bugs(server, name):
     def is_caught(seed):
         try:
             return simulate_seed(server, seed)[0].violation

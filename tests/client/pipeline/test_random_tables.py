@@ -114,7 +114,7 @@ def check_tables(server, seed, folder, format):
         pytest.param(range(8, 24), marks=pytest.mark.slow, id="many"),
     ],
 )
-def test_joins_and_aggregates_are_those_of_sql(server, tmp_path, monkeypatch, format, seeds):
+def test_joins_and_aggregates_match_sql_results(server, tmp_path, monkeypatch, format, seeds):
     choices = [pruning.prune_columns, lambda last, *_, **__: last]
     for seed in seeds:
         monkeypatch.setattr(pruning, "prune_columns", choices[seed // 2 % 2])

@@ -19,7 +19,7 @@ def test_reduce_keeps_the_order_and_uses_initial_once(read, options):
     assert initial == ["first"]
 
 
-def test_tasks_fold_their_parts(read, monkeypatch):
+def test_reduce_folds_within_tasks_before_shuffle(read, monkeypatch):
     started = []
     numbers = read(range(20_000))
     monkeypatch.setattr(numbers._runner, "_on_start", started.append)
@@ -27,13 +27,13 @@ def test_tasks_fold_their_parts(read, monkeypatch):
     assert started[0]._monitor.status().figures.shuffled_bytes < 10_000
 
 
-def test_reduce_without_items(read):
+def test_reduce_of_empty_input_returns_initial_or_raises(read):
     assert read([]).reduce(operator.add, initial=None) is None
     with pytest.raises(InputError, match=r"no items.*initial=0"):
         read([]).reduce(operator.add)
 
 
-def test_a_failure_of_reduce_names_it(read):
+def test_reduce_error_names_its_step(read):
     with pytest.raises(TypeError, match=r"reduce\(add\) at test_reduce_and_show") as caught:
         read([1, "a"]).reduce(operator.add)
     assert "lambda key, values" not in str(caught.value)
@@ -57,7 +57,7 @@ def test_a_failure_of_reduce_is_not_skipped(read):
         (lambda items: 0, r"takes \(items\)"),
     ],
 )
-def test_advice_for_other_kinds_of_functions(read, function, advice):
+def test_reduce_rejects_unsuitable_function_with_hint(read, function, advice):
     with pytest.raises(FunctionError, match=advice):
         read([1]).reduce(function)
 
@@ -88,12 +88,12 @@ def test_show_aligns_the_cells(read, capsys):
         ([({"id": 1}, {"id": 2})], 1, "id  id_right\n 1         2\n"),
     ],
 )
-def test_show_has_the_columns_of_saved_files(capsys, items, count, text):
+def test_show_prints_same_columns_as_saved_files(capsys, items, count, text):
     show.show_items(items, count)
     assert capsys.readouterr().out == text
 
 
-def test_show_in_a_notebook(monkeypatch, capsys):
+def test_show_in_notebook_displays_escaped_html_table(monkeypatch, capsys):
     shown = []
     monkeypatch.setattr(show, "get_notebook_display", lambda: lambda d, raw: shown.append(d))
     show.show_items([{"<a>": "<b>"}, {}], 1)

@@ -42,7 +42,7 @@ def table(tmp_path):
     return path
 
 
-def test_select_finds_columns_as_keys_do(read):
+def test_select_resolves_columns_in_pairs_and_nested_dicts(read):
     pair = ({"id": 1, "user": {"name": "Ann"}}, {"city": "Rome"})
     selected = read([pair]).select("city", "id", name="user.name", right=1).collect()
     assert [list(row.items()) for row in selected] == [
@@ -51,7 +51,7 @@ def test_select_finds_columns_as_keys_do(read):
     assert read([pair]).select("city", "id").collect() == [{"city": "Rome", "id": 1}]
 
 
-def test_assign_sees_earlier_columns_and_changes_no_row(read):
+def test_assign_sees_earlier_columns_and_does_not_mutate_rows(read):
     def twice(_):
         row = {"a": 1, "b": 2}
         return [row, row]
@@ -60,13 +60,13 @@ def test_assign_sees_earlier_columns_and_changes_no_row(read):
     assert [list(row.items()) for row in rows] == [[("a", 2), ("b", 2), ("self", 2)]] * 2
 
 
-def test_assign_refuses_items_that_are_not_dicts(read):
+def test_assign_rejects_items_that_are_not_dicts(read):
     with pytest.raises(MapError, match=r"(?s)merge=True.*assign\('a'\) at test_row_") as raised:
         read([({}, {})]).assign(a=len).collect()
     assert "two arguments" not in str(raised.value)
 
 
-def test_names_make_a_table_of_a_path(read, table):
+def test_using_column_names_reads_bare_path_as_table(read, table):
     sales = read(table)
     assert sales.select("city").take(1) == [{"city": "Rome"}]
     assert sales.assign(a="city", b="a").take(1)[0]["b"] == "Rome"
@@ -76,7 +76,7 @@ def test_names_make_a_table_of_a_path(read, table):
     ]
 
 
-def test_figures_get_the_rows_or_the_values_that_are_not_none(read):
+def test_aggregates_receive_whole_rows_or_non_none_column_values(read):
     groups = read(SALES).aggregate(
         "city",
         rows=reducers.count,
@@ -101,11 +101,11 @@ def test_figures_get_the_rows_or_the_values_that_are_not_none(read):
         ({"place": "city", "size": len}, {"place": "Rome", "size": 3}),
     ],
 )
-def test_the_columns_of_the_key(read, by, row):
+def test_aggregate_outputs_expected_key_columns(read, by, row):
     assert read(SALES[:1] * 2).aggregate(by).collect() == [row]
 
 
-def test_without_a_key_there_is_one_row_for_no_input(read):
+def test_aggregate_without_key_returns_one_row_for_empty_input(read):
     figures = {
         "rows": reducers.count,
         "different": ("a", reducers.count_distinct),
@@ -118,12 +118,12 @@ def test_without_a_key_there_is_one_row_for_no_input(read):
 
 
 @pytest.mark.parametrize("reducer", [reducers.sum, reducers.median])
-def test_text_fails_with_the_types_to_write(read, table, reducer):
+def test_numeric_aggregate_of_strings_raises_with_types_hint(read, table, reducer):
     with pytest.raises(ReduceError, match=r"""aggregate 'x'.*types=\{"amount": float\}"""):
         read(table).aggregate(x=("amount", reducer)).collect()
 
 
-def test_a_count_sends_no_rows(read):
+def test_count_aggregate_does_not_serialize_rows(read):
     rows = read(range(3)).map(lambda n: {"n": n, "no pickle": threading.Lock()})
     totals = rows.aggregate(rows=reducers.count, median=("n", reducers.median))
     assert totals.collect() == [{"rows": 3, "median": 1}]
@@ -141,7 +141,7 @@ COMBINING += (reducers.min, reducers.top(3), reducers.distinct)
 
 @pytest.mark.parametrize("parts", [COMBINING, (*COMBINING, reducers.median, reducers.collect)])
 @pytest.mark.parametrize("kind", [float, Decimal])
-def test_figures_do_not_depend_on_how_values_are_combined(parts, kind):
+def test_aggregates_do_not_depend_on_how_values_are_combined(parts, kind):
     draw, reducer = random.Random(1), make_reducer(*parts)
     numbers = [kind(draw.randrange(99)) / 10 if draw.random() < 0.7 else None for _ in range(600)]
     present = [number for number in numbers if number is not None]
@@ -161,7 +161,7 @@ def test_a_sum_beside_a_median_is_combined_in_parts_of_bounded_size():
     assert [list(map(len, part.content)) for part in parts] == [[1, 1, ROWS_PER_PART_MAX]] * 20
 
 
-def test_values_on_disk_stay_there(tmp_path):
+def test_aggregate_does_not_load_on_disk_values_into_memory(tmp_path):
     file = ValueFile(tmp_path)
     values = DiskValuesBuilder(file)
     values.extend(({"n": n},) for n in range(20_000))
@@ -173,7 +173,7 @@ def test_values_on_disk_stay_there(tmp_path):
     assert not file.cache.flush(), "rows are kept in memory"
 
 
-def test_a_seed_reaches_columns_and_figures(read):
+def test_seed_applies_to_assign_and_aggregate_functions(read):
     rows = read(SALES, options=Options(seed=1)).assign(drawn=lambda row: random.random())
     totals = rows.aggregate(sum=("drawn", reducers.sum), own=lambda key, rows: random.random())
     assert totals.collect() == totals.collect()
@@ -181,7 +181,7 @@ def test_a_seed_reaches_columns_and_figures(read):
 
 @pytest.mark.long
 @pytest.mark.parametrize("cache", [True, Cache(version="1")])
-def test_the_cache_tells_arguments_apart(read, calls, table, cache):
+def test_cache_distinguishes_select_and_aggregate_arguments(read, calls, table, cache):
     def run(function, name, reducer):
         rows = read(table, options=Options(cache=cache)).select("city", x=function)
         return rows.aggregate(**{name: ("x", reducer)}).collect()
@@ -195,7 +195,7 @@ def test_the_cache_tells_arguments_apart(read, calls, table, cache):
 
 
 @pytest.mark.parametrize("seed", [None, 1])
-def test_each_column_has_its_direction(read, seed):
+def test_sort_applies_separate_direction_to_each_column(read, seed):
     early, late = date(2025, 1, 1), date(2026, 1, 1)
     ordered = [
         ("b", early, math.inf, 1),
@@ -215,7 +215,7 @@ def test_each_column_has_its_direction(read, seed):
     assert [item[3] for item in by_function.collect()] == numbers
 
 
-def test_a_key_of_another_length_than_the_directions(read):
+def test_sort_key_length_must_match_number_of_directions(read):
     with pytest.raises(MapError, match="must be a tuple of 2 values, not 'ab'"):
         read(["ab"]).sort(str, reverse=[True, False]).collect()
 
@@ -240,12 +240,12 @@ def test_a_key_of_another_length_than_the_directions(read):
         (lambda rows: rows.sort(["a"], reverse=["desc"]), "must be True, False"),
     ],
 )
-def test_arguments_are_checked_at_once(read, step, message):
+def test_invalid_arguments_are_rejected_when_step_is_defined(read, step, message):
     with pytest.raises((ConfigError, FunctionError), match=message):
         step(read(SALES))
 
 
-def test_mirrored_values_have_the_opposite_order():
+def test_descending_key_reverses_comparison_order():
     noon = datetime(2026, 1, 1, 12)
     east = timezone(timedelta(hours=2))
     for values in (
@@ -275,7 +275,7 @@ def test_mirrored_values_have_the_opposite_order():
             assert one != one or unmirror_key(descending(one)) == (one,)
 
 
-def test_mixed_directions_are_one_sort_that_shows_the_keys_as_given(read):
+def test_mixed_direction_sort_uses_one_shuffle_and_reports_original_keys(read):
     rows = read([{"a": 1, "b": "9"}, {"a": 1, "b": "100"}])
     ordered = rows.sort(["a", "b"], reverse=[False, True])
     assert ordered.explain().count("shuffle") == 1
@@ -286,7 +286,7 @@ def test_mixed_directions_are_one_sort_that_shows_the_keys_as_given(read):
         read([("x", 1), (5, 1)]).sort(reverse=[True, False]).collect()
 
 
-def test_each_call_is_one_numbered_step(read):
+def test_each_method_call_counts_as_one_numbered_step(read):
     rows = read(SALES)
     merged = rows.join(rows.aggregate("city", n=reducers.count), on="city", merge=True)
     failing = merged.aggregate(n=reducers.count).limit(1).map(lambda row: 1 / 0)
@@ -301,7 +301,7 @@ def test_each_call_is_one_numbered_step(read):
         failing.collect()
 
 
-def test_steps_for_rows_read_a_table_without_naming_a_column(read, table, tmp_path):
+def test_row_steps_read_bare_path_as_table_even_without_column_names(read, table, tmp_path):
     def city(row):
         return row["city"]
 
@@ -316,7 +316,7 @@ def test_steps_for_rows_read_a_table_without_naming_a_column(read, table, tmp_pa
 
 
 @pytest.mark.parametrize("reducer", [reducers.sum, reducers.max, reducers.median])
-def test_an_error_of_a_total_names_no_key(read, reducer):
+def test_error_in_global_aggregate_mentions_no_key(read, reducer):
     with pytest.raises(ReduceError, match="at the group without a key") as info:
         read([{"a": "x"}, {"a": 1}]).aggregate(total=("a", reducer)).collect()
     assert "key ()" not in str(info.value)

@@ -45,7 +45,7 @@ def by_id(rows: Any) -> list[Any]:
 
 
 @pytest.mark.long
-def test_the_ending_decides_unless_a_format_is_named(server, tmp_path):
+def test_file_extension_selects_format_unless_format_is_given(server, tmp_path):
     rows = server.read(ROWS[:1])
     [path] = rows.save(tmp_path / "a.CSV.gz")
     assert gzip.decompress(path.read_bytes()) == b"id,city\n1,Rome\n"
@@ -67,13 +67,15 @@ def test_the_ending_decides_unless_a_format_is_named(server, tmp_path):
         ("a.csv.gz", {"single_file": True, "format": "csv"}, r"ends with \.csv"),
     ],
 )
-def test_wrong_arguments_leave_nothing(server, tmp_path, name, arguments, message):
+def test_invalid_arguments_are_rejected_without_creating_files(
+    server, tmp_path, name, arguments, message
+):
     with pytest.raises(ConfigError, match=message):
         server.read(ROWS).save(tmp_path / name, **arguments)
     assert not (tmp_path / name).exists()
 
 
-def test_a_pipeline_overwrites_the_folder_that_it_reads(server, tmp_path):
+def test_pipeline_can_overwrite_its_own_input_folder(server, tmp_path):
     out = tmp_path / "out"
     in_two_tasks(server, ROWS).save(out, partition_by="city")
     paths = server.read(JsonLines(out)).sort("id").save(out, "csv", mode="overwrite")
@@ -86,7 +88,7 @@ def test_a_pipeline_overwrites_the_folder_that_it_reads(server, tmp_path):
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["notes.txt", "city=Rome/mine.csv", "part-00000-a1.parquet"])
 @pytest.mark.parametrize("mode", ["overwrite", "append"])
-def test_other_files_are_refused_before_the_run(server, tmp_path, name, mode):
+def test_folder_with_unrelated_files_is_rejected_before_run(server, tmp_path, name, mode):
     path = tmp_path / "out" / name
     path.parent.mkdir(parents=True)
     path.touch()
@@ -96,7 +98,7 @@ def test_other_files_are_refused_before_the_run(server, tmp_path, name, mode):
 
 
 @pytest.mark.long
-def test_an_unfinished_file_of_another_program_is_no_sign_of_an_interrupted_save(server, tmp_path):
+def test_unfinished_file_of_another_program_is_not_mistaken_for_interrupted_save(server, tmp_path):
     (out := tmp_path / "out").mkdir()
     for name in ("part-00000.csv", ".notes.txt.unfinished"):
         (out / name).write_text("mine")
@@ -114,7 +116,7 @@ def either_mark(request, monkeypatch):
 @pytest.mark.long
 @pytest.mark.usefixtures("either_mark")
 @pytest.mark.parametrize("name", ["city=Rome/part-00000.jsonl", "part-00000.csv"])
-def test_only_saved_parts_are_overwritten(server, tmp_path, name):
+def test_overwrite_replaces_only_files_written_by_save(server, tmp_path, name):
     out, rows = tmp_path / "out", server.read(ROWS)
     for mode in ("error", "append", "overwrite", "overwrite"):
         paths = rows.save(out, mode=mode, partition_by="city")
@@ -128,7 +130,7 @@ def test_only_saved_parts_are_overwritten(server, tmp_path, name):
 
 @pytest.mark.long
 @pytest.mark.usefixtures("either_mark")
-def test_append_neither_replaces_nor_marks_the_files_of_others(server, tmp_path):
+def test_append_neither_replaces_nor_claims_files_of_other_programs(server, tmp_path):
     (out := tmp_path / "out.parquet").mkdir()
     parquet.write_table(
         pytest.importorskip("pyarrow").table({"x": [1]}), out / "part-00000.parquet"
@@ -171,7 +173,7 @@ def test_an_interrupted_overwrite_keeps_the_old_files(server, tmp_path, monkeypa
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["out.csv.gz", "out.parquet"])
-def test_append_aligns_columns_and_refuses_others(server, tmp_path, name):
+def test_append_reorders_matching_columns_and_rejects_different_ones(server, tmp_path, name):
     out = tmp_path / name
     for rows in ([], ROWS, [], [{"city": "Bern", "id": 3}]):
         server.read(rows).save(out, mode="append")
@@ -208,7 +210,9 @@ def test_append_widens_the_types_of_earlier_files(server, tmp_path):
         (1, None, 1.5, "one of its files is damaged"),
     ],
 )
-def test_append_does_not_harm_earlier_files(server, tmp_path, first, second, new, reason):
+def test_rejected_append_leaves_existing_files_unchanged(
+    server, tmp_path, first, second, new, reason
+):
     out = tmp_path / "out.parquet"
     server.read([{"x": first}]).save(out)
     (out / "part-00001.parquet").write_text("no Parquet")
@@ -223,9 +227,7 @@ def test_append_does_not_harm_earlier_files(server, tmp_path, first, second, new
 
 
 @pytest.mark.long
-def test_overwrite_keeps_the_earlier_files_until_the_disk_has_the_new_ones(
-    server, tmp_path, monkeypatch
-):
+def test_overwrite_keeps_old_files_if_syncing_new_files_fails(server, tmp_path, monkeypatch):
     def fail(path):
         raise OSError(5, "Input/output error")
 
@@ -253,7 +255,7 @@ def test_partitions_of_parquet_are_read_back(server, tmp_path):
 
 
 @pytest.mark.long
-def test_partitions_of_text_keep_their_columns(server, tmp_path):
+def test_partitioned_jsonl_and_csv_files_keep_partition_columns(server, tmp_path):
     rows = [{"id": row["id"], "text": row["text"]} for row in ODD_ROWS]
     in_two_tasks(server, rows).start().save(tmp_path / "a", partition_by="text")
     assert by_id(server.read(JsonLines(tmp_path / "a"))) == rows
@@ -274,13 +276,13 @@ def test_partitions_of_text_keep_their_columns(server, tmp_path):
     ("row", "message"),
     [({"b": 1}, "no column 'a'"), ({"a": 1.5}, "of type float"), ({"a": "x" * 300}, "too long")],
 )
-def test_an_item_without_a_partition_is_an_error(server, tmp_path, row, message):
+def test_missing_or_invalid_partition_value_raises(server, tmp_path, row, message):
     with pytest.raises(OutputError, match=message):
         server.read([row]).save(tmp_path / "out", partition_by="a")
 
 
 @pytest.mark.long
-def test_a_single_file_has_all_columns_once(server, tmp_path):
+def test_single_file_has_one_header_with_all_columns(server, tmp_path):
     rows = in_two_tasks(server, [{"a\nb": 1}, {"a\nb": 2.5, "c": "x"}])
     out = tmp_path / "out"
     [path] = rows.save(out / "a.csv.gz", single_file=True)
@@ -291,7 +293,7 @@ def test_a_single_file_has_all_columns_once(server, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.usefixtures("either_mark")
-def test_only_a_saved_single_file_is_overwritten(server, tmp_path):
+def test_single_file_is_overwritten_only_if_written_by_save(server, tmp_path):
     path = tmp_path / "out" / "a.txt"
     for text in ("first", "second"):
         assert server.read([text]).save(path, single_file=True, mode="overwrite") == [path]
@@ -308,7 +310,7 @@ def test_only_a_saved_single_file_is_overwritten(server, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("save_as", ["", "csv"])
-def test_a_job_has_modes_and_single_files(server, tmp_path, save_as):
+def test_job_save_supports_append_and_single_file(server, tmp_path, save_as):
     def start(reduce: Any) -> Any:
         return server.startup(
             ["a", "b"], lambda _, key: [(key, 1)], reduce, sort=True, save_as=save_as
@@ -329,7 +331,7 @@ def test_a_job_without_input_saves_a_parquet_file(server, tmp_path):
 
 
 @pytest.mark.long
-def test_a_folder_behind_a_missing_one_is_checked(read, tmp_path):
+def test_existing_folder_is_detected_through_path_with_missing_parent(read, tmp_path):
     read([1]).save(tmp_path / "mine")
     with pytest.raises(OutputError, match="overwrite"):
         read([2]).save(tmp_path / "new" / ".." / "mine")

@@ -68,7 +68,7 @@ def test_partitions_are_appended_and_overwritten(s3, server, monkeypatch):
         save(rows, "overwrite")
 
 
-def test_system_files_do_not_count(s3):
+def test_destination_check_ignores_system_files(s3):
     for name in (".DS_Store", "k=a/desktop.ini", "k=a/part-00000.csv"):
         s3.put(f"synced/{name}", b"x")
     destination = StoreDestination("s3://books/synced", json.dumps(s3.options), "append")
@@ -76,7 +76,7 @@ def test_system_files_do_not_count(s3):
     assert destination.earlier == ["k=a/part-00000.csv"]
 
 
-def test_only_a_saved_single_file_is_overwritten(s3, server):
+def test_single_file_is_overwritten_only_if_written_by_save(s3, server):
     address = "s3://books/single/a.txt"
     how: Any = {"single_file": True, "mode": "overwrite", "storage_options": s3.options}
     for text in ("first", "second"):
@@ -125,7 +125,7 @@ def test_a_download_creates_its_file(s3, tmp_path):
     assert (tmp_path / "new").read_bytes() == b"text"
 
 
-def test_a_large_file_is_copied_in_pieces(s3, monkeypatch):
+def test_large_file_is_copied_in_chunks_and_appears_on_commit(s3, monkeypatch):
     data = os.urandom(6 << 20)
     store = remote.open_store(s3.put("large/old", data), Storage(options=json.dumps(s3.options)))
     monkeypatch.setattr(uploads, "COPY_PART_BYTES", 5 << 20)
@@ -147,7 +147,7 @@ def test_a_failed_run_leaves_no_files_and_no_credentials(s3, server, monkeypatch
 
 
 @pytest.mark.slow
-def test_files_are_limited_in_size(s3, server):
+def test_bytes_per_file_limits_uploaded_files(s3, server):
     lines = [f"{number:999}" for number in range(2500)]  # enough for a task to upload its files
     made = server.read([0]).flat_map(lambda _: lines)
     paths = made.save("s3://books/shards.txt", bytes_per_file=10**6, storage_options=s3.options)

@@ -54,7 +54,7 @@ def rows_of(table, names):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
-def test_other_programs_read_the_days_of_a_folder_alike(server, seed):
+def test_other_libraries_read_appended_files_with_consistent_types(server, seed):
     draw, expected = random.Random(seed), []
     kinds = {f"of_{kind.__name__}": kind for kind in draw.sample([*KINDS], len(KINDS))}
     types = {"id": int, **kinds}
@@ -127,7 +127,7 @@ def test_untouched_columns_keep_the_types_of_their_source(server):
 
 
 @pytest.mark.long
-def test_decimals_of_pandas_get_room_and_selected_spellings_are_one_column(server):
+def test_pandas_decimals_are_widened_and_select_merges_column_spellings(server):
     Path("1.csv").write_text("City,price\nRome,1.5\n")
     Path("2.csv").write_text("city,price\nOslo,2\n")
     rows = server.read(Csv("?.csv", types={"price": Decimal}))
@@ -169,7 +169,7 @@ def stored(kind):
         ([["1" * 25], ["0." + "1" * 15]], pa.decimal256(43, 18)),
     ],
 )
-def test_decimals_get_more_places_only_if_they_need_them(parts, kind):
+def test_decimal_scale_is_increased_only_if_needed(parts, kind):
     results = [[[("a", Decimal(text)) for text in part]] for part in parts]
     save(results, open_destination("out"), "parquet")
     column = parquet.read_table("out")["value"]
@@ -188,7 +188,7 @@ def test_decimals_get_more_places_only_if_they_need_them(parts, kind):
         (Column("x", "datetime"), datetime(2026, 1, 1, tzinfo=timezone.utc)),
     ],
 )
-def test_values_that_do_not_fit_the_known_type_decide(known, value):
+def test_values_that_do_not_fit_known_type_determine_column_type(known, value):
     append([{"x": None}], "parquet", known)
     append([{"x": value}], "parquet", known)
     gap, found = parquet.read_table("out")["x"].to_pylist()
@@ -204,7 +204,7 @@ def test_values_that_do_not_fit_the_known_type_decide(known, value):
         ("a", stored(pa.large_string()), "b"),
     ],
 )
-def test_files_with_types_from_their_values_stay_if_new_values_fit(old, known, value):
+def test_append_keeps_type_of_existing_file_if_new_values_fit(old, known, value):
     Path("out").mkdir()
     parquet.write_table(pa.table({"x": [old]}), "out/part-00000.parquet")  # it has no mark
     paths = append([{"x": value}], "parquet", known)
@@ -212,14 +212,14 @@ def test_files_with_types_from_their_values_stay_if_new_values_fit(old, known, v
     assert parquet.read_table("out")["x"].to_pylist() == [old, value]
 
 
-def test_a_map_is_appended_to_the_list_that_its_values_have_become():
+def test_map_column_can_be_appended_to_existing_list_column():
     append([{"x": [("a", 1)]}])
     append([{"x": [("b", 2)]}], "parquet", stored(pa.map_(pa.string(), pa.int64())))
     cells = parquet.read_table("out")["x"].to_pylist()
     assert [[*entry.values()] for [entry] in cells] == [["a", 1], ["b", 2]]
 
 
-def test_a_partition_keeps_its_type():
+def test_append_rejects_changed_partition_column_type():
     for shop in (None, 12, None, 13):
         paths = append([{"shop": shop, "n": 1}], partition_by=("shop",))
     with pytest.raises(OutputError, match="'shop' has the type int in its files, but str"):
@@ -228,7 +228,7 @@ def test_a_partition_keeps_its_type():
 
 
 @pytest.mark.parametrize("partition_by", [(), ("a",)])
-def test_days_without_rows_have_a_header_and_hinder_no_other(partition_by):
+def test_empty_append_writes_header_and_does_not_block_later_columns(partition_by):
     def texts(rows):
         paths = append(rows, "csv", Column("a"), partition_by=partition_by)
         return [path.read_text() for path in paths]
@@ -237,14 +237,14 @@ def test_days_without_rows_have_a_header_and_hinder_no_other(partition_by):
     assert texts([{"a": 1, "b": 2}]) == texts([]) == ["a,b\n1,2\n"]
 
 
-def test_a_single_row_is_not_taken_for_a_header():
+def test_single_row_of_headerless_csv_is_not_mistaken_for_header():
     [path] = append([{"a": 1}], "csv", header=False)
     with pytest.raises(OutputError, match="the columns differ"):
         append([{"a": 2}], "csv")
     assert path.read_text() == "1\n"
 
 
-def test_two_spellings_warn_only_in_different_rows():
+def test_two_spellings_of_column_warn_only_if_in_different_rows():
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         items_to_table([{"a": 1}, {"a": 1, "A": 2}, {"A": 2, "b": 3}])
@@ -264,7 +264,9 @@ def test_columns_that_pass_through_frames_keep_the_types_of_their_file(server, f
 @pytest.mark.long
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 2}], ids=["plain", "managed"])
 @pytest.mark.parametrize("texts", [("12.90", "12.900000000"), ("12.900000000", "12.90")])
-def test_an_answer_is_found_for_either_form_of_a_saved_decimal(server, tmp_path, limits, texts):
+def test_cached_result_is_found_for_equal_decimal_with_different_scale(
+    server, tmp_path, limits, texts
+):
     def ask(text):
         rows, options = [{"price": Decimal(text)}], Options(cache=Cache(version=str(tmp_path)))
         return [*server.map(lambda row: str(row["price"]), rows, options=options, **limits)]

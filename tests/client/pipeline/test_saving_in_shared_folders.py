@@ -40,7 +40,7 @@ def test_system_files_are_neither_read_nor_deleted(server, tmp_path, partition_b
     assert all(path.exists() for path in left_behind)
 
 
-def test_an_unfinished_file_is_not_taken_for_a_system_file(tmp_path):
+def test_unfinished_file_is_not_mistaken_for_system_file(tmp_path):
     with FolderDestination(tmp_path) as destination:
         assert destination.new("_a.csv").name.startswith("._")
     assert not [*tmp_path.iterdir()]
@@ -65,7 +65,7 @@ def describe_access(path: Path):
 @pytest.mark.long
 @pytest.mark.parametrize("count", [2, 20_000])
 @pytest.mark.parametrize("how", ["pipeline", "handle", "partition", "single file"])
-def test_saved_files_get_the_access_of_their_folder(server, tmp_path, count, how):
+def test_saved_files_inherit_folder_acl(server, tmp_path, count, how):
     share_with(tmp_path, 4321)
     out, rows = tmp_path / "out", make_rows(server, count)
     if how == "handle":
@@ -81,7 +81,7 @@ def test_saved_files_get_the_access_of_their_folder(server, tmp_path, count, how
 
 
 @pytest.mark.parametrize("access", ["equal", "other", "unknown"])
-def test_a_task_links_its_file_only_if_the_access_is_equal(tmp_path, monkeypatch, access):
+def test_task_hard_links_its_file_only_if_acls_are_equal(tmp_path, monkeypatch, access):
     (folder := tmp_path / "staging").mkdir()
     if read_access_list(folder) is None:
         pytest.skip("this system does not tell the access list of a file")
@@ -127,7 +127,7 @@ def share(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     "options", [{}, {"partition_by": "k"}, {"single_file": True}, {"rows_per_file": 15_000}]
 )
-def test_saving_on_a_samba_share(server, share, count, options):
+def test_pipeline_can_save_and_overwrite_on_samba_share(server, share, count, options):
     for mode in ("error", "overwrite"):
         make_rows(server, count).save(share / "out", "csv", mode=mode, **options)
     assert server.read(Csv(share / "out")).count() == count

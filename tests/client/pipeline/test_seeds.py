@@ -107,7 +107,7 @@ PIPELINES = {
 
 
 @pytest.mark.parametrize("name", PIPELINES)
-def test_pipelines_draw_the_same_everywhere_and_nothing_twice(servers, tmp_path, name):
+def test_pipeline_random_numbers_are_unique_and_same_in_every_setup(servers, tmp_path, name):
     def run(server, files, options):
         return PIPELINES[name](server.read(files, options=options)).collect()
 
@@ -117,7 +117,7 @@ def test_pipelines_draw_the_same_everywhere_and_nothing_twice(servers, tmp_path,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("retry", [None, 2])
-def test_jobs_draw_the_same_everywhere_and_nothing_twice(servers, tmp_path, retry):
+def test_job_random_numbers_are_unique_and_same_in_every_setup(servers, tmp_path, retry):
     def run(server, files, options):
         options = Options(options.on_bad_record, cache=options.cache, seed=42, retry=retry)
         with server.dataset(range(50)) as numbers:
@@ -143,7 +143,7 @@ SAMPLES = {
 
 
 @pytest.mark.parametrize("name", SAMPLES)
-def test_samples_are_the_same_everywhere_without_the_option(servers, tmp_path, name):
+def test_samples_are_same_in_every_setup_without_seed_option(servers, tmp_path, name):
     def run(server, files, options):
         return sorted(SAMPLES[name](server.read(files, options=options)).collect(), key=repr)
 
@@ -161,7 +161,7 @@ def test_a_sample_is_the_same_for_every_action(read):
 
 
 @pytest.mark.slow
-def test_results_of_a_job_are_known_by_their_keys(servers):
+def test_random_numbers_for_job_results_do_not_depend_on_server(servers):
     def run(server):
         counts = server.startup(range(3000), lambda _, n: [(f"k{n % 99}", 1)], reducers.sum)
         in_job = server.startup(
@@ -174,7 +174,7 @@ def test_results_of_a_job_are_known_by_their_keys(servers):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cache", [True, Cache(version=1)], ids=["code", "version"])
-def test_another_seed_is_not_taken_from_the_cache(servers, cache):
+def test_different_seed_does_not_reuse_cached_results(servers, cache):
     def run(seed):
         options, server = Options(seed=seed, cache=cache), servers[2]
         items = server.read(range(5), options=options)
@@ -184,14 +184,14 @@ def test_another_seed_is_not_taken_from_the_cache(servers, cache):
     assert set(run(0)).isdisjoint(run(1))
 
 
-def test_a_sample_leaves_the_cached_calls_before_it_valid(servers, calls):
+def test_adding_sample_does_not_invalidate_earlier_cached_calls(servers, calls):
     items = servers[2].read(range(8), options=Options(cache=Cache(version="calls")))
     answers = items.map(calls.noting("ask"), concurrency=2)
     assert answers.collect() == answers.sample(1).collect() == [*range(8)]
     assert calls.count("ask") == 8
 
 
-def test_a_failed_call_is_replayed_with_its_numbers(read):
+def test_replay_of_failed_call_draws_same_random_numbers(read):
     def fail(item):
         raise ValueError(random.random())
 
@@ -211,7 +211,7 @@ class Model:
         return self.noise.normal()
 
 
-def test_all_carried_generators_are_seeded(servers):
+def test_all_generators_captured_by_function_are_seeded(servers):
     def run(server):
         closed, method, bits = np.random.default_rng(), Model().draw, np.random.Philox()
 
@@ -227,7 +227,7 @@ def test_all_carried_generators_are_seeded(servers):
     assert len(set(numbers)) == 7 * 300
 
 
-def test_a_set_up_takes_no_numbers_from_its_item(servers):
+def test_per_worker_setup_does_not_consume_random_numbers_of_item(servers):
     @per_worker
     def model():
         return random.random(), np.random.default_rng()
@@ -243,7 +243,7 @@ def test_a_set_up_takes_no_numbers_from_its_item(servers):
     assert len(set(flat(one))) == 1 + 3 * 300
 
 
-def test_the_generator_of_an_async_set_up_is_seeded(read):
+def test_generator_created_by_async_per_worker_setup_is_seeded(read):
     @per_worker
     async def noise():
         return np.random.default_rng()
@@ -255,7 +255,7 @@ def test_the_generator_of_an_async_set_up_is_seeded(read):
     assert trials.collect() == trials.collect()
 
 
-def test_concurrent_draws_from_a_set_up_are_told(read):
+def test_concurrent_use_of_per_worker_generator_warns(read):
     @per_worker
     def noise():
         return np.random.default_rng(1)
@@ -266,7 +266,7 @@ def test_concurrent_draws_from_a_set_up_are_told(read):
         items.map(lambda _: noise().random(), concurrency=4).collect()
 
 
-def test_a_generator_that_a_call_keeps_for_later_ones_is_told(read):
+def test_generator_reused_across_calls_warns(read):
     kept = {}
 
     def renew(number):
@@ -279,12 +279,12 @@ def test_a_generator_that_a_call_keeps_for_later_ones_is_told(read):
         items.map(lambda _: kept.setdefault("noise", random.Random(1)).random()).collect()
 
 
-def test_a_long_generator_is_not_disturbed_by_later_steps(read):
+def test_later_steps_do_not_change_random_numbers_of_long_flat_map(read):
     many = read([0], options=SEED).flat_map(lambda _: (random.random() for _ in range(10_000)))
     assert many.filter(draw).collect() == many.collect()
 
 
-def test_a_killed_worker_changes_no_number(read, tmp_path):
+def test_killed_worker_does_not_change_random_numbers(read, tmp_path):
     mark = tmp_path / "has died"
 
     def trial(number):
@@ -317,14 +317,14 @@ def test_errors_show_items_and_steps_as_written(read):
         steps.collect()
 
 
-def test_ready_made_steps_still_find_the_decimal_mark(read, tmp_path):
+def test_builtin_maps_still_detect_decimal_comma_with_seed(read, tmp_path):
     (tmp_path / "prices.csv").write_text("city;price\nRome;2,5\nRome;1,25\n")
     prices = read(Files(tmp_path / "prices.csv"), options=SEED)
     pairs = prices.map(maps.fields("city", number="price")).map(tuple)
     assert pairs.reduce_by_key(reducers.sum).collect() == [("Rome", 3.75)]
 
 
-def test_draws_that_cannot_be_seeded_are_told(read):
+def test_random_draws_that_cannot_be_seeded_warn(read):
     items = read(range(20), options=SEED)
     assert items.map(abs, concurrency=4).collect() == [*range(20)]
     with pytest.warns(MapReduceWarning, match="run concurrently"):
@@ -337,6 +337,6 @@ def test_draws_that_cannot_be_seeded_are_told(read):
 
 
 @pytest.mark.parametrize("seed", ["42", 1.5, True])
-def test_a_seed_is_a_whole_number(seed):
+def test_non_integer_seed_is_rejected(seed):
     with pytest.raises(ConfigError, match="whole number"):
         Options(seed=seed)

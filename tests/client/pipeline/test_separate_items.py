@@ -66,39 +66,41 @@ def run(pipeline):
 @pytest.mark.workers
 @pytest.mark.parametrize("rule", ["skip:1", "skip:34%"])
 @pytest.mark.parametrize("make", [joined, joined_twice, grouped, grouped_rows])
-def test_each_bad_item_is_listed_and_a_limit_counts_their_source_once(read, make, rule):
+def test_each_bad_item_is_listed_and_limit_counts_source_record_once(read, make, rule):
     assert run(make(read, rule=rule).map(check)) == (GOOD, BAD, len(GOOD))
 
 
-def test_a_shuffled_join_skips_the_same_pairs(read, monkeypatch):
+def test_shuffled_join_skips_same_pairs_as_broadcast_join(read, monkeypatch):
     monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", -1)
     assert run(joined(read).map(check)) == (GOOD, BAD, len(GOOD))
 
 
 @pytest.mark.parametrize("make", [joined, grouped])
 class TestAfterABorder:
-    def test_the_limit_holds(self, read, make):
+    def test_exceeding_bad_record_limit_raises(self, read, make):
         with pytest.raises(BadRecordsError):
             make(read, rule="skip:1").map(lambda number: 1 / (number // 2)).collect()
 
-    def test_all_that_was_made_of_a_bad_item_is_dropped(self, read, make):
+    def test_all_output_derived_from_bad_item_is_dropped(self, read, make):
         copies = make(read).flat_map(lambda number: [0] * 20 + [number]).map(check)
         assert run(copies) == ([0] * 20 * len(GOOD) + GOOD, BAD, 21 * len(GOOD))
 
-    def test_a_source_of_which_nothing_remains_is_one_bad_record(self, read, make):
+    def test_source_record_whose_items_all_fail_is_one_bad_record(self, read, make):
         assert run(make(read, [0, 2, *BAD]).map(check)) == ([0, 2], BAD[:1], 2)
 
     def test_a_second_run_with_the_cache_keeps_within_the_limit(self, read, make):
         pipeline = make(read, rule="skip:1", cache=True, separate_items=True).map(check).sort()
         assert run(pipeline) == run(pipeline) == (GOOD, BAD, len(GOOD))
 
-    def test_items_that_cannot_wait_for_their_source_stay(self, read, make, monkeypatch):
+    def test_good_items_are_kept_if_source_record_exceeds_buffer_limit(
+        self, read, make, monkeypatch
+    ):
         monkeypatch.setattr(buffer_limit, "HELD_ITEMS_MAX", 100)
         numbers = range(14_999, -1, -1)
         assert run(make(read, numbers).map(check)) == (sorted({*numbers} - {*BAD}), BAD, 14_997)
 
     @pytest.mark.workers
-    def test_an_error_that_needs_confirmation_costs_only_its_item(self, read, make):
+    def test_unconfirmed_failure_skips_only_its_item(self, read, make):
         def fetch(number):
             if number in BAD:
                 raise ConnectionError(number)
@@ -108,17 +110,17 @@ class TestAfterABorder:
         assert run(pipeline) == run(pipeline) == (GOOD, BAD, None)
 
 
-def test_a_bad_pair_in_a_batch(read):
+def test_only_bad_pairs_are_skipped_within_batch(read):
     batches = joined(read, rule="skip:1").map_batches(lambda some: [*map(check, some)], size=8)
     assert run(batches) == (GOOD, [[number] for number in BAD], len(GOOD))
 
 
-def test_an_error_before_the_join_still_costs_its_record(read):
+def test_error_before_join_skips_whole_input_record(read):
     numbers = read([[1, 4], [2]], options=Options(on_bad_record="skip")).flat_map(list).map(check)
     assert run(numbers.join(read([1, 2]), on=key, how="left").map(sum)) == ([4], [4], 1)
 
 
-def test_a_join_separates_the_items_of_a_flat_map(read):
+def test_flat_map_items_are_skipped_individually_after_join(read):
     numbers = read([NUMBERS], options=Options(on_bad_record="skip:1")).flat_map(list)
     kept = numbers.join(read([0, 1, 2]), on=key, how="semi")
     assert run(kept.map(check)) == (GOOD, BAD, len(GOOD))
@@ -149,7 +151,7 @@ UNUSABLE = {
     ("make", "name"),
     [*((joined, name) for name in UNUSABLE), (joined_twice, "count"), (grouped, "pickle")],
 )
-def test_an_unusable_result_costs_only_its_item(read, make, name):
+def test_unusable_result_skips_only_its_item(read, make, name):
     numbers = make(read, rule="skip:1", separate_items=True)
     counted = numbers.map(lambda number: counter("seen").add() or number)
     handle = UNUSABLE[name](counted).start()
@@ -195,12 +197,14 @@ class TestBeforeAStageThatCanFail:
             assert sorted(LATER[later](numbers).take(5)) == [0, 2]
 
     @pytest.mark.parametrize("options", [{}, {"rule": "skip:2", "separate_items": True}])
-    def test_good_items_stay_without_a_limit_or_on_request(self, read, make, later, options):
+    def test_good_items_are_kept_without_limit_or_with_separate_items(
+        self, read, make, later, options
+    ):
         pipeline = LATER[later](make(read, [0, 1, 2, 4, 10], **options).map(check))
         assert sorted(pipeline.collect()) == sorted(pipeline.take(5)) == [0, 2, 10]
 
     @pytest.mark.parametrize("separate_items", [None, True])
-    def test_every_later_failure_counts(self, read, make, later, separate_items):
+    def test_failures_in_later_steps_count_toward_limit(self, read, make, later, separate_items):
         numbers = make(read, [4, 10, 13, 16, 101], rule="skip:1", separate_items=separate_items)
         copies = numbers.map(check).flat_map(lambda number: [number] * 2)
         with pytest.raises(BadRecordsError):
@@ -213,7 +217,7 @@ def test_a_row_counts_once_if_a_batch_drops_and_multiplies_items(read):
         assert numbers.map_batches(double_or_drop, size=3).sort().map(check_later).collect() == [0]
 
 
-def test_good_items_stay_if_they_are_only_sorted_or_summed_up(read, recwarn):
+def test_good_items_of_bad_row_are_kept_if_only_sorted_or_aggregated(read, recwarn):
     numbers = joined(read, rule="skip:1").map(check)
     assert numbers.sort().collect() == numbers.sort().limit(99).collect() == GOOD
     assert numbers.count() == len(GOOD)
@@ -233,14 +237,14 @@ def test_a_row_is_skipped_whole_if_the_reducer_rejects_another_of_its_pairs(read
         assert pairs.reduce_by_key(reducers.sum).collect() == [("total", 2)]
 
 
-def test_a_value_that_only_fits_its_own_row_does_not_reach_the_reducer(read):
+def test_row_is_skipped_whole_if_its_value_is_incomparable_with_other_rows(read):
     numbers = joined(read, [0, 1, 2, 4], rule="skip:1").map(check)
     pairs = numbers.map(lambda number: ("best", "n/a" if number == 1 else number))
     with whole_rows():
         assert pairs.reduce_by_key(reducers.max).collect() == [("best", 2)]
 
 
-def test_a_total_that_a_later_step_cannot_use_is_not_made(read):
+def test_row_is_skipped_whole_if_later_step_cannot_use_its_aggregate(read):
     numbers = joined(read, [0, 1, 2, 4], rule="skip:1").map(check)
     rows = numbers.map(lambda n: {"key": n, "value": {"a": 1} if n == 1 else 5})
     firsts = rows.aggregate("key", value=("value", reducers.first))
@@ -248,7 +252,7 @@ def test_a_total_that_a_later_step_cannot_use_is_not_made(read):
         assert firsts.count_by("value").collect() == [(5, 2)]
 
 
-def test_a_total_that_cannot_name_its_folder_is_not_made(read, tmp_path):
+def test_row_is_skipped_whole_if_its_key_is_invalid_for_partition_by(read, tmp_path):
     numbers = joined(read, [0, 1, 2, 4], rule="skip:1").map(check)
     rows = numbers.map(lambda n: {"key": 1.5 if n == 1 else "a", "n": n})
     totals = rows.aggregate("key", total=("n", reducers.sum))
@@ -265,7 +269,7 @@ def in_batches(read, step=check, rule="skip:1", dedupe=False, **options):
 
 
 @pytest.mark.parametrize("dedupe", [False, True])
-def test_a_batch_with_per_item_follows_the_same_rule(read, dedupe):
+def test_per_item_batch_is_skipped_whole_unless_separate_items_is_set(read, dedupe):
     numbers = in_batches(read, dedupe=dedupe)
     assert numbers.collect() == numbers.take(9) == [1, 10, 0, 2]
     with pytest.warns(MapReduceWarning, match="a batch of 3 items.*separate_items=True"):
@@ -283,7 +287,7 @@ SAVED = {
 
 
 @pytest.mark.parametrize("name", SAVED)
-def test_good_items_stay_if_they_can_be_saved(read, tmp_path, name):
+def test_good_items_of_bad_row_are_kept_only_if_they_can_be_saved(read, tmp_path, name):
     def count_saved(step, path):
         SAVED[name](read, step).save(path, single_file=True)
         return len(path.read_text().splitlines())
@@ -294,7 +298,7 @@ def test_good_items_stay_if_they_can_be_saved(read, tmp_path, name):
 
 
 @pytest.mark.parametrize("make", [joined, grouped])
-def test_the_cache_gives_no_answer_of_another_rule(read, make):
+def test_cache_is_not_shared_between_separate_items_settings(read, make):
     for separate_items in False, True, False:
         numbers = make(read, [0, 1, 2, 4], cache=True, separate_items=separate_items).map(check)
         assert numbers.sort().collect() == ([0, 1, 2] if separate_items else [0, 2])
@@ -302,7 +306,7 @@ def test_the_cache_gives_no_answer_of_another_rule(read, make):
 
 @pytest.mark.parametrize("make", [joined, grouped])
 @pytest.mark.parametrize("order", [1, -1])
-def test_a_later_step_repeats_no_call_if_the_bad_item_has_no_others(read, make, order):
+def test_adding_later_step_repeats_no_call_if_bad_item_has_no_siblings(read, make, order):
     numbers = make(read, [0, 2, 3, 4], rule="skip:1", cache=True).map(check)
     stamps = numbers.map(lambda number: uuid.uuid4().int)
     if make is joined:
@@ -337,7 +341,7 @@ def test_a_later_step_reuses_the_good_items_of_a_bad_row(read, make, ending, cal
     assert calls.count("check") == 5
 
 
-def test_a_new_limit_repeats_no_call(read, calls):
+def test_changing_bad_record_limit_repeats_no_call(read, calls):
     noted = calls.noting("check", check)
     for rule in "skip", "skip:1":
         numbers = joined(read, [0, 1, 2, 4, 10], rule=rule, cache=True)
@@ -358,7 +362,7 @@ def test_an_error_says_how_to_skip_cached_items_that_exceed_the_limit(read, call
     assert sort(separate_items=False).map(check_later).collect() == [0, 2]
 
 
-def test_the_error_of_a_reducer_says_so_too(read):
+def test_reducer_error_over_limit_suggests_separate_items_false(read):
     def add_up(rule):
         numbers = joined(read, [0, 1, 2, 4], rule=rule, cache=True).map(check)
         pairs = numbers.map(lambda number: (number, number))
@@ -369,13 +373,13 @@ def test_the_error_of_a_reducer_says_so_too(read):
         add_up("skip:1")
 
 
-def test_an_error_gives_no_such_advice_if_the_bad_pairs_alone_exceed_the_limit(read):
+def test_error_has_no_separate_items_hint_if_bad_pairs_alone_exceed_limit(read):
     with pytest.raises(BadRecordsError) as raised:
         joined(read, rule="skip:1%").map(check).collect()
     assert "separate_items=False" not in str(raised.value)
 
 
-def test_a_request_is_not_served_by_a_stage_that_has_reused_whole_rows(read, calls):
+def test_separate_items_true_does_not_reuse_stage_that_skipped_whole_rows(read, calls):
     noted = calls.noting("check", check)
 
     def sort(rule, **options):
@@ -386,6 +390,6 @@ def test_a_request_is_not_served_by_a_stage_that_has_reused_whole_rows(read, cal
     assert sort("skip", separate_items=True).collect() == [0, 1, 2]
 
 
-def test_the_option_is_true_false_or_none():
+def test_invalid_separate_items_value_is_rejected():
     with pytest.raises(ConfigError, match="separate_items must be True, False or None"):
         Options(separate_items="yes")

@@ -19,7 +19,7 @@ def table(tmp_path):
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 12, 13])
-def test_frames_reach_across_record_batches(size):
+def test_frames_span_record_batch_boundaries(size):
     from map_reduce.execution.pipeline.frames import rebatch_into_frames
 
     read = (

@@ -122,7 +122,7 @@ class StreamedLabels(NamedTuple):
 
 @pytest.mark.long
 @pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 40), marks=pytest.mark.slow)])
-def test_pieces_never_change_and_the_limits_hold(server, runs, seeds):
+def test_partial_outputs_never_change_and_call_limits_hold(server, runs, seeds):
     takeovers = pieces = 0
     for seed in seeds:
         limits = LIMITS[(0, 1, 3)[seed % 3]]
@@ -145,7 +145,9 @@ def calm_plan(monkeypatch, *acts):
 
 @pytest.mark.long
 @pytest.mark.parametrize("limits", LIMITS[2:])
-def test_without_faults_the_rate_is_used_and_no_call_is_repeated(server, runs, monkeypatch, limits):
+def test_run_without_faults_reaches_rate_limit_and_repeats_no_call(
+    server, runs, monkeypatch, limits
+):
     monkeypatch.setattr(calls, "CALL_MS", (50, 100))
     monkeypatch.setattr(pool, "WORK_MS", (1, 1))
     monkeypatch.setattr(pool, "DIVIDE_AFTER_MS", (1, 1))
@@ -157,7 +159,9 @@ def test_without_faults_the_rate_is_used_and_no_call_is_repeated(server, runs, m
 
 @pytest.mark.long
 @pytest.mark.parametrize("waits", [True, False])
-def test_a_master_that_is_cut_off_with_its_attempt_stops_calling(server, runs, monkeypatch, waits):
+def test_partitioned_master_stops_calls_before_new_master_starts_them(
+    server, runs, monkeypatch, waits
+):
     """If the next master does not wait for the leases, the check finds too many calls."""
     if not waits:
         monkeypatch.setattr(CallQuotas, "_expiry_s", lambda self, sent_s, now_s: now_s)

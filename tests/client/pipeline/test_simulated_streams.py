@@ -36,14 +36,14 @@ def simulate(server, seed):
 
 
 @pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 60), marks=pytest.mark.slow)])
-def test_listed_parts_never_change(server, seeds):
+def test_streamed_result_parts_never_change_after_takeover(server, seeds):
     verdicts = {seed: simulate(server, seed) for seed in seeds}
     assert {seed: v.violation for seed, v in verdicts.items() if v.violation} == {}
     assert sum(verdict.takeovers for verdict in verdicts.values()) >= 3
 
 
 @pytest.mark.parametrize("name", STREAM_MUTANTS)
-def test_the_judge_catches_mutants(server, name):
+def test_simulation_checker_detects_injected_bugs(server, name):
     with mutated(name):
         violations = (simulate(server, seed).violation for seed in range(60))
         assert "the part at" in next(filter(None, violations))

@@ -29,7 +29,7 @@ def add(key, values):
         (lambda pairs: pairs.map(len), {"seed": 0}, False),
     ],
 )
-def test_a_job_begins_small_unless_the_borders_of_tasks_can_show(build, options, expected):
+def test_job_starts_with_few_tasks_unless_task_boundaries_are_visible(build, options, expected):
     planned = plan_pipeline(build(read([(1, 0.1)]))._step, ACTION, StoreItems())
     assert can_start_small(planned.plan, Options(**options)) is expected
 
@@ -38,7 +38,7 @@ def count_chunks(slots):
     return len([*item_chunks(with_few_chunks(ItemInput(range(20_000), False, 20_000)), slots)])
 
 
-def test_a_short_list_has_few_chunks_unless_workers_can_have_a_set_up(monkeypatch):
+def test_short_list_gets_few_chunks_unless_per_worker_is_used(monkeypatch):
     monkeypatch.setattr(PerWorker, "is_used", False)
     assert count_chunks(4) == count_chunks(640) == 3
     per_worker(list)
@@ -46,7 +46,7 @@ def test_a_short_list_has_few_chunks_unless_workers_can_have_a_set_up(monkeypatc
 
 
 @pytest.mark.long
-def test_slow_keys_run_at_the_same_time_and_once_each(tmp_path):
+def test_slow_groups_are_processed_concurrently_and_once_each(tmp_path):
     def meet(group):
         (tmp_path / str(group[0])).touch(exist_ok=False)
         eventually(lambda: len([*tmp_path.iterdir()]) >= 4)

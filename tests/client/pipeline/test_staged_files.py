@@ -79,7 +79,7 @@ def changed(monkeypatch):
         ("parquet", "", {"partition_by": "half"}, [False] * 6),
     ],
 )
-def test_staged_files_equal_those_of_the_script(
+def test_staged_files_equal_files_written_by_script(
     server, tmp_path, changed, format, middle, options, expected
 ):
     if format == "parquet":
@@ -96,7 +96,7 @@ def test_staged_files_equal_those_of_the_script(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("format", ["csv", "parquet"])
-def test_staged_files_are_appended_and_overwrite_their_input(server, tmp_path, changed, format):
+def test_staged_files_support_append_and_overwriting_their_input(server, tmp_path, changed, format):
     if format == "parquet":
         pytest.importorskip("pyarrow")
     out, rows = tmp_path / f"out.{format}", three_tasks(server)
@@ -112,7 +112,7 @@ def test_staged_files_are_appended_and_overwrite_their_input(server, tmp_path, c
     assert server.read(table).count() == 9 * ROWS // 2
 
 
-def test_a_save_that_fails_leaves_nothing(server, tmp_path):
+def test_failed_save_leaves_no_files(server, tmp_path):
     with pytest.raises(MapError):
         three_tasks(server, "wide").map(lambda row: row | {"n": range(row["n"]).stop}).save(
             tmp_path
@@ -123,7 +123,7 @@ def test_a_save_that_fails_leaves_nothing(server, tmp_path):
 
 
 @pytest.mark.long
-def test_only_the_staging_folder_of_a_killed_script_is_removed(server, tmp_path):
+def test_staging_folder_is_removed_only_if_its_script_is_gone(server, tmp_path):
     with staged_files.open_staging(str(tmp_path), Storage(), "append") as running:
         server.read([1]).save(tmp_path, mode="append")
         assert os.path.isdir(running)
@@ -145,7 +145,7 @@ def test_the_cache_does_not_depend_on_the_destination(tmp_path, changed, calls):
 
 
 @pytest.mark.long
-def test_the_shell_stages_the_files_of_a_query(tmp_path, changed):
+def test_run_command_stages_its_output_files(tmp_path, changed):
     source, out, text = tmp_path / "rows.csv", tmp_path / "out", "a" * 100_000
     source.write_text(f"name,n\n{text},2\n")
     query = ["--key", "name", "--value", "n", "--reduce", "sum"]
@@ -162,7 +162,7 @@ def finish_task(folder: Path, output: Path, host: str = "elsewhere"):
 
 
 @pytest.mark.long
-def test_a_folder_without_the_token_is_not_used(tmp_path):
+def test_staging_folder_without_token_file_is_not_used(tmp_path):
     (folder := tmp_path / "same path").mkdir()
     part = finish_task(folder, tmp_path / "output")
     assert (part.is_staged, part.size_bytes, [*folder.iterdir()]) == (False, 100_000, [])

@@ -38,7 +38,7 @@ def bytes_written():
 
 @pytest.mark.slow
 @pytest.mark.skipif(not os.path.exists("/proc/self/io"), reason="only Linux counts the bytes")
-def test_the_script_writes_next_to_nothing_of_a_sort(server, tmp_path):
+def test_script_writes_under_one_percent_of_sorted_output(server, tmp_path):
     lines = [os.urandom(500).hex() + "\n" for _ in range(8000)]
     (source := tmp_path / "lines.txt").write_text("".join(lines))
     server.read(["b", "a"]).sort().save(tmp_path / "imports")  # Python writes its caches
@@ -71,7 +71,7 @@ def test_another_handle_publishes_the_files_of_an_interrupted_save(
 
 
 @pytest.mark.slow
-def test_a_node_dies_while_its_task_of_a_sort_writes_a_file(tmp_path):
+def test_sorted_save_survives_node_death_during_file_write(tmp_path):
     out = tmp_path / "out"
     gate = tmp_path / "open"
     lines = [f"{n * 7 % 4000:04}" * 250 for n in range(4000)]

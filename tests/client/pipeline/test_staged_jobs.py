@@ -50,19 +50,19 @@ def total(key, values):
         (async_words, ({"n": reducers.count, "most": reducers.max},), {"sort": True}),
     ],
 )
-def test_results_are_those_of_a_sequential_run(server, map, functions, keywords):
+def test_results_match_sequential_run(server, map, functions, keywords):
     expected = sequential(LINES, words, *functions, **keywords)
     assert server.startup(LINES, map, *functions, **keywords).result() == expected
     assert sequential(LINES, map, *functions, **keywords) == expected
 
 
 @pytest.mark.long
-def test_the_simulator_takes_an_async_map():
+def test_simulator_accepts_async_map():
     assert simulate(LINES, async_words, total, seeds=[1]).result == {"a": 5, "b": 2, "c": 2}
 
 
 @pytest.mark.long
-def test_its_user_sees_no_stages_and_each_record_once(server):
+def test_job_progress_hides_stages_and_counts_each_record_once(server):
     job = server.startup(LINES, async_words, total)
     job.wait()
     assert type(server.attach(job.id)) is JobHandle
@@ -96,7 +96,7 @@ def test_progress_shows_the_calls(server):
         job.cancel()
 
 
-def test_a_sort_calls_each_record_once(server, calls):
+def test_sorted_job_calls_map_once_per_record(server, calls):
     spread = calls.noting("map", lambda _, number: [(number * 7 % 300, "x" * 5000)])
     job = server.startup(range(300), spread, reducers.count, sort=True, options=LIMITED)
     assert list(job.result()) == list(range(300))
@@ -136,7 +136,7 @@ def test_errors_name_their_record(server, letters, result, kind, says):
 
 
 @pytest.mark.long
-def test_bad_records_are_left_out_and_can_be_replayed(server):
+def test_bad_records_are_skipped_and_can_be_replayed(server):
     async def parse(key, text):
         return [(key, int(text))] if text else [([], 0)]
 

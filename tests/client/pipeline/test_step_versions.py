@@ -46,7 +46,7 @@ def warning_of(*patterns):
         assert pattern in text
 
 
-def test_an_edit_costs_no_call_and_is_named_until_the_version_changes(read, version):
+def test_edited_function_reuses_cache_and_warns_until_version_changes(read, version):
     def run(prompt, version):
         asked = read(["a"], options=CACHE).map(define(PROMPT=prompt), version=version)
         return asked.sort().collect()
@@ -62,7 +62,7 @@ def test_an_edit_costs_no_call_and_is_named_until_the_version_changes(read, vers
 
 
 @pytest.mark.parametrize("method", ["map", "map_batches"])
-def test_an_edit_to_the_class_of_the_items_costs_no_call(read, calls, version, method):
+def test_editing_item_class_does_not_repeat_calls(read, calls, version, method):
     ask = calls.noting("ask")
     for word in "old", "new":
         review = define(f"class Review(int):\n def show(self): return '{word}'")
@@ -71,7 +71,7 @@ def test_an_edit_to_the_class_of_the_items_costs_no_call(read, calls, version, m
     assert calls.count("ask") == 1
 
 
-def test_with_a_seed_only_a_new_item_or_another_seed_costs_calls(read, calls, version):
+def test_seeded_step_makes_calls_only_for_new_items_or_new_seed(read, calls, version):
     def count_calls(texts):
         texts.map(ask, version=version).collect()
         return calls.count("ask")
@@ -82,7 +82,7 @@ def test_with_a_seed_only_a_new_item_or_another_seed_costs_calls(read, calls, ve
     assert count_calls(read(["a", "b"], options=Options(cache=True, seed=2))) == 5
 
 
-def test_other_steps_follow_their_code_and_cost_no_call(read, calls, version):
+def test_editing_other_steps_does_not_repeat_versioned_calls(read, calls, version):
     ask = partial(calls.noting("ask", lambda text, model: text.upper()), "cat")
     texts = read(["a", "", "b"], options=CACHE)
     declared = read(["a", "", "b"], options=Options(cache=Cache(values=1)))
@@ -106,7 +106,7 @@ def test_each_method_takes_a_version(server, method, version):
         assert run([]) == first
 
 
-def test_code_that_has_stored_nothing_causes_no_warning(read, version):
+def test_editing_function_without_cached_results_does_not_warn(read, version):
     texts = read(["a"], options=CACHE)
     with pytest.raises(TypeError):
         texts.map(define(PROMPT=None), version=version).collect()
@@ -136,14 +136,14 @@ def test_functions_with_one_name_in_one_pipeline_are_not_mixed(read, version):
         steps.collect()
 
 
-def test_a_version_is_checked_and_needs_the_cache(read):
+def test_invalid_version_is_rejected_and_version_without_cache_warns(read):
     with pytest.raises(ConfigError, match=r"version must be .*, got 1\.5"):
         read([1]).map(abs, version=1.5)
     with warning_of("Options(cache=True)"):
         read([1]).map(abs, version=1).collect()
 
 
-def test_the_version_of_the_cache_warns_once_of_all_steps(read, version):
+def test_cache_version_warns_once_about_all_edited_steps(read, version):
     def run(prompt, parse):
         texts = read(["a"], options=Options(cache=Cache(version=version)))
         parse = define(f"def parse(text): return {parse}")
@@ -155,7 +155,7 @@ def test_the_version_of_the_cache_warns_once_of_all_steps(read, version):
 
 
 @pytest.mark.parametrize("retry", [None, 2])
-def test_the_version_of_the_cache_warns_in_a_job(server, version, retry):
+def test_cache_version_warns_about_edited_function_in_job(server, version, retry):
     def run(value):
         pair = define("def pair(_, item): return [(item, VALUE)]", VALUE=value)
         options = Options(cache=Cache(version=version), retry=retry)
@@ -166,14 +166,14 @@ def test_the_version_of_the_cache_warns_in_a_job(server, version, retry):
         assert run(2) == {"a": 1}
 
 
-def test_a_partial_under_the_version_of_the_cache_outlasts_a_new_step(read, calls, version):
+def test_partial_under_cache_version_stays_cached_after_adding_step(read, calls, version):
     ask = partial(calls.noting("ask", max), "b")
     texts = read(["a"], options=Options(cache=Cache(version=version)))
     assert texts.map(ask, retry=2).collect() == texts.filter(bool).map(ask, retry=2).collect()
     assert calls.count("ask") == 1
 
 
-def test_a_client_that_prevents_reuse_is_named_before_a_call(
+def test_client_object_that_prevents_caching_warns_before_first_call(
     read, calls, version, tmp_path, monkeypatch, request
 ):
     code = "import ssl\nclient = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)\n"
@@ -193,7 +193,7 @@ def test_a_client_that_prevents_reuse_is_named_before_a_call(
     assert calls.count("ask") == 1
 
 
-def test_the_advice_for_a_client_in_the_script_is_per_worker(monkeypatch):
+def test_hint_for_global_client_object_suggests_per_worker(monkeypatch):
     monkeypatch.setattr(script, "find_expression", lambda name: "Client()")
     advice = hint_for_function("ask uses the global 'client' (Client)")
     assert "@per_worker\n    def client():\n        return Client()" in advice

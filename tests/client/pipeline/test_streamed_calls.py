@@ -45,7 +45,7 @@ FORMS = {
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_slow_calls_hold_up_neither_later_calls_nor_earlier_results(server, tmp_path, form):
+def test_slow_calls_block_neither_later_calls_nor_earlier_results(server, tmp_path, form):
     slow = (3, 6, 150)
     results = FORMS[form](server, gated(tmp_path, slow))
     assert [*islice(results, 3)] == [0, 1, 2]
@@ -58,7 +58,7 @@ def test_slow_calls_hold_up_neither_later_calls_nor_earlier_results(server, tmp_
     assert called(tmp_path) == [*range(ITEMS)]
 
 
-def test_large_results_counters_and_bad_records_of_pieces_count_once(server, tmp_path):
+def test_partial_outputs_report_results_counters_and_bad_records_once(server, tmp_path):
     def answer(number):
         counter("answers").add()
         return bytes([number]) * 300_000 if number % 4 else 1 // 0
@@ -77,7 +77,7 @@ def test_large_results_counters_and_bad_records_of_pieces_count_once(server, tmp
 
 
 @pytest.mark.parametrize("fails_later", [False, True])
-def test_a_failure_comes_in_its_place_and_no_line_is_printed_twice(tmp_path, fails_later):
+def test_error_is_raised_in_item_order_and_output_is_not_duplicated(tmp_path, fails_later):
     def answer(number):
         print("asked", "abcdefgh"[number])
         if number == 6 and fails_later:
@@ -97,7 +97,7 @@ def test_a_failure_comes_in_its_place_and_no_line_is_printed_twice(tmp_path, fai
     assert called(tmp_path)[:7] == [*range(7)]
 
 
-def test_a_worker_that_dies_changes_no_result_that_was_handed_out(server, tmp_path):
+def test_worker_crash_does_not_change_results_already_yielded(server, tmp_path):
     def answer(number):
         if number == 3 and not (tmp_path / "died").exists():
             (tmp_path / "died").touch()
@@ -111,7 +111,7 @@ def test_a_worker_that_dies_changes_no_result_that_was_handed_out(server, tmp_pa
     assert called(tmp_path)[:5] == [0, 1, 2, 3, 3]
 
 
-def test_a_preempted_attempt_gives_back_the_records_after_its_pieces(tmp_path):
+def test_preempted_attempt_requeues_only_unprocessed_records(tmp_path):
     def answer(number):
         if not (tmp_path / "hurry").exists():
             take_time(0.2)
@@ -127,7 +127,7 @@ def test_a_preempted_attempt_gives_back_the_records_after_its_pieces(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_stream_goes_on_after_the_death_of_its_master(tmp_path):
+def test_stream_continues_after_master_dies(tmp_path):
     ask = gated(tmp_path, (3, 80, 150))
     with ChaosCluster(3, slots=1) as cluster, cluster.server() as server:
         handle = server.read(range(ITEMS)).map(ask, concurrency=9).start()

@@ -20,7 +20,7 @@ def tables(tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", data.NUMBERS)
-def test_a_pipeline_and_a_loop_give_the_answer_of_duckdb(server, tables, number):
+def test_pipeline_and_loop_results_match_duckdb(server, tables, number):
     expected = with_duckdb.run(number, tables)
     assert expected, "the scale is too small for this query"
     assert None not in expected[0]

@@ -42,7 +42,7 @@ async def repeat_later(text, times):
 
 
 @pytest.mark.parametrize("limits", LIMITS, ids=str)
-def test_a_default_keeps_the_place_of_a_failed_item(server, limits):
+def test_default_replaces_result_of_failed_item(server, limits):
     results = server.map(int, TEXTS, default=None, options=Options(on_bad_record="skip"), **limits)
     assert len(results) == len(TEXTS)
     with pytest.warns(Warning, match=GIVEN):
@@ -72,7 +72,7 @@ def test_a_failed_row_gets_the_default_and_is_reported_whole(fresh, limits, opti
 
 
 @pytest.mark.parametrize("limits", LIMITS + BATCHES, ids=str)
-def test_without_a_default_a_failed_row_is_left_out(read, limits):
+def test_failed_row_is_skipped_without_default(read, limits):
     rows = read(ROWS, options=Options(on_bad_record="skip"))
     kept = rows.with_column("n", parse, "text", **limits).collect()
     assert kept == [row for row in LABELLED if row["n"]]
@@ -83,7 +83,7 @@ def test_all_rows_of_a_batch_that_fails_as_a_whole_get_the_default(read):
     assert rows.collect() == [{**row, "n": 0} for row in ROWS]
 
 
-def test_the_warning_names_only_the_defaults_that_were_given(read):
+def test_warning_mentions_default_only_if_it_was_used(read):
     texts = read([*TEXTS, 0], options=Options(on_bad_record="skip")).map(str.strip)
     with pytest.warns(Warning, match="was skipped, as on_bad_record allows(?!.*the default)"):
         texts.collect()
@@ -91,7 +91,7 @@ def test_the_warning_names_only_the_defaults_that_were_given(read):
         texts.map(int, default=0).sort().collect()
 
 
-def test_defaults_count_against_the_limit(server):
+def test_defaults_count_toward_bad_record_limit(server):
     options = Options(on_bad_record="skip:2")
     results = []
     with pytest.raises(BadRecordsError):
@@ -102,7 +102,7 @@ def test_defaults_count_against_the_limit(server):
 
 
 @pytest.mark.parametrize("limits", LIMITS, ids=str)
-def test_a_default_hides_no_failure_of_another_step(read, limits):
+def test_default_does_not_hide_failure_of_another_step(read, limits):
     with pytest.raises(MapError, match="step 2"):
         read(TEXTS).map(int, default=None, **limits).map(abs).collect()
     with pytest.raises(MapError, match="column 'txet'"):
@@ -125,7 +125,9 @@ def test_a_call_without_a_usable_outcome_gets_the_default(server, fail):
 
 @pytest.mark.parametrize("function", [repeat, repeat_later])
 @pytest.mark.parametrize("batch_size", [None, 3])
-def test_several_columns_are_the_arguments_and_one_is_replaced(read, function, batch_size):
+def test_several_columns_are_passed_as_arguments_and_one_can_be_replaced(
+    read, function, batch_size
+):
     rows = read(ROWS).with_column("id", function, "text", "id", batch_size=batch_size)
     assert rows.collect() == [{**row, "id": row["text"] * row["id"]} for row in ROWS]
 
@@ -135,7 +137,7 @@ def test_several_columns_are_the_arguments_and_one_is_replaced(read, function, b
     ("function", "names"),
     [(str.upper, ["text"]), (repeat, ["text", "id"]), (repeat_later, ["text", "id"])],
 )
-def test_a_loop_and_a_column_find_each_others_answers(fresh, function, names, version):
+def test_server_map_and_with_column_share_cached_results(fresh, function, names, version):
     def in_loop(rows, calls_max):
         columns = ([row[name] for row in rows] for name in names)
         return [
@@ -152,7 +154,7 @@ def test_a_loop_and_a_column_find_each_others_answers(fresh, function, names, ve
     assert in_column(changed, 0) == in_loop(changed, 0) == paid[::-1]
 
 
-def test_the_next_run_calls_only_the_failed_items(fresh, calls):
+def test_next_run_repeats_only_failed_calls(fresh, calls):
     call = calls.noting("call", int)
     assert [*fresh.map(call, TEXTS, default=None, options=CACHED)] == NUMBERS
     rows = fresh.read(ROWS, options=CACHED).with_column("n", call, "text", default=None)
@@ -186,7 +188,7 @@ def test_a_replay_calls_the_function_with_the_value(read):
         run.replay()
 
 
-def test_wrong_arguments_say_what_to_write(read):
+def test_invalid_arguments_raise_with_hints(read):
     rows = read(ROWS)
     with pytest.raises(FunctionError, match=r'with_column\("label", .*concurrency=20\)'):
         rows.assign(label=len, concurrency=20)

@@ -98,7 +98,7 @@ def test_job_is_not_watched_if_the_user_chose_its_limit(options, inline, is_watc
         (None, True, 1, "input order"),
     ],
 )
-def test_startup_job_has_the_reason_of_its_rule(combine, by_time, tasks, expected):
+def test_startup_job_reports_why_its_tasks_cannot_be_divided(combine, by_time, tasks, expected):
     job = Job(divmod, reducers.sum, combine, options=Options(divide_by_time=by_time))
     reason = find_job_reason(job, Progress(map_tasks_total=tasks))
     assert reason is None if expected is None else expected in reason.cause

@@ -79,7 +79,9 @@ def test_a_pipeline_shows_its_rows_as_a_table(notebook: Notebook) -> None:
         assert html.count("<table>") == 1
 
 
-def test_notices_avoid_standard_error_which_is_red(notebook: Notebook, capsys: Any) -> None:
+def test_notices_are_displayed_in_notebook_instead_of_stderr(
+    notebook: Notebook, capsys: Any
+) -> None:
     ServerInterface("inline").close()
     assert notebook.outputs[0]["text/plain"].startswith("map-reduce: inline")
     assert capsys.readouterr() == ("", "")
@@ -91,7 +93,7 @@ def test_only_the_last_state_of_a_nested_bar_is_shown(notebook: Notebook, capsys
     assert capsys.readouterr().out == "[map 0] model 100%\n"
 
 
-def test_a_job_shows_its_results_and_user_text_stays_text(notebook: Notebook) -> None:
+def test_job_shows_its_results_with_user_strings_escaped(notebook: Notebook) -> None:
     with ServerInterface(slots=1, quiet=True, progress=False) as server:
         job = server.startup([str(n) for n in range(20)], tagged, total, name="<u>")
         job.wait(WAIT_S)
@@ -105,9 +107,7 @@ def test_a_job_shows_its_results_and_user_text_stays_text(notebook: Notebook) ->
         assert "and more" in output["text/html"]
 
 
-def test_a_job_that_runs_is_kept_up_to_date_until_it_fails(
-    notebook: Notebook, tmp_path: Path
-) -> None:
+def test_running_job_display_updates_until_job_fails(notebook: Notebook, tmp_path: Path) -> None:
     gate = str(tmp_path / "gate")
 
     def waiting(number: int, line: str) -> list[tuple[str, int]]:
@@ -128,7 +128,7 @@ def test_a_job_that_runs_is_kept_up_to_date_until_it_fails(
     assert "&lt;i&gt;read&lt;/i&gt; a word" in output["text/html"]
 
 
-def test_the_bar_of_a_job_that_is_waited_for_goes_and_the_closing_line_stays(
+def test_progress_bar_is_cleared_and_final_message_remains(
     notebook: Notebook,
 ) -> None:
     half = extrapolate_progress(ItemProgress(10, 20), 5.0)
@@ -140,7 +140,7 @@ def test_the_bar_of_a_job_that_is_waited_for_goes_and_the_closing_line_stays(
     assert [output["text/plain"] for output in notebook.outputs] == ["", "it is done"]
 
 
-def test_elsewhere_ipython_shows_the_usual_text() -> None:
+def test_rich_display_is_disabled_outside_notebook() -> None:
     with ServerInterface(slots=1, quiet=True) as server:
         job = server.startup(["1"], tagged, total)
         with pytest.raises(NotImplementedError):
@@ -148,6 +148,6 @@ def test_elsewhere_ipython_shows_the_usual_text() -> None:
         job.result(WAIT_S)
 
 
-def test_a_table_shows_dates_and_amounts_as_people_write_them() -> None:
+def test_table_formats_dates_and_decimals_with_str() -> None:
     html = table_html(["day", "amount"], [(date(2026, 3, 2), Decimal("7.50"))])
     assert "<td>2026-03-02</td><td>7.50</td>" in html

@@ -26,14 +26,14 @@ def test_a_title_has_the_function_and_the_input(name, shown):
 @pytest.mark.parametrize(
     ("caller", "name"), [(Caller(Role.CLIENT, "alice", frozenset()), "alice"), (THIS_PROCESS, "")]
 )
-def test_who_cancels_is_taken_from_the_certificate(caller, name):
+def test_cancelling_user_is_identified_by_certificate(caller, name):
     seen = []
     request = encode_request(Request("", None, CancelJob("a" * 64, by="bob")))
     answer(lambda request: seen.append(request.body.by) or Done(), request, caller)
     assert seen == [name]
 
 
-def test_lists_have_the_owner_and_read_entries_without_one():
+def test_job_list_shows_owner_and_accepts_old_entries_without_owner():
     job = PastJob("a" * 64, "words", 1.0, 2.0, 1, Progress(), 0, owner="alice", title="words on a")
     fields = msgspec.to_builtins(job)
     for stored, owner in ((fields, "alice"), (fields[:-2], "")):
@@ -41,7 +41,7 @@ def test_lists_have_the_owner_and_read_entries_without_one():
         assert (line.name, line.owner) == ("words", owner)
 
 
-def test_long_parts_of_a_title_keep_both_ends(monkeypatch):
+def test_long_title_parts_are_truncated_in_the_middle(monkeypatch):
     monkeypatch.setattr(titles, "_script", lambda: "report.py")
     monkeypatch.setattr(titles, "_describe_input", lambda _: f"access{'-' * 200}12.log")
     assert re.fullmatch(

@@ -34,7 +34,7 @@ def visible_lines(text):
     return [line.split("\r")[-1].rstrip() for line in text.split("\n")]
 
 
-def test_the_bars_and_summaries_are_those_of_the_text_file(capsys):
+def test_bars_and_summaries_match_golden_file(capsys):
     error = BadRecord("item 3", "'Great!'", "ValueError: not\n  JSON\x1b").line
     stages = (
         StageProgress("read", "done", 1.0, records=200),
@@ -64,7 +64,7 @@ def test_there_is_no_bar_without_a_terminal_or_for_a_short_run(capsys):
     assert capsys.readouterr().err == ""
 
 
-def test_an_interrupted_run_says_what_it_has_paid(capsys):
+def test_interrupted_run_reports_number_of_calls_made(capsys):
     with suppress(KeyboardInterrupt), ProgressBar("job", True) as bar:
         bar.show(running(1, 9, calls=CallProgress(started=3)))
         bar.show(running(0, 9))
@@ -72,14 +72,14 @@ def test_an_interrupted_run_says_what_it_has_paid(capsys):
     assert visible_lines(capsys.readouterr().err) == ["Interrupted after at least 3 calls", ""]
 
 
-def test_a_failure_that_the_stream_cannot_encode_does_not_end_the_run():
+def test_unencodable_failure_message_does_not_abort_run():
     stream = io.TextIOWrapper(io.BytesIO(), "ascii")
     with redirect_stderr(stream), ProgressBar("job", True) as bar:
         bar.show(running(1, 2, Failures(1, "ValueError: é")))
     assert b"1/2, 1 failed" in stream.buffer.getvalue()
 
 
-def test_describing_a_retry_runs_no_code_of_its_item():
+def test_retry_message_does_not_call_repr_of_item():
     class Lazy:
         def __repr__(self):
             return "loaded"
@@ -167,7 +167,7 @@ def test_an_error_is_shown_while_it_is_retried(server, screen, tmp_path, way, li
 
 
 @pytest.mark.parametrize("way", [in_loop, in_pipeline])
-def test_a_failed_run_says_what_it_has_paid(server, screen, way):
+def test_failed_run_reports_number_of_calls_made(server, screen, way):
     with redirect_stderr(screen), pytest.raises(ZeroDivisionError):
         way(server, lambda number: 1 / (5 - number), None, concurrency=1)
     assert screen.getvalue().endswith(" s and at least 6 calls\n")
@@ -210,7 +210,7 @@ def test_the_summary_counts_the_rows_of_batches(screen, tmp_path, monkeypatch):
 
 
 @pytest.mark.long
-def test_a_preview_has_no_summary_but_a_count_has_one(server, screen):
+def test_take_prints_no_summary_but_count_does(server, screen):
     numbers = server.read(range(3))
     with redirect_stderr(screen):
         for pipeline in (numbers, numbers.sort(), numbers.distinct()):

@@ -98,7 +98,7 @@ def test_an_object_that_cannot_be_sent_is_reported_once(server, run):
 
 
 @pytest.mark.parametrize("run", [loop, executor, pool])
-def test_inline_the_last_frame_is_that_of_the_function(run):
+def test_inline_traceback_ends_in_user_function(run):
     inline = ServerInterface("inline", quiet=True)
     with inline, pytest.raises(ZeroDivisionError) as caught:
         run(inline, invert, [0])
@@ -122,7 +122,7 @@ def test_ipython_keeps_the_mode_that_the_user_has_chosen(ipython):
     assert FunctionError("wrong")._render_traceback_() == ["as usual"]
 
 
-def test_a_shell_that_is_not_registered_gets_plain_text(ipython):
+def test_traceback_renders_as_plain_text_without_active_ipython_shell(ipython):
     sys.modules["IPython"].get_ipython = lambda: None
     assert "FunctionError: wrong" in FunctionError("wrong")._render_traceback_()[-1]
 
@@ -137,7 +137,7 @@ def test_a_prepared_warning_is_shown_once_in_each_run_of_a_cell():
     assert len(caught) == 2
 
 
-def test_ipython_gets_only_the_frames_that_the_message_lacks(ipython):
+def test_ipython_shows_only_frames_missing_from_message(ipython):
     inline = ServerInterface("inline", quiet=True)
     with inline, pytest.raises(ZeroDivisionError, match="1 / number") as caught:
         loop(inline, invert, [0])
@@ -146,7 +146,7 @@ def test_ipython_gets_only_the_frames_that_the_message_lacks(ipython):
     assert "invert" not in names
 
 
-def test_ipython_gets_no_frames_of_a_future(server, ipython):
+def test_ipython_traceback_omits_future_internals(server, ipython):
     with server.executor() as executor:
         future = executor.submit(invert, 0)
         with pytest.raises(ZeroDivisionError) as caught:
@@ -164,7 +164,7 @@ def test_in_ipython_a_result_is_freed_with_its_future(ipython):
     assert reference() is None
 
 
-def test_a_fault_of_the_library_keeps_its_frames_in_a_future(server, ipython, monkeypatch):
+def test_library_bug_in_future_keeps_library_frames(server, ipython, monkeypatch):
     monkeypatch.setattr(LoopRun, "receive", None)
     with server.executor() as executor, pytest.raises(TypeError) as caught:
         executor.submit(invert, 1).result()
@@ -185,7 +185,7 @@ def test_too_many_bad_records_show_their_line_and_their_error_once(allowed):
             assert str(caught.value).count(line) == 1
 
 
-def test_the_cache_stores_no_line_of_a_bad_record(tmp_path, monkeypatch):
+def test_cache_does_not_store_source_line_of_bad_record(tmp_path, monkeypatch):
     monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path))
     options = Options(cache=True, on_bad_record="skip")
     with ServerInterface("inline", quiet=True) as inline, pytest.warns(MapReduceWarning):
@@ -195,7 +195,7 @@ def test_the_cache_stores_no_line_of_a_bad_record(tmp_path, monkeypatch):
     assert b"1 / number" not in stored
 
 
-def test_one_setting_shows_everything(monkeypatch):
+def test_full_traceback_setting_shows_library_frames_and_node(monkeypatch):
     monkeypatch.setenv("MAP_REDUCE_TRACEBACK", "full")
     inline = ServerInterface("inline", quiet=True)
     with inline, pytest.raises(ZeroDivisionError, match=r"on node .*attempt") as caught:
@@ -203,7 +203,7 @@ def test_one_setting_shows_everything(monkeypatch):
     assert "collect" in [entry.name for entry in caught.traceback]
 
 
-def test_a_fault_of_the_library_keeps_its_frames(server, monkeypatch):
+def test_library_bug_keeps_library_frames(server, monkeypatch):
     monkeypatch.setattr(PipelineHandle, "_read_list", None)
     with pytest.raises(TypeError) as caught:
         action(server, invert, [1])
@@ -220,7 +220,7 @@ def test_an_interrupt_shows_no_frames_of_the_library(server):
     assert "collect" not in [entry.name for entry in caught.traceback]
 
 
-def test_the_node_is_named_if_it_lacks_a_file(server):
+def test_file_not_found_error_names_node(server):
     with pytest.raises(FileNotFoundError, match="on node"):
         loop(server, open, ["no such file"])
 
@@ -231,7 +231,7 @@ def test_a_failed_call_does_not_run_the_repr_of_its_arguments(server):
     assert str(error.__cause__).startswith("in the call with {'a': <SimpleNamespace>}, 0.5. ")
 
 
-def test_cells_have_their_own_names(monkeypatch):
+def test_notebook_frames_use_cell_names(monkeypatch):
     compiler = SimpleNamespace(format_code_name={"/kernel/39.py": ("Cell", "In[8]")}.get)
     ipython = SimpleNamespace(get_ipython=lambda: SimpleNamespace(compile=compiler))
     monkeypatch.setitem(sys.modules, "IPython", ipython)
@@ -244,13 +244,13 @@ def test_cells_have_their_own_names(monkeypatch):
 
 
 @pytest.mark.parametrize("run", [executor, pool])
-def test_a_warning_of_a_worker_names_the_line_of_the_user(server, run):
+def test_worker_warning_points_to_user_code(server, run):
     with pytest.warns(MapReduceWarning) as caught:
         run(server, warn, ["in a worker"])
     assert caught[0].filename == __file__
 
 
-def test_a_warning_in_a_method_of_a_pool_names_the_line_of_the_user(server):
+def test_warning_inside_pool_method_points_to_user_code(server):
     with server.pool() as pool, pytest.warns(MapReduceWarning) as caught:
         pool.map(str, map(warn, ["while the pool reads its items"]))
     assert caught[0].filename == __file__

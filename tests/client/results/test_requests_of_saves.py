@@ -113,7 +113,7 @@ def test_entering_a_destination_checks_it_once(s3, proxy):
         (f".staging-1-{'0' * 24}/file", None),
     ],
 )
-def test_append_to_partitions_rejects_only_foreign_entries(s3, key, reported):
+def test_append_to_partitions_rejects_only_unrelated_objects(s3, key, reported):
     folder = os.urandom(8).hex()
     for name in ("a=1/part-00000.txt", key):
         s3.files.call_s3("put_object", Bucket="books", Key=f"{folder}/{name}")

@@ -52,7 +52,7 @@ def test_csv_round_trips(rows: list[list[str]]) -> None:
         "-inf",
     ],
 )
-def test_text_is_not_read_as_a_formula(text: str) -> None:
+def test_formula_like_strings_are_escaped_in_csv_but_not_in_raw_csv(text: str) -> None:
     [[key, value]] = read_csv(result_encoder("csv")(text, 1))
     assert (key, value) == (f"'{text}", "1")
     assert read_csv(result_encoder("csv-raw")(text, 1)) == [[text, "1"]]
@@ -62,7 +62,7 @@ def test_text_is_not_read_as_a_formula(text: str) -> None:
     "value",
     [-5, -2.5, -1e-9, "-5", "-1,5", "-12.5%", "-1.5e+7", "-", "+", "a=b", "x@y.org", "", "'=1"],
 )
-def test_numbers_stay_numbers_and_other_text_as_it_is(value: Any) -> None:
+def test_numbers_and_ordinary_strings_are_not_escaped(value: Any) -> None:
     assert read_csv(result_encoder("csv")("key", value)) == [["key", str(value)]]
 
 
@@ -141,7 +141,9 @@ ID = uuid.UUID(int=1)
         (namedtuple("P", "x y")(1, (2, 3)), [1, [2, 3]], None),
     ],
 )
-def test_values_are_what_people_expect(value: Any, as_json: Any, as_csv: str | None) -> None:
+def test_values_are_encoded_as_expected_in_json_and_csv(
+    value: Any, as_json: Any, as_csv: str | None
+) -> None:
     if type(value) is dict:
         as_json = {"('a', 1)": 2, "3": 4, "2024-01-31": 5, "null": 6, "7": 8}
     for nested, expected in ((value, as_json), ([1, {"a": value}], [1, {"a": as_json}])):
@@ -152,7 +154,7 @@ def test_values_are_what_people_expect(value: Any, as_json: Any, as_csv: str | N
         assert read_csv(result_encoder("csv")("key", value)) == [["key", as_csv]]
 
 
-def test_short_floats_have_their_own_digits() -> None:
+def test_float32_is_written_with_shortest_representation() -> None:
     numpy = pytest.importorskip("numpy")
     value = numpy.float32(0.1)
     rows = numpy.array([[0.1, 2], [3, math.nan]], "float32")
@@ -193,7 +195,7 @@ def test_a_lone_surrogate_is_preserved(half: str, format: str) -> None:
         assert half.translate({0xD83D: 0xFFFD, 0xDE00: 0xFFFD}) in data
 
 
-def test_bytes_that_were_escaped_are_written_as_they_were() -> None:
+def test_surrogate_escaped_bytes_are_written_as_original_bytes() -> None:
     text = b"caf\xe9".decode("utf-8", "surrogateescape")
     assert encode_lines([result_encoder("lines")("key", text)]) == b"caf\xe9\n"
 
@@ -216,7 +218,7 @@ def test_json_round_trips(value: Any) -> None:
     assert "\n" not in text
 
 
-def test_results_on_standard_output() -> None:
+def test_results_print_to_stdout_in_any_encoding() -> None:
     results = [("é", Int64(3)), (object, math.nan), ("\ud83d", {1: b"x"})]
     for encoding in ("utf-8", "ascii"):
         out = io.TextIOWrapper(io.BytesIO(), encoding)

@@ -37,7 +37,7 @@ def saved(tmp_path: Path, format: str, parts: Any = PARTS, **how: Any) -> list[P
     return save(parts, open_destination(tmp_path / "out"), format, **how)
 
 
-def test_a_file_for_each_part_with_its_keys_in_order(tmp_path):
+def test_each_part_is_saved_as_one_file_in_key_order(tmp_path):
     paths = saved(tmp_path, "jsonl")
     assert [path.name for path in paths] == [f"part-0000{n}.jsonl" for n in range(3)]
     assert sorted((tmp_path / "out").iterdir()) == paths
@@ -45,13 +45,13 @@ def test_a_file_for_each_part_with_its_keys_in_order(tmp_path):
     assert read == FLAT
 
 
-def test_text(tmp_path):
+def test_text_format_writes_tab_separated_keys_and_values(tmp_path):
     first, _, last = saved(tmp_path, "text")
     assert first.read_text("utf-8") == "a\t1\nb\t[2.5, None]\nü\tTrue\n"
     assert last.read_text("utf-8") == "c d\tx y\n"
 
 
-def test_lines_are_values_alone(tmp_path):
+def test_lines_format_writes_only_values(tmp_path):
     first, second = saved(tmp_path, "lines", [[[("a", "x y"), ("b", ["1", "2"])]], [[("c", [])]]])
     assert first.read_text("utf-8") == "x y\n1\n2\n"
     assert second.read_text("utf-8") == ""
@@ -75,20 +75,20 @@ def test_parquet_has_the_same_columns_in_all_files(tmp_path):
     ]
 
 
-def test_parquet_for_each_key(tmp_path):
+def test_parquet_with_by_writes_one_file_per_key(tmp_path):
     [a, b] = saved(tmp_path, "parquet", [[[("a", 1)], [("b", 2)]], [[("a", 3)]]], by=str)
     assert pq.read_table(a).to_pydict() == {"key": ["a", "a"], "value": [1, 3]}
     assert b.name == "b.parquet"
 
 
-def test_parquet_of_nothing_and_of_several_types(tmp_path):
+def test_parquet_accepts_empty_results_and_rejects_incompatible_types(tmp_path):
     assert pq.read_table(saved(tmp_path, "parquet", [[]])[0]).num_rows == 0
     with pytest.raises(OutputError, match="do not fit in common columns"):
         save([[[("a", 1)]], [[("b", "x")]]], open_destination(tmp_path / "other"), "parquet")
     assert not [*(tmp_path / "other").iterdir()]
 
 
-def test_pickle_is_lists_one_after_another(tmp_path):
+def test_pickle_format_writes_consecutive_pickled_lists(tmp_path):
     paths = saved(tmp_path, "pickle")
     with open(paths[0], "rb") as file:
         assert [pickle.load(file), pickle.load(file)] == PARTS[0]
@@ -99,7 +99,7 @@ VALUES = st.one_of(st.integers(0, 5), st.floats(), st.none())
 
 
 @given(values=st.one_of(st.lists(st.integers(0, 5)), st.lists(VALUES)), many=st.integers(1, 6))
-def test_the_largest_results(values, many):
+def test_largest_returns_top_results_in_sorted_order(values, many):
     results = [(str(number % 7), value) for number, value in enumerate(values)]
 
     def order(pair):
@@ -112,7 +112,7 @@ def test_the_largest_results(values, many):
         assert repr(largest(results, many)) == repr(expected[:many])
 
 
-def test_results_without_an_order_have_no_largest():
+def test_largest_raises_for_incomparable_values():
     assert largest([("a", [1]), (2, [3])], 1) == [(2, [3])]
     with pytest.raises(OutputError, match=r"1 and 'x' cannot be compared.*without --top"):
         largest([("a", 1), ("b", "x")], 1)
@@ -124,7 +124,7 @@ PAIRS = st.lists(st.tuples(st.text(), st.none() | st.integers() | st.text() | st
 @pytest.mark.long
 @settings(max_examples=50, deadline=None)
 @given(st.lists(st.lists(PAIRS, max_size=3), max_size=3))
-def test_json_lines_come_back_as_they_were(tmp_path_factory, parts):
+def test_json_lines_round_trip(tmp_path_factory, parts):
     paths = save(parts, open_destination(tmp_path_factory.mktemp("saved") / "out"), "jsonl")
     for path, part in zip(paths, parts, strict=True):
         with open(path, encoding="utf-8", errors="surrogateescape", newline="\n") as file:
@@ -148,7 +148,7 @@ def test_json_lines_come_back_as_they_were(tmp_path_factory, parts):
         ("pickle", ("key", threading.Lock()), "lock.*'key'"),
     ],
 )
-def test_a_pair_that_a_format_cannot_hold_is_named_and_leaves_no_file(tmp_path, format, pair, why):
+def test_unsupported_pair_raises_and_leaves_no_files(tmp_path, format, pair, why):
     parts = [[[("good", "1")]], [[("good", "2"), pair]], [[("good", "3")]]]
     with pytest.raises(OutputError, match=why):
         saved(tmp_path, format, parts)
@@ -156,7 +156,7 @@ def test_a_pair_that_a_format_cannot_hold_is_named_and_leaves_no_file(tmp_path, 
     assert len(saved(tmp_path, format, parts[:1])) == 1
 
 
-def test_an_interrupted_save_leaves_nothing(tmp_path):
+def test_interrupted_save_leaves_no_files(tmp_path):
     def parts():
         yield [[("a", 1)]]
         raise KeyboardInterrupt
@@ -180,7 +180,7 @@ save(parts(), place_of(sys.argv[1]), "text")
 """
 
 
-def test_a_save_that_is_killed_stops_no_other(tmp_path):
+def test_killed_save_does_not_block_next_save(tmp_path):
     out = tmp_path / "out"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-c", KILLED, out], **pipes) as process:
@@ -207,7 +207,7 @@ def test_simultaneous_appends_keep_all_rows(tmp_path):
 
 
 @pytest.mark.posix
-def test_a_save_that_ends_while_another_takes_the_lock_is_not_missed(tmp_path, monkeypatch):
+def test_append_sees_files_of_save_that_finishes_while_lock_is_acquired(tmp_path, monkeypatch):
     def lock_later(descriptor):
         monkeypatch.setattr(folder, "lock_file", lock_file)
         saved(tmp_path, "text")
@@ -220,7 +220,7 @@ def test_a_save_that_ends_while_another_takes_the_lock_is_not_missed(tmp_path, m
         assert [path.name for path in destination.publish()] == ["part-00003.txt"]
 
 
-def test_files_that_had_their_names_before_a_save_was_killed_stop_no_other(tmp_path):
+def test_files_published_by_killed_save_do_not_block_next_save(tmp_path):
     paths = saved(tmp_path, "text", by=str)
     (tmp_path / "out" / ".saving").write_text(json.dumps([*(path.name for path in paths), "no"]))
     assert [path.name for path in saved(tmp_path, "text")] == [
@@ -236,7 +236,7 @@ def test_files_that_had_their_names_before_a_save_was_killed_stop_no_other(tmp_p
 # ---------------------------------------------------------------------- a file for each key
 
 
-def test_a_file_for_each_key_or_for_several(tmp_path):
+def test_by_function_groups_keys_into_files(tmp_path):
     parts = [[[("a/1", 1), ("b", 2)], [("a/2", 3)]], [[("b", 4), ("", 5)]]]
     paths = saved(tmp_path, "jsonl", parts, by=str)
     read = {path.name: [json.loads(line)[1] for line in path.open()] for path in paths}
@@ -249,7 +249,7 @@ def test_a_file_for_each_key_or_for_several(tmp_path):
     assert sorted((tmp_path / "out").iterdir()) == sorted(paths)
 
 
-def test_a_mistake_in_by_leaves_nothing(tmp_path):
+def test_exception_in_by_function_leaves_no_files(tmp_path):
     with pytest.raises(ZeroDivisionError):
         saved(tmp_path, "text", by=lambda key: 1 / (key != "c d"))
     assert not [*(tmp_path / "out").iterdir()]
@@ -265,7 +265,7 @@ def test_different_keys_have_different_files(texts):
         assert name[0] not in ".-~"
 
 
-def test_long_names_are_cut_and_differ():
+def test_long_file_names_are_truncated_and_stay_unique():
     names = {file_name("é" * 1000 + end) for end in "ab"}
     assert len(names) == 2
     assert max(len(name.encode()) for name in names) < 200
@@ -278,14 +278,14 @@ def test_long_names_are_cut_and_differ():
     ("packing", "unpacked"),
     [("gz", gzip.decompress), ("zst", lambda data: import_zstd().decompress(data))],
 )
-def test_packed_files(tmp_path, packing, unpacked):
+def test_compressed_formats_write_compressed_files(tmp_path, packing, unpacked):
     first, second, _ = saved(tmp_path, f"text.{packing}")
     assert first.name == f"part-00000.txt.{packing}"
     assert unpacked(first.read_bytes()).decode() == "a\t1\nb\t[2.5, None]\nü\tTrue\n"
     assert unpacked(second.read_bytes()) == b""
 
 
-def test_packed_formats_are_known(monkeypatch):
+def test_unknown_or_unavailable_compression_is_rejected(monkeypatch):
     for wrong in ("csv.", "csv.zip", "gz", "avro.gz"):
         with pytest.raises(ConfigError, match=r"or compressed, as jsonl.gz or jsonl.zst, not as"):
             check_format(wrong)
@@ -312,7 +312,7 @@ def test_a_folder_with_files_is_not_written_to(tmp_path):
         open_destination(tmp_path / "mine").check()
 
 
-def test_formats():
+def test_check_format_accepts_only_supported_formats():
     for format in FORMATS:
         check_format(format)
     with pytest.raises(ConfigError, match="not as 'avro'"):

@@ -47,7 +47,7 @@ def stored_objects(s3: S3Server) -> dict[str, bytes]:
     return {name: s3.files.cat_file(name) for name in s3.files.find("books")}
 
 
-def test_files_appear_together(s3: S3Server) -> None:
+def test_files_become_visible_only_after_all_are_written(s3: S3Server) -> None:
     def parts() -> Iterator[Any]:
         yield from PARTS
         assert stored_objects(s3) == {}
@@ -61,7 +61,7 @@ def test_files_appear_together(s3: S3Server) -> None:
         saved(s3)
 
 
-def test_a_folder_made_in_the_console_can_be_saved_into(s3: S3Server) -> None:
+def test_save_accepts_folder_marker_object_created_by_s3_console(s3: S3Server) -> None:
     s3.files.call_s3("put_object", Bucket="books", Key="out/", Body=b"")
     try:
         assert s3.files.cat_file(saved(s3)[0]) == b"a\t1\nb\t2\n"
@@ -73,11 +73,11 @@ def test_a_folder_made_in_the_console_can_be_saved_into(s3: S3Server) -> None:
         s3.files.call_s3("delete_object", Bucket="books", Key="out/")
 
 
-def test_a_file_for_each_key(s3: S3Server) -> None:
+def test_by_function_writes_one_file_per_key(s3: S3Server) -> None:
     assert saved(s3, by=str) == [f"s3://books/out/{key}.txt" for key in "abc"]
 
 
-def test_large_files_are_sent_in_pieces(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_files_use_multipart_upload(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(uploads, "PIECE_BYTES", 5 << 20)
     [address] = saved(s3, [[[("a", "x" * (12 << 20))]]])
     assert s3.files.cat_file(address) == b"a\t" + b"x" * (12 << 20) + b"\n"
@@ -95,7 +95,7 @@ def test_a_failed_save_leaves_no_files(s3: S3Server, error: type[BaseException])
     assert s3.files.list_multipart_uploads("books") == []
 
 
-def test_a_failure_while_files_get_their_names_leaves_nothing(
+def test_failure_during_commit_leaves_no_files(
     s3: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     commit = object_store.StoreDestination._commit
@@ -122,7 +122,7 @@ def test_files_left_by_a_killed_save_do_not_block_the_next_one(s3: S3Server) -> 
         saved(s3)
 
 
-def test_concurrent_saves_to_one_place_are_refused(
+def test_concurrent_save_to_same_folder_is_rejected(
     s3: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     s3.put("out/.saving", json.dumps(["a.txt"]).encode())
@@ -133,7 +133,7 @@ def test_concurrent_saves_to_one_place_are_refused(
     assert len(stored_objects(s3)) == 2
 
 
-def test_unusable_destinations_are_refused(s3: S3Server, tmp_path: Path) -> None:
+def test_unusable_destinations_are_rejected(s3: S3Server, tmp_path: Path) -> None:
     with pytest.raises(OutputError, match=r"cannot save results in s3://none/out: .*bucket"):
         open_destination("s3://none/out", s3.options).check()
     with pytest.raises(

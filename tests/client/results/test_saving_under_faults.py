@@ -151,7 +151,7 @@ MODES_AND_STEPS = [("overwrite", 12), slow("overwrite", 1), slow("append", 1), s
 
 @pytest.mark.filterwarnings("ignore:.*save")
 @pytest.mark.parametrize(("mode", "step"), MODES_AND_STEPS)
-def test_a_save_is_killed_at_each_request(s3, server, proxy, mode, step):
+def test_save_killed_at_any_request_leaves_consistent_folder(s3, server, proxy, mode, step):
     """For the store, a save is dead when none of its requests arrives any more."""
     for _ in at_each_request(proxy, lambda _: refusal(500, "InternalError"), 1000, step):
         folder = Folder(s3, mode)
@@ -164,7 +164,7 @@ def test_a_save_is_killed_at_each_request(s3, server, proxy, mode, step):
 
 @pytest.mark.parametrize("arrives", [False, True])
 @pytest.mark.parametrize("step", [12, slow(1)])
-def test_each_request_is_repeated(s3, proxy, arrives, step):
+def test_save_retries_any_failed_request(s3, proxy, arrives, step):
     def fail(request):
         # Not every server accepts a second commit of an upload.
         if arrives and not (request.command == "POST" and "uploadId" in request.path):
@@ -184,7 +184,9 @@ def test_each_request_is_repeated(s3, proxy, arrives, step):
         slow("error", "error", 1),
     ],
 )
-def test_a_save_is_taken_for_dead_at_each_request(s3, proxy, mode, other_mode, step):
+def test_save_presumed_dead_at_any_request_leaves_consistent_folder(
+    s3, proxy, mode, other_mode, step
+):
     """Its requests arrive after another save has ended."""
     may_go_on = threading.Event()
 
@@ -216,7 +218,9 @@ def test_a_save_is_taken_for_dead_at_each_request(s3, proxy, mode, other_mode, s
 
 
 @pytest.mark.parametrize("has_bulk_deletes", [True, False])
-def test_a_late_delete_spares_a_newer_file_of_the_same_name(s3, server, proxy, has_bulk_deletes):
+def test_delayed_delete_does_not_remove_newer_file_with_same_name(
+    s3, server, proxy, has_bulk_deletes
+):
     folder = Folder(s3, "overwrite")
     errors = []
 
@@ -237,7 +241,7 @@ def test_a_late_delete_spares_a_newer_file_of_the_same_name(s3, server, proxy, h
     assert "has just written there" in error
 
 
-def test_a_store_can_reject_the_etags_of_a_bulk_delete(s3, proxy):
+def test_overwrite_succeeds_if_store_rejects_etags_in_bulk_delete(s3, proxy):
     def answer(request):
         if request.is_deletion and b"<ETag>" in request.body:
             return refusal(412, "PreconditionFailed")
@@ -249,7 +253,7 @@ def test_a_store_can_reject_the_etags_of_a_bulk_delete(s3, proxy):
     assert folder.lines() == NEW
 
 
-def test_a_late_empty_file_spares_a_newer_file_of_the_same_name(s3, proxy):
+def test_delayed_empty_file_does_not_replace_newer_file_with_same_name(s3, proxy):
     """Other files are committed as uploads, which the save that takes over aborts."""
     folder = Folder(s3, "error")
 
@@ -282,7 +286,7 @@ def test_simultaneous_appends_keep_all_rows(s3, proxy, monkeypatch):
     assert sorted(folder.lines()) == sorted(itertools.chain(OLD, *tables))
 
 
-def test_a_save_that_waits_for_an_answer_is_not_taken_for_dead(s3, proxy, monkeypatch):
+def test_save_waiting_for_response_is_not_presumed_dead(s3, proxy, monkeypatch):
     monkeypatch.setattr(store_manifest, "ABANDONED_AFTER_S", WAIT_S / 2)
     monkeypatch.setattr(store_manifest, "HEARTBEAT_S", 0.05)
     folder = Folder(s3, "overwrite")
@@ -298,7 +302,7 @@ def test_a_save_that_waits_for_an_answer_is_not_taken_for_dead(s3, proxy, monkey
     assert "already being saved" in errors[0]
 
 
-def test_only_one_save_creates_a_single_file(s3, proxy):
+def test_only_one_of_two_concurrent_single_file_saves_succeeds(s3, proxy):
     folder = Folder(s3, "error")
 
     def answer(request):
@@ -311,7 +315,7 @@ def test_only_one_save_creates_a_single_file(s3, proxy):
     assert folder.lines() == OTHER
 
 
-def test_without_the_right_to_delete(s3, proxy):
+def test_without_delete_permission_overwrite_fails_but_append_works(s3, proxy):
     denial = refusal(403, "AccessDenied")
     proxy.answer = lambda request: denial if request.is_deletion else request.forward()
     folder = Folder(s3, "append")
@@ -322,7 +326,7 @@ def test_without_the_right_to_delete(s3, proxy):
     assert folder.lines() == OLD + NEW + OTHER
 
 
-def test_without_the_right_to_read(s3, proxy):
+def test_save_works_without_read_permission(s3, proxy):
     def answer(request):
         reads = request.command in ("GET", "HEAD") and "?" not in request.path
         is_denied = reads or request.headers["If-Match"]
@@ -333,7 +337,7 @@ def test_without_the_right_to_read(s3, proxy):
     assert (folder.save(NEW, "error", proxy), folder.lines()) == ("", NEW)
 
 
-def test_a_store_without_conditions_and_bulk_deletes(s3, proxy):
+def test_overwrite_works_without_conditional_writes_and_bulk_deletes(s3, proxy):
     def answer(request):
         has_condition = request.headers["If-Match"] or request.headers["If-None-Match"]
         is_unknown = has_condition or request.path.endswith("?delete")
@@ -344,7 +348,7 @@ def test_a_store_without_conditions_and_bulk_deletes(s3, proxy):
     assert (folder.save(NEW, "overwrite", proxy), folder.lines()) == ("", NEW)
 
 
-def test_a_store_that_compares_versions_without_quotes(s3, proxy):
+def test_save_works_if_store_requires_unquoted_etags(s3, proxy):
     def answer(request):
         has_quotes = '"' in request.headers.get("If-Match", "")
         return refusal(412, "PreconditionFailed") if has_quotes else request.forward()
@@ -354,7 +358,7 @@ def test_a_store_that_compares_versions_without_quotes(s3, proxy):
     assert (folder.save(NEW, "error", proxy), folder.lines("part-")) == ("", NEW)
 
 
-def test_files_are_deleted_in_bulk_and_a_failure_is_noticed(s3, proxy, monkeypatch):
+def test_files_are_deleted_in_bulk_and_failed_delete_is_retried(s3, proxy, monkeypatch):
     monkeypatch.setattr(conditional_writes, "KEYS_MAX", 2)
     folder = Folder(s3, "append")
     folder.save(OTHER, "append")

@@ -30,7 +30,7 @@ def within(held, arc):
 
 
 @given(held=holdings, arc=arcs)
-def test_an_inventory_counts_and_lists_as_a_plain_set_does(held, arc):
+def test_inventory_counts_and_listings_match_plain_set(held, arc):
     inventory = Inventory(held)
     assert set(inventory.refs(arc)) == within(held, arc)
     assert inventory.count(arc) == len(within(held, arc))
@@ -40,13 +40,13 @@ def test_an_inventory_counts_and_lists_as_a_plain_set_does(held, arc):
 
 
 @given(here=holdings, there=holdings, arc=arcs)
-def test_digests_are_equal_exactly_where_the_blocks_are(here, there, arc):
+def test_arc_digests_are_equal_only_for_equal_block_sets(here, there, arc):
     same = within(here, arc) == within(there, arc)
     assert (Inventory(here).digest(arc) == Inventory(there).digest(arc)) is same
 
 
 @given(arc=arcs, count=st.integers(1, 300), place=places)
-def test_parts_make_up_the_arc(arc, count, place):
+def test_arc_parts_cover_arc_without_overlap(arc, count, place):
     parts = arc.parts(count)
     assert parts[0].after == arc.after
     assert parts[-1].upto == arc.upto
@@ -55,14 +55,14 @@ def test_parts_make_up_the_arc(arc, count, place):
 
 
 @given(start=places, size=st.integers(1, 20), count=st.integers(1, 30))
-def test_tiny_arcs_are_cut_into_single_places_at_most(start, size, count):
+def test_splitting_tiny_arc_yields_no_empty_parts(start, size, count):
     arc = Arc(start, Identifier((start + size) % RING_SIZE))
     assert [part.size for part in arc.parts(count)].count(0) == 0
     assert len(arc.parts(count)) == min(size, count)
 
 
 @given(st.lists(st.tuples(refs, st.booleans()), max_size=40), st.lists(refs, max_size=10))
-def test_an_updated_inventory_equals_a_new_one(changes, first):
+def test_incrementally_updated_inventory_equals_rebuilt_inventory(changes, first):
     held = {ref.name: ref for ref in first}
     inventory = Inventory(first)
     for ref, present in changes:
@@ -80,7 +80,7 @@ def test_an_updated_inventory_equals_a_new_one(changes, first):
     assert len(inventory) == len(held)
 
 
-def test_map_outputs_take_no_part():
+def test_inventory_excludes_map_outputs():
     assert len(Inventory([block("job/map/0.0"), block("job/mapper")])) == 1
 
 
@@ -102,7 +102,7 @@ class Pair:
 
 
 @given(here=holdings, there=holdings, arc=arcs)
-def test_differences_are_those_of_the_sets(here, there, arc):
+def test_arc_comparison_matches_set_difference(here, there, arc):
     found = Pair(here, there).difference(arc)
     assert set(found.only_here) == within(here, arc) - within(there, arc)
     assert set(found.only_there) == within(there, arc) - within(here, arc)
@@ -118,7 +118,7 @@ MANY = [block(f"job/{number}") for number in range(5000)]
     gone_there=st.sets(st.integers(0, 4999), max_size=5),
 )
 @settings(max_examples=20, deadline=None)
-def test_a_few_differences_among_many_blocks_are_found_with_few_questions(gone_here, gone_there):
+def test_few_differences_among_many_blocks_need_few_requests(gone_here, gone_there):
     pair = Pair(
         [ref for number, ref in enumerate(MANY) if number not in gone_here],
         [ref for number, ref in enumerate(MANY) if number not in gone_there],
@@ -132,14 +132,14 @@ def test_a_few_differences_among_many_blocks_are_found_with_few_questions(gone_h
 
 
 @pytest.mark.parametrize("swap", [False, True])
-def test_all_blocks_differ_from_an_empty_inventory(swap):
+def test_comparison_with_empty_inventory_reports_all_blocks(swap):
     pair = Pair(*([], MANY) if swap else (MANY, []))
     found = pair.difference(EVERYTHING)
     assert set(found.only_there if swap else found.only_here) == set(MANY)
     assert pair.asked <= 1 + 4 * len(MANY) / LISTED_MAX
 
 
-def test_one_name_with_two_contents_is_not_a_difference():
+def test_same_name_with_different_content_is_not_reported_as_difference():
     mine, theirs = block("job/x", b"mine"), block("job/x", b"theirs")
     both = block("job/y")
     found = Pair([mine, both], [theirs]).difference(EVERYTHING)
@@ -155,18 +155,18 @@ def test_one_name_with_two_contents_is_not_a_difference():
         (ArcParts((b"a",) * 257), ProtocolError),
     ],
 )
-def test_answers_that_make_no_sense_are_errors(reply, error):
+def test_invalid_comparison_response_raises_error(reply, error):
     with pytest.raises(error):
         perform(compare_arc(PEER, EVERYTHING, Inventory(MANY[:3])), lambda ask: reply)
 
 
-def test_a_peer_that_always_differs_is_given_up(monkeypatch):
+def test_comparison_is_aborted_if_peer_always_differs(monkeypatch):
     monkeypatch.setattr("map_reduce.dht.blocks.anti_entropy.ASKS_MAX", 50)
     with pytest.raises(ProtocolError, match="did not finish"):
         perform(compare_arc(PEER, EVERYTHING, Inventory(MANY)), lambda ask: ArcParts((b"a",) * 2))
 
 
-def test_blocks_that_do_not_belong_are_not_believed():
+def test_invalid_or_out_of_range_blocks_in_response_are_ignored():
     arc = Arc(Identifier(0), Identifier(RING_SIZE // 2))
     inside = next(ref for ref in MANY if identifier_of(ref.name) in arc)
     outside = next(ref for ref in MANY if identifier_of(ref.name) not in arc)
@@ -175,7 +175,7 @@ def test_blocks_that_do_not_belong_are_not_believed():
     assert perform(compare_arc(PEER, arc, Inventory([])), lambda ask: reply).only_there == (inside,)
 
 
-def test_an_identifier_of_another_length_is_refused():
+def test_identifier_of_wrong_length_is_rejected():
     assert "20 bytes" in str(handle_compare_arc(Inventory([]), CompareArc(b"", b"", b"")))
 
 
@@ -188,13 +188,13 @@ def test_an_identifier_of_another_length_is_refused():
         MissingBlocks((-1,), (), (), ()),
     ],
 )
-def test_a_member_cannot_lack_what_it_was_not_asked_for(reply):
+def test_invalid_missing_blocks_response_raises_protocol_error(reply):
     with pytest.raises(ProtocolError):
         perform(query_missing(PEER, MANY[:3]), lambda ask: reply)
 
 
 @pytest.mark.long
-def test_a_quiet_ring_costs_one_question_for_each_copy_and_few_for_strays():
+def test_healthy_ring_needs_few_requests_to_check_replicas_and_stray_blocks():
     world = World(members(10), 5)
     world.held[world.ring[0]].update(MANY[:500])
     world.repair()

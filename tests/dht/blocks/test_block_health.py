@@ -39,7 +39,7 @@ def short_by_brute_force(world: World) -> int:
 
 
 @given(st.integers(1, 9), st.integers(1, 5), st.integers(0, 40), st.randoms(use_true_random=False))
-def test_every_block_that_lacks_a_copy_is_counted(size, replicas, blocks, draw):
+def test_under_replicated_count_matches_brute_force_count(size, replicas, blocks, draw):
     world = world_with(size, replicas, blocks, draw)
     found = world.perform(count_block_copies(world.ring, replicas=replicas))
     assert found.short == short_by_brute_force(world)
@@ -54,7 +54,7 @@ def test_every_block_that_lacks_a_copy_is_counted(size, replicas, blocks, draw):
         assert arc.blocks == len(owned)
 
 
-def test_a_ring_in_order_costs_one_request_for_each_member():
+def test_healthy_ring_needs_one_request_per_member():
     world = world_with(8, 5, 0, random.Random(1))
     for number in range(500):
         ref = block(f"job/input/{number}")
@@ -74,7 +74,7 @@ def test_health_is_estimated_if_there_are_too_many_blocks_to_list(monkeypatch):
 
 
 @pytest.mark.parametrize(("copies", "short"), [(2, 10), (3, 0)])
-def test_the_estimate_includes_intermediate_blocks(monkeypatch, copies, short):
+def test_estimate_includes_intermediate_blocks(monkeypatch, copies, short):
     """A ring that has grown from four nodes to five needs a third copy of each."""
     monkeypatch.setattr(blocks_health, "COUNTED_MAX", 0)
     world = World(members(5), 5)
@@ -86,7 +86,7 @@ def test_the_estimate_includes_intermediate_blocks(monkeypatch, copies, short):
     assert world.perform(count_block_copies(world.ring, replicas=5)).short == short
 
 
-def test_a_second_count_tells_lost_copies_from_blocks_that_come_and_go(monkeypatch):
+def test_second_count_ignores_blocks_being_written_or_deleted(monkeypatch):
     world = World(members(5), 5)
     lost, written, deleted, new = (block(f"job/input/{number}") for number in range(4))
 
@@ -110,7 +110,7 @@ def test_a_second_count_tells_lost_copies_from_blocks_that_come_and_go(monkeypat
     assert count().since(first).short == 2, "the names are unknown"
 
 
-def test_a_silent_member_counts_as_holding_no_blocks():
+def test_unresponsive_member_counts_as_holding_no_blocks():
     world = world_with(6, 3, 0, random.Random(1))
     ref = block("job/input/1")
     for member in world.group(ref):
@@ -124,11 +124,11 @@ def test_a_silent_member_counts_as_holding_no_blocks():
 @pytest.mark.parametrize(
     "arcs", [(ArcEnds(b"short", bytes(20)),), (ArcEnds(bytes(20), bytes(20)),) * 257]
 )
-def test_questions_that_make_no_sense_are_refused(arcs):
+def test_invalid_arc_summary_request_is_rejected(arcs):
     assert isinstance(handle_get_arcs(Inventory(), GetArcs(arcs)), No)
 
 
-def test_a_client_may_send_all_health_requests():
+def test_health_check_uses_only_requests_allowed_for_clients():
     world = world_with(6, 3, 40, random.Random(3))
     asked = set()
 
@@ -141,7 +141,7 @@ def test_a_client_may_send_all_health_requests():
     assert all(issubclass(kind, ClientRequest) for kind in asked)
 
 
-def test_a_ring_without_members_has_no_arcs():
+def test_empty_ring_has_no_arcs():
     world = World(members(1), 3)
     assert world.perform(count_block_copies([], replicas=3)).arcs == ()
     assert identifier_bytes(world.ring[0].identifier) != b""

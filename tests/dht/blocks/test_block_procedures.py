@@ -134,7 +134,7 @@ TAKES = {"sound", "lacks it", "damaged", "short"}
     st.none() | st.integers(0, 6),
     st.sets(st.sampled_from(MEMBERS)),
 )
-def test_a_block_is_acknowledged_if_and_only_if_a_majority_of_its_group_keeps_it(
+def test_store_succeeds_only_if_majority_of_replica_group_has_block(
     natures, content, replicas, own, silent
 ):
     ring = Ring(natures, content)
@@ -163,7 +163,7 @@ def test_a_block_is_acknowledged_if_and_only_if_a_majority_of_its_group_keeps_it
     assert ring.here == (content if me in group and acknowledged else b"")
 
 
-def test_a_silent_member_is_not_sent_what_two_others_keep():
+def test_unresponsive_member_is_only_pinged_if_two_others_store_block():
     one, silent, me = MEMBERS[:3]
     ring, asked = Ring(["sound", "silent", "sound"], b"hello"), []
 
@@ -178,7 +178,7 @@ def test_a_silent_member_is_not_sent_what_two_others_keep():
 
 
 @given(natures, contents)
-def test_a_reader_gets_the_bytes_from_the_first_holder_or_an_error(natures, content):
+def test_read_uses_first_healthy_holder_or_raises_block_missing(natures, content):
     ring = Ring(natures, content)
     sound = [m for m in ring.line if ring.natures[m] == "sound"]
     damaged = {m for m in ring.line if ring.natures[m] in ("damaged", "short")}
@@ -197,7 +197,7 @@ def test_a_reader_gets_the_bytes_from_the_first_holder_or_an_error(natures, cont
 
 
 @given(natures, contents.filter(bool), st.sets(st.sampled_from(MEMBERS)))
-def test_a_copy_is_fetched_from_the_first_holder(natures, content, silent):
+def test_fetch_uses_first_healthy_holder_and_skips_unresponsive_members(natures, content, silent):
     ring = Ring(natures, content)
     ring.checks = True
     known_silent = set(silent)
@@ -215,14 +215,14 @@ def test_a_copy_is_fetched_from_the_first_holder(natures, content, silent):
     assert ring.allowed >= len(content) * bool(sound)
 
 
-def test_a_fetch_without_room_asks_only_one_member():
+def test_fetch_stops_after_first_member_if_local_disk_is_full():
     ring = Ring(["sound"] * 5, b"hello")
     ring.room = False
     assert isinstance(ring.perform(fetch(block(b"hello"), ring.line, set())), LocalDiskFull)
     assert ring.asked == [MEMBERS[0]]
 
 
-def test_a_damaged_own_copy_is_reported_and_not_used():
+def test_damaged_local_copy_is_reported_and_not_used():
     ring = Ring(["sound"], b"hello")
 
     def carry_out(effect):
@@ -235,7 +235,7 @@ def test_a_damaged_own_copy_is_reported_and_not_used():
     assert perform(read_local_copy(block(b"hello"), MEMBERS[0]), lambda effect: True) is True
 
 
-def test_every_error_of_a_procedure_is_one_of_the_cluster():
+def test_invalid_response_causes_cluster_error_in_store_read_and_fetch():
     ring = Ring(["nonsense"], b"hello")
     for procedure in (
         store(block(b"hello"), ring.line, replicas=5),

@@ -76,14 +76,14 @@ def blocks(replicas):
     return RingBlocks(peers, lambda target: MEMBERS, replicas=5, store_s_max=0)
 
 
-def test_a_block_is_on_the_owner_and_its_successors(blocks, replicas):
+def test_block_is_stored_on_owner_and_successors(blocks, replicas):
     ref = blocks.put("job/x", b"hello")
     assert replicas.copies() == [1, 1, 1, 1, 1, 0, 0]
     assert blocks.get(ref) == b"hello"
 
 
 @pytest.mark.parametrize("size", [0, 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES])
-def test_blocks_of_every_size_by_bytes_and_by_file(blocks, replicas, tmp_path, size):
+def test_blocks_of_any_size_round_trip_as_bytes_and_files(blocks, replicas, tmp_path, size):
     data = bytes(range(256)) * (size // 256) + b"x" * (size % 256)
     assert blocks.get(blocks.put("job/bytes", data)) == data
     path = tmp_path / "source"
@@ -100,7 +100,7 @@ def some_blocks(count, size=10):
     return {BlockRef(f"job/{data[0]}", size, digest_of(data)): data for data in contents}
 
 
-def test_a_client_sends_a_large_block_in_series_of_limited_length(replicas, monkeypatch):
+def test_client_splits_large_block_into_bounded_request_series(replicas, monkeypatch):
     monkeypatch.setattr("map_reduce.dht.blocks.client_transfer.SERIES_BYTES_MAX", 3 * CHUNK_BYTES)
     blocks = RingBlocks(Peers(replicas, timeout_s=1), lambda target: MEMBERS, replicas=1)
     data = bytes(4 * CHUNK_BYTES) + b"end"
@@ -108,14 +108,14 @@ def test_a_client_sends_a_large_block_in_series_of_limited_length(replicas, monk
     assert replicas.series == [3, 2]
 
 
-def test_a_series_ends_if_a_node_refuses_a_block(blocks, replicas):
+def test_upload_to_node_stops_after_node_rejects_block(blocks, replicas):
     replicas.full = {member.address for member in MEMBERS[:3]}
     with pytest.raises(ClusterError, match=r"job/0 .*2 of 5.*refused PutPiece: the disk is full"):
         blocks.put_all(some_blocks(3))
     assert [replicas.asked.count((at.address, PutPiece)) for at in MEMBERS[:5]] == [1, 1, 1, 3, 3]
 
 
-def test_all_copies_of_many_blocks_are_under_way_at_once(blocks, replicas, monkeypatch):
+def test_put_all_uploads_to_all_replicas_concurrently(blocks, replicas, monkeypatch):
     gate, call_series = threading.Barrier(5, timeout=60), replicas.call_series
     monkeypatch.setattr(replicas, "call_series", lambda *ask: (gate.wait(), call_series(*ask))[1])
     blocks.put_all(some_blocks(30))
@@ -123,7 +123,7 @@ def test_all_copies_of_many_blocks_are_under_way_at_once(blocks, replicas, monke
     assert replicas.copies() == [30] * 5 + [0, 0]
 
 
-def test_nodes_that_are_too_slow_together_are_served_one_at_a_time(replicas, monkeypatch):
+def test_put_all_falls_back_to_sequential_uploads_after_timeouts(replicas, monkeypatch):
     monkeypatch.setattr("map_reduce.dht.blocks.service.STORE_RETRY_S", 0.01)
     gate, call_series, threads = threading.Barrier(5, timeout=60), replicas.call_series, []
 
@@ -141,7 +141,7 @@ def test_nodes_that_are_too_slow_together_are_served_one_at_a_time(replicas, mon
     assert replicas.copies() == [2] * 5 + [0, 0]
 
 
-def test_many_blocks_come_in_one_series_without_the_damaged_and_missing_ones(blocks, replicas):
+def test_get_some_batches_requests_and_omits_damaged_and_missing_blocks(blocks, replicas):
     stored = some_blocks(4, CHUNK_BYTES + 1)
     blocks.put_all(stored)
     owner, refs = replicas.stores[MEMBERS[0].address], [*stored]
@@ -155,7 +155,7 @@ def test_many_blocks_come_in_one_series_without_the_damaged_and_missing_ones(blo
     assert blocks.try_get_many(refs) == stored
 
 
-def test_a_majority_is_enough_and_less_is_not(blocks, replicas):
+def test_put_requires_majority_of_replicas(blocks, replicas):
     replicas.dead = {MEMBERS[0].address}
     replicas.full = {MEMBERS[3].address}
     ref = blocks.put("job/x", b"hello")
@@ -167,7 +167,7 @@ def test_a_majority_is_enough_and_less_is_not(blocks, replicas):
     assert "n:1 does not answer" in str(caught.value)
 
 
-def test_a_frozen_node_costs_the_long_wait_for_a_piece_once(blocks, replicas):
+def test_unresponsive_node_is_sent_no_further_chunk_requests(blocks, replicas):
     frozen, second = MEMBERS[0].address, MEMBERS[1].address
     replicas.dead = {frozen}
     ref = blocks.put("job/x", b"hello")
@@ -179,7 +179,7 @@ def test_a_frozen_node_costs_the_long_wait_for_a_piece_once(blocks, replicas):
     assert replicas.asked == [(second, GetPiece)]
 
 
-def test_the_first_copy_is_reported_before_other_nodes_get_the_block(blocks, replicas):
+def test_first_copy_is_reported_before_other_nodes_receive_block(blocks, replicas):
     replicas.dead = {MEMBERS[0].address}
     heard = []
     ref = blocks.put(
@@ -188,7 +188,7 @@ def test_the_first_copy_is_reported_before_other_nodes_get_the_block(blocks, rep
     assert heard == [(ref, MEMBERS[1], [0, 1, 0, 0, 0, 0, 0])]
 
 
-def test_the_first_node_that_keeps_a_specification_begins_the_job(blocks, replicas):
+def test_first_node_to_store_specification_starts_job(blocks, replicas):
     blocks.put("job", b"hello", begins=MEMBERS[3])
     assert replicas.begun == [MEMBERS[3].address]
     replicas.dead = {MEMBERS[3].address}
@@ -214,9 +214,7 @@ class ClosingRing:
 
 
 @pytest.mark.parametrize("by_file", [False, True])
-def test_storing_is_tried_again_until_the_ring_has_closed_over_the_dead(
-    replicas, tmp_path, monkeypatch, by_file
-):
+def test_put_retries_until_ring_has_removed_dead_nodes(replicas, tmp_path, monkeypatch, by_file):
     monkeypatch.setattr("map_reduce.dht.blocks.service.STORE_RETRY_S", 0.01)
     replicas.dead = {member.address for member in MEMBERS[1:4]}
     locate = ClosingRing(replicas, 4)
@@ -235,7 +233,7 @@ def test_storing_is_tried_again_until_the_ring_has_closed_over_the_dead(
     assert store.ref_of("job/x") == ref
 
 
-def test_closing_ends_the_wait_for_a_majority(replicas):
+def test_put_on_closed_service_does_not_wait_for_majority(replicas):
     replicas.dead = {member.address for member in MEMBERS}
     blocks = RingBlocks(Peers(replicas, timeout_s=1), lambda target: MEMBERS, replicas=5)
     blocks.close()
@@ -243,7 +241,7 @@ def test_closing_ends_the_wait_for_a_majority(replicas):
         blocks.put("job/x", b"hello")
 
 
-def test_a_damaged_copy_is_passed_over(blocks, replicas):
+def test_get_skips_damaged_copies(blocks, replicas):
     ref = blocks.put("job/x", b"hello")
     replicas.stores[MEMBERS[0].address]._whole["job/x"] = b"hallo"
     replicas.stores[MEMBERS[1].address]._whole["job/x"] = b"hell"
@@ -251,7 +249,7 @@ def test_a_damaged_copy_is_passed_over(blocks, replicas):
     assert blocks.get(ref) == b"hello"
 
 
-def test_the_error_for_a_missing_block_names_the_nodes_that_were_asked(blocks, replicas):
+def test_missing_block_error_lists_queried_nodes(blocks, replicas):
     ref = blocks.put("job/x", b"hello")
     for store in replicas.stores.values():
         store.delete_prefix("job/")
@@ -260,7 +258,7 @@ def test_the_error_for_a_missing_block_names_the_nodes_that_were_asked(blocks, r
     assert all(str(member) in str(caught.value) for member in MEMBERS[:5])
 
 
-def test_a_node_reads_its_own_copy_without_asking(replicas):
+def test_node_reads_local_copy_without_contacting_peers(replicas):
     store = MemoryBlockStore()
     peers = Peers(replicas, timeout_s=1, me=MEMBERS[6])
     blocks = RingBlocks(peers, lambda target: MEMBERS, replicas=5, store=store)
@@ -273,7 +271,7 @@ def test_a_node_reads_its_own_copy_without_asking(replicas):
         blocks.get(ref)
 
 
-def test_a_node_that_stays_alone_checks_no_digest(monkeypatch, tmp_path):
+def test_standalone_node_skips_digest_verification(monkeypatch, tmp_path):
     store = DiskBlockStore(tmp_path / "blocks", temporary=True)
     monkeypatch.setattr(store, "put_chunk", None)
     monkeypatch.setattr(store, "delete_if_damaged", None)
@@ -285,7 +283,7 @@ def test_a_node_that_stays_alone_checks_no_digest(monkeypatch, tmp_path):
     assert blocks.fetch(ref, tmp_path / "fetched").read_bytes() == b"hello"
 
 
-def test_a_block_without_a_checked_digest_can_move_from_memory_to_a_file(tmp_path):
+def test_block_with_unchecked_digest_can_move_from_memory_to_disk(tmp_path):
     store = TieredBlockStore(
         DiskBlockStore(tmp_path / "blocks", temporary=True), memory_bytes_max=99
     )
@@ -296,7 +294,7 @@ def test_a_block_without_a_checked_digest_can_move_from_memory_to_a_file(tmp_pat
     assert store.delete_if_damaged("job/x") is None
 
 
-def test_a_block_without_a_checked_digest_is_refused_from_another_node(tmp_path):
+def test_uploaded_block_with_unchecked_digest_is_rejected(tmp_path):
     store = TieredBlockStore(
         DiskBlockStore(tmp_path / "blocks", temporary=True), memory_bytes_max=99
     )

@@ -52,7 +52,7 @@ def blocks(copies, store):
     return RingBlocks(peers, lambda target: MEMBERS, replicas=5, store=store)
 
 
-def test_the_holder_of_a_damaged_copy_is_notified(blocks, copies, tmp_path):
+def test_reader_notifies_holder_of_damaged_copy(blocks, copies, tmp_path):
     copies.held = {MEMBERS[0].address: b"hallo", MEMBERS[2].address: b"hello"}
     assert blocks.get(REF) == b"hello"
     assert copies.told == [MEMBERS[0].address]
@@ -60,12 +60,12 @@ def test_the_holder_of_a_damaged_copy_is_notified(blocks, copies, tmp_path):
     assert copies.told == [MEMBERS[0].address] * 2
 
 
-def test_a_copy_behind_the_group_is_found(blocks, copies):
+def test_reader_finds_copy_outside_replica_group(blocks, copies):
     copies.held = {MEMBERS[7].address: b"hello"}
     assert blocks.get(REF) == b"hello"
 
 
-def test_an_own_copy_that_is_damaged_is_not_used(blocks, copies, store, tmp_path):
+def test_damaged_local_copy_is_deleted_and_remote_copy_is_used(blocks, copies, store, tmp_path):
     store.put_chunk(REF, 0, b"hello")
     path = store.path_of(REF.name)
     path.write_bytes(b"hallo")
@@ -76,7 +76,7 @@ def test_an_own_copy_that_is_damaged_is_not_used(blocks, copies, store, tmp_path
     assert store.refs() == ()
 
 
-def test_an_own_file_stays_when_the_store_deletes_the_block(blocks, store, tmp_path):
+def test_fetched_hard_link_survives_deletion_of_block(blocks, store, tmp_path):
     store.put_chunk(REF, 0, b"hello")
     own = store.path_of(REF.name)
     fetched = blocks.fetch(REF, tmp_path / "x")
@@ -87,7 +87,7 @@ def test_an_own_file_stays_when_the_store_deletes_the_block(blocks, store, tmp_p
     assert fetched.read_bytes() == b"hello"
 
 
-def test_an_own_file_on_another_file_system_is_copied(blocks, store, tmp_path, monkeypatch):
+def test_local_block_is_copied_if_hard_link_fails(blocks, store, tmp_path, monkeypatch):
     def link(source, target):
         raise OSError(18, "Invalid cross-device link")
 
@@ -98,7 +98,7 @@ def test_an_own_file_on_another_file_system_is_copied(blocks, store, tmp_path, m
     assert store.refs() == (REF,)
 
 
-def test_an_own_file_that_vanishes_meanwhile_is_fetched(blocks, store, copies, tmp_path):
+def test_block_is_fetched_remotely_if_local_file_disappears(blocks, store, copies, tmp_path):
     store.put_chunk(REF, 0, b"hello")
     own = store.path_of(REF.name)
     store.delete_if_damaged = lambda name: own.unlink(missing_ok=True)

@@ -21,14 +21,14 @@ from map_reduce.server.stores import open_records
 from map_reduce.util.data_folder import choose_data_folder, make_private
 
 
-def test_a_folder_that_is_made_is_closed_to_others(tmp_path: Path) -> None:
+def test_new_data_folder_is_accessible_only_to_owner(tmp_path: Path) -> None:
     folder = tmp_path / "new" / "data"
     make_private(folder)
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
     make_private(folder)  # and is there when the node comes back
 
 
-def test_a_folder_that_anybody_may_write_to_is_refused_with_what_to_do(tmp_path: Path) -> None:
+def test_world_writable_folder_is_rejected_with_chmod_hint(tmp_path: Path) -> None:
     folder = tmp_path / "open"
     folder.mkdir()
     folder.chmod(0o777)
@@ -38,7 +38,7 @@ def test_a_folder_that_anybody_may_write_to_is_refused_with_what_to_do(tmp_path:
     make_private(folder)
 
 
-def test_on_a_volume_that_is_open_to_everybody_data_is_in_a_closed_folder(
+def test_world_writable_volume_gets_private_subfolder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tmp_path.chmod(0o2777)
@@ -54,7 +54,7 @@ def test_on_a_volume_that_is_open_to_everybody_data_is_in_a_closed_folder(
     assert choose_data_folder(tmp_path) == inner  # it has the data, whatever the mode is now
 
 
-def test_data_right_in_a_volume_is_not_left_alone(
+def test_world_writable_volume_with_existing_data_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os.path, "ismount", lambda path: path == tmp_path)
@@ -67,7 +67,7 @@ def test_data_right_in_a_volume_is_not_left_alone(
         make_private(tmp_path)
 
 
-def test_a_folder_of_another_user_is_refused(
+def test_folder_owned_by_another_user_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     owner = tmp_path.stat().st_uid or os.geteuid() + 1
@@ -78,13 +78,13 @@ def test_a_folder_of_another_user_is_refused(
         make_private(tmp_path)
 
 
-def test_a_data_folder_that_cannot_be_created_is_named(tmp_path: Path) -> None:
+def test_folder_creation_error_includes_path(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match=f"cannot keep data in {tmp_path / 'file' / 'data'}"):
         make_private(tmp_path / "file" / "data")
 
 
-def test_threads_cannot_disturb_each_other_as_they_add_blocks(tmp_path: Path) -> None:
+def test_blocks_are_added_with_lock_held(tmp_path: Path) -> None:
     class Guarded(DiskBlockStore):
         def _add(self, ref: BlockRef) -> None:
             assert self._lock.locked()
@@ -95,7 +95,7 @@ def test_threads_cannot_disturb_each_other_as_they_add_blocks(tmp_path: Path) ->
     assert store.read("job/x", 0, 1) == (b"a", 1)
 
 
-def test_an_output_that_does_not_fit_on_the_disk_leaves_nothing_there(
+def test_output_that_does_not_fit_on_disk_leaves_no_partial_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def on_another_disk(path: Path, target: Path) -> None:
@@ -116,7 +116,7 @@ def test_an_output_that_does_not_fit_on_the_disk_leaves_nothing_there(
     assert output.exists()
 
 
-def test_a_node_deletes_what_is_useless_before_it_writes_its_first_record(tmp_path: Path) -> None:
+def test_partial_files_are_deleted_on_startup_unless_folder_is_in_use(tmp_path: Path) -> None:
     left = tmp_path / "unfinished.part"
     left.write_bytes(b"x")
     first = open_records(tmp_path)
@@ -134,7 +134,7 @@ def test_a_node_deletes_what_is_useless_before_it_writes_its_first_record(tmp_pa
     open_records(tmp_path).close()
 
 
-def test_an_output_from_another_disk_leaves_the_space_that_a_node_keeps_free(
+def test_output_from_another_disk_respects_free_space_reserve(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def on_another_disk(path: Path, target: Path) -> None:
@@ -150,7 +150,7 @@ def test_an_output_from_another_disk_leaves_the_space_that_a_node_keeps_free(
         blocks.adopt_file(BlockRef("job/map/0.0", 5, b""), output)
 
 
-def test_blocks_that_arrive_in_pieces_share_the_space_that_is_left(
+def test_incomplete_uploads_reserve_disk_space_until_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     free_bytes = 100
@@ -171,7 +171,7 @@ def test_blocks_that_arrive_in_pieces_share_the_space_that_is_left(
     blocks.put_chunk(third, 0, bytes(20))  # nobody sends the second one any more
 
 
-def test_a_node_that_cannot_start_on_a_full_disk_says_what_to_do(
+def test_startup_on_full_disk_fails_with_hint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def is_full(path: Path, data: bytes) -> None:

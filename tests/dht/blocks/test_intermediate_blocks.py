@@ -33,29 +33,29 @@ def holders_of(ref, members=7, me=None, full=(), silent=()):
     return [LINE.index(member) for member in stored.holders]
 
 
-def test_the_number_of_copies_follows_the_size_of_the_cluster():
+def test_copy_count_depends_on_cluster_size():
     assert [len(holders_of(REF, members)) for members in range(1, 8)] == [1, 2, 2, 2, 3, 3, 3]
 
 
-def test_the_names_of_earlier_releases_keep_all_copies():
+def test_blocks_named_by_earlier_releases_are_fully_replicated():
     assert holders_of(BlockRef(f"{ATTEMPT.job_id}/result/1-3.1.0~2", 1, b"")) == [0, 1, 2, 3, 4]
     assert names.is_block(REF.name)
     assert REF.name.startswith(tuple(names.stage_prefixes(ATTEMPT.job_id, (), [1])))
 
 
-def test_the_writer_keeps_a_copy_only_if_it_is_in_the_group():
+def test_writer_keeps_copy_only_if_in_replica_group():
     assert holders_of(REF, me=LINE[4]) == [0, 1, 4]
     assert holders_of(REF, me=LINE[5]) == [0, 1, 2]
 
 
-def test_other_members_replace_those_that_take_no_copy():
+def test_full_or_unresponsive_members_are_replaced_by_other_members():
     assert holders_of(REF, full=LINE[:1], silent=LINE[1:2]) == [2, 3, 4]
     assert holders_of(REF, me=LINE[0], full=LINE[:2]) == [2, 3, 4]
     with pytest.raises(Unreachable, match="only 2 of 5"):
         holders_of(REF, full=LINE[:3])
 
 
-def test_repair_makes_only_the_copies_that_are_missing():
+def test_repair_creates_only_missing_copies():
     def plan(*sources):
         sends = tuple(PlannedSend(REF, peer) for peer in LINE[1:5] if peer not in sources)
         return _limit_intermediate(ArcPlan((), (PlannedFetch(REF, sources),), sends, ()), 4, 3)

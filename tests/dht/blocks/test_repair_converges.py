@@ -34,7 +34,7 @@ def is_right(world):
 
 @few
 @given(world=worlds(), data=st.data())
-def test_any_blocks_on_any_ring_come_to_their_groups(world, data):
+def test_repair_moves_arbitrarily_placed_blocks_to_their_replica_groups(world, data):
     before = world.everywhere()
     missing = world.missing()
     order = data.draw(st.permutations(world.ring))
@@ -47,7 +47,7 @@ def test_any_blocks_on_any_ring_come_to_their_groups(world, data):
 
 @few
 @given(world=worlds(), data=st.data())
-def test_nothing_is_lost_while_members_die_one_by_one(world, data):
+def test_no_block_is_lost_when_members_die_one_at_a_time(world, data):
     world.repair()
     before = world.everywhere()
     while len(world.ring) > 1 and world.replicas > 1:
@@ -62,7 +62,7 @@ def test_nothing_is_lost_while_members_die_one_by_one(world, data):
 
 @few
 @given(world=worlds(), data=st.data())
-def test_two_dead_at_once_lose_nothing_of_five_copies(world, data):
+def test_five_replicas_survive_two_simultaneous_deaths(world, data):
     world.replicas = 5
     world.repair()
     before = world.everywhere()
@@ -75,7 +75,7 @@ def test_two_dead_at_once_lose_nothing_of_five_copies(world, data):
 
 @few
 @given(world=worlds(), data=st.data(), joining=st.integers(1, 6))
-def test_joiners_get_what_they_own_even_many_at_once(world, data, joining):
+def test_simultaneously_joining_members_receive_their_blocks(world, data, joining):
     world.repair()
     before = world.everywhere()
     for member in members(20)[-joining:]:
@@ -90,7 +90,7 @@ def test_joiners_get_what_they_own_even_many_at_once(world, data, joining):
 
 @few
 @given(world=worlds(), data=st.data())
-def test_after_a_leave_in_order_nothing_is_to_be_moved(world, data):
+def test_graceful_leave_needs_no_further_repair(world, data):
     world.repair()
     before = world.everywhere()
     while len(world.ring) > 1:
@@ -104,7 +104,7 @@ def test_after_a_leave_in_order_nothing_is_to_be_moved(world, data):
 
 @few
 @given(world=worlds(), data=st.data())
-def test_blocks_of_an_ended_job_do_not_come_back(world, data):
+def test_repair_does_not_restore_blocks_of_deleted_job(world, data):
     world.repair()
     ended = EndedJob("job1", True)
     heard = data.draw(st.lists(st.sampled_from(world.ring), min_size=1, unique=True))
@@ -120,7 +120,7 @@ def test_blocks_of_an_ended_job_do_not_come_back(world, data):
 
 @few
 @given(world=worlds(), data=st.data())
-def test_blocks_of_a_job_that_only_ended_keep_what_is_not_for_running(world, data):
+def test_finished_job_keeps_results_and_specification_but_not_input(world, data):
     results = [block("job1/result/0.0"), block("job1/spec")]
     world.held[world.ring[0]].update(results)
     world.repair()
@@ -135,7 +135,7 @@ def test_blocks_of_a_job_that_only_ended_keep_what_is_not_for_running(world, dat
 
 @few
 @given(world=worlds(), data=st.data())
-def test_a_silent_member_delays_repair_and_costs_nothing(world, data):
+def test_unresponsive_member_delays_repair_without_data_loss(world, data):
     silent = data.draw(st.sampled_from(world.ring))
     before = world.everywhere()
     world.dead = {silent}

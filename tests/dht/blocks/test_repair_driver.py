@@ -171,7 +171,7 @@ def net():
     return Net()
 
 
-def test_a_repair_pass_restores_all_copies(net):
+def test_repair_restores_all_copies(net):
     mine = net[ME].put("a/input/0")
     theirs = [net[THIRD].put(f"b/input/{number}", bytes(number)) for number in range(20)]
     for _ in range(2):
@@ -185,7 +185,7 @@ def test_a_repair_pass_restores_all_copies(net):
     assert moved == 2 * sum(ref.size_bytes for ref in (mine, *theirs))
 
 
-def test_blocks_that_lack_copies_are_counted_by_their_owner(net):
+def test_owner_counts_under_replicated_blocks(net):
     for _ in range(2):
         net[THIRD].put(name_owned_by(ME))
         net[ME].put(name_owned_by(THIRD))
@@ -196,7 +196,7 @@ def test_blocks_that_lack_copies_are_counted_by_their_owner(net):
     assert counted == [1, 0]
 
 
-def test_large_blocks_travel_in_pieces(net):
+def test_large_blocks_are_transferred_in_chunks(net):
     content = bytes(range(256)) * (2 * CHUNK_BYTES // 256) + b"end"
     ref = net[SECOND].put("a/input/0", content)
     for member in MEMBERS:
@@ -206,7 +206,7 @@ def test_large_blocks_travel_in_pieces(net):
     assert net[ME].store.read(ref.name, 0, len(content))[0] == content
 
 
-def test_repair_waits_until_the_neighbours_have_settled(net):
+def test_repair_waits_until_neighbours_are_stable(net):
     net.look()
     net.asked.clear()
     net.views[ME] = (SECOND, (SECOND, THIRD))
@@ -219,7 +219,7 @@ def test_repair_waits_until_the_neighbours_have_settled(net):
     assert net.count(CompareArc) == 2
 
 
-def test_neighbours_that_never_settle_are_not_waited_for_for_ever(net):
+def test_repair_eventually_runs_even_if_neighbours_keep_changing(net):
     net.look()
     net.asked.clear()
     for number in range(100):
@@ -231,7 +231,7 @@ def test_neighbours_that_never_settle_are_not_waited_for_for_ever(net):
     assert 18 <= number <= 22
 
 
-def test_a_quiet_ring_gets_a_repair_pass_at_intervals(net):
+def test_idle_ring_is_repaired_periodically(net):
     net.look()
     net.asked.clear()
     for _ in range(99):
@@ -243,7 +243,7 @@ def test_a_quiet_ring_gets_a_repair_pass_at_intervals(net):
     assert net.count(CompareArc) == 2
 
 
-def test_a_node_asked_which_blocks_it_lacks_starts_a_repair_soon(net):
+def test_missing_blocks_query_triggers_early_repair(net):
     net.look()
     net.asked.clear()
     net[ME].answer(WhichMissing((block("a/input/0"),)))
@@ -252,7 +252,7 @@ def test_a_node_asked_which_blocks_it_lacks_starts_a_repair_soon(net):
     assert net.count(CompareArc) == 2
 
 
-def test_a_silent_node_is_asked_again_later_and_later(net):
+def test_unresponsive_node_is_retried_with_backoff(net):
     net.alive.remove(SECOND)
     looks = []
     for _ in range(300):
@@ -267,7 +267,7 @@ def test_a_silent_node_is_asked_again_later_and_later(net):
     assert gaps[-1] >= 64
 
 
-def test_a_failed_repair_pass_is_repeated(net, monkeypatch):
+def test_failed_repair_pass_is_retried(net, monkeypatch):
     def fail(*given):
         raise OSError("a defect")
 
@@ -281,14 +281,14 @@ def test_a_failed_repair_pass_is_repeated(net, monkeypatch):
 
 
 @pytest.mark.parametrize("place", [(None, ()), (None, (SECOND, THIRD)), (THIRD, ())])
-def test_a_node_without_a_place_asks_nobody(net, place):
+def test_node_without_ring_position_sends_no_requests(net, place):
     net.views[ME] = place
     net[ME].repair.step()
     net.look()
     assert net.asked == []
 
 
-def test_a_source_that_does_not_answer_is_asked_once(net):
+def test_unresponsive_source_is_tried_once_per_pass(net):
     for number in range(50):
         net[SECOND].put(f"a/input/{number}")
     net.replies[GetPiece] = None
@@ -305,7 +305,7 @@ def test_a_source_that_does_not_answer_is_asked_once(net):
     assert net.count(GetPiece) == 1
 
 
-def test_a_peer_that_takes_nothing_is_left_alone_until_later(net):
+def test_peer_that_rejects_blocks_is_skipped_for_rest_of_pass(net):
     for number in range(500):
         net[ME].put(f"a/input/{number}")
     net.replies[PutPiece] = No("the disk is full")
@@ -313,7 +313,7 @@ def test_a_peer_that_takes_nothing_is_left_alone_until_later(net):
     assert net.count(PutPiece) <= 2
 
 
-def test_copies_are_late_once_repair_has_failed_for_long(net):
+def test_persistent_repair_failure_is_reported_until_resolved(net):
     for number in range(50):  # some of them are for this node to hand out
         net[ME].put(f"a/input/{number}")
     net.replies[PutPiece] = No("the disk is full")
@@ -326,7 +326,7 @@ def test_copies_are_late_once_repair_has_failed_for_long(net):
     assert net[ME].repair.lateness() == ""
 
 
-def test_a_damaged_source_is_notified_and_skipped(net):
+def test_source_with_damaged_copy_is_notified_and_skipped(net):
     ref = net[SECOND].put("a/input/0")
     net[THIRD].put("a/input/0")
     net[SECOND].store._whole[ref.name] = b"hallo"
@@ -337,7 +337,7 @@ def test_a_damaged_source_is_notified_and_skipped(net):
 
 
 @pytest.mark.parametrize("other", [b"hell", b"hello, and more"])
-def test_a_source_with_another_length_is_passed_over(net, other):
+def test_source_with_wrong_block_length_is_skipped(net, other):
     ref = net[THIRD].put("a/input/0")
     net[SECOND].put("a/input/0", other)
     net[ME].perform(fetch(ref, [SECOND, THIRD], set()))
@@ -346,7 +346,7 @@ def test_a_source_with_another_length_is_passed_over(net, other):
         net[ME].perform(fetch(block("a/input/1"), [SECOND], set()))
 
 
-def test_an_own_damaged_copy_is_noticed_when_it_is_sent(net):
+def test_damaged_local_copy_is_detected_on_send_and_replaced(net):
     ref = net[ME].put(name_owned_by(ME))
     net[THIRD].put(ref.name)
     net[ME].store._whole[ref.name] = b"hallo"
@@ -357,7 +357,7 @@ def test_an_own_damaged_copy_is_noticed_when_it_is_sent(net):
         assert net[member].store.read(ref.name, 0, 9)[0] == b"hello"
 
 
-def test_blocks_held_at_the_start_are_verified():
+def test_existing_blocks_are_verified_at_startup():
     net = Net()
     ref = net[ME].put("a/input/0")
     net[SECOND].put("a/input/0")
@@ -378,7 +378,7 @@ def test_blocks_held_at_the_start_are_verified():
     assert old.store.read(ref.name, 0, 9)[0] == b"hello"
 
 
-def test_a_false_report_of_damage_changes_nothing(net):
+def test_false_damage_report_does_not_delete_block(net):
     ref = net[ME].put("a/input/0")
     assert net[ME].answer(DamagedBlock(ref)) == Done()
     assert net[ME].answer(DamagedBlock(block("a/input/1"))) == Done()
@@ -386,7 +386,7 @@ def test_a_false_report_of_damage_changes_nothing(net):
     assert net[ME].store.refs() == (ref,)
 
 
-def test_a_node_that_missed_the_end_of_a_job_learns_of_it(net):
+def test_node_learns_of_missed_job_deletion_during_repair(net):
     net[SECOND].put("a/input/0")
     net[SECOND].put("a/spec")
     net[ME].answer(EndJob("a", True))
@@ -399,7 +399,7 @@ def test_a_node_that_missed_the_end_of_a_job_learns_of_it(net):
     )
 
 
-def test_a_node_learns_that_a_job_has_ended_before_it_sends_its_blocks(net):
+def test_repair_does_not_send_input_blocks_of_finished_job(net):
     net[ME].put(name_owned_by(ME))
     net[SECOND].answer(EndJob("a", False))
     net.look()
@@ -407,7 +407,7 @@ def test_a_node_learns_that_a_job_has_ended_before_it_sends_its_blocks(net):
     assert net.count(PutPiece) == 0
 
 
-def test_a_leaver_hands_over_and_takes_no_part_any_more(net):
+def test_leaving_node_hands_off_blocks_and_rejects_repair_requests(net):
     refs = {net[ME].put(f"a/input/{number}") for number in range(10)}
     net[ME].repair.hand_over()
     assert set(net[SECOND].store.refs()) == set(net[THIRD].store.refs()) == refs
@@ -415,7 +415,7 @@ def test_a_leaver_hands_over_and_takes_no_part_any_more(net):
     assert isinstance(net[ME].answer(CompareArc(bytes(20), bytes(20), b"")), No)
 
 
-def test_a_leaving_node_hands_over_no_blocks_of_an_ended_job(net):
+def test_leaving_node_does_not_hand_off_input_blocks_of_finished_job(net):
     net[ME].put(name_owned_by(ME))
     net[SECOND].answer(EndJob("a", False))
     net[ME].repair.hand_over()
@@ -423,14 +423,14 @@ def test_a_leaving_node_hands_over_no_blocks_of_an_ended_job(net):
     assert net.count(PutPiece) == 0
 
 
-def test_a_node_alone_in_its_ring_leaves_at_once(net):
+def test_only_node_of_ring_leaves_without_handoff(net):
     net[ME].put("a/input/0")
     net.views[ME] = (ME, (ME,))
     net[ME].repair.hand_over()
     assert net.asked == []
 
 
-def test_nodes_that_all_leave_do_not_wait_for_each_other(net):
+def test_nodes_leaving_together_do_not_wait_for_each_other(net):
     for member in MEMBERS:
         net[member].put("a/input/0")
         net[member].repair._planner.leaving = True
@@ -439,7 +439,7 @@ def test_nodes_that_all_leave_do_not_wait_for_each_other(net):
     assert net.count(PutPiece) == 0
 
 
-def test_handing_over_ends_in_time(net):
+def test_handoff_stops_at_time_limit(net):
     for number in range(100):
         net[ME].put(f"a/input/{number}")
     net.delay_s = 0.5
@@ -447,7 +447,7 @@ def test_handing_over_ends_in_time(net):
     assert net.clock.seconds <= PACE.handover_s_max + 2 * net.delay_s
 
 
-def test_a_peer_with_nonsense_for_an_answer_harms_nobody(net):
+def test_invalid_peer_responses_cause_no_block_loss(net):
     ref = net[ME].put("a/input/0")
     net.replies[CompareArc] = Busy()
     net.replies[WhichMissing] = MissingBlocks((-1, 7), (), (), ())
@@ -456,7 +456,7 @@ def test_a_peer_with_nonsense_for_an_answer_harms_nobody(net):
     assert net[ME].store.refs() == (ref,)
 
 
-def test_the_pace_bounds_bytes_per_second():
+def test_rate_limit_bounds_bytes_per_second():
     clock = Clock()
     pace = RateLimit(1000, clock)
     for _ in range(11):
@@ -468,7 +468,7 @@ def test_the_pace_bounds_bytes_per_second():
     assert clock.seconds == pytest.approx(107.0)
 
 
-def test_a_repair_stopped_during_a_pause_fetches_no_more_blocks():
+def test_repair_stopped_while_throttled_fetches_no_more_blocks():
     net = Net(msgspec.structs.replace(PACE, bytes_per_s_max=0.1))
     repair = net[ME].repair
     for number in range(3):
@@ -485,7 +485,7 @@ def test_a_repair_stopped_during_a_pause_fetches_no_more_blocks():
     assert net.count(GetPiece) == 1
 
 
-def test_a_repair_pass_keeps_the_rate_limit(net, monkeypatch):
+def test_repair_transfers_count_against_rate_limit(net, monkeypatch):
     waited = []
     monkeypatch.setattr(RateLimit, "take", lambda self, size: waited.append(size))
     net[ME].put("a/input/0", b"12345")
@@ -495,7 +495,7 @@ def test_a_repair_pass_keeps_the_rate_limit(net, monkeypatch):
     assert sorted(waited) == [3, 3, 5, 5]
 
 
-def test_a_stopped_step_logs_nothing(net, caplog):
+def test_stopped_repair_sends_and_logs_nothing(net, caplog):
     for number in range(5):
         net[ME].put(f"a/input/{number}")
     net[ME].answer(DamagedBlock(block("a/input/0")))
@@ -519,7 +519,7 @@ class Remembered:
         raise OSError("no space left on device")
 
 
-def test_ended_jobs_are_remembered_and_written_down_once(net, caplog):
+def test_job_deletions_are_remembered_and_persisted_once(net, caplog):
     remembered = Remembered()
     repair = BlockRepair(
         peers=Peers(net, timeout_s=1, me=ME, handler=lambda request: None),
@@ -541,7 +541,7 @@ def test_ended_jobs_are_remembered_and_written_down_once(net, caplog):
 
 
 @pytest.mark.parametrize("puts", [1, 3, 1000])
-def test_blocks_put_during_the_hand_over_are_handed_over_or_refused(net, puts):
+def test_blocks_received_during_handoff_are_handed_off_or_rejected(net, puts):
     for member in MEMBERS:
         net[member].put("a/input/first")
     original, kept, numbers = net.call, [], iter(range(puts))

@@ -24,7 +24,7 @@ def stray_plan(world, member):
     return plan
 
 
-def test_a_surplus_copy_stays_while_one_of_the_group_lacks_it_or_is_silent():
+def test_surplus_copy_is_kept_until_all_group_members_confirm_block():
     world = World(members(8), 5)
     world.held[world.ring[0]].update(BLOCKS)
     world.repair()
@@ -44,7 +44,7 @@ def test_a_surplus_copy_stays_while_one_of_the_group_lacks_it_or_is_silent():
     assert discards() == ()
 
 
-def test_a_surplus_copy_stays_while_the_owner_does_not_know_its_whole_group():
+def test_surplus_copy_is_kept_while_owner_has_incomplete_successor_list():
     world = World(members(8), 5)
     world.held[world.ring[0]].update(BLOCKS)
     world.repair()
@@ -56,7 +56,7 @@ def test_a_surplus_copy_stays_while_the_owner_does_not_know_its_whole_group():
     assert not stray_plan(world, stray).discards
 
 
-def test_a_leaving_node_sends_the_blocks_with_the_fewest_copies_first():
+def test_leaving_node_sends_least_replicated_blocks_first():
     world = World(members(8), 3)
     world.held[world.ring[0]].update(BLOCKS)
     world.repair()
@@ -70,7 +70,7 @@ def test_a_leaving_node_sends_the_blocks_with_the_fewest_copies_first():
     assert first == set(rare)
 
 
-def test_the_owner_offers_no_blocks_that_a_peer_has_or_that_were_deleted():
+def test_owner_does_not_send_deleted_or_already_replicated_blocks():
     world = World(members(4), 5)
     owner, second, third, _ = world.ring
     arc = Arc(world.predecessor(owner).identifier, owner.identifier)
@@ -98,7 +98,7 @@ def test_the_owner_offers_no_blocks_that_a_peer_has_or_that_were_deleted():
     assert sends == {(mine, third), (mine, fourth), (theirs, fourth)}
 
 
-def test_a_stray_is_offered_to_its_owner_alone():
+def test_stray_block_is_sent_only_to_its_owner():
     world = World(members(8), 3)
     ref = BLOCKS[0]
     stray = next(member for member in world.ring if member not in world.group(ref))
@@ -121,7 +121,7 @@ def test_deleted_blocks_do_not_count_as_missing():
     assert reply == MissingBlocks((2,), (3,), (4,), (EndedJob("gone", True),))
 
 
-def test_a_copy_with_other_bytes_is_no_copy():
+def test_surplus_block_with_different_content_is_neither_sent_nor_discarded():
     world = World(members(8), 5)
     ref, other = block("job/input/0"), block("job/input/0", b"another put")
     for member in world.group(ref):
@@ -132,7 +132,7 @@ def test_a_copy_with_other_bytes_is_no_copy():
     assert plan.discards == plan.sends == ()
 
 
-def test_a_deletion_is_remembered_for_a_day():
+def test_deletion_is_remembered_for_one_day():
     now = [0.0]
     deletions = DeletedJobs(lambda: now[0])
     assert deletions.note(EndedJob("a", False))
@@ -150,7 +150,7 @@ def test_a_deletion_is_remembered_for_a_day():
     assert deletions.among([block("a/spec")]) == ()
 
 
-def test_the_number_of_remembered_deletions_is_bounded():
+def test_number_of_remembered_deletions_is_bounded():
     deletions = DeletedJobs(lambda: 0.0, jobs_max=3)
     for number in range(5):
         deletions.note(EndedJob(f"j{number}", True))
@@ -158,7 +158,7 @@ def test_the_number_of_remembered_deletions_is_bounded():
     assert remembered == [2, 3, 4]
 
 
-def test_a_ring_of_one_has_nothing_to_do_and_asks_nobody_else():
+def test_single_member_ring_needs_no_transfers():
     world = World(members(1), 5)
     world.held[world.ring[0]].update(BLOCKS)
     assert world.repair() == 0

@@ -18,7 +18,7 @@ moments = st.tuples(
 
 
 @given(st.lists(moments, max_size=80))
-def test_passes_wait_for_settling_but_not_longer_than_the_interval(story):
+def test_repair_waits_for_stable_neighbours_for_bounded_time(story):
     now_s, place, looked_s, restless_s = 0.0, 0, 0.0, 0.0
     times = RepairSchedule(SETTLE_S, INTERVAL_S, PLACES[0], now_s)
     for after_s, what in story:
@@ -38,7 +38,7 @@ def test_passes_wait_for_settling_but_not_longer_than_the_interval(story):
         assert now_s - looked_s <= INTERVAL_S + UNSETTLED_MAX * SETTLE_S + 5.0
 
 
-def test_failed_passes_back_off_until_one_succeeds():
+def test_failed_passes_back_off_until_success():
     times = RepairSchedule(SETTLE_S, INTERVAL_S, PLACES[0], 0.0)
     now_s, gaps = 0.0, []
     for _ in range(7):
@@ -53,7 +53,7 @@ def test_failed_passes_back_off_until_one_succeeds():
     assert times.due(PLACES[0], now_s + 1.0)
 
 
-def test_scrubbing_takes_suspects_then_initial_blocks_then_a_new_round():
+def test_scrubbing_checks_suspect_blocks_before_other_blocks():
     checks = ScrubQueue(["a", "b"], 0.0, round_s=10.0)
     checks.suspect("s")
     assert [checks.next(lambda: "xy", 0.0) for _ in range(4)] == ["s", "a", "b", None]
@@ -64,7 +64,7 @@ def test_scrubbing_takes_suspects_then_initial_blocks_then_a_new_round():
     assert checks.next(lambda: "z", 29.0) is None
 
 
-def test_suspects_are_bounded():
+def test_number_of_suspect_blocks_is_bounded():
     checks = ScrubQueue([], 0.0)
     for number in range(SUSPECTS_MAX + 5):
         checks.suspect(str(number))

@@ -21,7 +21,7 @@ def block(name: str, data: bytes) -> BlockRef:
     return BlockRef(name, len(data), digest_of(data))
 
 
-def test_bytes_in_memory_are_counted_and_read_with_the_lock_held():
+def test_memory_store_accesses_state_with_lock_held():
     class Checked(MemoryBlockStore):
         def __getattribute__(self, name):
             if name in ("_whole", "_whole_bytes", "_partial_bytes"):
@@ -35,7 +35,7 @@ def test_bytes_in_memory_are_counted_and_read_with_the_lock_held():
     assert (store.usage(), store.held_bytes) == ((1, 5), 5)
 
 
-def test_space_for_large_bytes_is_reserved_with_the_lock_held(tmp_path):
+def test_space_for_large_block_is_reserved_with_lock_held(tmp_path):
     store = DiskBlockStore(tmp_path / "blocks", temporary=True)
     guard_calls(store, store._lock, "_reserve")
     data = bytes(CHUNK_BYTES + 1)
@@ -43,9 +43,7 @@ def test_space_for_large_bytes_is_reserved_with_the_lock_held(tmp_path):
     assert store.usage() == (1, len(data))
 
 
-def test_space_for_a_file_from_another_file_system_is_reserved_with_the_lock_held(
-    tmp_path, monkeypatch
-):
+def test_space_for_cross_device_file_is_reserved_with_lock_held(tmp_path, monkeypatch):
     store = DiskBlockStore(tmp_path / "blocks", temporary=True)
     guard_calls(store, store._lock, "_reserve")
     far, rename = tmp_path / "far", os.replace
@@ -74,7 +72,7 @@ OPERATIONS = {
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_no_block_moves_to_disk_while_another_operation_looks_at_both_tiers(tmp_path, name):
+def test_tiered_store_operations_hold_demotion_lock(tmp_path, name):
     store = TieredBlockStore(DiskBlockStore(tmp_path / "b", temporary=True), memory_bytes_max=99)
     store.adopt_bytes(block("job/a", b"hello"), b"hello")
     guard_calls(store._memory, store._demotion, *OPERATIONS.keys() - {"path_of"}, "whole")
@@ -83,7 +81,7 @@ def test_no_block_moves_to_disk_while_another_operation_looks_at_both_tiers(tmp_
     assert len(store.refs()) == left
 
 
-def test_ended_jobs_are_written_one_at_a_time(tmp_path, monkeypatch):
+def test_deletion_log_is_synced_with_lock_held(tmp_path, monkeypatch):
     ended, held = DiskDeletionLog(tmp_path), []
     monkeypatch.setattr(os, "fsync", lambda descriptor: held.append(ended._lock.locked()))
     ended.add(EndedJob("job", True))

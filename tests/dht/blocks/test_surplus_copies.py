@@ -66,7 +66,7 @@ def beliefs(draw):
 
 @given(beliefs())
 @settings(max_examples=300)
-def test_as_many_copies_stay_as_a_full_group_has(drawn):
+def test_discarding_surplus_copies_never_drops_below_full_replication(drawn):
     world, replicas, turns = drawn
     full = min(replicas, len(world) - 1)
     at_work = dict.fromkeys(world.values())

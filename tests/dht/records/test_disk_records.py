@@ -44,7 +44,7 @@ def compacts_often(monkeypatch):
 
 
 @given(data=st.data())
-def test_synchronised_records_survive_any_crash(data):
+def test_synced_records_survive_any_crash(data):
     def pick(low, high):
         return data.draw(st.integers(low, high))
 
@@ -72,7 +72,7 @@ def test_synchronised_records_survive_any_crash(data):
 
 
 @given(data=st.data(), room=st.integers(0, 60))
-def test_a_full_disk_ends_the_store_and_nothing_that_it_vouched_for_is_lost(data, room):
+def test_full_disk_fails_store_without_losing_synced_records(data, room):
     def pick(low, high):
         return data.draw(st.integers(low, high))
 
@@ -102,7 +102,7 @@ def test_a_full_disk_ends_the_store_and_nothing_that_it_vouched_for_is_lost(data
         assert found[name] in latest[name]
 
 
-def test_a_disk_that_failed_once_is_not_trusted_again():
+def test_store_keeps_failing_after_disk_error():
     folder = FaultyFolder()
     store = DiskRecordStore(folder)
     place = store.append(held("a", 1))
@@ -115,7 +115,7 @@ def test_a_disk_that_failed_once_is_not_trusted_again():
             call()
 
 
-def test_after_a_failure_all_that_is_known_is_written_anew():
+def test_renew_rewrites_all_records_after_disk_error():
     folder = FaultyFolder()
     store = DiskRecordStore(folder)
     store.sync(store.append(held("a", 1)))
@@ -138,7 +138,7 @@ def test_after_a_failure_all_that_is_known_is_written_anew():
         store.renew(known)
 
 
-def test_a_crash_at_every_byte_of_a_write_leaves_what_was_before():
+def test_torn_write_at_any_byte_preserves_earlier_entries():
     header = JournalHeader(7, 8)
     first = encode_start(header) + encode_entry(held("a", 1)) + encode_entry(held("b", 2))
     last = encode_entry(held("a", 3))
@@ -157,7 +157,7 @@ def test_a_crash_at_every_byte_of_a_write_leaves_what_was_before():
 
 
 @given(data=st.data())
-def test_flipped_bits_are_noticed_or_change_nothing(data):
+def test_bit_flips_are_detected_or_harmless(data):
     folder = FaultyFolder()
     store = DiskRecordStore(folder)
     for number in range(1, 5):
@@ -183,7 +183,7 @@ def test_flipped_bits_are_noticed_or_change_nothing(data):
         assert damaged.read(SET_ASIDE) == bytes(content)
 
 
-def test_damage_in_the_middle_gives_a_new_empty_replica(tmp_path, caplog):
+def test_corrupt_journal_is_quarantined_and_replica_starts_empty(tmp_path, caplog):
     store = open_records(tmp_path)
     store.sync(store.append(held("a", 1)))
     store.close()
@@ -202,7 +202,7 @@ def test_damage_in_the_middle_gives_a_new_empty_replica(tmp_path, caplog):
     once_more.close()
 
 
-def test_a_lost_journal_is_a_lost_identity(tmp_path):
+def test_missing_journal_results_in_new_identity(tmp_path):
     store = open_records(tmp_path)
     store.close()
     (tmp_path / JOURNAL).unlink()
@@ -211,7 +211,7 @@ def test_a_lost_journal_is_a_lost_identity(tmp_path):
     again.close()
 
 
-def test_a_journal_of_another_version_is_left_alone(tmp_path):
+def test_journal_of_other_version_is_rejected_and_not_overwritten(tmp_path):
     (tmp_path / JOURNAL).write_bytes(MAGIC + b"2\n" + bytes(ENTRIES_AT))
     with pytest.raises(ConfigError, match="another version of map-reduce"):
         open_records(tmp_path)
@@ -221,7 +221,7 @@ def test_a_journal_of_another_version_is_left_alone(tmp_path):
 # ------------------------------------------------------------------ owners
 
 
-def test_a_folder_has_one_owner_at_a_time(tmp_path):
+def test_folder_cannot_be_opened_by_two_stores(tmp_path):
     store = open_records(tmp_path)
     with pytest.raises(ConfigError, match="in use by another node"):
         open_records(tmp_path)
@@ -229,7 +229,7 @@ def test_a_folder_has_one_owner_at_a_time(tmp_path):
     open_records(tmp_path).close()
 
 
-def test_a_folder_is_free_once_its_owner_was_killed(tmp_path):
+def test_folder_lock_is_released_when_owner_is_killed(tmp_path):
     program = (
         "import sys; from pathlib import Path; from map_reduce.dht.records.disk_store import "
         "open_records; s = open_records(Path(sys.argv[1])); print(s.identity, flush=True); "
@@ -248,7 +248,7 @@ def test_a_folder_is_free_once_its_owner_was_killed(tmp_path):
     store.close()
 
 
-def test_a_folder_that_cannot_be_made_is_named(tmp_path):
+def test_folder_creation_error_includes_path(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigError, match=f"cannot keep records in {tmp_path / 'file'}"):
         open_records(tmp_path / "file")
@@ -281,7 +281,7 @@ class SlowFolder(FaultyFolder):
         return file
 
 
-def test_many_wait_for_one_synchronisation():
+def test_concurrent_writers_share_fsync():
     folder = SlowFolder()
     store = DiskRecordStore(folder)
     threads = [threading.Thread(target=store.sync, args=(store.append(held("a", 1)),))]
@@ -298,7 +298,7 @@ def test_many_wait_for_one_synchronisation():
     assert DiskRecordStore(folder.crash(lambda low, high: low)).held() == (held("a", 7, 1),)
 
 
-def test_a_journal_does_not_grow_for_ever(tmp_path):
+def test_compaction_keeps_journal_size_bounded(tmp_path):
     store = open_records(tmp_path)
     sizes = []
     for number in range(1, 300):

@@ -17,7 +17,7 @@ from map_reduce.errors import ProtocolError
 A, B = member(1), member(2)
 
 
-def test_of_two_candidates_one_becomes_master():
+def test_only_one_of_two_candidates_becomes_master():
     cluster = Cluster()
     first = cluster.run(
         proposer(1).compare_and_set(cluster.record, take_over_lease(0, A, lambda _: 9.0))
@@ -30,7 +30,7 @@ def test_of_two_candidates_one_becomes_master():
     assert Lease.decode(second.state.value) == Lease(1, A, 9.0)
 
 
-def test_an_old_master_commits_nothing():
+def test_old_master_cannot_write_after_takeover():
     value = take_over_lease(0, A, lambda _: 1.0)(None)
     value = fenced(1, lambda old: old + b"a", 2.0)(value)
     assert Lease.decode(value) == Lease(1, A, 2.0, b"a")
@@ -39,7 +39,7 @@ def test_an_old_master_commits_nothing():
     assert Lease.decode(fenced(2, lambda old: old + b"b")(value)) == Lease(2, B, 5.0, b"ab")
 
 
-def test_a_shard_is_sealed_against_older_masters():
+def test_sealed_shard_rejects_older_masters():
     value = seal_record(1, A)(None)
     value = fenced(1, lambda old: b"a")(value)
     value = seal_record(2, B)(value)
@@ -49,12 +49,12 @@ def test_a_shard_is_sealed_against_older_masters():
     assert seal_record(2, B)(value) is None
 
 
-def test_an_invalid_lease_is_refused():
+def test_invalid_lease_raises_protocol_error():
     with pytest.raises(ProtocolError):
         Lease.decode(b"\xc1")
 
 
-def test_a_further_record_is_written_by_its_master_and_not_by_one_before():
+def test_shard_accepts_writes_from_current_master_only():
     shard = write_as_owner(3, A, b"mine")(None)
     assert Lease.decode(shard) == Lease(3, A, 0.0, b"mine")
     assert Lease.decode(write_as_owner(3, A, b"more")(shard)).payload == b"more"
@@ -63,7 +63,7 @@ def test_a_further_record_is_written_by_its_master_and_not_by_one_before():
     assert write_as_owner(3, A, b"late")(sealed_by_b) is None
 
 
-def test_a_master_that_resigns_frees_the_job_and_keeps_its_epoch():
+def test_resigning_releases_lease_and_keeps_epoch():
     value = take_over_lease(0, A, lambda _: 1.0)(None)
     left = resign_lease(1, A)(value)
     assert Lease.decode(left) == Lease(1, None)
@@ -72,7 +72,7 @@ def test_a_master_that_resigns_frees_the_job_and_keeps_its_epoch():
     assert Lease.decode(take_over_lease(1, B, lambda _: 1.0)(left)).master == B
 
 
-def test_a_payload_change_keeps_master_and_epoch():
+def test_payload_change_keeps_master_and_epoch():
     value = take_over_lease(0, A, lambda _: 1.0)(None)
     remarked_on = change_payload(lambda payload: payload + b"stop")(value)
     assert Lease.decode(remarked_on) == Lease(1, A, 1.0, b"stop")

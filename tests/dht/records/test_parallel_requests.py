@@ -76,7 +76,7 @@ def asker():
         yield made
 
 
-def test_once_all_are_connected_no_thread_is_needed(asker, monkeypatch):
+def test_requests_over_open_connections_need_no_threads(asker, monkeypatch):
     assert asker.ask() == [0, 1, 2]
     monkeypatch.setattr(asker.parallel._lanes, "run", None)
     for _ in range(20):
@@ -84,7 +84,7 @@ def test_once_all_are_connected_no_thread_is_needed(asker, monkeypatch):
     assert [node.connections() for node in asker.nodes] == [1, 1, 1]
 
 
-def test_a_silent_node_delays_nobody_and_its_late_reply_is_not_taken_for_another(asker):
+def test_slow_node_does_not_delay_quorum_and_late_reply_is_discarded(asker):
     asker.ask()
     silent = asker.nodes[1]
     silent.may_answer.clear()
@@ -97,7 +97,7 @@ def test_a_silent_node_delays_nobody_and_its_late_reply_is_not_taken_for_another
     assert asker.ask() == [0, 2, 7]
 
 
-def test_a_connection_is_used_again_once_its_late_reply_has_come(asker, monkeypatch):
+def test_connection_is_reused_after_late_reply(asker, monkeypatch):
     asker.ask()
     asker.nodes[1].may_answer.clear()
     assert asker.ask(enough=2) == [0, 2]
@@ -108,7 +108,7 @@ def test_a_connection_is_used_again_once_its_late_reply_has_come(asker, monkeypa
     assert asker.ask() == [0, 1, 2]
 
 
-def test_a_node_that_misses_the_deadline_counts_as_silent(asker):
+def test_node_that_misses_deadline_is_marked_unresponsive(asker):
     asker.ask()
     silent = asker.nodes[1]
     silent.may_answer.clear()
@@ -117,7 +117,7 @@ def test_a_node_that_misses_the_deadline_counts_as_silent(asker):
     assert asker.peers.is_silent(silent.address)
 
 
-def test_a_node_that_was_restarted_is_asked_over_a_new_connection(asker):
+def test_restarted_node_is_queried_over_new_connection(asker):
     asker.ask()
     before = asker.nodes[1]
     before.transport.close()
@@ -125,7 +125,7 @@ def test_a_node_that_was_restarted_is_asked_over_a_new_connection(asker):
     assert asker.ask() == [0, 2, 5]
 
 
-def test_a_request_whose_connection_ends_is_sent_again(asker):
+def test_request_is_resent_if_connection_drops(asker):
     asker.ask()
     busy = asker.nodes[1]
     busy.may_answer.clear()

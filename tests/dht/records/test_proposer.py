@@ -22,21 +22,21 @@ def one_accept_at(number, ring_members=range(1, 10)):
     return lambda message: {number} if isinstance(message, AcceptRecord) else set(ring_members)
 
 
-def test_a_new_record_is_empty():
+def test_new_record_is_empty():
     cluster = Cluster()
     state = cluster.run(proposer().read(cluster.record), MAJORITY)
     assert state == cluster.record.initial_state
     assert (state.value, state.version, state.epoch) == (None, 0, 0)
 
 
-def test_a_proposer_reads_the_value_that_another_wrote():
+def test_proposer_reads_value_written_by_another_proposer():
     cluster = Cluster()
     written = cluster.run(proposer(1).compare_and_set(cluster.record, to(b"x")), {1, 2})
     assert written == ChangeOutcome(written.state, True)
     assert cluster.run(proposer(2).read(cluster.record), {2, 3}).value == b"x"
 
 
-def test_a_change_sees_the_value_and_may_leave_it():
+def test_change_function_receives_current_value_and_can_skip_write():
     cluster = Cluster()
     p = proposer()
     cluster.run(p.compare_and_set(cluster.record, to(b"x")))
@@ -48,7 +48,7 @@ def test_a_change_sees_the_value_and_may_leave_it():
     assert appended.state.version == 2
 
 
-def test_a_quiet_record_is_read_in_one_round_and_nothing_is_written():
+def test_uncontended_read_takes_one_round_without_writes():
     cluster = Cluster()
     cluster.run(proposer(1).compare_and_set(cluster.record, to(b"x")))
     cluster.requests.clear()
@@ -57,7 +57,7 @@ def test_a_quiet_record_is_read_in_one_round_and_nothing_is_written():
     assert all(isinstance(message, GetRecord) for _, message in cluster.requests)
 
 
-def test_a_read_commits_what_only_some_have_accepted():
+def test_read_commits_partially_accepted_value():
     cluster = Cluster()
     write = proposer(1, attempts_max=1).compare_and_set(cluster.record, to(b"x"))
     with pytest.raises(Undecided):
@@ -66,7 +66,7 @@ def test_a_read_commits_what_only_some_have_accepted():
     assert cluster.run(proposer(3).read(cluster.record), {2, 3}).value == b"x"
 
 
-def test_without_a_majority_nothing_happens_and_it_says_so():
+def test_write_without_majority_raises_unreachable_and_changes_nothing():
     cluster = Cluster()
     waits = []
     write = proposer(attempts_max=3).compare_and_set(cluster.record, to(b"x"))
@@ -77,14 +77,14 @@ def test_without_a_majority_nothing_happens_and_it_says_so():
     assert cluster.run(proposer(2).read(cluster.record)).value is None
 
 
-def test_an_unknown_outcome_is_reported_as_undecided():
+def test_unknown_write_outcome_raises_undecided():
     cluster = Cluster()
     write = proposer(attempts_max=2).compare_and_set(cluster.record, to(b"x"))
     with pytest.raises(Undecided, match="may or may not have been changed"):
         cluster.run(write, one_accept_at(1))
 
 
-def test_two_proposers_outbid_each_other():
+def test_alternating_proposers_both_commit_every_write():
     cluster = Cluster()
     first, second = proposer(1), proposer(2)
     for value in (b"a", b"b", b"c"):
@@ -94,7 +94,7 @@ def test_two_proposers_outbid_each_other():
     assert (state.value, state.version) == (b"cc", 6)
 
 
-def test_the_last_writer_writes_again_in_one_round():
+def test_consecutive_writes_by_same_proposer_skip_prepare_phase():
     cluster = Cluster()
     p = proposer(1)
     cluster.run(p.compare_and_set(cluster.record, to(b"a")))
@@ -105,7 +105,7 @@ def test_the_last_writer_writes_again_in_one_round():
     assert cluster.run(proposer(2).read(cluster.record)).value == b"c"
 
 
-def test_a_second_write_does_not_overwrite_the_value_of_a_rival():
+def test_second_write_does_not_overwrite_competing_write():
     cluster = Cluster()
     p, rival = proposer(1), proposer(2)
     cluster.run(p.compare_and_set(cluster.record, append))
@@ -123,7 +123,7 @@ def append(old):
     return (old or b"") + b"x"
 
 
-def test_an_undecided_change_is_found_and_not_made_twice():
+def test_retry_does_not_reapply_change_that_took_effect():
     cluster = Cluster()
     p, rival = proposer(1), proposer(2)
     lost = []
@@ -148,7 +148,7 @@ def test_an_undecided_change_is_found_and_not_made_twice():
     assert cluster.run(p.read(cluster.record)).value == b"xy"
 
 
-def test_an_undecided_change_without_effect_is_made_again():
+def test_retry_reapplies_change_that_had_no_effect():
     cluster = Cluster()
     p, rival = proposer(1), proposer(2)
     blocked = []
@@ -168,7 +168,7 @@ def test_an_undecided_change_without_effect_is_made_again():
     assert settled.state.value == b"yx"
 
 
-def test_a_change_stays_undecided_after_too_many_later_writes():
+def test_change_stays_undecided_after_too_many_later_writes():
     cluster = Cluster()
     p, rival = proposer(1), proposer(2)
 
@@ -181,7 +181,7 @@ def test_a_change_stays_undecided_after_too_many_later_writes():
         cluster.run(p.compare_and_set(cluster.record, append), one_accept_at(1), Waits())
 
 
-def test_a_process_that_repeats_ballots_would_write_two_values_at_one():
+def test_new_incarnation_prevents_ballot_reuse_after_restart():
     cluster = Cluster()
     write = proposer(1, attempts_max=1).compare_and_set(cluster.record, to(b"x"))
     with pytest.raises(Undecided):
@@ -200,7 +200,7 @@ def test_a_process_that_repeats_ballots_would_write_two_values_at_one():
     assert cluster.run(proposer(2).read(cluster.record), {1, 2}).value == b"y"
 
 
-def test_a_deleted_record_stays_deleted():
+def test_deleted_record_cannot_be_written_again():
     cluster = Cluster()
     p = proposer()
     cluster.run(p.compare_and_set(cluster.record, to(b"x")))
@@ -215,7 +215,7 @@ def test_a_deleted_record_stays_deleted():
 # ------------------------------------------------------------------ changing the members
 
 
-def test_members_are_replaced_and_old_hints_lead_to_them():
+def test_reconfigured_record_is_found_through_old_members():
     cluster = Cluster(size=6)
     p = proposer()
     cluster.run(p.compare_and_set(cluster.record, to(b"x")))
@@ -227,7 +227,7 @@ def test_members_are_replaced_and_old_hints_lead_to_them():
     assert cluster.run(write, {1, 4, 5}).state.value == b"y"
 
 
-def test_the_old_members_alone_decide_nothing_any_more():
+def test_old_members_alone_cannot_commit_after_reconfiguration():
     cluster = Cluster(size=6)
     cluster.run(proposer(1).reconfigure(cluster.record, cluster.replicas[3:]))
     write = proposer(2, attempts_max=2).compare_and_set(cluster.record, to(b"y"))
@@ -235,7 +235,7 @@ def test_the_old_members_alone_decide_nothing_any_more():
         cluster.run(write, {1, 2, 3})
 
 
-def test_the_new_members_suffice_for_a_proposer_with_a_hint():
+def test_proposer_with_hint_needs_only_new_members():
     cluster = Cluster(size=6)
     cluster.run(proposer(1).reconfigure(cluster.record, cluster.replicas[3:]))
     p = proposer(2)
@@ -243,7 +243,7 @@ def test_the_new_members_suffice_for_a_proposer_with_a_hint():
     assert cluster.run(p.compare_and_set(cluster.record, to(b"y")), {5, 6}).changed
 
 
-def test_a_wrong_hint_does_no_harm():
+def test_wrong_member_hint_does_not_break_consistency():
     cluster = Cluster(size=6)
     cluster.run(proposer(1).compare_and_set(cluster.record, to(b"x")))
     p = proposer(2)
@@ -255,7 +255,7 @@ def test_a_wrong_hint_does_no_harm():
         cluster.run(empty.compare_and_set(cluster.record, to(b"y")), {4, 5, 6})
 
 
-def test_while_members_change_each_side_needs_its_majority():
+def test_write_during_reconfiguration_needs_old_and_new_majority():
     cluster = Cluster(size=6)
     change = proposer(1, attempts_max=1).reconfigure(cluster.record, cluster.replicas[3:])
     with pytest.raises((Unreachable, Undecided)):
@@ -280,7 +280,7 @@ def joint_only():
     return reach
 
 
-def test_a_half_done_change_is_finished_before_another_begins():
+def test_incomplete_reconfiguration_is_finished_before_next_starts():
     cluster = Cluster(size=6)
     change = proposer(1, attempts_max=1).reconfigure(cluster.record, cluster.replicas[3:])
     with pytest.raises(Undecided):
@@ -290,7 +290,7 @@ def test_a_half_done_change_is_finished_before_another_begins():
     assert (state.configs, state.epoch) == ((mixed,), 4)
 
 
-def test_members_that_do_not_answer_are_not_written_into_a_record():
+def test_reconfiguration_to_unreachable_members_is_not_committed():
     cluster = Cluster(size=6)
     change = proposer(1, attempts_max=2).reconfigure(cluster.record, cluster.replicas[3:])
     with pytest.raises(Unreachable) as caught:
@@ -299,7 +299,7 @@ def test_members_that_do_not_answer_are_not_written_into_a_record():
     assert cluster.run(proposer(2).read(cluster.record), {1, 2, 3}).epoch == 0
 
 
-def test_of_two_changes_at_once_one_is_refused():
+def test_one_of_two_concurrent_reconfigurations_is_rejected():
     cluster = Cluster(size=6)
     rival = proposer(2)
 
@@ -318,13 +318,13 @@ def test_of_two_changes_at_once_one_is_refused():
 
 
 @pytest.mark.parametrize("wrong", [(), (replica(1), replica(1))])
-def test_empty_or_repeated_members_are_refused(wrong):
+def test_empty_or_duplicate_members_are_rejected(wrong):
     cluster = Cluster()
     with pytest.raises(Refused, match="cannot be decided by"):
         cluster.run(proposer().reconfigure(cluster.record, wrong))
 
 
-def test_a_replica_that_lost_its_disk_refuses_and_can_be_replaced():
+def test_replica_that_lost_its_disk_rejects_requests_and_can_be_replaced():
     cluster = Cluster(size=3)
     p = proposer()
     cluster.run(p.compare_and_set(cluster.record, to(b"x")))
@@ -338,7 +338,7 @@ def test_a_replica_that_lost_its_disk_refuses_and_can_be_replaced():
     assert cluster.run(proposer(2).read(cluster.record), {1, 2}).value == b"x"
 
 
-def test_a_lost_member_that_answers_first_does_not_hide_the_others():
+def test_write_succeeds_if_wiped_replica_responds_first():
     cluster = Cluster(size=3, members=1)
     cluster.run(proposer(1).reconfigure(cluster.record, cluster.replicas[::-1]))
     lost = cluster.replicas[0]
@@ -375,7 +375,7 @@ def is_epoch(message, epoch):
     return isinstance(message, AcceptRecord) and message.state.epoch == epoch
 
 
-def test_without_the_identity_write_a_record_splits_and_with_it_it_does_not():
+def test_identity_write_prevents_split_brain():
     new, old = split_brain(SkipsIdentityWrite)
     assert (new.value, old.value) == (b"x", b"x")
     assert new.configs != old.configs
@@ -384,7 +384,7 @@ def test_without_the_identity_write_a_record_splits_and_with_it_it_does_not():
     assert old is None
 
 
-def test_the_proposer_named_in_a_certificate_writes_first_in_one_round():
+def test_designated_first_proposer_skips_prepare_phase():
     cluster = Cluster()
     record = cluster.record._replace(first=proposer(1).me)
     lost = proposer(1, attempts_max=1)
@@ -404,7 +404,7 @@ def test_the_proposer_named_in_a_certificate_writes_first_in_one_round():
     assert all(isinstance(message, AcceptRecord) for _, message in cluster.requests)
 
 
-def test_nothing_is_remembered_of_the_records_of_a_job_that_has_ended():
+def test_forget_job_clears_cached_record_state():
     cluster, p = Cluster(), proposer()
     at_first = p.known(cluster.record)
     cluster.run(p.compare_and_set(cluster.record, to(b"x")))

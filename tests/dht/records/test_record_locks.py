@@ -6,7 +6,7 @@ from guards import guard
 from record_ring import RecordRing
 
 
-def test_locks_are_taken() -> None:
+def test_shared_record_state_is_accessed_with_lock_held() -> None:
     with RecordRing(3) as ring:
         users = [ring.client, *(node.records for node in ring.nodes)]
         for user in users:

@@ -43,18 +43,18 @@ SAMPLES = [
 ]
 
 
-def test_there_is_a_sample_of_each_record_message():
+def test_samples_cover_every_record_message_type():
     assert {type(sample) for sample in SAMPLES} == {
         kind for kind in MESSAGES if re.search("Record|Replica", kind.__name__)
     }
 
 
 @pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: type(sample).__name__)
-def test_a_record_message_arrives_as_it_was_sent(sample):
+def test_record_messages_round_trip(sample):
     assert wire.decode_reply(wire.encode_reply(sample)) == sample
     request = Request("cluster", member(1), sample)
     assert wire.decode_request(wire.encode_request(request)) == request
 
 
-def test_no_ballot_is_below_every_ballot():
+def test_no_ballot_sentinel_sorts_below_real_ballot():
     assert Ballot(0, 1, member(1)) > NO_BALLOT

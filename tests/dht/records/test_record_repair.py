@@ -29,7 +29,7 @@ def ring():
         yield made
 
 
-def test_a_record_moves_off_a_dead_member_and_no_sooner_than_it_should(ring):
+def test_dead_member_is_replaced_only_after_timeout(ring):
     record = ring.record(members=3)
     write(ring, record, b"kept")
     dead = ring.nodes[0]
@@ -42,7 +42,7 @@ def test_a_record_moves_off_a_dead_member_and_no_sooner_than_it_should(ring):
     assert ring.client.read(record).epoch == 2  # one of them did it, once
 
 
-def test_members_lost_one_after_the_other_are_all_replaced(ring):
+def test_successively_lost_members_are_all_replaced(ring):
     record = ring.record(members=3)
     write(ring, record, b"kept")
     for number in range(6, 10):
@@ -55,7 +55,7 @@ def test_members_lost_one_after_the_other_are_all_replaced(ring):
     assert set(members(ring, record)) <= {node.own.me for node in ring.nodes}
 
 
-def test_a_node_that_has_lost_its_memory_is_replaced_at_once(ring):
+def test_member_that_lost_its_state_is_replaced_immediately(ring):
     record = ring.record(members=3)
     write(ring, record, b"kept")
     ring.lose(ring.nodes[0])
@@ -67,7 +67,7 @@ def test_a_node_that_has_lost_its_memory_is_replaced_at_once(ring):
     assert again.own.me.address == record.members[0].address
 
 
-def test_nodes_that_have_swapped_addresses_are_the_same_replicas(tmp_path):
+def test_replicas_keep_identity_after_swapping_addresses(tmp_path):
     def ring_of(*folders):
         stores = [open_records(tmp_path / folder) for folder in folders]
         made = RecordRing(3, make_store=lambda number: stores[number - 1])
@@ -97,7 +97,7 @@ def test_nodes_that_have_swapped_addresses_are_the_same_replicas(tmp_path):
         store.close()
 
 
-def test_members_at_new_addresses_are_not_replaced_by_others(tmp_path):
+def test_members_with_new_addresses_are_not_replaced(tmp_path):
     record = None
     for folders in ("abcdefghi", "defghiabc"):
         stores = [open_records(tmp_path / folder) for folder in folders]
@@ -112,7 +112,7 @@ def test_members_at_new_addresses_are_not_replaced_by_others(tmp_path):
             store.close()
 
 
-def test_a_new_node_at_the_address_of_one_that_has_moved_is_another(tmp_path):
+def test_new_node_at_old_address_of_moved_replica_does_not_disrupt_record(tmp_path):
     store = open_records(tmp_path)
     with RecordRing(3, make_store=lambda n: store if n == 1 else MemoryRecordStore()) as ring:
         record = ring.record(members=3)
@@ -134,7 +134,7 @@ def test_a_new_node_at_the_address_of_one_that_has_moved_is_another(tmp_path):
     store.close()
 
 
-def test_a_member_that_the_ring_still_has_is_not_replaced_for_being_silent(ring):
+def test_unresponsive_member_still_in_ring_is_not_replaced(ring):
     record = ring.record(members=3)
     write(ring, record, b"kept")
     ring.nodes[0].transport.close()  # but nobody has noticed
@@ -142,7 +142,7 @@ def test_a_member_that_the_ring_still_has_is_not_replaced_for_being_silent(ring)
     assert ring.client.read(record).epoch == 0
 
 
-def test_a_member_whose_replica_has_ended_is_replaced(ring):
+def test_member_with_failed_store_is_replaced(ring):
     record = ring.record(members=3)
     write(ring, record, b"kept")
     ring.nodes[1].own._fail(OSError("No space left on device"))
@@ -151,7 +151,7 @@ def test_a_member_whose_replica_has_ended_is_replaced(ring):
     assert ring.client.read(record).value == b"kept"
 
 
-def test_a_record_of_a_ring_of_one_grows_with_the_ring():
+def test_single_member_record_gains_members_as_ring_grows():
     with RecordRing(1) as ring:
         record = ring.record(members=1)
         write(ring, record, b"kept")
@@ -165,7 +165,7 @@ def test_a_record_of_a_ring_of_one_grows_with_the_ring():
         assert ring.client.read(record).value == b"kept"
 
 
-def test_a_record_shrinks_once_its_lost_member_is_not_expected_back():
+def test_record_shrinks_once_member_loss_is_accepted_as_permanent():
     with RecordRing(3) as ring:
         record = ring.record(members=3)
         write(ring, record, b"kept")
@@ -179,7 +179,7 @@ def test_a_record_shrinks_once_its_lost_member_is_not_expected_back():
 
 
 @pytest.mark.parametrize("index", [0, -1])
-def test_a_record_outlives_the_removal_of_all_nodes_but_one(index):
+def test_record_survives_removal_of_all_nodes_but_one(index):
     with RecordRing(5, members_max=5) as ring:
         record = ring.record(members=5)
         write(ring, record, b"kept")
@@ -194,7 +194,7 @@ def test_a_record_outlives_the_removal_of_all_nodes_but_one(index):
         assert ring.client.read(record).value == b"kept"
 
 
-def test_a_change_that_somebody_left_half_done_is_finished(ring):
+def test_repair_completes_interrupted_reconfiguration(ring):
     record = ring.record(members=3)
     write(ring, record, b"kept")
     proposer = ring.client._proposer
@@ -205,7 +205,7 @@ def test_a_change_that_somebody_left_half_done_is_finished(ring):
     assert ring.client.read(record).configs == (joint[1],)
 
 
-def test_a_leaving_node_moves_its_records_to_others(ring):
+def test_leaving_node_hands_off_its_records(ring):
     record = ring.record(members=2)  # both have what is written
     write(ring, record, b"kept")
     leaving = ring.nodes[1]
@@ -217,7 +217,7 @@ def test_a_leaving_node_moves_its_records_to_others(ring):
     assert ring.client.read(record).value == b"kept"
 
 
-def test_the_last_node_leaves_without_moving_its_records():
+def test_last_node_leaves_without_handing_off_records():
     with RecordRing(1) as ring:
         record = ring.record(members=1)
         write(ring, record, b"kept")
@@ -232,7 +232,7 @@ def held_of(ring, record):
     return [one for node in ring.nodes for one in node.own.all_entries() if one.name == record.name]
 
 
-def test_a_deleted_record_is_buried_after_a_day_by_all_who_held_it(ring):
+def test_all_holders_discard_state_of_deleted_record_after_one_day(ring):
     record = ring.record(members=1)
     write(ring, record, bytes(1000))
     # n1 is a former member and does not hear of the deletion
@@ -254,7 +254,7 @@ def test_a_deleted_record_is_buried_after_a_day_by_all_who_held_it(ring):
     assert ring.client.read(record).deleted
 
 
-def test_a_record_that_lives_is_asked_about_and_not_buried(ring):
+def test_periodic_deletion_check_keeps_live_record(ring):
     record = ring.record(members=3)
     write(ring, record, b"kept")
     ring.look(STEP_S)
@@ -264,7 +264,7 @@ def test_a_record_that_lives_is_asked_about_and_not_buried(ring):
     assert ring.client.read(record).value == b"kept"
 
 
-def test_a_buried_name_is_forgotten_when_its_time_is_over(ring, monkeypatch):
+def test_name_of_deleted_record_expires(ring, monkeypatch):
     record = ring.record(members=3)
     for node in ring.nodes:
         node.own.bury(record.name, 1)  # in 1970

@@ -34,7 +34,7 @@ def make_care(me=N[1], clock=None, members_max=3, rng=0.0):
 # ------------------------------------------------------------------ who is gone
 
 
-def test_a_replica_unseen_for_long_is_gone_until_it_is_seen_again():
+def test_replica_counts_as_gone_after_timeout_until_seen_again():
     clock = Clock()
     fellows = ReplicaTracker(clock.now_s, gone_after_s=30, pause_s_max=10)
     assert not fellows.gone(N[1])  # never looked for
@@ -50,7 +50,7 @@ def test_a_replica_unseen_for_long_is_gone_until_it_is_seen_again():
     assert not fellows.gone(N[1])
 
 
-def test_a_replica_that_answers_with_another_identity_is_gone_at_once():
+def test_replica_with_changed_identity_counts_as_gone_immediately():
     fellows = ReplicaTracker(Clock().now_s)
     fellows.saw(replica(1, identity=77))
     assert fellows.gone(N[1])
@@ -59,7 +59,7 @@ def test_a_replica_that_answers_with_another_identity_is_gone_at_once():
     assert not fellows.gone(N[1])
 
 
-def test_time_while_this_node_was_stopped_does_not_count_as_silence():
+def test_local_pause_does_not_count_toward_replica_timeout():
     clock = Clock()
     fellows = ReplicaTracker(clock.now_s, gone_after_s=30, pause_s_max=10)
     fellows.start_round()
@@ -70,7 +70,7 @@ def test_time_while_this_node_was_stopped_does_not_count_as_silence():
     assert not fellows.gone(N[1])
 
 
-def test_replicas_that_share_no_record_are_forgotten():
+def test_tracker_forgets_replicas_without_shared_records():
     clock = Clock()
     fellows = ReplicaTracker(clock.now_s, gone_after_s=0)
     fellows.saw(replica(1, identity=77))
@@ -83,7 +83,7 @@ def test_replicas_that_share_no_record_are_forgotten():
 # ------------------------------------------------------------------ whose turn it is
 
 
-def test_only_members_repair_and_only_incomplete_records():
+def test_repair_is_needed_only_on_members_of_incomplete_record():
     care_of = make_care()
     nobody, ring_members = (lambda one: False), (lambda one: True)
     assert not care_of.needed(holding(N[:3]), nobody, nodes=8)
@@ -93,7 +93,7 @@ def test_only_members_repair_and_only_incomplete_records():
     assert care_of.needed(holding(N[:3], N[1:4], epoch=1), nobody, nodes=8)  # half done
 
 
-def test_a_small_record_grows_when_there_are_nodes():
+def test_record_grows_to_largest_possible_odd_member_count():
     care_of, nobody = make_care(members_max=5), lambda one: False
     for nodes, wanted in ((1, 1), (2, 1), (3, 3), (4, 3), (5, 5), (6, 5)):
         assert care_of.needed(holding(N[1:2]), nobody, nodes) == (wanted > 1)
@@ -102,7 +102,7 @@ def test_a_small_record_grows_when_there_are_nodes():
         assert target == (tuple(there[:wanted]) if wanted > 1 else None)
 
 
-def test_an_even_number_of_members_is_left_as_it_is():
+def test_even_member_count_does_not_trigger_repair():
     care_of = make_care(members_max=5)
     assert not care_of.needed(holding(N[1:3]), lambda one: False, nodes=2)
     wanted = care_of.wanted(holding(N[1:5]), {N[2]}.__contains__, [*N[:2], *N[3:6]])
@@ -111,7 +111,7 @@ def test_an_even_number_of_members_is_left_as_it_is():
     assert wanted == (N[1], N[3], N[4], N[5])
 
 
-def test_only_members_that_are_gone_are_replaced():
+def test_only_lost_members_are_replaced():
     care_of = make_care()
     wanted = care_of.wanted(holding(N[:3]), lambda one: one == N[0], N[2:6])
     assert wanted == (N[1], N[2], N[3])
@@ -119,14 +119,14 @@ def test_only_members_that_are_gone_are_replaced():
     assert alone is None  # nobody new to be had: the gone stay
 
 
-def test_a_record_does_not_shrink_while_a_node_of_the_ring_could_replace_the_lost_member():
+def test_record_does_not_shrink_while_replacement_node_may_exist():
     held, gone = holding(N[:3]), lambda one: one == N[0]
     assert make_care().wanted(held, gone, [N[2]], whole_ring=2) == (N[1],)
     assert make_care().wanted(held, gone, [N[2]], whole_ring=3) is None  # the third was silent
     assert make_care().wanted(held, gone, N[2:4], whole_ring=3) == tuple(N[1:4])
 
 
-def test_members_take_turns():
+def test_members_attempt_repair_in_turn():
     clock = Clock()
     gone = {N[0]}.__contains__
     first, second = make_care(N[1], clock), make_care(N[2], clock)
@@ -144,7 +144,7 @@ def test_members_take_turns():
     assert second.wanted(holding(N[:3], N[1:4], epoch=1), gone, N[3:]) is None
 
 
-def test_failures_are_tried_again_later_and_later():
+def test_failed_repair_is_retried_with_backoff():
     clock = Clock()
     care_of, held = make_care(clock=clock, rng=0.5), holding(N[:3])
     gone = {N[0]}.__contains__
@@ -162,7 +162,7 @@ def test_failures_are_tried_again_later_and_later():
 # ------------------------------------------------------------------ burying
 
 
-def test_tombstones_are_read_after_a_day_and_live_records_at_intervals():
+def test_tombstones_are_checked_after_one_day_and_live_records_periodically():
     clock = Clock()
     burials = TombstoneChecks(clock.now_s, lambda: 0.5)
     dead, alive = holding(N[:3], deleted=True, name="dead"), holding(N[:3], name="alive")
@@ -179,7 +179,7 @@ def test_tombstones_are_read_after_a_day_and_live_records_at_intervals():
     assert not burials.due(Held("promised", Ballot(0, 1, None)))
 
 
-def test_names_are_forgotten_by_age_and_number():
+def test_deleted_record_names_expire_by_age_and_count():
     now_s = 10 * tombstones.NAMES_KEPT_S
     buried = [Held(f"r{age}", buried_s=now_s - age) for age in range(5)]
     old = Held("old", buried_s=now_s - tombstones.NAMES_KEPT_S - 1)
@@ -187,7 +187,7 @@ def test_names_are_forgotten_by_age_and_number():
     assert set(find_expired_names([*buried, old], now_s, 3)) == {"r3", "r4", "old"}
 
 
-def test_one_replica_that_has_buried_a_record_answers_for_all():
+def test_single_replica_with_expired_tombstone_proves_deletion():
     cluster = Cluster(size=5, members=5)
     first = proposer(1)
     cluster.run(first.compare_and_set(cluster.record, lambda value: b"v"))
@@ -203,7 +203,7 @@ def test_one_replica_that_has_buried_a_record_answers_for_all():
     assert acceptor.all_entries() == ()
 
 
-def test_a_holder_finds_the_record_from_its_own_state():
+def test_replica_can_rebuild_record_handle_from_stored_state():
     cluster = Cluster(size=5, members=3)
     cluster.run(proposer(1).compare_and_set(cluster.record, lambda value: b"v"))
     cluster.run(proposer(1).reconfigure(cluster.record, cluster.replicas[2:5]))

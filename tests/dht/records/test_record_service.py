@@ -41,7 +41,7 @@ def add_one(value):
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
-def test_every_node_and_a_client_see_each_others_changes(size):
+def test_nodes_and_client_see_each_others_changes(size):
     with RecordRing(size) as ring:
         record = ring.record(members=size)
         users = [ring.client, *(node.records for node in ring.nodes)]
@@ -63,7 +63,7 @@ class Late:
         return self.now
 
 
-def test_a_node_that_keeps_its_records_alone_does_not_run_out_of_time():
+def test_standalone_node_never_times_out_on_local_records():
     own = LocalReplica(Address("alone", 1), MemoryRecordStore())
     me = Member(own.me.address, 1)
 
@@ -89,7 +89,7 @@ def test_a_node_that_keeps_its_records_alone_does_not_run_out_of_time():
         transport.close()
 
 
-def test_additions_by_many_threads_all_count():
+def test_concurrent_increments_are_not_lost():
     with RecordRing(3) as ring:
         record = ring.record(members=3)
         each, ended, failed = 10, [], []
@@ -116,7 +116,7 @@ def test_additions_by_many_threads_all_count():
             assert counted == each * len(users)
 
 
-def test_a_job_is_buried_while_no_other_thread_changes_what_is_known_of_records(monkeypatch):
+def test_job_records_are_discarded_with_lock_held(monkeypatch):
     with RecordRing(1) as ring:
         records, buried = ring.nodes[0].records, []
         monkeypatch.setattr(
@@ -128,7 +128,7 @@ def test_a_job_is_buried_while_no_other_thread_changes_what_is_known_of_records(
         assert buried == [("job", True)]
 
 
-def test_a_node_learns_where_the_replicas_of_all_others_are():
+def test_node_discovers_current_addresses_of_all_replicas():
     with RecordRing(3) as ring:
         records = ring.nodes[0].records
         records.forget_replicas()
@@ -137,21 +137,21 @@ def test_a_node_learns_where_the_replicas_of_all_others_are():
         assert [records.place_of(one) for one in moved] == [n.me.address for n in ring.nodes]
 
 
-def test_two_silent_replicas_of_five_are_not_waited_for():
+def test_quorum_does_not_wait_for_two_unresponsive_replicas_of_five():
     with RecordRing(5, timeout_s=60.0) as ring, silence(ring.nodes[:2]):
         record = ring.record()
         assert ring.client.change(record, add_one).changed
         assert ring.nodes[4].records.read(record).value == b"1"
 
 
-def test_a_silent_replica_does_not_hold_up_requests_to_the_others():
+def test_unresponsive_replica_does_not_block_requests_to_other_replicas():
     with RecordRing(3, timeout_s=60.0) as ring, silence(ring.nodes[:1]):
         for number in range(100):  # many times the threads that it could take
             record = ring.record(b"%d" % number, members=3)
             assert ring.client.change(record, add_one, within_s=60).changed
 
 
-def test_without_a_majority_a_call_ends_and_says_so():
+def test_call_without_majority_raises_unreachable():
     with RecordRing(3) as ring:
         record = ring.record(members=3)
         for node in ring.nodes[1:]:
@@ -163,7 +163,7 @@ def test_without_a_majority_a_call_ends_and_says_so():
             ring.nodes[0].records.read(record, within_s=0.2)
 
 
-def test_the_ring_is_searched_once_for_a_record_whose_members_do_not_answer(monkeypatch):
+def test_ring_is_searched_only_once_if_record_members_are_unreachable(monkeypatch):
     with RecordRing(3) as ring:
         record = ring.record(members=3)
         for node in ring.nodes:
@@ -176,7 +176,7 @@ def test_the_ring_is_searched_once_for_a_record_whose_members_do_not_answer(monk
         assert searches == [record]
 
 
-def test_a_write_that_nobody_confirmed_is_undecided():
+def test_unacknowledged_write_raises_undecided():
     with RecordRing(3) as ring:
         record = ring.record(members=3)
 
@@ -190,7 +190,7 @@ def test_a_write_that_nobody_confirmed_is_undecided():
             ring.client.change(record, add_one, within_s=0.3)
 
 
-def test_a_deleted_record_stays_deleted():
+def test_deleted_record_cannot_be_written_again():
     with RecordRing(3) as ring:
         record = ring.record(members=3)
         ring.client.change(record, add_one)
@@ -200,7 +200,7 @@ def test_a_deleted_record_stays_deleted():
         assert ring.nodes[2].records.read(record).deleted
 
 
-def test_members_are_replaced_and_found_again():
+def test_record_is_found_after_all_members_are_replaced():
     with RecordRing(6) as ring:
         record = ring.record(members=3)
         ring.client.change(record, add_one)
@@ -213,7 +213,7 @@ def test_members_are_replaced_and_found_again():
         assert ring.client.change(record, add_one).state.configs == (members,)
 
 
-def test_first_members_are_chosen_from_a_place_on_and_asked_once():
+def test_initial_members_follow_ring_order_and_are_queried_once():
     with RecordRing(7) as ring:
         asked = []
         for node in ring.nodes:
@@ -250,7 +250,7 @@ class FullDisk(MemoryRecordStore):
         self.appended = [*held]
 
 
-def test_after_a_failed_write_no_reply_leaves_the_replica():
+def test_replica_stops_responding_after_failed_write_until_renewed():
     stores = {number: FullDisk() for number in (1, 2, 3)}
     with RecordRing(3, make_store=stores.get) as ring:
         record = ring.record(members=3)
@@ -276,7 +276,7 @@ def test_after_a_failed_write_no_reply_leaves_the_replica():
         assert ring.client.change(record, add_one).changed
 
 
-def test_a_call_ends_soon_when_its_records_are_closed():
+def test_closing_service_aborts_pending_read():
     with RecordRing(3, timeout_s=0.2) as ring:
         record = ring.record(members=3)
         for node in ring.nodes:
@@ -296,7 +296,7 @@ def test_a_call_ends_soon_when_its_records_are_closed():
         assert len(outcome) == 1
 
 
-def test_a_write_reaches_every_member_in_the_end():
+def test_write_eventually_reaches_every_member():
     with RecordRing(5) as ring:
         record = ring.record()
         heard = threading.Semaphore(0)

@@ -61,7 +61,7 @@ class Nodes:
         return perform(records_health(MEMBERS, self.members_max, unwritten), self.ask)
 
 
-def test_a_healthy_ring_has_no_short_or_blocked_records():
+def test_healthy_ring_has_no_under_replicated_or_blocked_records():
     nodes = Nodes()
     nodes.keep(held("a", tuple(REPLICAS[:5])), 0, 1, 2)
     nodes.keep(held("gone", tuple(REPLICAS[:5]), deleted=True), 0, 1, 2)
@@ -69,14 +69,14 @@ def test_a_healthy_ring_has_no_short_or_blocked_records():
     assert nodes.asked == len(MEMBERS)
 
 
-def test_a_member_that_has_another_address_now_is_not_missing():
+def test_member_with_new_address_is_not_reported_missing():
     nodes = Nodes()
     nodes.keep(held("a", tuple(REPLICAS[:5])), 3, 4)
     nodes.moved = {MEMBERS[0], MEMBERS[3]}
     assert nodes.health()[:4] == (1, (), (), ())
 
 
-def test_a_dead_or_renewed_member_is_missing_and_three_of_five_block():
+def test_dead_or_wiped_members_count_as_missing_and_can_block_record():
     nodes = Nodes()
     nodes.keep(held("a", tuple(REPLICAS[:5])), 3, 4)
     nodes.dead = {MEMBERS[0]}
@@ -86,7 +86,7 @@ def test_a_dead_or_renewed_member_is_missing_and_three_of_five_block():
     assert len(nodes.health().problems) == 1
 
 
-def test_a_record_with_fewer_members_than_there_could_be_is_short():
+def test_record_with_fewer_members_than_possible_is_under_replicated():
     nodes = Nodes()
     nodes.keep(held("a", tuple(REPLICAS[:3])), 0, 1, 2)
     nodes.members_max = 3
@@ -97,7 +97,7 @@ def test_a_record_with_fewer_members_than_there_could_be_is_short():
     assert nodes.health()[:3] == (1, (), ())
 
 
-def test_unwritten_records_are_short_if_their_first_members_are_too_few():
+def test_unwritten_record_with_too_few_initial_members_is_under_replicated():
     nodes, unwritten = Nodes(), ("job", tuple(REPLICAS[:3]))
     assert nodes.health(unwritten)[:3] == (0, (), ())
     nodes.members_max = 5
@@ -106,7 +106,7 @@ def test_unwritten_records_are_short_if_their_first_members_are_too_few():
     assert nodes.health(unwritten)[:3] == (1, ("job/unwritten",), ())
 
 
-def test_the_member_list_with_the_highest_epoch_is_believed():
+def test_member_list_with_highest_epoch_is_used():
     nodes = Nodes()
     nodes.keep(held("a", tuple(REPLICAS[:3])), 0, 1, 2)
     nodes.keep(held("a", tuple(REPLICAS[4:7]), epoch=2), 4)
@@ -114,7 +114,7 @@ def test_the_member_list_with_the_highest_epoch_is_believed():
     assert nodes.health()[1:3] == ((), ())
 
 
-def test_of_two_configurations_each_needs_its_majority():
+def test_record_is_blocked_if_either_config_loses_majority():
     nodes = Nodes()
     nodes.keep(held("a", tuple(REPLICAS[:5]), tuple(REPLICAS[4:7]), epoch=1), 4)
     nodes.renewed = {MEMBERS[5], MEMBERS[6]}
@@ -122,7 +122,7 @@ def test_of_two_configurations_each_needs_its_majority():
 
 
 @given(st.sets(st.text("ab", min_size=1, max_size=5), max_size=20), st.integers(1, 4))
-def test_lists_come_whole_in_parts_of_any_size(names, size):
+def test_paginated_listing_returns_all_records(names, size):
     records = [held(name, tuple(REPLICAS[:1])) for name in names]
     found, after = [], ""
     limit, health_module.LINES_MAX = health_module.LINES_MAX, size

@@ -18,7 +18,7 @@ def ring_order(addresses):
     return sorted(addresses, key=lambda address: address.identifier)
 
 
-def test_everybody_is_found_from_anywhere_once_in_ring_order():
+def test_census_from_any_node_lists_each_member_once_in_ring_order():
     ring = settled(ADDRESSES, successors_max=3)
     for start in ADDRESSES:
         ring.asked.clear()
@@ -30,7 +30,7 @@ def test_everybody_is_found_from_anywhere_once_in_ring_order():
         assert found.ring() == ring.state()
 
 
-def test_a_name_that_stands_for_a_node_is_not_counted_beside_it():
+def test_node_reached_by_alias_is_counted_once():
     ring = settled(ADDRESSES[:4], successors_max=3)
     name = Address("node", 9000)
     ring.up[name] = ring.up[ADDRESSES[2]]
@@ -38,7 +38,7 @@ def test_a_name_that_stands_for_a_node_is_not_counted_beside_it():
     assert [place.member.address for place in found.places] == ring_order(ADDRESSES[:4])
 
 
-def test_the_dead_that_are_still_counted_on_are_named_with_the_reason():
+def test_dead_member_still_in_successor_lists_is_reported_with_reason():
     ring = settled(ADDRESSES, successors_max=4)
     dead = ring.up.pop(ADDRESSES[5]).me
     found = perform(census([Address("gone", 1), ADDRESSES[0]]), ring.ask)
@@ -51,7 +51,7 @@ def test_the_dead_that_are_still_counted_on_are_named_with_the_reason():
     assert compare_with_ideal(after.ring(), 4) == []
 
 
-def test_a_restarted_member_that_others_still_name_counts_as_silent():
+def test_old_incarnation_of_restarted_member_is_reported_as_unresponsive():
     ring = settled(ADDRESSES[:4], successors_max=4)
     ring.new(ADDRESSES[2])  # another incarnation, in no ring yet
     found = perform(census([ADDRESSES[0]]), ring.ask)
@@ -60,7 +60,7 @@ def test_a_restarted_member_that_others_still_name_counts_as_silent():
     assert len(found.ring()) == 3
 
 
-def test_both_of_two_rings_are_found_where_one_remembers_the_other():
+def test_census_finds_second_ring_through_remembered_address():
     ring = settled(ADDRESSES[:3], successors_max=4)
     other = ring.begin(ADDRESSES[7])
     other.acquaintances.remember_seeds([ADDRESSES[0]])
@@ -69,7 +69,7 @@ def test_both_of_two_rings_are_found_where_one_remembers_the_other():
     assert any("2 rings" in text for text in find_violations(found.ring()))
 
 
-def test_a_cut_off_member_is_named():
+def test_isolated_member_is_reported():
     ring = settled(ADDRESSES[:4], successors_max=4)
     for dead in ADDRESSES[1:4]:
         del ring.up[dead]
@@ -79,13 +79,13 @@ def test_a_cut_off_member_is_named():
     assert found.silent
 
 
-def test_a_census_in_which_no_node_answers():
+def test_census_is_empty_if_no_node_responds():
     found = perform(census([ADDRESSES[0]]), SmallRing().ask)
     assert found.places == ()
     assert found.ring() == {}
 
 
-def test_a_joiner_that_has_met_only_a_dead_seed_waits_until_it_learns_of_the_ring():
+def test_joiner_with_dead_seed_stays_isolated_until_given_live_address():
     def take_census():
         return perform(census(list(ring.up)), ring.ask)
 

@@ -37,7 +37,7 @@ class Times:
         )
 
 
-def test_in_a_ring_of_many_two_others_must_not_reach_it_either() -> None:
+def test_death_in_large_ring_needs_two_distinct_witnesses() -> None:
     times = Times(members=6)
     times.silent(30)
     assert not times.detector.dead(PEER)
@@ -51,7 +51,7 @@ def test_in_a_ring_of_many_two_others_must_not_reach_it_either() -> None:
 
 
 @pytest.mark.parametrize(("members", "needed"), [(2, 0), (3, 1), (4, 2), (5, 2)])
-def test_small_rings_need_as_many_as_there_are(members: int, needed: int) -> None:
+def test_small_ring_needs_fewer_witnesses(members: int, needed: int) -> None:
     times = Times(members)
     for other in OTHERS[:needed]:
         assert not times.detector.dead(PEER)
@@ -61,7 +61,7 @@ def test_small_rings_need_as_many_as_there_are(members: int, needed: int) -> Non
     assert times.detector.dead(PEER)
 
 
-def test_a_witness_outside_the_ring_is_not_waited_for() -> None:
+def test_detector_does_not_wait_for_witness_outside_ring() -> None:
     times = Times(members=4)
     times.record_witness_report(OTHERS[0])
     times.silent(60)
@@ -71,7 +71,7 @@ def test_a_witness_outside_the_ring_is_not_waited_for() -> None:
     assert times.detector.dead(PEER), "the only one that could confirm it has done so"
 
 
-def test_a_witness_that_has_joined_meanwhile_is_waited_for() -> None:
+def test_detector_waits_for_witness_that_has_since_joined() -> None:
     times = Times(members=4)
     times.detector.record_abstention(OTHERS[1])
     times.record_witness_report(OTHERS[1], ago_s=0.1)
@@ -81,7 +81,7 @@ def test_a_witness_that_has_joined_meanwhile_is_waited_for() -> None:
     assert not times.detector.dead(PEER)
 
 
-def test_refused_connections_are_believed_sooner_than_silence() -> None:
+def test_refused_connections_mark_peer_dead_sooner_than_timeouts() -> None:
     for refused, dead_after_s in ((True, 5.0), (False, 10.0)):
         times = Times(members=4)
         times.silent(1, refused=refused)
@@ -93,7 +93,7 @@ def test_refused_connections_are_believed_sooner_than_silence() -> None:
         assert times.detector.dead(PEER)
 
 
-def test_refused_here_and_silent_there_is_silence() -> None:
+def test_longer_timeout_applies_unless_all_witnesses_see_refused_connections() -> None:
     times = Times(members=4)
     times.silent(1, refused=True)
     times.record_witness_report(OTHERS[0], refused=True)
@@ -102,7 +102,7 @@ def test_refused_here_and_silent_there_is_silence() -> None:
     assert not times.detector.dead(PEER)
 
 
-def test_a_peer_that_others_hear_lives_however_long_it_is_silent_here() -> None:
+def test_peer_reachable_by_witness_is_never_declared_dead() -> None:
     times = Times(members=6)
     for _ in range(100):
         times.silent(1)
@@ -113,7 +113,7 @@ def test_a_peer_that_others_hear_lives_however_long_it_is_silent_here() -> None:
         assert times.detector.suspects(PEER), "and ways round it are taken"
 
 
-def test_reports_from_before_the_silence_do_not_keep_a_peer_alive() -> None:
+def test_stale_witness_report_does_not_keep_peer_alive() -> None:
     times = Times(members=6)
     times.silent(1)
     for other in OTHERS[:2]:
@@ -124,7 +124,7 @@ def test_reports_from_before_the_silence_do_not_keep_a_peer_alive() -> None:
     assert times.detector.dead(PEER)
 
 
-def test_clocks_that_drift_apart_do_not_bring_back_the_dead() -> None:
+def test_witness_clock_drift_does_not_revive_dead_peer() -> None:
     """The witness's clock is 4 % slow: what it heard long ago seems to have been a while later."""
     times = Times(members=6)
     for second in range(1, 200):
@@ -136,7 +136,7 @@ def test_clocks_that_drift_apart_do_not_bring_back_the_dead() -> None:
     assert times.detector.dead(PEER)
 
 
-def test_a_witness_can_withdraw_its_confirmation() -> None:
+def test_witness_can_withdraw_confirmation() -> None:
     times = Times(members=6)
     times.silent(1)
     for other in OTHERS[:2]:
@@ -147,7 +147,7 @@ def test_a_witness_can_withdraw_its_confirmation() -> None:
     assert not times.detector.dead(PEER)
 
 
-def test_a_node_without_witnesses_waits_six_times_as_long() -> None:
+def test_node_without_witnesses_waits_six_times_as_long() -> None:
     times = Times(members=6)
     for other in OTHERS:
         times.detector.failed(other)
@@ -157,7 +157,7 @@ def test_a_node_without_witnesses_waits_six_times_as_long() -> None:
     assert times.detector.dead(PEER)
 
 
-def test_a_node_is_isolated_until_any_member_answers() -> None:
+def test_node_counts_as_isolated_until_any_member_responds() -> None:
     times = Times(members=6)
     times.detector.record_alive(PEER)
     times.silent(9)
@@ -168,7 +168,7 @@ def test_a_node_is_isolated_until_any_member_answers() -> None:
     assert not times.detector.isolated()
 
 
-def test_ill_health_takes_longer_and_passes() -> None:
+def test_local_health_problems_temporarily_extend_timeout() -> None:
     times = Times(members=2)
     times.detector.record_local_problem()
     times.detector.record_local_problem()
@@ -182,7 +182,7 @@ def test_ill_health_takes_longer_and_passes() -> None:
     assert times.detector.patience_s(PEER) == 10
 
 
-def test_patience_grows_with_the_ring() -> None:
+def test_timeout_grows_with_ring_size() -> None:
     few, many = (
         Times(members=2),
         FailureDetector(
@@ -201,7 +201,7 @@ def test_patience_grows_with_the_ring() -> None:
     assert many.patience_s(PEER) == pytest.approx(23.0, abs=0.1)
 
 
-def test_a_peer_has_ended_if_another_node_knows_so() -> None:
+def test_witness_report_of_exit_marks_only_that_incarnation_as_exited() -> None:
     times = Times(members=4)
     times.detector.record_witness_report(
         OTHERS[0], Account(PEER, 3.0, failing=False, refused=False, ended=True)
@@ -210,7 +210,7 @@ def test_a_peer_has_ended_if_another_node_knows_so() -> None:
     assert not times.detector.ended(Member(PEER.address, PEER.incarnation + 1))
 
 
-def test_a_refutation_gives_all_its_time_again() -> None:
+def test_refuted_death_restarts_timeout() -> None:
     times = Times(members=2)
     times.silent(11)
     assert times.detector.dead(PEER)
@@ -222,7 +222,7 @@ def test_a_refutation_gives_all_its_time_again() -> None:
     assert times.detector.dead(PEER)
 
 
-def test_an_account_reports_only_direct_contact() -> None:
+def test_witness_report_includes_only_direct_contact() -> None:
     times = Times(members=4)
     other = OTHERS[0]
     assert times.detector.account(other) == Account(other, None, False, False, False)

@@ -16,7 +16,7 @@ def owner_of(target: Identifier, members: list[Member]) -> Member:
 
 
 @given(st.sets(st.sampled_from(CROWD), min_size=2), st.integers(1, 4))
-def test_a_round_finds_every_finger_behind_the_list(chosen: set[Member], listed: int) -> None:
+def test_refresh_finds_every_finger_beyond_successor_list(chosen: set[Member], listed: int) -> None:
     me, *_ = members = sorted(chosen)
     others = sorted(members, key=lambda m: distance(me.identifier, m.identifier))[1:]
     covered = others[:listed][-1].identifier
@@ -35,7 +35,7 @@ def test_a_round_finds_every_finger_behind_the_list(chosen: set[Member], listed:
     assert lookups <= len(expected) + 1
 
 
-def test_a_start_that_was_not_found_is_skipped() -> None:
+def test_skipped_finger_is_not_looked_up_next() -> None:
     fingers = FingerTable(CROWD[0])
     covered = Identifier((CROWD[0].identifier + 2**150) % RING_SIZE)
     first = fingers.next_start(covered)
@@ -44,7 +44,7 @@ def test_a_start_that_was_not_found_is_skipped() -> None:
     assert fingers.next_start(covered) != first
 
 
-def test_the_forgotten_are_gone() -> None:
+def test_forgotten_member_is_removed_from_finger_table() -> None:
     fingers = FingerTable(CROWD[0])
     start = fingers.next_start(Identifier((CROWD[0].identifier + 1) % RING_SIZE))
     assert start is not None

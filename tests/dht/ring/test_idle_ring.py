@@ -39,7 +39,7 @@ def idle_ring(size: int) -> SmallRing:
 
 
 @pytest.mark.parametrize("size", [5, 20])
-def test_an_idle_member_asks_little_and_only_its_nearest_successors(size: int) -> None:
+def test_idle_member_sends_few_requests_and_only_to_successors(size: int) -> None:
     ring = idle_ring(size)
     rounds = [run_round(ring) for _ in range(QUIET_ROUNDS * QUIET_PARTNERS)]
     for member in ring.up.values():
@@ -49,7 +49,7 @@ def test_an_idle_member_asks_little_and_only_its_nearest_successors(size: int) -
         assert {ask.peer for ask in asks} == set(member.successors)
 
 
-def test_a_predecessor_that_falls_silent_is_pinged() -> None:
+def test_unresponsive_predecessor_is_pinged_and_suspected() -> None:
     ring = idle_ring(5)
     member = list(ring.up.values())[-1]
     assert member.predecessor is not None
@@ -58,7 +58,7 @@ def test_a_predecessor_that_falls_silent_is_pinged() -> None:
     assert member.suspects(member.predecessor)
 
 
-def test_a_gap_in_an_idle_view_is_filled() -> None:
+def test_idle_gossip_restores_member_missing_from_view() -> None:
     ring = idle_ring(20)
     member = next(iter(ring.up.values()))
     far = member.acquaintances.view()[10]

@@ -11,7 +11,9 @@ from simulation.ring.world import in_ring_order
 
 @settings(max_examples=25, deadline=None)
 @given(st.lists(st.integers(0, 99), max_size=40), st.booleans())
-def test_joins_crashes_and_stabilizes_in_any_order(choices: list[int], late: bool) -> None:
+def test_invariants_hold_for_any_order_of_joins_crashes_and_stabilizations(
+    choices: list[int], late: bool
+) -> None:
     ring = SmallRing(in_ring_order(5), 3, late_replies=late)
     state = ring.start()
     story = []
@@ -25,7 +27,7 @@ def test_joins_crashes_and_stabilizes_in_any_order(choices: list[int], late: boo
 
 @settings(max_examples=15, deadline=None)
 @given(st.lists(st.integers(0, 99), max_size=40))
-def test_wrong_verdicts_in_any_order_heal(choices: list[int]) -> None:
+def test_ring_heals_after_false_failure_detections_in_any_order(choices: list[int]) -> None:
     ring = SmallRing(in_ring_order(5), 3, wrong_drops=True, crashes=False, settled=True)
     state = ring.start()
     story = []

@@ -34,14 +34,14 @@ def ring(places: dict[Member, str]) -> RingStates:
 IDEAL = ring({A: "d bc", B: "a cd", C: "b da", D: "c ab"})
 
 
-def test_the_ideal_ring_has_no_flaw() -> None:
+def test_ideal_ring_has_no_violations() -> None:
     assert find_violations(IDEAL) == []
     assert compare_with_ideal(IDEAL, 2) == []
     assert principals(IDEAL) == {A, B, C, D}
     assert compare_with_ideal(ring({A: "a a"}), 2) == []
 
 
-def test_a_wrong_list_and_a_wrong_predecessor_are_flaws() -> None:
+def test_wrong_successors_or_predecessor_differ_from_ideal_ring() -> None:
     assert any("successors" in flaw for flaw in compare_with_ideal(IDEAL, 3))
     assert compare_with_ideal(ring({A: "b b", B: "b a"}), 2) == [
         "b:" + str(B.address.port) + flaw_of_b()
@@ -52,24 +52,24 @@ def flaw_of_b() -> str:
     return f" has predecessor {B}, not {A}"
 
 
-def test_r1_a_list_of_the_dead() -> None:
+def test_successor_list_of_only_dead_members_violates_r1() -> None:
     assert any(text.startswith("R1") for text in find_violations(ring({A: "d bc", D: "a ab"})))
 
 
-def test_r2_disorder_repetition_and_self() -> None:
+def test_unordered_duplicate_or_self_successor_violates_r2() -> None:
     for text in ("d cb", "d bb", "d ab"):
         wrong = find_violations(ring({A: text, B: "a cd", C: "b da", D: "c ab"}))
         assert any(line.startswith("R2") for line in wrong), text
 
 
-def test_r3_two_rings_and_a_ring_that_goes_round_twice() -> None:
+def test_disjoint_rings_or_double_loop_violate_r3() -> None:
     two = find_violations(ring({A: "c c", C: "a a", B: "d d", D: "b b"}))
     assert any("2 rings" in text for text in two)
     twice = find_violations(ring({A: "d c", C: "a b", B: "c d", D: "b a"}))
     assert any("goes round 2 times" in text for text in twice)
 
 
-def test_r5_a_skipped_member_is_no_principal() -> None:
+def test_skipped_member_is_not_a_principal() -> None:
     skipping = ring({A: "d cd", B: "a cd", C: "b da", D: "c ab"})
     assert principals(skipping) == {A, C, D}
     assert lost_principals(principals(IDEAL), principals(skipping), skipping) != []
@@ -77,7 +77,7 @@ def test_r5_a_skipped_member_is_no_principal() -> None:
     assert lost_principals(principals(IDEAL), principals(without_b), without_b) == []
 
 
-def test_r5_an_earlier_incarnation_does_not_stand_for_the_member() -> None:
+def test_member_listed_only_by_old_incarnation_is_not_a_principal() -> None:
     old = Member(B.address, 0)
     states = index_by_member(
         [Neighbours(A, B, (old, C)), Neighbours(B, A, (C, A)), Neighbours(C, B, (A, B))]
@@ -85,7 +85,7 @@ def test_r5_an_earlier_incarnation_does_not_stand_for_the_member() -> None:
     assert B not in principals(states)
 
 
-def test_r5_an_earlier_incarnation_that_ends_a_list_hides_no_skipped_member() -> None:
+def test_old_incarnation_at_end_of_list_does_not_hide_skipped_member() -> None:
     """Else B would be a principal only for as long as C lives again."""
     old = Member(C.address, 0)
     with_c = index_by_member(
@@ -101,7 +101,7 @@ def test_r5_an_earlier_incarnation_that_ends_a_list_hides_no_skipped_member() ->
     assert B not in principals(without)
 
 
-def test_r6_a_pointer_from_nowhere() -> None:
+def test_unverified_pointer_violates_r6() -> None:
     before = Neighbours(A, D, (B, C))
     assert unverified_pointers(before, Neighbours(A, D, (C, D)), ()) == [], "next in the list"
     assert unverified_pointers(before, Neighbours(A, D, (D,)), ()) != []
@@ -117,7 +117,7 @@ LISTS = st.dictionaries(
 
 
 @given(LISTS)
-def test_principals_are_those_that_no_pair_skips(lists: dict[Member, list[Member]]) -> None:
+def test_principals_match_brute_force_definition(lists: dict[Member, list[Member]]) -> None:
     """The definition, word by word, beside the count of runs."""
     states = index_by_member([Neighbours(m, m, tuple(named)) for m, named in lists.items()])
     taken = {member.address: member for member in states}

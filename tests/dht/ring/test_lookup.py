@@ -28,7 +28,7 @@ def ring() -> SmallRing:
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 9])
-def test_every_member_and_client_finds_the_owner_that_sorting_finds(size: int) -> None:
+def test_member_and_client_lookups_find_correct_owner(size: int) -> None:
     ring = settled(ADDRESSES[:size])
     for key in range(40):
         target = identifier_of(f"key {key}")
@@ -38,7 +38,7 @@ def test_every_member_and_client_finds_the_owner_that_sorting_finds(size: int) -
 
 
 @pytest.mark.parametrize("address", ADDRESSES[:5])
-def test_a_member_owns_its_own_place_and_not_the_one_behind(address: Address) -> None:
+def test_member_owns_its_identifier_but_not_next_identifier(address: Address) -> None:
     ring = settled(ADDRESSES[:5])
     here = address.identifier
     behind = Identifier(here + 1)
@@ -47,14 +47,16 @@ def test_a_member_owns_its_own_place_and_not_the_one_behind(address: Address) ->
     assert perform(lookup(behind, [ADDRESSES[0]]), ring.ask)[0].address != address
 
 
-def test_the_owner_is_followed_by_its_successors(ring: SmallRing) -> None:
+def test_lookup_returns_owner_followed_by_successors(ring: SmallRing) -> None:
     owner, *rest = perform(lookup(identifier_of("some key"), [ADDRESSES[0]]), ring.ask)
     assert tuple(rest) == ring.up[owner.address].successors
 
 
 @pytest.mark.parametrize("rounds", [0, 1, 2])
 @pytest.mark.parametrize("size", [3, 5])
-def test_if_a_node_of_a_new_ring_freezes_most_of_each_line_answers(size: int, rounds: int) -> None:
+def test_lookup_in_new_ring_returns_live_majority_if_one_node_freezes(
+    size: int, rounds: int
+) -> None:
     """Otherwise no block can be stored there."""
     for victim in ADDRESSES[:size]:
         ring = SmallRing()
@@ -71,7 +73,7 @@ def test_if_a_node_of_a_new_ring_freezes_most_of_each_line_answers(size: int, ro
                 assert len(living & {*line}) > len(line) / 2
 
 
-def test_with_the_view_the_first_asked_names_the_owner(ring: SmallRing) -> None:
+def test_lookup_with_full_view_needs_at_most_two_requests(ring: SmallRing) -> None:
     for key in range(100):
         ring.asked.clear()
         perform(lookup(identifier_of(f"key {key}"), [ADDRESSES[key % 24]]), ring.ask)
@@ -79,7 +81,7 @@ def test_with_the_view_the_first_asked_names_the_owner(ring: SmallRing) -> None:
     assert not any(member.fingers.members() for member in ring.up.values())
 
 
-def test_in_a_ring_larger_than_the_view_fingers_keep_lookups_short() -> None:
+def test_fingers_keep_lookups_short_in_ring_larger_than_view() -> None:
     ring = settled(ADDRESSES, successors_max=4, view_max=5)
     ring.rounds(20)  # for the fingers
     asks = []
@@ -94,7 +96,7 @@ def test_in_a_ring_larger_than_the_view_fingers_keep_lookups_short() -> None:
 @pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.data())
-def test_lookups_go_round_the_dead(data: st.DataObject) -> None:
+def test_lookup_routes_around_dead_members(data: st.DataObject) -> None:
     ring = settled(ADDRESSES[:12], successors_max=6)
     dead = data.draw(st.sets(st.sampled_from(ADDRESSES[:12]), max_size=5))
     for address in dead:
@@ -104,7 +106,7 @@ def test_lookups_go_round_the_dead(data: st.DataObject) -> None:
     assert perform(lookup(key, [start]), ring.ask)[0] == ring.owner(key)
 
 
-def test_a_wrongly_suspected_owner_keeps_its_keys() -> None:
+def test_wrongly_suspected_owner_keeps_its_keys() -> None:
     ring = settled(in_ring_order(4))
     a, b, c, d = ring.up.values()
     for member in (a, c, d):
@@ -112,7 +114,7 @@ def test_a_wrongly_suspected_owner_keeps_its_keys() -> None:
     assert perform(lookup(b.me.identifier, [d.me.address]), ring.ask)[0] == b.me
 
 
-def test_an_owner_that_few_know_is_found_through_the_one_behind_it() -> None:
+def test_newly_joined_owner_is_found_through_its_successor() -> None:
     """b has joined between a and c and told c; a has not heard of it."""
     ring = settled(in_ring_order(4)[::2])
     a, c = ring.up.values()
@@ -122,7 +124,7 @@ def test_an_owner_that_few_know_is_found_through_the_one_behind_it() -> None:
     assert perform(lookup(b.me.identifier, [a.me.address]), ring.ask)[0] == b.me
 
 
-def test_a_failed_lookup_names_the_members_asked_and_their_errors() -> None:
+def test_failed_lookup_lists_queried_members_and_their_errors() -> None:
     ring = SmallRing()
     outside = ring.new(Address("outside", 1))
     gone = Address("gone", 2)
@@ -133,12 +135,12 @@ def test_a_failed_lookup_names_the_members_asked_and_their_errors() -> None:
     assert "; outside:1 is not in the ring" in text
 
 
-def test_a_lookup_without_addresses_has_a_clear_error() -> None:
+def test_lookup_without_addresses_raises_clear_error() -> None:
     with pytest.raises(Unreachable, match="no address is known"):
         perform(lookup(Identifier(7), []), SmallRing().ask)
 
 
-def test_a_lookup_among_liars_ends() -> None:
+def test_lookup_terminates_despite_endless_bogus_routes() -> None:
     """Each answer names new members, none of which owns anything."""
     asked: list[Address] = []
 
@@ -152,12 +154,12 @@ def test_a_lookup_among_liars_ends() -> None:
     assert len(set(asked)) == len(asked), "nobody is asked twice"
 
 
-def test_a_reply_that_is_no_route_counts_as_a_failure() -> None:
+def test_non_route_reply_counts_as_failure() -> None:
     with pytest.raises(Unreachable, match="not today"):
         perform(lookup(Identifier(7), [Address("a", 1)]), lambda _: No("not today"))
 
 
-def test_a_lookup_that_fails_names_some_members_and_the_number_of_others() -> None:
+def test_lookup_error_truncates_long_list_of_failed_members() -> None:
     gone = [Address("gone", port) for port in range(1, 21)]
     with pytest.raises(Unreachable, match=rf"; and {20 - LISTED_FAILURES_MAX} more") as caught:
         perform(lookup(identifier_of("some key"), gone), SmallRing().ask)

@@ -34,7 +34,7 @@ def rounds(ring: SmallRing, drivers: list[RingService], seconds: float) -> None:
             driver.maintain()
 
 
-def test_rings_that_begin_together_soon_become_one() -> None:
+def test_rings_created_simultaneously_merge_quickly() -> None:
     ring = SmallRing()
     first, second = driven(ring, A), driven(ring, B)
     first.create(seeds=[Address("gone", 1), Address("gone", 2), B])
@@ -43,7 +43,7 @@ def test_rings_that_begin_together_soon_become_one() -> None:
     assert {member.address for member in first.members() or ()} == {A, B}
 
 
-def test_a_node_joins_a_ring_whose_members_answer_slowly(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_joins_ring_with_slow_members(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("map_reduce.dht.ring.service.JOIN_RETRY_S", 0.0)
     ring = SmallRing()
     first, second = driven(ring, A), driven(ring, B)
@@ -61,7 +61,7 @@ def test_a_node_joins_a_ring_whose_members_answer_slowly(monkeypatch: pytest.Mon
     assert [member.address for member in second.view()[1]] == [A]
 
 
-def test_members_seldom_look_for_another_ring_and_only_outside_their_own() -> None:
+def test_search_for_other_rings_is_infrequent_and_skips_known_members() -> None:
     ring = SmallRing()
     first, second = driven(ring, A), driven(ring, B)
     first.create()
@@ -79,7 +79,7 @@ def test_members_seldom_look_for_another_ring_and_only_outside_their_own() -> No
     assert sum(ask.address == gone for ask in ring.asked) == 2
 
 
-def test_a_node_that_leaves_is_missed_at_once() -> None:
+def test_graceful_leave_is_noticed_immediately() -> None:
     ring = SmallRing()
     first, second = driven(ring, A), driven(ring, B)
     first.create()
@@ -93,7 +93,7 @@ def test_a_node_that_leaves_is_missed_at_once() -> None:
     assert first.view() == (ring.up[A].me, (ring.up[A].me,))
 
 
-def test_a_node_that_finds_no_ring_gives_up_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_join_times_out_if_no_ring_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     ring = SmallRing()
     alone = driven(ring, B)
     waits: list[float] = []

@@ -18,7 +18,7 @@ ADDRESSES = in_ring_order(6)
 A, B, C, D, *_ = ADDRESSES
 
 
-def test_one_member_is_a_ring_and_owns_everything() -> None:
+def test_single_member_owns_all_identifiers() -> None:
     member = SmallRing().begin(A)
     assert member.alone
     assert member.predecessor == member.me
@@ -26,7 +26,7 @@ def test_one_member_is_a_ring_and_owns_everything() -> None:
 
 
 @pytest.mark.parametrize("size", range(2, 7))
-def test_joiners_come_to_an_ideal_ring_and_no_step_breaks_it(size: int) -> None:
+def test_joins_preserve_invariants_and_converge_to_ideal_ring(size: int) -> None:
     ring = SmallRing(successors_max=4)
     ring.begin(A)
     for address in ADDRESSES[1:size]:
@@ -38,14 +38,14 @@ def test_joiners_come_to_an_ideal_ring_and_no_step_breaks_it(size: int) -> None:
     assert compare_with_ideal(ring.state(), 4) == []
 
 
-def test_every_place_has_exactly_one_owner() -> None:
+def test_every_identifier_has_exactly_one_owner() -> None:
     ring = settled(ADDRESSES)
     for address in ADDRESSES:
         owners = [m for m in ring.up.values() if m.owns(address.identifier)]
         assert [m.me.address for m in owners] == [address]
 
 
-def test_every_member_finds_the_owner_of_every_place() -> None:
+def test_every_member_finds_owner_of_every_identifier() -> None:
     ring = settled(ADDRESSES, successors_max=2, view_max=2)
     for member in ring.up.values():
         for address in ADDRESSES:
@@ -53,13 +53,13 @@ def test_every_member_finds_the_owner_of_every_place() -> None:
             assert owner == ring.owner(address.identifier)
 
 
-def test_a_joiner_needs_a_member_that_answers() -> None:
+def test_join_through_unreachable_member_fails() -> None:
     ring = SmallRing()
     with pytest.raises(Unreachable, match="b:"):
         ring.join(A, B)
 
 
-def test_a_busy_place_to_join_is_refused_after_a_while() -> None:
+def test_join_is_rejected_while_predecessor_stays_busy() -> None:
     ring = settled([A, C])
     stabilize = ring.up[A].stabilize()
     next(stabilize)
@@ -69,7 +69,7 @@ def test_a_busy_place_to_join_is_refused_after_a_while() -> None:
     perform(ring.up[B].join([A]), ring.ask)
 
 
-def test_a_list_in_the_making_is_not_given_away_but_pings_are_answered() -> None:
+def test_stabilizing_member_withholds_neighbours_but_responds_to_pings() -> None:
     ring = settled([A, B])
     member = ring.up[A]
     stabilize = member.stabilize()
@@ -81,13 +81,13 @@ def test_a_list_in_the_making_is_not_given_away_but_pings_are_answered() -> None
     assert isinstance(member.handle(GetNeighbours()), Neighbours)
 
 
-def test_a_node_outside_a_ring_names_no_neighbours_and_refuses_notices() -> None:
+def test_node_outside_ring_has_no_neighbours_and_rejects_notify() -> None:
     member = SmallRing().new(A)
     assert member.handle(GetNeighbours()) == Neighbours(member.me, None, ())
     assert isinstance(member.handle(Notify(SmallRing().new(B).me)), No)
 
 
-def test_only_the_dead_are_dropped() -> None:
+def test_successor_is_dropped_only_after_being_declared_dead() -> None:
     ring = settled([A, B, C])
     del ring.up[B]
     ring.rounds(4)
@@ -97,7 +97,7 @@ def test_only_the_dead_are_dropped() -> None:
     assert is_ideal(ring.state(), 4)
 
 
-def test_a_restarted_member_takes_its_place_again_at_once() -> None:
+def test_restarted_member_rejoins_without_waiting_for_timeout() -> None:
     ring = settled([A, B, C])
     old = ring.up.pop(B).me
     ring.join(B, A)
@@ -106,7 +106,7 @@ def test_a_restarted_member_takes_its_place_again_at_once() -> None:
     assert ring.up[A].believed_dead(old)
 
 
-def test_a_leaver_is_closed_over_at_once() -> None:
+def test_ring_heals_quickly_after_graceful_leave() -> None:
     ring = settled([A, B, C])
     leaver = ring.up[B]
     perform(leaver.leave(), ring.ask)
@@ -116,13 +116,13 @@ def test_a_leaver_is_closed_over_at_once() -> None:
     assert is_ideal(ring.state(), 4)
 
 
-def test_a_member_that_left_is_not_taken_back() -> None:
+def test_notify_from_departed_member_is_rejected() -> None:
     ring = settled([A, B])
     perform(ring.up[B].leave(), ring.ask)
     assert isinstance(ring.up[A].handle(Notify(ring.up[B].me)), No)
 
 
-def test_of_two_either_carries_on_alone() -> None:
+def test_survivor_of_two_member_ring_continues_alone() -> None:
     ring = settled([A, B])
     del ring.up[B]
     ring.rounds(16)
@@ -130,7 +130,7 @@ def test_of_two_either_carries_on_alone() -> None:
     assert ring.up[A].owns(B.identifier)
 
 
-def test_of_three_the_last_does_not_carry_on_when_two_vanish_at_once() -> None:
+def test_survivor_of_three_member_ring_stops_serving_if_both_peers_vanish() -> None:
     ring = settled([A, B, C])
     del ring.up[B], ring.up[C]
     ring.rounds(40)
@@ -149,7 +149,7 @@ def test_of_three_the_last_does_not_carry_on_when_two_vanish_at_once() -> None:
     assert is_ideal(ring.state(), 4)
 
 
-def test_of_three_the_last_carries_on_when_both_left_in_order() -> None:
+def test_last_member_continues_alone_after_both_peers_leave_gracefully() -> None:
     ring = settled([A, B, C])
     for address in (B, C):
         perform(ring.up[address].leave(), ring.ask)
@@ -158,7 +158,7 @@ def test_of_three_the_last_carries_on_when_both_left_in_order() -> None:
     assert ring.up[A].alone
 
 
-def test_a_late_message_of_a_member_that_has_left_does_not_bring_it_back() -> None:
+def test_late_message_does_not_restore_departed_member() -> None:
     ring = settled([A, B, C])
     left = ring.up[B].me
     perform(ring.up[B].leave(), ring.ask)
@@ -168,7 +168,7 @@ def test_a_late_message_of_a_member_that_has_left_does_not_bring_it_back() -> No
     assert left not in ring.up[A].acquaintances.view()
 
 
-def test_a_member_that_was_cut_off_is_back_with_the_first_answer() -> None:
+def test_isolated_member_recovers_when_peers_respond_again() -> None:
     ring = settled([A, B, C])
     away = {address: ring.up.pop(address) for address in (B, C)}
     ring.rounds(40)
@@ -179,7 +179,7 @@ def test_a_member_that_was_cut_off_is_back_with_the_first_answer() -> None:
     assert not ring.up[A].cut_off
 
 
-def test_two_rings_that_remember_each_other_become_one() -> None:
+def test_partitioned_rings_merge_after_reconnecting() -> None:
     ring = settled(ADDRESSES[:4])
     halves = ({A, C}, {B, D})
     everybody = dict(ring.up)
@@ -193,7 +193,7 @@ def test_two_rings_that_remember_each_other_become_one() -> None:
     assert compare_with_ideal(ring.state(), 4) == []
 
 
-def test_a_member_that_finds_another_ring_learns_its_successor_at_once() -> None:
+def test_member_that_discovers_other_ring_learns_successor_immediately() -> None:
     ring = settled([C, A])
     away = ring.up.pop(A)
     ring.rounds(40)
@@ -204,7 +204,7 @@ def test_a_member_that_finds_another_ring_learns_its_successor_at_once() -> None
     assert successor in away.acquaintances.view()
 
 
-def test_a_joiner_that_died_unseen_leaves_nothing_behind() -> None:
+def test_ring_recovers_if_member_dies_right_after_joining() -> None:
     ring = SmallRing()
     first = ring.begin(A)
     joiner = ring.join(B, A)
@@ -218,7 +218,7 @@ def test_a_joiner_that_died_unseen_leaves_nothing_behind() -> None:
     assert is_ideal(ring.state(), 4)
 
 
-def test_the_predecessor_is_replaced_by_one_that_is_nearer_or_if_dead() -> None:
+def test_predecessor_is_replaced_only_if_dead_or_candidate_is_closer() -> None:
     ring = settled([A, C])
     c = ring.up[C]
     a, b = ring.up[A].me, ring.new(B).me
@@ -231,7 +231,7 @@ def test_the_predecessor_is_replaced_by_one_that_is_nearer_or_if_dead() -> None:
     assert c.predecessor == a
 
 
-def test_a_member_settles() -> None:
+def test_member_becomes_stable_a_few_rounds_after_join() -> None:
     ring = SmallRing()
     ring.begin(A)
     ring.join(B, A)
@@ -241,7 +241,7 @@ def test_a_member_settles() -> None:
     assert ring.up[A].settled
 
 
-def test_every_member_names_all_members_unless_it_cannot_know_them() -> None:
+def test_member_list_is_complete_or_none() -> None:
     ring = settled([A, B, C, D])
     for member in ring.up.values():
         named = member.members()
@@ -254,14 +254,14 @@ def test_every_member_names_all_members_unless_it_cannot_know_them() -> None:
     assert small.up[A].members() is None, "there may be more"
 
 
-def test_contacts_are_all_known_addresses() -> None:
+def test_contacts_include_members_and_seeds() -> None:
     ring = settled([A, B, C])
     gone = Address("gone", 1)
     ring.up[A].acquaintances.remember_seeds([gone])
     assert set(ring.up[A].contacts()) == {B, C, gone}
 
 
-def test_a_suspected_successor_is_asked_in_each_round() -> None:
+def test_probe_pings_suspected_successor_and_clears_suspicion() -> None:
     ring = settled(ADDRESSES)
     member = ring.up[A]
     suspect = member.successors[0]

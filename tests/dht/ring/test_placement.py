@@ -24,7 +24,7 @@ def owner_by_brute_force(ring, name):
     st.lists(st.integers(0, 3), max_size=9),
     st.lists(st.tuples(st.integers(1, 5), st.integers(0, 3)), max_size=30),
 )
-def test_the_owner_with_the_least_load_is_chosen_and_charged(count, known, blocks):
+def test_least_loaded_owner_is_chosen_and_its_load_increases(count, known, blocks):
     ring = members(count)
     loads = dict(zip(ring, known, strict=False))
     placement = BlockPlacement(ring, loads)
@@ -47,7 +47,7 @@ def fullest(ring, choices, blocks=8000):
     return max(placement.loads.values()) * len(ring) / blocks
 
 
-def test_choices_balance_the_load_of_owners():
+def test_more_candidate_names_improve_load_balance():
     ring = members(100)
     one, two, four = (fullest(ring, choices) for choices in (1, 2, CHOICES))
     assert one > 3
@@ -55,7 +55,7 @@ def test_choices_balance_the_load_of_owners():
     assert four < 1.4
 
 
-def test_a_newcomer_without_load_gets_the_blocks():
+def test_new_member_without_load_receives_new_blocks():
     *old, new = ring = members(12)
     placement = BlockPlacement(ring, dict.fromkeys(old, 10.0**6))
     chosen = [

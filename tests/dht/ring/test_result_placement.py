@@ -21,13 +21,13 @@ def owned(placed):
     return [sum(owner(name) == member for name in placed) for member in MEMBERS]
 
 
-def test_results_are_spread_over_the_nodes_that_are_known():
+def test_results_are_balanced_across_known_nodes():
     placing = BlockBalancer(lambda: MEMBERS)
     placed = [*results(placing, 0, 400)]
     assert max(owned(placed)) < 1.6 * 50
 
 
-def test_a_joiner_gets_more_until_it_has_as_much():
+def test_new_node_is_preferred_while_least_loaded():
     known = MEMBERS[:7]
     placing = BlockBalancer(lambda: known)
     for _ in results(placing, 0, 200):
@@ -43,6 +43,6 @@ def test_a_joiner_gets_more_until_it_has_as_much():
     assert owned(placed)[7] == could
 
 
-def test_without_a_ring_results_have_their_first_names():
+def test_results_use_default_names_without_ring():
     placing = BlockBalancer(list)
     assert [*results(placing, 3, 1)] == [names.result(AttemptId("job", "reduce", 3, 0))]

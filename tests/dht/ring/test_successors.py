@@ -15,25 +15,25 @@ A, B, C, D, *_ = MEMBERS
 members = st.sampled_from(MEMBERS)
 
 
-def test_a_list_ends_before_its_owner() -> None:
+def test_successor_list_stops_before_owner() -> None:
     assert truncate_successors(A, B, (C, D, A, B), 16) == (B, C, D)
 
 
-def test_a_list_ends_before_an_earlier_incarnation_of_its_owner() -> None:
+def test_successor_list_stops_before_old_incarnation_of_owner() -> None:
     assert truncate_successors(A, B, (C, Member(A.address, 0), D), 16) == (B, C)
 
 
-def test_a_list_is_no_longer_than_allowed() -> None:
+def test_successor_list_is_truncated_to_maximum_length() -> None:
     assert truncate_successors(A, B, (C, D), 2) == (B, C)
 
 
-def test_successors_out_of_order_are_left_out() -> None:
+def test_out_of_order_successors_are_dropped() -> None:
     assert truncate_successors(A, C, (B, D), 16) == (C,)
     assert truncate_successors(A, B, (B, C), 16) == (B,)
 
 
 @given(members, members, st.lists(members), st.integers(1, 6))
-def test_any_list_is_ordered_short_and_without_its_owner(
+def test_successor_list_is_always_ordered_bounded_and_excludes_owner(
     owner: Member, head: Member, rest: list[Member], length_max: int
 ) -> None:
     if head == owner:
@@ -46,7 +46,7 @@ def test_any_list_is_ordered_short_and_without_its_owner(
     assert len(chain) <= length_max
 
 
-def test_a_list_goes_round_if_it_names_its_owner_in_order() -> None:
+def test_list_covers_whole_ring_if_it_reaches_owner_in_order() -> None:
     assert covers_whole_ring(A, B, (C, A))
     assert covers_whole_ring(A, B, (A,))
     assert not covers_whole_ring(A, B, (C, D))

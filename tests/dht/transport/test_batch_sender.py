@@ -128,25 +128,25 @@ def together(post, network, callbacks, *tasks):
     gate.set()
 
 
-def test_messages_put_during_a_call_are_sent_together_and_in_order(post, network, callbacks):
+def test_messages_queued_during_call_are_batched_in_order(post, network, callbacks):
     together(post, network, callbacks, 1, 2, 3)
     assert callbacks.await_all(4) == [Done()] * 4
     assert network.requests == [(NODE.address, [0]), (NODE.address, [1, 2, 3])]
 
 
-def test_a_batch_is_bounded_in_number(post, network, callbacks):
+def test_batch_size_is_bounded(post, network, callbacks):
     together(post, network, callbacks, *range(1, 2 * ITEMS_MAX + 2))
     callbacks.await_all(2 * ITEMS_MAX + 2)
     assert [len(tasks) for _, tasks in network.requests] == [1, ITEMS_MAX, ITEMS_MAX, 1]
 
 
-def test_each_has_an_answer_of_its_own(post, network, callbacks):
+def test_each_batched_message_gets_its_own_response(post, network, callbacks):
     network.answers = {1: Busy(), 3: No("no")}
     together(post, network, callbacks, 1, 2, 3)
     assert callbacks.await_all(4) == [Done(), Busy(), Done(), No("no")]
 
 
-def test_one_that_cannot_be_read_does_no_harm_to_the_others(post, network, callbacks):
+def test_undecodable_message_does_not_fail_rest_of_batch(post, network, callbacks):
     network.unreadable = {2}
     together(post, network, callbacks, 1, 2, 3)
     answers = callbacks.await_all(4)
@@ -155,7 +155,9 @@ def test_one_that_cannot_be_read_does_no_harm_to_the_others(post, network, callb
     assert [tasks for _, tasks in network.requests] == [[0], [1, 2, 3], [1], [2], [3]]
 
 
-def test_a_peer_that_dies_while_it_is_asked_one_by_one_is_waited_for_once(post, network, callbacks):
+def test_peer_death_during_individual_retries_fails_rest_without_more_calls(
+    post, network, callbacks
+):
     plain, asked = network.call, []
 
     def call(peer, request, timeout_s):
@@ -175,14 +177,14 @@ def test_a_peer_that_dies_while_it_is_asked_one_by_one_is_waited_for_once(post, 
     assert not network.arrived.acquire(blocking=False)
 
 
-def test_a_batch_that_is_answered_in_part_is_asked_one_by_one(post, network, callbacks):
+def test_batch_with_incomplete_response_is_retried_individually(post, network, callbacks):
     network.lose = 1
     put(post, callbacks, 1, 2)
     post.flush()
     assert callbacks.await_all(2) == [Done(), Done()]
 
 
-def test_one_that_cannot_be_encoded_does_no_harm_to_the_others(post, callbacks):
+def test_unencodable_message_does_not_fail_rest_of_batch(post, callbacks):
     post.put(
         NODE.address, 1, StopAttempt(AttemptId("job", "map", 1 << 70, 0), 1), callbacks.hear(1)
     )
@@ -193,9 +195,7 @@ def test_one_that_cannot_be_encoded_does_no_harm_to_the_others(post, callbacks):
     assert answers[1] == Done()
 
 
-def test_all_items_of_a_batch_fail_if_its_peer_dies_and_later_items_are_sent(
-    post, network, callbacks
-):
+def test_peer_death_fails_pending_messages_but_later_messages_are_sent(post, network, callbacks):
     gate = network.gates[NODE.address] = threading.Event()
     put(post, callbacks, 0, 1)
     post.flush()
@@ -212,7 +212,7 @@ def test_all_items_of_a_batch_fail_if_its_peer_dies_and_later_items_are_sent(
     assert network.requests == [(NODE.address, [3])]
 
 
-def test_a_silent_peer_does_not_delay_other_peers(post, network, callbacks):
+def test_unresponsive_peer_does_not_delay_other_peers(post, network, callbacks):
     gate = threading.Event()
     for number in range(SENDERS_MAX - 1):
         silent = Member(Address("silent", number), 1)
@@ -227,7 +227,7 @@ def test_a_silent_peer_does_not_delay_other_peers(post, network, callbacks):
     callbacks.await_all(2 + 3 * (SENDERS_MAX - 1))
 
 
-def test_a_failing_callback_does_not_affect_other_items(post, network, callbacks):
+def test_failing_callback_does_not_affect_other_messages(post, network, callbacks):
     def fault(answer):
         raise ZeroDivisionError
 
@@ -239,7 +239,7 @@ def test_a_failing_callback_does_not_affect_other_items(post, network, callbacks
     assert callbacks.await_all(2) == [Done(), Done()]
 
 
-def test_a_message_to_this_node_itself_needs_no_thread(network, callbacks):
+def test_message_to_local_node_is_handled_in_calling_thread(network, callbacks):
     def handler(request):
         return handle_each(request.body.orders, lambda order: Done())
 
@@ -251,7 +251,7 @@ def test_a_message_to_this_node_itself_needs_no_thread(network, callbacks):
     post.close()
 
 
-def test_a_fault_of_the_handler_in_one_is_that_ones_alone():
+def test_handler_exception_affects_only_one_message_of_batch():
     def answer(task):
         return Done() if 1 // task else Busy()
 
@@ -260,7 +260,7 @@ def test_a_fault_of_the_handler_in_one_is_that_ones_alone():
     assert "ZeroDivisionError" in fault.reason
 
 
-def test_closing_awaits_batches_in_flight_and_drops_queued_items(network, callbacks):
+def test_close_waits_for_in_flight_batches_and_drops_queued_messages(network, callbacks):
     post = post_of(network)
     gate = network.gates[NODE.address] = threading.Event()
     put(post, callbacks, 0)
@@ -279,7 +279,7 @@ def test_closing_awaits_batches_in_flight_and_drops_queued_items(network, callba
     assert network.requests == [(NODE.address, [0])]
 
 
-def test_an_unexpected_transport_error_reaches_the_callback(post, network, callbacks):
+def test_unexpected_transport_error_is_passed_to_callback(post, network, callbacks):
     def call(peer, request, timeout_s):
         raise ZeroDivisionError
 
@@ -311,7 +311,7 @@ def start(task):
     return Start(NODE, attempt(task), CheckWork(), False)
 
 
-def test_an_attempt_is_stopped_after_its_start_or_never_started(orders, network, scheduler_events):
+def test_stop_order_follows_sent_start_or_cancels_queued_start(orders, network, scheduler_events):
     received = []
     network.call = recording(network.call, received)
     gate = network.gates[NODE.address] = threading.Event()
@@ -338,7 +338,7 @@ def recording(call, received):
     return record
 
 
-def test_a_scheduler_gets_the_answer_to_each_order(orders, network, scheduler_events):
+def test_scheduler_receives_response_to_each_order(orders, network, scheduler_events):
     network.answers = {1: Busy(), 2: No("no such thing")}
     for task in range(3):
         orders.start(start(task))
@@ -350,7 +350,7 @@ def test_a_scheduler_gets_the_answer_to_each_order(orders, network, scheduler_ev
     assert "no such thing" in third.reason
 
 
-def test_a_scheduler_gets_an_error_for_each_unanswered_order(orders, network, scheduler_events):
+def test_scheduler_receives_error_for_each_order_to_dead_node(orders, network, scheduler_events):
     network.dead.add(NODE.address)
     for task in range(3):
         orders.start(start(task))

@@ -78,7 +78,7 @@ def never_reads_its_replies(hand: Hand) -> None:
     ],
     ids=lambda behave: behave.__name__,
 )
-def test_idle_connections_beyond_the_limit_block_no_caller(
+def test_excess_idle_connections_do_not_block_callers(
     node: Node, hands: Hands, behave: Callable[[Hand], None]
 ) -> None:
     for _ in range(5 * FEW):
@@ -88,7 +88,7 @@ def test_idle_connections_beyond_the_limit_block_no_caller(
     eventually(lambda: node.threads() <= FEW)
 
 
-def test_reset_after_garbage_while_the_pool_is_full(node: Node, hands: Hands) -> None:
+def test_node_survives_garbage_and_resets_at_connection_limit(node: Node, hands: Hands) -> None:
     for _ in range(FEW):
         hands(node.address).greet()
     for number in range(200):
@@ -98,7 +98,7 @@ def test_reset_after_garbage_while_the_pool_is_full(node: Node, hands: Hands) ->
     node.assert_unharmed()
 
 
-def test_resets_while_every_handler_is_at_work(
+def test_node_survives_resets_while_all_handlers_are_busy(
     node: Node, client: PyroTransport, hands: Hands
 ) -> None:
     node.pause.clear()
@@ -121,7 +121,7 @@ def test_resets_while_every_handler_is_at_work(
     node.assert_unharmed()
 
 
-def test_a_connection_that_finds_no_memory_does_not_affect_others(
+def test_error_accepting_one_connection_does_not_affect_later_connections(
     node: Node,
     hands: Hands,
     monkeypatch: pytest.MonkeyPatch,
@@ -142,7 +142,7 @@ def test_a_connection_that_finds_no_memory_does_not_affect_others(
     node.assert_unharmed()
 
 
-def test_a_process_out_of_descriptors_accepts_again_later(
+def test_node_recovers_from_file_descriptor_exhaustion(
     node: Node, caplog: pytest.LogCaptureFixture
 ) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -156,12 +156,12 @@ def test_a_process_out_of_descriptors_accepts_again_later(
     node.assert_unharmed()
 
 
-def test_a_connection_that_has_its_reply_counts_as_idle(node: Node, client: PyroTransport) -> None:
+def test_connection_becomes_idle_after_reply(node: Node, client: PyroTransport) -> None:
     client.call(node.address, PING_REQUEST, PATIENCE_S)
     eventually(lambda: node.stages() == [ConnectionStage.IDLE])
 
 
-def test_a_working_connection_is_kept_and_the_longest_idle_one_closed(
+def test_eviction_closes_longest_idle_connection_and_keeps_busy_connection(
     node: Node, hands: Hands
 ) -> None:
     node.pause.clear()
@@ -207,7 +207,7 @@ ONLY_LINUX = pytest.mark.skipif(
 
 
 @ONLY_LINUX
-def test_a_flood_from_one_address_leaves_others_the_time_to_greet(
+def test_connection_flood_from_one_address_does_not_block_other_handshakes(
     hands: Hands, transport: Transports
 ) -> None:
     node = transport(
@@ -225,7 +225,7 @@ def test_a_flood_from_one_address_leaves_others_the_time_to_greet(
         assert wire.decode_reply(hand.receive()[25:]) == Done()
 
 
-def test_bounds_for_each_address_are_for_networks() -> None:
+def test_per_address_limits_apply_only_outside_loopback() -> None:
     assert (
         ConnectionLimits.at(Address("127.0.0.1", 1))
         == ConnectionLimits.at(Address("localhost", 1))
@@ -236,7 +236,7 @@ def test_bounds_for_each_address_are_for_networks() -> None:
 
 
 @ONLY_LINUX
-def test_an_address_at_its_bound_pushes_out_only_its_own(
+def test_address_at_connection_limit_evicts_only_its_own_connections(
     hands: Hands, transport: Transports
 ) -> None:
     node = transport(request_handlers_max=4, limits=ConnectionLimits(connections_per_address_max=2))
@@ -254,7 +254,9 @@ def test_an_address_at_its_bound_pushes_out_only_its_own(
 
 
 @pytest.mark.parametrize("stage", ["greeting", "idle", "frame"])
-def test_each_stage_has_its_time(hands: Hands, transport: Transports, stage: str) -> None:
+def test_stalled_connection_times_out_in_every_stage(
+    hands: Hands, transport: Transports, stage: str
+) -> None:
     short: dict[str, float] = {f"{stage}_s_max": 0.1}
     node = transport(limits=ConnectionLimits(**short))  # type: ignore[arg-type]
     address = node.listen(Address("127.0.0.1", 0))
@@ -268,7 +270,7 @@ def test_each_stage_has_its_time(hands: Hands, transport: Transports, stage: str
 
 
 @pytest.mark.parametrize("stage", ["greeting", "frame"])
-def test_a_drop_now_and_then_does_not_keep_a_connection(
+def test_trickling_bytes_does_not_extend_connection_timeout(
     hands: Hands, transport: Transports, stage: str
 ) -> None:
     node = transport(limits=ConnectionLimits(handshake_s_max=0.2, frame_s_max=0.2))
@@ -293,7 +295,9 @@ def test_a_drop_now_and_then_does_not_keep_a_connection(
     assert ended
 
 
-def test_many_attackers_at_once(node: Node, client: PyroTransport) -> None:
+def test_node_keeps_serving_during_concurrent_connection_attacks(
+    node: Node, client: PyroTransport
+) -> None:
     """All of the above connections together, from several threads, while others call."""
     draw = random.Random(5)
     behaviours = [silent, half_a_header, half_a_greeting, greeted_and_idle, half_a_request]

@@ -58,7 +58,7 @@ def unusable(folder: Path) -> str:
     return str(caught.value)
 
 
-def test_a_valid_certificate_is_read(tmp_path: Path) -> None:
+def test_valid_certificate_is_loaded_with_strict_tls_settings(tmp_path: Path) -> None:
     loaded = Certificates(make_folder(tmp_path / "n1", hosts=["10.0.0.5", "Node1", "::1"])).loaded
     assert loaded.own.role is Role.NODE
     assert loaded.own.name == "n1"
@@ -70,28 +70,28 @@ def test_a_valid_certificate_is_read(tmp_path: Path) -> None:
     assert loaded.client.check_hostname
 
 
-def test_expired(tmp_path: Path) -> None:
+def test_expired_certificate_is_rejected(tmp_path: Path) -> None:
     text = unusable(make_folder(tmp_path / "n1", days=1, days_ago=2))
     assert "has expired" in text
     assert str(tmp_path / "n1") in text
 
 
-def test_not_valid_yet(tmp_path: Path) -> None:
+def test_not_yet_valid_certificate_is_rejected(tmp_path: Path) -> None:
     assert "not valid yet" in unusable(make_folder(tmp_path / "n1", days_ago=-1))
 
 
-def test_of_another_authority(tmp_path: Path) -> None:
+def test_certificate_from_untrusted_authority_is_rejected(tmp_path: Path) -> None:
     folder = make_folder(tmp_path / "n1", trusted=FOREIGN_AUTHORITY.certificate)
     assert "not in authorities.pem" in unusable(folder)
 
 
-def test_a_key_of_another_certificate(tmp_path: Path) -> None:
+def test_key_of_another_certificate_is_rejected(tmp_path: Path) -> None:
     folder, other = make_folder(tmp_path / "n1"), make_folder(tmp_path / "n2")
     (folder / KEY_NAME).write_bytes((other / KEY_NAME).read_bytes())
     assert "is not the key of" in unusable(folder)
 
 
-def test_swapped_files(tmp_path: Path) -> None:
+def test_swapped_key_and_certificate_files_are_rejected_with_hint(tmp_path: Path) -> None:
     folder = make_folder(tmp_path / "n1")
     certificate, key = folder / "certificate.pem", folder / KEY_NAME
     certificate.rename(folder / "x")
@@ -102,7 +102,7 @@ def test_swapped_files(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["authorities.pem", "certificate.pem", "key.pem"])
 @pytest.mark.parametrize("content", [b"", b"\xff" * 100, b"-----BEGIN CERTIFICATE-----\nAA=="])
-def test_damaged_files(tmp_path: Path, name: str, content: bytes) -> None:
+def test_error_names_damaged_or_missing_file(tmp_path: Path, name: str, content: bytes) -> None:
     folder = make_folder(tmp_path / "n1")
     (folder / name).write_bytes(content)
     assert name in unusable(folder)
@@ -110,7 +110,7 @@ def test_damaged_files(tmp_path: Path, name: str, content: bytes) -> None:
     assert name in unusable(folder)
 
 
-def test_a_key_that_others_may_read(tmp_path: Path) -> None:
+def test_key_readable_by_other_users_is_rejected(tmp_path: Path) -> None:
     folder = make_folder(tmp_path / "n1")
     for mode in (0o644, 0o640, 0o604):
         (folder / KEY_NAME).chmod(mode)
@@ -118,13 +118,13 @@ def test_a_key_that_others_may_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="needs to give a file away")
-def test_a_key_of_another_user(tmp_path: Path) -> None:
+def test_key_owned_by_another_user_is_rejected(tmp_path: Path) -> None:
     folder = make_folder(tmp_path / "n1")
     os.chown(folder / KEY_NAME, 65534, 65534)
     assert "belongs to another user" in unusable(folder)
 
 
-def test_without_a_role(tmp_path: Path) -> None:
+def test_certificate_without_valid_role_is_rejected(tmp_path: Path) -> None:
     class NoRole:
         value = "king"
 
@@ -132,7 +132,7 @@ def test_without_a_role(tmp_path: Path) -> None:
     assert "no role" in unusable(write_folder(tmp_path / "x", AUTHORITY.certificate, own))
 
 
-def test_certificates_end_with_their_authority(tmp_path: Path) -> None:
+def test_certificate_expires_no_later_than_its_authority(tmp_path: Path) -> None:
     old = new_authority(days=5)
     both = AUTHORITY.certificate + old.certificate
     folder = make_folder(tmp_path / "n1", authority=old, trusted=both)
@@ -140,12 +140,14 @@ def test_certificates_end_with_their_authority(tmp_path: Path) -> None:
     assert 4 < (ends_at_s - time.time()) / 86400 < 6
 
 
-def test_soon_out_of_date(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_certificate_close_to_expiry_logs_renewal_hint(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     Certificates(make_folder(tmp_path / "n1", days=3, days_ago=0))
     assert "certs renew" in caplog.text
 
 
-def test_only_hosts_in_the_certificate_are_listened_on(
+def test_node_can_listen_only_on_hosts_in_its_certificate(
     transport: Transports, tmp_path: Path
 ) -> None:
     server = transport(Certificates(make_folder(tmp_path / "n1", hosts=["127.0.0.1"])))
@@ -157,12 +159,12 @@ def test_only_hosts_in_the_certificate_are_listened_on(
     assert server.listen(ANYWHERE).port
 
 
-def test_a_client_listens_nowhere(client: PyroTransport) -> None:
+def test_client_certificate_cannot_be_used_to_listen(client: PyroTransport) -> None:
     with pytest.raises(ConfigError, match="is for client bob"):
         client.listen(ANYWHERE)
 
 
-def test_names_are_listened_on_and_called(
+def test_host_name_certificate_works_by_name_but_not_by_ip_address(
     transport: Transports, tmp_path: Path, client: PyroTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from map_reduce.dht.transport import resolver
@@ -182,7 +184,7 @@ def test_names_are_listened_on_and_called(
         client.call(Address("127.0.0.1", address.port), PING_REQUEST, PATIENCE_S)
 
 
-def test_a_client_and_a_node_are_let_in_on_both_planes(
+def test_clients_and_nodes_can_call_control_and_bulk_ports(
     serve: Serve, client: PyroTransport, transport: Transports, tmp_path: Path
 ) -> None:
     address = serve(make_folder(tmp_path / "n1"))
@@ -192,7 +194,7 @@ def test_a_client_and_a_node_are_let_in_on_both_planes(
             assert caller.call(address, request, PATIENCE_S) == Done()
 
 
-def test_only_a_node_is_a_member(
+def test_ring_messages_require_node_certificate_for_sender_host(
     serve: Serve, client: PyroTransport, transport: Transports, tmp_path: Path
 ) -> None:
     address = serve(make_folder(tmp_path / "n1"))
@@ -230,7 +232,7 @@ def swapped(certificates: Certificates, folder: Path) -> Certificates:
     ],
     ids=["foreign", "expired", "too early"],
 )
-def test_callers_whom_a_node_does_not_let_in(
+def test_caller_with_invalid_certificate_is_rejected(
     serve: Serve, transport: Transports, tmp_path: Path, wrong: dict[str, object], says: str
 ) -> None:
     address = serve(make_folder(tmp_path / "n1"))
@@ -241,7 +243,7 @@ def test_callers_whom_a_node_does_not_let_in(
         liar.call(address, PING_REQUEST, PATIENCE_S)
 
 
-def test_a_caller_without_a_certificate(
+def test_caller_without_certificate_is_rejected(
     serve: Serve, transport: Transports, tmp_path: Path
 ) -> None:
     address = serve(make_folder(tmp_path / "n1"))
@@ -265,7 +267,7 @@ def test_a_caller_without_a_certificate(
     ],
     ids=["foreign", "expired", "too early", "elsewhere", "a name of it", "a client's"],
 )
-def test_nodes_that_a_caller_does_not_believe(
+def test_caller_rejects_node_with_invalid_certificate(
     transport: Transports,
     client: PyroTransport,
     tmp_path: Path,
@@ -299,7 +301,7 @@ CLOSE_NOTIFY = b"\x15\x03\x03\x00\x02\x01\x00"
 
 
 @pytest.mark.parametrize("end", [b"", CLOSE_NOTIFY], ids=["silent", "told"])
-def test_a_caller_that_gives_up_is_not_taken_for_one_without_certificates(
+def test_aborted_tls_handshake_is_not_logged_as_rejection(
     end: bytes,
     serve: Serve,
     tmp_path: Path,
@@ -321,7 +323,7 @@ def test_a_caller_that_gives_up_is_not_taken_for_one_without_certificates(
     assert "refused" not in caplog.text
 
 
-def test_tokens_and_certificates_do_not_mix(
+def test_token_and_certificate_peers_reject_each_other(
     serve: Serve, client: PyroTransport, transport: Transports, tmp_path: Path
 ) -> None:
     with_certificates = serve(make_folder(tmp_path / "n1"))
@@ -335,7 +337,7 @@ def test_tokens_and_certificates_do_not_mix(
     assert not caught.value.connected  # or else it would be asked again, as one that is busy
 
 
-def test_a_server_of_an_older_tls_is_refused(
+def test_server_with_old_tls_version_is_rejected(
     client: PyroTransport, impostor: Impostor, tmp_path: Path
 ) -> None:
     folder = make_folder(tmp_path / "n1")
@@ -368,7 +370,7 @@ def test_renewed_certificates_are_used_for_new_connections(
     assert caplog.text.count("new certificates are in use") >= 2
 
 
-def test_renewed_certificates_are_found_whatever_time_an_archive_gives_them(tmp_path: Path) -> None:
+def test_certificate_change_is_detected_despite_unchanged_mtime(tmp_path: Path) -> None:
     former = _stamp_files(make_folder(tmp_path))
     key = tmp_path / KEY_NAME
     status = key.stat()
@@ -377,7 +379,7 @@ def test_renewed_certificates_are_found_whatever_time_an_archive_gives_them(tmp_
     assert _stamp_files(tmp_path) != former
 
 
-def test_files_in_the_middle_of_a_change_do_no_harm(
+def test_old_certificates_stay_in_use_while_new_files_are_inconsistent(
     serve: Serve, client: PyroTransport, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     node = tmp_path / "n1"
@@ -391,7 +393,7 @@ def test_files_in_the_middle_of_a_change_do_no_harm(
 
 
 @pytest.mark.long
-def test_an_authority_is_rolled_over_without_an_interruption(
+def test_authority_rotation_causes_no_downtime(
     serve: Serve, transport: Transports, tmp_path: Path
 ) -> None:
     """Every step leaves each of two nodes and a client able to reach both nodes."""

@@ -27,14 +27,14 @@ class Clock:
         return self.now
 
 
-def test_a_node_whose_threads_wake_in_time_allows_nothing_more() -> None:
+def test_small_scheduling_delay_does_not_extend_timeouts() -> None:
     lateness = LoadExtension(Clock())
     assert lateness.allowance_s == 0
     lateness.note(LoadExtension.DELAY_S_MIN / 2)
     assert lateness.allowance_s == 0
 
 
-def test_a_node_whose_threads_wake_late_lengthens_timeouts_for_a_while() -> None:
+def test_large_scheduling_delay_temporarily_extends_timeouts() -> None:
     clock = Clock()
     lateness = LoadExtension(clock)
     lateness.note(0.1)
@@ -49,7 +49,7 @@ def test_a_node_whose_threads_wake_late_lengthens_timeouts_for_a_while() -> None
     assert lateness.allowance_s == EXTENSION_S_MAX
 
 
-def test_a_client_waits_longer_after_silences_in_a_row_and_less_as_answers_come() -> None:
+def test_client_timeout_grows_after_consecutive_timeouts_and_shrinks_on_success() -> None:
     times = ResponseTimeExtension(TIMEOUT_S)
     for _ in range(9):
         times.answered(0.001)
@@ -67,7 +67,7 @@ def test_a_client_waits_longer_after_silences_in_a_row_and_less_as_answers_come(
     assert times.allowance_s == EXTENSION_S_MAX
 
 
-def test_a_client_does_not_wait_longer_because_one_node_is_frozen() -> None:
+def test_single_frozen_node_does_not_extend_client_timeout() -> None:
     times = ResponseTimeExtension(TIMEOUT_S)
     for _ in range(99):
         times.silent(TIMEOUT_S)
@@ -75,7 +75,7 @@ def test_a_client_does_not_wait_longer_because_one_node_is_frozen() -> None:
     assert times.allowance_s == 0
 
 
-def test_few_masters_have_the_lease_of_the_cluster_and_many_renew_theirs_less_often() -> None:
+def test_lease_duration_grows_with_number_of_masters() -> None:
     leases = LeasePolicy(LEASE_S)
     with ExitStack() as masters:
         masters.enter_context(leases.counting_master())
@@ -89,11 +89,11 @@ def test_few_masters_have_the_lease_of_the_cluster_and_many_renew_theirs_less_of
     assert leases.lease_s == LEASE_S
 
 
-def test_the_lease_of_a_node_that_runs_late_is_longer() -> None:
+def test_overloaded_node_uses_longer_lease() -> None:
     assert LeasePolicy(LEASE_S, lambda: 2.0).lease_s == LEASE_S + 2.0
 
 
-def test_a_node_waits_longer_for_a_slow_master_until_that_is_quick_again() -> None:
+def test_heartbeat_timeout_grows_for_slow_master_and_then_recovers() -> None:
     master, timeouts_s = Address("master", 1), []
 
     def call(peer: Address, request: Any, timeout_s: float) -> Done:

@@ -22,18 +22,18 @@ names = st.text("abcdefghijklmnopqrstuvwxyz_.0123456789", max_size=20)
 
 
 @given(names, names, st.binary(max_size=200))
-def test_calls(target: str, method: str, argument: bytes) -> None:
+def test_call_body_round_trips(target: str, method: str, argument: bytes) -> None:
     assert read_call(call_head(target, method) + argument) == (target, method, argument)
 
 
 @given(st.binary(max_size=200))
-def test_results_and_greetings(data: bytes) -> None:
+def test_result_and_handshake_bodies_round_trip(data: bytes) -> None:
     assert read_result(RESULT_HEAD + data) == data
     assert read_handshake(HANDSHAKE_HEAD + data.hex().encode()) == data.hex()
 
 
 @given(st.binary(max_size=200))
-def test_anything_else_is_a_protocol_error(data: bytes) -> None:
+def test_arbitrary_bytes_parse_losslessly_or_raise_protocol_error(data: bytes) -> None:
     for head, read in ((RESULT_HEAD, read_result), (HANDSHAKE_HEAD, read_handshake)):
         try:
             value = read(data)
@@ -47,7 +47,7 @@ def test_anything_else_is_a_protocol_error(data: bytes) -> None:
     assert call_head(target, method) + bytes(argument) == data
 
 
-def test_one_kind_is_not_taken_for_another() -> None:
+def test_body_of_wrong_kind_is_rejected() -> None:
     for read, others in (
         (read_result, (HANDSHAKE_HEAD + b"x", call_head("a", "b"))),
         (read_handshake, (RESULT_HEAD + b"x", call_head("a", "b"))),
@@ -58,7 +58,7 @@ def test_one_kind_is_not_taken_for_another() -> None:
                 read(data)
 
 
-def test_names_are_short_ascii_text() -> None:
+def test_call_with_overlong_or_malformed_name_is_rejected() -> None:
     for data in (b"c" + b"x" * 70 + b"\nrpc\n", b"cmap\xff\nrpc\n", b"c", b"\n\n", pickle.dumps(1)):
         with pytest.raises(ProtocolError):
             read_call(data)

@@ -62,7 +62,7 @@ def ends(sockets: tuple[socket.socket, socket.socket]) -> tuple[Channel, Channel
     [b"", b"x", bytes(BODY_BYTES_MAX), os.urandom(MIB)],
     ids=["empty", "short", "longest", "random"],
 )
-def test_a_deflated_frame_arrives_unchanged(ends: tuple[Channel, Channel], body: bytes) -> None:
+def test_compressed_frame_round_trips(ends: tuple[Channel, Channel], body: bytes) -> None:
     with ThreadPoolExecutor(1) as threads:
         sending = threads.submit(ends[0].send, INVOKE, 7, body[:3], body[3:], soon())
         frame = ends[1].receive((INVOKE,), soon())
@@ -74,7 +74,7 @@ def test_a_deflated_frame_arrives_unchanged(ends: tuple[Channel, Channel], body:
     ("stated_bytes", "real_bytes", "why"),
     [(BODY_BYTES_MAX + 1, BODY_BYTES_MAX + 1, "a frame of more than"), (9, MIB, "stated 9 bytes")],
 )
-def test_invalid_deflated_frames_are_refused(
+def test_invalid_compressed_frames_are_rejected(
     ends: tuple[Channel, Channel], stated_bytes: int, real_bytes: int, why: str
 ) -> None:
     body = stated_bytes.to_bytes(4, "little") + zlib.compress(bytes(real_bytes))
@@ -83,7 +83,7 @@ def test_invalid_deflated_frames_are_refused(
         ends[1].receive((INVOKE,), soon())
 
 
-def test_a_channel_that_has_not_agreed_to_deflated_frames_refuses_them(
+def test_compressed_frame_is_rejected_unless_negotiated(
     ends: tuple[Channel, Channel],
 ) -> None:
     bare = Channel(ends[1].sock)
@@ -140,7 +140,7 @@ MESSAGES: dict[str, Message] = {
     ],
     ids=["far client", "switched off", "one machine", "between nodes"],
 )
-def test_only_the_link_of_a_far_client_compresses(
+def test_only_remote_client_connections_use_compression(
     way, role, is_loopback, packing, frames, transport, inflated, monkeypatch
 ) -> None:
     node = serve(transport(packing=packing))

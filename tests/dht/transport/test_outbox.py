@@ -16,7 +16,7 @@ def outbox(items_max=ITEMS_MAX, bytes_max=BYTES_MAX, senders_max=SENDERS_MAX):
     return Outbox(items_max=items_max, bytes_max=bytes_max, senders_max=senders_max)
 
 
-def test_the_first_item_goes_at_once_and_later_items_are_batched():
+def test_first_item_is_sent_immediately_and_later_items_are_batched():
     box = outbox()
     box.put("a", 1, "first", 1)
     assert box.needs_sender()
@@ -30,7 +30,7 @@ def test_the_first_item_goes_at_once_and_later_items_are_batched():
     assert box.take() is None
 
 
-def test_an_item_that_is_too_large_goes_alone_and_in_its_turn():
+def test_oversized_item_is_sent_alone_and_in_order():
     box = outbox()
     for number, size in enumerate((40, 60, BYTES_MAX + 1, 1, 99, 1)):
         box.put("a", number, number, size)
@@ -42,7 +42,7 @@ def test_an_item_that_is_too_large_goes_alone_and_in_its_turn():
     assert batches == [(0, 1), (2,), (3, 4), (5,)]
 
 
-def test_peers_take_turns():
+def test_peers_are_served_round_robin():
     box = outbox(items_max=1, senders_max=1)
     for number in range(3):
         box.put("a", number, number, 1)
@@ -55,7 +55,7 @@ def test_peers_take_turns():
     assert turns == ["a", "b", "a", "a"]
 
 
-def test_a_waiting_message_can_be_withdrawn_but_a_taken_one_cannot():
+def test_only_queued_message_can_be_withdrawn():
     box = outbox()
     box.put("a", 1, "first", 1)
     assert box.needs_sender()

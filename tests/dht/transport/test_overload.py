@@ -89,7 +89,7 @@ def greeting_threads() -> list[threading.Thread]:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="others may hide an end behind unread bytes")
-def test_callers_that_have_left_get_no_thread(
+def test_disconnected_callers_are_not_assigned_threads(
     deaf: DeafNode, client: PyroTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     served: list[ServedChannel] = []
@@ -109,7 +109,7 @@ def test_callers_that_have_left_get_no_thread(
     assert len(served) == 1
 
 
-def test_a_request_is_carried_out_although_its_caller_has_left(node: Node, hands: Hands) -> None:
+def test_request_is_handled_even_if_caller_has_disconnected(node: Node, hands: Hands) -> None:
     hand = hands(node.address)
     hand.greet()
     hand.send(Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
@@ -117,7 +117,7 @@ def test_a_request_is_carried_out_although_its_caller_has_left(node: Node, hands
     eventually(lambda: node.handled == [Ping()])
 
 
-def test_calls_to_a_slow_node_share_one_greeting_and_then_use_its_connection(
+def test_calls_to_slow_node_share_one_handshake_and_reuse_its_connection(
     deaf: DeafNode, caller: PyroTransport, dialer: CountingDialer
 ) -> None:
     assert len(dialer.made) == 2
@@ -126,25 +126,23 @@ def test_calls_to_a_slow_node_share_one_greeting_and_then_use_its_connection(
     assert len(dialer.made) == 2
 
 
-def test_the_end_of_a_slow_node_is_noticed_by_the_next_call(
-    deaf: DeafNode, caller: PyroTransport
-) -> None:
+def test_next_call_detects_shutdown_of_slow_node(deaf: DeafNode, caller: PyroTransport) -> None:
     deaf.transport.close()
     with pytest.raises(NotListening):
         caller.call(deaf.address, PING_REQUEST, PATIENCE_S / 2)
 
 
-def test_a_slow_node_delays_no_call_to_another(caller: PyroTransport, node: Node) -> None:
+def test_slow_node_does_not_delay_calls_to_other_nodes(caller: PyroTransport, node: Node) -> None:
     assert caller.call(node.address, PING_REQUEST, PATIENCE_S / 2) == Done()
 
 
-def test_closing_ends_a_patient_greeting(caller: PyroTransport) -> None:
+def test_close_aborts_background_handshake(caller: PyroTransport) -> None:
     assert greeting_threads()
     caller.close()
     assert not greeting_threads()
 
 
-def test_a_node_that_nobody_calls_is_not_greeted_again(
+def test_background_handshake_is_not_retried_without_new_calls(
     deaf: DeafNode, client: PyroTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_pool, "HANDSHAKE_TIMEOUT_S", SHORT_S)
@@ -153,7 +151,7 @@ def test_a_node_that_nobody_calls_is_not_greeted_again(
     eventually(lambda: not greeting_threads())
 
 
-def test_only_a_node_that_accepts_connections_counts_as_overdue(
+def test_timeout_counts_as_overdue_but_refused_connection_does_not(
     deaf: DeafNode, client: PyroTransport, transport: Transports
 ) -> None:
     peers = Peers(client, timeout_s=SHORT_S)

@@ -69,7 +69,7 @@ CALLS = {
 
 
 @pytest.mark.parametrize("serializer", [*range(1, 9), 0, 42, 65535])
-def test_other_serializers_are_never_asked(
+def test_frame_with_foreign_serializer_closes_connection(
     node: Node, hands: Hands, trap: list[str], serializer: int
 ) -> None:
     newcomer = hands(node.address)
@@ -84,7 +84,7 @@ def test_other_serializers_are_never_asked(
 
 
 @pytest.mark.parametrize("body", [*CALLS.values(), CALL, b"", b"c", b"h", b"b"])
-def test_their_bytes_under_our_number_stay_bytes(
+def test_foreign_payload_with_our_serializer_id_is_not_deserialized(
     node: Node, hands: Hands, trap: list[str], body: bytes
 ) -> None:
     newcomer = hands(node.address)
@@ -104,7 +104,9 @@ def test_their_bytes_under_our_number_stay_bytes(
 @pytest.mark.parametrize(
     "flag", [EXCEPTION, COMPRESSED, ONEWAY, BATCH, META_ON_CONNECT, ITEMSTREAM, KEEPSERIALIZED, 128]
 )
-def test_no_flag_is_understood(node: Node, hands: Hands, trap: list[str], flag: int) -> None:
+def test_frame_with_any_flag_closes_connection(
+    node: Node, hands: Hands, trap: list[str], flag: int
+) -> None:
     request = CALL + wire.encode_request(PING_REQUEST)
     bodies = {COMPRESSED: zlib.compress(request)}
     newcomer = hands(node.address)
@@ -118,9 +120,7 @@ def test_no_flag_is_understood(node: Node, hands: Hands, trap: list[str], flag: 
     node.assert_unharmed()
 
 
-def test_a_small_frame_that_would_inflate_is_refused(
-    node: Node, hands: Hands, trap: list[str]
-) -> None:
+def test_decompression_bomb_is_rejected(node: Node, hands: Hands, trap: list[str]) -> None:
     bomb = zlib.compress(bytes(1 << 26), 9)
     for kind, flags in product((CONNECT, INVOKE), (0, COMPRESSED)):
         hand = hands(node.address)
@@ -131,7 +131,7 @@ def test_a_small_frame_that_would_inflate_is_refused(
     node.assert_unharmed()
 
 
-def test_no_annotation_is_read(node: Node, hands: Hands, trap: list[str]) -> None:
+def test_frame_with_annotation_closes_connection(node: Node, hands: Hands, trap: list[str]) -> None:
     blob = marshal.dumps(("info", "map_reduce", "rpc"))
     for name, value in ((b"BLBI", blob), (b"CORR", bytes(16)), (b"HMAC", bytes(20))):
         annotation = struct.pack("!4sH", name, len(value)) + value
@@ -154,7 +154,7 @@ def test_no_annotation_is_read(node: Node, hands: Hands, trap: list[str]) -> Non
         ("map_reduce", "\xe4"),
     ],
 )
-def test_only_one_method_of_one_object_is_there(
+def test_call_to_other_object_or_method_is_rejected(
     node: Node, hands: Hands, caplog: pytest.LogCaptureFixture, target: str, method: str
 ) -> None:
     hand = hands(node.address)
@@ -183,9 +183,7 @@ def test_only_one_method_of_one_object_is_there(
     ],
     ids=range(11),
 )
-def test_a_client_with_an_invalid_greeting_gets_no_answer(
-    node: Node, hands: Hands, data: bytes
-) -> None:
+def test_malformed_handshake_gets_no_response(node: Node, hands: Hands, data: bytes) -> None:
     hand = hands(node.address)
     hand.send(data)
     assert hand.receive() == b""
@@ -201,7 +199,9 @@ def test_a_client_with_an_invalid_greeting_gets_no_answer(
         *(b"hmap-reduce/1" + HELLO[13:], HELLO + b"1", HELLO + b" 1", HELLO.replace(b"con", b"")),
     ],
 )
-def test_the_wrong_greeting_gets_no_further(node: Node, hands: Hands, hello: bytes) -> None:
+def test_requests_after_rejected_handshake_are_not_handled(
+    node: Node, hands: Hands, hello: bytes
+) -> None:
     hand = hands(node.address)
     hand.send(Hand.frame(CONNECT, hello))
     reply = hand.receive()
@@ -213,7 +213,7 @@ def test_the_wrong_greeting_gets_no_further(node: Node, hands: Hands, hello: byt
     node.assert_unharmed()
 
 
-def test_the_bulk_daemon_wants_to_be_the_one_that_is_meant(node: Node, hands: Hands) -> None:
+def test_bulk_daemon_requires_matching_instance_id(node: Node, hands: Hands) -> None:
     _, _, port, instance = hands(node.address).greet()[25:].decode().split()
     bulk = Address(node.address.host, int(port))
     for plane in ("control", "", instance[:-1]):
@@ -225,7 +225,7 @@ def test_the_bulk_daemon_wants_to_be_the_one_that_is_meant(node: Node, hands: Ha
 
 
 @pytest.mark.parametrize("size", [BODY_BYTES_MAX + 1, 0x7FFFFFFF, -1])
-def test_a_frame_that_is_too_long_is_not_read(node: Node, hands: Hands, size: int) -> None:
+def test_oversized_frame_closes_connection(node: Node, hands: Hands, size: int) -> None:
     hand = hands(node.address)
     hand.greet()
     hand.send(Hand.frame(INVOKE, CALL, size=size))
@@ -233,7 +233,7 @@ def test_a_frame_that_is_too_long_is_not_read(node: Node, hands: Hands, size: in
     node.assert_unharmed()
 
 
-def test_random_frames(node: Node, hands: Hands) -> None:
+def test_node_survives_random_frames(node: Node, hands: Hands) -> None:
     """Headers whose sum is right and whose rest is not, greeted or not."""
     draw = random.Random(4)
     for number in range(200):

@@ -46,7 +46,7 @@ def ends() -> Iterator[tuple[Channel, Channel]]:
         *(2 * INITIAL_BUFFER_BYTES, 3 * INITIAL_BUFFER_BYTES + 7, BODY_BYTES_MAX),
     ],
 )
-def test_bodies_of_any_length(ends: tuple[Channel, Channel], length: int) -> None:
+def test_frame_body_of_any_length_round_trips(ends: tuple[Channel, Channel], length: int) -> None:
     body = (bytes(range(256)) * (length // 256 + 1))[:length]
     ends[0].sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)  # so: in many parts
     with ThreadPoolExecutor(1) as threads:
@@ -56,7 +56,7 @@ def test_bodies_of_any_length(ends: tuple[Channel, Channel], length: int) -> Non
     assert tuple(frame) == (INVOKE, 65535, body)
 
 
-def test_frames_are_those_of_pyro4(ends: tuple[Channel, Channel]) -> None:
+def test_frame_format_matches_pyro4(ends: tuple[Channel, Channel]) -> None:
     ends[0].send(INVOKE, 3, b"head ", b"body", soon())
     by_pyro4 = PyroMessage(INVOKE, b"head body", 77, 0, 3).to_bytes()
     assert ends[1].sock.recv(100) == by_pyro4
@@ -70,7 +70,7 @@ def test_consecutive_frames_are_separated(ends: tuple[Channel, Channel]) -> None
         assert tuple(ends[1].receive((INVOKE,), soon())) == (INVOKE, number, b"x" * number)
 
 
-def test_memory_is_taken_as_bytes_come(ends: tuple[Channel, Channel]) -> None:
+def test_memory_grows_with_received_bytes_not_declared_size(ends: tuple[Channel, Channel]) -> None:
     ends[0].sock.sendall(Hand.frame(INVOKE, bytes(INITIAL_BUFFER_BYTES), size=BODY_BYTES_MAX))
     ends[0].sock.shutdown(socket.SHUT_WR)
     tracemalloc.start()
@@ -83,7 +83,7 @@ def test_memory_is_taken_as_bytes_come(ends: tuple[Channel, Channel]) -> None:
 
 
 @pytest.mark.parametrize("sent", [0, 1, 23, 24, 30])
-def test_a_lost_connection_says_whether_a_frame_had_begun(
+def test_connection_lost_error_reports_whether_frame_was_partly_received(
     ends: tuple[Channel, Channel], sent: int
 ) -> None:
     ends[0].sock.sendall(Hand.frame(INVOKE, b"0123456789")[:sent])
@@ -93,7 +93,7 @@ def test_a_lost_connection_says_whether_a_frame_had_begun(
     assert caught.value.midway is (sent > 0)
 
 
-def test_cutting_a_channel_wakes_its_reader(ends: tuple[Channel, Channel]) -> None:
+def test_aborting_channel_wakes_blocked_reader(ends: tuple[Channel, Channel]) -> None:
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(ends[1].receive, (INVOKE,), soon())
         ends[1].cut()
@@ -101,7 +101,7 @@ def test_cutting_a_channel_wakes_its_reader(ends: tuple[Channel, Channel]) -> No
             waiting.result(PATIENCE_S)
 
 
-def test_the_time_of_a_frame_starts_with_its_first_byte(ends: tuple[Channel, Channel]) -> None:
+def test_incomplete_frame_times_out(ends: tuple[Channel, Channel]) -> None:
     ends[0].sock.sendall(Hand.frame(INVOKE, b"0123456789")[:-1])
     with pytest.raises(TimeoutError):
         ends[1].receive((INVOKE,), soon(), frame_s_max=0.05)
@@ -121,7 +121,7 @@ def test_the_time_of_a_frame_starts_with_its_first_byte(ends: tuple[Channel, Cha
         (Hand.frame(INVOKE)[:-1] + b"!rest", "checksum"),
     ],
 )
-def test_bytes_after_a_refused_header_stay_unread(
+def test_body_is_not_read_after_rejected_header(
     ends: tuple[Channel, Channel], frame: bytes, why: str
 ) -> None:
     ends[0].sock.sendall(frame)

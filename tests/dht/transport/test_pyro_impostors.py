@@ -82,7 +82,7 @@ PICKLED = pickle.dumps(ValueError("hello"))
 )
 @pytest.mark.parametrize("request_", [PING_REQUEST, PIECE_REQUEST], ids=["control", "bulk"])
 @pytest.mark.parametrize("proves", [False, True], ids=["stranger", "with the token"])
-def test_greetings_of_impostors(
+def test_client_rejects_invalid_server_handshake(
     client: PyroTransport,
     impostor: Impostor,
     trap: list[str],
@@ -113,7 +113,7 @@ def test_greetings_of_impostors(
         Hand.frame(CONNECTOK, b"hmap-reduce/9 bulk 9 token"),
     ],
 )
-def test_replies_of_impostors(
+def test_client_rejects_invalid_reply_frames(
     client: PyroTransport, impostor: Impostor, trap: list[str], answer: bytes
 ) -> None:
     address = impostor(instead_of_a_reply(answer))
@@ -121,7 +121,7 @@ def test_replies_of_impostors(
         client.call(address, PING_REQUEST, PATIENCE_S)
 
 
-def test_an_honest_answer_by_hand_is_taken(client: PyroTransport, impostor: Impostor) -> None:
+def test_client_accepts_valid_handcrafted_reply(client: PyroTransport, impostor: Impostor) -> None:
     """So that the tests above fail for their own reason."""
     answer = Hand.frame(RESULT, b"b" + wire.encode_reply(Done()), sequence=1)
     address = impostor(instead_of_a_reply(answer))
@@ -145,7 +145,7 @@ def greet_and_trickle(sock: socket.socket) -> None:
 @pytest.mark.parametrize(
     "behave", [trickle(GREETING_SENT * 1000), greet_and_trickle], ids=["greeting", "reply"]
 )
-def test_a_server_that_trickles_is_left_at_the_deadline(
+def test_call_times_out_if_server_trickles_bytes(
     client: PyroTransport, impostor: Impostor, behave: Callable[[socket.socket], None]
 ) -> None:
     address = impostor(behave)
@@ -153,9 +153,7 @@ def test_a_server_that_trickles_is_left_at_the_deadline(
         client.call(address, PING_REQUEST, 0.3)
 
 
-def test_a_server_that_does_not_read_is_left_at_the_deadline(
-    client: PyroTransport, impostor: Impostor
-) -> None:
+def test_call_times_out_if_server_does_not_read(client: PyroTransport, impostor: Impostor) -> None:
     release = threading.Event()
 
     def behave(sock: socket.socket) -> None:
@@ -169,7 +167,7 @@ def test_a_server_that_does_not_read_is_left_at_the_deadline(
     release.set()
 
 
-def test_a_reply_that_breaks_off_is_not_asked_for_again(
+def test_request_is_not_retried_after_truncated_reply(
     client: PyroTransport, impostor: Impostor
 ) -> None:
     asked: list[int] = []

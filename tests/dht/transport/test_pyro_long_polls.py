@@ -66,7 +66,7 @@ def kind_of(frame: bytes) -> int:
     return int.from_bytes(frame[6:8], "big")
 
 
-def test_the_node_shows_that_it_is_there_and_then_answers(
+def test_node_sends_keepalives_until_reply(
     holding: HoldingNode, hands: Hands, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pyro_server, "HOLD_HEARTBEAT_S", 0.01)
@@ -85,7 +85,7 @@ def test_the_node_shows_that_it_is_there_and_then_answers(
 
 
 @pytest.mark.parametrize("leave", [Hand.close, Hand.reset, lambda hand: hand.send(ASKED)])
-def test_a_caller_that_goes_is_held_no_longer(
+def test_long_poll_is_released_when_caller_disconnects(
     holding: HoldingNode,
     hands: Hands,
     monkeypatch: pytest.MonkeyPatch,
@@ -101,7 +101,7 @@ def test_a_caller_that_goes_is_held_no_longer(
     assert not holding.changes._waiting
 
 
-def test_those_that_are_held_take_no_room_from_others_and_are_not_given_up_for_them(
+def test_long_polls_do_not_count_toward_connection_limit_and_are_not_evicted(
     hands: Hands, transport: Transports, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """More than there may be connections otherwise, all from one address."""
@@ -152,7 +152,7 @@ def in_a_thread(caller: PyroTransport, address: Address, timeout_s: float) -> No
             caller.close()
 
 
-def test_a_node_that_falls_silent_is_not_waited_for(
+def test_long_poll_fails_when_keepalives_stop(
     impostor: Impostor, transport: Transports, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_pool, "HOLD_HEARTBEAT_S", 0.05)
@@ -172,7 +172,7 @@ def test_a_node_that_falls_silent_is_not_waited_for(
 
 
 @pytest.mark.parametrize("sequence", [1, 2])
-def test_signs_of_life_are_no_reply(
+def test_client_skips_keepalives_and_validates_reply_sequence_number(
     impostor: Impostor, transport: Transports, sequence: int
 ) -> None:
     def alive(sock: socket.socket) -> None:
@@ -188,7 +188,7 @@ def test_signs_of_life_are_no_reply(
             transport().call(address, HELD, PATIENCE_S)
 
 
-def test_each_sign_of_life_gives_as_much_time_again_until_the_hold_is_over(
+def test_each_keepalive_extends_deadline_up_to_long_poll_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     clock = SimpleNamespace(now_s=100.0)

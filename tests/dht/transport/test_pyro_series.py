@@ -36,7 +36,7 @@ def always(reply: Message) -> bool:
 
 
 @pytest.mark.parametrize(("size", "under_way"), [(CHUNK_BYTES, 2), (1, 4)])
-def test_two_whole_pieces_are_under_way_and_each_step_has_its_own_deadline(
+def test_series_pipelines_requests_with_separate_deadlines(
     transport: Transports, monkeypatch: pytest.MonkeyPatch, size: int, under_way: int
 ) -> None:
     steps, deadlines = [], []
@@ -64,14 +64,14 @@ def test_two_whole_pieces_are_under_way_and_each_step_has_its_own_deadline(
     assert deadlines == sorted(set(deadlines))
 
 
-def test_a_series_that_ends_early_leaves_no_reply_in_the_connection(transport: Transports) -> None:
+def test_aborted_series_leaves_no_unread_reply_on_connection(transport: Transports) -> None:
     client, address = transport(), serve(transport(), tell_offset)
     replies = client.call_series(address, PIECES, lambda reply: False, PATIENCE_S)
     assert replies == [No("0"), No("1")]
     assert client.call(address, PIECES[3], PATIENCE_S) == No("3")
 
 
-def test_a_series_is_repeated_if_its_kept_connection_is_cut(transport: Transports) -> None:
+def test_series_is_retried_if_pooled_connection_drops(transport: Transports) -> None:
     client, server = transport(), transport()
     offsets = []
 
@@ -89,7 +89,7 @@ def test_a_series_is_repeated_if_its_kept_connection_is_cut(transport: Transport
     assert offsets == [3, 0, 0, 1]
 
 
-def test_the_first_requests_use_the_connections_that_were_made_ahead(
+def test_first_requests_use_connections_opened_in_advance(
     transport: Transports, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, address = transport(), serve(transport(), lambda request: Done())
@@ -107,7 +107,7 @@ def test_the_first_requests_use_the_connections_that_were_made_ahead(
     assert threading.current_thread() not in openers
 
 
-def test_a_series_to_a_frozen_node_fails(transport: Transports) -> None:
+def test_series_to_frozen_node_times_out(transport: Transports) -> None:
     thawed = threading.Event()
 
     def freeze(request: Request) -> Message:

@@ -35,7 +35,7 @@ from map_reduce.messages.identifiers import Address
 OTHER = Token(bytes(32))
 
 
-def test_a_client_with_another_token_gets_an_explanation(node: Node, transport: Transports) -> None:
+def test_client_with_wrong_token_gets_clear_error(node: Node, transport: Transports) -> None:
     stranger = transport(OTHER)
     for request in (PING_REQUEST, PIECE_REQUEST):
         with pytest.raises(NotTrusted, match=r"does not have this user's token"):
@@ -44,7 +44,7 @@ def test_a_client_with_another_token_gets_an_explanation(node: Node, transport: 
     node.assert_unharmed()
 
 
-def test_a_wrong_proof_is_the_end(node: Node, hands: Hands) -> None:
+def test_wrong_token_proof_closes_connection(node: Node, hands: Hands) -> None:
     hand = hands(node.address)
     assert hand.greet(secret=OTHER.secret)[6:8] == struct.pack("!H", CONNECTFAIL)
     hand.send(Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)))
@@ -52,7 +52,7 @@ def test_a_wrong_proof_is_the_end(node: Node, hands: Hands) -> None:
     assert node.handled == []
 
 
-def test_an_overheard_proof_cannot_be_replayed(node: Node, hands: Hands) -> None:
+def test_captured_proof_cannot_be_replayed(node: Node, hands: Hands) -> None:
     """All that an honest caller sent, sent once more."""
     overheard: list[bytes] = []
     honest = hands(node.address)
@@ -65,7 +65,7 @@ def test_an_overheard_proof_cannot_be_replayed(node: Node, hands: Hands) -> None
     assert again.receive()[6:8] == struct.pack("!H", CONNECTFAIL)
 
 
-def test_the_daemons_own_proof_is_of_no_use_to_a_caller(node: Node, hands: Hands) -> None:
+def test_server_proof_cannot_be_reflected_by_caller(node: Node, hands: Hands) -> None:
     hand = hands(node.address)
     hand.send(Hand.frame(CONNECT, b"hmap-reduce/9 control " + b"1" * 32))
     proof = hand.receive()[25:].split(b" ")[2]
@@ -73,7 +73,7 @@ def test_the_daemons_own_proof_is_of_no_use_to_a_caller(node: Node, hands: Hands
     assert hand.receive()[6:8] == struct.pack("!H", CONNECTFAIL)
 
 
-def test_an_empty_proof_and_no_proof(node: Node, hands: Hands) -> None:
+def test_empty_zero_or_missing_proof_is_rejected(node: Node, hands: Hands) -> None:
     for second in (
         Hand.frame(CONNECT, b"h"),
         Hand.frame(CONNECT, b"h" + b"0" * 64),
@@ -86,7 +86,7 @@ def test_an_empty_proof_and_no_proof(node: Node, hands: Hands) -> None:
     assert node.handled == []
 
 
-def test_an_impostor_at_an_old_port_cannot_forward_requests(
+def test_man_in_the_middle_on_other_port_cannot_relay_requests(
     node: Node, transport: Transports, impostor: Impostor
 ) -> None:
     """A caller is tricked to an impostor, who forwards each byte to the real node and back."""
@@ -115,7 +115,7 @@ def test_an_impostor_at_an_old_port_cannot_forward_requests(
     assert b"bulk" not in b"".join(carried)
 
 
-def test_the_token_is_not_sent_and_not_shown(
+def test_token_is_never_sent_or_logged(
     node: Node, hands: Hands, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.DEBUG):
@@ -129,7 +129,7 @@ def test_the_token_is_not_sent_and_not_shown(
         assert secret not in b"".join(sent_bytes) + text.encode()
 
 
-def test_a_token_is_for_loopback(transport: Transports) -> None:
+def test_token_authentication_is_limited_to_loopback(transport: Transports) -> None:
     with pytest.raises(ConfigError) as caught:
         transport().listen(Address("10.0.0.5", 0))
     assert "map-reduce certs init" in str(caught.value)
@@ -138,12 +138,12 @@ def test_a_token_is_for_loopback(transport: Transports) -> None:
         transport().call(Address("10.0.0.5", 1), PING_REQUEST, PATIENCE_S)
 
 
-def test_a_short_token_is_none() -> None:
+def test_short_token_is_rejected() -> None:
     with pytest.raises(ConfigError, match="32 bytes"):
         Token(b"secret")
 
 
-def test_a_proof_by_hand_is_as_good(node: Node, hands: Hands) -> None:
+def test_valid_handcrafted_proof_is_accepted(node: Node, hands: Hands) -> None:
     """So that the tests above fail for their own reason."""
     hand = hands(node.address)
     hand.greet()

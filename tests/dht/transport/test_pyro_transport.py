@@ -60,7 +60,7 @@ def connection_threads(address: Address) -> int:
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1", "localhost"])
-def test_loopback_addresses(client: PyroTransport, node: Node, host: str) -> None:
+def test_node_serves_on_any_loopback_address(client: PyroTransport, node: Node, host: str) -> None:
     address = node("here", Address(host, 0))
     assert address.host == host
     assert address.port > 0
@@ -69,14 +69,14 @@ def test_loopback_addresses(client: PyroTransport, node: Node, host: str) -> Non
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "192.0.2.1", "::", "example.org"])
-def test_no_other_address_is_listened_on_or_called(client: PyroTransport, host: str) -> None:
+def test_non_loopback_address_requires_certificates(client: PyroTransport, host: str) -> None:
     with pytest.raises(ConfigError, match=r"certs init.*certs issue NAME --host.*MR_CERTS_FOLDER"):
         client.listen(Address(host, 0))
     with pytest.raises(Unreachable, match="without certificates"):
         client.call(Address(host, 9), PING, PATIENCE_S)
 
 
-def test_causes_are_in_the_text(client: PyroTransport) -> None:
+def test_unreachable_error_includes_cause(client: PyroTransport) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = Address(*silent.getsockname())
         with pytest.raises(Unreachable, match=rf"{address}: no reply to Ping within 0.05 s"):
@@ -91,7 +91,7 @@ def find_free_address() -> Address:
         return Address(*free.getsockname())
 
 
-def test_a_node_refuses_connections_until_it_serves(
+def test_connections_are_refused_until_node_serves(
     client: PyroTransport, transport: Transports
 ) -> None:
     starting = transport()
@@ -102,7 +102,7 @@ def test_a_node_refuses_connections_until_it_serves(
     assert client.call(address, PING, PATIENCE_S) == Done()
 
 
-def test_on_macos_a_node_leaves_a_given_port_unbound_until_it_serves(
+def test_explicit_port_stays_unbound_until_serve_on_macos(
     client: PyroTransport, transport: Transports, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("map_reduce.dht.transport.pyro.IS_MACOS", True)
@@ -115,7 +115,7 @@ def test_on_macos_a_node_leaves_a_given_port_unbound_until_it_serves(
     assert client.call(address, PIECE, PATIENCE_S) == Done()
 
 
-def test_on_macos_a_node_keeps_a_port_that_the_system_chose(
+def test_ephemeral_port_stays_bound_after_listen_on_macos(
     transport: Transports, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("map_reduce.dht.transport.pyro.IS_MACOS", True)
@@ -124,7 +124,7 @@ def test_on_macos_a_node_keeps_a_port_that_the_system_chose(
         other.bind((address.host, address.port))
 
 
-def test_of_two_nodes_that_start_at_one_port_the_second_is_refused(transport: Transports) -> None:
+def test_second_node_to_serve_on_same_port_raises_port_taken(transport: Transports) -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         address = Address(*free.getsockname())
@@ -136,7 +136,9 @@ def test_of_two_nodes_that_start_at_one_port_the_second_is_refused(transport: Tr
         second.serve(lambda request: Done())
 
 
-def test_bulk_requests_never_delay_the_others(client: PyroTransport, transport: Transports) -> None:
+def test_busy_bulk_handlers_do_not_delay_control_requests(
+    client: PyroTransport, transport: Transports
+) -> None:
     release = threading.Event()
     inside = threading.Semaphore(0)
 
@@ -159,7 +161,7 @@ def test_bulk_requests_never_delay_the_others(client: PyroTransport, transport: 
         assert [piece.result(PATIENCE_S) for piece in pieces] == [Done(), Done()]
 
 
-def test_a_bulk_port_that_is_another_nodes_now_is_learnt_anew(
+def test_bulk_port_is_rediscovered_if_reused_by_another_node(
     client: PyroTransport, node: Node
 ) -> None:
     meant, other = node("meant"), node("other")
@@ -176,7 +178,7 @@ def test_a_bulk_port_that_is_another_nodes_now_is_learnt_anew(
     assert pool.bulk_plane(meant) == plane
 
 
-def test_a_silent_stranger_on_the_old_bulk_port_is_left_at_the_next_call(
+def test_bulk_port_is_rediscovered_after_timeout_on_stale_port(
     client: PyroTransport, node: Node, impostor: Callable[..., Address]
 ) -> None:
     meant = node("meant")
@@ -192,7 +194,7 @@ def test_a_silent_stranger_on_the_old_bulk_port_is_left_at_the_next_call(
     assert client.call(meant, PIECE, PATIENCE_S) == No("meant")
 
 
-def test_connections_are_kept_and_used_again(client: PyroTransport, node: Node) -> None:
+def test_connections_are_pooled_and_reused(client: PyroTransport, node: Node) -> None:
     address = node("here")
     for _ in range(20):
         client.call(address, PING, PATIENCE_S)
@@ -200,7 +202,7 @@ def test_connections_are_kept_and_used_again(client: PyroTransport, node: Node) 
     assert connection_threads(address) == 2
 
 
-def test_only_so_many_connections_are_kept(node: Node, transport: Transports) -> None:
+def test_number_of_idle_connections_is_bounded(node: Node, transport: Transports) -> None:
     client = transport(idle_connections_max=2)
     addresses = [node("here") for _ in range(4)]
     for address in addresses:
@@ -209,7 +211,7 @@ def test_only_so_many_connections_are_kept(node: Node, transport: Transports) ->
 
 
 @pytest.mark.parametrize(("serves", "kept"), [(True, [0, 0, 1, 1]), (False, [1, 1, 1, 1])])
-def test_a_node_soon_closes_all_but_a_few_idle_connections(
+def test_node_closes_surplus_idle_connections_early(
     node: Node,
     transport: Transports,
     monkeypatch: pytest.MonkeyPatch,
@@ -231,9 +233,7 @@ def test_a_node_soon_closes_all_but_a_few_idle_connections(
     assert caller.call(addresses[0], PING, PATIENCE_S) == No("here")
 
 
-def test_a_connection_that_is_idle_for_too_long_is_closed(
-    node: Node, transport: Transports
-) -> None:
+def test_connection_is_closed_after_idle_timeout(node: Node, transport: Transports) -> None:
     client = transport(idle_s_max=0.0)
     address = node("here")
     for _ in range(3):
@@ -241,7 +241,7 @@ def test_a_connection_that_is_idle_for_too_long_is_closed(
         eventually(lambda: connection_threads(address) == 0)
 
 
-def test_a_connection_that_the_peer_dropped_as_idle_is_replaced(
+def test_client_reconnects_after_peer_closes_idle_connection(
     client: PyroTransport, node: Node
 ) -> None:
     address = node("here", limits=ConnectionLimits(idle_s_max=0.05))
@@ -250,7 +250,7 @@ def test_a_connection_that_the_peer_dropped_as_idle_is_replaced(
         eventually(lambda: connection_threads(address) == 0)
 
 
-def test_a_connection_that_the_peer_ended_is_not_used_again(
+def test_connection_closed_by_peer_is_not_reused(
     client: PyroTransport, transport: Transports
 ) -> None:
     server = transport()
@@ -264,7 +264,7 @@ def test_a_connection_that_the_peer_ended_is_not_used_again(
     assert client._pool.take(address) is None
 
 
-def test_a_connection_cut_in_use_is_retried_once_if_it_was_kept(
+def test_call_is_retried_once_if_pooled_connection_drops(
     client: PyroTransport, transport: Transports
 ) -> None:
     """As when the peer ends it as idle in the moment in which a request is under way."""
@@ -294,7 +294,7 @@ def test_a_connection_cut_in_use_is_retried_once_if_it_was_kept(
     assert [seen.acquire(blocking=False) for _ in range(4)] == [True, True, True, False]
 
 
-def test_a_new_connection_that_is_cut_is_not_retried(
+def test_call_is_not_retried_if_new_connection_drops(
     client: PyroTransport, transport: Transports
 ) -> None:
     seen: list[Request] = []
@@ -328,7 +328,7 @@ def run_python(script: str, *options: str, **environment: str) -> str:
     return done.stdout
 
 
-def test_the_library_imports_pyro4_only_with_its_transport() -> None:
+def test_pyro4_is_imported_only_by_pyro_transport() -> None:
     run_python(
         "import sys, map_reduce, map_reduce.dht.transport\n"
         "assert 'Pyro4' not in sys.modules\n"
@@ -352,7 +352,7 @@ def exchange():
 """
 
 
-def test_settings_for_other_users_of_pyro4_neither_matter_nor_change() -> None:
+def test_transport_neither_uses_nor_changes_global_pyro4_settings() -> None:
     run_python(
         "import Pyro4, Pyro4.util, logging\n"
         "Pyro4.config.SERIALIZER = 'pickle'\n"
@@ -381,7 +381,7 @@ def test_settings_for_other_users_of_pyro4_neither_matter_nor_change() -> None:
 
 
 @pytest.mark.long
-def test_after_a_fork_both_processes_go_on() -> None:
+def test_transport_works_in_parent_and_child_after_fork() -> None:
     printed = run_python(
         "import os, sys, warnings\n"
         "warnings.simplefilter('ignore')\n" + EXCHANGE + "exchange()\n"
@@ -407,7 +407,7 @@ def test_after_a_fork_both_processes_go_on() -> None:
     assert printed == "both\n"
 
 
-def test_it_is_pyro4_a_plain_proxy_can_call_a_node(transport: Transports, tmp_path: Path) -> None:
+def test_plain_pyro4_proxy_can_call_node(transport: Transports, tmp_path: Path) -> None:
     """Over Pyro4's own TLS, with our serializer entered where Pyro4 looks for it."""
     server = transport(Certificates(make_folder(tmp_path / "node")))
     address = server.listen(ANYWHERE)
@@ -444,7 +444,7 @@ with Pyro4.Proxy("PYRO:map_reduce@{address}") as proxy:
     assert run_python(script) == "No(reason='to a proxy')\n" * 3
 
 
-def test_senders_are_named_in_the_log(
+def test_handler_error_log_names_sender(
     client: PyroTransport, transport: Transports, caplog: pytest.LogCaptureFixture
 ) -> None:
     def faulty(request: Request) -> Message:
@@ -460,7 +460,7 @@ def test_senders_are_named_in_the_log(
     assert "answering a Ping from a client failed" in caplog.text
 
 
-def test_a_handler_that_never_ends_does_not_hold_up_close_for_long(
+def test_stuck_handler_does_not_block_close(
     client: PyroTransport, transport: Transports, caplog: pytest.LogCaptureFixture
 ) -> None:
     release, inside = threading.Event(), threading.Event()

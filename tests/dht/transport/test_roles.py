@@ -62,7 +62,7 @@ def ref_of(name: str, digest: bytes = bytes(DIGEST_BYTES)) -> BlockRef:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
-def test_a_client_may_send_only_client_requests(kind: type[Message]) -> None:
+def test_client_can_send_only_client_requests(kind: type[Message]) -> None:
     reason = explain_denial(CLIENT, Request("", None, blank(kind)))
     if kind.__name__ in CLIENTS_ASK:
         assert reason is None
@@ -73,14 +73,14 @@ def test_a_client_may_send_only_client_requests(kind: type[Message]) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
-def test_a_client_is_never_a_member_of_the_ring(kind: type[Message]) -> None:
+def test_client_cannot_claim_to_be_ring_member(kind: type[Message]) -> None:
     sender = Member(Address("10.0.0.5", 1), 1)
     assert "not a member" in str(explain_denial(CLIENT, Request("", sender, blank(kind))))
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
-def test_a_node_speaks_for_its_own_hosts_alone(kind: type[Message]) -> None:
+def test_node_can_claim_only_hosts_in_its_certificate(kind: type[Message]) -> None:
     for host in ("10.0.0.5", "N1.example"):
         assert explain_denial(NODE, Request("", Member(Address(host, 1), 1), blank(kind))) is None
     for host in ("10.0.0.6", "n2.example", "127.0.0.1", ""):
@@ -89,7 +89,7 @@ def test_a_node_speaks_for_its_own_hosts_alone(kind: type[Message]) -> None:
 
 
 @pytest.mark.parametrize("kind", ["map", "result"])
-def test_a_client_cannot_store_task_outputs(kind: str) -> None:
+def test_client_cannot_store_task_outputs(kind: str) -> None:
     name = f"{JOB}/{kind}/0.0.0"
     body = PutPiece(ref_of(name), 0, b"x")
     assert name in str(explain_denial(CLIENT, Request("", None, body)))
@@ -97,7 +97,7 @@ def test_a_client_cannot_store_task_outputs(kind: str) -> None:
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_a_client_cannot_have_task_outputs_built_or_fetched(order: int) -> None:
+def test_client_cannot_use_task_outputs_in_block_assembly(order: int) -> None:
     block, part = (ref_of(f"{JOB}/result/0.0.0"), ref_of(f"{JOB}/kept/0"))[::order]
     body = BuildBlocks("order", (BlockParts(block, ((part, ()),)),))
     assert "cannot store" in str(explain_denial(CLIENT, Request("", None, body)))
@@ -109,14 +109,14 @@ STRANGE = (*PATHS, "a", JOB[1:], JOB.upper(), f"{JOB}\n", "a" * 65, "0" * 9999)
 
 @pytest.mark.parametrize("name", STRANGE)
 @pytest.mark.parametrize("kind", [SubmitJob, GetJob, CancelJob, ReleaseJob])
-def test_a_client_names_jobs_that_there_can_be(kind: type[Message], name: str) -> None:
+def test_client_request_with_invalid_job_id_is_denied(kind: type[Message], name: str) -> None:
     """What else it names would be more than one job's, or a path, or take up memory."""
     body = msgspec.structs.replace(blank(kind), job_id=name)
     assert "not the id of a job" in str(explain_denial(CLIENT, Request("", None, body)))
 
 
 @pytest.mark.parametrize("name", [*STRANGE, JOB, f"check-{JOB}-", f"check-{JOB}-1/..", "check-x-1"])
-def test_a_client_names_checks_that_there_can_be(name: str) -> None:
+def test_client_request_with_invalid_check_id_is_denied(name: str) -> None:
     body = msgspec.structs.replace(blank(CheckFunctions), check_id=name)
     assert "not the id of a check" in str(explain_denial(CLIENT, Request("", None, body)))
 
@@ -124,24 +124,24 @@ def test_a_client_names_checks_that_there_can_be(name: str) -> None:
 @pytest.mark.parametrize(
     "name", [*STRANGE, f"{JOB}/", f"{JOB}/ÿ", f"{JOB}/\0", f"{JOB}/{'n' * 65}", f"x/{JOB}"]
 )
-def test_a_client_stores_blocks_that_there_can_be(name: str) -> None:
+def test_client_upload_with_invalid_block_name_is_denied(name: str) -> None:
     body = PutPiece(ref_of(name), 0, b"x")
     assert "not the name of a block" in str(explain_denial(CLIENT, Request("", None, body)))
 
 
 @pytest.mark.parametrize("digest", [b"", bytes(DIGEST_BYTES + 1), bytes(1 << 20)])
-def test_a_client_stores_no_block_with_another_digest(digest: bytes) -> None:
+def test_client_upload_with_invalid_digest_is_denied(digest: bytes) -> None:
     body = PutPiece(ref_of(f"{JOB}/input/0", digest), 0, b"x")
     assert "digest" in str(explain_denial(CLIENT, Request("", None, body)))
 
 
-def test_a_client_may_store_its_own_blocks() -> None:
+def test_client_can_store_specification_functions_and_input() -> None:
     own = (names.specification(JOB), names.functions(JOB), names.input_block(JOB, 10**9, 9))
     for name in own:
         assert explain_denial(CLIENT, Request("", None, PutPiece(ref_of(name), 0, b"x"))) is None
 
 
-def test_hosts_are_not_checked_within_a_process_or_with_a_token() -> None:
+def test_sender_host_is_not_checked_without_certificate() -> None:
     anybody = Caller(Role.NODE, "x")
     assert explain_denial(anybody, Request("", Member(Address("anywhere", 1), 1), Ping())) is None
 
@@ -150,5 +150,5 @@ def test_hosts_are_not_checked_within_a_process_or_with_a_token() -> None:
     ("host", "plain"),
     [("::0001", "::1"), ("Node1.Example.", "node1.example"), ("127.0.0.1", "127.0.0.1")],
 )
-def test_one_form_of_a_host(host: str, plain: str) -> None:
+def test_host_names_are_normalized(host: str, plain: str) -> None:
     assert normalize_host(host) == plain

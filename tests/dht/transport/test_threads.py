@@ -11,7 +11,7 @@ from waiting import eventually
 from map_reduce.dht.transport.threads import DaemonThreadPool, PeriodicThread
 
 
-def test_calls_run_at_the_same_time_up_to_the_bound():
+def test_calls_run_concurrently_up_to_thread_limit():
     threads = DaemonThreadPool("pool", threads_max=3)
     together = threading.Barrier(3, timeout=10)
     done = threading.Semaphore(0)
@@ -22,7 +22,7 @@ def test_calls_run_at_the_same_time_up_to_the_bound():
     threads.close()
 
 
-def test_a_call_that_raises_is_logged_and_the_next_one_runs(caplog):
+def test_failing_call_is_logged_and_next_call_runs(caplog):
     threads = DaemonThreadPool("pool", threads_max=1)
     done = threading.Event()
     with caplog.at_level(logging.ERROR):
@@ -33,7 +33,7 @@ def test_a_call_that_raises_is_logged_and_the_next_one_runs(caplog):
     threads.close()
 
 
-def test_after_close_nothing_runs_and_no_thread_is_left():
+def test_closed_pool_runs_no_calls_and_leaks_no_threads():
     threads = DaemonThreadPool("pool-x", threads_max=2)
     started, go = threading.Event(), threading.Event()
     ran = []
@@ -52,7 +52,7 @@ def start_no_thread(*_):
     raise RuntimeError("can't create new thread")
 
 
-def test_too_many_threads_are_reported(monkeypatch):
+def test_thread_start_failure_is_raised(monkeypatch):
     threads = DaemonThreadPool("pool", threads_max=1)
     monkeypatch.setattr(threading.Thread, "start", start_no_thread)
     with pytest.raises(RuntimeError, match="can't create"):
@@ -60,7 +60,7 @@ def test_too_many_threads_are_reported(monkeypatch):
     threads.close()
 
 
-def test_a_call_while_python_3_12_exits_is_dropped(monkeypatch):
+def test_call_during_python_3_12_shutdown_is_dropped(monkeypatch):
     threads = DaemonThreadPool("pool", threads_max=1)
     monkeypatch.setattr(threading.Thread, "start", start_no_thread)
     monkeypatch.setattr(threading.Thread, "is_alive", lambda thread: False)
@@ -68,7 +68,7 @@ def test_a_call_while_python_3_12_exits_is_dropped(monkeypatch):
     threads.close()
 
 
-def test_idle_threads_are_used_before_new_ones_are_started():
+def test_idle_threads_are_reused():
     threads = DaemonThreadPool("pool-y", threads_max=8)
     for _ in range(20):
         done = threading.Event()
@@ -79,7 +79,7 @@ def test_idle_threads_are_used_before_new_ones_are_started():
     threads.close()
 
 
-def test_a_call_never_waits_behind_a_blocked_one_while_threads_are_to_be_had():
+def test_blocked_call_does_not_delay_other_calls_below_thread_limit():
     threads = DaemonThreadPool("pool-w", threads_max=2)
     for _ in range(50):
         go, ran = threading.Event(), threading.Event()
@@ -91,7 +91,7 @@ def test_a_call_never_waits_behind_a_blocked_one_while_threads_are_to_be_had():
     threads.close()
 
 
-def test_a_loop_goes_on_after_an_error_and_ends_when_closed():
+def test_periodic_thread_continues_after_error_and_stops_on_close():
     steps = threading.Semaphore(0)
 
     def step() -> None:
@@ -106,7 +106,7 @@ def test_a_loop_goes_on_after_an_error_and_ends_when_closed():
     assert not [t for t in threading.enumerate() if t.name == "loop-z"]
 
 
-def test_a_loop_without_work_sleeps_until_it_is_woken_or_closed():
+def test_idle_periodic_thread_sleeps_until_woken_or_closed():
     work, steps, looks = [], [], threading.Semaphore(0)
 
     def step() -> None:
@@ -130,11 +130,11 @@ def test_a_loop_without_work_sleeps_until_it_is_woken_or_closed():
     assert not [t for t in threading.enumerate() if t.name == "loop-w"]
 
 
-def test_a_loop_can_be_closed_before_it_is_started():
+def test_periodic_thread_can_be_closed_before_start():
     PeriodicThread("never", (lambda: None, lambda: 1.0)).close()
 
 
-def test_a_loop_calls_each_step_when_it_is_due():
+def test_periodic_thread_runs_each_step_at_its_own_interval():
     """One that fails holds up no other; one that is due seldom is called seldom."""
     often, seldom = threading.Semaphore(0), []
 
@@ -153,7 +153,7 @@ def test_a_loop_calls_each_step_when_it_is_due():
     assert not [t for t in threading.enumerate() if t.name == "rounds-z"]
 
 
-def test_a_loop_reports_how_long_its_step_has_run():
+def test_periodic_thread_reports_elapsed_time_of_current_step():
     begun, go_on = threading.Event(), threading.Event()
 
     def step():

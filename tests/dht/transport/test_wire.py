@@ -91,7 +91,7 @@ requests = st.builds(
 
 
 @given(requests)
-def test_a_request_comes_out_as_it_went_in(request: Request) -> None:
+def test_request_round_trips(request: Request) -> None:
     back = wire.decode_request(wire.encode_request(request))
     assert back == request
     assert type(back) is Request
@@ -99,7 +99,7 @@ def test_a_request_comes_out_as_it_went_in(request: Request) -> None:
 
 
 @given(messages)
-def test_a_reply_comes_out_as_it_went_in(reply: Message) -> None:
+def test_reply_round_trips(reply: Message) -> None:
     for data in (wire.encode_reply(reply), memoryview(wire.encode_reply(reply))):
         back = wire.decode_reply(data)
         assert back == reply
@@ -118,14 +118,14 @@ def check_request_or_protocol_error(data: bytes) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_garbage_is_a_protocol_error(data: bytes) -> None:
+def test_arbitrary_bytes_decode_or_raise_protocol_error(data: bytes) -> None:
     check_request_or_protocol_error(data)
     with contextlib.suppress(ProtocolError):
         assert type(wire.decode_reply(data)) in MESSAGES
 
 
 @given(requests, st.data())
-def test_damaged_requests_are_protocol_errors_or_other_requests(
+def test_corrupted_request_decodes_or_raises_protocol_error(
     request: Request, data: st.DataObject
 ) -> None:
     encoded = bytearray(wire.encode_request(request))
@@ -135,7 +135,7 @@ def test_damaged_requests_are_protocol_errors_or_other_requests(
 
 
 @given(requests, st.data())
-def test_a_request_cut_short_is_a_protocol_error(request: Request, data: st.DataObject) -> None:
+def test_truncated_request_raises_protocol_error(request: Request, data: st.DataObject) -> None:
     encoded = wire.encode_request(request)
     cut = encoded[: data.draw(st.integers(0, len(encoded) - 1))]
     with pytest.raises(ProtocolError):
@@ -166,7 +166,7 @@ def packed(*values: Any) -> bytes:
     ],
     ids=range(14),
 )
-def test_bytes_that_are_not_a_request_are_refused(data: bytes) -> None:
+def test_non_request_bytes_are_rejected(data: bytes) -> None:
     with pytest.raises(ProtocolError, match="bytes are not a request"):
         wire.decode_request(data)
 
@@ -177,7 +177,9 @@ def test_bytes_that_are_not_a_request_are_refused(data: bytes) -> None:
     "before",
     [b"", b"\x93\xa1c\xc0", b"\x93\xa1c\xc0\x95\xa7Cluster\xa1c", b"\x93\xa1c\xc0\x92\xa2No"],
 )
-def test_a_claimed_length_takes_no_memory(before: bytes, opener: bytes, length: int) -> None:
+def test_huge_declared_length_does_not_allocate_memory(
+    before: bytes, opener: bytes, length: int
+) -> None:
     data = before + opener + struct.pack(">I", length)
     tracemalloc.start()
     try:
@@ -188,7 +190,7 @@ def test_a_claimed_length_takes_no_memory(before: bytes, opener: bytes, length: 
         tracemalloc.stop()
 
 
-def test_fields_of_a_later_version_are_passed_over() -> None:
+def test_extra_fields_from_newer_version_are_ignored() -> None:
     later = packed("c", None, ["No", "why", "and more"], "and more")
     assert wire.decode_request(later) == Request("c", None, No("why"))
 
@@ -206,14 +208,14 @@ def parts_of_messages() -> list[type[msgspec.Struct]]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", parts_of_messages(), ids=lambda kind: kind.__name__)
-def test_each_part_of_a_message_can_grow(kind: type[msgspec.Struct]) -> None:
+def test_every_nested_message_type_accepts_extra_fields(kind: type[msgspec.Struct]) -> None:
     """Nodes can be upgraded one by one only while this holds."""
     value = ReduceWork(1, 2, 3, "m", (), ()) if kind is ReduceWork else sample(kind)
     later = [*msgspec.msgpack.decode(msgspec.msgpack.encode(value)), "of a later version"]
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(later), type=kind) == value
 
 
-def test_the_length_is_bounded_in_both_directions() -> None:
+def test_message_size_limit_applies_to_encoding_and_decoding() -> None:
     with pytest.raises(ProtocolError, match=r"Piece of 4194.* bytes was not sent.* 4194304 bytes"):
         wire.encode_reply(Piece(b"x" * wire.MESSAGE_BYTES_MAX, 1))
     long = b"\x00" * (wire.MESSAGE_BYTES_MAX + 1)
@@ -227,12 +229,12 @@ def test_the_length_is_bounded_in_both_directions() -> None:
     [No("\ud800"), No(cast(str, object())), Piece(b"", 1 << 64)],
     ids=["surrogate", "object", "int"],
 )
-def test_a_message_that_cannot_be_encoded_is_refused_at_the_sender(body: Message) -> None:
+def test_unencodable_message_raises_protocol_error(body: Message) -> None:
     with pytest.raises(ProtocolError, match=f"a {type(body).__name__} cannot be encoded"):
         wire.encode_request(Request("c", None, body))
 
 
-def test_the_bytes_of_one_request() -> None:
+def test_ping_request_encoding_is_stable() -> None:
     """They are what nodes of one version agree on; a change here is a change of PROTOCOL."""
     assert wire.encode_request(Request("c", None, Ping())) == b"\x93\xa1c\xc0\x91\xa4Ping"
 
@@ -250,13 +252,13 @@ def test_the_bytes_of_one_request() -> None:
         PutPiece(BlockRef("a", 1, b""), -1, b""),
     ],
 )
-def test_places_and_lengths_that_no_peer_asks_for(body: Message) -> None:
+def test_out_of_range_offsets_and_lengths_are_rejected(body: Message) -> None:
     data = wire.encode_request(Request("", None, body))
     with pytest.raises(ProtocolError):
         wire.decode_request(data)
 
 
-def test_ranges_that_are_too_much_together_are_no_request() -> None:
+def test_ranges_exceeding_total_size_limit_are_rejected() -> None:
     """Each by itself would be none too long."""
     right = Request(
         "", None, GetRanges("p/", (("a", 0, REQUEST_DATA_BYTES_MAX), ("b", 1 << 40, 0)))

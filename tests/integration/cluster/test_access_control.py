@@ -80,7 +80,7 @@ os.rmdir(home)
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="needs to become another user")
-def test_another_user_of_the_machine_gets_nowhere(tmp_path: Path) -> None:
+def test_other_local_user_is_denied_access(tmp_path: Path) -> None:
     with LocalCluster(1, slots=1) as cluster:
         cluster_file = tmp_path / "cluster.json"
         cluster_file.write_text("")
@@ -98,7 +98,7 @@ def test_another_user_of_the_machine_gets_nowhere(tmp_path: Path) -> None:
             assert server.startup(TEXT, words, total).result(WAIT_S) == COUNTS
 
 
-def test_a_ring_with_certificates(
+def test_ring_with_certificates_runs_job_renews_and_enforces_roles(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A job, renewal while the ring runs, and who may not do what."""
@@ -145,7 +145,7 @@ def own_handlers() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("own_handlers")
-def test_a_node_away_from_loopback_needs_certificates(capsys: pytest.CaptureFixture[str]) -> None:
+def test_non_loopback_node_requires_certificates(capsys: pytest.CaptureFixture[str]) -> None:
     # Not "--host 0.0.0.0", which no node may listen on with certificates either.
     for host, named in ("0.0.0.0", "ADDRESS"), ("192.0.2.1", "192.0.2.1"):
         assert main(["node", "--host", host]) == 2
@@ -154,7 +154,7 @@ def test_a_node_away_from_loopback_needs_certificates(capsys: pytest.CaptureFixt
         assert f"map-reduce certs issue NAME --host {named}" in output
 
 
-def test_certificates_that_cannot_be_used_are_an_error_at_the_start(tmp_path: Path) -> None:
+def test_unusable_certificates_fail_at_startup(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="there is no"):
         ServerInterface("127.0.0.1:9", certs=tmp_path, quiet=True)
 
@@ -177,7 +177,7 @@ class PostedBefore:
 @pytest.mark.parametrize(
     ("answer", "repeated"), [(Done(), 0), (NoJob("a job"), 1), (Busy(), 1)], ids=str
 )
-def test_a_request_sent_without_waiting_is_repeated_unless_it_succeeded(
+def test_fire_and_forget_request_is_repeated_unless_it_succeeded(
     answer: Message, repeated: int
 ) -> None:
     with contextlib.closing(embed(ClusterConfig(), NodeConfig(slots=1))) as access:
@@ -190,7 +190,7 @@ def test_a_request_sent_without_waiting_is_repeated_unless_it_succeeded(
             asked_again.clear()
 
 
-def test_a_data_folder_that_a_node_makes_is_private(tmp_path: Path) -> None:
+def test_data_folder_created_by_node_is_private(tmp_path: Path) -> None:
     folder = tmp_path / "made" / "data"
     with contextlib.closing(embed(ClusterConfig(), NodeConfig(slots=1, data_folder=folder))):
         assert stat.S_IMODE(folder.stat().st_mode) == 0o700
@@ -203,9 +203,7 @@ def test_a_data_folder_that_a_node_makes_is_private(tmp_path: Path) -> None:
         ({"job_id": "../.."}, "belongs to job '../..'"),
     ],
 )
-def test_no_master_begins_a_job_that_no_client_of_ours_submits(
-    wrong: dict[str, Any], why: str
-) -> None:
+def test_master_rejects_forged_job_specification(wrong: dict[str, Any], why: str) -> None:
     """It would fill the memory of one master after the other, or speak for another job."""
     with contextlib.closing(embed(ClusterConfig(), NodeConfig(slots=1))) as access:
         node = access.members()[0]

@@ -89,7 +89,7 @@ def memory_mb(cluster: LocalCluster) -> list[float]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("proof", ["token", "certificates"])
-def test_a_job_is_right_whatever_strangers_do(
+def test_job_result_is_correct_under_unauthenticated_attacks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, proof: str
 ) -> None:
     trap, marker = tmp_path / "trap", tmp_path / "marker"
@@ -113,7 +113,7 @@ def test_a_job_is_right_whatever_strangers_do(
     assert set(attack_counts) == {attack.__name__ for attack in ATTACKS}
 
 
-def test_the_trap_is_one(tmp_path: Path) -> None:
+def test_deserialization_trap_detects_pickle_and_marshal(tmp_path: Path) -> None:
     """Not only silent because it was never set."""
     environ = {
         **os.environ,
@@ -129,7 +129,7 @@ def exact_total(key: int, values: list[int]) -> Decimal:
     return Decimal(total(key, values))
 
 
-def test_a_client_unpickles_results_and_nothing_else(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_unpickles_only_results(monkeypatch: pytest.MonkeyPatch) -> None:
     opened: list[str] = []
 
     class Watched(items._ClassPreservingUnpickler):

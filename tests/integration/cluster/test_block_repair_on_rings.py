@@ -161,7 +161,7 @@ def read_all(ring, refs):
 
 @pytest.mark.slow
 @pytest.mark.real_time("a copy whose transfer meets its time limit is sent again")
-def test_four_of_five_copies_may_die_one_after_another(ring_with):
+def test_blocks_survive_four_of_five_replicas_failing_in_sequence(ring_with):
     ring = ring_with(9)
     refs = ring.put(40)
     ring.await_health(refs)
@@ -177,7 +177,7 @@ def test_four_of_five_copies_may_die_one_after_another(ring_with):
     assert read_all(ring, refs)
 
 
-def test_two_of_five_copies_may_die_at_the_same_instant(ring_with):
+def test_blocks_survive_two_of_five_replicas_failing_simultaneously(ring_with):
     ring = ring_with(8)
     refs = ring.put(40)
     ring.access.members()
@@ -187,7 +187,7 @@ def test_two_of_five_copies_may_die_at_the_same_instant(ring_with):
 
 
 @pytest.mark.slow
-def test_joiners_get_what_they_own_and_reads_go_on_meanwhile(ring_with):
+def test_joining_nodes_receive_their_blocks_while_reads_continue(ring_with):
     ring = ring_with(6)
     refs = ring.put(40)
     ring.await_health(refs)
@@ -199,7 +199,7 @@ def test_joiners_get_what_they_own_and_reads_go_on_meanwhile(ring_with):
 
 
 @pytest.mark.slow
-def test_all_original_members_may_leave_one_by_one(ring_with):
+def test_blocks_survive_all_original_members_leaving_one_by_one(ring_with):
     ring = ring_with(5)
     refs = ring.put(30)
     for node in ring.nodes:
@@ -212,7 +212,7 @@ def test_all_original_members_may_leave_one_by_one(ring_with):
     assert read_all(ring, refs)
 
 
-def test_members_may_leave_before_the_ring_has_settled(ring_with):
+def test_blocks_survive_members_leaving_before_ring_stabilizes(ring_with):
     ring = ring_with(5)
     refs = ring.put(30)
     for node in ring.nodes:
@@ -223,7 +223,7 @@ def test_members_may_leave_before_the_ring_has_settled(ring_with):
     ring.await_health(refs)
 
 
-def test_a_leaver_needs_no_repair_after_it(ring_with):
+def test_graceful_leave_needs_no_repair(ring_with):
     ring = ring_with(7)
     refs = ring.put(40)
     ring.await_health(refs)
@@ -234,7 +234,7 @@ def test_a_leaver_needs_no_repair_after_it(ring_with):
 
 
 @pytest.mark.slow
-def test_blocks_of_an_ended_job_do_not_come_back(ring_with):
+def test_finished_jobs_blocks_are_not_restored_by_repair(ring_with):
     ring = ring_with(6)
     refs = ring.put(20)
     kept = ring.access.blocks.put("other/input/0", b"stays")
@@ -251,7 +251,7 @@ def test_blocks_of_an_ended_job_do_not_come_back(ring_with):
         ring.access.blocks.put("job/input/late", b"late")
 
 
-def test_a_damaged_file_is_set_aside_and_replaced(ring_with, tmp_path, caplog):
+def test_corrupt_block_file_is_quarantined_and_replaced(ring_with, tmp_path, caplog):
     ring = ring_with(3, tmp_path)
     refs = ring.put(5)
     victim = ring.group(refs[2])[0]
@@ -267,7 +267,7 @@ def test_a_damaged_file_is_set_aside_and_replaced(ring_with, tmp_path, caplog):
     assert ring.holders(refs[2]) == ring.nodes
 
 
-def test_a_restarted_node_has_its_blocks_and_mends_those_that_suffered(ring_with, tmp_path):
+def test_restarted_node_keeps_intact_blocks_and_repairs_corrupt_blocks(ring_with, tmp_path):
     ring = ring_with(4, tmp_path)
     refs = ring.put(8)
     victim = ring.nodes[2]
@@ -288,7 +288,7 @@ def test_a_restarted_node_has_its_blocks_and_mends_those_that_suffered(ring_with
     ring.await_health(refs)
 
 
-def test_nodes_come_back_at_each_others_addresses_with_all_they_had(tmp_path):
+def test_nodes_keep_data_after_restart_with_swapped_addresses(tmp_path):
     first = Ring(3, tmp_path)
     refs = first.put(10)
     records = first.access.records
@@ -307,7 +307,7 @@ def test_nodes_come_back_at_each_others_addresses_with_all_they_had(tmp_path):
         second.close()
 
 
-def test_a_full_node_serves_what_it_has_and_takes_part_again_by_itself(ring_with, tmp_path):
+def test_node_with_full_disk_serves_reads_and_recovers_automatically(ring_with, tmp_path):
     ring = ring_with(3, tmp_path)
     before = ring.put(5)
     ring.await_health(before)
@@ -326,7 +326,7 @@ def test_a_full_node_serves_what_it_has_and_takes_part_again_by_itself(ring_with
     ring.await_health([*before, late])
 
 
-def test_a_full_node_takes_no_work(ring_with, tmp_path):
+def test_node_with_full_disk_rejects_attempts(ring_with, tmp_path):
     ring = ring_with(2, tmp_path)
     room, measure = ring.nodes[0].repair._room, ring.nodes[0].repair._room._measure
     room._measure = lambda folder: measure(folder)._replace(free_bytes=0)
@@ -346,7 +346,7 @@ def test_a_full_node_takes_no_work(ring_with, tmp_path):
     assert "the disk of" in answer.reason
 
 
-def test_a_ring_that_was_stopped_as_a_whole_has_its_blocks_again(tmp_path):
+def test_blocks_survive_restart_of_whole_ring(tmp_path):
     first = Ring(3, tmp_path)
     refs = first.put(10)
     first.close()

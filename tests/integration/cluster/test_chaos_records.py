@@ -20,7 +20,7 @@ def node_of(cluster, replica):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kills", [1, pytest.param(4, marks=pytest.mark.slow)])
-def test_a_record_moves_off_a_killed_member_and_the_next_one_may_be_killed_too(kills):
+def test_record_migrates_off_each_killed_member_in_turn(kills):
     with ChaosCluster(4, seed=1, settings=SETTINGS) as cluster:
         access = cluster.access()
         try:
@@ -47,7 +47,7 @@ def test_a_record_moves_off_a_killed_member_and_the_next_one_may_be_killed_too(k
 
 
 @pytest.mark.slow
-def test_a_ring_whose_nodes_were_all_killed_at_once_has_its_records_again():
+def test_records_survive_killing_all_nodes_simultaneously():
     with ChaosCluster(3, seed=1, keep_data=True, settings=SETTINGS) as cluster:
         access = cluster.access()
         try:
@@ -72,7 +72,7 @@ def test_a_ring_whose_nodes_were_all_killed_at_once_has_its_records_again():
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("keep_data", [False, True])
 @pytest.mark.real_time("it needs a number of operations within a fixed time")
-def test_the_history_of_records_on_a_ring_under_faults_is_linearizable(keep_data):
+def test_record_history_is_linearizable_under_faults(keep_data):
     with ChaosCluster(5, keep_data=keep_data, settings=SETTINGS) as cluster:
         print(f"seed {cluster.seed}")
         print(result := records_under_chaos(cluster, seconds=25))

@@ -56,7 +56,7 @@ def assert_readable(cluster, blocks):
 
 
 @pytest.mark.slow
-def test_a_ring_that_is_killed_paused_restarted_and_left_is_reported_as_it_is():
+def test_ring_report_is_accurate_after_kill_pause_restart_and_leave():
     with ChaosCluster(3, seed=1, settings=QUICK) as cluster:
         blocks = put(cluster, 20)
         whole = cluster.await_copies()
@@ -103,7 +103,7 @@ def test_a_ring_that_is_killed_paused_restarted_and_left_is_reported_as_it_is():
         access.close()
 
 
-def test_nobody_is_left_to_join():
+def test_restart_and_connect_fail_when_no_node_is_alive():
     with ChaosCluster(1, seed=1) as cluster:
         cluster.kill_random()
         with pytest.raises(NoNodeError, match="none to join"):
@@ -125,7 +125,7 @@ def contents_of(node):
 
 
 @pytest.mark.slow
-def test_a_killed_node_has_its_blocks_again_and_mends_what_the_disk_did_to_them():
+def test_killed_node_recovers_blocks_and_repairs_disk_corruption():
     with ChaosCluster(3, seed=3, keep_data=True, settings=QUICK) as cluster:
         blocks = put(cluster, 30)
         cluster.await_copies()
@@ -152,7 +152,7 @@ def test_a_killed_node_has_its_blocks_again_and_mends_what_the_disk_did_to_them(
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_ring_whose_nodes_all_died_has_its_blocks_when_they_are_back():
+def test_blocks_survive_nodes_being_killed_and_restarted_in_turn():
     with ChaosCluster(5, seed=4, keep_data=True, settings=QUICK) as cluster:
         blocks = put(cluster, 40)
         cluster.await_copies()
@@ -169,7 +169,7 @@ def test_a_ring_whose_nodes_all_died_has_its_blocks_when_they_are_back():
 
 @pytest.mark.slow
 @pytest.mark.real_time("a request that meets its time limit is followed by another")
-def test_a_lookup_on_a_quiet_ring_of_eight_costs_two_requests_at_most_in_the_median():
+def test_lookup_on_stable_eight_node_ring_needs_at_most_two_requests():
     with ChaosCluster(8) as cluster:
         by_one, _ = lookups.measure(cluster, 300, knows_all=False)
         assert statistics.median(by_one) <= 2
@@ -181,14 +181,14 @@ def test_a_lookup_on_a_quiet_ring_of_eight_costs_two_requests_at_most_in_the_med
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("known", [1, 2, 3, 6])
-def test_the_node_that_all_join_dies_in_the_middle(known):
+def test_joining_nodes_join_or_fail_cleanly_when_seed_node_dies(known):
     with ChaosCluster(1, settings=QUICK) as cluster:
         result = start_while_the_seed_dies(cluster, 7, known)
         assert result.joined + len(result.refusals) == 7
 
 
 @pytest.mark.slow
-def test_eight_nodes_start_at_once():
+def test_concurrently_started_nodes_form_one_ring():
     with ChaosCluster(1, seed=1) as cluster:
         cluster.add_all(7)
         assert len(cluster.await_whole().census.places) == 8
@@ -201,7 +201,7 @@ def owners(cluster, ref: BlockRef):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_two_of_a_group_at_the_same_instant_and_four_one_after_another():
+def test_blocks_survive_simultaneous_and_then_sequential_replica_failures():
     with ChaosCluster(9, seed=6, settings=QUICK) as cluster:
         blocks = put(cluster, 40)
         ref = next(iter(blocks))
@@ -218,7 +218,7 @@ def test_two_of_a_group_at_the_same_instant_and_four_one_after_another():
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("keep_data", [False, True])
 @pytest.mark.real_time("faults come at fixed times, whether or not the ring has recovered")
-def test_eight_nodes_under_random_faults(keep_data):
+def test_eight_node_ring_recovers_from_random_faults(keep_data):
     with ChaosCluster(8, keep_data=keep_data) as cluster:
         print(f"seed {cluster.seed}")
         print(result := ring_under_chaos(cluster, seconds=25))

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.long
 ROWS = [{"id": n * 7919 % 20_011, "text": f"row {n} " * 9} for n in range(20_000)]
 
 
-def test_inputs_stages_and_results_travel_compressed(monkeypatch):
+def test_compression_shrinks_stored_data_without_changing_results(monkeypatch):
     monkeypatch.setenv("MR_COMPRESSION", "2")
     with (
         LocalCluster(2, slots=1) as cluster,
@@ -26,7 +26,7 @@ def test_inputs_stages_and_results_travel_compressed(monkeypatch):
         assert kept.join(kept, "id").count() == len(ROWS)
 
 
-def test_the_cache_does_not_depend_on_compression(monkeypatch, tmp_path):
+def test_cache_keys_do_not_depend_on_compression(monkeypatch, tmp_path):
     calls = str(tmp_path / "calls")
 
     def index(key, row):

@@ -128,7 +128,7 @@ def count_again(server: ServerInterface) -> None:
     assert job.result(WAIT_S) == {0: 20, 1: 25}
 
 
-def test_a_worker_that_runs_out_of_memory_does_not_take_its_node_along(group: Group) -> None:
+def test_node_survives_worker_running_out_of_memory(group: Group) -> None:
     bound = str(manifest_mb()[1] // SCALE)
     with (
         node_in(group, SLOTS, MR_WORKER_MEMORY_MB_MAX=bound) as address,
@@ -141,7 +141,7 @@ def test_a_worker_that_runs_out_of_memory_does_not_take_its_node_along(group: Gr
 
 @pytest.mark.slow
 @pytest.mark.real_time("the node has to look at its workers before they have filled the memory")
-def test_many_workers_without_a_bound_leave_memory_for_their_node(group: Group) -> None:
+def test_node_survives_many_workers_without_memory_limit(group: Group) -> None:
     with node_in(group, 8) as address, ServerInterface(address, quiet=True) as server:
         with pytest.raises(WorkerDiedError, match="more than the others"):
             server.startup(range(64), grows, counted).result(WAIT_S)

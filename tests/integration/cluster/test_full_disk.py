@@ -37,7 +37,7 @@ def space(folder: Path) -> DiskSpace:
 
 
 @pytest.mark.real_time("results expire after a second")
-def test_expired_results_go_first_and_a_job_that_waits_for_room_runs(tmp_path: Path) -> None:
+def test_full_disk_deletes_expired_results_so_new_job_can_run(tmp_path: Path) -> None:
     ring = MemoryRing(2, tmp_path)
 
     def start(size_bytes: int, ttl_s: float | None = None) -> JobHandle:
@@ -61,7 +61,7 @@ def test_expired_results_go_first_and_a_job_that_waits_for_room_runs(tmp_path: P
         ring.close()
 
 
-def test_an_input_that_does_not_fit_says_how_much_room_it_needs(tmp_path: Path) -> None:
+def test_oversized_input_error_reports_required_disk_space(tmp_path: Path) -> None:
     ring = MemoryRing(2, tmp_path)
     try:
         ring.access.blocks._store_s_max = 0.0

@@ -95,7 +95,7 @@ def alike(tmp_path: Path) -> Iterator[Alike]:
 
 
 @pytest.mark.slow
-def test_nodes_started_at_once_are_one_ring_and_again_with_their_results_after_all_have_died(
+def test_identically_started_nodes_form_one_ring_and_keep_results_after_restart(
     alike: Alike,
 ) -> None:
     alike.start(2, 1, 0)
@@ -122,7 +122,7 @@ def test_nodes_started_at_once_are_one_ring_and_again_with_their_results_after_a
     assert "no cluster is known" in alike.call("status").stderr
 
 
-def test_a_node_returns_to_its_ring_whatever_its_join_address(
+def test_restarted_node_rejoins_its_ring_regardless_of_join_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("map_reduce.server.joining.START_S_MAX", 0.1)

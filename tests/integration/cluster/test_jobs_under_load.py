@@ -51,7 +51,7 @@ def embedded(monkeypatch: pytest.MonkeyPatch) -> Iterator[ServerInterface]:
 
 
 @pytest.mark.slow
-def test_the_script_may_hold_the_interpreter_for_longer_than_a_request_may_take(
+def test_job_succeeds_while_script_holds_gil_longer_than_request_timeout(
     embedded: ServerInterface,
 ) -> None:
     over, holds = threading.Event(), []
@@ -76,7 +76,7 @@ def test_the_script_may_hold_the_interpreter_for_longer_than_a_request_may_take(
 
 
 @pytest.mark.slow
-def test_many_threads_submit_at_once(embedded: ServerInterface) -> None:
+def test_many_threads_submit_jobs_concurrently(embedded: ServerInterface) -> None:
     def one(number: int) -> dict[Any, Any]:
         items = LONG_ITEMS if number % 10 == 0 else ITEMS
         return embedded.startup(items, rests, total).result(WAIT_S)
@@ -87,7 +87,7 @@ def test_many_threads_submit_at_once(embedded: ServerInterface) -> None:
 
 
 @pytest.mark.slow
-def test_many_clients_of_a_ring_with_little_time_to_answer() -> None:
+def test_many_concurrent_clients_succeed_with_short_request_timeout() -> None:
     ring = MemoryRing(3)
     try:
 
@@ -128,7 +128,7 @@ def slow(number: int, item: Any) -> list[tuple[int, int]]:
     [(LONG_ITEMS, rests, False), (ITEMS, rests, True), (ITEMS, slow, True)],
     ids=["many", "sorted", "sorted by what takes long"],
 )
-def test_a_submission_does_not_wait_for_a_free_worker(
+def test_submission_does_not_wait_for_free_worker(
     occupied: ServerInterface, items: Any, map: Callable[..., Any], sort: bool
 ) -> None:
     job = occupied.startup(items, map, total, sort=sort)

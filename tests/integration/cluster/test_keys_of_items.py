@@ -106,7 +106,7 @@ def test_rerun_makes_no_call_until_a_constant_is_edited(
     assert run(versions, edited, pipeline, mode, in_module=in_module) == (calls, "larger")
 
 
-def test_answers_that_0_7_0_stored_under_changed_globals_are_found(tmp_path):
+def test_results_cached_by_0_7_0_under_mutated_globals_are_reused(tmp_path):
     versions = Versions(tmp_path)
     assert run(versions, PICKLABLE, LATE_CLASS, release="0.7.0") == (60, "small")
     # The new item's call opens the client, so the worker has the state that the stored keys cover.
@@ -157,7 +157,7 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
     ["from shop import parse_with_file as parse", SHOP + "parse = parse_with_row"],
     ids=["file", "row"],
 )
-def test_global_that_an_earlier_step_fills_gives_no_stale_answer(tmp_path, header):
+def test_global_filled_by_earlier_step_causes_no_stale_result(tmp_path, header):
     versions = Versions(tmp_path)
     (versions.home / "shop.py").write_text(SHOP)
     assert versions.script(None, header + ORDERS, "10") == "[0, 10, 20]"
@@ -209,7 +209,7 @@ with ServerInterface(MODE, quiet=True) as server:
 
 
 @pytest.mark.parametrize("mode", ["inline", pytest.param("embedded", marks=pytest.mark.slow)])
-def test_next_job_sees_a_deep_change_of_a_global(tmp_path, mode):
+def test_next_job_sees_nested_change_to_global(tmp_path, mode):
     script = SHOP.replace('* RATES["eur"]', '* RATES["all"][0]') + TWO_JOBS.replace(
         "MODE", repr(mode)
     )

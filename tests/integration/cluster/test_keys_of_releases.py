@@ -133,7 +133,9 @@ def run(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", [*releases_since("0.4.0"), None])
-def test_steps_after_a_stored_output_are_paid_once(versions: Versions, release: str | None) -> None:
+def test_steps_after_stored_output_are_not_recomputed_after_upgrade(
+    versions: Versions, release: str | None
+) -> None:
     items, paid = run(versions, release, STORED_OUTPUTS)
     assert paid == set(items)
     if release == "0.5.0":  # it has stored nothing for packed rows
@@ -143,14 +145,16 @@ def test_steps_after_a_stored_output_are_paid_once(versions: Versions, release: 
     assert run(versions, None, STORED_OUTPUTS) == (items, set())
 
 
-def test_a_loop_that_a_release_has_called_cheap_keeps_its_entries(versions: Versions) -> None:
+def test_loop_classified_as_cheap_by_old_release_keeps_its_cache_entries(
+    versions: Versions,
+) -> None:
     assert versions.script("0.5.0", BEGINNING + SLOW_SEARCH) == "250 [False, False]"
     assert versions.script(None, BEGINNING + SLOW_SEARCH) == "250 [True, True]"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", releases_since("0.4.0"))
-def test_a_doubtful_title_is_paid_again_only_if_its_rows_differ(
+def test_table_with_ambiguous_title_is_recomputed_only_if_rows_differ(
     versions: Versions, release: str
 ) -> None:
     then, paid = run(versions, release, TITLES)
@@ -162,7 +166,9 @@ def test_a_doubtful_title_is_paid_again_only_if_its_rows_differ(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", releases_since("0.4.0"))
-def test_steps_after_frames_are_paid_once(versions: Versions, release: str) -> None:
+def test_steps_after_dataframe_batches_are_not_recomputed_after_upgrade(
+    versions: Versions, release: str
+) -> None:
     pytest.importorskip("pandas")
     pytest.importorskip("pyarrow")
     items, paid = run(versions, release, FRAMES)

@@ -120,7 +120,7 @@ def access(
 
 
 @pytest.mark.slow
-def test_the_end_of_a_job_takes_as_many_requests_however_long_it_runs(
+def test_request_count_does_not_grow_with_job_duration(
     access: Session, asked: Callable[[Session], Asked]
 ) -> None:
     noted = asked(access)
@@ -144,7 +144,7 @@ def _made_slowly() -> Slow:
 
 
 @pytest.mark.slow
-def test_the_verdict_on_functions_takes_one_request_too(
+def test_waiting_for_function_check_needs_few_requests(
     access: Session, asked: Callable[[Session], Asked]
 ) -> None:
     import cloudpickle
@@ -177,9 +177,7 @@ def crowded(monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
     node.close()
 
 
-def test_more_clients_than_the_bound_wait_and_others_are_answered(
-    crowded: Node, tmp_path: Path
-) -> None:
+def test_requests_beyond_long_poll_limit_are_still_served(crowded: Node, tmp_path: Path) -> None:
     gate, count = tmp_path / "gate", 3 * HOLDS_FEW
     with (
         ServerInterface(str(crowded.address), quiet=True, progress=False) as server,
@@ -213,7 +211,7 @@ def test_more_clients_than_the_bound_wait_and_others_are_answered(
         assert job.result(WAIT_S) == {0: 1}
 
 
-def test_a_node_that_leaves_answers_its_waiting_clients(
+def test_leaving_node_responds_to_pending_long_polls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gate = tmp_path / "gate"
@@ -248,7 +246,7 @@ def test_a_node_that_leaves_answers_its_waiting_clients(
         ring.close()
 
 
-def test_a_waiting_client_learns_of_new_nodes(tmp_path: Path) -> None:
+def test_waiting_client_discovers_new_nodes(tmp_path: Path) -> None:
     """Otherwise its job would be lost for it if the only node that it knows froze."""
     gate = tmp_path / "gate"
     ring = MemoryRing(1)
@@ -269,7 +267,7 @@ def test_a_waiting_client_learns_of_new_nodes(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sign", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
-def test_the_master_goes_while_it_holds_a_request(
+def test_job_completes_if_master_fails_during_long_poll(
     tmp_path: Path, asked: Callable[[Session], Asked], sign: signal.Signals
 ) -> None:
     gate = tmp_path / "gate"
@@ -321,7 +319,7 @@ with ServerInterface(sys.argv[1], quiet=True, progress=False) as server:
 """
 
 
-def test_ctrl_c_ends_the_wait(local_cluster: LocalCluster, tmp_path: Path) -> None:
+def test_ctrl_c_interrupts_long_poll(local_cluster: LocalCluster, tmp_path: Path) -> None:
     """Long before the request would be held no longer."""
     gate = tmp_path / "gate"
     command = [sys.executable, "-c", CLIENT, str(local_cluster.nodes[0].address), str(gate)]

@@ -39,7 +39,7 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
 
 
 @for_releases_since("0.4.0")
-def test_a_loop_makes_no_call_on_the_cache_of_a_release(tmp_path, release):
+def test_loop_reuses_old_releases_cache_without_new_calls(tmp_path, release):
     versions = Versions(tmp_path)
     then = versions.script(release, SCRIPT).splitlines()
     assert len(then) == 30

@@ -33,20 +33,20 @@ def server():
             yield server
 
 
-def test_memory_in_a_function_and_in_its_set_up(server):
+def test_memory_error_in_function_or_setup_names_the_limit(server):
     model = per_worker(lambda: allocate())
     for function in (allocate, lambda _: model()):
         with pytest.raises(MapReduceError, match=r"can use 128 MiB.*memory_mb_max"):
             list(server.map(function, [1], options=LIMITED))
 
 
-def test_memory_in_a_call_of_an_executor(server):
+def test_memory_error_in_executor_call_names_the_limit(server):
     with server.executor(options=LIMITED) as executor:
         error = executor.submit(allocate).exception()
     assert "can use 128 MiB" in str(error.__cause__)
 
 
-def test_files(server, tmp_path):
+def test_file_size_and_open_file_errors_name_their_limits(server, tmp_path):
     with pytest.raises(MapReduceError, match=r"1 MiB.*MR_WORKER_FILE_MB_MAX"):
         list(server.map(write_much, [tmp_path / "large"]))
     with pytest.raises(MapReduceError, match=r"100 files.*MR_WORKER_OPEN_FILES_MAX"):

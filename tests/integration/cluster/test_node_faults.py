@@ -44,14 +44,14 @@ def rare_import(value):
     ],
     ids=lambda functions: next(iter(functions)),
 )
-def test_a_missing_package_fails_the_job(server, functions):
+def test_missing_package_fails_job_instead_of_skipping_records(server, functions):
     plain = {"map": lambda number, item: [(item, item)] * 2, "reduce": lambda key, values: 1}
     job = server.startup(range(8), **plain | functions, options=SKIP)
     with pytest.raises(MapReduceError, match=r"(?s)'rare_package'.*on node embedded"):
         job.result(WAIT_S)
 
 
-def test_a_file_is_not_left_out_because_its_package_is_missing(server, tmp_path, monkeypatch):
+def test_file_is_not_skipped_when_decompression_package_is_missing(server, tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "lz4", None)
     (tmp_path / "a.txt").write_text("a\n")
     reading, writing = os.pipe()  # so that this process has to unpack it
@@ -63,7 +63,7 @@ def test_a_file_is_not_left_out_because_its_package_is_missing(server, tmp_path,
 
 
 @pytest.mark.parametrize(("records", "work"), [(300, 60_000), (20_000, 0)], ids=["slow", "many"])
-def test_lasting_http_errors_leave_out_exactly_their_records(server, records, work):
+def test_persistent_http_errors_skip_only_affected_records(server, records, work):
     def fetch(index, number):
         sum(range(work))
         if number % 20 == 3:
@@ -105,7 +105,7 @@ def check_jobs_reach_the_equipped_node(server):
 
 
 @pytest.mark.slow
-def test_one_of_four_nodes_has_the_package_and_the_files(tmp_path, monkeypatch):
+def test_tasks_move_to_only_node_with_required_package_and_files(tmp_path, monkeypatch):
     with ChaosCluster(3) as cluster:
         with monkeypatch.context() as patch:
             for name, value in equip(tmp_path).items():
@@ -116,7 +116,7 @@ def test_one_of_four_nodes_has_the_package_and_the_files(tmp_path, monkeypatch):
             check_jobs_reach_the_equipped_node(server)
 
 
-def test_good_records_are_mapped_once_while_three_nodes_confirm_the_bad_ones(
+def test_good_records_are_mapped_once_while_three_nodes_confirm_bad_records(
     local_cluster, tmp_path
 ):
     log = tmp_path / "calls"
@@ -160,7 +160,7 @@ class InTurn:
 
 
 @pytest.mark.slow
-def test_one_of_three_workers_of_an_engine_has_them(tmp_path, monkeypatch):
+def test_tasks_move_to_only_engine_worker_with_required_package_and_files(tmp_path, monkeypatch):
     def worker():
         executor = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
         executor.submit(os.getpid).result(WAIT_S)

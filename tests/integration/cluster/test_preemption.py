@@ -46,14 +46,14 @@ def check_that_a_small_job_passes(server, folder, options=None, **limits):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 4}], ids=["plain", "with a concurrency"])
-def test_a_node_without_extra_slots_makes_room(tmp_path, monkeypatch, limits):
+def test_node_without_extra_slots_preempts_long_task_for_small_job(tmp_path, monkeypatch, limits):
     monkeypatch.setenv("MR_EXTRA_SLOTS", "0")
     with ServerInterface("embedded", slots=1, quiet=True) as server:
         check_that_a_small_job_passes(server, tmp_path, **limits)
 
 
 @pytest.mark.slow
-def test_calls_go_on_behind_a_slow_one_when_the_other_job_has_ended(tmp_path):
+def test_calls_queued_behind_slow_call_resume_after_preemption(tmp_path):
     slow = SlowFunction(tmp_path)
     (others := tmp_path / "others").mkdir()
     other = SlowFunction(others)
@@ -72,6 +72,6 @@ def test_calls_go_on_behind_a_slow_one_when_the_other_job_has_ended(tmp_path):
 
 
 @pytest.mark.slow
-def test_on_a_ring_a_gpu_goes_to_the_new_job(tmp_path):
+def test_gpu_task_is_preempted_for_new_job_on_ring(tmp_path):
     with ChaosCluster(1, settings={"MR_GPUS": "7"}) as cluster, cluster.server() as server:
         check_that_a_small_job_passes(server, tmp_path, Options(gpus_per_worker=1))

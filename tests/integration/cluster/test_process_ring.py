@@ -66,7 +66,7 @@ def test_many_splits_run_on_all_nodes(ring, local_cluster, tmp_path):
     assert sum(places.values()) == 3000
 
 
-def test_items_mappings_and_files_give_the_same(ring, tmp_path):
+def test_items_mappings_and_files_give_same_result(ring, tmp_path):
     assert ring.startup(TEXT, words, total).result(WAIT_S) == COUNTS
     assert ring.startup(dict(enumerate(TEXT)), words, total, total).result(WAIT_S) == COUNTS
     plain, packed = tmp_path / "1.txt", tmp_path / "2.txt.gz"
@@ -76,7 +76,7 @@ def test_items_mappings_and_files_give_the_same(ring, tmp_path):
     assert ring.startup(pattern, words, total, total).result(WAIT_S) == COUNTS
 
 
-def test_results_larger_than_a_message(ring):
+def test_results_larger_than_message_limit_are_returned(ring):
     def long(number, line):
         return [(number, line * 2000)]
 
@@ -87,7 +87,7 @@ def test_results_larger_than_a_message(ring):
     assert results == {number: TEXT[number] * 2000 for number in range(600)}
 
 
-def test_files_that_a_node_cannot_see_travel_through_the_ring(ring, tmp_path, monkeypatch):
+def test_files_invisible_to_nodes_are_uploaded_through_ring(ring, tmp_path, monkeypatch):
     path = tmp_path / "numbers.txt"
     path.write_text("".join(f"line {number}\n" for number in range(5000)))
     # As if the nodes saw another file of that name.
@@ -101,7 +101,7 @@ def test_files_that_a_node_cannot_see_travel_through_the_ring(ring, tmp_path, mo
     assert ring.startup(path, check, total).result(WAIT_S) == {"right": 5000}
 
 
-def test_functions_larger_than_the_specification(ring):
+def test_functions_too_large_for_job_specification_are_shipped(ring):
     table = {number: os.urandom(16) for number in range(20_000)}
 
     def known(number, item):
@@ -110,14 +110,14 @@ def test_functions_larger_than_the_specification(ring):
     assert ring.startup(list(range(1000)), known, total).result(WAIT_S) == {True: 1000}
 
 
-def test_jobs_at_the_same_time(ring):
+def test_concurrent_jobs_give_correct_results(ring):
     jobs = [ring.startup(TEXT[: 100 * n], words, total, name=f"job {n}") for n in range(1, 9)]
     assert [job.result(WAIT_S)["common"] for job in jobs] == [100 * n for n in range(1, 9)]
     assert len({job.id for job in jobs}) == 8
     assert all(job.state == "done" for job in jobs)
 
 
-def test_jobs_of_one_task_run_beside_each_other(ring, tmp_path):
+def test_single_task_jobs_run_in_parallel(ring, tmp_path):
     """A slot for each is there: none waits behind another at one node."""
     begun, gate = tmp_path / "begun", tmp_path / "gate"
     os.mkfifo(begun)
@@ -140,7 +140,7 @@ def test_jobs_of_one_task_run_beside_each_other(ring, tmp_path):
     assert [job.result(WAIT_S) for job in jobs] == [{number: 1} for number in range(3)]
 
 
-def test_jobs_from_several_threads(ring):
+def test_jobs_can_be_submitted_from_several_threads(ring):
     results = {}
 
     def run(number):
@@ -154,7 +154,7 @@ def test_jobs_from_several_threads(ring):
     assert results == {n: n for n in (10, 20, 30, 40)}
 
 
-def test_progress_never_goes_back(ring):
+def test_progress_is_monotonic(ring):
     def slow(number, item):
         take_time(0.002)
         return [(item % 5, 1)]
@@ -176,7 +176,7 @@ def test_progress_never_goes_back(ring):
     assert job.result(WAIT_S) == dict.fromkeys(range(5), 80)
 
 
-def test_a_full_error_names_the_node(ring, local_cluster, monkeypatch):
+def test_full_traceback_names_failing_node(ring, local_cluster, monkeypatch):
     monkeypatch.setenv("MAP_REDUCE_TRACEBACK", "full")
     with pytest.raises(MapError) as caught:
         ring.startup(TEXT, lambda n, line: [(1 // (n - 1500), 1)], total).result(WAIT_S)
@@ -184,7 +184,7 @@ def test_a_full_error_names_the_node(ring, local_cluster, monkeypatch):
     assert any(str(node.address) in str(caught.value) for node in local_cluster.nodes)
 
 
-def test_nothing_is_kept_of_released_jobs():
+def test_released_jobs_leave_no_data_on_nodes():
     """On a ring of its own, since other tests leave jobs on the shared one."""
     with LocalCluster(2) as cluster, ServerInterface(str(cluster.nodes[1].address)) as server:
 
@@ -197,7 +197,7 @@ def test_nothing_is_kept_of_released_jobs():
         assert len(nodes()) == 2
 
 
-def test_status_shows_nodes_and_their_places(local_cluster):
+def test_status_lists_nodes_and_ring_positions(local_cluster):
     status = cluster_status(str(local_cluster.nodes[2].address))
     assert {node.member.address for node in status.nodes} == {
         node.address for node in local_cluster.nodes
@@ -214,7 +214,7 @@ def test_status_shows_nodes_and_their_places(local_cluster):
     assert " 9 days " in status_text(status._replace(nodes=(old,)))
 
 
-def test_a_node_with_other_settings_may_not_join(local_cluster):
+def test_node_with_different_replication_setting_cannot_join(local_cluster):
     with pytest.raises(ConfigError, match="MR_DHT_REPLICATION_SIZE"):
         Node(
             PyroTransport(credentials()),
@@ -224,7 +224,7 @@ def test_a_node_with_other_settings_may_not_join(local_cluster):
         )
 
 
-def test_a_job_outlasts_a_pause_of_its_master_and_the_death_of_another_node(tmp_path):
+def test_job_survives_master_pause_and_death_of_another_node(tmp_path):
     gate = tmp_path / "gate"
 
     def slow(number, item):
@@ -245,14 +245,14 @@ def test_a_job_outlasts_a_pause_of_its_master_and_the_death_of_another_node(tmp_
         assert job.result(WAIT_S) == {n: list(range(n, 400, 10)) for n in range(10)}
 
 
-def test_nodes_that_are_told_to_stop_end_in_order(capfd):
+def test_nodes_shut_down_cleanly_on_request(capfd):
     with LocalCluster(2) as cluster:
         nodes = cluster.nodes
     assert [node.process.returncode for node in nodes] == [0, 0]
     assert "rror" not in capfd.readouterr().err
 
 
-def test_workers_end_with_their_node_even_when_it_is_killed():
+def test_workers_exit_when_their_node_is_killed():
     with (
         LocalCluster(1, slots=2) as cluster,
         ServerInterface(str(cluster.nodes[0].address), quiet=True) as s,
@@ -272,7 +272,7 @@ def test_workers_end_with_their_node_even_when_it_is_killed():
         assert not alive
 
 
-def test_more_results_than_fit_a_message(ring):
+def test_many_results_exceeding_one_message_are_returned(ring):
     def spread(number, item):
         return [((number, part), bytes(500)) for part in range(200)]
 
@@ -281,7 +281,7 @@ def test_more_results_than_fit_a_message(ring):
     assert set(results.values()) == {bytes(500)}
 
 
-def test_nodes_are_of_this_installation_even_if_started_in_a_clone(tmp_path, monkeypatch):
+def test_nodes_ignore_library_checkout_in_working_directory(tmp_path, monkeypatch):
     (tmp_path / "map_reduce").mkdir()
     (tmp_path / "map_reduce" / "__init__.py").write_text("raise SystemExit('the source')")
     monkeypatch.chdir(tmp_path)

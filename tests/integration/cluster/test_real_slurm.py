@@ -120,7 +120,7 @@ def await_end(job):
     return Path(f"slurm-{job}.out").read_text()
 
 
-def test_hosts_get_what_slurm_grants_and_end_with_the_program(monkeypatch):
+def test_nodes_use_slurm_allocation_and_exit_with_program(monkeypatch):
     monkeypatch.setenv("MR_CACHE_FOLDER", "/dev/null/cache")
     monkeypatch.setenv("HUB_TOKEN", "made-up")
     monkeypatch.setenv("MR_HOST", "ib0")
@@ -137,7 +137,7 @@ def test_hosts_get_what_slurm_grants_and_end_with_the_program(monkeypatch):
     assert "ExitCode=3:0" in ask("scontrol", "show", "job", job)
 
 
-def test_a_host_that_cannot_start_is_left_out(monkeypatch):
+def test_host_whose_node_cannot_start_is_skipped(monkeypatch):
     monkeypatch.setenv("MR_PORT", "19000")
     with socket.socket() as taken:
         taken.bind(("10.77.0.1", 19000))
@@ -148,7 +148,7 @@ def test_a_host_that_cannot_start_is_left_out(monkeypatch):
     assert "ExitCode=0:0" in ask("scontrol", "show", "job", job)
 
 
-def test_a_host_whose_slurmd_is_dead_is_left_out(servers):
+def test_host_with_dead_slurmd_is_skipped(servers):
     servers[2].kill()
     servers[2].wait()
     try:
@@ -181,7 +181,9 @@ def cancel(job):
         ("startup", "1-3", cancel, "2-3"),
     ],
 )
-def test_the_next_job_pays_for_no_answer_twice(tmp_path, kind, first_hosts, end, next_hosts):
+def test_resubmitted_slurm_job_repeats_no_completed_call(
+    tmp_path, kind, first_hosts, end, next_hosts
+):
     program = paid_calls.__file__, kind, tmp_path
     (tmp_path / "stall").touch()
     job = submit(first_hosts, *program)

@@ -9,7 +9,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("size", [1, 5])
-def test_a_client_keeps_a_record_on_the_nodes(ring_of, size):
+def test_client_writes_and_reads_record_on_ring(ring_of, size):
     records = ring_of(size).records
     members = records.choose_members(identifier_of("a job"))
     assert 1 <= len(members) <= size  # a ring that has just formed may name fewer
@@ -18,7 +18,7 @@ def test_a_client_keeps_a_record_on_the_nodes(ring_of, size):
     assert records.read(record).value == b"kept"
 
 
-def test_an_embedded_node_keeps_records(server):
+def test_embedded_node_stores_records(server):
     records = server._session.records
     record = Birth(b"about", b"nonce", records.choose_members(identifier_of("a job"))).record()
     assert records.change(record, lambda value: b"kept").changed

@@ -188,7 +188,7 @@ def test_different_run_does_not_wait(lab, difference, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_same_server", [True, False])
-def test_equal_jobs_with_their_scripts_run_concurrently(lab, is_same_server):
+def test_equal_jobs_with_live_scripts_run_concurrently(lab, is_same_server):
     lab.start()
     with lab.cluster.server() as other:
         lab.start(server=lab.server if is_same_server else other)

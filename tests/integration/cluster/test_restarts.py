@@ -45,7 +45,7 @@ def map_outputs(node):
 
 
 @pytest.mark.slow
-def test_after_a_power_cut_only_damaged_outputs_are_made_again(tmp_path):
+def test_only_corrupt_map_outputs_are_recomputed_after_power_failure(tmp_path):
     with (
         ChaosCluster(1, slots=2, keep_data=True, settings=SETTINGS) as ring,
         ring.server() as server,
@@ -71,7 +71,7 @@ def test_after_a_power_cut_only_damaged_outputs_are_made_again(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.real_time("the outputs of a node that returns too late are made again")
-def test_a_ring_whose_nodes_return_one_by_one_gives_the_result_and_cleans_up(tmp_path):
+def test_job_completes_and_cleans_up_after_all_nodes_restart(tmp_path):
     with ChaosCluster(3, keep_data=True, settings=SETTINGS) as ring, ring.server() as server:
         job = start_until_reduce(server, tmp_path)
         ring.kill(*ring.nodes)

@@ -93,21 +93,21 @@ def run(
     )
 
 
-def test_a_wrong_start_is_reported(commands: Path) -> None:
+def test_incorrect_invocation_prints_usage_hint(commands: Path) -> None:
     assert "name a program" in run(commands, SCRIPT).stderr
     result = run(commands, SCRIPT, "python", "program.py")
     assert result.returncode == 2
     assert f"sbatch --nodes=4 {SCRIPT} python program.py" in result.stderr
 
 
-def test_the_printed_script_has_the_options_of_that_in_the_clone(commands: Path) -> None:
+def test_printed_script_has_same_sbatch_options_as_repository_script(commands: Path) -> None:
     printed = run(commands, commands / "map-reduce", "slurm-script").stdout
     assert printed.startswith("#!/usr/bin/env bash\n")
     options = re.compile("^#SBATCH.*", re.MULTILINE)
     assert options.findall(printed) == options.findall(SCRIPT.read_text(encoding="utf-8")) != []
 
 
-def test_the_advice_for_a_lost_host_suits_slurm(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lost_host_hint_is_specific_to_slurm(monkeypatch: pytest.MonkeyPatch) -> None:
     lost = Finding("nodes", "", "2 of 3 nodes are in the ring")
     assert "map-reduce up" in lost.advice
     monkeypatch.setenv("MAP_REDUCE_ORIGIN", "slurm")
@@ -115,7 +115,7 @@ def test_the_advice_for_a_lost_host_suits_slurm(monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.slow
-def test_hosts_get_what_slurm_grants_and_end_with_the_program(commands: Path) -> None:
+def test_nodes_use_slurm_allocation_and_exit_with_program(commands: Path) -> None:
     """The first host knows its own name as an address that only it can use."""
     command(commands, "scontrol", SCONTROL)
     command(commands, "srun", SRUN)
@@ -167,7 +167,7 @@ def choose_addresses(commands: Path, hosts: int, patience_s: int = 20, **environ
     ("wanted", "used"),
     [("192.0.2.1", "127.0.0.2"), ("0.0.0.0", "127.0.0.2"), ("127.0.0.9", "127.0.0.9")],
 )
-def test_a_single_host_uses_mr_host_only_if_it_has_that_address(
+def test_single_host_uses_mr_host_only_if_address_is_local(
     commands: Path, wanted: str, used: str
 ) -> None:
     assert choose_addresses(commands, 1, MR_HOST=wanted) == [used]
@@ -178,9 +178,9 @@ def test_slow_hosts_are_awaited_until_a_majority_is_ready(commands: Path) -> Non
 
 
 @pytest.mark.parametrize("fault", ["DEAD_HOST", "STUCK_HOST"])
-def test_a_host_that_does_not_answer_is_left_out(commands: Path, fault: str) -> None:
+def test_unresponsive_host_is_skipped(commands: Path, fault: str) -> None:
     assert choose_addresses(commands, 3, 1, **{fault: "127.0.0.3"}) == ["127.0.0.2", "127.0.0.4"]
 
 
-def test_more_hosts_are_used_than_are_asked_at_a_time(commands: Path) -> None:
+def test_all_hosts_are_used_beyond_concurrent_probe_limit(commands: Path) -> None:
     assert len(choose_addresses(commands, 40)) == 40

@@ -602,7 +602,7 @@ def versions(tmp_path: Path) -> Versions:
 
 
 @for_releases_since("0.3.0")
-def test_the_cache_is_reused_without_a_call(versions: Versions, release: str) -> None:
+def test_old_releases_cache_is_reused_without_new_calls(versions: Versions, release: str) -> None:
     log = versions.folder / "names.log"
     parts = [release, "wrappers"] if release in releases_since("0.7.0") else [release]
 
@@ -625,7 +625,7 @@ def test_the_cache_is_reused_without_a_call(versions: Versions, release: str) ->
         assert sorted(in_keys - covered) == [], "CACHED_RUNS needs a case for these names in keys"
 
 
-def test_cheap_steps_reuse_the_stages_of_a_release(versions: Versions) -> None:
+def test_cheap_steps_reuse_stages_cached_by_old_release(versions: Versions) -> None:
     script = """
 from map_reduce import Csv, Options, ServerInterface
 with ServerInterface("embedded", quiet=True, slots=1) as server:
@@ -639,7 +639,9 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
     assert versions.script(None, script) == "[2, 2] {True}"
 
 
-def test_a_corrected_result_is_computed_again_unless_it_was_paid(versions: Versions) -> None:
+def test_result_affected_by_bug_fix_is_recomputed_unless_from_paid_calls(
+    versions: Versions,
+) -> None:
     then, now = (
         [output.split() for output in versions.script(version, CORRECTED_RUNS).split("=====")]
         for version in ("0.3.0", None)
@@ -649,14 +651,16 @@ def test_a_corrected_result_is_computed_again_unless_it_was_paid(versions: Versi
     assert now == [["Rome"], ["20", "14", "10"], paid, []]
 
 
-def test_a_corrected_reading_is_made_again(versions: Versions) -> None:
+def test_input_affected_by_parser_fix_is_read_again(versions: Versions) -> None:
     command = "-m", "map_reduce", "run", "trace.csv", "--where", "row", "--csv", "--cache"
     assert versions.run("0.4.0", *command).split()[1] == "Points,2,"
     assert versions.run(None, *command).split() == ["t,a,b", "1,2,3", "2,3,4"]
 
 
 @for_releases_since("0.4.0")
-def test_saved_folders_are_appended_to_and_overwritten(versions: Versions, release: str) -> None:
+def test_folders_saved_by_old_release_can_be_appended_to_and_overwritten(
+    versions: Versions, release: str
+) -> None:
     assert versions.script(release, SAVE_FOLDERS, "1", "error") == "[1] [1]"
     assert versions.script(None, SAVE_FOLDERS, "2", "append", "overwrite").splitlines() == [
         "[1, 2] [1, 2]",
@@ -664,7 +668,9 @@ def test_saved_folders_are_appended_to_and_overwritten(versions: Versions, relea
     ]
 
 
-def test_a_folder_without_marks_is_refused_with_the_true_reason(versions: Versions) -> None:
+def test_overwriting_folder_without_save_markers_is_rejected_with_reason(
+    versions: Versions,
+) -> None:
     versions.script("0.3.0", SAVE_FOLDERS, "1")
     refusal = versions.script(None, SAVE_FOLDERS, "2", "overwrite")
     assert "a version before 0.4.0" in refusal
@@ -672,7 +678,7 @@ def test_a_folder_without_marks_is_refused_with_the_true_reason(versions: Versio
     assert (versions.home / "table/part-00000.csv").read_text().split() == ["day,city", "1,Rome"]
 
 
-def test_paid_results_of_a_partial_are_found_after_a_step_was_added(versions: Versions) -> None:
+def test_cached_calls_of_partial_function_are_reused_after_adding_step(versions: Versions) -> None:
     script = """
 from functools import partial
 from map_reduce import Cache, Options, ServerInterface
@@ -687,7 +693,9 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
 
 
 @for_releases_since("0.5.0")
-def test_a_shared_cache_folder_is_reused(versions: Versions, release: str, monkeypatch) -> None:
+def test_old_releases_shared_cache_folder_is_reused(
+    versions: Versions, release: str, monkeypatch
+) -> None:
     script = """
 import sys
 from map_reduce import Cache, Options, ServerInterface
@@ -707,7 +715,9 @@ with ServerInterface(sys.argv[1], quiet=True) as server:
 
 
 @for_releases_since("0.3.0")
-def test_the_jobs_of_a_data_folder_end_rightly(versions: Versions, release: str) -> None:
+def test_jobs_in_old_data_folder_resume_with_correct_outcomes(
+    versions: Versions, release: str
+) -> None:
     with versions.node(release, "--slots", "2") as address:
         jobs = versions.script(release, START_JOBS, address, release)
     (versions.home / "calls.log").write_text("")
@@ -734,7 +744,7 @@ def test_the_jobs_of_a_data_folder_end_rightly(versions: Versions, release: str)
 
 
 @for_releases_since("0.3.0")
-def test_failed_jobs_of_the_history_are_shown_and_replayed(
+def test_failed_jobs_in_old_history_are_shown_and_replayed(
     versions: Versions, release: str
 ) -> None:
     failed = versions.script(release, FAIL_JOBS).split()
@@ -758,5 +768,5 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
 """
 
 
-def test_empty_rows_of_a_typed_table_stay_rows(versions: Versions) -> None:
+def test_empty_rows_of_typed_table_are_still_counted(versions: Versions) -> None:
     assert [versions.script(version, COUNT_TYPED_ROWS) for version in ("0.4.0", None)] == ["3", "3"]

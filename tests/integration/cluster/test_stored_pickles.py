@@ -180,7 +180,7 @@ def versions(tmp_path: Path) -> Versions:
 
 
 @pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
-def test_functions_and_items_load_and_work(versions: Versions, release: str) -> None:
+def test_old_pickled_functions_and_items_still_work(versions: Versions, release: str) -> None:
     (versions.home / "helper.py").write_text(HELPER)
     pickles = versions.script(release, WRITE_PICKLES)
     (versions.home / "helper.py").unlink()
@@ -191,13 +191,13 @@ def test_functions_and_items_load_and_work(versions: Versions, release: str) -> 
     ]
 
 
-def test_the_functions_of_an_mrjob_program_load_and_work(versions: Versions) -> None:
+def test_old_pickled_mrjob_functions_still_work(versions: Versions) -> None:
     (versions.home / "helper.py").write_text(HELPER)
     functions = versions.script("0.2.0", MRJOB_PROGRAM)
     assert versions.script(None, READ_MRJOB, functions) == r"""[b'"a"\t3'] True"""
 
 
-def test_a_failed_job_of_the_history_is_shown_and_replayed(versions: Versions) -> None:
+def test_failed_job_in_old_history_is_shown_and_replayed(versions: Versions) -> None:
     failed, _ = versions.script("0.2.0", RUN_JOBS, "embedded").split()
     assert "no number: two" in versions.run(None, "-m", "map_reduce", "show", failed)
     replayed = versions.run(None, "-m", "map_reduce", "replay", failed, status=1)
@@ -206,7 +206,7 @@ def test_a_failed_job_of_the_history_is_shown_and_replayed(versions: Versions) -
 
 
 @pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
-def test_a_data_folder_yields_its_exception_and_results(versions: Versions, release: str) -> None:
+def test_exception_and_results_load_from_old_data_folder(versions: Versions, release: str) -> None:
     with versions.node(release) as address:
         jobs = versions.script(release, RUN_JOBS, address).split()
     with versions.node(None) as address:
@@ -216,7 +216,7 @@ def test_a_data_folder_yields_its_exception_and_results(versions: Versions, rele
         ]
 
 
-def test_only_archives_and_workbooks_are_mapped_again(versions: Versions) -> None:
+def test_only_archives_and_workbooks_are_remapped_after_upgrade(versions: Versions) -> None:
     home, log = versions.home, versions.home / "log"
     (home / "plain.csv").write_text("city\nBern\n")
     (home / "packed.gz").write_bytes(gzip.compress(b"city\nGraz\n"))

@@ -74,7 +74,7 @@ def is_clean(ring: MemoryRing) -> bool:
     return not any(status.blocks or status.jobs or status.watched for status in abouts)
 
 
-def test_a_majority_is_lost_while_the_input_is_stored(
+def test_job_is_resubmitted_if_majority_is_lost_during_input_upload(
     ring: MemoryRing, caplog: pytest.LogCaptureFixture
 ) -> None:
     def items() -> Iterator[str]:
@@ -91,7 +91,7 @@ def test_a_majority_is_lost_while_the_input_is_stored(
     eventually(lambda: is_clean(ring), CLEAN_S)
 
 
-def test_an_accepted_job_has_its_record(ring: MemoryRing) -> None:
+def test_accepted_job_has_record_on_majority_of_nodes(ring: MemoryRing) -> None:
     submitted = submit(ring.access, Job(by_rest, total), describe_inputs([LONG] * ITEMS), 2)
     held = [
         line.name
@@ -101,7 +101,7 @@ def test_an_accepted_job_has_its_record(ring: MemoryRing) -> None:
     assert held.count(submitted.job_id) >= 2
 
 
-def test_nodes_forget_the_places_of_a_jobs_records_with_the_job(ring: MemoryRing) -> None:
+def test_nodes_drop_cached_record_locations_when_job_is_deleted(ring: MemoryRing) -> None:
     submitted = submit(ring.access, Job(by_rest, total), describe_inputs([LONG] * ITEMS), 2)
     job = JobHandle(ring.access, submitted, "", show_progress=False)
     assert job.result(WAIT_S) == EXPECTED
@@ -133,12 +133,12 @@ def seen(
     return acceptance.await_acceptance(cast(Session, access), CERTIFICATE, None)
 
 
-def test_members_that_lost_their_memory_are_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_members_restarted_without_state_count_as_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     anew = {replica: Replica(replica.address, 9) for replica in HERE[1:]}
     assert not seen({HERE[0]: HERE[0], **anew}, HERE, monkeypatch)
 
 
-def test_silent_members_are_gone_when_they_have_left_the_ring(
+def test_unresponsive_members_count_as_lost_after_leaving_ring(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert not seen({HERE[0]: HERE[0]}, HERE[:1], monkeypatch)
@@ -149,7 +149,7 @@ def test_silent_members_are_gone_when_they_have_left_the_ring(
     [{HERE[0]: HERE[0]}, dict.fromkeys(HERE), {HERE[0]: Replica(HERE[0].address, 9)}],
     ids=["silent but in the ring", "about to leave", "one gone"],
 )
-def test_as_long_as_a_majority_may_come_the_job_is_waited_for_and_then_given_up(
+def test_submission_times_out_while_majority_could_still_return(
     answers: dict[Replica, Replica | None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(ClusterError, match=r"did not begin within .* node:1, node:2, node:3"):

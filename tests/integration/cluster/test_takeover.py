@@ -86,7 +86,7 @@ def slow_job(server, gate, records=60, options=None):
 
 
 @pytest.mark.real_time("a new master waits a limited time for the reports of the other nodes")
-def test_the_death_of_the_master_costs_a_job_nothing_but_time(cluster, gate):
+def test_job_survives_master_death_and_keeps_finished_tasks(cluster, gate):
     with client_of(cluster) as server:
         job = slow_job(server, gate, records=240, options=Options(backups=False))
         victim = master_of(cluster, job)
@@ -125,7 +125,7 @@ def test_new_jobs_find_the_ring_while_the_first_listed_node_is_frozen_or_dead(cl
 
 
 @pytest.mark.slow
-def test_a_job_that_sorts_does_so_when_its_master_dies(cluster, gate):
+def test_sorted_job_stays_sorted_after_master_death(cluster, gate):
     def spread(number, item):
         work_on(item, gate)
         return [(f"{item * 7919 % 100_003:06}", item), (f"{item % 16:06}", item)]
@@ -149,7 +149,7 @@ def collect(key, values):
     return list(values)
 
 
-def test_the_client_may_die_as_soon_as_the_job_is_submitted(local_cluster):
+def test_job_completes_if_client_dies_right_after_submission(local_cluster):
     script = f"""
 import os
 from map_reduce import ServerInterface
@@ -172,7 +172,7 @@ def is_unknown(server, job_id):
     return False
 
 
-def test_results_are_there_after_client_and_master_are_gone(cluster):
+def test_results_survive_loss_of_client_and_master(cluster):
     with client_of(cluster) as server:
         job = server.startup(list(range(100)), lambda n, item: [(item % 4, item)], max_of)
         eventually(lambda: job.state == "done")
@@ -188,7 +188,7 @@ def max_of(key, values):
 
 
 @pytest.mark.slow
-def test_a_master_that_comes_back_finds_that_another_has_taken_over(cluster, gate):
+def test_job_completes_when_paused_master_resumes_after_takeover(cluster, gate):
     with client_of(cluster) as server:
         job = slow_job(server, gate)
         victim = master_of(cluster, job)
@@ -204,7 +204,7 @@ def test_a_master_that_comes_back_finds_that_another_has_taken_over(cluster, gat
 
 
 @pytest.mark.slow
-def test_two_of_five_nodes_at_once(gate):
+def test_job_survives_simultaneous_death_of_two_of_five_nodes(gate):
     with LocalCluster(5, slots=1) as five, client_of(five) as server:
         eventually(lambda: have_full_groups(five, server))
         job = slow_job(server, gate)
@@ -218,7 +218,7 @@ def test_two_of_five_nodes_at_once(gate):
 
 
 @pytest.mark.slow
-def test_a_job_waits_for_the_majority_of_its_record_says_so_and_goes_on(gate, monkeypatch):
+def test_job_reports_waiting_for_record_majority_and_then_resumes(gate, monkeypatch):
     """Its master says so, and so does another node if the master is among the missing."""
     monkeypatch.setenv("MR_DEAD_AFTER", "600")  # or the last node is soon cut off, and says that
     with LocalCluster(3, slots=1) as three, client_of(three) as server:
@@ -252,7 +252,7 @@ def waiting_for(job):
 
 
 @pytest.mark.slow
-def test_a_job_can_be_cancelled_while_it_has_no_master(cluster, gate):
+def test_job_can_be_cancelled_while_master_is_dead(cluster, gate):
     with client_of(cluster) as server:
         job = slow_job(server, gate)
         victim = master_of(cluster, job)
@@ -264,7 +264,7 @@ def test_a_job_can_be_cancelled_while_it_has_no_master(cluster, gate):
 
 
 @pytest.mark.slow
-def test_masters_die_between_two_steps_and_in_the_second(tmp_path):
+def test_chained_jobs_survive_master_deaths_between_and_during_jobs(tmp_path):
     """The results of the first, and a dataset, are read although the nodes that had made them and
     seen to them are gone."""
     with LocalCluster(5, slots=1) as five, client_of(five) as server:

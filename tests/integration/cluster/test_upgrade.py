@@ -80,7 +80,7 @@ def node(code: Path, *options: str) -> Iterator[str]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_nodes_and_clients_of_two_protocols_refuse_each_other_by_name(released: Path) -> None:
+def test_protocol_mismatch_is_rejected_with_version_in_message(released: Path) -> None:
     for there, here, theirs in ((released, ROOT, "3"), (ROOT, released, PROTOCOL_NUMBER)):
         with node(there) as address:
             for command in (("node", "--join", address), ("status", "--address", address)):
@@ -102,7 +102,7 @@ def local_cluster(code: Path) -> Iterator[subprocess.Popen[str]]:
             process.terminate()
 
 
-def test_a_local_cluster_of_0_3_0_is_named_with_commands_that_replace_it(
+def test_error_for_local_0_3_0_cluster_suggests_restart_commands(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     told = (
@@ -121,7 +121,7 @@ def test_a_local_cluster_of_0_3_0_is_named_with_commands_that_replace_it(
     assert not cluster_file_path().exists()
 
 
-def test_the_advice_for_old_nodes_fits_the_way_in_which_they_were_started(
+def test_hint_for_old_nodes_depends_on_how_nodes_were_started(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = cluster_file_path()
@@ -149,7 +149,7 @@ def test_the_advice_for_old_nodes_fits_the_way_in_which_they_were_started(
             path.unlink()
 
 
-def test_a_client_that_is_older_than_the_nodes_is_told_to_upgrade_itself(tmp_path: Path) -> None:
+def test_client_older_than_nodes_gets_upgrade_hint(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "map_reduce", tmp_path / "map_reduce")
     for name, old, new in (
         ("_version.py", f'"{VERSION}"', f'"{LATER}"'),
@@ -164,7 +164,7 @@ def test_a_client_that_is_older_than_the_nodes_is_told_to_upgrade_itself(tmp_pat
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_data_folder_of_0_1_0_is_taken_over(released: Path, tmp_path: Path) -> None:
+def test_data_folder_of_0_1_0_is_still_readable(released: Path, tmp_path: Path) -> None:
     data = ("--data-folder", str(tmp_path / "data"))
     with node(released, *data) as address:
         printed, status = output(released, "-c", SUBMIT, address)
@@ -220,7 +220,7 @@ def total(key: int, values: list[int]) -> int:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_nodes_are_upgraded_one_after_another_while_jobs_run(
+def test_jobs_survive_rolling_upgrade(
     later: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MR_SLOTS", "1")

@@ -50,7 +50,7 @@ def call(folder: Path, *arguments: str) -> str:
     return done.stdout
 
 
-def test_a_job_in_one_process_and_on_a_cluster(tmp_path: Path) -> None:
+def test_job_runs_embedded_and_on_cluster_without_linux_features(tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(PROGRAM)
     assert json.loads(call(tmp_path, "program.py")) == ANSWER
 

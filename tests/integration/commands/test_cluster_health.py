@@ -33,7 +33,7 @@ from map_reduce.session import cluster
 pytestmark = pytest.mark.long
 
 
-def test_a_script_without_a_cluster_is_healthy():
+def test_embedded_node_reports_healthy():
     with ServerInterface("embedded", slots=1, quiet=True) as server:
         before_s = time.time()
         health = server.health()
@@ -41,7 +41,7 @@ def test_a_script_without_a_cluster_is_healthy():
     assert health.seen_at_s >= before_s
 
 
-def test_all_views_begin_with_the_same_problem(local_cluster, monkeypatch, capsys):
+def test_all_health_views_show_same_problem_first(local_cluster, monkeypatch, capsys):
     address, call = str(local_cluster.nodes[0].address), PyroTransport.call
     assert main(["ring", "--wait", "60", "--address", address]) == 0
 
@@ -75,7 +75,7 @@ def test_all_views_begin_with_the_same_problem(local_cluster, monkeypatch, capsy
         job.release()
 
 
-def test_a_script_tells_each_problem_once(local_cluster, monkeypatch, capsys):
+def test_script_reports_each_problem_once(local_cluster, monkeypatch, capsys):
     address, call = str(local_cluster.nodes[0].address), PyroTransport.call
     problems = [HealthProblem("disk", "the disk is full")]
 
@@ -102,7 +102,9 @@ def test_a_script_tells_each_problem_once(local_cluster, monkeypatch, capsys):
         assert told_by_a_job(server).count("problem with") == 1
 
 
-def test_all_views_say_why_a_ring_serves_nothing(local_cluster, monkeypatch, capsys):
+def test_all_health_views_explain_why_isolated_node_is_unavailable(
+    local_cluster, monkeypatch, capsys
+):
     address, call = str(local_cluster.nodes[0].address), PyroTransport.call
     why = f"{address} is cut off"
 
@@ -125,7 +127,7 @@ def test_all_views_say_why_a_ring_serves_nothing(local_cluster, monkeypatch, cap
         assert capsys.readouterr().err.startswith(f"map-reduce: {why}")
 
 
-def test_a_missing_node_is_one_problem_with_the_time_of_the_oldest_witness():
+def test_missing_node_is_reported_once_with_time_from_longest_running_node():
     def witness(up_s, since_s):
         problem = HealthProblem("nodes", "missing: n:3", (MissingNode(Address("n", 3), since_s),))
         return mock.Mock(up_s=up_s, problems=[problem])
@@ -136,7 +138,7 @@ def test_a_missing_node_is_one_problem_with_the_time_of_the_oldest_witness():
     assert (problem["nodes"], problem["missing"][0]["since_s"]) == (["n:3"], 1e9)
 
 
-def test_nobody_is_told_to_wait_for_a_node_that_is_not_trusted():
+def test_untrusted_node_is_reported_without_hint_to_wait():
     one, other = (Member(Address("n", port), 1) for port in (1, 2))
     silent = [SilentMember(one, "it has expired", True), SilentMember(other, "refused")]
     expired, dead = diagnose_nodes({}, silent)
@@ -144,7 +146,7 @@ def test_nobody_is_told_to_wait_for_a_node_that_is_not_trusted():
     assert (dead.description, dead.nodes) == ("n:2 does not answer: refused", ("n:2",))
 
 
-def test_expired_certificates_are_called_that(monkeypatch, tmp_path, capsys):
+def test_expired_certificate_is_reported_as_expired(monkeypatch, tmp_path, capsys):
     location = ClusterLocation((Address("127.0.0.1", 1),), "the file", False, None, tmp_path)
     expired = mock.Mock(**{"call.side_effect": NotTrusted("the certificate has expired")})
     monkeypatch.setattr(connect, "find_cluster", lambda address: location)
@@ -162,13 +164,13 @@ def test_expired_certificates_are_called_that(monkeypatch, tmp_path, capsys):
         assert capsys.readouterr().err.endswith("the certificate has expired\n")
 
 
-def test_a_client_that_is_late_still_finds_that_a_node_listens():
+def test_connect_to_listening_node_succeeds_after_deadline():
     with socket.create_server(("127.0.0.1", 0)) as node, socket.socket() as client:
         _connect_socket(client, node.getsockname(), deadline=time.monotonic() - 1)
         assert client.getpeername() == node.getsockname()
 
 
-def test_running_jobs_come_first_then_the_latest_and_all_fit_the_terminal(monkeypatch):
+def test_job_list_shows_running_then_newest_jobs_and_fits_terminal(monkeypatch):
     def ended(letter, at_s, kept):
         return JobInfo(letter * 64, "n" * 90, "done", "", 1, time_s=1e4, ended_at_s=at_s, kept=kept)
 
@@ -183,12 +185,12 @@ def test_running_jobs_come_first_then_the_latest_and_all_fit_the_terminal(monkey
     assert "42 % done, about 3 min left" in listing._format_table(jobs, 80)
 
 
-def test_only_a_random_name_of_a_cluster_is_cut():
+def test_only_random_cluster_ids_are_abbreviated():
     assert format_cluster("production") == "cluster production"
     assert format_cluster("0123456789abcdef" * 2) == "cluster 01234567"
 
 
-def test_each_command_is_in_a_group():
+def test_every_command_belongs_to_a_help_group():
     text = build_parser().format_help()
     assert "check a cluster:\n  status " in text
     assert OTHER not in text, "add the command to GROUPS in cli/command_groups.py"

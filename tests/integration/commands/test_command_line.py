@@ -54,7 +54,7 @@ def call(*arguments, folder=None, timeout=60):
     )
 
 
-def test_warnings_are_messages(folder):
+def test_warnings_are_printed_as_plain_messages(folder):
     (folder / "a.json").write_text('[{"a": 1}, {"a": 2}]')
     done = call("run", "a.json", "--input-format", "jsonl", "--map", "lines", "--reduce", "count",
                 folder=folder)  # fmt: skip
@@ -63,7 +63,7 @@ def test_warnings_are_messages(folder):
     assert "sys.exit" not in done.stderr
 
 
-def test_run_counts_words_with_functions_of_a_file_and_of_a_module(folder):
+def test_run_loads_functions_from_file_or_module(folder):
     for where in ("jobs.py", "jobs"):
         done = call("run", "text.txt", "--map", f"{where}:words", "--reduce", f"{where}:total",
                     "--combine", f"{where}:total", folder=folder)  # fmt: skip
@@ -109,7 +109,7 @@ def test_run_skips_bad_records_and_prints_the_counters(folder):
     assert "must be 'fail', 'skip:10' (up to ten), 'skip:1%'" in done.stderr
 
 
-def test_run_saves_files_in_a_folder_that_is_empty(folder):
+def test_run_saves_output_only_to_empty_folder(folder):
     arguments = ["run", "text.txt", "--map", "jobs.py:words", "--reduce", "jobs.py:total",
                  "--output", "out/counts", "--format", "csv"]  # fmt: skip
     done = call(*arguments, folder=folder)
@@ -133,7 +133,7 @@ def test_run_saves_files_in_a_folder_that_is_empty(folder):
         (["node", "--slots", "0"], "MR_SLOTS"),
     ],
 )
-def test_mistakes_are_answered_in_a_line(folder, arguments, says):
+def test_user_errors_are_reported_in_one_line(folder, arguments, says):
     done = call(*arguments, folder=folder)
     assert done.returncode in (1, 2)
     lines = done.stderr.strip().splitlines()
@@ -143,7 +143,7 @@ def test_mistakes_are_answered_in_a_line(folder, arguments, says):
     assert len(lines) == (2 if "no cluster, so" in lines[0] else 1)
 
 
-def test_a_cluster_in_the_background(folder, capsys):
+def test_detached_cluster_starts_runs_job_and_stops(folder, capsys):
     def printed(*arguments):
         assert main(arguments) == 0
         return capsys.readouterr().out
@@ -174,7 +174,7 @@ def test_a_cluster_in_the_background(folder, capsys):
     assert main(["status"]) == 1
 
 
-def test_a_cluster_file_of_a_dead_cluster_is_no_obstacle(folder):
+def test_stale_cluster_file_does_not_prevent_run(folder):
     path = os.environ["MAP_REDUCE_CLUSTER_FILE"]
     content = {"cluster_id": "gone", "addresses": ["127.0.0.1:9"], "pid": 1}
     with open(os.open(path, os.O_CREAT | os.O_WRONLY, 0o600), "w") as file:
@@ -190,7 +190,7 @@ def test_a_cluster_file_of_a_dead_cluster_is_no_obstacle(folder):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_cluster_in_the_foreground_ends_with_all_its_nodes(number):
+def test_foreground_cluster_stops_all_nodes_on_signal(number):
     with subprocess.Popen(
         [*COMMAND, "cluster", "--nodes", "2"], stdout=subprocess.PIPE, text=True
     ) as cluster:
@@ -208,7 +208,7 @@ def test_a_cluster_in_the_foreground_ends_with_all_its_nodes(number):
 
 
 @pytest.mark.slow
-def test_a_foreground_cluster_that_is_killed_takes_its_nodes_along():
+def test_nodes_exit_when_foreground_cluster_is_killed():
     with subprocess.Popen(
         [*COMMAND, "cluster", "--nodes", "2"], stdout=subprocess.PIPE, text=True
     ) as cluster:
@@ -237,7 +237,7 @@ server.await_results()
 """
 
 
-def test_ctrl_c_ends_a_script_with_all_its_workers(tmp_path):
+def test_ctrl_c_terminates_script_and_all_workers(tmp_path):
     script = tmp_path / "script.py"
     script.write_text(INTERRUPTED)
     with subprocess.Popen(
@@ -260,7 +260,7 @@ def test_ctrl_c_ends_a_script_with_all_its_workers(tmp_path):
         assert not alive
 
 
-def test_a_cluster_file_that_cannot_be_written_is_named(tmp_path, monkeypatch):
+def test_unwritable_cluster_file_is_reported_without_traceback(tmp_path, monkeypatch):
     (tmp_path / "file").write_text("")
     monkeypatch.setenv("MAP_REDUCE_CLUSTER_FILE", str(tmp_path / "file" / "cluster.json"))
     done = call("cluster", "--nodes", "1", "--detach")
@@ -269,7 +269,7 @@ def test_a_cluster_file_that_cannot_be_written_is_named(tmp_path, monkeypatch):
     assert "Traceback" not in done.stderr
 
 
-def test_output_that_cannot_be_written_is_one_line(folder):
+def test_unwritable_stdout_is_reported_without_traceback(folder):
     command = [*COMMAND, "run", "text.txt", "--map", "jobs.py:words", "--reduce", "jobs.py:total"]
     with open("/dev/full", "w") as full:
         done = subprocess.run(

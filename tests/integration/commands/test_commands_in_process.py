@@ -56,13 +56,13 @@ def call(capsys):
     return output_of
 
 
-def test_run_sorts(call):
+def test_run_sorts_results_by_key(call):
     assert (
         call("run text.txt --map words --reduce count --sort").out == "one\t1\nthree\t3\ntwo\t2\n"
     )
 
 
-def test_run_with_nothing_but_ready_made_functions(call, folder):
+def test_run_prints_top_results_of_builtin_functions(call, folder):
     top = "run visits.txt --map 'fields(1, number=2)' --reduce sum --top"
     assert call(f"{top} 3").out == "ann\t15\nbob\t7\ncid\t7\n"
     done = call(f"{top} 1 --json --format csv")
@@ -102,7 +102,7 @@ def test_run_writes_json(call):
         ("stop", "no cluster"),
     ],
 )
-def test_mistakes_are_answered_in_a_line(call, line, says):
+def test_user_errors_are_reported_in_one_line(call, line, says):
     [answer] = call(line, [1, 2]).err.splitlines()
     assert answer.startswith("map-reduce: ")
     assert says in answer

@@ -24,7 +24,7 @@ def told(shown: ClusterSource, question: str) -> Any:
     return json.loads(json.dumps(shown.answer(question), allow_nan=False))
 
 
-def test_a_ring_in_order(ring_of: Any) -> None:
+def test_healthy_ring_is_reported_as_complete(ring_of: Any) -> None:
     shown = ClusterSource(ring_of(3), "here")
     eventually(lambda: told(shown, "ring")["whole"])  # lists of successors fill after the joins
     ring = told(shown, "ring")
@@ -33,7 +33,7 @@ def test_a_ring_in_order(ring_of: Any) -> None:
     assert told(shown, "jobs")["nodes"] == 3
 
 
-def test_a_job_that_is_done_and_one_that_failed(server: ServerInterface) -> None:
+def test_job_details_describe_successful_and_failed_jobs(server: ServerInterface) -> None:
     shown = ClusterSource(server._session, "here", lambda job_id: f"run {job_id[:4]}")
     job = server.startup(range(1, 5000), inverse, lambda key, values: sum(values), name="<b>")
     job.wait()
@@ -57,18 +57,18 @@ def test_a_job_that_is_done_and_one_that_failed(server: ServerInterface) -> None
         job.result()
 
 
-def test_a_job_that_nobody_knows(server: ServerInterface) -> None:
+def test_unknown_job_raises_job_lost_error(server: ServerInterface) -> None:
     with pytest.raises(JobLostError):
         ClusterSource(server._session, "").answer(f"job/{'0' * 64}")
 
 
 @pytest.mark.parametrize("question", ["", "job/", "job/../ring", "ring/1", f"job/{'g' * 64}"])
-def test_there_are_no_other_questions(server: ServerInterface, question: str) -> None:
+def test_unknown_query_raises_key_error(server: ServerInterface, question: str) -> None:
     with pytest.raises(KeyError):
         ClusterSource(server._session, "").answer(question)
 
 
-def test_a_job_whose_results_are_gone_is_remembered(server: ServerInterface) -> None:
+def test_job_stays_listed_after_results_are_released(server: ServerInterface) -> None:
     shown = ClusterSource(server._session, "here")
     ids = []
     for last in (1, 0):
@@ -85,7 +85,7 @@ def test_a_job_whose_results_are_gone_is_remembered(server: ServerInterface) -> 
     assert set(ids) <= set(listed)
 
 
-def test_the_page_gets_each_line_that_a_task_prints_once(server: ServerInterface) -> None:
+def test_each_printed_line_is_reported_once(server: ServerInterface) -> None:
     def talk(number: int, item: str) -> list[tuple[str, int]]:
         print("looked at", item)
         return [(item, 1)]

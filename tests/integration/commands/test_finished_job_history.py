@@ -45,7 +45,7 @@ def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "state"
 
 
-def test_jobs_that_ran_inside_a_script_are_shown_afterwards(
+def test_embedded_jobs_are_listed_in_history_afterwards(
     state: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with ServerInterface(slots=1, quiet=True) as server:
@@ -81,7 +81,7 @@ def test_jobs_that_ran_inside_a_script_are_shown_afterwards(
     assert json.loads(shown)["name"] == "a\x1b[2J\nb"
 
 
-def test_a_home_that_cannot_be_written_to_is_no_obstacle(
+def test_unwritable_state_folder_does_not_affect_job(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "file").touch()
@@ -116,7 +116,7 @@ def all_remember_only(ring: MemoryRing, job_id: str) -> bool:
     return all([line.job_id for line in lines] == [job_id] for lines in lists)
 
 
-def test_a_job_is_remembered_by_later_nodes_and_after_a_restart_of_all(
+def test_history_is_replicated_to_new_nodes_and_survives_full_restart(
     ring: MemoryRing, tmp_path: Path
 ) -> None:
     job_id = run(ring)
@@ -133,7 +133,7 @@ def test_a_job_is_remembered_by_later_nodes_and_after_a_restart_of_all(
         again.close()
 
 
-def test_a_job_is_remembered_if_its_master_dies_before_announcing_the_end(
+def test_job_is_recorded_if_master_dies_before_announcing_completion(
     ring: MemoryRing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(JobMaster, "_add_to_history", lambda self: b"")
@@ -141,7 +141,7 @@ def test_a_job_is_remembered_if_its_master_dies_before_announcing_the_end(
     eventually(lambda: all_remember_only(ring, job_id))
 
 
-def test_nodes_of_versions_that_remember_nothing_are_no_obstacle(
+def test_old_nodes_without_history_support_are_tolerated(
     ring: MemoryRing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = ring.access.peers.request

@@ -92,7 +92,7 @@ def gated(folder: Path) -> tuple[Path, Path]:
     return path, gate
 
 
-def test_fetch_release_and_cancel_take_the_beginning_of_an_id(
+def test_fetch_release_and_cancel_accept_id_prefix(
     server: ServerInterface, command: Command, tmp_path: Path
 ) -> None:
     job = server.startup(["b a", "b"], words, total, sort=True)
@@ -110,9 +110,7 @@ def test_fetch_release_and_cancel_take_the_beginning_of_an_id(
         server.attach(beginning)
 
 
-def test_the_logs_command_shows_the_lines_that_tasks_print(
-    server: ServerInterface, command: Command
-) -> None:
+def test_logs_command_shows_task_output(server: ServerInterface, command: Command) -> None:
     def talking(number: int, line: str) -> list[tuple[str, int]]:
         print("\x1b[2Jread", line)
         return [(line, 1)]
@@ -123,7 +121,7 @@ def test_the_logs_command_shows_the_lines_that_tasks_print(
     assert command("logs", job.id[:8]) == "[task 0] ?[2Jread a\n"  # though it is released
 
 
-def test_a_job_that_runs_is_cancelled(
+def test_cancel_command_cancels_running_job(
     server: ServerInterface, command: Command, tmp_path: Path
 ) -> None:
     namespace: dict[str, Callable[..., object]] = {}
@@ -134,7 +132,7 @@ def test_a_job_that_runs_is_cancelled(
         job.result(WAIT_S)
 
 
-def test_a_job_is_cancelled_though_its_program_releases_it_at_once(
+def test_cancel_succeeds_even_if_owner_releases_job_immediately(
     server: ServerInterface, command: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     namespace: dict[str, Callable[..., object]] = {}
@@ -155,7 +153,7 @@ def test_a_job_is_cancelled_though_its_program_releases_it_at_once(
     assert command("cancel", job.id[:8]) == f"job {job.id[:8]} (mistake) is cancelled\n"
 
 
-def test_a_beginning_of_several_ids_names_them(server: ServerInterface, command: Command) -> None:
+def test_ambiguous_id_prefix_lists_matching_jobs(server: ServerInterface, command: Command) -> None:
     jobs: dict[str, JobHandle] = {}
     while len(jobs) == len({job_id[0] for job_id in jobs}):  # at most 17 of them
         job = server.startup(["a"], words, total)
@@ -168,7 +166,7 @@ def test_a_beginning_of_several_ids_names_them(server: ServerInterface, command:
     assert "specify a job by its id" in command("cancel", "", status=2)
 
 
-def test_every_state_of_a_job_is_valid_json(
+def test_json_output_is_valid_for_every_job_state(
     server: ServerInterface, command: Command, tmp_path: Path
 ) -> None:
     def fail(number: int, line: str) -> list[tuple[str, int]]:
@@ -200,7 +198,7 @@ def test_every_state_of_a_job_is_valid_json(
     assert phases() == {cancelled.id: "cancelled", done.id: "done", failed.id: "failed"}
 
 
-def test_a_ring_is_valid_json(
+def test_ring_command_prints_valid_json(
     local_cluster: LocalCluster, address: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def is_whole() -> bool:
@@ -235,7 +233,7 @@ def test_a_ring_with_missing_nodes_has_its_own_exit_status(
 
 
 @pytest.mark.parametrize("compiled", [None, object()])
-def test_the_doctor_says_if_the_compiled_part_is_missing(monkeypatch, compiled):
+def test_doctor_reports_missing_c_extension(monkeypatch, compiled):
     native = SimpleNamespace(compiled=compiled, IS_FREE_THREADED=False)
     monkeypatch.setattr(doctor, "native", native)
     told = [
@@ -244,7 +242,7 @@ def test_the_doctor_says_if_the_compiled_part_is_missing(monkeypatch, compiled):
     assert [line.status for line in told] == ([0] if compiled is None else [])
 
 
-def test_the_doctor_says_what_is_wrong_and_what_to_do(
+def test_doctor_reports_problems_with_suggested_fixes(
     command: Command,
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
@@ -268,7 +266,7 @@ def test_the_doctor_says_what_is_wrong_and_what_to_do(
     assert "3 to fix" in output
 
 
-def test_ctrl_c_ends_the_client_and_not_the_job(
+def test_ctrl_c_exits_client_but_leaves_job_running(
     address: str, server: ServerInterface, tmp_path: Path
 ) -> None:
     path, gate = gated(tmp_path)
@@ -294,7 +292,7 @@ def test_ctrl_c_ends_the_client_and_not_the_job(
     assert server.attach(found[1]).result(WAIT_S) == {"a": 1, "b": 1}
 
 
-def test_command_advised_after_ctrl_c_completes_the_save(
+def test_command_suggested_after_ctrl_c_completes_the_save(
     server: ServerInterface,
     command: Command,
     tmp_path: Path,
@@ -371,7 +369,7 @@ signal.pause()
 """
 
 
-def test_a_program_that_ctrl_c_ends_between_two_calls_names_its_jobs(
+def test_script_interrupted_between_calls_lists_its_running_jobs(
     address: str, server: ServerInterface
 ) -> None:
     done = subprocess.run(

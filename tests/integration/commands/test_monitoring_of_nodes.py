@@ -29,7 +29,7 @@ def ask(port: int, path: str, timeout_s: float = 30.0) -> tuple[int, str]:
         connection.close()
 
 
-def test_a_node_counts_its_work_and_is_missed_while_it_is_frozen(tmp_path: Path) -> None:
+def test_node_exports_metrics_and_health_check_times_out_while_frozen(tmp_path: Path) -> None:
     log = tmp_path / "log"
     with open(log, "wb") as file:
         settings = {"MR_METRICS_ADDRESS": "127.0.0.1:0"}
@@ -63,7 +63,7 @@ def sum_up(key: str, values: list[int]) -> int:
     return sum(values)
 
 
-def test_a_node_whose_lock_is_held_does_not_answer_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_self_check_fails_while_ring_lock_is_held(monkeypatch: pytest.MonkeyPatch) -> None:
     ring = MemoryRing(1)
     try:
         (node,) = ring.nodes

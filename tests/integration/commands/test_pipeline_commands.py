@@ -70,7 +70,7 @@ def test_a_finished_pipeline_is_shown_fetched_and_released(server, command, tmp_
     assert {past.id: past.stages for past in server.history()}[job.id] == stages
 
 
-def test_items_that_are_no_pairs_are_printed_but_not_ranked(server, command):
+def test_non_pair_items_are_printed_but_rejected_by_top(server, command):
     job = server.read([1]).map(lambda number: print("saw", number) or {"n": number}).start()
     assert json.loads(command("fetch", job.id, "--json")) == {"n": 1}
     assert "ranks (key, value) pairs" in command("fetch", job.id, "--top", 1, status=1)
@@ -92,7 +92,7 @@ def test_a_pipeline_is_cancelled_in_a_later_stage(server, command, tmp_path):
     assert "3  not run" in command("show", job.id)
 
 
-def test_the_failure_of_a_later_stage_is_replayed(server, address):
+def test_failure_in_later_stage_is_replayed(server, address):
     job = server.read([0, 0]).count_by(abs).map(lambda pair: pair[1] / pair[0]).start()
     with pytest.raises(ZeroDivisionError):
         job.wait(WAIT_S)
@@ -103,7 +103,7 @@ def test_the_failure_of_a_later_stage_is_replayed(server, address):
     assert "tasks/program.py" not in ended.stderr
 
 
-def test_the_names_of_stages_have_no_secrets(server):
+def test_stage_names_omit_url_credentials(server):
     column = "ftp://me:hunter2@h/"  # pragma: allowlist secret
     job = server.read([{column: 1}]).count_by(column).start()
     assert job.result(WAIT_S) == [(1, 1)]

@@ -19,7 +19,7 @@ def server():
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_a_million_keys_in_a_worker_that_has_room_for_a_quarter_of_them(server):
+def test_million_keys_are_reduced_within_tight_memory_limit(server):
     def many(number, first):
         for key in range(first, first + 1_000_000):
             yield f"key {key:07}", (key, "value")
@@ -41,7 +41,7 @@ def test_a_million_keys_in_a_worker_that_has_room_for_a_quarter_of_them(server):
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_one_key_whose_values_are_larger_than_the_worker_may_be(server):
+def test_single_key_with_values_exceeding_memory_limit_is_reduced(server):
     def many(number, first):
         for n in range(first, first + 100_000):
             yield "the key", f"{n:07}".ljust(150, ".")

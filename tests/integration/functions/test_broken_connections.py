@@ -8,7 +8,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("is_loop", [False, True])
-def test_the_last_records_are_tried_in_a_new_process(is_loop, tmp_path):
+def test_records_after_broken_connection_are_retried_in_new_process(is_loop, tmp_path):
     marker = tmp_path / "has broken"
 
     @per_worker

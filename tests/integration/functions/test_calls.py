@@ -46,7 +46,7 @@ def async_client_of(service):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("client", [client_of, async_client_of])
-def test_calls_in_flight_reach_the_limit_and_never_exceed_it(server, service, client):
+def test_concurrent_calls_reach_but_never_exceed_limit(server, service, client):
     def answer(number, count):
         service.wait_for(lambda: service.in_flight_max >= 20)
         service.take_time(random.random() / 50)
@@ -58,7 +58,7 @@ def test_calls_in_flight_reach_the_limit_and_never_exceed_it(server, service, cl
 
 
 @pytest.mark.slow
-def test_one_slow_record_does_not_stop_the_others(server, service):
+def test_slow_record_does_not_block_other_records(server, service):
     def answer(number, count):
         if number == 0:
             service.wait_for(lambda: len(service.calls) == 300)
@@ -68,14 +68,14 @@ def test_one_slow_record_does_not_stop_the_others(server, service):
 
 
 @pytest.mark.parametrize("client", [client_of, async_client_of])
-def test_only_the_record_that_failed_is_called_again(server, service, client):
+def test_only_failed_record_is_retried(server, service, client):
     service.answer = lambda number, count: 503 if number % 10 == 3 and count < 3 else None
     retry = Retry(attempts=3, backoff_s=0.01)
     assert server.read(range(50)).map(client(service), retry=retry).collect() == squares(50)
     assert service.calls == {number: 3 if number % 10 == 3 else 1 for number in range(50)}
 
 
-def test_the_wait_that_a_service_names_is_kept_up_to_the_bound(server, service):
+def test_retry_after_header_is_honored_up_to_maximum_backoff(server, service):
     waits = {0: "0.5", 1: "86400"}
     service.answer = lambda number, count: count == 1 and (429, {"Retry-After": waits[number]})
     retry = Retry(backoff_s=0.01, backoff_s_max=0.8)
@@ -88,7 +88,7 @@ def test_the_wait_that_a_service_names_is_kept_up_to_the_bound(server, service):
         assert second - first >= least_s
 
 
-def test_retries_do_not_multiply_with_attempts_and_the_error_names_its_line(
+def test_retries_do_not_multiply_with_task_attempts_and_error_names_input_line(
     server, service, tmp_path
 ):
     service.answer = lambda number, count: number == 17 and 503
@@ -127,7 +127,7 @@ def test_origins_counters_and_prints_belong_to_their_records(server, service):
 @pytest.mark.slow
 @pytest.mark.real_time("a short time limit must not end the work that is in time")
 @pytest.mark.parametrize("client", [client_of, async_client_of])
-def test_the_time_limit_is_for_each_call(server, service, client):
+def test_timeout_applies_to_each_call(server, service, client):
     service.answer = lambda number, count: service.take_time(WAIT_S if number == 3 else 0)
     options = Options(timeout_s=2.0)
     with pytest.raises(TaskTimeoutError, match=r"(?s)still running after 2 s.*item 3"):
@@ -136,7 +136,7 @@ def test_the_time_limit_is_for_each_call(server, service, client):
 
 
 @pytest.mark.real_time("the rate is measured from the first call, which a standstill delays")
-def test_waiting_for_the_rate_is_not_limited_and_retries_count_against_it(server, service):
+def test_rate_limit_wait_is_exempt_from_timeout_and_retries_are_rate_limited(server, service):
     service.answer = lambda number, count: count == 1 and 503
     calls = server.read(range(20), options=Options(timeout_s=1.0))
     assert calls.map(client_of(service), concurrency=20, rate="20/s", retry=QUICK).collect()
@@ -146,7 +146,7 @@ def test_waiting_for_the_rate_is_not_limited_and_retries_count_against_it(server
 
 
 @pytest.mark.slow
-def test_a_job_whose_service_is_dead_says_so_and_ends(server, service):
+def test_job_fails_early_when_service_is_down(server, service):
     service.answer = lambda number, count: 503
     calls = server.read(range(100_000), options=SKIP)
     with pytest.raises(BadRecordsError, match=r"records in a row failed.*503.*\n.*item.*\n  File"):
@@ -154,14 +154,14 @@ def test_a_job_whose_service_is_dead_says_so_and_ends(server, service):
     assert len(service.calls) < 2000
 
 
-def test_failures_in_a_row_are_counted_over_all_tasks(server, service):
+def test_consecutive_failures_are_counted_across_tasks(server, service):
     service.answer = lambda number, count: 401
     calls = server.read(range(150), options=SKIP).map(client_of(service), concurrency=4)
     with pytest.raises(BadRecordsError, match=r"records in a row failed.*401"):
         calls.collect()
 
 
-def test_a_job_outlasts_a_service_that_dies_and_returns(server, service, tmp_path):
+def test_job_survives_temporary_service_outage(server, service, tmp_path):
     ask, stopped, refused = client_of(service), tmp_path / "stopped", tmp_path / "refused"
 
     def ask_and_tell(number):
@@ -199,7 +199,7 @@ def test_cancelling_stops_new_calls(server, service):
     assert len(service.calls) == 6
 
 
-def test_after_a_crash_of_a_worker_only_the_latest_calls_are_repeated(server, service, tmp_path):
+def test_worker_crash_repeats_only_most_recent_calls(server, service, tmp_path):
     service.answer = lambda number, count: service.take_time(
         3.0 if (number, count) == (150, 1) else 0
     )
@@ -217,7 +217,7 @@ def test_after_a_crash_of_a_worker_only_the_latest_calls_are_repeated(server, se
     assert service.calls.total() < 220
 
 
-def test_a_record_that_always_crashes_its_worker_is_found(server):
+def test_record_that_always_crashes_worker_is_skipped(server):
     def crash_at_9(number):
         return os._exit(1) if number == 9 else number
 
@@ -226,7 +226,7 @@ def test_a_record_that_always_crashes_its_worker_is_found(server):
     assert job.skipped_total == 1
 
 
-def test_with_the_cache_only_failed_and_new_records_are_called(server, service):
+def test_cached_rerun_calls_only_failed_and_new_records(server, service):
     service.answer = lambda number, count: count == 1 and number % 9 == 4 and 500
     ask, options = client_of(service), Options(on_bad_record="skip:20", cache=True)
     first = server.read(range(50), options=options).map(ask, concurrency=5).collect()
@@ -240,7 +240,7 @@ def test_with_the_cache_only_failed_and_new_records_are_called(server, service):
 
 @pytest.mark.real_time("after a standstill, other nodes repeat the calls of a node that lives")
 @pytest.mark.slow
-def test_on_a_ring_whose_master_is_killed_limits_hold_and_few_calls_are_repeated(service):
+def test_limits_hold_and_few_calls_repeat_after_master_is_killed(service):
     service.answer = lambda number, count: service.take_time(0.05)
     with ChaosCluster(3) as cluster, cluster.server() as server:
         calls = server.read(range(600)).map(client_of(service), concurrency=9, rate="50/s")

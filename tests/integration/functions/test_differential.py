@@ -73,7 +73,7 @@ def run(access, job, data, slots):
 
 @given(items=pairs, map=maps, reduce=reduces, size=ring_sizes, slots=slots)
 @quick
-def test_items(ring_of, items, map, reduce, size, slots):
+def test_item_input_matches_sequential_run(ring_of, items, map, reduce, size, slots):
     got = run(ring_of(size), Job(map, reduce), items, slots)
     assert comparable(got) == comparable(run_sequentially(enumerate(items), map, reduce))
 
@@ -81,7 +81,7 @@ def test_items(ring_of, items, map, reduce, size, slots):
 @pytest.mark.slow
 @given(items=pairs, size=ring_sizes, slots=slots)
 @quick
-def test_with_a_combiner(ring_of, items, size, slots):
+def test_job_with_combiner_matches_sequential_run(ring_of, items, size, slots):
     got = run(ring_of(size), Job(map_to_lists, join_lists, join_lists), items, slots)
     expected = run_sequentially(enumerate(items), map_to_lists, join_lists)
     assert comparable(got) == comparable(expected)
@@ -103,7 +103,7 @@ keys_in_order = st.sampled_from(
     slots=slots,
 )
 @quick
-def test_sorted(ring_of, items, size, slots):
+def test_sorted_job_matches_sequential_run(ring_of, items, size, slots):
     got = run(ring_of(size), Job(map_to_itself, reduce_to_list, sort=True), items, slots)
     expected = run_sequentially(enumerate(items), map_to_itself, reduce_to_list)
     assert repr(list(got.items())) == repr([(key, expected[key]) for key in in_order(expected)])
@@ -115,7 +115,7 @@ def test_sorted(ring_of, items, size, slots):
     size=ring_sizes,
 )
 @quick
-def test_mappings(ring_of, data, size):
+def test_mapping_input_matches_sequential_run(ring_of, data, size):
     def map(key, value):
         return [(value % 3, key)]
 
@@ -137,7 +137,7 @@ lines = st.lists(
     slots=slots,
 )
 @quick
-def test_files_equal_the_lists_of_their_lines(
+def test_file_input_matches_sequential_run_over_lines(
     ring_of, tmp_path_factory, files, ending, size, slots
 ):
     folder = tmp_path_factory.mktemp("files")
@@ -159,7 +159,7 @@ def test_files_equal_the_lists_of_their_lines(
 
 
 @pytest.mark.parametrize("count", [0, 1, 15, 16, 17, 1000])
-def test_chunks_of_every_size(ring_of, count):
+def test_input_of_any_length_matches_sequential_run(ring_of, count):
     def map(number, item):
         return [(item % 7, number)]
 

@@ -86,21 +86,21 @@ def check(server, rounds, gate):
 @pytest.mark.slow
 @given(rounds=rounds)
 @examples(15)
-def test_each_job_equals_its_run_in_a_fresh_process(server, tmp_path, rounds):
+def test_job_result_matches_run_in_fresh_process(server, tmp_path, rounds):
     check(server, rounds, tmp_path / "gate")
 
 
 @pytest.mark.slow
 @given(rounds=rounds)
 @examples(4)
-def test_each_job_on_a_ring_equals_its_run_in_a_fresh_process(local_cluster, tmp_path, rounds):
+def test_job_result_on_ring_matches_run_in_fresh_process(local_cluster, tmp_path, rounds):
     with ServerInterface(str(local_cluster.nodes[0].address), quiet=True) as server:
         check(server, rounds, tmp_path / "gate")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [30, pytest.param(100, marks=pytest.mark.slow)])
-def test_each_of_many_small_jobs_needs_one_process_for_each_slot(count):
+def test_small_jobs_use_at_most_one_process_per_slot_and_share_none(count):
     with ServerInterface("embedded", slots=2, quiet=True) as server:
         jobs = [
             server.startup(range(200), lambda n, item: [(os.getpid(), 1)], lambda pid, ones: 1)

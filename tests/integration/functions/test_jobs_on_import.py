@@ -70,11 +70,11 @@ LATER = "\nopen('later', 'w').close()"
     ],
     ids=["loop", "pipeline", "startup", "executor"],
 )
-def test_a_job_that_its_workers_would_start_again_fails(job, tmp_path):
+def test_job_started_recursively_on_import_fails(job, tmp_path):
     assert_refused(run(tmp_path, job + LATER), tmp_path)
 
 
-def test_such_a_job_fails_on_a_cluster_that_the_environment_names(tmp_path, local_cluster):
+def test_recursive_job_fails_on_cluster_set_in_environment(tmp_path, local_cluster):
     address = str(local_cluster.nodes[0].address)
     script = f"import os; os.environ['MAP_REDUCE_ADDRESS'] = {address!r}; import job"
     # Nodes withhold this variable from their workers, which need it to reach the test's cluster.
@@ -83,7 +83,7 @@ def test_such_a_job_fails_on_a_cluster_that_the_environment_names(tmp_path, loca
     assert_refused(run(tmp_path, module + LATER, script), tmp_path)
 
 
-def test_a_module_can_end_the_nesting_by_itself(tmp_path):
+def test_module_can_limit_its_own_job_nesting(tmp_path):
     module = """
 depth = int(os.environ.get("DEPTH", 0))
 if depth < 3:
@@ -99,7 +99,7 @@ if depth < 3:
     assert lines == ["2 [9] True", "1 [9] True", "0 [9] False"]
 
 
-def test_a_module_can_build_a_table_with_the_functions_of_another(tmp_path):
+def test_module_can_run_job_on_import_with_other_modules_function(tmp_path):
     module = """
 import other
 TABLE = list(server.map(other.double, range(3)))
@@ -110,12 +110,12 @@ def look_up(n):
     assert done.stdout == "[4]\n", done.stderr
 
 
-def test_a_job_without_items_in_the_worker_does_not_nest(tmp_path):
+def test_import_time_job_with_empty_input_in_worker_does_not_recurse(tmp_path):
     done = run(tmp_path, "print(*server.map(square, map(int, sys.stdin)), end='')")
     assert done.stdout == "9", done.stderr
 
 
-def test_the_server_of_a_module_starts_in_a_worker_only_when_it_is_used(tmp_path):
+def test_module_level_server_starts_lazily_in_worker(tmp_path):
     module = """
 with ServerInterface() as closed:
     pass

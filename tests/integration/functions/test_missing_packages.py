@@ -106,19 +106,19 @@ def write_input(kind):
 
 
 @pytest.mark.parametrize("package", ["pyarrow", "openpyxl", "lz4"])
-def test_an_input_is_refused(server, refused, package):
+def test_input_needing_missing_package_is_rejected(server, refused, package):
     data = write_input(package)
     texts = f"{package}, which it needs to read", f"pip install {package} {LOCAL_CURE}"
     refused(lambda note: server.read(data).map(note).collect(), *texts)
     refused(lambda note: server.startup(data, note, reducers.sum), *texts)
 
 
-def test_the_name_of_a_file_is_no_reason(server):
+def test_misleading_file_extension_does_not_require_package(server):
     Path("a.lz4").write_bytes(gzip.compress(b"a\n"))
     assert server.read(Path("a.lz4")).collect() == ["a"]
 
 
-def test_an_address_is_refused_if_the_nodes_read_it(server, refused):
+def test_url_input_is_rejected_only_if_nodes_must_read_it(server, refused):
     with nothing_kept(), web_server() as web:
         web.files["a.txt"] = b"a\n"
         data = Files(web.address("a.txt"))
@@ -130,7 +130,7 @@ def test_an_address_is_refused_if_the_nodes_read_it(server, refused):
 @pytest.mark.parametrize(
     ("format", "package"), [("parquet", "pyarrow"), ("csv.zst", "backports.zstd")]
 )
-def test_an_output_is_refused(server, refused, format, package):
+def test_output_format_needing_missing_package_is_rejected(server, refused, format, package):
     if package == "backports.zstd" and sys.version_info >= (3, 14):
         pytest.skip("Python has Zstandard")
     text = f"{package}, which it needs to save as {format}"
@@ -146,7 +146,7 @@ def test_an_output_is_refused(server, refused, format, package):
 
 
 @pytest.mark.parametrize("options", [Options(), Options(seed=1)])
-def test_frames_are_refused(server, refused, options):
+def test_dataframe_batches_are_rejected_without_pandas(server, refused, options):
     def run(note):
         rows = server.read([1], options=options).map(note).sort()
         rows.map_batches(lambda frame: frame, format="pandas").collect()
@@ -154,7 +154,7 @@ def test_frames_are_refused(server, refused, options):
     refused(run, "for map_batches(format='pandas')", "pip install pyarrow pandas")
 
 
-def test_an_import_that_every_call_runs_is_refused(server, refused):
+def test_unconditional_import_of_missing_package_is_rejected(server, refused):
     def late(*record):
         import lz4.frame
 
@@ -169,7 +169,7 @@ def test_an_import_that_every_call_runs_is_refused(server, refused):
     assert ignoring.flat_map(late).collect() == []
 
 
-def test_a_call_is_refused_for_its_function_and_not_for_an_argument(server, refused):
+def test_executor_checks_imports_of_function_but_not_of_arguments(server, refused):
     def late(*arguments):
         import lz4
 
@@ -233,14 +233,14 @@ def own(monkeypatch, tmp_path):
         ("calls", "lz4, which"),
     ],
 )
-def test_an_import_at_the_top_of_an_own_module_is_refused(server, refused, own, name, text):
+def test_missing_top_level_import_in_user_module_is_rejected(server, refused, own, name, text):
     function = getattr(own, name)
     refused(lambda note: server.read([1]).map(note).map(function).collect(), text)
     with pytest.raises(MapReduceError, match="No module named"):  # so the refusal was right
         list(server.map(function, [1], options=Options(on_package_mismatch="ignore")))
 
 
-def test_an_import_is_followed_into_modules_that_the_script_has_not_loaded(server, refused, own):
+def test_imports_are_checked_in_modules_not_yet_loaded(server, refused, own):
     def imports(item):
         import own_unloaded
 
@@ -250,12 +250,12 @@ def test_an_import_is_followed_into_modules_that_the_script_has_not_loaded(serve
     refused(lambda note: server.read([1]).map(note).map(imports).collect(), text)
 
 
-def test_a_function_of_the_script_is_followed_into_an_own_module(server, refused, own):
+def test_import_check_follows_script_function_into_user_module(server, refused, own):
     function = eval("lambda item: own.packs(item)", {"__name__": "__main__", "own": own})
     refused(lambda note: server.read([1]).map(note).map(function).collect(), "own_loaded")
 
 
-def test_an_own_module_whose_missing_import_is_not_used_is_no_reason(server, own):
+def test_unused_missing_import_in_user_module_is_accepted(server, own):
     functions = own.unrelated, own.reads_data, own.tries, own.seldom, own.passes, own.defers
     rows = server.read([1])
     for function in (*functions, own.imports_guarded, own.imports_provided, own.provides):
@@ -263,7 +263,7 @@ def test_an_own_module_whose_missing_import_is_not_used_is_no_reason(server, own
     assert rows.collect() == [None]
 
 
-def test_a_module_can_provide_a_package_for_another(server, monkeypatch, tmp_path):
+def test_fallback_registered_in_sys_modules_satisfies_import(server, monkeypatch, tmp_path):
     (tmp_path / "own_fallback.py").write_text(
         "import sys, zlib\ntry: import lz4\nexcept ImportError: sys.modules['lz4'] = zlib"
     )
@@ -282,7 +282,7 @@ def test_a_module_can_provide_a_package_for_another(server, monkeypatch, tmp_pat
         del sys.modules["own_fallback"], sys.modules["own_work"]
 
 
-def test_a_module_that_an_earlier_step_provides_needs_the_option_that_the_error_names(server):
+def test_module_added_to_path_by_earlier_step_needs_ignore_option(server):
     folder = Path("plugins").absolute()
     folder.mkdir()
     (folder / "provided.py").write_text("VALUE = 7")
@@ -301,7 +301,7 @@ def test_a_module_that_an_earlier_step_provides_needs_the_option_that_the_error_
     assert run(Options(on_package_mismatch="ignore")) == [7]
 
 
-def test_a_silent_node_is_not_waited_for(server, monkeypatch):
+def test_package_check_does_not_wait_for_unresponsive_node(server, monkeypatch):
     session, needs = server._session, [NeededModule("lz4", "lz4", "for a test")]
     session.members()
     with pytest.raises(ConfigError, match="no node has lz4"):
@@ -310,7 +310,7 @@ def test_a_silent_node_is_not_waited_for(server, monkeypatch):
     assert package_check.require_modules(session, needs) == frozenset()
 
 
-def test_an_import_that_can_be_done_without_is_no_reason(server):
+def test_optional_import_of_missing_package_is_accepted(server):
     def tries(item):
         try:
             import lz4
@@ -330,7 +330,7 @@ def test_an_import_that_can_be_done_without_is_no_reason(server):
         server.read([None]).map(seldom).collect()
 
 
-def test_a_module_in_a_global_fails_before_the_first_call(server):
+def test_captured_missing_module_fails_before_first_call(server):
     mark = Path("called").absolute()
     rows = server.read([1]).map(lambda item: mark.touch() or item).sort()
     with pytest.raises(MapReduceError, match=r"(?s)lz4.*`map-reduce stop`"):
@@ -338,12 +338,12 @@ def test_a_module_in_a_global_fails_before_the_first_call(server):
     assert not mark.exists()
 
 
-def test_a_missing_variable_names_the_command(server):
+def test_missing_environment_variable_error_names_cluster_command(server):
     with pytest.raises(MapReduceError, match="set NO_SUCH_RATE for `map-reduce cluster`; or"):
         server.read([1]).map(lambda item: os.environ["NO_SUCH_RATE"]).collect()
 
 
-def test_the_shell_is_refused(cluster, tmp_path):
+def test_cli_rejects_output_format_needing_missing_package(cluster, tmp_path):
     (tmp_path / "in.txt").write_text("a\n")
     hiding = (
         "from map_reduce.client.checks import package_check; package_check.import_path = list; "
@@ -363,12 +363,12 @@ def test_the_shell_is_refused(cluster, tmp_path):
     assert not (tmp_path / "out").exists()
 
 
-def test_workers_that_borrow_a_package_are_not_refused(borrowing, tmp_path):
+def test_package_borrowed_from_scripts_path_is_accepted(borrowing, tmp_path):
     borrowing.read([{"a": 1}]).save(tmp_path / "out", format="parquet")
     assert borrowing.read(Parquet(tmp_path / "out")).collect() == [{"a": 1}]
 
 
-def test_tasks_go_to_the_node_that_has_the_package(bare_command, monkeypatch, tmp_path):
+def test_tasks_are_scheduled_on_node_that_has_package(bare_command, monkeypatch, tmp_path):
     with ChaosCluster(1) as cluster:
         monkeypatch.setattr(node_process, "program_command", lambda: bare_command)
         monkeypatch.delenv("PYTHONPATH", raising=False)

@@ -61,7 +61,7 @@ def records_of(paths):
 
 
 @pytest.mark.parametrize(("map", "reduce"), [(words, total), (places, sorted_places)])
-def test_word_count_and_index_are_those_of_a_sequential_run(ring, books, map, reduce):
+def test_word_count_and_index_match_sequential_run(ring, books, map, reduce):
     results = ring.startup(Files(*books), map, reduce).result(WAIT_S)
     expected = run_sequentially(records_of(books), map, reduce)
     assert comparable(results) == comparable(expected)
@@ -115,7 +115,7 @@ def test_each_map_task_runs_exactly_once_when_nothing_fails(ring, tmp_path):
     assert handle.counters == {"mapped": 200}
 
 
-def test_the_output_is_complete_when_the_job_says_that_it_is_done(ring, tmp_path):
+def test_output_is_complete_when_job_reports_done(ring, tmp_path):
     def map(number, item):
         return [(number, "x" * (1 << 18))]
 
@@ -130,7 +130,7 @@ def test_the_output_is_complete_when_the_job_says_that_it_is_done(ring, tmp_path
     assert handle.result(WAIT_S) == dict.fromkeys(range(64), 1 << 18)
 
 
-def test_workers_that_crash_do_not_change_the_answer(ring, books, tmp_path):
+def test_worker_crashes_do_not_change_result(ring, books, tmp_path):
     marks = tmp_path / "crashed"
     marks.mkdir()
 
@@ -160,7 +160,7 @@ def test_workers_that_crash_do_not_change_the_answer(ring, books, tmp_path):
     assert handle.counters == {"lines": len(LINES), "words": sum(results.values())}
 
 
-def test_workers_that_stall_do_not_change_the_answer(ring, books, tmp_path):
+def test_stalled_workers_do_not_change_result(ring, books, tmp_path):
     """One is frozen in the middle of a map task. The job does not wait for it, since a backup
     attempt is made on another node."""
     marks = tmp_path / "stalled"

@@ -57,7 +57,7 @@ def distinct(server, function, items=200, **options):
     return set(job.result())
 
 
-def test_a_value_lasts_for_all_tasks_and_stages_and_is_cleaned_up(tmp_path, monkeypatch):
+def test_per_worker_value_lasts_across_tasks_and_stages_and_is_cleaned_up(tmp_path, monkeypatch):
     monkeypatch.setenv("MR_TASKS_PER_WORKER_MAX", "1")
     model = logged_model(tmp_path / "log")
     with embedded(4) as server:
@@ -67,7 +67,7 @@ def test_a_value_lasts_for_all_tasks_and_stages_and_is_cleaned_up(tmp_path, monk
     assert noted(tmp_path / "log") == [f"open {pid}", f"close {pid}"]
 
 
-def test_threads_share_one_set_up_and_the_scripts_value_stays_there(server):
+def test_threads_share_per_worker_value_and_scripts_value_is_not_sent(server):
     @per_worker
     def model():
         take_time(0.05)
@@ -82,7 +82,7 @@ def test_threads_share_one_set_up_and_the_scripts_value_stays_there(server):
     assert distinct(server, use, 4) == {(1, True)}
 
 
-def test_awaiters_share_one_set_up_which_cleans_up_on_their_loop(tmp_path):
+def test_coroutines_share_async_setup_and_cleanup_runs_on_same_event_loop(tmp_path):
     log = tmp_path / "log"
 
     @per_worker
@@ -106,9 +106,7 @@ def test_awaiters_share_one_set_up_which_cleans_up_on_their_loop(tmp_path):
 
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 4, "retry": Retry(attempts=3)}])
 @pytest.mark.parametrize("is_caught", [False, True])
-def test_a_failed_set_up_fails_the_job_once_and_blames_no_record(
-    server, tmp_path, limits, is_caught
-):
+def test_failed_setup_fails_job_without_blaming_a_record(server, tmp_path, limits, is_caught):
     @per_worker
     def model():
         note(tmp_path / "log", "tried")
@@ -131,7 +129,7 @@ def test_a_failed_set_up_fails_the_job_once_and_blames_no_record(
 
 
 @pytest.mark.real_time("the records after the set-up have a short time limit")
-def test_a_set_up_has_its_own_time_limit(server):
+def test_setup_has_separate_timeout(server):
     @per_worker
     def slow():
         take_time(1.5)
@@ -146,7 +144,7 @@ def test_a_set_up_has_its_own_time_limit(server):
         distinct(server, stuck, 2)
 
 
-def test_workers_clean_up_in_the_middle_of_a_task_and_after_a_failure(tmp_path):
+def test_cleanup_runs_after_failure_and_after_cancellation(tmp_path):
     log = tmp_path / "log"
     model = logged_model(log)
 
@@ -166,7 +164,7 @@ def test_workers_clean_up_in_the_middle_of_a_task_and_after_a_failure(tmp_path):
     )
 
 
-def test_a_clean_up_that_fails_is_logged_and_the_others_follow(tmp_path, caplog):
+def test_failed_cleanup_is_logged_and_other_cleanups_still_run(tmp_path, caplog):
     model = logged_model(tmp_path / "log")
 
     @per_worker
@@ -180,7 +178,7 @@ def test_a_clean_up_that_fails_is_logged_and_the_others_follow(tmp_path, caplog)
     assert noted(tmp_path / "log") == [f"open {pid}", f"close {pid}"]
 
 
-def test_a_clean_up_that_hangs_is_ended_and_logged(monkeypatch, caplog):
+def test_hanging_cleanup_is_terminated_and_logged(monkeypatch, caplog):
     monkeypatch.setattr(idle, "CLEAN_UP_S_MAX", 0.2)
 
     @per_worker
@@ -227,7 +225,7 @@ def note(text):
 """
 
 
-def test_the_cache_sees_the_code_but_not_the_value_and_a_script_cleans_up(tmp_path):
+def test_cache_key_covers_setup_code_but_not_value_and_script_cleans_up(tmp_path):
     (tmp_path / "helpers.py").write_text(HELPERS)
     env = {**os.environ, "PYTHONPATH": str(ROOT), "MR_CACHE_FOLDER": str(tmp_path / "cache")}
 
@@ -244,7 +242,7 @@ def test_the_cache_sees_the_code_but_not_the_value_and_a_script_cleans_up(tmp_pa
     assert run(2) == ["closed", "made"]
 
 
-def test_mistakes_are_named():
+def test_invalid_per_worker_and_gpu_settings_raise_clear_errors():
     @per_worker
     def circle():
         return circle()
@@ -295,7 +293,7 @@ def test_a_job_fails_if_no_node_has_enough_gpus(monkeypatch):
 
 
 @pytest.mark.slow
-def test_on_a_ring_a_missing_package_moves_the_task(tmp_path):
+def test_task_moves_to_another_node_if_setup_misses_package(tmp_path):
     @per_worker
     def model():
         first = tmp_path / "first"
@@ -308,7 +306,7 @@ def test_on_a_ring_a_missing_package_moves_the_task(tmp_path):
         assert distinct(server, model, 40, gpus_per_worker=1) == {"7"}
 
 
-def test_gpus_are_found(tmp_path, monkeypatch):
+def test_gpus_are_detected_from_devices_environment_and_setting(tmp_path, monkeypatch):
     for name in ("nvidia2", "nvidia5", "nvidiactl", "nvidia-uvm"):
         (tmp_path / name).touch()
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
@@ -320,7 +318,7 @@ def test_gpus_are_found(tmp_path, monkeypatch):
     assert find_gpus("none") == ()
 
 
-def test_threads_are_limited_to_a_workers_share_unless_the_user_has_set_them(monkeypatch):
+def test_thread_limits_default_to_workers_cpu_quota_unless_set_by_user(monkeypatch):
     for name in THREAD_VARIABLES:
         monkeypatch.delenv(name, raising=False)
 
@@ -362,7 +360,7 @@ def test_numpy_starts_no_threads_in_workers():
     assert printed == "{0: '1'}\n" * 4
 
 
-def test_on_an_engine_values_are_cleaned_up_and_limits_are_refused(tmp_path):
+def test_engine_cleans_up_per_worker_values_and_rejects_worker_limits(tmp_path):
     model = logged_model(tmp_path / "log")
     with ThreadPoolExecutor(1) as executor, ServerInterface(executor, quiet=True) as server:
         (pid,) = distinct(server, model, 40)

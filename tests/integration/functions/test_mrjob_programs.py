@@ -61,12 +61,14 @@ def run(server):
     ],
     ids=lambda value: getattr(value, "__name__", None),
 )
-def test_programs_give_their_output(run, texts, program, arguments, output):
+def test_programs_produce_expected_output(run, texts, program, arguments, output):
     assert run(program, *arguments, *texts) == output
 
 
 @pytest.mark.slow
-def test_steps_options_files_and_protocols(run, texts, working_folder, monkeypatch):
+def test_multi_step_program_uses_options_files_and_protocols(
+    run, texts, working_folder, monkeypatch
+):
     monkeypatch.setattr(
         programs.MostUsedWord, "files", lambda self: [str(working_folder / "stop_words.txt")]
     )
@@ -78,18 +80,18 @@ def test_steps_options_files_and_protocols(run, texts, working_folder, monkeypat
     assert run(programs.MostUsedWord, "long.txt", "--shortest=2") == '"bbb"\n'
 
 
-def test_values_come_in_order(run, texts):
+def test_reducer_receives_values_in_order(run, texts):
     lines = [b"x 1\n", b"y 3\n"]
     assert run(programs.Shares, stdin=lines) == '"x"\t0.25\n"y"\t0.75\n'
 
 
-def test_lines_in_other_encodings_reach_the_mapper(run, working_folder):
+def test_non_utf8_lines_are_passed_to_mapper(run, working_folder):
     path = working_folder / "mixed.txt"
     path.write_bytes("é\n".encode() + b"\xe9\n")
     assert run(programs.WordCount, str(path)) == '"\\u00e9"\t2\n'
 
 
-def test_folders_patterns_and_addresses_of_files_are_inputs(run, texts, working_folder):
+def test_folders_globs_and_file_urls_are_accepted_as_input(run, texts, working_folder):
     whole = run(programs.WordCount, *texts)
     assert run(programs.WordCount, str(working_folder)) == whole
     assert run(programs.WordCount, "*.txt") == whole
@@ -98,7 +100,7 @@ def test_folders_patterns_and_addresses_of_files_are_inputs(run, texts, working_
         run(programs.WordCount, "no-such.txt")
 
 
-def test_output_goes_into_an_empty_folder(run, server, texts, working_folder):
+def test_output_dir_receives_results_and_must_be_empty(run, server, texts, working_folder):
     job = programs.WordCount([*texts, "--output-dir", "out"])
     with MRJobRunner(job, server) as runner:
         runner.run()
@@ -121,7 +123,7 @@ class SetUp(programs.WordCount):
         yield [self.mark, os.environ["MARK"], time.strftime("%Z", time.localtime(0))], 1
 
 
-def test_commands_prepare_tasks(run, texts, working_folder):
+def test_setup_commands_run_before_tasks(run, texts, working_folder):
     with zipfile.ZipFile(working_folder / "lib.zip", "w") as packed:
         packed.writestr("inner/of_setup.py", "MARK = 'archive'")
     (working_folder / "mark").write_text("#!/bin/sh\necho of a script")
@@ -152,7 +154,7 @@ class Counting(programs.WordCount):
         yield line, 1
 
 
-def test_counters_are_those_of_each_step(server, texts):
+def test_counters_are_reported_per_step(server, texts):
     with MRJobRunner(Counting(texts), server) as runner:
         runner.run()
         assert runner.counters() == [{"lines; all": {"of files": 10}}]
@@ -168,7 +170,7 @@ def test_errors_name_the_line_and_keep_their_type(run, working_folder):
     assert f"line 2 of {path}" in str(raised.value)
 
 
-def test_a_command_that_fails_is_reported_with_its_output(run, texts):
+def test_failing_command_is_reported_with_its_output(run, texts):
     class Broken(programs.Commands):
         def mapper_cmd(self):
             return "cat > /dev/null; echo no such thing >&2; exit 3"
@@ -177,7 +179,7 @@ def test_a_command_that_fails_is_reported_with_its_output(run, texts):
         run(Broken, *texts)
 
 
-def test_a_program_is_a_script(texts, working_folder):
+def test_program_runs_as_script_with_stdin_and_hadoop_options(texts, working_folder):
     """Its class is that of ``__main__``, its input comes from a pipe, its options from Hadoop."""
     source = Path(programs.__file__).read_text(encoding="utf-8")
     script = working_folder / "script.py"
@@ -209,7 +211,7 @@ def test_programs_run_on_a_ring(local_cluster, texts, working_folder, monkeypatc
             assert json.dumps(output) in b"".join(runner.cat_output()).decode()
 
 
-def test_the_hadoop_runner_is_refused_without_a_cluster(texts):
+def test_hadoop_runner_is_rejected_without_cluster(texts):
     job = programs.WordCount([*texts, "-r", "hadoop", "-q"])
     with job.make_runner() as runner, pytest.raises(ConfigError, match="-r hadoop needs a cluster"):
         runner.run()
@@ -221,13 +223,13 @@ def run_command(capfdbinary, *arguments):
     return status, written.out.decode(), written.err.decode()
 
 
-def test_commands_of_the_shell_are_a_job(texts, capfdbinary):
+def test_shell_commands_work_as_mapper_and_reducer(texts, capfdbinary):
     commands = ["--mapper", "tr ' ' '\\n'", "--reducer", "uniq -c"]
     status, output, _ = run_command(capfdbinary, *texts, *commands)
     assert (status, output) == (0, "      3 a\n      3 b\n      2 c\n")
 
 
-def test_flags_for_functions_are_none_for_commands(texts, capfdbinary):
+def test_function_only_flags_are_rejected_with_shell_commands(texts, capfdbinary):
     for flags, expected in (
         (["--mapper", "cat", "--sort"], "--sort works only with functions"),
         (["--mapper", "cat", "--where", "line"], "--where works only with functions"),

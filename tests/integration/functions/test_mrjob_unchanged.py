@@ -90,14 +90,14 @@ def launch(tmp_path):
     return launch
 
 
-def test_a_program_and_its_tests_run_as_they_are(launch):
+def test_program_and_its_tests_run_unmodified(launch):
     assert launch("own/count.py --no-conf -r inline a.txt").stdout == COUNTED
     assert launch("own/count.py --no-conf -r inline").stdout == "'end'\t0\n"
     assert "Ran 2 tests" in launch("-m unittest check_count", "own").stderr
 
 
 @pytest.mark.slow
-def test_a_program_runs_on_a_ring_as_it_is(launch, local_cluster):
+def test_program_runs_unmodified_on_ring(launch, local_cluster):
     address = local_cluster.nodes[0].address
     assert launch(f"own/count.py --no-conf -r {address} a.txt").stdout == COUNTED
 
@@ -127,13 +127,13 @@ class Places(MRJob):
         pass
 
 
-def test_each_file_has_a_mapper_that_knows_its_place(run):
+def test_each_file_gets_own_mapper_with_partition_and_offset(run):
     files = {"a": b"", "b": b"x\n", "c.gz": gzip.compress(b""), "d": b"yy\n"}
     places = [("a", [0, 0, 0]), ("b", [1, 0, 2]), ("c.gz", [2, 0, 0]), ("d", [3, 0, 3])]
     assert run(Places, files) == places
 
 
-def test_mappers_that_take_over_lines_know_where_they_begin(run):
+def test_mapper_that_takes_over_lines_gets_correct_start_offset(run):
     class Offsets(MRJob):
         def mapper_init(self):
             self.at = int(jobconf_from_env("mapreduce.map.input.start"))
@@ -158,7 +158,7 @@ def test_steps_run_without_input(run, first, last):
     assert run(Nothing, {"a": b""}) == [("n", 0)]
 
 
-def test_a_combiner_runs_for_each_mapper_without_a_reducer(run):
+def test_combiner_runs_per_mapper_when_step_has_no_reducer(run):
     class Peaks(MRJob):
         def mapper(self, _, line):
             yield "peak", int(line)
@@ -177,7 +177,7 @@ def test_many_pairs_of_one_line_keep_their_order(run):
     assert [key for key, _ in run(Many, {"a": b"x\n"})] == [*range(3000)]
 
 
-def test_overrides_of_whole_tasks_are_called(run):
+def test_overridden_map_pairs_and_reduce_pairs_are_called(run):
     class Overrides(MRJob):
         def mapper(self, _, line):
             yield line, 1
@@ -196,7 +196,7 @@ def test_overrides_of_whole_tasks_are_called(run):
 
 @pytest.mark.slow
 @pytest.mark.real_time("a pause between two counts would meet the time limit")
-def test_counters_start_the_time_limit_again(run):
+def test_counter_increments_reset_task_timeout(run):
     class Slow(MRJob):
         def mapper(self, _, line):
             for _ in range(40):
@@ -207,7 +207,7 @@ def test_counters_start_the_time_limit_again(run):
     assert run(Slow, {"a": b"x\n"}, "-D", "mapreduce.task.timeout=2500") == [("x", 1)]
 
 
-def test_sent_files_can_be_run(run):
+def test_uploaded_files_are_executable(run):
     class Tool(MRJob):
         def mapper(self, _, line):
             yield subprocess.check_output("./tool.sh", text=True), 1

@@ -78,7 +78,7 @@ def main():
 
 
 @pytest.mark.parametrize("command", [("bin/shop",), ("-m", "shop")])
-def test_workers_see_the_option_of_an_installed_command(command, tmp_path):
+def test_workers_see_option_set_by_installed_command(command, tmp_path):
     write(tmp_path, SHOP)
     done = run(tmp_path, *command, "5", "0", "0")
     assert done.stdout == "(10, 1, 3)\n"
@@ -86,7 +86,7 @@ def test_workers_see_the_option_of_an_installed_command(command, tmp_path):
 
 
 @pytest.mark.slow
-def test_only_options_that_the_function_reaches_count_for_the_cache(tmp_path):
+def test_cache_key_covers_only_options_used_by_function(tmp_path):
     write(tmp_path, SHOP)
     assert run(tmp_path, "bin/shop", "1", "0", "0").stdout == "(2, 1, 3)\n"
     assert run(tmp_path, "bin/shop", "1", "0", "1").stdout == "(2, 1, 3)\n"
@@ -94,7 +94,7 @@ def test_only_options_that_the_function_reaches_count_for_the_cache(tmp_path):
     assert run(tmp_path, "bin/shop", "5", "0", "0").stdout == "(10, 1, 3)\n"
 
 
-def test_other_state_of_an_installed_command_causes_a_warning(tmp_path):
+def test_unsent_state_of_installed_command_triggers_warning(tmp_path):
     write(tmp_path, SHOP)
     done = run(tmp_path, "bin/shop", "1", "7", "0")
     assert "shop.config.options has a different value in the workers" in done.stderr
@@ -110,14 +110,16 @@ def test_other_state_of_an_installed_command_causes_a_warning(tmp_path):
         ("name|age", "age|name", 1),
     ],
 )
-def test_a_pattern_from_a_set_causes_no_warning(in_script, in_worker, count, monkeypatch, recwarn):
+def test_regex_built_from_set_triggers_no_warning(
+    in_script, in_worker, count, monkeypatch, recwarn
+):
     monkeypatch.setitem(globals(), "PATTERN", in_worker)
     digest = comparison.digest_variable(in_script, "")
     comparison._compare({("PATTERN",): digest}, sys.modules[__name__])
     assert len(recwarn) == count
 
 
-def test_other_state_is_sent_with_an_option_and_counts_for_the_cache(tmp_path):
+def test_extra_state_is_sent_with_option_and_affects_cache_key(tmp_path):
     write(tmp_path, SHOP)
     assert run(tmp_path, "bin/shop", "5", "7", "0").stdout == "(3, 1, 3)\n"
     assert run(tmp_path, "bin/shop", "5", "0", "0").stdout == "(10, 1, 3)\n"
@@ -154,7 +156,7 @@ def main():
         ("None", "if table is None: table = [1]", "RATE"),
     ],
 )
-def test_a_flag_is_sent_only_with_its_table(empty, fill, sent, tmp_path):
+def test_loaded_flag_is_sent_only_together_with_its_table(empty, fill, sent, tmp_path):
     write(tmp_path, SHOP | {"lib/shop/cli.py": LOADING.format(empty=empty, fill=fill)})
     assert run(tmp_path, "bin/shop").stdout.strip() == sent
 
@@ -184,19 +186,19 @@ def main():
 
 
 @pytest.mark.slow
-def test_a_change_in_place_counts_inline_and_causes_a_warning_without_a_worker(tmp_path):
+def test_in_place_change_affects_inline_cache_key_and_warns_on_cached_run(tmp_path):
     write(tmp_path, TABLE)
     lines = run(tmp_path, "bin/shop", "inline", "embedded").stdout.splitlines()
     assert lines == ["10 False", "2 False", "14 False", "2 False", "2 True"]
     assert (tmp_path / "calls").read_text() == "xxx"  # the workers had nothing left to do
 
 
-def test_a_module_that_a_new_process_cannot_import_causes_a_warning():
+def test_module_unimportable_in_new_process_triggers_warning():
     with pytest.warns(MapReduceWarning, match="variables of absent.*No module named 'absent'"):
         assert call_in_new_process(partial(importlib.import_module, "absent"), "absent") is None
 
 
-def test_a_tool_that_runs_the_users_code_is_no_command():
+def test_tool_running_user_code_is_not_treated_as_installed_command():
     assert running_commands() == []
 
 
@@ -229,7 +231,7 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
 }
 
 
-def test_a_mock_is_used_or_causes_a_warning(tmp_path):
+def test_mock_is_used_by_workers_or_triggers_warning(tmp_path):
     write(tmp_path, MOCKS)
     done = run(tmp_path, "job.py")
     real = "('real', 'real', 'real')"
@@ -379,7 +381,7 @@ for function in (in_script, rates.in_module, in_both):
 }
 
 
-def test_a_setting_in_the_scripts_copy_adds_nothing_to_the_key(tmp_path):
+def test_django_setting_already_sent_with_script_adds_nothing_to_cache_key(tmp_path):
     pytest.importorskip("django")
     write(tmp_path, ASSIGNED)
     assert run(tmp_path, "job.py").stdout.split() == ["False", "True", "True"]
@@ -409,7 +411,7 @@ for rate in (1, 5, 7, 1):
 }
 
 
-def test_a_setting_counts_for_the_key_only_while_it_differs_from_its_module(tmp_path):
+def test_django_setting_affects_cache_key_only_while_changed(tmp_path):
     pytest.importorskip("django")
     write(tmp_path, IN_PLACE)
     done = run(tmp_path, "job.py")

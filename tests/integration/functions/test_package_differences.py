@@ -137,7 +137,7 @@ def runs(scene):
     return json.loads(done.stdout)
 
 
-def test_another_version_is_said_once_with_its_node_and_the_cure(scene, runs):
+def test_version_mismatch_is_reported_once_with_node_and_fix(scene, runs):
     (warning,) = runs["first"]["warnings"]
     assert f"rates is 1.0 in your script and 2.0 on {scene.poor}" in warning
     assert f"below is 5 in your script and 6 on {scene.poor}" in warning
@@ -147,11 +147,11 @@ def test_another_version_is_said_once_with_its_node_and_the_cure(scene, runs):
     assert sum(runs["second"]["result"].values()) == 60
 
 
-def test_a_difference_can_be_an_error(scene, runs):
+def test_strict_policy_makes_version_mismatch_an_error(scene, runs):
     assert f"rates is 1.0 in your script and 2.0 on {scene.poor}" in runs["strict"]["result"]
 
 
-def test_a_borrowed_package_works_and_is_named(scene, runs):
+def test_package_borrowed_from_scripts_path_works_with_warning(scene, runs):
     assert runs["lent"]["result"] == {"3.0": 60}
     (warning,) = runs["lent"]["warnings"]
     assert "borrow" in warning
@@ -159,17 +159,17 @@ def test_a_borrowed_package_works_and_is_named(scene, runs):
 
 
 @pytest.mark.parametrize(("package", "version"), [("scarce", "1.0"), ("rare", "7")])
-def test_a_missing_package_is_named_whether_or_not_the_script_has_it(scene, runs, package, version):
+def test_package_missing_on_node_is_reported_even_if_script_lacks_it(scene, runs, package, version):
     assert runs[package]["result"] == {version: 60}
     (warning,) = runs[package]["warnings"]
     assert f"{package} is missing on {scene.poor}. Tasks avoid" in warning
 
 
-def test_an_optional_import_that_nobody_has_is_no_difference(runs):
+def test_optional_import_missing_everywhere_triggers_no_warning(runs):
     assert runs["absent"] == {"result": {"without": 60}, "warnings": []}
 
 
-def test_no_task_begins_on_a_node_that_lacks_a_package(scene):
+def test_no_task_starts_on_node_with_missing_package(scene):
     script = """
 import sys, time
 from map_reduce import Options, ServerInterface, reducers
@@ -190,7 +190,7 @@ with ServerInterface(sys.argv[1]) as server:
     assert done.stdout.splitlines() == ["{True: 100}"] * 4, done.stderr
 
 
-def test_the_flag_makes_a_difference_an_error(scene):
+def test_on_package_mismatch_flag_makes_mismatch_an_error(scene):
     (scene.folder / "project/in.txt").write_text("a\n")
     (scene.folder / "project/job.py").write_text(
         "import rates\ndef map(number, line):\n    yield rates.rate(), 1\n"
@@ -203,7 +203,7 @@ def test_the_flag_makes_a_difference_an_error(scene):
     assert f"2.0 on {scene.poor}" in " ".join(done.stderr.split())
 
 
-def test_doctor_shows_differences_to_here_and_among_nodes(scene):
+def test_doctor_shows_package_differences_between_client_and_nodes(scene):
     done = scene.python("-m", "map_reduce", "doctor", "--address", scene.full)
     assert done.returncode == 1
     assert f"unused is 1.0 in this environment and 8 on {scene.full} and 9 on" in done.stdout
@@ -212,7 +212,7 @@ def test_doctor_shows_differences_to_here_and_among_nodes(scene):
     assert "install the same versions on every node" in done.stdout
 
 
-def test_an_embedded_node_compares_nothing(scene):
+def test_embedded_node_skips_package_check(scene):
     script = """
 import sys, rates
 from map_reduce import ServerInterface
@@ -224,6 +224,6 @@ print("map_reduce.client.checks.package_check" in sys.modules)
     assert done.stdout.splitlines() == ["{'1.0': 1}", "False"], done.stderr
 
 
-def test_an_unknown_policy_is_refused():
+def test_unknown_mismatch_policy_is_rejected():
     with pytest.raises(ConfigError, match="'warn', 'fail' or 'ignore'"):
         Options(on_package_mismatch="error")

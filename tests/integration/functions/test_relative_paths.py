@@ -77,7 +77,7 @@ def run(server, function, item=0, **limits):
     return result, [str(each.message) for each in caught if each.category is MapReduceWarning]
 
 
-def test_each_job_runs_in_the_folder_that_the_script_had_at_submission(cluster, project, home):
+def test_job_runs_in_scripts_working_folder_at_submission(cluster, project, home):
     def report(number, item):
         Path(f"report-{number}").write_text(Path("name").read_text())
         yield Path("name").read_text(), len(item)
@@ -100,14 +100,14 @@ def test_workers_find_map_outputs_in_a_relative_data_folder(cluster):
     assert len(job.result()) == 50_000
 
 
-def test_imports_set_ups_and_concurrent_calls_run_there_too(cluster, settings):
+def test_imports_setup_and_concurrent_calls_use_scripts_working_folder(cluster, settings):
     rate = per_worker(lambda: Path("rate.txt").read_text())
     os.rmdir("imports")
     assert run(cluster, lambda item: rate() + settings.rate(item), concurrency=2) == ("55", [])
     assert os.path.isdir("imports")
 
 
-def test_an_engine_runs_functions_there_and_stays_in_its_own_folder(project):
+def test_engine_runs_functions_in_scripts_folder_without_changing_own_folder(project):
     with ThreadPoolExecutor(1) as pool, ServerInterface(pool, quiet=True) as server:
         assert run(server, lambda _: os.getcwd()) == (str(project), [])
         os.mkdir("inner")
@@ -155,13 +155,13 @@ def test_a_job_without_relative_paths_gets_no_warning(cluster, unseen, settings)
     assert run(cluster, work) == (("5", "b", True, open), [])
 
 
-def test_an_error_on_another_machine_names_the_folder_once(cluster, unseen, home):
+def test_error_on_other_machine_names_working_folder_once(cluster, unseen, home):
     with pytest.raises(MapError, match="No such file") as raised:
         run(cluster, lambda _: Path("rate.txt").read_text())
     assert str(raised.value).count(f"relative paths start at {home}, because") == 1
 
 
-def test_a_script_whose_folder_was_deleted_runs_jobs(cluster, project):
+def test_jobs_run_after_scripts_working_folder_is_deleted(cluster, project):
     os.mkdir("gone")
     os.chdir("gone")
     (project / "gone").rmdir()
@@ -170,7 +170,7 @@ def test_a_script_whose_folder_was_deleted_runs_jobs(cluster, project):
     assert "the script's working folder was deleted" in text
 
 
-def test_a_setting_that_a_worker_cannot_apply_is_told_in_the_script(cluster, monkeypatch):
+def test_process_setting_that_worker_cannot_apply_is_reported_to_script(cluster, monkeypatch):
     capture = process_settings.capture_settings
     monkeypatch.setattr(
         process_settings,

@@ -319,7 +319,7 @@ assert in_worker(models.count) == 12
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_program(name, tmp_path):
+def test_job_sees_scripts_module_state_or_fails_with_clear_error(name, tmp_path):
     if "SQLAlchemy" in name:
         pytest.importorskip("sqlalchemy")
     for file, text in PROGRAMS[name].items():

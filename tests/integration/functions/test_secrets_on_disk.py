@@ -57,7 +57,7 @@ def asking(key: str) -> Callable[[str], tuple[str, int]]:
     return ask
 
 
-def test_the_cache_has_no_failed_calls_and_no_printed_lines(
+def test_cache_stores_no_failed_calls_or_printed_lines(
     server: ServerInterface, own_surroundings: Path
 ) -> None:
     key = new_key()  # in no variable, so nothing can search for it
@@ -69,7 +69,7 @@ def test_the_cache_has_no_failed_calls_and_no_printed_lines(
     assert files_with(key, own_surroundings / "cache") == []
 
 
-def test_results_and_bad_records_with_a_key_are_reused(
+def test_results_containing_secret_are_reused_without_storing_secret(
     server: ServerInterface, key: str, own_surroundings: Path
 ) -> None:
     links = server.read(TEXTS, options=SKIPPING).map(lambda text: f"{text}/{key}")
@@ -83,7 +83,7 @@ def test_results_and_bad_records_with_a_key_are_reused(
     assert files_with(key, own_surroundings / "cache", own_surroundings / "state") == []
 
 
-def test_a_call_that_returns_its_key_is_made_once_for_each_key(
+def test_call_returning_secret_is_cached_per_secret_value(
     server: ServerInterface, monkeypatch: pytest.MonkeyPatch, own_surroundings: Path
 ) -> None:
     texts = server.read(["cat"], options=Options(cache=Cache(version="1")))
@@ -96,7 +96,7 @@ def test_a_call_that_returns_its_key_is_made_once_for_each_key(
         assert files_with(key, own_surroundings / "cache", own_surroundings / "state") == []
 
 
-def test_replay_takes_the_key_from_the_environment(
+def test_replay_restores_secret_from_environment(
     server: ServerInterface, key: str, own_surroundings: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ask = asking(key)
@@ -121,7 +121,7 @@ class Places(MRJob):
             yield name, jobconf_from_env(name)
 
 
-def test_the_paths_that_an_mrjob_program_gets_stay_whole(
+def test_mrjob_paths_matching_secret_value_are_not_redacted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COOKIE_DOMAIN", "example.com")
@@ -135,7 +135,7 @@ def test_the_paths_that_an_mrjob_program_gets_stay_whole(
 
 
 @pytest.mark.filterwarnings("ignore::map_reduce.errors.MapReduceWarning")
-def test_a_cluster_learns_the_secrets_that_functions_hold(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_redacts_secrets_captured_by_functions(monkeypatch: pytest.MonkeyPatch) -> None:
     with ChaosCluster(1, keep_data=True) as cluster, cluster.server() as server:
         monkeypatch.setenv(NAME, key := new_key())  # the node has started without it
         ask = asking(key)

@@ -69,7 +69,7 @@ def test_arrays_of_all_layouts_are_shared(server):
 
 
 @pytest.mark.slow
-def test_the_numeric_columns_of_frames_are_shared(server):
+def test_numeric_dataframe_columns_are_shared(server):
     pandas, polars, pyarrow = map(pytest.importorskip, ("pandas", "polars", "pyarrow"))
     columns = {"n": np.arange(20_000), "gaps": [None, 1.5] * 10_000, "text": ["a", "b"] * 10_000}
     frames = pandas.DataFrame(columns), polars.DataFrame(columns), pyarrow.table(columns)
@@ -80,13 +80,13 @@ def test_the_numeric_columns_of_frames_are_shared(server):
     assert all(sent.equals(frame) for sent, frame in zip(frames, got, strict=True))
 
 
-def test_a_column_of_polars_keeps_an_empty_name(server):
+def test_polars_column_keeps_empty_name(server):
     frame = pytest.importorskip("polars").DataFrame({"": np.arange(20_000), "n": np.ones(20_000)})
     seen = in_worker(server, lambda: (frame.columns, is_shared(frame[""].to_numpy())))
     assert seen == (["", "n"], True)
 
 
-def test_the_weights_of_a_torch_model_are_shared(server):
+def test_torch_model_weights_are_shared(server):
     torch = pytest.importorskip("torch")
     model = torch.nn.Linear(300, 300).to(torch.bfloat16)
 
@@ -97,7 +97,7 @@ def test_the_weights_of_a_torch_model_are_shared(server):
     assert in_worker(server, run) == (run()[0], True, True)
 
 
-def test_workers_map_one_file_and_do_not_see_changes_of_others(tmp_path):
+def test_workers_mmap_same_file_with_copy_on_write(tmp_path):
     array = np.zeros(1 << 20)
 
     def write(number, item):
@@ -114,7 +114,7 @@ def test_workers_map_one_file_and_do_not_see_changes_of_others(tmp_path):
     assert one[2] == other[2] != 0
 
 
-def test_arrays_of_a_module_are_shared_and_keep_their_identity(server, make_module):
+def test_module_level_arrays_are_shared_and_keep_their_identity(server, make_module):
     module = make_module("IMPORTED = np.ones(3 << 20)\nSET = None\n")
     module.SET = alias = np.arange(50_000)
 
@@ -124,7 +124,7 @@ def test_arrays_of_a_module_are_shared_and_keep_their_identity(server, make_modu
     assert in_worker(server, look) == (True, True, True, alias.sum())
 
 
-def test_a_view_in_a_module_stays_a_view(server, make_module):
+def test_module_level_view_still_shares_memory_with_its_base(server, make_module):
     module = make_module("WHOLE = np.zeros(3 << 20)\nSTART = WHOLE[:3]\n")
 
     def write():
@@ -134,14 +134,14 @@ def test_a_view_in_a_module_stays_a_view(server, make_module):
     assert in_worker(server, write) == 7
 
 
-def test_a_large_array_that_no_function_names_stays_as_the_import_makes_it(server, make_module):
+def test_unreferenced_large_module_array_is_recreated_by_import(server, make_module):
     module = make_module("AB = np.ones(3 << 20)\n")
     name = "AB"
     assert in_worker(server, lambda: len(module.__dict__[name])) == 3 << 20
 
 
 @pytest.mark.slow
-def test_shared_arrays_count_for_no_limit(server):
+def test_shared_arrays_do_not_count_against_memory_limit(server):
     array = np.ones(36 << 20)  # more than twice the limit
 
     def read():

@@ -45,7 +45,7 @@ def expected(records, map, reduce):
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_counters_are_those_of_the_sequential_run(ring_of, size):
+def test_counters_match_sequential_run(ring_of, size):
     access = ring_of(size)
     for lines in (LINES[:3], LINES):  # one task, and several
         job = Job(words, total)
@@ -57,7 +57,7 @@ def test_counters_are_those_of_the_sequential_run(ring_of, size):
         assert handle.counters == counters
 
 
-def test_counts_of_a_dead_worker_are_not_added_twice(server, tmp_path):
+def test_counters_are_not_doubled_after_worker_crash(server, tmp_path):
     marker = tmp_path / "died"
 
     def deadly(number, line):
@@ -74,7 +74,7 @@ def test_counts_of_a_dead_worker_are_not_added_twice(server, tmp_path):
 
 
 @pytest.mark.slow
-def test_counters_of_a_job_that_failed_are_of_the_tasks_that_were_done(server):
+def test_failed_job_keeps_counters_of_completed_tasks(server):
     def refuse(word, counts):
         raise LookupError(word)
 
@@ -85,7 +85,7 @@ def test_counters_of_a_job_that_failed_are_of_the_tasks_that_were_done(server):
     assert "keys" not in handle.counters
 
 
-def test_a_wrong_use_of_counters_names_the_line_of_code(server):
+def test_counter_misuse_error_names_source_line(server):
     def wrong(number, line):
         counter("x").add(0.5)
 
@@ -108,7 +108,7 @@ def deeds(number, item):
     return [(item, number)]
 
 
-def test_records_that_end_their_process_are_left_out_one_after_another(server):
+def test_several_records_that_crash_worker_are_skipped(server):
     items = ["a", "exit", "crash", "kill", "b", "raise", "exit"]
     handle = server.startup(items, deeds, sum_of, options=Options(on_bad_record="skip:10"))
     assert handle.result(WAIT_S) == {"a": 0, "b": 4}
@@ -127,7 +127,7 @@ def sum_of(key, values):
     return sum(values)
 
 
-def test_a_line_that_ends_its_process_is_left_out_of_one_of_many_files(server, tmp_path):
+def test_line_that_crashes_worker_is_skipped_among_many_files(server, tmp_path):
     paths = []
     for number in range(30):
         paths.append(tmp_path / f"{number:02}.txt")
@@ -146,7 +146,7 @@ def test_a_line_that_ends_its_process_is_left_out_of_one_of_many_files(server, t
 
 
 @pytest.mark.real_time("a short time limit must not end the work that is in time")
-def test_a_record_that_never_ends_is_left_out(server):
+def test_hanging_record_is_skipped_after_timeout(server):
     def stuck(number, item):
         return hang() if item == "hang" else [(item, number)]
 
@@ -158,7 +158,7 @@ def test_a_record_that_never_ends_is_left_out(server):
     assert "still running after 1 s" in bad.error
 
 
-def test_keys_whose_reduce_ends_the_process_are_left_out(server):
+def test_keys_that_crash_reducer_process_are_skipped(server):
     def refuse(key, values):
         deeds(0, key)
         return len(values)
@@ -176,7 +176,7 @@ def test_keys_whose_reduce_ends_the_process_are_left_out(server):
     ]
 
 
-def test_more_than_allowed_fails_and_names_the_first(server):
+def test_exceeding_skip_limit_fails_job_and_names_first_bad_record(server):
     items = ["a"] * 98 + ["raise"] * 2
     allowed = server.startup(items, deeds, sum_of, options=Options(on_bad_record="skip:2%"))
     assert allowed.result(WAIT_S) == {"a": sum(range(98))}
@@ -187,7 +187,7 @@ def test_more_than_allowed_fails_and_names_the_first(server):
         assert "item 98: 'raise': ValueError: raise" in str(caught.value)
 
 
-def test_lines_of_a_file_that_cannot_be_decoded(server, tmp_path):
+def test_undecodable_lines_are_skipped(server, tmp_path):
     path = tmp_path / "a.txt"
     path.write_bytes(b"one\ntw\xf6\nthree\n")
 
@@ -228,7 +228,7 @@ def test_network_errors_are_retried_and_others_fail_at_the_second_attempt(server
 
 
 @pytest.mark.slow
-def test_a_task_has_the_time_that_its_job_gives_it(server):
+def test_task_exceeding_job_timeout_fails(server):
     # For these functions a worker imports nothing large, which would count against the limit.
     handle = server.startup([1], lambda *_: hang(), reducers.sum, options=Options(timeout_s=2))
     with pytest.raises(TaskTimeoutError, match=r"still running after 2 s") as caught:
@@ -239,7 +239,7 @@ def test_a_task_has_the_time_that_its_job_gives_it(server):
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="no such bound elsewhere")
-def test_memory_is_bounded_where_the_job_says_so(server):
+def test_job_memory_limit_is_enforced(server):
     def greedy(number, size):
         return [(number, len(bytearray(size)))]
 
@@ -261,7 +261,7 @@ def test_a_record_that_runs_out_of_memory_in_a_batch_is_skipped(server):
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="no such bound elsewhere")
-def test_memory_that_is_reserved_and_not_used_does_not_count(server):
+def test_reserved_but_unused_memory_does_not_count_against_limit(server):
     def reserving(number, mebibytes):
         import mmap
         import threading
@@ -283,7 +283,7 @@ def test_memory_that_is_reserved_and_not_used_does_not_count(server):
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="no such bound elsewhere")
-def test_memory_that_grows_step_by_step_is_bounded(server):
+def test_gradual_memory_growth_hits_limit(server):
     def growing(number, item):
         ballast = []
         for _ in range(4096):
@@ -296,7 +296,7 @@ def test_memory_that_grows_step_by_step_is_bounded(server):
 
 
 @pytest.mark.slow
-def test_counters_and_bad_records_outlive_the_master():
+def test_counters_and_bad_records_survive_master_failure():
     def map(number, item):
         take_time(0.002)
         counter("lines").add()

@@ -35,7 +35,7 @@ def run(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("name", PROJECTS)
-def test_the_answer_is_that_of_a_loop(name, tmp_path, local_cluster):
+def test_job_result_matches_plain_loop_for_each_project(name, tmp_path, local_cluster):
     if "SQLAlchemy" in name:
         pytest.importorskip("sqlalchemy")
     if name == "lazy imports" and sys.version_info < (3, 15):
@@ -61,7 +61,7 @@ exit()
 """
 
 
-def test_changes_typed_into_a_console_reach_the_workers(tmp_path):
+def test_changes_made_in_interactive_console_are_sent_to_workers(tmp_path):
     here, console = pty.openpty()
     with open(here, "wb", buffering=0) as keyboard:
         with subprocess.Popen(
@@ -124,7 +124,7 @@ def in_environment(folder: Path, monkeypatch: pytest.MonkeyPatch, *arguments: st
     return json.loads(done.stdout)  # type: ignore[no-any-return]
 
 
-def test_an_embedded_node_has_the_whole_environment_as_it_was(tmp_path, monkeypatch):
+def test_embedded_workers_get_full_environment_as_of_submission(tmp_path, monkeypatch):
     *found, missing = in_environment(tmp_path, monkeypatch)
     assert found == [
         {"MODE": "fast"},
@@ -138,7 +138,9 @@ def test_an_embedded_node_has_the_whole_environment_as_it_was(tmp_path, monkeypa
     assert {"INFO looks for MODE", "INFO looks for HF_TOKEN"} <= {*lines}
 
 
-def test_a_cluster_has_what_the_script_has_set_and_no_secrets(tmp_path, monkeypatch, local_cluster):
+def test_cluster_workers_get_variables_set_by_script_but_no_secrets(
+    tmp_path, monkeypatch, local_cluster
+):
     address = str(local_cluster.nodes[0].address)
     *found, token, _, _ = in_environment(tmp_path, monkeypatch, address)
     assert found == [{"MODE": "fast"}, {"MODE": "slow"}]
@@ -173,7 +175,7 @@ with ServerInterface(*sys.argv[1:], quiet=True) as server:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("where", ["embedded", "ring"])
-def test_processes_that_map_starts_anew_need_no_files_of_the_script(where, tmp_path, local_cluster):
+def test_subprocesses_spawned_by_map_do_not_need_scripts_files(where, tmp_path, local_cluster):
     write(tmp_path, {"job.py": WITHOUT_FILES, "shapes.py": "def area(x):\n    return x * x\n"})
     arguments = [] if where == "embedded" else [str(local_cluster.nodes[0].address)]
     done = run(tmp_path, "job.py", *arguments)
@@ -200,7 +202,7 @@ assert one[1] == two[1] == [random.Random(7).random()], "one for each item keeps
 """
 
 
-def test_workers_do_not_draw_the_same_numbers(tmp_path):
+def test_workers_generate_different_random_numbers(tmp_path):
     write(tmp_path, {"job.py": GENERATORS, "dice.py": "import random\ndice = random.Random(1)\n"})
     done = run(tmp_path, "job.py")
     assert done.returncode == 0, done.stderr

@@ -29,7 +29,7 @@ def texts(count):
     return [f"bad {n} {'x' * 300}" if n % 3 == 0 else str(n) for n in range(count)]
 
 
-def test_all_records_outlive_the_job_and_its_server():
+def test_bad_records_stay_available_after_server_closes():
     data = texts(3000)
     with ServerInterface(slots=2, quiet=True) as server:
         job = server.startup(data, parse, reducers.sum, options=ANY)
@@ -42,7 +42,7 @@ def test_all_records_outlive_the_job_and_its_server():
     assert {(one.step, one.error_type) for one in bad} == {("map", "ValueError")}
 
 
-def test_lines_and_keys_are_saved(server, tmp_path):
+def test_bad_lines_and_keys_are_saved_to_file(server, tmp_path):
     path = tmp_path / "in.txt"
     path.write_bytes(b"1\n\xff\xfe\n0\nx\n0\n")
     job = server.startup(
@@ -63,7 +63,7 @@ def test_lines_and_keys_are_saved(server, tmp_path):
         job.save_bad_records(path / "bad.jsonl")
 
 
-def test_items_of_all_stages_are_the_next_input(server):
+def test_bad_records_of_all_stages_can_be_input_of_next_job(server):
     pipeline = server.read(["1 a", "2", "0"], options=ANY).flat_map(str.split).map(int)
     job = pipeline.sort().map(lambda n: 4 // n).start()
     assert job.result() == [2]
@@ -77,20 +77,20 @@ def test_items_of_all_stages_are_the_next_input(server):
 
 @pytest.mark.slow
 @pytest.mark.workers
-def test_an_item_that_does_not_pickle_is_none(server):
+def test_unpicklable_bad_record_is_reported_as_none(server):
     job = server.read([7], options=ANY).map(lambda n: threading.Lock()).map(int).start()
     assert [(bad.record, bad.source) for bad in job.bad_records()] == [(None, 7)]
 
 
 @pytest.mark.workers
-def test_a_record_that_ends_its_process(server):
+def test_record_that_crashes_worker_is_listed(server):
     job = server.startup(
         [1, 2, 3], lambda _, n: os._exit(1) if n == 2 else [], reducers.sum, options=ANY
     )
     assert [(bad.record, bad.error_type) for bad in job.bad_records()] == [(2, "WorkerDiedError")]
 
 
-def test_jobs_without_bad_records_to_give(server):
+def test_bad_records_is_empty_for_clean_job_and_raises_if_failed_or_released(server):
     assert list(server.startup(["1"], parse, reducers.sum).bad_records()) == []
     failed = server.startup(["a", "b"], parse, reducers.sum, options=Options("skip:1"))
     with pytest.raises(BadRecordsError):
@@ -102,7 +102,7 @@ def test_jobs_without_bad_records_to_give(server):
         released.bad_records()
 
 
-def test_a_long_list_of_blocks_is_stored_apart(server, monkeypatch):
+def test_long_bad_record_block_list_is_stored_separately(server, monkeypatch):
     monkeypatch.setattr(journal, "BAD_BLOCKS_MAX", 0)
     job = server.startup(texts(30), parse, reducers.sum, options=ANY)
     assert [bad.key for bad in job.bad_records()] == [*range(0, 30, 3)]
@@ -134,7 +134,7 @@ with ServerInterface(slots=2, quiet=True) as server:
 """
 
 
-def test_with_the_cache(tmp_path):
+def test_cached_rerun_returns_all_bad_records(tmp_path):
     script = tmp_path / "job.py"
     script.write_text(CACHED)
     environment = {**os.environ, "XDG_CACHE_HOME": str(tmp_path / "cache")}
@@ -144,7 +144,7 @@ def test_with_the_cache(tmp_path):
         assert ran.stdout.splitlines() == expected, ran.stderr
 
 
-def test_in_the_shell(tmp_path):
+def test_cli_saves_all_bad_records(tmp_path):
     (tmp_path / "in.txt").write_text("a 1\nb\n" * 150)
     command = [sys.executable, "-m", "map_reduce", "run", "in.txt", "--map", "fields(2)"]
     command += ["--reduce", "count", "--on-bad-record", "skip", "--bad-records", "bad.jsonl"]
@@ -154,7 +154,7 @@ def test_in_the_shell(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_master_dies(tmp_path):
+def test_bad_records_survive_master_death(tmp_path):
     gate = tmp_path / "gate"
 
     def parse_at_gate(number, text):

@@ -41,7 +41,7 @@ def test_a_stream_is_read_only_as_far_as_needed(server):
 
 
 @pytest.mark.parametrize(("wrap", "items"), [(Stream, ROWS), (iter, TABLE.to_batches())])
-def test_a_used_stream_is_not_silently_empty(server, wrap, items):
+def test_consumed_stream_warns_when_read_again(server, wrap, items):
     stream = wrap(TABLE.to_reader())
     assert server.read(stream).collect() == items
     with pytest.warns(MapReduceWarning, match="has been read before"):
@@ -55,6 +55,6 @@ def test_a_used_stream_is_not_silently_empty(server, wrap, items):
         (pa.table({"day": pa.array([0, 10**8], pa.date32())}), "a row of the Arrow stream.*'day'"),
     ],
 )
-def test_unreadable_streams(server, source, reason):
+def test_unreadable_stream_raises_input_error(server, source, reason):
     with pytest.raises(InputUnreadableError, match=reason):
         server.read(Stream(source)).collect()

@@ -32,7 +32,7 @@ def owner(cluster: ChaosCluster) -> Iterator[ServerInterface]:
 
 
 @pytest.mark.slow
-def test_jobs_and_pipelines_read_it_and_only_release_deletes_it(
+def test_attached_dataset_is_readable_and_deleted_only_by_release(
     cluster: ChaosCluster, owner: ServerInterface
 ) -> None:
     stored = owner.dataset({"a": 1, "b": 2})
@@ -48,14 +48,14 @@ def test_jobs_and_pipelines_read_it_and_only_release_deletes_it(
     assert stored.id not in [job.id for job in owner.jobs()]
 
 
-def test_a_dataset_of_files_keeps_their_format(owner: ServerInterface, tmp_path: Path) -> None:
+def test_attached_file_dataset_keeps_its_format(owner: ServerInterface, tmp_path: Path) -> None:
     (path := tmp_path / "towns.csv").write_text("town,people\nUlm,3\n")
     with owner.dataset(Csv(path)) as stored:
         path.unlink()
         assert owner.read(owner.attach(stored.id)).collect() == [{"town": "Ulm", "people": "3"}]
 
 
-def test_the_input_that_a_pipeline_has_stored(cluster: ChaosCluster) -> None:
+def test_input_stored_by_pipeline_can_be_attached(cluster: ChaosCluster) -> None:
     with cluster.server() as owner:  # closing it releases the input, so no thread does that later
         numbers = owner.read(iter(range(5)))
         assert numbers.count() == 5
@@ -63,7 +63,7 @@ def test_the_input_that_a_pipeline_has_stored(cluster: ChaosCluster) -> None:
         assert owner.read(owner.attach(job.id)).collect() == numbers.collect() == [0, 1, 2, 3, 4]
 
 
-def test_it_has_no_results_to_fetch(
+def test_fetching_results_of_dataset_raises_error(
     cluster: ChaosCluster,
     owner: ServerInterface,
     tmp_path: Path,
@@ -81,19 +81,19 @@ def test_it_has_no_results_to_fetch(
         assert owner.read(stored).count() == 5
 
 
-def test_a_dataset_of_an_earlier_release_is_refused(owner: ServerInterface) -> None:
+def test_dataset_from_earlier_release_is_rejected(owner: ServerInterface) -> None:
     # Its job had no input, and its specification did not list the blocks.
     job_id = submission.submit(owner._session, launch.dataset_job("old", 60), [], slots=1).job_id
     with pytest.raises(JobError, match="dataset of an earlier version"):
         owner.read(owner.attach(job_id)).count()
 
 
-def test_a_job_without_input_is_no_dataset(owner: ServerInterface) -> None:
+def test_job_without_input_is_not_treated_as_dataset(owner: ServerInterface) -> None:
     job = owner.startup([], lambda key, value: [], reducers.sum)
     assert owner.attach(job.id).result() == {}
 
 
-def test_a_job_whose_specification_is_lost_can_be_attached(owner: ServerInterface) -> None:
+def test_job_with_lost_specification_is_not_treated_as_dataset(owner: ServerInterface) -> None:
     job = owner.startup([], lambda key, value: [], reducers.sum)
     submitted, status = launch.find_submitted(owner._session, job.id)
     lost = replace(status, spec=replace(status.spec, name="0" * len(job.id)))

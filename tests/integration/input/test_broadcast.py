@@ -49,7 +49,7 @@ def seen_by_a_job(server, broadcast):
 
 
 @pytest.mark.parametrize("name", RESULTS)
-def test_functions_get_the_results(server, name):
+def test_functions_can_read_broadcast_results(server, name):
     job = job_with(server, RESULTS[name])
     broadcast = job.broadcast(WAIT_S)
     keys = [*RESULTS[name], "missing"]
@@ -65,7 +65,7 @@ def test_functions_get_the_results(server, name):
 @pytest.mark.slow
 @pytest.mark.skipif(compiled is None, reason="only compiled code looks results up in their bytes")
 @pytest.mark.parametrize("name", ["many", "floats"])
-def test_workers_make_no_dict_to_look_plain_results_up(server, name):
+def test_workers_look_up_plain_results_without_building_dict(server, name):
     broadcast = job_with(server, RESULTS[name]).broadcast(WAIT_S)
 
     def look_up(_, key):
@@ -79,7 +79,7 @@ def test_workers_make_no_dict_to_look_plain_results_up(server, name):
 
 @pytest.mark.skipif(compiled is None, reason="only compiled code writes plain results")
 @pytest.mark.parametrize("name", ["none", "counts", "many", "plain"])
-def test_the_script_makes_no_dict_of_plain_results(server, name, monkeypatch):
+def test_script_broadcasts_plain_results_without_building_dict(server, name, monkeypatch):
     job = job_with(server, RESULTS[name])
     with monkeypatch.context() as patch:
         patch.delattr(results, "read_result_dict")
@@ -91,7 +91,7 @@ def test_the_script_makes_no_dict_of_plain_results(server, name, monkeypatch):
 
 @pytest.mark.skipif(compiled is None, reason="only compiled code writes plain results")
 @pytest.mark.parametrize("keys", [[], ["a"], ["a", "b"], ["a" * 100_000]])
-def test_no_pickle_of_python_is_taken_for_plain(keys):
+def test_python_pickles_are_not_mistaken_for_plain_results(keys):
     plain, other = compiled.dump_lists((keys, keys)), dumps((keys, [Point(1)] * len(keys)))
     assert results.are_plain(plain + plain)
     for data in (other, plain + other, other + plain, plain[:-1]):
@@ -131,14 +131,14 @@ class Size:
 """
 
 
-def test_objects_come_with_the_present_state_of_the_script(tmp_path):
+def test_broadcast_objects_use_scripts_current_state(tmp_path):
     (tmp_path / "script.py").write_text(STEPS_WITH_OBJECTS)
     (tmp_path / "helpers.py").write_text(HELPERS)
     output = subprocess.check_output([sys.executable, tmp_path / "script.py"], timeout=WAIT_S)
     assert output == b"{0: (100, 200, 15)}\n"
 
 
-def test_methods_of_it_can_be_sent(server):
+def test_bound_methods_of_broadcast_can_be_sent_to_workers(server):
     broadcast = job_with(server, {"a": 1}).broadcast(WAIT_S)
     at, get, values = broadcast.__getitem__, broadcast.get, broadcast.values
     job = server.startup(["a"], lambda k, key: [(k, at(key) + get(key) + sum(values()))], max_of)
@@ -149,7 +149,7 @@ def max_of(key, values):
     return max(values)
 
 
-def test_steps_on_a_ring(ring_of):
+def test_iterative_jobs_pass_broadcasts_on_ring(ring_of):
     server, ranks = on(ring_of(3)), {}
     for _ in range(3):
         job = server.startup(
@@ -161,7 +161,7 @@ def test_steps_on_a_ring(ring_of):
     assert ranks == {str(n): 3 * n for n in range(20_000)}
 
 
-def test_the_script_can_read_the_results_in_every_way(server, tmp_path):
+def test_script_can_read_broadcast_results_through_every_api(server, tmp_path):
     job = job_with(server, {"a": 1, "b": 2})
     broadcast = job.broadcast(WAIT_S)
     eventually(lambda: job.id not in ids(server))
@@ -184,19 +184,19 @@ def test_the_script_can_read_the_results_in_every_way(server, tmp_path):
     assert sorted(saved.read_text().splitlines()) == ["a\t1", "b\t2"]
 
 
-def test_functions_see_what_the_script_has_changed(server):
+def test_functions_see_scripts_changes_to_broadcast(server):
     job = job_with(server, {"a": [1]})
     broadcast = job.broadcast(WAIT_S)
     broadcast["a"].append(2)
     assert seen_by_a_job(server, broadcast) == {"a": [1, 2]}
 
 
-def test_results_that_were_fetched_are_used(server):
+def test_broadcast_reuses_already_fetched_results(server):
     job = job_with(server, {"a": 1})
     assert job.result(WAIT_S) is job.broadcast()
 
 
-def test_broadcast_fails_as_result_does(server):
+def test_broadcast_raises_same_errors_as_result(server):
     with pytest.raises(ZeroDivisionError):
         server.startup([1], lambda *_: 1 / 0, reducers.sum).broadcast(WAIT_S)
     as_files = server.startup([1], lambda *pair: [pair], reducers.sum, save_as="text")
@@ -219,7 +219,7 @@ def test_released_results_are_reported_as_released(server, name):
 
 
 @pytest.mark.parametrize("size", [10, 1 << 20], ids=["sent along", "in a file"])
-def test_data_that_does_not_unpickle_is_named_whatever_comes_with_it(server, size):
+def test_unpickling_error_names_variable_regardless_of_payload_size(server, size):
     class Broken:
         def __reduce__(self):
             return int, ("no number",)

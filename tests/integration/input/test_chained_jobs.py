@@ -59,7 +59,7 @@ LINES = [f"{word} {number % 7}" for number, word in enumerate(["some", "words", 
 
 @settings(max_examples=10)
 @given(st.lists(st.sampled_from(["a b", "", "cab", "b b b", "ä"]), max_size=30))
-def test_the_second_job_reads_what_the_first_results_in(inline_server, lines):
+def test_second_job_reads_first_jobs_results(inline_server, lines):
     first = run_sequentially(enumerate(lines), words, spell)
     expected = run_sequentially(first.items(), letters, listed)
     job = inline_server.startup(lines, words, spell)
@@ -70,7 +70,7 @@ def test_the_second_job_reads_what_the_first_results_in(inline_server, lines):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3])
-def test_results_in_blocks_are_read_where_they_are_in_any_ring(ring_of, size):
+def test_results_stored_in_blocks_are_readable_on_any_ring_size(ring_of, size):
     expected = run_sequentially(enumerate(LINES * 10), padded, joined)
     again = run_sequentially(expected.items(), by_length, lambda key, found: sorted(found))
     server = on(ring_of(size))
@@ -100,14 +100,14 @@ def on(access):
     return server
 
 
-def test_the_order_of_values_is_that_of_the_first_ones_results(server):
+def test_value_order_follows_first_jobs_result_order(server):
     first = server.startup(LINES, words, lambda word, places: len(places))
     second = server.startup(first, lambda key, count: [("all", (key, count))], lambda _, all: all)
     order = second.result(WAIT_S)["all"]
     assert order == list(first.result(WAIT_S).items())
 
 
-def test_several_inputs_one_after_another(server, tmp_path):
+def test_multiple_inputs_are_read_in_order(server, tmp_path):
     (tmp_path / "b.txt").write_text("from a file\n")
     counts = server.startup(["x y", "x"], lambda n, line: [(w, 1) for w in line.split()], count)
     with server.dataset({"x": "letter"}) as names:
@@ -126,7 +126,7 @@ def count(key, ones):
     return len(ones)
 
 
-def test_a_dataset_is_read_as_what_it_was_made_of(server, tmp_path):
+def test_dataset_gives_same_records_as_its_source(server, tmp_path):
     text = "".join(f"{line}\n" for line in LINES)
     (tmp_path / "a.txt").write_text(text)
     (tmp_path / "b.gz").write_bytes(gzip.compress(text.encode()))
@@ -158,7 +158,7 @@ def spoil(key, value):
     return [(key, list(value))]
 
 
-def test_a_dataset_of_equal_items_has_each_of_them(server):
+def test_dataset_of_equal_items_keeps_every_item(server):
     """Its blocks are equal, and stand for other items."""
     with server.dataset([0] * 3000) as stored:
         for _ in range(2):
@@ -166,14 +166,14 @@ def test_a_dataset_of_equal_items_has_each_of_them(server):
             assert found == dict.fromkeys(range(3000), 1)
 
 
-def test_changes_by_a_map_function_do_not_reach_the_next_job(server):
+def test_mutation_by_map_function_does_not_affect_next_job(server):
     with server.dataset([[number] for number in range(1000)]) as dataset:
         for _ in range(3):
             job = server.startup(dataset, spoil, lambda key, values: values)
             assert job.result(WAIT_S) == {n: [[n, n]] for n in range(1000)}
 
 
-def test_a_released_job_is_deleted_once_the_job_that_reads_it_has_ended(server, tmp_path):
+def test_released_job_is_deleted_after_dependent_job_finishes(server, tmp_path):
     def when_open(key, value):
         eventually((tmp_path / "gate").exists)
         return [(len(key), 1)]
@@ -197,7 +197,7 @@ def ids(server):
     return {info.id for info in server.jobs()}
 
 
-def test_the_failure_of_a_first_job_is_raised_when_the_second_is_started(server):
+def test_first_jobs_failure_is_raised_when_second_job_starts(server):
     first = server.startup([1], lambda key, item: 1 / 0, count)
     with pytest.raises(ZeroDivisionError):
         server.startup(first, pairs, count)

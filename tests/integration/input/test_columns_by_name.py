@@ -31,7 +31,7 @@ FILES = {
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_by_name_and_by_content(server, tmp_path, name):
+def test_format_is_detected_from_file_name_or_content(server, tmp_path, name):
     for path in (tmp_path / name, tmp_path / "data"):
         path.write_bytes(FILES[name]())
         assert server.startup(path, maps.fields("name"), reducers.sum).result() == COUNTS
@@ -39,13 +39,13 @@ def test_by_name_and_by_content(server, tmp_path, name):
 
 
 @pytest.mark.parametrize("content", [CSV, JSON_LINES])
-def test_a_pipe(server, tmp_path, content):
+def test_format_is_detected_from_pipe(server, tmp_path, content):
     os.mkfifo(path := tmp_path / "pipe")
     threading.Thread(target=path.write_bytes, args=(content,), daemon=True).start()
     assert server.startup(path, maps.fields("name"), reducers.sum).result() == COUNTS
 
 
-def test_only_steps_with_names_get_rows(server, tmp_path):
+def test_only_steps_using_column_names_get_parsed_rows(server, tmp_path):
     (path := tmp_path / "a.csv").write_bytes(CSV)
     data = server.read(path)
     assert dict(data.count_by("name").collect()) == COUNTS
@@ -57,7 +57,7 @@ def test_only_steps_with_names_get_rows(server, tmp_path):
     assert server.startup(path, maps.fields(1, ","), reducers.sum).result() == {**COUNTS, "name": 1}
 
 
-def test_nested_columns(server, tmp_path):
+def test_dotted_names_select_nested_columns(server, tmp_path):
     import pyarrow.parquet
 
     rows = [{"user": {"id": 1}}, {"user": {"id": 1}}, {"user": None}]
@@ -69,7 +69,7 @@ def test_nested_columns(server, tmp_path):
     assert maps.fields("user.id")(0, {"user": {"id": 1}, "user.id": 2}) == [(2, 1)]
 
 
-def test_the_chosen_array_is_told_once(tmp_path, capfd):
+def test_detected_json_array_is_reported_once(tmp_path, capfd):
     (path := tmp_path / "a.json").write_bytes(FILES["wrapped.json"]())
     with ServerInterface() as server:
         for options in (Options(), Options(cache=True)):

@@ -26,14 +26,16 @@ def sales(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("how", [{}, {"sort": True}])
-def test_a_table(server: ServerInterface, sales: Path, how: dict[str, Any]) -> None:
+def test_job_sums_csv_column_by_key(
+    server: ServerInterface, sales: Path, how: dict[str, Any]
+) -> None:
     totals = server.startup(Csv(sales), amount, reducers.sum, **how).result()
     assert totals == {"Rome": 150_000, "Oslo": 200_000}
 
 
 @pytest.mark.slow
 @pytest.mark.workers
-def test_a_table_in_the_ring(server: ServerInterface, sales: Path) -> None:
+def test_csv_stored_as_dataset_is_reusable(server: ServerInterface, sales: Path) -> None:
     with server.dataset(Csv(sales)) as stored:
         for _ in range(2):
             totals = server.startup(stored, amount, reducers.sum).result()
@@ -41,7 +43,7 @@ def test_a_table_in_the_ring(server: ServerInterface, sales: Path) -> None:
     assert "6 splits" in str(server.explain(Csv(sales), amount, reducers.sum))
 
 
-def test_a_bad_row_is_named_or_left_out(server: ServerInterface, tmp_path: Path) -> None:
+def test_bad_csv_row_is_reported_or_skipped(server: ServerInterface, tmp_path: Path) -> None:
     path = tmp_path / "sales.csv"
     path.write_text("city,amount\nRome,1\nOslo,none\nOslo,2,3\nRome,4\n")
     with pytest.raises(MapError, match=r"line 3 of .*sales.csv"):
@@ -53,7 +55,7 @@ def test_a_bad_row_is_named_or_left_out(server: ServerInterface, tmp_path: Path)
     assert [where.partition(" of ")[0] for where, _, _ in job.skipped] == ["line 3", "line 4"]
 
 
-def test_json_lines(server: ServerInterface, tmp_path: Path) -> None:
+def test_job_reads_json_lines_with_line_numbers(server: ServerInterface, tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text('{"user": "ann", "n": 2}\n\n{"user": "ann", "n": 3}\n')
 
     def user(line_number: int, event: dict[str, Any]) -> list[tuple[str, int]]:

@@ -74,7 +74,7 @@ def as_files(folder: Path) -> Any:
 @pytest.mark.slow
 @pytest.mark.parametrize("sort", [False, True], ids=["", "sorted"])
 @pytest.mark.parametrize("kind", [as_list, as_generator, as_lines, as_files])
-def test_heavy_items_use_all_workers(
+def test_slow_items_are_spread_over_all_workers(
     three_workers: ServerInterface, tmp_path: Path, kind: Callable[[Path], Any], sort: bool
 ) -> None:
     data, met = tmp_path / "data", tmp_path / "met"
@@ -87,7 +87,9 @@ def test_heavy_items_use_all_workers(
     assert job.counters == {"items": ITEMS}
 
 
-def test_heavy_items_use_all_nodes(ring_of: Callable[[int], Session], tmp_path: Path) -> None:
+def test_slow_items_are_spread_over_all_nodes(
+    ring_of: Callable[[int], Session], tmp_path: Path
+) -> None:
     access, map_ = ring_of(WORKERS), meeting(tmp_path)
     submitted = submit(access, Job(map_, values_of), describe_inputs([*range(ITEMS)]), WORKERS)
     handle = JobHandle(access, submitted, "", show_progress=False)

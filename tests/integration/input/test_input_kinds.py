@@ -41,20 +41,24 @@ def sample(request: pytest.FixtureRequest, tmp_path: Path) -> Sample:
 EXPECTED = {name: ["a", "b"] for name in ("ann", "bob", "bad")}
 
 
-def test_a_job_over_files(server: ServerInterface, sample: Sample, tmp_path: Path) -> None:
+def test_job_reads_every_file_kind(server: ServerInterface, sample: Sample, tmp_path: Path) -> None:
     files = sample.files(tmp_path / "*")
     job = server.startup(files, names, places, sort=True)
     assert list(job.result().items()) == sorted(EXPECTED.items())
     assert "estimated" in str(server.explain(files, names, places))
 
 
-def test_stored_and_among_others(server: ServerInterface, sample: Sample, tmp_path: Path) -> None:
+def test_every_file_kind_works_as_dataset_and_among_other_inputs(
+    server: ServerInterface, sample: Sample, tmp_path: Path
+) -> None:
     with server.dataset(sample.files(tmp_path / "a")) as stored:
         inputs = [stored, sample.files(tmp_path / "b")]
         assert server.startup(inputs, names, places, sort=True).result() == EXPECTED
 
 
-def test_bad_records_are_left_out(server: ServerInterface, sample: Sample, tmp_path: Path) -> None:
+def test_bad_records_are_skipped_for_every_file_kind(
+    server: ServerInterface, sample: Sample, tmp_path: Path
+) -> None:
     files, allowed = sample.files(tmp_path / "*"), Options(on_bad_record="skip:2")
     job = server.startup(files, names_but_one, places, options=allowed)
     assert job.result() == ({} if sample.is_whole else {"ann": ["a", "b"], "bob": ["a", "b"]})
@@ -95,7 +99,9 @@ def sent(files: FileInput, folder: Path) -> Iterator[tuple[Split, Path]]:
         yield BlockText(ref, block.path, block.start, block.first_line, block.format), path
 
 
-def test_a_large_file(sample: Sample, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_file_gives_same_records_whole_split_or_uploaded(
+    sample: Sample, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Its records are the same whether it is read as a whole, in parts, or from the ring."""
     path = tmp_path / "large"
     path.write_bytes(sample.of(MANY))
@@ -114,7 +120,7 @@ def test_a_large_file(sample: Sample, tmp_path: Path, monkeypatch: pytest.Monkey
 
 
 @pytest.mark.slow
-def test_on_the_command_line(
+def test_cli_reads_every_file_kind(
     server: ServerInterface,
     sample: Sample,
     tmp_path: Path,
@@ -137,7 +143,7 @@ def test_on_the_command_line(
     assert found == [["ann", 2], ["bad", 2], ["bob", 2]]
 
 
-def test_flags_belong_to_formats() -> None:
+def test_format_flags_apply_only_to_their_format() -> None:
     given = {"header": "city, amount", "skip_lines": 2, "escape": "\\", "quotes": None}
     assert files_from_flags("csv", ["a"], None, given) == Csv(
         "a", header=["city", "amount"], skip_lines=2, escape="\\"
@@ -146,7 +152,7 @@ def test_flags_belong_to_formats() -> None:
         files_from_flags("jsonl", ["a"], "utf-8", {"skip_lines": 2, "begin": None})
 
 
-def test_a_data_frame(server: ServerInterface) -> None:
+def test_dataframe_is_accepted_as_input(server: ServerInterface) -> None:
     import pandas
 
     frame = pandas.DataFrame({"name": ["ann", "bob", "bad"] * 1000, "x": range(3000)})
@@ -163,7 +169,7 @@ def test_a_data_frame(server: ServerInterface) -> None:
     assert "3,000 items" in str(server.explain(frame, name, reducers.sum))
 
 
-def test_several_inputs_with_options_of_their_own(server: ServerInterface, tmp_path: Path) -> None:
+def test_multiple_inputs_keep_their_own_options(server: ServerInterface, tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("city;amount\nRome;1\n")
     (tmp_path / "b.csv").write_text("Rome:2\n")
     (tmp_path / "c.txt").write_bytes("Rome\n".encode("utf-16-le"))

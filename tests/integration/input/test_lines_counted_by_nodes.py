@@ -60,13 +60,13 @@ def by_number(server, data, **how):
 @pytest.mark.filterwarnings("ignore:rows of CSV may be lost")
 class TestCuts:
     @pytest.mark.parametrize("seed", range(2))
-    def test_rows_are_those_of_the_csv_module(self, shared_server, counted_here, tmp_path, seed):
+    def test_rows_match_csv_module(self, shared_server, counted_here, tmp_path, seed):
         text, expected = nasty_table(seed)
         (tmp_path / "a.csv").write_text(text)
         assert by_number(shared_server, Csv(tmp_path / "a.csv"), sort=seed == 0) == expected
         assert not counted_here
 
-    def test_a_remote_file(self, counted_here, monkeypatch):
+    def test_remote_file_is_counted_by_nodes(self, counted_here, monkeypatch):
         monkeypatch.setattr(text_splits, "SPLIT_BYTES_MAX", 400)
         text, expected = nasty_table(3)
         with nothing_kept(), web_server() as web, ServerInterface(quiet=True) as server:
@@ -75,7 +75,7 @@ class TestCuts:
         assert not counted_here
 
     @pytest.mark.parametrize("method", ["start_count", "await_count"])
-    def test_the_script_counts_what_no_node_does(
+    def test_script_counts_lines_itself_if_nodes_fail(
         self, shared_server, counted_here, tmp_path, monkeypatch, method
     ):
         def fail(*arguments):
@@ -88,7 +88,7 @@ class TestCuts:
         assert counted_here
 
 
-def test_the_parts_of_a_node_that_fails_go_to_the_others(counted_here, tmp_path):
+def test_failed_nodes_file_ranges_are_counted_by_other_nodes(counted_here, tmp_path):
     class Check:
         def list_count_slots(self, readers):
             return readers
@@ -107,7 +107,7 @@ def test_the_parts_of_a_node_that_fails_go_to_the_others(counted_here, tmp_path)
     assert counts == {part: part.start for part in parts}
 
 
-def test_origins_and_errors_have_true_line_numbers(shared_server, counted_here, tmp_path):
+def test_origins_and_errors_have_correct_line_numbers(shared_server, counted_here, tmp_path):
     path = tmp_path / "a.jsonl"
     path.write_text("".join(f"{number}\n" for number in range(200)))
     for data in (JsonLines(path), Files(path)):
@@ -119,9 +119,7 @@ def test_origins_and_errors_have_true_line_numbers(shared_server, counted_here, 
     assert not counted_here
 
 
-def test_functions_that_do_not_load_fail_the_job_and_not_the_count(
-    shared_server, counted_here, tmp_path
-):
+def test_unloadable_function_fails_job_but_not_line_counting(shared_server, counted_here, tmp_path):
     class Unloadable:
         def __reduce__(self):
             return int, ("no number",)
@@ -145,7 +143,7 @@ def count_read_bytes():
     [(Csv, "city,note\n", "Rome,%s\n"), (JsonLines, "", '{"city":"Rome","note":"%s"}\n')],
     ids=["csv", "json"],
 )
-def test_the_script_reads_only_samples(shared_server, tmp_path, kind, head, line):
+def test_script_reads_only_samples_of_large_file(shared_server, tmp_path, kind, head, line):
     """Linux also counts imports, other threads, and all that an ended child process has read. These
     only add bytes, so the least of several runs is the closest."""
     path, read_bytes = tmp_path / "a", []

@@ -42,7 +42,7 @@ def how_many(key: Any, values: list[Any]) -> int:
     return len(values)
 
 
-def test_outside_a_job():
+def test_origin_is_empty_outside_job():
     assert origin() == ("", 0)
 
 
@@ -68,7 +68,7 @@ def names(tmp_path: Path) -> list[str]:
         pytest.param(where_lazily, reducers.sum, {}, 2, id="generators"),
     ],
 )
-def test_lines(
+def test_origin_gives_file_name_and_line_number(
     server: ServerInterface,
     names: list[str],
     map_: Callable[[Any, Any], Any],
@@ -83,7 +83,7 @@ def test_lines(
         assert list(results) == sorted(results)
 
 
-def test_tables_and_json(server: ServerInterface, tmp_path: Path):
+def test_origin_gives_line_numbers_for_csv_and_json_lines(server: ServerInterface, tmp_path: Path):
     table, events = str(tmp_path / "a.csv"), str(tmp_path / "b.jsonl")
     Path(table).write_text('city,note\nRome,"a\nb"\nOslo,\n')
     Path(events).write_text("1\n\n2\n")
@@ -92,7 +92,7 @@ def test_tables_and_json(server: ServerInterface, tmp_path: Path):
     assert set(results) == {(events, 0), (events, 2)}
 
 
-def test_items_pairs_and_results(server: ServerInterface):
+def test_origin_gives_index_for_items_and_none_for_job_results(server: ServerInterface):
     numbers = {("", number): 1 for number in range(9000)}
     assert server.startup(range(9000), where, reducers.sum, sort=True).result() == numbers
     pairs = {f"key {number}": number for number in range(9000)}
@@ -103,7 +103,9 @@ def test_items_pairs_and_results(server: ServerInterface):
     assert server.startup(job, where, reducers.sum).result() == {("", None): 2}
 
 
-def test_files_in_the_ring_and_bad_records(server: ServerInterface, tmp_path: Path):
+def test_origin_is_correct_for_file_dataset_with_skipped_records(
+    server: ServerInterface, tmp_path: Path
+):
     name = str(tmp_path / "a.txt")
     Path(name).write_text("3\n4\n5\n")
     allowed = Options(on_bad_record="skip:1")
@@ -112,7 +114,7 @@ def test_files_in_the_ring_and_bad_records(server: ServerInterface, tmp_path: Pa
         assert job.result() == {(name, 0): ["3"], (name, 2): ["5"]}
 
 
-def test_known_in_map_alone(server: ServerInterface):
+def test_origin_raises_in_reduce_and_combine(server: ServerInterface):
     def ask(key: Any, values: list[Any]) -> Any:
         return origin()
 

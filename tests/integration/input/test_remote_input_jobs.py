@@ -63,7 +63,7 @@ def cluster(s3: S3Server) -> Iterator[ServerInterface]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("where", ["here", "cluster"])
-def test_workers_read_from_stores(
+def test_workers_read_from_http_and_s3(
     where: str, web: WebServer, s3: S3Server, request: pytest.FixtureRequest
 ) -> None:
     server: ServerInterface = request.getfixturevalue(where)
@@ -83,7 +83,7 @@ def test_workers_read_from_stores(
         assert server.startup(kept, city, reducers.sum).result() == {"Rome": 3, "Oslo": 3}
 
 
-def test_files_served_only_as_a_whole_are_read_by_the_client(
+def test_client_downloads_file_if_server_has_no_range_support(
     web: WebServer, here: ServerInterface
 ) -> None:
     web.gives_ranges = False
@@ -94,7 +94,7 @@ def test_files_served_only_as_a_whole_are_read_by_the_client(
         web.gives_ranges = True
 
 
-def test_an_error_of_a_worker_reveals_no_credentials(
+def test_worker_error_reveals_no_credentials(
     s3: S3Server, here: ServerInterface, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     address = s3.put("a.txt", b"odd\nbroken\n\n")
@@ -106,7 +106,7 @@ def test_an_error_of_a_worker_reveals_no_credentials(
 
 
 @pytest.mark.slow
-def test_from_the_shell(
+def test_cli_reads_and_writes_s3(
     s3: S3Server, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     s3.put("shell/a.txt", b"odd\n")
@@ -125,7 +125,7 @@ def test_from_the_shell(
 
 
 @pytest.mark.parametrize("save_as", ["", "jsonl.gz"])
-def test_results_in_s3(s3: S3Server, here: ServerInterface, save_as: str) -> None:
+def test_results_are_saved_to_s3(s3: S3Server, here: ServerInterface, save_as: str) -> None:
     job = here.startup(["odd", "odd"], first, reducers.sum, save_as=save_as)
     if save_as:
         with pytest.raises(ConfigError, match="start the job without save_as"):
@@ -136,7 +136,7 @@ def test_results_in_s3(s3: S3Server, here: ServerInterface, save_as: str) -> Non
     assert gzip.decompress(s3.files.cat_file(address)) == b'["odd", 2]\n'
 
 
-def test_credentials_of_the_environment(
+def test_s3_credentials_are_taken_from_environment(
     s3: S3Server, here: ServerInterface, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     address = s3.put("a.txt", b"odd\n")
@@ -146,7 +146,7 @@ def test_credentials_of_the_environment(
 
 
 @pytest.mark.slow
-def test_programs_of_mrjob_read_and_write_there(
+def test_mrjob_programs_read_and_write_s3(
     s3: S3Server, here: ServerInterface, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", KEY)

@@ -40,7 +40,7 @@ def follow_advice(server, refused, package, **names):
     return server.read(eval(f"({recipe})", names)).sort("id").collect()
 
 
-def test_delta_with_a_deletion_vector(server, tmp_path):
+def test_hint_for_delta_table_with_deletion_vector_works(server, tmp_path):
     deltalake.write_deltalake(
         tmp_path, TABLE, configuration={"delta.enableDeletionVectors": "true"}
     )
@@ -60,7 +60,7 @@ def test_delta_with_a_deletion_vector(server, tmp_path):
         server.read(Parquet(*deltalake.DeltaTable(tmp_path).file_uris())).count()
 
 
-def test_delta_with_a_checkpoint_and_a_partition_of_text(server, tmp_path):
+def test_checkpointed_delta_table_with_string_partition_warns_and_reads_via_scan(server, tmp_path):
     deltalake.write_deltalake(tmp_path, TABLE, partition_by="shop")
     table = deltalake.DeltaTable(tmp_path)
     table.create_checkpoint()
@@ -72,7 +72,7 @@ def test_delta_with_a_checkpoint_and_a_partition_of_text(server, tmp_path):
         server.read(stream).count()
 
 
-def test_iceberg(server, tmp_path):
+def test_hint_for_iceberg_table_works(server, tmp_path):
     with SqlCatalog("lake", uri="sqlite:///:memory:", warehouse=tmp_path.as_uri()) as catalog:
         catalog.create_namespace("shops")
         table = catalog.create_table("shops.sales", TABLE.schema)
@@ -82,12 +82,12 @@ def test_iceberg(server, tmp_path):
     ExecutorFactory.get_or_create().shutdown()
 
 
-def test_hugging_face_datasets(server, tmp_path, monkeypatch):
+def test_hint_for_hugging_face_dataset_works(server, tmp_path, monkeypatch):
     monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)  # its thread would outlive the test
     datasets.Dataset(TABLE).save_to_disk(tmp_path)
     assert follow_advice(server, tmp_path, "datasets", datasets=datasets, folder=tmp_path) == ROWS
 
 
 @pytest.mark.parametrize("convert", [Table.from_arrow, nanoarrow.ArrayStream, nanoarrow.Array])
-def test_small_arrow_libraries_give_rows(server, convert):
+def test_tables_of_lightweight_arrow_libraries_are_read_as_rows(server, convert):
     assert server.read(convert(TABLE)).collect() == ROWS

@@ -57,7 +57,7 @@ def test_jobs_pipelines_and_datasets_get_typed_rows(
     assert job.result() == {date(2026, 1, 2): Decimal("1.10"), None: Decimal("2.20")}
 
 
-def test_ready_made_steps_see_the_types_of_many_plain_rows(
+def test_builtin_steps_apply_types_and_column_selection(
     server: ServerInterface, tmp_path: Path
 ) -> None:
     path = write(tmp_path, "n,m\n" + "1,2\n01,2\n" * 500)
@@ -65,7 +65,7 @@ def test_ready_made_steps_see_the_types_of_many_plain_rows(
     assert dict(server.read(Csv(path, columns=["m"])).count_by("m").collect()) == {"2": 1000}
 
 
-def test_functions_run_in_workers_and_each_input_has_its_own(
+def test_converter_functions_run_in_workers_and_are_separate_per_input(
     server: ServerInterface, tmp_path: Path
 ) -> None:
     path, script = write(tmp_path), os.getpid()
@@ -83,7 +83,7 @@ def test_functions_run_in_workers_and_each_input_has_its_own(
         server.read(Csv(path, types={"City": lambda text: next(unsendable)})).collect()
 
 
-def test_the_cache_knows_types_and_functions(
+def test_cache_key_covers_types_and_converter_functions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
@@ -109,7 +109,7 @@ def test_the_cache_knows_types_and_functions(
     assert Path(calls).read_text() == "xx"
 
 
-def test_a_cell_that_does_not_fit_is_a_bad_record(server: ServerInterface, tmp_path: Path) -> None:
+def test_unconvertible_cell_makes_row_a_bad_record(server: ServerInterface, tmp_path: Path) -> None:
     sales = Csv(write(tmp_path, SALES + "Bern,N/A,2026-01-04,3000\n"), types=TYPES)
     with pytest.raises(InputUnreadableError, match=r"line 5 of .*sales.csv.*'N/A' in column 'amou"):
         server.read(sales).collect()
@@ -122,7 +122,7 @@ def test_a_cell_that_does_not_fit_is_a_bad_record(server: ServerInterface, tmp_p
     ("text", "values", "untyped"),
     [("a,b\n1,x\n,\n\n,y\n", [1, None, None], 2), ('a\n1\n\n""\n3\n', [1, None, 3], 3)],
 )
-def test_with_types_empty_cells_are_a_row(
+def test_row_of_empty_cells_is_kept_in_typed_csv(
     tmp_path: Path, text: str, values: Any, untyped: int
 ) -> None:
     path = write(tmp_path, text)
@@ -130,13 +130,13 @@ def test_with_types_empty_cells_are_a_row(
     assert len(rows_of(Csv(path))) == untyped
 
 
-def test_the_error_of_a_function_names_it(tmp_path: Path) -> None:
+def test_converter_error_names_line_column_and_function(tmp_path: Path) -> None:
     sales = Csv(write(tmp_path), types={"zip": lambda text: 1 / 0})
     with pytest.raises(InputUnreadableError, match=r"line 2 .*'zip'.*test_typed_csv.*ZeroDivision"):
         rows_of(sales)
 
 
-def test_columns_are_chosen_ordered_and_named_as_for_parquet(tmp_path: Path) -> None:
+def test_columns_option_selects_orders_and_names_columns(tmp_path: Path) -> None:
     sales = Csv(write(tmp_path), columns=["day", "city"], types={"Day": date, "zip": bool})
     assert [*rows_of(sales)[0].items()] == [("day", date(2026, 1, 2)), ("city", "Rome")]
 
@@ -147,7 +147,7 @@ def test_an_unknown_column_is_an_error(tmp_path: Path, given: Any) -> None:
         rows_of(Csv(write(tmp_path), **given))
 
 
-def test_each_column_has_the_decimal_mark_of_its_sample(tmp_path: Path) -> None:
+def test_decimal_mark_is_inferred_per_column(tmp_path: Path) -> None:
     path = write(tmp_path, "a;b\n7,50;0.5\n1.200;1.200\n2,25 €;0.25\n")
     rows = rows_of(Csv(path, types={"a": Decimal, "b": float}))
     assert [(str(row["a"]), row["b"]) for row in rows] == [
@@ -161,7 +161,7 @@ def test_each_column_has_the_decimal_mark_of_its_sample(tmp_path: Path) -> None:
     assert rows_of(Csv(path, types={"a": float}, decimal=","))[0]["a"] == 1200
 
 
-def test_another_column_can_decide_the_decimal_mark(tmp_path: Path) -> None:
+def test_ambiguous_decimal_mark_is_inferred_from_other_column(tmp_path: Path) -> None:
     path = write(tmp_path, "weight;price\n1,200;2,5\n3,400;10,75\n")
     assert [row["weight"] for row in rows_of(Csv(path, types={"weight": float}))] == [1.2, 3.4]
 
@@ -175,7 +175,7 @@ def test_all_files_get_the_same_inferred_types(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("cell", "wider"), [("007", "str"), ("1.5", "float"), ("1" * 19, "str")])
-def test_a_cell_beyond_the_sample_gets_the_types_to_write(
+def test_unconvertible_cell_after_sample_suggests_explicit_types(
     tmp_path: Path, cell: str, wider: str
 ) -> None:
     text = "n,note\n" + f"1,{'x' * 200}\n" * 3000 + f"{cell},x\n"
@@ -184,31 +184,33 @@ def test_a_cell_beyond_the_sample_gets_the_types_to_write(
         rows_of(Csv(path, types="infer"))
 
 
-def test_cells_of_several_lines_do_not_mislead_the_sample(tmp_path: Path) -> None:
+def test_multiline_cells_do_not_break_type_inference(tmp_path: Path) -> None:
     row = '1,"' + "a line, with a comma\n" * 50 + '"\n'
     assert rows_of(Csv(write(tmp_path, "n,note\n" + row * 900), types="infer"))[0]["n"] == 1
 
 
-def test_the_last_line_of_a_small_file_counts_without_its_end(tmp_path: Path) -> None:
+def test_type_inference_includes_last_line_without_newline(tmp_path: Path) -> None:
     (path := tmp_path / "small.csv.gz").write_bytes(gzip.compress(b"n\n1\n2.5"))
     assert rows_of(Csv(path, types="infer")) == [{"n": 1}, {"n": 2.5}]
 
 
-def test_the_members_of_an_archive_are_sampled(tmp_path: Path) -> None:
+def test_type_inference_samples_archive_members(tmp_path: Path) -> None:
     with zipfile.ZipFile(path := tmp_path / "both.zip", "w") as archive:
         archive.writestr("a.csv", "n\n1\n")
         archive.writestr("b.csv", "n\n2.5\n")
     assert rows_of(Csv(path, types="infer")) == [{"n": 1}, {"n": 2.5}]
 
 
-def test_a_column_that_no_sample_has_is_told(tmp_path: Path) -> None:
+def test_column_absent_from_sample_is_read_as_string_with_warning(tmp_path: Path) -> None:
     for number in range(25):
         write(tmp_path, "n,late\n1,2\n" if number == 23 else "n\n1\n", f"{number:02}.csv")
     with pytest.warns(MapReduceWarning, match="'late' .* is read as text"):
         assert rows_of(Csv(tmp_path / "*.csv", types="infer"))[23] == {"n": 1, "late": "2"}
 
 
-def test_explain_shows_the_argument_to_paste(server: ServerInterface, tmp_path: Path) -> None:
+def test_explain_shows_inferred_types_as_reusable_argument(
+    server: ServerInterface, tmp_path: Path
+) -> None:
     sales = Csv(write(tmp_path), types="infer")
     argument = "types={'City': str, 'amount': float, 'day': date, 'zip': str}"
     assert argument in server.read(sales).explain()
@@ -219,7 +221,7 @@ def test_explain_shows_the_argument_to_paste(server: ServerInterface, tmp_path: 
     assert rows_of(Csv(*sales.paths, **eval(f"dict({argument})"))) == rows_of(sales)
 
 
-def test_the_types_of_a_pipe_are_inferred(server: ServerInterface) -> None:
+def test_types_are_inferred_from_pipe(server: ServerInterface) -> None:
     reading, writing = os.pipe()
     with open(writing, "w") as file:
         file.write("n\n1\n2\n")
@@ -241,6 +243,6 @@ def test_the_types_of_a_pipe_are_inferred(server: ServerInterface) -> None:
         {"columns": "a"},
     ],
 )
-def test_wrong_arguments_are_refused_at_once(given: Any) -> None:
+def test_invalid_arguments_are_rejected_immediately(given: Any) -> None:
     with pytest.raises(ConfigError):
         Csv("sales.csv", **given)

@@ -82,7 +82,7 @@ def test_unreadable_files_are_skipped_and_listed(
 
 
 @pytest.mark.parametrize("damage_at", [-33, 5, 300], ids=["header", "begin", "middle"])
-def test_a_damaged_file_in_an_archive_leaves_the_others(
+def test_corrupt_archive_member_is_skipped_and_other_members_are_read(
     anywhere: ServerInterface, tmp_path: Path, damage_at: int
 ) -> None:
     path = tmp_path / "logs.zip"
@@ -100,7 +100,7 @@ def test_a_damaged_file_in_an_archive_leaves_the_others(
     assert [where for where, *_ in job.skipped] == [f"{path}/two"]
 
 
-def test_a_log_that_is_written_to(anywhere: ServerInterface, tmp_path: Path) -> None:
+def test_growing_log_file_is_read_consistently(anywhere: ServerInterface, tmp_path: Path) -> None:
     log = tmp_path / "access.log"
     log.write_text("GET /page\n" * 200_000)
     ended, grown = threading.Event(), threading.Event()
@@ -125,7 +125,9 @@ def test_a_log_that_is_written_to(anywhere: ServerInterface, tmp_path: Path) -> 
         writer.join()
 
 
-def test_explain_and_datasets_read_the_same(anywhere: ServerInterface, logs: Path) -> None:
+def test_explain_and_dataset_accept_same_files_as_job(
+    anywhere: ServerInterface, logs: Path
+) -> None:
     files = Files(logs / "31.log", logs / "30.log")
     assert "2 splits" in str(anywhere.explain(files, words, total))
     with anywhere.dataset(files) as stored:

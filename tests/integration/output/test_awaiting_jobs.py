@@ -44,7 +44,7 @@ def gate(tmp_path):
     (tmp_path / "gate").touch()
 
 
-def test_awaiting_gives_the_dict_of_result(server):
+def test_await_returns_same_dict_as_result(server):
     job = server.startup(["a b", "b"], maps.words, reducers.sum)
     counts = run(job)
     assert counts == {"a": 1, "b": 2}
@@ -67,11 +67,11 @@ def test_many_jobs_are_gathered_while_the_default_executor_is_busy(server):
     assert run(gather()) == [{number: 1} for number in range(40)]
 
 
-def test_after_a_timeout_the_job_goes_on_and_can_be_awaited_again(server, gate):
+def test_job_continues_after_await_timeout_and_can_be_awaited_again(server, gate):
     time_out_and_await_again(start_blocked(server, gate), gate)
 
 
-def test_a_timeout_ends_the_wait_although_the_master_holds_its_answers(local_cluster, gate):
+def test_await_timeout_interrupts_long_poll(local_cluster, gate):
     with ServerInterface(str(local_cluster.nodes[0].address), quiet=True) as remote:
         time_out_and_await_again(start_blocked(remote, gate), gate)
 
@@ -85,7 +85,7 @@ def time_out_and_await_again(job, gate):
     assert run(job) == {"a": 1}
 
 
-def test_one_of_two_waits_for_a_job_can_be_cancelled(server, gate):
+def test_cancelling_one_awaiter_does_not_affect_another(server, gate):
     job = start_blocked(server, gate)
 
     async def wait_twice():
@@ -104,18 +104,18 @@ def test_one_of_two_waits_for_a_job_can_be_cancelled(server, gate):
     assert run(wait_twice()) == {"a": 1}
 
 
-def test_the_error_of_a_function_is_raised(server):
+def test_await_raises_user_function_error(server):
     with pytest.raises(ZeroDivisionError) as raised:
         run(server.startup([0], lambda index, item: [(1 / item, 1)], reducers.sum))
     assert isinstance(raised.value, UserCodeError)
 
 
-def test_stop_iteration_in_a_function_is_an_error_of_the_job(server):
+def test_stop_iteration_in_function_becomes_user_code_error(server):
     with pytest.raises(UserCodeError, match="StopIteration"):
         run(server.startup(["a"], maps.lines, lambda key, values: next(iter(()))))
 
 
-def test_cancelling_the_job_ends_the_wait(server, gate):
+def test_await_raises_when_job_is_cancelled(server, gate):
     job = start_blocked(server, gate)
 
     async def cancel_soon():
@@ -126,7 +126,7 @@ def test_cancelling_the_job_ends_the_wait(server, gate):
         run(cancel_soon())
 
 
-def test_closing_the_server_ends_the_wait(gate):
+def test_await_raises_when_server_is_closed(gate):
     async def close_soon(server):
         job = start_blocked(server, gate)
         asyncio.get_running_loop().call_soon(server.close)
@@ -153,7 +153,7 @@ except asyncio.TimeoutError:
 """
 
 
-def test_a_program_imports_asyncio_by_itself_and_can_exit_after_a_timeout():
+def test_asyncio_is_imported_lazily_and_program_exits_after_await_timeout():
     command = [sys.executable, "-c", PROGRAM]
     done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=True)
     assert done.stdout == "gave up\n"

@@ -34,7 +34,7 @@ def as_objects(rows):
     ],
     ids=["dicts", "objects", "sorted", "counted"],
 )
-def test_the_script_does_not_copy_the_rows(server, steps):
+def test_to_arrow_does_not_copy_rows_in_script(server, steps):
     rows = steps(server.read([ROWS]).flat_map(range).map(lambda n: {"id": n, "city": str(n % 7)}))
     with mock.patch.object(items, "_copy_row", wraps=items._copy_row) as copy_row:
         table = rows.to_arrow()

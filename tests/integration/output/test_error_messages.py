@@ -55,13 +55,13 @@ def fails(server, error, *args, match=None, **kwargs):
     return str(caught.value)
 
 
-def test_functions_that_are_not_callable(server):
+def test_non_callable_functions_are_rejected(server):
     assert "map" in fails(server, FunctionError, ["a"], 3, total, match="map must be a function")
     fails(server, FunctionError, ["a"], words, "sum", match="reduce must be a function")
     fails(server, FunctionError, ["a"], words, total, 5, match="combine must be a function")
 
 
-def test_a_function_that_does_not_pickle_names_the_object(server):
+def test_unpicklable_function_error_names_offending_object(server):
     poller = select.poll()
 
     def polls(number, line):
@@ -84,25 +84,25 @@ def test_a_function_that_does_not_pickle_names_the_object(server):
     ],
     ids=["none", "not-iterable", "not-pairs", "strings", "triples"],
 )
-def test_a_map_that_gives_no_pairs(server, map, says):
+def test_map_returning_non_pairs_raises_bad_pair_error(server, map, says):
     text = fails(server, BadPairError, ["a"], map, total)
     assert says in text
     assert "item 0" in text
 
 
-def test_a_map_that_does_not_await_an_async_function(server):
+def test_map_returning_unawaited_coroutine_gets_async_hint(server):
     async def later(number, item):
         return [(item, 1)]
 
     assert "async def" in fails(server, BadPairError, ["a"], lambda n, x: later(n, x), total)
 
 
-def test_the_error_of_a_reduce_for_two_values_explains_that_it_gets_a_list(server):
+def test_binary_reduce_error_explains_reduce_signature(server):
     text = fails(server, ReduceError, ["a b"], words, lambda a, b: a + b)
     assert "reduce is called with two arguments, a key and the list of its values" in text
 
 
-def test_a_breakpoint_is_for_a_process_with_a_terminal(server):
+def test_breakpoint_in_worker_suggests_inline_mode_or_replay(server):
     def stops(number, item):
         import bdb
 
@@ -113,7 +113,7 @@ def test_a_breakpoint_is_for_a_process_with_a_terminal(server):
     assert "job.replay()" in text
 
 
-def test_keys_that_cannot_be_grouped(server):
+def test_ungroupable_key_error_names_key_type(server):
     text = fails(server, BadKeyError, ["a"], lambda n, x: [([n], 1)], total)
     assert "list" in text
 
@@ -142,7 +142,7 @@ def test_an_exception_in_map_names_file_and_line(server, tmp_path):
     assert "map_reduce/execution" not in text
 
 
-def test_a_line_of_a_large_file_is_named_by_its_number(server, tmp_path, monkeypatch):
+def test_error_in_large_file_has_correct_line_number(server, tmp_path, monkeypatch):
     path = tmp_path / "numbers.txt"
     path.write_text("1000000\n" * 400_000 + "0\n")  # several parts, whose lines nobody has counted
     invert = lambda n, line: [("sum", 1 / int(line))]  # noqa: E731
@@ -159,7 +159,7 @@ def test_an_exception_in_reduce_names_the_key(server):
     fails(server, LookupError, ["a b"], words, refuse)
 
 
-def test_an_exception_of_the_users_own_class_comes_back_as_that_class(server):
+def test_custom_exception_is_raised_with_its_own_class(server):
     class Broken(Exception):
         def __init__(self, code):
             super().__init__(code)
@@ -173,12 +173,12 @@ def test_an_exception_of_the_users_own_class_comes_back_as_that_class(server):
     assert caught.value.original.code == 7
 
 
-def test_sys_exit_is_an_error_of_the_function_not_of_the_worker(server):
+def test_sys_exit_in_map_is_map_error_not_worker_crash(server):
     text = fails(server, MapError, ["a"], lambda n, x: exit(3), total)
     assert "SystemExit" in text
 
 
-def test_input_that_is_missing_or_unreadable(server, tmp_path):
+def test_missing_or_unreadable_input_raises_clear_error(server, tmp_path):
     absent = tmp_path / "absent.txt"
     assert str(absent) in fails(server, InputMissingError, absent, words, total)
     text = fails(server, InputMissingError, "just some text", words, total)
@@ -188,18 +188,18 @@ def test_input_that_is_missing_or_unreadable(server, tmp_path):
     assert "director" in fails(server, InputUnreadableError, tmp_path, words, total)
 
 
-def test_input_of_no_use(server):
+def test_unsupported_input_type_is_rejected(server):
     for data in (None, 5, b"bytes"):
         fails(server, InputTypeError, data, words, total)
 
 
-def test_a_damaged_archive(server, tmp_path):
+def test_corrupt_archive_error_names_file(server, tmp_path):
     path = tmp_path / "x.gz"
     path.write_bytes(b"\x1f\x8b\x08\x00 this is not gzip")
     assert str(path) in fails(server, InputUnreadableError, path, words, total)
 
 
-def test_bytes_that_are_not_utf8_say_where_and_what_to_pass(server, tmp_path):
+def test_invalid_utf8_error_gives_location_and_encoding_hint(server, tmp_path):
     path = tmp_path / "latin.txt"
     path.write_bytes("früher\n".encode("latin-1"))
     text = fails(server, InputEncodingError, path, words, total)
@@ -212,7 +212,7 @@ def test_bytes_that_are_not_utf8_say_where_and_what_to_pass(server, tmp_path):
     assert job.result(WAIT_S) == {"frher": 1}
 
 
-def test_no_node_answers(capsys):
+def test_closed_port_raises_no_node_error(capsys):
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{free.getsockname()[1]}"
@@ -220,7 +220,7 @@ def test_no_node_answers(capsys):
         ServerInterface(address)
 
 
-def test_a_server_that_never_answers(monkeypatch):
+def test_unresponsive_server_raises_no_node_error(monkeypatch):
     monkeypatch.setattr("map_reduce.server.contact.CLUSTER_SILENT_S", 0.5)
     monkeypatch.setattr("map_reduce.server.contact.CONNECT_TIMEOUT_S", 0.2)
     with socket.socket() as deaf:
@@ -231,7 +231,7 @@ def test_a_server_that_never_answers(monkeypatch):
             ServerInterface(address)
 
 
-def test_the_port_is_taken():
+def test_port_in_use_raises_port_taken_error():
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
         other.listen()
@@ -240,7 +240,7 @@ def test_the_port_is_taken():
             Node(PyroTransport(credentials()), config=NodeConfig(port=port, slots=1))
 
 
-def test_nothing_was_started(server):
+def test_await_results_before_startup_raises_job_error(server):
     with (
         ServerInterface(slots=1, quiet=True) as fresh,
         pytest.raises(JobError, match="startup"),
@@ -248,7 +248,7 @@ def test_nothing_was_started(server):
         fresh.await_results()
 
 
-def test_a_job_that_takes_longer_than_the_caller_waits(server):
+def test_result_timeout_reports_job_still_running(server):
     job = server.startup(["a"], lambda number, item: hang(), total)
     with pytest.raises(JobTimeoutError, match="still running"):
         job.result(0.05)
@@ -258,7 +258,7 @@ def test_a_job_that_takes_longer_than_the_caller_waits(server):
     assert job.state == "cancelled"
 
 
-def test_a_task_that_runs_too_long(monkeypatch):
+def test_task_timeout_error_names_record_and_setting(monkeypatch):
     """For its functions a worker imports nothing large, which would count against the limit."""
 
     def stuck(number, item):
@@ -282,7 +282,7 @@ def test_a_task_that_runs_too_long(monkeypatch):
     ],
     ids=["exit", "segfault", "killed"],
 )
-def test_a_record_that_ends_its_worker_process_is_named(server, end, says):
+def test_worker_crash_error_names_record(server, end, says):
     def deadly(number, item):
         if item == "poison":
             end()
@@ -294,12 +294,12 @@ def test_a_record_that_ends_its_worker_process_is_named(server, end, says):
     assert server.startup(["a"], words, total).result(WAIT_S) == {"a": 1}
 
 
-def test_out_of_memory_in_a_function(server):
+def test_out_of_memory_in_map_raises_map_error(server):
     text = fails(server, MapError, ["a"], lambda n, x: [(x, bytearray(1 << 62))], total)
     assert "MemoryError" in text
 
 
-def test_a_node_that_may_be_reached_from_elsewhere_is_refused():
+def test_non_loopback_node_without_certificates_is_rejected():
     from map_reduce.errors import ConfigError
 
     with pytest.raises(ConfigError, match="certificates"):

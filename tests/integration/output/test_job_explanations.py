@@ -46,7 +46,7 @@ def text(tmp_path):
     return path
 
 
-def test_the_closing_line_is_in_the_log_or_where_the_bar_was(server, monkeypatch, capsys, caplog):
+def test_summary_line_is_logged_or_replaces_progress_bar(server, monkeypatch, capsys, caplog):
     def slow(number, item):
         take_time(0.05)
         return [(item, 1)]
@@ -67,7 +67,7 @@ def test_the_closing_line_is_in_the_log_or_where_the_bar_was(server, monkeypatch
     assert not capsys.readouterr().err, "a job too short for a bar"
 
 
-def test_the_share_of_user_code_is_seen(server, tmp_path):
+def test_report_shows_fraction_of_time_in_user_code(server, tmp_path):
     def slow(number, item):
         eventually((tmp_path / "gate").exists)
         take_time(0.5)
@@ -103,7 +103,7 @@ def test_the_share_of_user_code_is_seen(server, tmp_path):
         (Figures(9.0, 10.0, 8.0), (None, 0.8, None), "your functions take 80%"),  # an old history
     ],
 )
-def test_the_advice_names_the_activity_with_most_time(server, figures, shares, advice):
+def test_hint_names_most_time_consuming_activity(server, figures, shares, advice):
     job = server.startup(["a"], words, count)
     job.result()
     explanation = explain_measured(figures, server.record(job.id)._progress, combines=None)
@@ -112,7 +112,7 @@ def test_the_advice_names_the_activity_with_most_time(server, figures, shares, a
     assert [line[: len(advice)] for line in explanation.advice] == [advice]
 
 
-def test_no_share_is_reported_for_a_job_that_is_too_short(server, monkeypatch):
+def test_short_job_reports_no_time_breakdown(server, monkeypatch):
     monkeypatch.setattr(explain, "SAMPLED_S_MIN", 60.0)  # a busy machine makes any job long
     job = server.startup(["a"], words, count)
     job.result()
@@ -120,7 +120,7 @@ def test_no_share_is_reported_for_a_job_that_is_too_short(server, monkeypatch):
     assert "too short" in str(job.report)
 
 
-def test_a_finished_job_explains_its_measured_figures(server, text):
+def test_finished_job_explains_measured_statistics(server, text):
     job = server.startup(LINES, words, count)
     job.wait()
     after = job.explain()
@@ -140,7 +140,7 @@ def test_a_finished_job_explains_its_measured_figures(server, text):
     assert str(job.explain()).splitlines()[0] == "measured:"
 
 
-def test_before_a_job_runs_it_is_estimated_from_a_sample(server, text):
+def test_explain_estimates_job_from_sample_before_run(server, text):
     for data in (text, LINES, dict(enumerate(LINES)), [text, text]):
         before = server.explain(data, words, count, sample=0.5)
         job = server.startup(data, words, count)
@@ -156,7 +156,7 @@ def test_before_a_job_runs_it_is_estimated_from_a_sample(server, text):
 
 
 @pytest.mark.slow
-def test_steps_datasets_and_sorting_are_estimated_too(server, text):
+def test_explain_estimates_chained_jobs_datasets_and_sorting(server, text):
     with server.dataset(LINES) as stored:
         first = server.startup(stored, words, count)
         for data in (stored, first, [first, text]):
@@ -169,7 +169,7 @@ def test_steps_datasets_and_sorting_are_estimated_too(server, text):
         assert len(first.result()) == 52, "an estimate deletes nothing"
 
 
-def test_a_hot_key_is_pointed_at(server):
+def test_explain_warns_about_hot_key(server):
     data = list(range(40_000))
     before = server.explain(data, hot, count, sample=0.05)
     assert before.partitions.skew > 4
@@ -179,7 +179,7 @@ def test_a_hot_key_is_pointed_at(server):
     assert not combined.advice
 
 
-def test_explain_refuses_input_that_cannot_be_sampled(server):
+def test_explain_rejects_input_that_cannot_be_sampled(server):
     with pytest.raises(InputTypeError, match="iterator"):
         server.explain(iter(LINES), words, count)
     with pytest.raises(ConfigError, match="sample"):
@@ -188,7 +188,7 @@ def test_explain_refuses_input_that_cannot_be_sampled(server):
         server.explain(LINES, lambda number, line: 1 / 0, count)
 
 
-def test_skew_and_texts():
+def test_skew_is_computed_and_sizes_and_durations_are_formatted():
     assert Sizes.of(Spread(4, 8.0, 2.0, 4.0), 10).skew == 2.0
     assert Sizes.of(Spread()).skew == 0.0
     assert [format_size(n) for n in (0, 999, 1000, 12_345, 10**9)] == [
@@ -199,7 +199,7 @@ def test_skew_and_texts():
     ]
 
 
-def test_the_upload_counts_once_and_the_copies_of_all_stages_add_up(local_cluster):
+def test_upload_is_counted_once_and_replica_traffic_is_summed_over_stages(local_cluster):
     items = [os.urandom(10_000) for _ in range(400)]
     with ServerInterface(str(local_cluster.nodes[0].address), quiet=True) as server:
         run = server.read(items).sort(lambda item: item[:4]).start()

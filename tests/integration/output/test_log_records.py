@@ -101,7 +101,7 @@ def crash_once(marker, number):
 
 
 @each_way
-def test_records_arrive_before_the_results(server, run, caplog):
+def test_log_records_are_delivered_before_results(server, run, caplog):
     run(server, note, [*range(40)])
     expected = [f"item {number}" for number in range(40)] + ["the same"] * 80
     assert sorted(caplog.messages) == sorted(expected)
@@ -109,13 +109,13 @@ def test_records_arrive_before_the_results(server, run, caplog):
 
 
 @each_way
-def test_repeated_work_logs_nothing_twice(server, run, caplog, tmp_path):
+def test_retried_work_does_not_duplicate_log_records(server, run, caplog, tmp_path):
     run(server, partial(crash_once, tmp_path / "crashed"), [*range(12)])
     seen = [record.getMessage() for record in caplog.records if record.name == "shop"]
     assert sorted(seen) == sorted(f"{word} {n}" for word in ("item", "done") for n in range(12))
 
 
-def test_a_repetition_that_logs_another_number_is_heard(server, caplog, tmp_path):
+def test_retry_that_logs_different_message_is_delivered(server, caplog, tmp_path):
     def charge(marker):
         log.info("status %d", 200 if marker.exists() else 503)
         crash_once(marker, 5)
@@ -124,7 +124,7 @@ def test_a_repetition_that_logs_another_number_is_heard(server, caplog, tmp_path
     assert [m for m in caplog.messages if m.startswith("status")] == ["status 503", "status 200"]
 
 
-def test_items_of_one_origin_are_no_repetitions(server, caplog):
+def test_equal_logs_of_items_with_same_origin_are_not_deduplicated(server, caplog):
     def refund(order):
         take_time(0.03)  # so that the task is divided
         log.info("refunded")
@@ -133,7 +133,7 @@ def test_items_of_one_origin_are_no_repetitions(server, caplog):
     assert caplog.messages.count("refunded") == 100
 
 
-def test_skipping_a_bad_record_logs_nothing_twice(server, caplog):
+def test_skipping_bad_record_does_not_duplicate_log_records(server, caplog):
     def invert(number):
         log.info("sees %d", number)
         return 1 / number
@@ -146,7 +146,7 @@ def test_skipping_a_bad_record_logs_nothing_twice(server, caplog):
     ]
 
 
-def test_a_long_record_does_not_disturb_printed_lines(server, caplog, capsys):
+def test_long_log_record_does_not_corrupt_printed_lines(server, caplog, capsys):
     def interrupt(size):
         print("half", end="", file=sys.stderr, flush=True)
         log.info("ü\n" * size)
@@ -159,7 +159,7 @@ def test_a_long_record_does_not_disturb_printed_lines(server, caplog, capsys):
     assert capsys.readouterr().err == "half a line\n"
 
 
-def test_rich_shows_the_traceback(server):
+def test_rich_handler_shows_traceback(server):
     console = pytest.importorskip("rich.console").Console(file=io.StringIO(), width=200)
     handler = pytest.importorskip("rich.logging").RichHandler(console=console, rich_tracebacks=True)
     log.addHandler(handler)
@@ -167,7 +167,7 @@ def test_rich_shows_the_traceback(server):
     assert "return 1 / number" in console.file.getvalue()
 
 
-def test_a_failing_call_is_heard_once(server, caplog):
+def test_failing_calls_log_record_is_delivered_once(server, caplog):
     def fail(number):
         log.error("about to fail")
         raise OSError("no")
@@ -178,7 +178,7 @@ def test_a_failing_call_is_heard_once(server, caplog):
 
 
 @each_way
-def test_a_record_arrives_while_its_call_runs(server, run):
+def test_log_record_is_delivered_while_call_is_running(server, run):
     def wait_until_heard(port):
         with socket.create_connection(("127.0.0.1", port), WAIT_S) as connection:
             log.info("waiting")
@@ -189,7 +189,7 @@ def test_a_record_arrives_while_its_call_runs(server, run):
         run(server, wait_until_heard, [listener.getsockname()[1]])
 
 
-def test_a_record_keeps_its_extra_and_its_traceback(server, caplog):
+def test_log_record_keeps_extra_fields_and_traceback(server, caplog):
     in_a_loop(server, divide, [0])
     (record,) = caplog.records
     assert (record.getMessage(), record.funcName, record.ids) == ("for [0]", "divide", {1, 2})
@@ -210,7 +210,7 @@ def test_a_record_keeps_its_extra_and_its_traceback(server, caplog):
         (lambda: log.handlers[0].setLevel(logging.ERROR), 0, 3),
     ],
 )
-def test_the_configuration_of_the_script_holds(server, caplog, change, own, root):
+def test_scripts_logging_configuration_is_honored(server, caplog, change, own, root):
     records = []
     log.addHandler(Calling(records.append))
     change()
@@ -218,7 +218,7 @@ def test_the_configuration_of_the_script_holds(server, caplog, change, own, root
     assert (len(records), len(caplog.records)) == (own, root)
 
 
-def test_the_filter_of_a_handler_sees_the_context_of_the_call(server):
+def test_handler_filter_sees_context_variables_of_call(server):
     def add_order(record):
         record.order = ORDER.get()
         return True
@@ -234,7 +234,7 @@ def test_the_filter_of_a_handler_sees_the_context_of_the_call(server):
     assert ([record.order for record in filtered], len(plain)) == ([7], 1)
 
 
-def test_formatters_see_the_call_or_number_all_lines(server):
+def test_context_dependent_and_stateful_formatters_both_work(server):
     class WithCall(logging.Formatter):
         def format(self, record):
             return f"{ORDER.get()} {record.exc_info[2].tb_frame.f_code.co_name}"
@@ -258,7 +258,7 @@ def test_formatters_see_the_call_or_number_all_lines(server):
     assert [one.stream.getvalue() for one in log.handlers] == ["7 divide\n8 divide\n", "1\n2\n"]
 
 
-def test_a_handler_that_raises_or_logs_harms_nothing(server, caplog, capsys):
+def test_handler_that_raises_or_logs_does_not_break_job(server, caplog, capsys):
     def misbehave(record):
         logging.getLogger("other").warning("from the handler")
         raise SystemExit("broken handler")
@@ -270,7 +270,7 @@ def test_a_handler_that_raises_or_logs_harms_nothing(server, caplog, capsys):
     assert "broken handler" in capsys.readouterr().err
 
 
-def test_lines_for_a_standard_stream_count_as_printed(capsys):
+def test_stream_handler_output_is_treated_as_printed_output(capsys):
     log.addHandler(logging.StreamHandler())
     log.handlers[0].setFormatter(logging.Formatter("%(levelname)s %(message)s"))
     with ServerInterface(slots=1, quiet=True, prints=(to := io.StringIO())) as server:
@@ -281,7 +281,7 @@ def test_lines_for_a_standard_stream_count_as_printed(capsys):
     assert capsys.readouterr().err == ""
 
 
-def test_logging_does_not_tie_stored_answers_to_positions(server, caplog):
+def test_logging_does_not_make_cached_results_position_dependent(server, caplog):
     cached = partial(in_a_loop, server, note, concurrency=2, options=Options(cache=True))
     cached([1, 2])
     assert "item 2" in caplog.messages
@@ -289,7 +289,7 @@ def test_logging_does_not_tie_stored_answers_to_positions(server, caplog):
     assert (cached([2, 1]), caplog.messages) == ([2, 1], [])
 
 
-def test_the_clean_up_of_a_worker_is_heard(caplog):
+def test_log_record_from_worker_cleanup_is_delivered(caplog):
     @per_worker
     def connect():
         yield 1
@@ -300,7 +300,9 @@ def test_the_clean_up_of_a_worker_is_heard(caplog):
     assert caplog.messages.count("closed") == 1
 
 
-def test_basic_config_works_if_the_script_has_no_stream_or_file(server, caplog, tmp_path):
+def test_basic_config_in_worker_works_if_script_has_no_stream_or_file_handler(
+    server, caplog, tmp_path
+):
     def configure(path):
         logging.warning("before")
         logging.basicConfig(filename=path, level=logging.INFO, format="%(message)s")
@@ -341,7 +343,7 @@ with ServerInterface(quiet=True, slots=1) as server, server.executor(initializer
 """
 
 
-def test_handlers_that_are_added_in_the_worker_emit_each_line_once(tmp_path: Path):
+def test_handlers_added_in_worker_emit_each_line_once(tmp_path: Path):
     (tmp_path / "module.py").write_text(MODULE)
     (tmp_path / "script.py").write_text(SCRIPT)
     done = subprocess.run(
@@ -406,7 +408,7 @@ print(*shop.seen, *shop.text.getvalue().split())
 """
 
 
-def test_the_handlers_of_a_module_work_as_in_a_plain_loop(tmp_path: Path):
+def test_module_level_handlers_behave_as_in_plain_loop(tmp_path: Path):
     (tmp_path / "shop.py").write_text(SHOP)
     (tmp_path / "script.py").write_text(SHIPPING)
     done = subprocess.run(
@@ -432,7 +434,7 @@ with ServerInterface(quiet=True, slots=1) as server:
 """
 
 
-def test_the_workers_of_a_worker_add_to_the_log_of_the_script(tmp_path: Path):
+def test_nested_workers_append_to_scripts_log_file(tmp_path: Path):
     (tmp_path / "module.py").write_text(
         "import logging\n"
         "logging.basicConfig(filename='log', filemode='w', format='%(message)s')\n"

@@ -38,7 +38,7 @@ def total(word: str, numbers: list[int]) -> int:
     return sum(numbers)
 
 
-def test_a_terminal_shows_it_as_it_comes_labelled_and_once(
+def test_terminal_shows_each_printed_line_once_with_task_label(
     capsys: pytest.CaptureFixture[str],
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
@@ -60,7 +60,7 @@ def test_a_terminal_shows_it_as_it_comes_labelled_and_once(
         assert server.record(job.id).output.splitlines()[0] == "read a word"
 
 
-def test_pipes_and_files_get_exactly_what_was_written(
+def test_pipes_and_files_receive_output_byte_for_byte(
     capsysbinary: pytest.CaptureFixture[bytes],
 ) -> None:
     every_byte, long_line = bytes(range(256)), "ü" * 9_000_000
@@ -86,7 +86,9 @@ def test_pipes_and_files_get_exactly_what_was_written(
     assert shown.err == every_byte
 
 
-def test_streams_can_be_opened_by_their_paths(capsys: pytest.CaptureFixture[str]) -> None:
+def test_dev_stdout_and_dev_stderr_can_be_opened_in_tasks(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     def write(number: int, item: str) -> list[tuple[str, int]]:
         print("first")
         for path in ("/dev/stdout", "/dev/stderr"):
@@ -102,7 +104,7 @@ def test_streams_can_be_opened_by_their_paths(capsys: pytest.CaptureFixture[str]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the file is not opened again")
-def test_a_path_from_the_input_gives_a_warning(tmp_path: Path) -> None:
+def test_dev_stdout_path_from_input_triggers_warning(tmp_path: Path) -> None:
     (tmp_path / "job.py").write_text(
         "from map_reduce import ServerInterface\n"
         "write = lambda number, path: [(0, open(path, 'wb', 0).write(b'line'))]\n"
@@ -116,7 +118,7 @@ def test_a_path_from_the_input_gives_a_warning(tmp_path: Path) -> None:
     assert "printed lines may be lost" in done.stderr
 
 
-def test_results_that_a_slow_reduce_prints_arrive_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_output_of_slow_reduce_is_printed_once(capsys: pytest.CaptureFixture[str]) -> None:
     def report(key: int, values: list[int]) -> None:
         print(key)
         sum(range(400_000))
@@ -126,7 +128,7 @@ def test_results_that_a_slow_reduce_prints_arrive_once(capsys: pytest.CaptureFix
     assert sorted(map(int, capsys.readouterr().out.split())) == [*range(80)]
 
 
-def test_the_command_leaves_printed_lines_in_their_streams(tmp_path: Path) -> None:
+def test_cli_keeps_stdout_and_stderr_separate(tmp_path: Path) -> None:
     (tmp_path / "in.txt").write_text("a\n")
     (tmp_path / "steps.py").write_text(
         "import sys\n"
@@ -160,7 +162,7 @@ def ring() -> Iterator[MemoryRing]:
         memory_ring.close()
 
 
-def test_a_cluster_returns_printed_output_also_after_the_job_has_ended(ring: MemoryRing) -> None:
+def test_printed_output_is_available_from_cluster_after_job_finishes(ring: MemoryRing) -> None:
     lines = [str(number) for number in range(30)]
     submitted = submit(ring.access, Job(talking, total), describe_inputs(lines), 3, {})
     job = JobHandle(ring.access, submitted, "talking", show_progress=False)

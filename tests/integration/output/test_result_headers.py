@@ -73,21 +73,21 @@ def text_of(paths):
         ({}, True, "key,value\n"),
     ],
 )
-def test_csv_of_a_job(server, tmp_path, save_as, results, header, text):
+def test_job_saves_csv_with_expected_header(server, tmp_path, save_as, results, header, text):
     job = start(server, results, save_as)
     assert text_of(job.save(tmp_path / "out", save_as or "csv", header=header)) == text
 
 
-def test_no_results_get_a_header_without_naming_the_format_again(server, tmp_path):
+def test_empty_result_gets_header_with_format_from_save_as(server, tmp_path):
     assert text_of(start(server, {}, "csv").save(tmp_path, header=["x", "y"])) == "x,y\n"
 
 
-def test_a_file_for_each_key_has_all_columns(server, tmp_path):
+def test_per_key_files_each_have_all_columns(server, tmp_path):
     paths = start(server, {"a": {"x": 1}, "b": {"y": 2}}).save(tmp_path, "csv", by=str)
     assert [path.read_text() for path in paths] == ["key,x,y\na,1,\n", "key,x,y\nb,,2\n"]
 
 
-def test_the_files_of_several_tasks_get_the_same_columns(tmp_path):
+def test_files_from_different_tasks_get_same_columns(tmp_path):
     def write(name, *values):
         writer, path = open_file_writer("csv", JOB, tmp_path / name, digests=False), tmp_path / name
         writer.keys += [name] * len(values)
@@ -103,7 +103,7 @@ def test_the_files_of_several_tasks_get_the_same_columns(tmp_path):
         align_parts(dict([write("d", 1, (2, 3))]), "csv", True, JOB)
 
 
-def test_a_wrong_header_is_refused_and_the_results_stay(server, tmp_path):
+def test_invalid_header_is_rejected_and_results_are_kept(server, tmp_path):
     job = start(server, {"a": 1})
     for format, header, why in [
         ("csv", ["x"], "2 columns"),
@@ -125,13 +125,13 @@ def test_a_wrong_header_is_refused_and_the_results_stay(server, tmp_path):
         ([], ["x", "y"], "x,y\n"),
     ],
 )
-def test_csv_of_a_pipeline(server, tmp_path, items, header, text):
+def test_pipeline_saves_csv_with_expected_header(server, tmp_path, items, header, text):
     pipeline = server.read(items)
     assert text_of(pipeline.save(tmp_path / "tasks", "csv", header=header)) == text
     assert text_of(pipeline.start().save(tmp_path / "here", "csv", header=header)) == text
 
 
-def test_the_shell_writes_a_header(tmp_path):
+def test_cli_writes_header(tmp_path):
     (tmp_path / "a.txt").write_text("a a\n")
     command = ["run", str(tmp_path / "a.txt"), "--map", "words", "--reduce", "sum"]
     assert main([*command, "--output", str(tmp_path / "out"), "--write-header", "word,n"]) == 0
@@ -139,7 +139,7 @@ def test_the_shell_writes_a_header(tmp_path):
 
 
 @pytest.mark.parametrize("save_as", ["", "parquet"])
-def test_the_top_pairs_as_parquet(server, tmp_path, save_as):
+def test_top_tuples_are_saved_as_parquet_structs(server, tmp_path, save_as):
     sales = [("a", (1, "x")), ("a", (3, "y")), ("a", (2, "z"))]
     job = server.startup(sales, lambda _, pair: [pair], reducers.top(2), save_as=save_as)
     job.save(tmp_path / "top", "parquet")
@@ -147,7 +147,7 @@ def test_the_top_pairs_as_parquet(server, tmp_path, save_as):
     assert parquet.read_table(tmp_path / "top").to_pylist() == [{"key": "a", "value": best}]
 
 
-def test_no_results_are_a_frame_with_the_given_names(server):
+def test_empty_result_gives_dataframe_with_given_columns(server):
     frame = start(server, {}).to_pandas(["x", "y", "z"])
     assert ([*frame.columns], len(frame)) == (["x", "y", "z"], 0)
 
@@ -165,7 +165,7 @@ def test_no_results_are_a_frame_with_the_given_names(server):
         ([-1, 2**64 + 1], {"value": [-1, 2**64 + 1]}),
     ],
 )
-def test_tables_of_jobs_and_pipelines(values, columns):
+def test_jobs_and_pipelines_build_same_table_columns(values, columns):
     expected = {"key": [0, 1], **columns}
     assert build_table([0, 1], values).to_pydict() == expected
     assert items_to_table(enumerate(values)).to_pydict() == expected

@@ -48,7 +48,7 @@ def server():
         yield server
 
 
-def test_a_stream_gives_all_results_and_can_begin_again_until_it_has(server):
+def test_stream_can_be_restarted_until_fully_consumed(server):
     job = server.startup(TEXT, fields, joined)
     begun = job.stream()
     assert next(begun)[0] in EXPECTED
@@ -58,7 +58,7 @@ def test_a_stream_gives_all_results_and_can_begin_again_until_it_has(server):
         job.stream()
 
 
-def test_a_dict_that_was_fetched_is_streamed(server):
+def test_stream_works_after_result_was_fetched(server):
     job = server.startup(TEXT[:100], fields, joined)
     results = job.result()
     assert dict(job.stream()) == results
@@ -79,7 +79,7 @@ def test_results_can_be_saved_again_after_an_error(server, tmp_path):
 
 
 @pytest.mark.parametrize("save_as", ["", "text"])
-def test_results_outlive_a_place_that_fails_last(server, tmp_path, monkeypatch, save_as):
+def test_results_can_be_saved_again_after_failed_publish(server, tmp_path, monkeypatch, save_as):
     def fails(place):
         raise OutputError("the store is away")
 
@@ -92,7 +92,7 @@ def test_results_outlive_a_place_that_fails_last(server, tmp_path, monkeypatch, 
     assert path.read_text() == "a\t1\n"
 
 
-def test_a_failure_is_raised_by_the_stream(server):
+def test_stream_raises_job_failure(server):
     job = server.startup(TEXT, fields, lambda key, values: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         job.stream()
@@ -116,7 +116,7 @@ def unpickled(fails):
 
 @pytest.mark.parametrize("fails", [False, True])
 @pytest.mark.parametrize("collecting", [True, False])
-def test_garbage_is_collected_as_before_once_results_are_read(server, fails, collecting):
+def test_garbage_collector_state_is_restored_after_reading_results(server, fails, collecting):
     job = server.startup([1], lambda key, item: [(1, item)], lambda key, values: Watched(fails))
     job.wait()
     if not collecting:
@@ -139,9 +139,7 @@ def together(paths):
 @pytest.mark.slow
 @pytest.mark.parametrize("format", TASK_FORMATS)
 @pytest.mark.parametrize("total", [False, True], ids=["grouped", "added up"])
-def test_files_that_tasks_have_written_are_those_that_the_client_would(
-    server, tmp_path, format, total
-):
+def test_files_written_by_tasks_match_files_written_by_client(server, tmp_path, format, total):
     def numbers(number, line):
         return [(int(line.split()[0]), number)]
 
@@ -170,12 +168,12 @@ def test_files_that_tasks_have_written_are_those_that_the_client_would(
     assert together(by_tasks.save(tmp_path / "again")) == together(paths)
 
 
-def test_a_job_without_results_has_no_files(server, tmp_path):
+def test_job_without_results_saves_no_content(server, tmp_path):
     job = server.startup(TEXT, lambda number, line: [], joined, save_as="text")
     assert "".join(path.read_text() for path in job.save(tmp_path / "none")) == ""
 
 
-def test_a_result_that_the_format_cannot_hold_fails_at_its_key_or_is_left_out(server, tmp_path):
+def test_unserializable_result_fails_with_its_key_or_is_skipped(server, tmp_path):
     def some(key, values):
         return 1j if key == 13 else key
 
@@ -192,7 +190,7 @@ def test_a_result_that_the_format_cannot_hold_fails_at_its_key_or_is_left_out(se
     assert found == {key: key for key in range(700) if key != 13}
 
 
-def test_parquet_by_tasks_has_the_same_columns_in_all_files(server, tmp_path):
+def test_parquet_files_written_by_tasks_share_one_schema(server, tmp_path):
     def some(key, values):
         digest = sha512(str(key).encode()).hexdigest()  # so it is too long for a message
         return 1j if key == 13 else (key if key < 600 else key / 2, digest * 4)
@@ -209,7 +207,7 @@ def test_parquet_by_tasks_has_the_same_columns_in_all_files(server, tmp_path):
     ]
 
 
-def test_files_stay_what_they_are_once_the_job_is_released(server, tmp_path):
+def test_saved_files_are_independent_of_released_job(server, tmp_path):
     lines = [f"{number:07}" + "x" * 93 for number in range(30_000)]
     job = server.startup(
         lines, lambda number, line: [(line[:7], line)], lambda key, values: values,
@@ -225,7 +223,7 @@ def test_files_stay_what_they_are_once_the_job_is_released(server, tmp_path):
     assert kept == lines
 
 
-def test_text_that_has_no_bytes_is_written_all_the_same(server, tmp_path):
+def test_strings_with_lone_surrogates_are_still_written(server, tmp_path):
     def some(key, values):
         return "\udcff" if key == 5 else "\ud800" if key == 13 else "ü"
 
@@ -240,7 +238,7 @@ def total(key, values):
     return sum(values)
 
 
-def test_ints_are_added_to_floats_before_them_one_by_one(server):
+def test_ints_after_float_are_summed_in_sequential_order(server):
     """Which other splits hold cannot be known to a map task, so it may have to be made again."""
     numbers = [1e16, *[1] * 4000]
     job = server.startup(numbers, lambda at, number: [(at % 3, number)], total)
@@ -249,7 +247,7 @@ def test_ints_are_added_to_floats_before_them_one_by_one(server):
     assert job.report.repeated > 0
 
 
-def test_results_as_frames(server):
+def test_results_convert_to_arrow_and_pandas(server):
     job = server.startup(["b", "a", "b"], lambda index, item: [(item, 1)], reducers.sum, sort=True)
     assert job.to_arrow(["letter", "times"]).to_pydict() == {"letter": ["a", "b"], "times": [1, 2]}
     assert job.to_pandas()["value"].tolist() == [1, 2]
@@ -267,7 +265,7 @@ class Caseless(str):
         return hash(self.lower())
 
 
-def test_results_whose_keys_are_equal_are_not_lost_without_a_word(server):
+def test_equal_result_keys_raise_error_instead_of_being_lost(server):
     def letter(number, item):
         return [(Caseless("aAbB"[item % 4]), 1)]
 

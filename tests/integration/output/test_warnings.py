@@ -59,7 +59,7 @@ JOB_ACTIONS = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("action", PIPELINE_ACTIONS)
-def test_each_action_of_a_pipeline_tells_what_was_left_out(server, tmp_path, action):
+def test_every_pipeline_action_warns_about_skipped_records(server, tmp_path, action):
     items = server.read(PRICES, options=SKIP).map(int)
     text = only_warning(lambda: PIPELINE_ACTIONS[action](items, tmp_path / "out"))
     assert text.startswith("137 bad records were skipped")
@@ -69,20 +69,20 @@ def test_each_action_of_a_pipeline_tells_what_was_left_out(server, tmp_path, act
 
 
 @pytest.mark.parametrize("action", JOB_ACTIONS)
-def test_each_way_to_a_jobs_results_tells_what_was_left_out(server, tmp_path, action):
+def test_every_result_accessor_warns_about_skipped_records(server, tmp_path, action):
     job = server.startup(PRICES, to_pair, reducers.sum, options=SKIP)
     text = only_warning(lambda: JOB_ACTIONS[action](job, tmp_path / "out"))
     assert text.startswith("137 bad records were skipped")
     assert server.record(job.id).warnings == (text,)
 
 
-def test_a_job_that_reads_another_tells_what_that_has_left_out(server):
+def test_downstream_job_warns_about_records_skipped_upstream(server):
     first = server.startup(PRICES, to_pair, reducers.sum, options=SKIP)
     assert only_warning(lambda: server.read(first).collect()).startswith("137 bad records")
 
 
 @pytest.mark.long
-def test_the_rounds_of_take_are_added_up(server):
+def test_take_sums_skipped_records_over_all_rounds(server):
     texts = iter(["x"] * 5000 + ["1"])
     items = server.read(texts, options=SKIP).map(int)
     assert only_warning(lambda: items.take(1)).startswith("5,000 bad records were skipped")
@@ -90,7 +90,7 @@ def test_the_rounds_of_take_are_added_up(server):
 
 @pytest.mark.long
 @pytest.mark.parametrize("cache", [False, True])
-def test_the_most_frequent_error_need_not_be_among_the_first(server, cache):
+def test_most_frequent_error_is_computed_over_all_bad_records(server, cache):
     options = Options(on_bad_record="skip", cache=cache)
     items = server.read(["x"] * 120 + [None] * 300 + ["1"], options=options).map(int).distinct()
     for _ in range(1 + cache):
@@ -98,7 +98,7 @@ def test_the_most_frequent_error_need_not_be_among_the_first(server, cache):
 
 
 @pytest.mark.long
-def test_if_everything_has_failed_that_is_said_first(server):
+def test_warning_starts_with_notice_if_every_record_failed(server):
     def job(*functions, **limits):
         options = Options(on_bad_record="skip", **limits)
         return server.startup(["a", "b"], *functions, options=options).result
@@ -121,7 +121,7 @@ def test_if_everything_has_failed_that_is_said_first(server):
 
 
 @pytest.mark.long
-def test_a_filter_makes_it_an_exception_and_the_bad_records_stay_available(server):
+def test_bad_records_stay_available_when_warning_is_raised_as_error(server):
     job = server.read(PRICES, options=SKIP).map(int).start()
     with warnings.catch_warnings():
         warnings.simplefilter("error", MapReduceWarning)
@@ -134,7 +134,7 @@ def test_a_filter_makes_it_an_exception_and_the_bad_records_stay_available(serve
 
 @pytest.mark.long
 @pytest.mark.parametrize("cache", [False, True])
-def test_a_warning_of_many_tasks_is_raised_once(server, tmp_path, cache):
+def test_same_warning_from_many_tasks_is_raised_once(server, tmp_path, cache):
     for number in range(5):
         (tmp_path / f"{number}.csv").write_text(f'n,title\n{number},"Help\n2,b\n3,Disc 7"\n')
     rows = server.read(Csv(tmp_path / "*.csv"), options=Options(cache=cache))
@@ -145,7 +145,7 @@ def test_a_warning_of_many_tasks_is_raised_once(server, tmp_path, cache):
         assert server.record(job.id).warnings == (text,)
 
 
-def test_a_warning_of_the_submission_is_raised_once_and_recorded(server, tmp_path):
+def test_submission_warning_is_raised_once_and_recorded(server, tmp_path):
     (tmp_path / "a.txt").write_text("a\n")
     names, jobs = [str(tmp_path / "a.txt")], []
 
@@ -164,7 +164,7 @@ def test_a_warning_of_the_submission_is_raised_once_and_recorded(server, tmp_pat
         assert text in str(record)
 
 
-def test_a_notebook_shows_it_above_the_results(server):
+def test_notebook_card_shows_skipped_records_warning(server):
     job = server.read(PRICES, options=SKIP).map(int).start()
     job.bad_records()
     card = JobCard(job.name, "", job._monitor.status, job._preview, ())

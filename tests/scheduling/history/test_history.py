@@ -88,7 +88,7 @@ def numbers(store: History) -> list[int]:
     return [number for page in pages(store) for number in page]
 
 
-def test_a_past_job_is_read_back_unchanged(tmp_path: Path) -> None:
+def test_history_entry_round_trips(tmp_path: Path) -> None:
     bad = BadRecord("line 3", "\x1b[2J", "ValueError: <b>")
     kept = msgspec.structs.replace(
         job(1, name="a\nb\x00"),
@@ -100,7 +100,7 @@ def test_a_past_job_is_read_back_unchanged(tmp_path: Path) -> None:
     assert [*map(decode_entry, reply.lines)] == [kept]
 
 
-def test_the_history_has_one_end_of_a_job(tmp_path: Path) -> None:
+def test_has_matches_only_entry_with_same_epoch_and_end_time(tmp_path: Path) -> None:
     kept = job(1)
     past = history(tmp_path)
     assert not past.has(kept)
@@ -110,7 +110,7 @@ def test_the_history_has_one_end_of_a_job(tmp_path: Path) -> None:
     assert not past.has(msgspec.structs.replace(kept, ended_at_s=kept.ended_at_s + 1))
 
 
-def test_processes_share_a_folder(tmp_path: Path) -> None:
+def test_stores_sharing_folder_see_each_others_entries(tmp_path: Path) -> None:
     entry, other = history(tmp_path), history(tmp_path)
     for number in range(6):
         (entry, other)[number % 2].note(job(number))
@@ -119,7 +119,7 @@ def test_processes_share_a_folder(tmp_path: Path) -> None:
     assert (tmp_path / CURRENT_FILE).read_bytes().count(b"words") == 6
 
 
-def test_the_latest_are_kept_in_files_that_stay_small(tmp_path: Path) -> None:
+def test_rotation_keeps_latest_jobs_and_bounds_file_size(tmp_path: Path) -> None:
     store = history(tmp_path, jobs_max=10)
     for number in range(95):
         store.note(job(number))
@@ -131,7 +131,7 @@ def test_the_latest_are_kept_in_files_that_stay_small(tmp_path: Path) -> None:
     assert not store.get_lines(GetPastJobs((f"{0:064x}",))).lines
 
 
-def test_a_script_does_not_read_a_long_history_to_add_a_line(
+def test_appending_entry_does_not_usually_read_whole_history(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     history(tmp_path, jobs_max=1000).add([encode_entry(job(number)) for number in range(900)])
@@ -152,14 +152,14 @@ def test_a_script_does_not_read_a_long_history_to_add_a_line(
     assert read_bytes < scripts * size_bytes / 2
 
 
-def test_jobs_are_forgotten_in_time(tmp_path: Path) -> None:
+def test_entries_expire_after_retention_period(tmp_path: Path) -> None:
     store = history(tmp_path, days_max=2)
     store.note(job(1, NOW_S - 3 * DAY_S))
     store.note(job(2, NOW_S - DAY_S))
     assert numbers(store) == [2]
 
 
-def test_a_file_whose_jobs_are_old_is_replaced(tmp_path: Path) -> None:
+def test_file_with_expired_entries_is_rotated(tmp_path: Path) -> None:
     history(tmp_path).note(job(1, NOW_S - 3 * DAY_S))
     later = history(tmp_path, days_max=2)
     later.note(job(2))
@@ -168,7 +168,7 @@ def test_a_file_whose_jobs_are_old_is_replaced(tmp_path: Path) -> None:
     assert numbers(later) == [3, 2]
 
 
-def test_a_torn_line_spoils_no_other(tmp_path: Path) -> None:
+def test_truncated_line_does_not_affect_other_entries(tmp_path: Path) -> None:
     history(tmp_path).note(job(1))
     with open(tmp_path / CURRENT_FILE, "ab") as file:
         file.write(b"\n" + encode_entry(job(2))[:90])
@@ -176,7 +176,7 @@ def test_a_torn_line_spoils_no_other(tmp_path: Path) -> None:
     assert numbers(history(tmp_path)) == [3, 1]
 
 
-def test_ten_thousand_are_listed_in_bounded_answers(tmp_path: Path) -> None:
+def test_large_history_is_listed_in_bounded_pages(tmp_path: Path) -> None:
     store = history(tmp_path)
     store.add([encode_entry(job(number)) for number in range(10_100)])
     result = pages(store)
@@ -185,7 +185,7 @@ def test_ten_thousand_are_listed_in_bounded_answers(tmp_path: Path) -> None:
     assert pages(store, f"{4095:064x}"[:-1]) == [[*range(4095, 4079, -1)]]
 
 
-def test_a_folder_that_cannot_be_created_raises_nothing(
+def test_folder_creation_failure_logs_single_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "file").touch()
@@ -196,7 +196,7 @@ def test_a_folder_that_cannot_be_created_raises_nothing(
     assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
-def test_none_are_kept_where_none_are_wanted(tmp_path: Path) -> None:
+def test_zero_job_limit_disables_history(tmp_path: Path) -> None:
     store = history(tmp_path / "history", jobs_max=0)
     assert store.note(job(1)) == b""
     assert numbers(store) == []
@@ -204,7 +204,7 @@ def test_none_are_kept_where_none_are_wanted(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("later", [False, True])
-def test_nothing_is_written_after_the_end(tmp_path: Path, later: bool) -> None:
+def test_nothing_is_written_after_close(tmp_path: Path, later: bool) -> None:
     closed = history(tmp_path / "history", later=later)
     closed.close()
     closed.note(job(1))
@@ -213,7 +213,7 @@ def test_nothing_is_written_after_the_end(tmp_path: Path, later: bool) -> None:
     assert not (tmp_path / "history").exists()
 
 
-def test_a_job_that_ends_while_python_3_12_exits_is_written(
+def test_job_finishing_during_python_3_12_shutdown_is_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def start_no_thread(*_: object) -> None:
@@ -227,7 +227,7 @@ def test_a_job_that_ends_while_python_3_12_exits_is_written(
     assert numbers(history(tmp_path)) == [1]
 
 
-def test_a_past_job_written_later_is_readable_at_once_and_after_closing(tmp_path: Path) -> None:
+def test_deferred_entry_is_readable_immediately_and_after_close(tmp_path: Path) -> None:
     store = history(tmp_path, later=True)
     assert store.note(job(1)) == b""
     assert numbers(store) == [1]
@@ -236,7 +236,7 @@ def test_a_past_job_written_later_is_readable_at_once_and_after_closing(tmp_path
     assert numbers(history(tmp_path)) == [2, 1]
 
 
-def test_a_job_that_ends_while_others_are_written_is_written_before_the_end(tmp_path: Path) -> None:
+def test_entry_added_during_background_write_is_flushed_on_close(tmp_path: Path) -> None:
     store = history(tmp_path, later=True)
     append = store._append
 
@@ -253,14 +253,14 @@ def test_a_job_that_ends_while_others_are_written_is_written_before_the_end(tmp_
     store.close()
 
 
-def test_a_job_that_is_added_twice_is_written_once(tmp_path: Path) -> None:
+def test_duplicate_entry_is_written_once(tmp_path: Path) -> None:
     store = history(tmp_path)
     for _ in range(2):
         store.add([encode_entry(job(1))])
     assert (tmp_path / CURRENT_FILE).read_bytes().count(b'"words"') == 1
 
 
-def test_a_past_job_written_later_is_written_even_without_a_request(tmp_path: Path) -> None:
+def test_deferred_entry_is_written_in_background_without_read_or_close(tmp_path: Path) -> None:
     store, written = history(tmp_path, later=True), threading.Event()
     append = store._append
 
@@ -276,7 +276,7 @@ def test_a_past_job_written_later_is_written_even_without_a_request(tmp_path: Pa
 
 
 @pytest.mark.parametrize("text", ["a", "\x00", "ä", '"'])
-def test_the_line_of_a_past_job_is_short_however_long_its_texts_are(text: str) -> None:
+def test_entry_size_is_bounded_despite_long_strings(text: str) -> None:
     long = text * 50_000
     bad = BadRecord(long[:200], long[:200], long[:500])
     full = msgspec.structs.replace(
@@ -297,7 +297,7 @@ def members(count: int) -> list[Member]:
     return [Member(Address("node", port), 1) for port in range(1, count + 1)]
 
 
-def test_a_node_that_was_away_fetches_each_missed_job_once(tmp_path: Path) -> None:
+def test_returning_node_fetches_each_missed_entry_once(tmp_path: Path) -> None:
     there, here = history(tmp_path / "there"), history(tmp_path / "here")
     there.add([encode_entry(job(number)) for number in range(1200)])
     here.note(job(7))
@@ -325,7 +325,7 @@ def test_a_node_that_was_away_fetches_each_missed_job_once(tmp_path: Path) -> No
     )
 
 
-def test_a_node_asks_the_others_in_turn_and_less_often_without_news(tmp_path: Path) -> None:
+def test_gossip_polls_peers_in_turn_and_slows_down_without_updates(tmp_path: Path) -> None:
     there, here = history(tmp_path / "there"), history(tmp_path / "here")
     there.note(job(1))
     ring = members(3)
@@ -350,7 +350,9 @@ def test_a_node_asks_the_others_in_turn_and_less_often_without_news(tmp_path: Pa
 
 
 @pytest.mark.parametrize(("count", "most"), [(1, 0), (2, 1), (5, 3), (100, 7)])
-def test_news_reach_a_ring_by_its_fingers(count: int, most: int) -> None:
+def test_gossip_along_fingers_reaches_whole_ring_in_logarithmic_rounds(
+    count: int, most: int
+) -> None:
     ring = members(count)
     fewest = {ring[0]}
     rounds = 0
@@ -368,7 +370,7 @@ def pipeline(number: int, stage_name: str) -> PastJob:
 
 
 @pytest.mark.parametrize("letter", ["x", "𝔵", "\0"])
-def test_a_pipeline_with_many_long_names_keeps_its_stages_and_its_error(letter: str) -> None:
+def test_entry_with_many_long_stage_names_keeps_stages_and_error(letter: str) -> None:
     failure = Failure("MapError", "why " * 200)
     line = encode_entry(msgspec.structs.replace(pipeline(1, letter * 80), failure=failure))
     kept = decode_entry(line)
@@ -378,17 +380,17 @@ def test_a_pipeline_with_many_long_names_keeps_its_stages_and_its_error(letter: 
     assert kept.progress.stages[0].name.startswith(letter)
 
 
-def test_a_command_that_is_too_long_is_left_out() -> None:
+def test_overlong_command_is_omitted() -> None:
     long = msgspec.structs.replace(job(1), command="x" * PAST_BYTES_MAX)
     assert decode_entry(encode_entry(long)) == job(1)
 
 
-def test_the_names_of_stages_are_stored_without_secrets() -> None:
+def test_secrets_are_redacted_from_stage_names() -> None:
     stored = without_secrets(pipeline(1, "count_by('https://me:hunter2@host/a?b=c')"))
     assert stored.progress.stages[0].name == "count_by('https://host/a?…')"
 
 
-def test_pages_of_long_pipelines_are_short(tmp_path: Path) -> None:
+def test_page_size_is_bounded_by_total_stage_count(tmp_path: Path) -> None:
     kept = history(tmp_path)
     for number in range(20):
         kept.note(pipeline(number, "map"))
@@ -397,7 +399,7 @@ def test_pages_of_long_pipelines_are_short(tmp_path: Path) -> None:
     assert len(page.lines) * STAGES_MAX == LISTED_STAGES_MAX
 
 
-def test_only_a_provisional_end_is_replaced(tmp_path):
+def test_only_provisional_entry_can_be_replaced(tmp_path):
     def end_at(at_s, failure=None):
         return msgspec.structs.replace(job(1, NOW_S + at_s), failure=failure)
 

@@ -17,7 +17,7 @@ def start() -> FakeCluster:
     return cluster
 
 
-def test_a_later_master_avoids_the_node_too():
+def test_new_master_also_avoids_node_with_missing_packages():
     cluster = start()
     cluster.take_all()
     cluster.take_over()
@@ -26,7 +26,7 @@ def test_a_later_master_avoids_the_node_too():
     assert {start.node for start in cluster.all_starts} == {FULL}
 
 
-def test_a_job_whose_only_fit_node_is_gone_says_why_it_fails():
+def test_job_fails_with_reason_if_only_node_with_packages_is_lost():
     cluster = start()
     cluster.crash(FULL)
     cluster.wait(120)

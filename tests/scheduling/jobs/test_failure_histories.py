@@ -35,7 +35,7 @@ def starts_of(cluster, task=0):
 
 
 @pytest.mark.parametrize("splits", [1, 3])
-def test_a_failure_before_the_takeover_counts_after_it(splits):
+def test_recorded_failure_still_counts_after_takeover(splits):
     cluster = cluster_of(splits, attempts_max=10)
     fail(cluster, failed_at("map", 7))
     write_all(cluster)
@@ -45,7 +45,7 @@ def test_a_failure_before_the_takeover_counts_after_it(splits):
     assert "The same happened in attempt 1 on" in cluster.ending.failure.message
 
 
-def test_a_new_master_confirms_an_unrecorded_failure_again():
+def test_unrecorded_failure_does_not_count_after_takeover():
     cluster = cluster_of(attempts_max=10)
     fail(cluster, failed_at("map", 7))
     for node in cluster.nodes.values():
@@ -57,7 +57,7 @@ def test_a_new_master_confirms_an_unrecorded_failure_again():
     assert cluster.ending.failure
 
 
-def test_the_next_master_also_traces_records_and_avoids_the_same_nodes():
+def test_new_master_keeps_record_tracing_and_avoids_failed_nodes():
     cluster = cluster_of(attempts_max=10)
     where = starts_of(cluster)[0].node
     fail(cluster, died())
@@ -71,7 +71,7 @@ def test_the_next_master_also_traces_records_and_avoids_the_same_nodes():
     assert last.attempt.epoch == attempt.epoch + 1
 
 
-def test_a_record_that_kills_its_worker_is_left_out_by_the_next_master_too():
+def test_new_master_also_skips_record_that_crashed_worker():
     cluster = cluster_of(rules=ANY)
     fail(cluster, failed_at("map", 7, "SIGSEGV", sure=True))
     write_all(cluster)
@@ -82,7 +82,7 @@ def test_a_record_that_kills_its_worker_is_left_out_by_the_next_master_too():
     assert known.position == 7
 
 
-def test_it_is_known_also_where_the_task_was_done_and_its_output_is_lost():
+def test_bad_record_is_remembered_after_output_loss_and_takeover():
     cluster = cluster_of(rules=ANY)
     fail(cluster, failed_at("map", 7, "SIGSEGV", sure=True))
     at, attempt = next(one for one in cluster.running() if one[1].task == 0)
@@ -94,7 +94,7 @@ def test_it_is_known_also_where_the_task_was_done_and_its_output_is_lost():
     assert known.position == 7
 
 
-def test_a_failure_that_is_reported_to_both_masters_counts_once():
+def test_failure_reported_to_both_masters_counts_once():
     cluster = cluster_of(attempts_max=10)
     at, attempt = next(one for one in cluster.running() if one[1].task == 0)
     work = cluster.nodes[at].running[attempt]
@@ -111,7 +111,7 @@ def test_a_failure_that_is_reported_to_both_masters_counts_once():
     cluster.check_result()
 
 
-def test_failure_histories_delay_no_task():
+def test_failure_history_is_committed_in_same_batch_as_results():
     cluster = cluster_of(2)
     cluster.writes_at_once = False
     fail(cluster, died())
@@ -123,7 +123,7 @@ def test_failure_histories_delay_no_task():
 
 
 @pytest.mark.long
-def test_a_shard_stays_small_whatever_fails():
+def test_shard_size_is_bounded_despite_many_failures():
     cluster = cluster_of(200, rules=ANY, slots=100, attempts_max=10)
     long = failed_at("map", 7, "ValueError")
     bad = msgspec.structs.replace(long.suspect.bad, record="x" * 1000)

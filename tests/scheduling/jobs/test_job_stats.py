@@ -48,7 +48,7 @@ def figures(cluster):
     return cluster.scheduler.figures()
 
 
-def test_sums_are_of_the_tasks_that_count_and_the_end_has_them():
+def test_final_stats_aggregate_committed_tasks():
     cluster = cluster_of(map(items, range(4)), member(1), member(2))
     cluster.take_all()
     for task in range(4):
@@ -72,7 +72,7 @@ def test_sums_are_of_the_tasks_that_count_and_the_end_has_them():
     assert (result.attempts, result.repeated) == (4 + result.reduce_s.count, 0)
 
 
-def test_a_task_that_runs_again_counts_once_and_all_its_attempts_are_counted():
+def test_rerun_task_counts_once_but_all_attempts_are_counted():
     cluster = cluster_of(map(items, range(4)), member(1), member(2))
     cluster.take_all()
     end_map(cluster, 1)
@@ -86,7 +86,7 @@ def test_a_task_that_runs_again_counts_once_and_all_its_attempts_are_counted():
     assert again.attempts == again.repeated + 4 + again.reduce_s.count
 
 
-def test_the_next_master_knows_the_same():
+def test_stats_survive_takeover():
     cluster = cluster_of(map(items, range(4)), member(1), member(2))
     cluster.take_all()
     for task in (0, 2, 3):
@@ -103,7 +103,7 @@ def test_the_next_master_knows_the_same():
 
 
 @pytest.mark.parametrize(("name", "stored"), [("job/input/0", 750), ("another/result/0", 50)])
-def test_only_blocks_of_the_job_itself_count_as_stored(name, stored):
+def test_stored_bytes_include_only_blocks_owned_by_job(name, stored):
     whole = BlockItems(BlockRef(name, 700, b""), 10, 0, False)
     cluster = cluster_of([whole], member(1))
     cluster.take_all()
@@ -117,7 +117,7 @@ def test_only_blocks_of_the_job_itself_count_as_stored(name, stored):
     assert result.reduce_s.count == result.shuffled_bytes == 0
 
 
-def test_the_room_for_a_stage_is_that_of_its_input_its_shuffle_and_its_results():
+def test_disk_space_estimate_covers_input_shuffle_and_results():
     spec = job(BlockItems(BlockRef("job/input/0", 700, b""), 10, 0, False))
     mapping = Figures(stored_bytes=700, shuffle_moved_bytes=100, nodes=8)
     assert estimate_disk_usage(spec, mapping, Progress("map", 1, 4), 5) == 5 * 700 + 400
@@ -126,7 +126,7 @@ def test_the_room_for_a_stage_is_that_of_its_input_its_shuffle_and_its_results()
 
 
 @pytest.mark.parametrize("is_full", [True, False])
-def test_a_job_that_full_disks_have_ended_says_how_much_room_it_needs(is_full):
+def test_full_disk_failure_reports_required_space(is_full):
     reason = describe_full_disk(Path("data"), 200 << 20, 256 << 20, 0) if is_full else "no answer"
     whole = BlockItems(BlockRef("job/input/0", 70 << 20, b""), 10, 0, False)
     cluster = cluster_of([whole], member(1), member(2))
@@ -142,7 +142,7 @@ def test_a_job_that_full_disks_have_ended_says_how_much_room_it_needs(is_full):
 
 
 @given(st.lists(st.integers(0, 10**12)))
-def test_spread(values):
+def test_spread_reports_count_total_median_and_maximum(values):
     result = spread(values)
     assert (result.count, result.total) == (len(values), sum(values))
     if values:

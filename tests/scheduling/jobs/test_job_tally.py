@@ -19,7 +19,7 @@ tallies = st.builds(
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), tallies), max_size=30))
-def test_the_sums_are_those_of_the_tasks_that_are_in_it(steps):
+def test_totals_stay_correct_as_tasks_are_added_and_removed(steps):
     job, inside = JobTally(), {}
     for task, tally in steps:  # in, and out again when its turn comes once more
         if task in inside:
@@ -35,7 +35,7 @@ def test_the_sums_are_those_of_the_tasks_that_are_in_it(steps):
         assert job.keys_skipped == sum(told.keys_skipped for told, _ in inside.values())
 
 
-def test_records_are_shown_in_the_order_of_tasks():
+def test_skipped_records_are_listed_in_task_order():
     job = JobTally()
     job.add("map", 7, Tally(records_skipped=2, skipped=records("h1", "h2")))
     job.add("reduce", 0, Tally(keys_skipped=1, skipped=records("k")))
@@ -44,7 +44,7 @@ def test_records_are_shown_in_the_order_of_tasks():
     assert job.skipped == 4
 
 
-def test_only_so_many_records_are_kept_and_all_are_counted():
+def test_skipped_record_list_is_capped_but_count_is_exact():
     job = JobTally()
     many = records(*map(str, range(BAD_RECORDS_KEPT_MAX)))
     first = job.add("map", 1, Tally(records_skipped=1, skipped=records("first")))
@@ -57,7 +57,7 @@ def test_only_so_many_records_are_kept_and_all_are_counted():
     assert job.shown().skipped[-1].where == "again"
 
 
-def test_names_and_counts_have_bounds():
+def test_too_many_counters_or_counter_overflow_is_reported():
     job = JobTally()
     for task in range(COUNTERS_MAX):
         job.add("map", task, Tally(((f"c{task}", 1),)))

@@ -26,7 +26,7 @@ GIB = 1 << 30
 sizes_drawn = st.lists(st.one_of(st.just(0), st.integers(0, 9), st.integers(0, 10**9)), max_size=40)
 
 
-def test_the_first_tasks_of_a_job_are_those_of_the_first_splits():
+def test_map_tasks_are_selected_by_split_range():
     ledger = Ledger()
     ledger.cut(job(items(0), items(10), items(20)))
     firsts = {
@@ -36,20 +36,20 @@ def test_the_first_tasks_of_a_job_are_those_of_the_first_splits():
     assert firsts == {(0, None): [0, 1, 2], (0, 2): [0, 1], (1, None): [1, 2], (1, 2): [1]}
 
 
-def test_partitions_outnumber_the_slots_and_grow_with_the_input():
+def test_partition_count_exceeds_slots_and_grows_with_input():
     small, large = partitions_for(10, 4, MIB), partitions_for(1000, 4, 10 * GIB)
     assert 4 * 4 <= small < large <= PARTITIONS_MAX
 
 
 @given(st.integers(2, 10**6), st.integers(1, 10**5), st.integers(0, 1 << 50))
-def test_partitions_are_bounded(splits, slots, input_bytes):
+def test_partition_count_is_bounded(splits, slots, input_bytes):
     partitions = partitions_for(splits, slots, input_bytes)
     assert 1 <= partitions <= PARTITIONS_MAX
     assert partitions * splits <= CELLS_MAX
 
 
 @given(st.integers(0, 1 << 30), st.integers(1, 10**5), st.integers(0, 1 << 50))
-def test_a_cut_made_by_a_client_is_accepted(splits, slots, input_bytes):
+def test_partition_count_chosen_by_client_passes_validation(splits, slots, input_bytes):
     check_partition_count(splits, partitions_for(splits, slots, input_bytes))
 
 
@@ -57,38 +57,38 @@ def test_a_cut_made_by_a_client_is_accepted(splits, slots, input_bytes):
     ("splits", "partitions"),
     [(2, 0), (2, -1), (1, PARTITIONS_MAX + 1), (2, 1 << 40), (CELLS_MAX, 2)],
 )
-def test_a_cut_with_too_many_partitions_or_none_is_refused(splits, partitions):
+def test_zero_or_excessive_partition_count_is_rejected(splits, partitions):
     with pytest.raises(ProtocolError, match="partitions"):
         check_partition_count(splits, partitions)
 
 
-def test_few_bytes_are_one_reduce_task_whatever_the_slots():
+def test_tiny_shuffle_gets_one_reduce_task_regardless_of_slots():
     assert reduce_tasks_max(1000, 500) == 1
 
 
-def test_reduce_tasks_are_a_few_for_each_slot():
+def test_large_shuffle_gets_two_to_four_reduce_tasks_per_slot():
     assert [reduce_tasks_max(mib << 20, 4) for mib in (16, 95, 96, 128, 1024)] == [8, 8, 12, 16, 16]
 
 
-def test_many_map_outputs_do_not_get_more_reduce_tasks():
+def test_many_map_outputs_lower_reduce_task_count():
     assert [reduce_tasks_max(GIB, 4, maps) for maps in (256, 257, 10_000)] == [16, 12, 8]
 
 
-def test_the_reduce_can_be_planned_while_no_node_has_a_slot():
+def test_reduce_can_be_planned_with_zero_slots():
     assert reduce_tasks_max(GIB, 0) == GIB // REDUCE_TASK_BYTES_MAX
 
 
-def test_no_slot_waits_for_the_second_task_of_another():
+def test_reduce_task_count_above_slots_is_multiple_of_slots():
     counts = [reduce_tasks_max(tasks * REDUCE_TASK_BYTES_MIN, 4) for tasks in range(1, 10)]
     assert counts == [1, 2, 3, 4, 4, 4, 4, 8, 8]
 
 
-def test_no_reduce_task_is_huge_only_because_slots_are_few():
+def test_reduce_task_size_is_bounded_even_with_few_slots():
     assert reduce_tasks_max(100 * GIB, 1) == 100 * GIB // REDUCE_TASK_BYTES_MAX
 
 
 @given(sizes_drawn, st.integers(1, 12))
-def test_ranges_follow_one_another_and_leave_nothing_out(sizes, tasks_max):
+def test_partition_ranges_are_contiguous_and_complete(sizes, tasks_max):
     ranges = group_partitions(sizes, tasks_max)
     if not any(sizes):
         assert ranges == ()
@@ -101,7 +101,7 @@ def test_ranges_follow_one_another_and_leave_nothing_out(sizes, tasks_max):
 
 
 @given(st.lists(st.integers(0, 30), min_size=1, max_size=9), st.integers(1, 9))
-def test_no_other_cut_has_a_smaller_largest_range(sizes, tasks_max):
+def test_grouping_minimizes_largest_range(sizes, tasks_max):
     """Against every way to cut; a range with a single partition that has bytes can't be cut."""
 
     def cost(cuts):
@@ -120,6 +120,6 @@ def test_no_other_cut_has_a_smaller_largest_range(sizes, tasks_max):
     assert cost([first for first, _ in ranges[1:]]) == best
 
 
-def test_a_hot_partition_stands_alone_and_the_rest_is_even():
+def test_hot_partition_is_isolated_and_other_ranges_are_balanced():
     sizes = [10] * 8 + [1000] + [10] * 8
     assert group_partitions(sizes, 5) == ((0, 4), (4, 8), (8, 9), (9, 13), (13, 17))

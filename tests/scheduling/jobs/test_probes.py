@@ -60,7 +60,7 @@ def finish(cluster):
 
 
 @pytest.mark.parametrize("splits", [1, 2])
-def test_the_first_output_counts_when_every_node_has_confirmed_its_records(splits):
+def test_output_is_committed_after_all_nodes_confirm_its_bad_records(splits):
     cluster = cluster_of(splits)
     first = end_with_doubts(cluster, 1, 2)
     end_probe(cluster)
@@ -72,7 +72,7 @@ def test_the_first_output_counts_when_every_node_has_confirmed_its_records(split
     finish(cluster)
 
 
-def test_one_probe_confirms_the_answers_of_a_server():
+def test_one_probe_confirms_remote_service_errors():
     cluster = cluster_of(nodes=NODES)
     first = end_with_doubts(cluster, 1, 2, is_local=False)
     end_probe(cluster, replace(BOTH, is_local=False))
@@ -80,7 +80,7 @@ def test_one_probe_confirms_the_answers_of_a_server():
 
 
 @pytest.mark.parametrize("outcome", [Probed(), Probed((101,), True), died()])
-def test_the_task_runs_on_the_node_whose_probe_has_not_confirmed_all(outcome):
+def test_task_reruns_on_node_whose_probe_did_not_confirm_all_failures(outcome):
     cluster = cluster_of(nodes=NODES)
     end_with_doubts(cluster, 1, 2)
     probe = end_probe(cluster, outcome)
@@ -90,7 +90,7 @@ def test_the_task_runs_on_the_node_whose_probe_has_not_confirmed_all(outcome):
     assert winner(cluster) == again.attempt
 
 
-def test_the_output_of_a_second_node_is_held_for_the_remaining_nodes():
+def test_output_of_rerun_waits_for_probes_on_remaining_nodes():
     cluster = cluster_of()
     end_with_doubts(cluster, 1, 2)
     end_probe(cluster, Probed())
@@ -100,7 +100,7 @@ def test_the_output_of_a_second_node_is_held_for_the_remaining_nodes():
     assert winner(cluster) == second.attempt
 
 
-def test_an_output_is_dropped_if_another_node_has_mapped_one_of_its_doubtful_records():
+def test_output_is_dropped_if_another_node_processed_its_failed_record():
     cluster = cluster_of()
     end_with_doubts(cluster, 1)
     end_probe(cluster, Probed())
@@ -109,7 +109,7 @@ def test_an_output_is_dropped_if_another_node_has_mapped_one_of_its_doubtful_rec
     assert probes(cluster) == [(), (1,), (), ()]
 
 
-def test_the_task_runs_again_if_the_node_of_the_held_output_is_lost():
+def test_task_reruns_if_node_with_unconfirmed_output_is_lost():
     cluster = cluster_of()
     cluster.crash(end_with_doubts(cluster, 1, 2).node)
     end_probe(cluster)
@@ -119,7 +119,7 @@ def test_the_task_runs_again_if_the_node_of_the_held_output_is_lost():
     finish(cluster)
 
 
-def test_a_new_master_does_not_commit_an_unconfirmed_output():
+def test_new_master_does_not_commit_unconfirmed_output():
     cluster = cluster_of()
     first = end_with_doubts(cluster, 1, 2)
     cluster.take_over()
@@ -134,7 +134,7 @@ def test_a_new_master_does_not_commit_an_unconfirmed_output():
     finish(cluster)
 
 
-def test_an_unconfirmed_output_is_dropped_if_another_attempt_is_in_flight():
+def test_unconfirmed_output_is_dropped_if_another_attempt_is_in_flight():
     cluster = cluster_of()
     first = end_with_doubts(cluster, 1, 2)
     cluster.take_over()
@@ -145,6 +145,6 @@ def test_an_unconfirmed_output_is_dropped_if_another_attempt_is_in_flight():
     assert winner(cluster) != first.attempt
 
 
-def test_a_single_node_is_also_asked_to_keep_an_unconfirmed_output():
+def test_unconfirmed_output_is_retained_even_in_single_node_cluster():
     assert starts(cluster_of(nodes=NODES[:1]))[0].skipping.keeps_output
     assert starts(cluster_of())[0].skipping.keeps_output

@@ -30,7 +30,7 @@ SOURCES = st.builds(
 
 
 @given(st.lists(SOURCES, max_size=8))
-def test_the_sources_are_those_that_were_given(sources):
+def test_reduce_work_preserves_sources_and_round_trips(sources):
     work = ReduceWork.of(2, 5, 9, iter(sources))
     assert work.sources == tuple(sources)
     assert (work.first_partition, work.last_partition, work.partitions) == (2, 5, 9)
@@ -39,14 +39,14 @@ def test_the_sources_are_those_that_were_given(sources):
     assert msgspec.msgpack.decode(encoded, type=ReduceWork) == work
 
 
-def test_a_row_of_a_node_that_is_not_named_is_no_message():
+def test_source_with_invalid_node_index_is_rejected():
     for place in (-1, 1):
         with pytest.raises(ValueError, match="missing from the list"):
             ReduceWork(0, 1, 1, "", (Address("a", 1),), ((place, "x", 0, 1),))
 
 
 @pytest.mark.long
-def test_the_outputs_of_a_hundred_thousand_map_tasks_fit_a_message():
+def test_hundred_thousand_map_outputs_fit_in_one_message():
     job_id = "f" * 64
     nodes = [Address(f"10.1.{n // 250}.{n % 250}", 9000) for n in range(1000)]
     sources = [

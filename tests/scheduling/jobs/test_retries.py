@@ -62,7 +62,7 @@ def timeout(suspect=None):
     return Failed(Failure("TaskTimeoutError", "too long"), retry=True, suspect=suspect)
 
 
-def test_an_exception_is_tried_again_once_elsewhere_with_tracing():
+def test_exception_is_retried_on_another_node_with_tracing():
     cluster = cluster_of()
     fail(cluster, failed_at("map", 7))
     first, second = starts_of(cluster)
@@ -73,7 +73,7 @@ def test_an_exception_is_tried_again_once_elsewhere_with_tracing():
     cluster.check_result()
 
 
-def test_the_same_exception_at_the_same_record_fails_the_job():
+def test_repeated_exception_at_same_record_fails_job():
     cluster = cluster_of(attempts_max=10)
     fail(cluster, failed_at("map", 7))
     first = starts_of(cluster)[0]
@@ -89,7 +89,7 @@ def test_the_same_exception_at_the_same_record_fails_the_job():
 @pytest.mark.parametrize(
     "other", [failed_at("map", 8), failed_at("map", 7, "KeyError"), failed_at("reduce", 7), died()]
 )
-def test_different_failures_are_retried_up_to_the_limit(other):
+def test_different_failures_are_retried_up_to_attempt_limit(other):
     cluster = cluster_of(attempts_max=3)
     fail(cluster, failed_at("map", 7))
     fail(cluster, other)
@@ -98,7 +98,7 @@ def test_different_failures_are_retried_up_to_the_limit(other):
     assert "the last of 3 failed attempts" in failure_of(cluster).message
 
 
-def test_temporary_failures_at_one_record_are_retried_up_to_the_limit():
+def test_transient_failures_at_same_record_are_retried_up_to_attempt_limit():
     cluster = cluster_of(attempts_max=3)
     fail(cluster, failed_at("map", 7, ""))
     fail(cluster, failed_at("map", 7, ""))
@@ -107,7 +107,7 @@ def test_temporary_failures_at_one_record_are_retried_up_to_the_limit():
     assert "the last of 3 failed attempts" in failure_of(cluster).message
 
 
-def test_out_of_time_is_tried_once_more():
+def test_timeout_is_retried_once():
     cluster = cluster_of(attempts_max=10)
     fail(cluster, timeout())
     assert cluster.ending is None
@@ -115,13 +115,13 @@ def test_out_of_time_is_tried_once_more():
     assert "The same happened in attempt 1" in failure_of(cluster).message
 
 
-def test_a_failure_that_is_certain_to_recur_ends_the_job_at_once():
+def test_non_retryable_failure_fails_job_immediately():
     cluster = cluster_of(rules=ANY)
     fail(cluster, raised())
     assert failure_of(cluster).message == "map raised ValueError"
 
 
-def test_a_record_that_surely_killed_its_process_is_left_out_by_the_next_attempt():
+def test_record_known_to_crash_worker_is_skipped_by_next_attempt():
     cluster = cluster_of(rules=ANY)
     fail(cluster, died())
     killer = failed_at("map", 7, "WorkerDiedError", sure=True)
@@ -135,7 +135,7 @@ def test_a_record_that_surely_killed_its_process_is_left_out_by_the_next_attempt
     assert (tally.records_skipped, tally.skipped) == (1, (killer.suspect.bad,))
 
 
-def test_each_of_many_killers_costs_one_attempt():
+def test_each_crashing_record_needs_one_extra_attempt():
     cluster = cluster_of(rules=ANY, attempts_max=2)
     fail(cluster, died())
     for position in range(50):
@@ -145,7 +145,7 @@ def test_each_of_many_killers_costs_one_attempt():
     assert cluster.scheduler.ledger.tally.records_skipped == 50
 
 
-def test_too_many_killers_of_one_task_are_enough():
+def test_too_many_crashing_records_in_one_task_fail_job():
     cluster = cluster_of(rules=ANY)
     for position in range(KNOWN_BAD_MAX):
         fail(cluster, failed_at("map", position, sure=True))
@@ -155,7 +155,7 @@ def test_too_many_killers_of_one_task_are_enough():
 
 
 @pytest.mark.parametrize("cause", ["", "WorkerDiedError"])
-def test_a_record_that_may_be_innocent_is_left_out_the_second_time(cause):
+def test_suspected_record_is_skipped_after_second_failure(cause):
     cluster = cluster_of(rules=ANY)
     fail(cluster, failed_at("map", 7, cause))
     assert starts_of(cluster)[-1].skipping == Skipping(has_other_nodes=True, keeps_output=True)
@@ -163,7 +163,7 @@ def test_a_record_that_may_be_innocent_is_left_out_the_second_time(cause):
     assert [known.position for known in starts_of(cluster)[-1].skipping.known] == [7]
 
 
-def test_a_record_that_ends_an_attempt_and_its_backup_counts_once():
+def test_record_failing_in_attempt_and_backup_is_counted_once():
     cluster = cluster_of(splits=1, rules=TaskRules(True, 1), timeout_s=10.0)
     for _ in range(6):
         cluster.tick(1.0)
@@ -178,7 +178,7 @@ def test_a_record_that_ends_an_attempt_and_its_backup_counts_once():
     assert cluster.scheduler.ledger.tally.records_skipped == 1
 
 
-def test_failures_are_forgotten_once_a_record_is_found():
+def test_failure_count_resets_when_bad_record_is_identified():
     cluster = cluster_of(rules=ANY, attempts_max=3)
     for position in range(10):
         fail(cluster, failed_at("map", position, ""))
@@ -188,7 +188,7 @@ def test_failures_are_forgotten_once_a_record_is_found():
     assert cluster.scheduler.ledger.tally.records_skipped == 10
 
 
-def test_failures_at_no_record_are_bounded_as_ever():
+def test_failures_without_known_record_still_fail_job_when_skipping_is_enabled():
     cluster = cluster_of(rules=ANY, attempts_max=3)
     for _ in range(3):
         fail(cluster, died())
@@ -203,7 +203,7 @@ def test_failures_at_no_record_are_bounded_as_ever():
     assert failure_of(cluster).kind == "TaskTimeoutError"
 
 
-def test_a_record_that_takes_too_long_is_left_out():
+def test_record_that_times_out_is_skipped():
     cluster = cluster_of(rules=ANY)
     fail(cluster, timeout())
     fail(cluster, timeout(failed_at("map", 3, sure=True).suspect))
@@ -212,7 +212,7 @@ def test_a_record_that_takes_too_long_is_left_out():
     cluster.check_result()
 
 
-def test_failures_before_a_division_do_not_count_against_the_rest():
+def test_failures_before_task_is_divided_do_not_count_against_remainder():
     cluster = cluster_of(splits=1, rules=ANY, nodes=(A,), attempts_max=2)
     fail(cluster, failed_at("map", 7, "WorkerDiedError"))
     attempt = cluster.all_starts[-1].attempt
@@ -237,7 +237,7 @@ def confirmed_in(cluster):
 
 
 @pytest.mark.parametrize("rules", [None, ANY])
-def test_a_task_reaches_the_only_node_that_can_run_it(rules):
+def test_task_is_retried_until_it_reaches_node_with_required_package(rules):
     cluster = cluster_of(rules=rules, nodes=MANY)
     for _ in MANY[1:]:
         fail(cluster, NO_PACKAGE)
@@ -246,7 +246,7 @@ def test_a_task_reaches_the_only_node_that_can_run_it(rules):
     cluster.check_result()
 
 
-def test_the_job_fails_and_names_the_nodes_if_none_can_run_a_task():
+def test_job_fails_and_lists_nodes_if_none_can_run_task():
     cluster = cluster_of(rules=ANY)
     for _ in range(5):
         fail(cluster, NO_PACKAGE)
@@ -256,7 +256,7 @@ def test_the_job_fails_and_names_the_nodes_if_none_can_run_a_task():
 
 
 @pytest.mark.parametrize("outcome", [NO_PACKAGE, doubts(1)])
-def test_a_task_waits_for_a_busy_node_that_has_not_tried_it(outcome):
+def test_retry_waits_for_busy_untried_node(outcome):
     cluster = cluster_of(splits=1, rules=ANY, nodes=(A, B))
     cluster.end_one("map", 0, outcome)
     second = cluster.starts.pop()
@@ -266,7 +266,7 @@ def test_a_task_waits_for_a_busy_node_that_has_not_tried_it(outcome):
     assert [start.node for start in cluster.starts] == [second.node]
 
 
-def test_only_records_that_fail_on_every_node_can_be_left_out():
+def test_only_records_that_fail_on_every_node_are_skipped():
     cluster = cluster_of(rules=ANY)
     fail(cluster, doubts(1, 2, 3))
     fail(cluster, doubts(2, 3, 4))
@@ -275,7 +275,7 @@ def test_only_records_that_fail_on_every_node_can_be_left_out():
     assert confirmed_in(cluster) == [(), (), (2, 3), (3,)]
 
 
-def test_a_record_that_crashes_only_one_node_is_not_left_out():
+def test_record_that_crashes_only_some_nodes_is_not_skipped():
     cluster = cluster_of(rules=ANY)
     for position in (8, 8, 2):
         crash = failed_at("map", position, "WorkerDiedError", sure=True)
@@ -284,13 +284,13 @@ def test_a_record_that_crashes_only_one_node_is_not_left_out():
     assert known == [[], [], [], [8]]
 
 
-def test_two_nodes_confirm_the_answers_of_a_server():
+def test_remote_service_errors_need_only_two_nodes_for_confirmation():
     cluster = cluster_of(rules=ANY, nodes=MANY)
     fail(cluster, doubts(5, 6, is_local=False))
     assert confirmed_in(cluster) == [(), (5, 6)]
 
 
-def test_a_node_without_the_package_does_not_delay_confirmation():
+def test_node_without_package_does_not_delay_confirmation():
     cluster = cluster_of(rules=ANY, nodes=(A, B))
     fail(cluster, doubts(5))
     fail(cluster, NO_PACKAGE)
@@ -298,14 +298,14 @@ def test_a_node_without_the_package_does_not_delay_confirmation():
     assert (last.node, last.skipping.confirmed) == (first.node, (5,))
 
 
-def test_the_job_fails_if_each_node_lacks_other_files():
+def test_job_fails_if_each_node_is_missing_different_files():
     cluster = cluster_of(rules=ANY, nodes=(A, B))
     for _ in range(6):
         fail(cluster, doubts(starts_of(cluster)[-1].node.address.port))
     assert failure_of(cluster).message.startswith("no file")
 
 
-def test_records_that_were_given_back_are_not_covered_by_the_evidence():
+def test_confirmed_failures_do_not_apply_to_requeued_records():
     cluster = cluster_of(splits=1, rules=ANY, nodes=(A,))
     fail(cluster, msgspec.structs.replace(doubts(1), rest=Rest(5, 10, 50, 0.0001, 0.0)))
     again = {start.attempt.first: start.skipping.confirmed for start in starts_of(cluster)[1:]}
@@ -326,7 +326,7 @@ def end_map(cluster, task, skipped):
     cluster.take_all()
 
 
-def test_attempts_get_how_many_may_still_be_left_out():
+def test_attempts_receive_remaining_skip_budget():
     cluster = cluster_of(splits=8, rules=TaskRules(True, 5), nodes=(A,))
     assert {start.skipping for start in cluster.all_starts} == {Skipping(5, keeps_output=True)}
     end_map(cluster, 0, 3)
@@ -335,7 +335,7 @@ def test_attempts_get_how_many_may_still_be_left_out():
     assert none.all_starts[0].skipping == Skipping(0, keeps_output=True)
 
 
-def test_up_to_so_many_in_all_tasks():
+def test_skip_limit_applies_across_all_tasks():
     for second, ends in ((2, False), (3, True)):
         cluster = cluster_of(rules=TaskRules(True, 5))
         end_map(cluster, 0, 3)
@@ -349,7 +349,7 @@ def test_up_to_so_many_in_all_tasks():
     ]
 
 
-def test_killers_count_too():
+def test_crashing_records_count_toward_skip_limit():
     cluster = cluster_of(rules=TaskRules(True, 3))
     end_map(cluster, 1, 2)
     fail(cluster, failed_at("map", 7, sure=True))
@@ -360,7 +360,7 @@ def test_killers_count_too():
     assert "  record 7: 7: ValueError" in failure_of(cluster).message.splitlines()
 
 
-def test_an_attempt_that_leaves_out_too_much_also_names_the_skips_of_other_tasks():
+def test_skip_limit_error_also_lists_records_skipped_by_other_tasks():
     cluster = cluster_of(rules=TaskRules(True, 3))
     end_map(cluster, 1, 1)
     fail(cluster, Failed(Failure("BadRecordsError", "more than may be"), retry=False))
@@ -369,7 +369,7 @@ def test_an_attempt_that_leaves_out_too_much_also_names_the_skips_of_other_tasks
     assert "  record 100: ValueError" in message
 
 
-def test_the_skipped_share_is_checked_when_all_is_mapped():
+def test_skipped_record_fraction_is_checked_after_map_phase():
     for skipped, ends in ((3, False), (4, True)):  # of 30
         cluster = cluster_of(rules=TaskRules(True, -1, 0.1))
         end_map(cluster, 0, skipped)
@@ -382,7 +382,7 @@ def test_the_skipped_share_is_checked_when_all_is_mapped():
     )
 
 
-def test_the_skipped_share_of_keys_is_checked_at_the_end():
+def test_skipped_key_fraction_is_checked_at_job_end():
     for skipped, fails in ((1, False), (2, True)):
         cluster = cluster_of(splits=1, rules=TaskRules(True, -1, 0.1))
         output = ReduceOutput(OutputPart(10 - skipped, b"", None), Counts(5), Tally((), 0, skipped))
@@ -390,7 +390,7 @@ def test_the_skipped_share_of_keys_is_checked_at_the_end():
         assert (cluster.ending.failure is not None) == fails
 
 
-def test_records_skipped_in_a_lost_output_do_not_count():
+def test_records_skipped_in_lost_output_do_not_count():
     cluster = cluster_of(rules=TaskRules(True, 3), nodes=(A, B))
     end_map(cluster, 0, 2)
     cluster.crash(starts_of(cluster)[0].node)

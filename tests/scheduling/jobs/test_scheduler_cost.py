@@ -62,7 +62,7 @@ def steps_of_median_map_end(tasks):
     return sorted(counted)[100]
 
 
-def test_the_end_of_a_map_task_costs_the_same_in_a_large_job():
+def test_map_completion_cost_is_independent_of_task_count():
     assert steps_of_median_map_end(20_000) <= steps_of_median_map_end(500) * 1.2
 
 
@@ -76,12 +76,12 @@ def steps_of_a_heartbeat(nodes):
     return steps
 
 
-def test_a_heartbeat_costs_the_same_however_many_nodes_are_idle():
+def test_heartbeat_cost_is_independent_of_idle_node_count():
     assert steps_of_a_heartbeat(1000) <= steps_of_a_heartbeat(10) * 1.2
 
 
 @pytest.mark.slow
-def test_twenty_thousand_tasks():
+def test_job_with_twenty_thousand_tasks_completes():
     scheduler = scheduler_of(job(*map(items, range(20_000))))
     nodes = tuple(NodeSlots(member(port), 4) for port in range(10))
     effects = deque(scheduler.handle(NodesKnown(nodes), 0.0))

@@ -77,14 +77,14 @@ def check_sizes(splits, partitions, size_bytes):
     ("size_bytes", "files", "is_local"),
     [(TIB, 1, True), (TIB, 300, False), (10 * TIB, 1, True), (10 * TIB, 9000, False)],
 )
-def test_files_leave_room_for_a_few_reduce_tasks_in_each_slot(
+def test_large_file_input_allows_several_reduce_tasks_per_slot(
     monkeypatch, size_bytes, files, is_local
 ):
     splits = cut(monkeypatch, size_bytes, files, is_local=is_local)
     check_sizes(splits, partitioning.partitions_for(len(splits), SLOTS, size_bytes), size_bytes)
 
 
-def test_the_inputs_of_a_job_share_the_number_of_splits(monkeypatch):
+def test_split_budget_is_shared_by_all_inputs_of_job(monkeypatch):
     splits = [cut(monkeypatch, TIB, 100, job_bytes=10 * TIB) for _ in range(10)]
     assert partitioning.partitions_for(sum(map(len, splits)), SLOTS, 10 * TIB) >= 3 * SLOTS
 
@@ -108,7 +108,7 @@ PLAN = StagePlan(STAGES, (0,), SLOTS, splits_max=partitioning.splits_max_for(SLO
 @pytest.mark.long
 @pytest.mark.parametrize("size_bytes", [TIB, 10 * TIB])
 @pytest.mark.parametrize("count", [5000, 16_384])
-def test_stored_parts_are_joined(size_bytes, count):
+def test_stored_parts_are_coalesced_into_larger_splits(size_bytes, count):
     parts = stored(size_bytes, count)
     spec = second_stage(PLAN, parts)
     check_sizes(spec.splits, spec.partitions, size_bytes)
@@ -118,7 +118,7 @@ def test_stored_parts_are_joined(size_bytes, count):
     assert ([split.first_index for split in spec.splits], total) == (firsts, 10 * count)
 
 
-def test_jobs_of_earlier_releases_and_with_a_cache_keep_their_tasks():
+def test_parts_are_not_coalesced_for_legacy_or_cached_jobs():
     old_fields = msgspec.msgpack.encode([STAGES, (0,), SLOTS, False])
     old_plan, parts = msgspec.msgpack.decode(old_fields, type=StagePlan), stored(TIB, 16_384)
     for spec in (second_stage(old_plan, parts), second_stage(PLAN, parts, CachePlan((), ()))):

@@ -29,7 +29,7 @@ def give_back_first(cluster: FakeCluster):
     return at, attempt, cluster.give_back_partitions(at, attempt)
 
 
-def test_quick_keys_stay_on_few_nodes_among_which_is_the_one_that_has_mapped():
+def test_fast_reduce_starts_with_few_tasks_on_mapping_node():
     cluster = reducing()
     assert 2 * len(cluster.running()) < len(reducing(begins_small=False).running())
     assert cluster.all_starts[0].node == cluster.all_starts[1].node
@@ -37,7 +37,7 @@ def test_quick_keys_stay_on_few_nodes_among_which_is_the_one_that_has_mapped():
     cluster.check_result()
 
 
-def test_slow_keys_get_all_tasks_with_one_report_and_none_is_stopped():
+def test_slow_reduce_scales_out_after_one_report_without_stopping_attempts():
     cluster = reducing()
     for at, attempt in cluster.dividing_reducers():
         cluster.feed(cluster.give_back_partitions(at, attempt))
@@ -51,7 +51,7 @@ def test_slow_keys_get_all_tasks_with_one_report_and_none_is_stopped():
 
 @pytest.mark.parametrize("is_reported", [False, True])
 @pytest.mark.parametrize("is_written", [False, True])
-def test_another_master_finishes_a_divided_reduce(is_reported, is_written):
+def test_new_master_finishes_divided_reduce(is_reported, is_written):
     cluster = reducing()
     cluster.writes_at_once = is_written
     _, _, report = give_back_first(cluster)
@@ -63,7 +63,7 @@ def test_another_master_finishes_a_divided_reduce(is_reported, is_written):
     cluster.check_result()
 
 
-def test_the_output_of_a_divided_task_is_written_after_its_cut():
+def test_output_of_divided_task_is_committed_after_new_boundaries():
     cluster = reducing()
     at, attempt, _ = give_back_first(cluster)
     cluster.feed(cluster.end(at, attempt))
@@ -73,7 +73,7 @@ def test_the_output_of_a_divided_task_is_written_after_its_cut():
     assert [*cluster.watch.ledger.finals] == [attempt.task]
 
 
-def test_an_output_with_the_partitions_of_other_tasks_does_not_count():
+def test_output_overlapping_partitions_of_other_tasks_is_discarded():
     cluster = reducing()
     at, attempt, report = give_back_first(cluster)
     cluster.feed(report)
@@ -82,7 +82,7 @@ def test_an_output_with_the_partitions_of_other_tasks_does_not_count():
     cluster.check_result()
 
 
-def test_partitions_that_were_given_back_are_in_no_later_pass():
+def test_released_partitions_are_excluded_from_later_passes():
     window = PartitionWindow([1, 4, 6], 8, is_divisible=True)
     before_s = time.monotonic()
     partitions = iter(window)
@@ -93,7 +93,7 @@ def test_partitions_that_were_given_back_are_in_no_later_pass():
     assert [*window] == [1]
 
 
-def test_a_task_that_is_not_divisible_keeps_its_partitions():
+def test_indivisible_task_keeps_its_partitions():
     window = PartitionWindow([1, 4], 8)
     next(iter(window))
     assert window.give_back(math.inf) is None
@@ -103,6 +103,6 @@ def test_a_task_that_is_not_divisible_keeps_its_partitions():
     ("parts", "bytes_max", "joined"),
     [(0, 9999, 0), (1, 9999, 1), (2, 9999, 2), (63, 9999, 2), (64, 80, 8)],
 )
-def test_small_persisted_parts_are_joined(parts, bytes_max, joined):
+def test_small_persisted_parts_are_coalesced(parts, bytes_max, joined):
     splits = [PartItems(bytes(10), None, 1, index) for index in range(parts)]
     assert len(join_kept_parts(splits, bytes_max)) == joined

@@ -56,7 +56,7 @@ def backups_of(cluster):
     return result
 
 
-def test_a_task_that_lags_is_begun_on_another_node_and_counts_once():
+def test_straggler_gets_backup_on_another_node_and_counts_once():
     cluster, slow = tail_of()
     assert not backups_of(cluster)
     pass_time(cluster, 5 * TASK_S)
@@ -71,7 +71,7 @@ def test_a_task_that_lags_is_begun_on_another_node_and_counts_once():
     cluster.check_result()  # its counters, too
 
 
-def test_the_first_attempt_may_win_and_the_backup_is_stopped():
+def test_backup_is_stopped_if_original_attempt_finishes_first():
     cluster, slow = tail_of()
     pass_time(cluster, 5 * TASK_S)
     [(at, backup)] = backups_of(cluster)
@@ -86,7 +86,7 @@ def test_the_first_attempt_may_win_and_the_backup_is_stopped():
     cluster.check_result()
 
 
-def test_tasks_that_take_their_usual_time_have_no_backup():
+def test_task_with_typical_duration_gets_no_backup():
     cluster, slow = tail_of()
     begun = cluster.now_s - cluster.scheduler.attempts[slow].since_s
     assert begun < TASK_S * 2
@@ -94,7 +94,7 @@ def test_tasks_that_take_their_usual_time_have_no_backup():
     assert not backups_of(cluster)
 
 
-def test_there_is_no_backup_while_a_task_waits():
+def test_no_backup_starts_while_tasks_are_queued():
     cluster = cluster_of(job(*map(lines, range(40))))
     cluster.join(A, B, slots=1)
     cluster.take_all()
@@ -108,7 +108,7 @@ def test_there_is_no_backup_while_a_task_waits():
     assert not backups_of(cluster)
 
 
-def test_a_task_that_waits_for_another_node_is_no_reason_to_leave_a_slot_idle():
+def test_task_queued_for_another_node_does_not_prevent_backup():
     cluster = cluster_of(job(*map(items, range(3))))
     cluster.join(A, B, slots=1)
     cluster.take_all()
@@ -129,7 +129,7 @@ def test_a_task_that_waits_for_another_node_is_no_reason_to_leave_a_slot_idle():
     cluster.check_result()
 
 
-def test_one_that_lags_is_known_by_its_progress_long_before_its_time_is_up():
+def test_slow_progress_triggers_early_backup():
     cluster, slow = tail_of()
     already_s = cluster.now_s - cluster.scheduler.attempts[slow].since_s
     pass_time(cluster, 0.5, {slow: 10})  # a tenth of its 100 bytes
@@ -137,7 +137,7 @@ def test_one_that_lags_is_known_by_its_progress_long_before_its_time_is_up():
     assert len(backups_of(cluster)) == 1
 
 
-def test_one_that_is_nearly_done_is_left_alone():
+def test_nearly_finished_task_that_makes_progress_gets_no_backup():
     cluster, slow = tail_of()
     pass_time(cluster, 6 * TASK_S, {slow: 1})
     assert len(backups_of(cluster)) == 1
@@ -147,13 +147,13 @@ def test_one_that_is_nearly_done_is_left_alone():
     assert not backups_of(cluster)
 
 
-def test_one_that_stands_still_near_its_end_is_begun_again():
+def test_task_stalled_near_completion_gets_backup():
     cluster, slow = tail_of()
     pass_time(cluster, 10 * TASK_S, {slow: 99})
     assert len(backups_of(cluster)) == 1
 
 
-def test_a_large_task_may_take_longer():
+def test_backup_threshold_scales_with_task_size():
     """A reduce task of ten times the bytes is expected to take ten times as long."""
     cluster, slow = tail_of()
     attempt = cluster.scheduler.attempts[slow]
@@ -162,7 +162,7 @@ def test_a_large_task_may_take_longer():
     assert not backups_of(cluster)
 
 
-def test_a_job_of_one_task_has_a_backup_only_when_half_its_time_is_over():
+def test_single_task_job_gets_backup_only_after_half_of_timeout():
     cluster = cluster_of(job(lines(0)), timeout_s=100.0)
     cluster.join(A, B)
     cluster.take_all()
@@ -176,7 +176,7 @@ def test_a_job_of_one_task_has_a_backup_only_when_half_its_time_is_over():
     cluster.check_result()
 
 
-def test_the_time_limit_of_the_job_is_used_if_it_has_one():
+def test_job_timeout_overrides_default_for_backup_threshold():
     rules = TaskRules(timeout_s=10.0)
     cluster = cluster_of(msgspec.structs.replace(job(lines(0)), rules=rules), timeout_s=100.0)
     cluster.join(A, B)
@@ -189,7 +189,7 @@ def test_the_time_limit_of_the_job_is_used_if_it_has_one():
     ("setting", "rule", "expected"),
     [(False, None, 0), (True, False, 0), (False, True, 1), (True, None, 1)],
 )
-def test_backups_can_be_switched_off_and_on(setting, rule, expected):
+def test_backups_can_be_disabled_and_enabled(setting, rule, expected):
     spec = msgspec.structs.replace(job(lines(0)), rules=TaskRules(backups=rule))
     cluster = cluster_of(spec, backups=setting, timeout_s=4.0)
     cluster.join(A, B)
@@ -198,13 +198,13 @@ def test_backups_can_be_switched_off_and_on(setting, rule, expected):
     assert len(backups_of(cluster)) == expected
 
 
-def test_there_is_none_on_the_same_node():
+def test_backup_never_runs_on_same_node():
     cluster, _ = tail_of(nodes=(A,))
     pass_time(cluster, 20 * TASK_S)
     assert not backups_of(cluster)
 
 
-def test_there_is_none_where_the_task_has_failed_or_the_input_is_not_seen():
+def test_backup_avoids_nodes_without_input_or_with_earlier_failure():
     spec = job(*map(lines, range(3)), readers=(A.address,))
     cluster = cluster_of(spec)
     cluster.join(A, B, slots=2)
@@ -219,14 +219,14 @@ def test_there_is_none_where_the_task_has_failed_or_the_input_is_not_seen():
     assert starts == [A, B]
 
 
-def test_a_slow_node_runs_no_backups():
+def test_slow_node_runs_no_backups():
     cluster, _ = tail_of(nodes=(A, B))
     cluster.scheduler.nodes.get(B).lag = 3.0
     pass_time(cluster, 20 * TASK_S)
     assert not backups_of(cluster)
 
 
-def test_a_node_that_takes_longer_than_others_is_noticed():
+def test_slow_node_is_detected_from_task_duration():
     cluster, slow = tail_of()
     pass_time(cluster, 10 * TASK_S)
     cluster.feed(cluster.end(A, slow))
@@ -235,7 +235,7 @@ def test_a_node_that_takes_longer_than_others_is_noticed():
     assert lags[B] == lags[C] == 1.0
 
 
-def test_a_slow_node_is_given_tasks_last_and_none_to_wait_there():
+def test_slow_node_gets_no_queued_tasks():
     cluster = cluster_of(job(*map(lines, range(30))))
     cluster.join(A, B, C, slots=1)
     cluster.scheduler.nodes.get(A).lag = 99.0
@@ -249,7 +249,7 @@ def test_a_slow_node_is_given_tasks_last_and_none_to_wait_there():
     assert on_nodes == {A: 1, B: 2, C: 2}
 
 
-def test_two_short_tasks_wait_for_each_slot_until_one_takes_long():
+def test_two_tasks_are_queued_per_slot_only_while_tasks_are_short():
     cluster = cluster_of(job(*map(lines, range(40))))
     cluster.join(A, slots=2)
     node = cluster.scheduler.nodes.get(A)
@@ -267,7 +267,7 @@ def test_two_short_tasks_wait_for_each_slot_until_one_takes_long():
     cluster.check_result()
 
 
-def test_no_short_task_waits_where_tasks_are_few():
+def test_short_tasks_are_not_queued_on_nodes_if_few_remain():
     cluster = cluster_of(job(*map(lines, range(8))))
     cluster.join(A, B, slots=1)
     for _ in range(3):
@@ -292,7 +292,7 @@ def queue_beside_an_idle_node(backups):
 
 
 @pytest.mark.parametrize("has_begun", [False, True])
-def test_without_backups_a_task_moves_only_if_its_node_says_that_it_has_not_begun(has_begun):
+def test_without_backups_queued_task_moves_only_after_confirmed_withdrawal(has_begun):
     cluster, waiting = queue_beside_an_idle_node(backups=False)
     assert set(cluster.withdrawals) == {Withdraw(A, waiting)}
     assert len(cluster.all_starts) == 3
@@ -307,7 +307,7 @@ def test_without_backups_a_task_moves_only_if_its_node_says_that_it_has_not_begu
     assert cluster.ending.figures.repeated == 0
 
 
-def test_a_withdrawn_reduce_task_waits_for_a_map_output_that_was_lost_meanwhile():
+def test_withdrawn_reduce_task_waits_for_lost_map_output():
     cluster = cluster_of(job(*map(items, range(4))), backups=False)
     cluster.join(A, B, slots=1)
     cluster.settle(phase="reduce")
@@ -323,7 +323,7 @@ def test_a_withdrawn_reduce_task_waits_for_a_map_output_that_was_lost_meanwhile(
     cluster.check_result()
 
 
-def test_a_task_that_waits_for_a_slot_moves_to_an_idle_node():
+def test_queued_task_moves_to_idle_node():
     cluster, waiting = queue_beside_an_idle_node(backups=True)
     assert [(stop.node, stop.attempt) for stop in cluster.stops] == [(A, waiting)]
     [moved] = [start for start in cluster.all_starts if start.node == C]
@@ -333,7 +333,7 @@ def test_a_task_that_waits_for_a_slot_moves_to_an_idle_node():
     cluster.check_result()
 
 
-def test_there_are_not_many_at_a_time():
+def test_number_of_concurrent_backups_is_bounded():
     nodes = [member(port) for port in range(1, 9)]
     cluster = cluster_of(job(*map(items, range(9))))
     cluster.join(*nodes, slots=2)
@@ -346,7 +346,7 @@ def test_there_are_not_many_at_a_time():
     assert {at for at, _ in backups_of(cluster)}.isdisjoint({None})
 
 
-def test_when_one_of_the_two_dies_the_other_goes_on():
+def test_task_continues_if_original_or_backup_crashes():
     for which in (0, 1):
         cluster, slow = tail_of()
         pass_time(cluster, 5 * TASK_S)
@@ -360,7 +360,7 @@ def test_when_one_of_the_two_dies_the_other_goes_on():
         cluster.check_result()
 
 
-def test_a_backup_that_is_lost_with_its_node_is_begun_again_elsewhere():
+def test_backup_lost_with_its_node_restarts_on_another_node():
     cluster, slow = tail_of()
     pass_time(cluster, 5 * TASK_S)
     [(first_at, _)] = backups_of(cluster)
@@ -372,7 +372,7 @@ def test_a_backup_that_is_lost_with_its_node_is_begun_again_elsewhere():
     assert again[1] == AttemptId("job", "map", slow.task, 2)
 
 
-def test_a_backup_that_fails_for_good_fails_the_job():
+def test_permanent_failure_in_backup_fails_job():
     cluster, _ = tail_of()
     pass_time(cluster, 5 * TASK_S)
     cluster.take_all()
@@ -405,7 +405,7 @@ def lagging_reduce():
                 cluster.feed(cluster.end(at, id_))
 
 
-def test_a_reduce_task_has_no_backup_until_map_outputs_made_again_are_written():
+def test_reduce_backup_waits_until_recomputed_map_outputs_are_committed():
     cluster, slow = lagging_reduce()
     cluster.writes_at_once = False
     cluster.crash(C)
@@ -421,7 +421,7 @@ def test_a_reduce_task_has_no_backup_until_map_outputs_made_again_are_written():
     assert attempts_at(cluster, slow) == 2
 
 
-def test_reduce_tasks_have_backups_too():
+def test_slow_reduce_task_gets_backup():
     cluster, slow = lagging_reduce()
     pass_time(cluster, 20 * TASK_S)
     [(at, backup)] = backups_of(cluster)
@@ -440,7 +440,7 @@ def queue_behind_others(cluster):
     return start
 
 
-def test_a_task_queued_behind_other_jobs_moves_to_an_idle_node_at_once():
+def test_task_queued_behind_other_jobs_moves_to_idle_node_immediately():
     cluster = cluster_of(job(items(0)))
     cluster.join(A, B, C, slots=1)
     first, second = queue_behind_others(cluster), queue_behind_others(cluster)
@@ -454,7 +454,7 @@ def test_a_task_queued_behind_other_jobs_moves_to_an_idle_node_at_once():
     assert (cluster.ending.figures.attempts, cluster.ending.figures.repeated) == (1, 0)
 
 
-def test_a_task_seldom_changes_nodes_if_other_jobs_have_all_slots():
+def test_task_rarely_moves_if_other_jobs_occupy_all_slots():
     cluster = cluster_of(job(items(0)))
     cluster.join(A, B, slots=1)
     queue_behind_others(cluster)
@@ -469,7 +469,7 @@ def test_a_task_seldom_changes_nodes_if_other_jobs_have_all_slots():
     assert 5 <= moves <= 15
 
 
-def test_a_task_that_has_begun_behind_other_jobs_stays_on_its_node():
+def test_task_stays_on_busy_node_once_started():
     cluster = cluster_of(job(items(0)))
     cluster.join(A, B, slots=1)
     queue_behind_others(cluster)
@@ -480,7 +480,7 @@ def test_a_task_that_has_begun_behind_other_jobs_stays_on_its_node():
     assert len(cluster.all_starts) == 2
 
 
-def test_jobs_begin_with_different_nodes():
+def test_different_jobs_start_on_different_nodes():
     firsts = set()
     for number in range(20):
         spec = msgspec.structs.replace(job(items(0)), job_id=str(number))

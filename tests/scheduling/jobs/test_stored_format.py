@@ -30,7 +30,7 @@ PART = OutputPart(3, b"abc", None)
 TALLY = Tally((("words", 3),), 1, 2)
 
 
-def test_states_survive_being_written():
+def test_job_state_shards_and_parts_round_trip():
     ending = JobEnd(Progress("failed"), (PART,), Failure("MapError", "text"), BlockRef("b", 1, b""))
     some = JobState((3, 7)), JobState(None, ending, "enough")
     for state in (JobState(), *some):
@@ -41,12 +41,12 @@ def test_states_survive_being_written():
     assert decode_parts(encode_parts((PART, PART))) == (PART, PART)
 
 
-def test_a_record_that_was_never_written_is_a_new_job():
+def test_empty_record_decodes_to_initial_state():
     assert JobState.decode(b"") == JobState()
     assert Shard.decode(b"") == Shard()
 
 
-def test_records_of_version_0_1_are_read():
+def test_records_from_version_0_1_can_be_decoded():
     """They also say whether ints were added up, in the last field of a win and of a state."""
     assert JobState.decode(msgspec.msgpack.encode([[3, 7], None, "", False])) == JobState((3, 7))
     win = [4, 1, 2, NODE, "job/map/4.2.1", [0, 5], Counts(1, 2), TALLY, True]
@@ -55,12 +55,12 @@ def test_records_of_version_0_1_are_read():
 
 
 @pytest.mark.parametrize("kind", [JobState, Shard])
-def test_nonsense_is_refused(kind):
+def test_invalid_state_or_shard_raises_protocol_error(kind):
     with pytest.raises(ProtocolError, match=kind.__name__):
         kind.decode(b"\xc1 nonsense")
 
 
-def test_nonsense_is_no_list_of_parts():
+def test_invalid_part_list_raises_protocol_error():
     with pytest.raises(ProtocolError, match="parts"):
         decode_parts(b"\xc1")
 
@@ -70,7 +70,7 @@ def test_nonsense_is_no_list_of_parts():
     finals=st.integers(0, 500),
     partitions=st.integers(1, PARTITIONS_MAX),
 )
-def test_every_task_is_in_one_of_the_shards_that_are_named(maps, finals, partitions):
+def test_shard_labels_cover_exactly_all_tasks(maps, finals, partitions):
     size = maps_per_shard(partitions)
     used = {map_shard(task // size) for task in range(maps)}
     used |= {final_shard(task // FINALS_PER_SHARD) for task in range(finals)}

@@ -242,14 +242,14 @@ HEAVY = {
 @pytest.mark.slow
 @pytest.mark.parametrize("text", [False, True], ids=["items", "lines"])
 @pytest.mark.parametrize("records", HEAVY.values(), ids=HEAVY)
-def test_heavy_records_take_as_long_as_in_a_pool(records, text):
+def test_slow_records_finish_about_as_fast_as_in_process_pool(records, text):
     splits = [records] if text else cut(records, 4)
     assert Cluster(splits, 4, text=text).run() <= 1.1 * by_pool(records, 4)
 
 
 @pytest.mark.parametrize("text", [False, True], ids=["items", "lines"])
 @pytest.mark.parametrize("between", [80, 900])
-def test_heavy_records_are_found_among_light_ones(between, text):
+def test_slow_records_among_fast_records_are_parallelized(between, text):
     records = ([0.0001] * between + [1.0]) * 12
     splits = [records] if text else cut(records, 4)
     assert Cluster(splits, 4, text=text).run() <= 1.15 * by_pool(records, 4)
@@ -257,21 +257,21 @@ def test_heavy_records_are_found_among_light_ones(between, text):
 
 @pytest.mark.long
 @pytest.mark.parametrize("nodes", [2, 4])
-def test_so_they_do_on_several_nodes(nodes):
+def test_slow_records_are_parallelized_across_nodes(nodes):
     for records in (HEAVY["a dozen"], HEAVY["a hundred"], HEAVY["a thousand"]):
         cluster = Cluster(cut(records, 4), 4 // nodes, nodes)
         assert cluster.run() <= 1.1 * by_pool(records, 4)
 
 
 @pytest.mark.long
-def test_many_heavy_records_share_tasks():
+def test_many_slow_records_are_batched_into_fewer_tasks():
     cluster = Cluster(cut([0.05] * 10_000, 4), 4)
     assert cluster.run() <= 1.05 * 0.05 * 10_000 / 4
     assert cluster.tasks <= 1500
 
 
 @pytest.mark.parametrize("records", [[0.0001] * 12, [0.00001] * 10_000, [0.0005] * 200])
-def test_light_records_stay_together(records):
+def test_splits_of_fast_records_are_not_divided(records):
     splits = cut(records, 4)
     cluster = Cluster(splits, 4)
     cluster.run()
@@ -280,42 +280,42 @@ def test_light_records_stay_together(records):
 
 @pytest.mark.parametrize("text", [False, True], ids=["items", "lines"])
 @pytest.mark.parametrize(("splits", "nodes"), [(1, 1), (2, 4)])
-def test_long_work_on_light_records_is_cut_once_for_all_slots(text, splits, nodes):
+def test_long_task_of_fast_records_is_divided_once_across_all_slots(text, splits, nodes):
     cluster = Cluster([[0.0005] * (32_000 // splits)] * splits, 16 // nodes, nodes, text)
     assert cluster.run() <= 1.2
     assert cluster.scheduler.ledger.maps_total == splits + 16
 
 
 @pytest.mark.parametrize("estimate", [0.5, 3.0])
-def test_a_wrong_estimate_of_the_end_is_corrected(estimate):
+def test_job_stays_parallel_despite_wrong_length_estimate(estimate):
     assert Cluster([[0.0005] * 64_000], 8, text=True, estimate=estimate).run() <= 2 * 4
 
 
-def test_a_long_task_is_shared_when_the_others_have_ended():
+def test_long_task_is_divided_after_other_tasks_finish():
     assert Cluster([[0.0005] * 16_000, *[[0.0005] * 100] * 20], 8).run() <= 1.5
 
 
 @pytest.mark.parametrize(("splits", "records"), [(4, 4000), (1, 1000)], ids=["busy", "short"])
-def test_light_records_are_shared_only_if_slots_are_idle_and_much_is_left(splits, records):
+def test_fast_records_are_not_divided_without_idle_slots_and_enough_work(splits, records):
     cluster = Cluster([[0.0005] * records] * splits, 4)
     cluster.run()
     assert not cluster.scheduler.ledger.is_divided
 
 
-def test_work_that_is_mostly_reading_is_not_shared():
+def test_read_dominated_work_is_not_divided():
     assert is_worth_sharing(1.0, 10_000, 100_000, reading_s=0.5)
     assert not is_worth_sharing(1.0, 10_000, 100_000, reading_s=1.5)
     assert not is_worth_sharing(1.0, 10_000, 10_000, reading_s=0.5)
 
 
 @pytest.mark.long
-def test_heavy_lines_need_no_task_for_each_batch_that_is_read():
+def test_slow_lines_do_not_need_one_task_per_read_batch():
     cluster = Cluster([[0.008] * 3000], 4, text=True, batch=4)
     assert cluster.run() <= 1.2 * 6
     assert cluster.tasks < 3000 / 4 / 2
 
 
-def test_a_remote_archive_has_few_parts_as_each_downloads_its_beginning():
+def test_remote_archive_is_divided_into_few_tasks():
     class WithArchive(Cluster):
         def _lines(self, number):
             return FileText("s3://lake/a.tar", 0, 500, 0, 500, 0, TextFormat())
@@ -325,23 +325,23 @@ def test_a_remote_archive_has_few_parts_as_each_downloads_its_beginning():
     assert len([*cluster.scheduler.ledger.map_tasks()]) <= 6
 
 
-def test_a_slow_first_line_does_not_divide_the_unread_ones():
+def test_slow_first_line_does_not_divide_unread_lines():
     cluster = Cluster([[0.1] + [0.00001] * 10_000], 1, text=True)
     cluster.run()
     assert max(task.first for task in cluster.scheduler.ledger.map_tasks()) == BATCH
 
 
-def test_all_of_it_ends_on_one_slot_as_well():
+def test_slow_records_on_single_slot_have_little_overhead():
     assert Cluster([[0.5] * 12], 1).run() <= 1.05 * 6
 
 
-def test_a_split_of_unknown_length_has_all_its_lines_mapped():
+def test_all_lines_are_mapped_if_split_length_is_unknown():
     for length in (1, 9, 10, 11, 30):
         cluster = Cluster([[0.1] * length], 4, text=True, batch=10)
         assert cluster.run() < math.inf
 
 
-def test_tasks_grow_if_reaching_their_first_record_is_slow():
+def test_tasks_grow_if_seeking_to_first_record_is_slow():
     sizer = TaskSizer()
     sizer.given_back(record_s=0.005, read_s=0.0)
     sizer.mapped(records=6, seconds=0.13, seek_s=0.1)

@@ -16,7 +16,7 @@ def estimates(share_at, until_s, *, from_s=0.0, reduces=False):
 
 @pytest.mark.parametrize("step_s", [1, 3, 20])
 @pytest.mark.parametrize("waited_s", [0, 100])
-def test_for_even_records_the_true_time_is_always_in_the_span(step_s, waited_s):
+def test_estimated_range_contains_true_time_for_uniform_records(step_s, waited_s):
     end_s = waited_s + 600
     found = estimates(lambda at_s: max(0, at_s - waited_s) // step_s * step_s / 600, end_s)
     assert waited_s + 3 <= min(found) <= waited_s + 2 * step_s + 3
@@ -25,25 +25,25 @@ def test_for_even_records_the_true_time_is_always_in_the_span(step_s, waited_s):
     assert half.high_s < 3 * half.low_s
 
 
-def test_the_time_and_the_work_of_earlier_masters_do_not_count():
+def test_estimate_ignores_progress_rate_of_earlier_masters():
     def share_at(at_s):  # adopted attempts report a moment after the ledger is read
         return 0.3 if at_s < 5000.5 else 0.5 + (at_s - 5000) / 100
 
     assert estimates(share_at, 5020, from_s=5000)[5010].likely_s == pytest.approx(40)
 
 
-def test_lost_work_adds_to_the_rest():
+def test_lost_work_increases_estimate():
     found = estimates(lambda at_s: at_s / 100 - (0.4 if at_s > 50 else 0), 70)
     assert found[60].likely_s == pytest.approx(80, rel=0.05)
 
 
-def test_a_job_that_slows_down_gets_a_wide_span():
+def test_slowdown_widens_estimated_range():
     left = estimates(lambda at_s: min(at_s / 100, 0.45 + at_s / 1000), 101)[100]
     assert left.low_s < 100
     assert left.high_s > 450
 
 
-def test_reducing_widens_the_span_and_has_its_own_pace():
+def test_reduce_phase_widens_range_and_uses_its_own_rate():
     plain, reduced = (estimates(lambda at_s: at_s / 100, 51, reduces=r)[50] for r in (False, True))
     assert plain.low_s == reduced.low_s
     assert plain.high_s < reduced.high_s

@@ -25,7 +25,7 @@ def attempts_of(timeline: Timeline) -> int:
     return sum(span.attempts for span in timeline.spans) + timeline.hidden
 
 
-def test_attempts_are_shown_one_by_one_while_they_are_few() -> None:
+def test_few_attempts_are_shown_individually() -> None:
     keeper = TimelineRecorder(10.0)
     keeper.ended(attempt(10.0), "map", 11.0)
     keeper.ended(attempt(11.0), "failed", 11.5)
@@ -41,7 +41,7 @@ def test_attempts_are_shown_one_by_one_while_they_are_few() -> None:
     )
 
 
-def test_many_short_attempts_become_few_spans_and_none_is_forgotten() -> None:
+def test_many_short_attempts_are_merged_into_few_spans_and_all_counted() -> None:
     keeper = TimelineRecorder(0.0, spans_max=50, lanes_max=4)
     kinds = ("map", "map", "failed", "stopped")
     for number in range(10_000):
@@ -55,7 +55,7 @@ def test_many_short_attempts_become_few_spans_and_none_is_forgotten() -> None:
     assert sum(span.busy_ms for span in timeline.spans) == pytest.approx(8000 * 400, rel=0.01)
 
 
-def test_a_long_attempt_stands_out_from_short_ones() -> None:
+def test_long_attempt_is_not_merged_with_short_attempts() -> None:
     keeper = TimelineRecorder(0.0, spans_max=20, lanes_max=1)
     now_s = 0.0
     for number in range(200):
@@ -66,7 +66,7 @@ def test_a_long_attempt_stands_out_from_short_ones() -> None:
     assert (longest.attempts, longest.busy_ms) == (1, 30_000)
 
 
-def test_marks_become_fewer_where_a_job_is_long() -> None:
+def test_progress_samples_of_long_job_are_downsampled() -> None:
     keeper = TimelineRecorder(0.0, marks_max=20)
     for tenths in range(10_000):
         if tenths / 10 >= keeper.next_mark_s:
@@ -77,7 +77,7 @@ def test_marks_become_fewer_where_a_job_is_long() -> None:
     assert marks[-1].at_ms > 800_000
 
 
-def test_slots_of_a_job_are_used_one_after_another() -> None:
+def test_attempts_in_same_slot_never_overlap() -> None:
     """No two attempts are in a slot at a time, whatever order they end in."""
     cluster = FakeCluster(scheduler_of(job(*map(items, range(40)))))
     cluster.join(member(1), member(2), slots=3)
@@ -94,7 +94,7 @@ def tuple_of(span: Span) -> tuple[int, int, int]:
     return span.lane, span.from_ms, span.upto_ms
 
 
-def test_slow_tasks_are_listed_with_the_reason() -> None:
+def test_slow_tasks_are_listed_with_reason() -> None:
     cluster = FakeCluster(scheduler_of(job(*map(items, range(40)))))
     cluster.join(member(1), slots=2)
     cluster.take_all()
@@ -108,7 +108,7 @@ def test_slow_tasks_are_listed_with_the_reason() -> None:
     assert [slow.for_s for slow in timeline.slow if slow.why == "runs"] == [1.0, 1.0]
 
 
-def test_a_brief_one_is_small_and_forgets_no_attempt() -> None:
+def test_brief_timeline_is_small_and_counts_all_attempts() -> None:
     keeper = TimelineRecorder(0.0)
     for number in range(3000):
         keeper.ended(attempt(number * 0.1, number % 150), "map", number * 0.1 + 5.0)

@@ -32,7 +32,7 @@ def end_reduces(cluster, most=99):
             cluster.feed(cluster.end(at, attempt))
 
 
-def test_one_report_is_enough_and_nothing_else_is_made_again():
+def test_single_report_recomputes_exactly_the_unusable_outputs():
     cluster = reducing(A, B)
     end_reduces(cluster, 1)
     assert cluster.scheduler.ledger.maps_missing == len(USELESS)
@@ -42,14 +42,14 @@ def test_one_report_is_enough_and_nothing_else_is_made_again():
     assert sorted(again(cluster)) == USELESS
 
 
-def test_one_node_alone_does_it_as_well():
+def test_unusable_outputs_are_recomputed_in_single_node_cluster():
     cluster = reducing(A)
     cluster.settle()
     cluster.check_result()
     assert sorted(again(cluster)) == USELESS
 
 
-def test_a_job_whose_outputs_are_never_of_use_names_one_and_counts_the_others():
+def test_job_failure_names_one_unusable_output_and_counts_the_rest():
     cluster = reducing(A, losses_max=0)
     end_reduces(cluster, 1)
     assert cluster.ending.failure
@@ -58,7 +58,7 @@ def test_a_job_whose_outputs_are_never_of_use_names_one_and_counts_the_others():
     )
 
 
-def test_an_attempt_after_another_that_was_lost_is_as_the_first_was():
+def test_rerun_after_node_loss_is_not_flagged_as_unusable_output():
     cluster = FakeCluster(scheduler_of(job(*map(items, range(2)))))
     cluster.join(A, B, slots=1)
     cluster.take_all()
@@ -69,7 +69,7 @@ def test_an_attempt_after_another_that_was_lost_is_as_the_first_was():
     assert not again(cluster)
 
 
-def test_the_next_master_finds_out_as_the_first_did():
+def test_new_master_also_detects_unusable_outputs():
     for done in range(len(USELESS) + 1):
         cluster = reducing(A, B, C)
         end_reduces(cluster)

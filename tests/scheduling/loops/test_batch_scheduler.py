@@ -68,7 +68,7 @@ def withdraw(story, item):
     return story.hear(member, BatchWithdrawn(order.attempt))
 
 
-def test_nodes_get_batches_by_their_slots_and_the_rest_waits():
+def test_batches_are_assigned_by_slot_count_and_excess_is_queued():
     story = LoopStory({A: 1, B: 2})
     nodes = [node for node, _ in started(story.add(*[1] * 14))]
     assert (nodes[:3], nodes.count(A), nodes.count(B)) == ([A, B, B], 4, 8)
@@ -76,7 +76,7 @@ def test_nodes_get_batches_by_their_slots_and_the_rest_waits():
     assert story.answered == [1]
 
 
-def test_a_limit_for_workers_holds_for_all_nodes_and_keeps_the_same_workers():
+def test_worker_limit_applies_across_nodes_and_reuses_same_workers():
     story = LoopStory({B: 2}, workers_max=3)
     assert [node for node, _ in started(story.add(1, 1))] == [B, B]
     story.scheduler.record_capacity(A, LoopCapacity(2))
@@ -86,7 +86,7 @@ def test_a_limit_for_workers_holds_for_all_nodes_and_keeps_the_same_workers():
     assert [node for node, _ in started(story.lose(B))] == [C, A]
 
 
-def test_later_batches_are_withdrawn_for_an_earlier_one():
+def test_later_batches_are_withdrawn_in_favor_of_earlier_batch():
     story = LoopStory({A: 1, B: 1})
     story.add(*[1] * 8)
     assert stopped(story.lose(A)) == [(1, True), (3, True), (5, True), (7, True)]
@@ -94,7 +94,7 @@ def test_later_batches_are_withdrawn_for_an_earlier_one():
     assert started(withdraw(story, 5)) == [(B, range(2, 3))]
 
 
-def test_a_waiting_batch_moves_to_a_node_that_joins():
+def test_queued_batch_moves_to_newly_joined_node():
     story = LoopStory({A: 1})
     story.add(1, 1, 1)
     story.scheduler.record_capacity(B, LoopCapacity(1))
@@ -103,7 +103,7 @@ def test_a_waiting_batch_moves_to_a_node_that_joins():
     assert started(withdraw(story, 2)) == [(B, range(2, 3))]
 
 
-def test_a_batch_that_is_withdrawn_too_late_counts_once():
+def test_batch_withdrawn_too_late_counts_once():
     story = LoopStory({A: 1})
     story.add(1, 1)
     story.scheduler.record_capacity(B, LoopCapacity(1))
@@ -117,7 +117,7 @@ def progress(story, item, first, count):
     return story.hear(member, BatchProgressed(order.attempt, first, OutputPart(count, b"", None)))
 
 
-def test_early_results_count_once_when_their_attempt_ends():
+def test_early_results_count_once_when_attempt_finishes():
     story = LoopStory({A: 1})
     story.add(6)
     assert progress(story, 0, 0, 2) + progress(story, 0, 2, 1) == []
@@ -128,14 +128,14 @@ def test_early_results_count_once_when_their_attempt_ends():
 
 
 @pytest.mark.parametrize(("first", "count"), [(1, 2), (0, 6)])
-def test_early_results_are_ignored_after_a_gap_or_for_a_whole_task(first, count):
+def test_early_results_are_ignored_after_gap_or_if_covering_whole_task(first, count):
     story = LoopStory({A: 1})
     story.add(6)
     progress(story, 0, first, count)
     assert story.answered == []
 
 
-def test_items_with_early_results_do_not_run_again_if_their_node_is_lost():
+def test_items_with_early_results_are_not_rerun_after_node_loss():
     story = LoopStory({A: 1, B: 1})
     story.add(6)
     progress(story, 0, 0, 4)
@@ -148,7 +148,7 @@ def add_avoiding(story, member):
     return story.act()
 
 
-def test_batch_waits_for_a_pending_node_instead_of_using_an_avoided_one():
+def test_batch_waits_for_pending_node_instead_of_using_avoided_node():
     story = LoopStory({A: 1})
     story.scheduler.pending_nodes.add(B)
     assert add_avoiding(story, A) == []
@@ -165,7 +165,7 @@ def test_local_failure_is_final_if_only_avoided_nodes_are_untried():
     assert story.ledger.failure is not None
 
 
-def test_slow_items_that_are_given_back_are_cut_by_their_pace():
+def test_released_slow_items_are_rebatched_by_measured_duration():
     story = LoopStory({A: 1, B: 1})
     story.add(5)
     rest = Rest(2, 0, 0, 1.0, 0.0)
@@ -178,7 +178,7 @@ def test_slow_items_that_are_given_back_are_cut_by_their_pace():
     assert (story.answered, story.ledger.batches) == ([*range(5)], {})
 
 
-def test_an_error_is_confirmed_elsewhere_and_waits_for_the_items_before_it():
+def test_error_is_confirmed_on_another_node_and_waits_for_earlier_items():
     story = LoopStory({A: 1, B: 1, C: 1})
     story.add(2, 10, 2)
     error = failed_at(7, record=5)
@@ -196,7 +196,7 @@ def test_an_error_is_confirmed_elsewhere_and_waits_for_the_items_before_it():
     assert story.answered == [*range(7)]
 
 
-def test_the_error_of_an_earlier_item_replaces_that_of_a_later_one():
+def test_error_of_earlier_item_replaces_error_of_later_item():
     story = LoopStory({A: 2})
     story.add(1, 1)
     for item in (1, 0):
@@ -205,7 +205,7 @@ def test_the_error_of_an_earlier_item_replaces_that_of_a_later_one():
 
 
 @pytest.mark.parametrize("bad", [0, 5, 15])
-def test_a_result_that_cannot_be_pickled_is_found_by_bisecting(bad):
+def test_unpicklable_result_is_located_by_bisection(bad):
     story = LoopStory({A: 4})
     story.add(16)
     for _, order in story.orders:
@@ -218,7 +218,7 @@ def test_a_result_that_cannot_be_pickled_is_found_by_bisecting(bad):
 
 
 @pytest.mark.parametrize("winner", [A, B], ids=["first", "backup"])
-def test_the_first_outcome_of_a_slow_batch_and_its_backup_counts(winner):
+def test_first_outcome_of_slow_batch_or_its_backup_is_used(winner):
     story = LoopStory({A: 1, B: 1}, backups=True)
     story.add(1, 1)
     end(story, 1)
@@ -229,14 +229,14 @@ def test_the_first_outcome_of_a_slow_batch_and_its_backup_counts(winner):
     assert story.answered == [0, 1]
 
 
-def test_no_call_is_made_twice_unless_the_loop_asks_for_backups():
+def test_slow_batch_gets_no_backup_by_default():
     story = LoopStory({A: 1, B: 1})
     story.add(1, 1)
     end(story, 1)
     assert story.tick(100) == []
 
 
-def test_a_batch_that_is_lost_again_and_again_fails_the_loop():
+def test_repeatedly_lost_batch_fails_loop():
     story = LoopStory({})
     story.add(1)
     for _ in range(LOSSES_MAX + 1):
@@ -247,7 +247,7 @@ def test_a_batch_that_is_lost_again_and_again_fails_the_loop():
     assert "it is silent" in story.ledger.failure.message
 
 
-def test_too_many_counters_stop_the_batches_that_still_run():
+def test_too_many_counters_fail_loop_and_stop_running_batches():
     story = LoopStory({A: 2})
     story.add(1, 1)
     counters = tuple((str(number), 1) for number in range(COUNTERS_MAX + 1))
@@ -257,14 +257,14 @@ def test_too_many_counters_stop_the_batches_that_still_run():
     assert story.ledger.failure.kind == "CounterError"
 
 
-def test_the_options_limit_the_slots_of_a_node():
+def test_worker_gpu_and_avoided_node_options_limit_usable_slots():
     story = LoopStory({A: 8, B: 8}, workers_per_node=3, gpus_per_worker=2, avoided_nodes=(C,))
     for member, gpus in ((A, 5), (B, 16), (C, 16)):
         story.scheduler.record_capacity(member, LoopCapacity(8, gpus))
     assert {member: node.slots for member, node in story.scheduler.nodes.items()} == {A: 2, B: 3}
 
 
-def test_a_loop_fails_for_gpus_only_when_all_nodes_have_answered():
+def test_missing_gpu_error_is_raised_only_after_all_nodes_respond():
     story = LoopStory({A: 2}, gpus_per_worker=1)
     story.add(1)
     story.scheduler.update_members([A, B])
@@ -308,7 +308,7 @@ def test_new_loop_does_not_wait_for_gpu_node_of_earlier_run():
 
 
 @pytest.mark.parametrize("cause", ["no node", "package", "it is silent"])
-def test_a_loop_that_no_node_runs_fails_after_a_while_and_says_why(cause):
+def test_loop_without_usable_node_fails_with_reason_after_timeout(cause):
     story = LoopStory({A: int(cause != "no node")}, avoided_nodes=(A,) * (cause == "package"))
     if cause == "it is silent":
         story.lose(A)
@@ -319,7 +319,7 @@ def test_a_loop_that_no_node_runs_fails_after_a_while_and_says_why(cause):
     assert cause in story.ledger.failure.message
 
 
-def test_the_time_in_which_a_script_was_stopped_is_no_time_without_nodes():
+def test_script_suspension_does_not_count_toward_no_node_timeout():
     story = LoopStory({})
     story.add(1)
     for story.now_s in (0, 10 * NO_NODE_S_MAX):
@@ -342,7 +342,7 @@ def fail_first_item(slots, failed=CRASH, **rules):
 
 @pytest.mark.parametrize("slots", [1, 3])
 @pytest.mark.parametrize("failed", [failed_at(0), CRASH, TIMEOUT], ids=["raises", "crash", "time"])
-def test_a_second_try_takes_the_slot_of_the_youngest_later_item(slots, failed):
+def test_retry_preempts_most_recently_started_later_item(slots, failed):
     story = fail_first_item(slots, failed)
     assert story.tick(URGENT_WAIT_S / 2) == []
     assert stopped(story.tick(URGENT_WAIT_S)) == [(0, True)]
@@ -352,7 +352,7 @@ def test_a_second_try_takes_the_slot_of_the_youngest_later_item(slots, failed):
     assert stopped(orders[: orders.index(latest(story, 0))]) == [(slots + 1, True)]
 
 
-def test_an_item_that_has_made_room_runs_again_if_the_second_try_succeeds():
+def test_preempted_item_reruns_after_successful_retry():
     story = fail_first_item(1)
     story.tick(URGENT_WAIT_S)
     assert started(withdraw(story, 0)) == [(A, range(1)), (A, range(1, 2))]
@@ -364,20 +364,20 @@ def test_an_item_that_has_made_room_runs_again_if_the_second_try_succeeds():
     assert story.answered == [0, 1, 2]
 
 
-def test_nothing_is_stopped_for_a_second_try_that_runs_already():
+def test_already_running_retry_preempts_nothing():
     story = fail_first_item(2)
     end(story, 1)
     assert stopped(story.tick(10) + story.tick(10)) == [(0, True)]
 
 
-def test_nothing_is_stopped_for_a_second_try_while_an_earlier_item_runs():
+def test_retry_preempts_nothing_while_earlier_item_runs():
     story = LoopStory({A: 2})
     story.add(1, 1, 1)
     end(story, 1, CRASH)
     assert story.tick(10) == []
 
 
-def test_a_loop_that_skips_bad_items_stops_no_other_call():
+def test_retry_preempts_nothing_if_loop_skips_bad_items():
     assert fail_first_item(1, skips=True).tick(10) == []
 
 
@@ -387,14 +387,14 @@ def with_results(size_bytes, rest=None):
     )
 
 
-def test_a_rest_is_cut_by_the_size_of_the_results_so_far():
+def test_remaining_items_are_rebatched_by_observed_result_size():
     story = LoopStory({A: 1})
     story.add(100_000)
     orders = end(story, 0, with_results(2 * PART_BYTES, Rest(20, 0, 0, 1e-6, 0.0)))
     assert [items for _, items in started(orders)] == [range(n, n + 10) for n in (20, 30, 40, 50)]
 
 
-def test_while_too_many_results_wait_only_items_before_them_start():
+def test_only_earlier_items_start_while_result_buffer_is_full():
     story = LoopStory({A: 1}, untaken_bytes_max=10_000)
     story.add(2, 1, 1, 1, 1, 1)
     assert not started(end(story, 2, with_results(10_000)))

@@ -158,13 +158,13 @@ def show(phase):
     return describe_loop(LoopIdentity(JOB, "map", "", "me", 0.0, 1), scheduler, 1, phase, None)
 
 
-def test_a_repeated_message_is_carried_out_once(node):
+def test_duplicate_message_is_executed_once(node):
     for number in (0, 0, 1, 0, 1):
         assert node.order(number, PUT_CODE, start(number)) == CAPACITY
     assert (node.tasks, node.files) == ([0, 1], [b"codecode"])
 
 
-def test_an_upload_is_taken_once_and_ends_with_its_loop(node):
+def test_claiming_upload_is_idempotent_and_file_is_deleted_with_loop(node):
     take = TakeLoopData(JOB, 1, 0, CODE.name, "upload")
     assert isinstance(node.ask(take), No)
     (node.folder / "upload").write_bytes(b"code")
@@ -174,14 +174,14 @@ def test_an_upload_is_taken_once_and_ends_with_its_loop(node):
     assert node.files == []
 
 
-def test_a_node_that_lacks_earlier_messages_says_so(node):
+def test_message_after_sequence_gap_gets_no_job_response(node):
     assert node.order(1, PUT_CODE) == node.events() == NoJob(JOB)
     node.order(0)
     assert node.order(2, PUT_CODE) == NoJob(JOB)
     assert node.files == []
 
 
-def test_events_and_their_results_are_kept_until_they_were_received(node):
+def test_events_and_results_are_retained_until_acknowledged(node):
     node.order(0, PUT_CODE, start(0), start(1))
     assert not node.lender.has_events(GetLoopEvents(JOB, 1, 0, 1))
     node.pool.tasks[0].ended(LARGE, node.write_results())
@@ -194,7 +194,7 @@ def test_events_and_their_results_are_kept_until_they_were_received(node):
     assert node.files == [b"code"]
 
 
-def test_many_events_come_in_several_answers(node, monkeypatch):
+def test_events_exceeding_size_limit_are_split_across_responses(node, monkeypatch):
     monkeypatch.setattr(lender_module, "EVENTS_BYTES_MAX", 1)
     node.order(0, PUT_CODE, start(0), start(1))
     for task in node.pool.tasks:
@@ -204,14 +204,14 @@ def test_many_events_come_in_several_answers(node, monkeypatch):
     ]
 
 
-def test_only_an_attempt_that_waits_is_withdrawn(node):
+def test_only_queued_attempt_can_be_withdrawn(node):
     node.order(0, PUT_CODE, start(0), start(1), start(2))
     stops = {0: True, 2: True, 1: False, 9: False}
     node.order(1, *(StopAttempt(id_of(task), 1, if_waiting) for task, if_waiting in stops.items()))
     assert (node.tasks, node.events().events) == ([0], (BatchWithdrawn(id_of(2)),))
 
 
-def test_a_lane_gets_its_items_and_its_large_results_are_deleted_when_received(node):
+def test_call_stream_gets_items_and_large_results_are_deleted_once_acknowledged(node):
     feed = FeedLane(id_of(0), (LaneItem(ITEMS.in_block(CODE.refer(JOB))),))
     node.order(0, PUT_CODE, start(0, LANE), AllowCalls(id_of(0), 1, Allowance(5)), feed)
     [task] = node.pool.tasks
@@ -228,7 +228,7 @@ def test_a_lane_gets_its_items_and_its_large_results_are_deleted_when_received(n
     assert node.files == []
 
 
-def test_a_new_link_replaces_all_of_the_earlier_one(node):
+def test_new_link_discards_all_state_of_previous_link(node):
     node.order(0, PUT_CODE, PutData("old", b"old"), start(0))
     [old] = node.pool.tasks
     assert node.order(0, PUT_CODE, start(1), link=2) == CAPACITY
@@ -237,7 +237,7 @@ def test_a_new_link_replaces_all_of_the_earlier_one(node):
     assert (node.tasks, node.files, node.events(link=2).events) == ([1], [b"code"], ())
 
 
-def test_orders_that_a_new_link_overtakes_do_not_disturb_it(node):
+def test_in_flight_orders_of_old_link_do_not_affect_new_link(node):
     newer = threading.Thread(target=lambda: node.order(0, PUT_CODE, start(1), link=2))
 
     def overtake():
@@ -254,7 +254,7 @@ def test_orders_that_a_new_link_overtakes_do_not_disturb_it(node):
 
 
 @pytest.mark.parametrize(("shown", "noted"), [("done", "done"), ("map", "cancelled")])
-def test_the_end_leaves_only_an_entry_in_the_history(node, shown, noted):
+def test_finished_loop_leaves_only_history_entry(node, shown, noted):
     node.order(0, PUT_CODE, start(0), start(1), show("map"))
     assert [line.job_id for line in node.lender.board.lines()] == [JOB]
     node.pool.tasks[0].ended(LARGE, node.write_results())
@@ -264,7 +264,7 @@ def test_the_end_leaves_only_an_entry_in_the_history(node, shown, noted):
     assert [job.progress.phase for job in node.history] == [noted]
 
 
-def test_the_script_learns_why_its_loop_was_cancelled(node):
+def test_script_receives_cancellation_reason(node):
     node.order(0, PUT_CODE, start(0), show("map"))
     node.lender.end(JOB, "cancelled by Ann")
     assert node.lender.has_events(GetLoopEvents(JOB, 1, 0, 1))
@@ -273,7 +273,7 @@ def test_the_script_learns_why_its_loop_was_cancelled(node):
     assert "cancelled by Ann" in node.lender.board.status(JOB, None).failure.message
 
 
-def test_a_loop_that_is_cancelled_amid_its_orders_is_cancelled(node):
+def test_cancellation_during_order_processing_takes_effect(node):
     node.order(0, PUT_CODE)
     node.refusal = lambda: node.lender.end(JOB, "cancelled by Ann")
     assert node.order(1, PutData("items", b"items"), start(0)) == LoopOver("cancelled by Ann")
@@ -292,7 +292,7 @@ def leave(node, monkeypatch):
     return sweep
 
 
-def test_a_silent_script_keeps_its_calls_while_its_connection_is_open(node, leave):
+def test_idle_script_keeps_its_attempts_while_connection_is_open(node, leave):
     node.order(0, PUT_CODE, start(0), show("map"), link=2)
     node.lender.clear_absent(lambda name: False)
     leave(2)
@@ -301,7 +301,7 @@ def test_a_silent_script_keeps_its_calls_while_its_connection_is_open(node, leav
     assert (node.tasks, node.files, node.lender.board.lines()) == ([], [], ())
 
 
-def test_the_loop_of_an_absent_script_has_a_provisional_end_and_can_go_on(node, leave):
+def test_loop_of_absent_script_gets_provisional_history_entry_and_can_resume(node, leave):
     node.order(0, PUT_CODE, start(0), show("map"))
     node.pool.tasks[0].ended(LARGE, node.write_results())
     leave()
@@ -315,14 +315,14 @@ def test_the_loop_of_an_absent_script_has_a_provisional_end_and_can_go_on(node, 
     assert [job.failure for job in node.history] == [SCRIPT_ABSENT, None]
 
 
-def test_a_script_that_returns_only_to_end_its_loop_is_heard(node, leave):
+def test_returning_script_can_record_final_status_of_loop(node, leave):
     node.order(0, show("map"))
     leave()
     node.order(1, show("done"), EndLoop())
     assert [job.progress.phase for job in node.history] == ["cancelled", "done"]
 
 
-def test_the_loop_of_an_absent_script_can_be_cancelled(node, leave):
+def test_loop_of_absent_script_can_be_cancelled(node, leave):
     node.order(0, show("map"))
     leave()
     assert node.lender.board.has(JOB)
@@ -332,7 +332,7 @@ def test_the_loop_of_an_absent_script_can_be_cancelled(node, leave):
     assert node.lender.has_events(AttendLoop(JOB, 1))
 
 
-def test_the_answers_and_the_calls_of_lanes_await_an_absent_script(node, leave):
+def test_call_results_and_counts_are_retained_for_absent_script(node, leave):
     allowance = Allowance(lease_s=-60.0)  # it has run out
     lane = LaneWork(CallWork(CallLimits(2), allowance))
     node.order(0, PUT_CODE, start(0, lane), start(1, lane), start(2, LANE))
@@ -351,7 +351,7 @@ def test_the_answers_and_the_calls_of_lanes_await_an_absent_script(node, leave):
 @pytest.mark.parametrize(
     ("limit", "reply"), [("CLEARED_BYTES_MAX", LinkCleared()), ("CLEARED_LOOPS_MAX", NoJob(JOB))]
 )
-def test_what_absent_scripts_leave_is_bounded(node, leave, monkeypatch, limit, reply):
+def test_state_retained_for_absent_scripts_is_bounded(node, leave, monkeypatch, limit, reply):
     node.order(0, PUT_CODE, start(0, LANE))
     node.pool.tasks[0].ended(DONE, None)
     leave()
@@ -361,7 +361,7 @@ def test_what_absent_scripts_leave_is_bounded(node, leave, monkeypatch, limit, r
     assert node.events() == reply
 
 
-def test_a_folder_that_takes_no_data_is_named(tmp_path):
+def test_unwritable_folder_error_includes_path_and_tmpdir_hint(tmp_path):
     node = FakeNode(tmp_path / "missing" / "data")
     reason = node.order(0, PUT_CODE).reason
     assert str(node.folder) in reason
@@ -378,13 +378,13 @@ BAD_ORDERS = {
 
 
 @pytest.mark.parametrize("order", BAD_ORDERS.values(), ids=BAD_ORDERS)
-def test_a_bad_order_is_refused_and_ends_the_work_of_its_link(node, order):
+def test_invalid_order_is_rejected_and_clears_work_of_its_link(node, order):
     node.order(0, PUT_CODE, start(0))
     assert isinstance(node.order(1, order), No)
     assert (node.tasks, node.files) == ([], [])
 
 
-def test_a_refusal_is_repeated_if_its_answer_was_lost(node):
+def test_resent_order_gets_same_rejection(node):
     node.order(0, PUT_CODE, start(0))
     node.refusal = lambda: "its disk is full"
     refusal = node.order(1, PutData("items", b"items"))
@@ -414,7 +414,7 @@ def answer_item(node, task, number):
     task.calls.on_results(LaneAnswers(id_of(0), (ItemAnswer(number, b"sent"),)))
 
 
-def test_the_script_gets_an_answer_only_when_it_is_stored(node):
+def test_call_result_is_sent_to_script_only_after_being_stored(node):
     node.order(0, PUT_CODE, start(0, CACHED_LANE))
     node.writer.can_store.clear()
     answer_item(node, node.pool.tasks[0], 7)
@@ -426,7 +426,7 @@ def test_the_script_gets_an_answer_only_when_it_is_stored(node):
     node.lender.stop_calls()
 
 
-def test_the_script_gets_its_answers_even_if_storing_fails(node, caplog):
+def test_call_results_are_delivered_even_if_storing_fails(node, caplog):
     node.writer.add = lambda tokens, rows: 1 / 0
     node.order(0, PUT_CODE, start(0, CACHED_LANE))
     for number in range(2):
@@ -436,7 +436,7 @@ def test_the_script_gets_its_answers_even_if_storing_fails(node, caplog):
     node.lender.stop_calls()
 
 
-def test_the_end_of_a_loop_is_confirmed_when_its_last_answers_are_stored(node, monkeypatch):
+def test_loop_completion_waits_until_all_call_results_are_stored(node, monkeypatch):
     monkeypatch.setattr(lender_module, "STORE_HOLD_S", 0.01)
     node.order(0, PUT_CODE, start(0, CACHED_LANE))
     [task] = node.pool.tasks
@@ -451,7 +451,7 @@ def test_the_end_of_a_loop_is_confirmed_when_its_last_answers_are_stored(node, m
     assert node.writer.stored == [7, 0, 1]
 
 
-def test_unsent_answers_of_a_dead_worker_reach_the_script_or_are_not_stored(node):
+def test_unsent_results_of_dead_worker_are_stored_only_if_delivered_to_script(node):
     node.order(0, PUT_CODE, start(0, CACHED_LANE))
     [task] = node.pool.tasks
     with task.supervised():
@@ -464,7 +464,7 @@ def test_unsent_answers_of_a_dead_worker_reach_the_script_or_are_not_stored(node
     assert "closing" in node.order(0, PUT_CODE, start(1, CACHED_LANE), link=2).reason
 
 
-def test_only_a_lane_without_items_can_be_ended_for_another_job():
+def test_only_idle_call_stream_can_be_closed_for_another_job():
     id_ = AttemptId(JOB, "map", 0, 0)
     link = CallStreamLink(Allowance(), time.monotonic, print, print)
     idle, busy = FeedLane(id_, (), is_idle=True), FeedLane(id_, (LaneItem(ITEMS),))

@@ -16,10 +16,10 @@ def estimate(length, reused_per_s=0):
     return metrics.time_left.estimate()
 
 
-def test_the_time_left_follows_the_pace_of_the_calls():
+def test_remaining_time_is_estimated_from_call_rate():
     assert estimate(100).likely_s == pytest.approx(90)
     assert estimate(400, reused_per_s=100).likely_s == pytest.approx(90, rel=0.2)
 
 
-def test_a_loop_without_a_length_has_no_time_left():
+def test_loop_of_unknown_length_has_no_time_estimate():
     assert estimate(None) is None

@@ -32,7 +32,7 @@ def silence() -> ClusterError:
     ],
     ids=["busy for a while", "ended", "cut off", "silent for long"],
 )
-def test_a_message_to_a_busy_node_is_repeated(answers: list[object], asked: int) -> None:
+def test_broadcast_to_busy_node_is_retried(answers: list[object], asked: int) -> None:
     left = [*answers]
 
     def ask(*_: object) -> object:

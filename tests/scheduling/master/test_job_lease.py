@@ -14,7 +14,7 @@ def taken_over(previous_s: float, write_s: float = QUICK_S) -> JobLease:
     return lease
 
 
-def test_takeovers_in_a_row_double_the_lease_up_to_a_limit() -> None:
+def test_consecutive_takeovers_double_lease_up_to_limit() -> None:
     lengths_s = [LEASE_S]
     for _ in range(12):
         lengths_s.append(taken_over(lengths_s[-1]).length_s)
@@ -22,14 +22,14 @@ def test_takeovers_in_a_row_double_the_lease_up_to_a_limit() -> None:
     assert lengths_s[-1] == STRETCHED_LEASE_TIMES_MAX * LEASE_S
 
 
-def test_after_a_dead_master_the_lease_is_only_as_long_as_writes_need() -> None:
+def test_lease_shrinks_to_fit_write_latency_if_previous_master_died() -> None:
     quick, slow = taken_over(20 * LEASE_S), taken_over(20 * LEASE_S, write_s=0.5)
     quick.reset_stretch()
     slow.reset_stretch()
     assert (quick.length_s, slow.length_s) == (LEASE_S, WRITES_PER_LEASE * 0.5)
 
 
-def test_slow_writes_stretch_the_lease_and_quick_ones_bring_it_back() -> None:
+def test_slow_writes_extend_lease_and_fast_writes_restore_it() -> None:
     lease = JobLease(LeasePolicy(LEASE_S))
     for write_s, expected_s in (5.0, WRITES_PER_LEASE * 5.0), (QUICK_S, LEASE_S):
         for _ in range(30):
@@ -38,7 +38,7 @@ def test_slow_writes_stretch_the_lease_and_quick_ones_bring_it_back() -> None:
         assert lease.length_s == expected_s
 
 
-def test_one_long_pause_only_doubles_the_lease() -> None:
+def test_single_long_pause_only_doubles_lease() -> None:
     lease = JobLease(LeasePolicy(LEASE_S))
     lease.record_write(3600.0)
     assert lease.length_s == 2 * LEASE_S

@@ -146,7 +146,7 @@ GuardedWatch = guarded(
 )
 
 
-def test_locks_are_taken(made: list[Any]) -> None:
+def test_shared_state_is_accessed_with_lock_held(made: list[Any]) -> None:
     for seed in range(20):
         made.clear()
         assert carry_out(with_cancels(draw_plan(seed))).violation is None
@@ -157,7 +157,7 @@ def test_locks_are_taken(made: list[Any]) -> None:
                 ask_attempts(instance)
 
 
-def test_locks_are_taken_where_things_go_wrong(made: list[Any]) -> None:
+def test_shared_state_is_accessed_with_lock_held_during_failures(made: list[Any]) -> None:
     run = run_of(60)
     after(run, 1)
     cut_off(run)

@@ -32,14 +32,14 @@ def run(watch, until_s, rank=0, version=5, lease=None, start_s=0.0):
     return None
 
 
-def test_a_master_that_answers_is_left_alone():
+def test_responsive_master_is_not_replaced():
     watch = watching()
     for now_s in range(100):
         watch.record_response(1, now_s)
         assert watch.step(now_s, 0) is WatchStep.REST
 
 
-def test_a_master_that_was_silent_for_a_moment_is_left_alone_again():
+def test_briefly_unresponsive_master_is_not_replaced():
     watch = watching()
     watch.record_no_response(denied=True)
     watch.record_response(1, 1.0)
@@ -48,7 +48,7 @@ def test_a_master_that_was_silent_for_a_moment_is_left_alone_again():
     assert watch.step(1.0 + LEASE_S / 2, 0) is not WatchStep.TAKE, "what it denied is over"
 
 
-def test_a_silent_master_keeps_the_job_for_its_lease():
+def test_unresponsive_master_is_replaced_when_lease_expires():
     watch = watching()
     watch.record_no_response(denied=False)
     assert watch.step(0.1, 0) is WatchStep.REST, "it was heard a moment ago"
@@ -56,7 +56,7 @@ def test_a_silent_master_keeps_the_job_for_its_lease():
     assert LEASE_S <= run(watch, 10) <= LEASE_S + 0.2
 
 
-def test_a_master_of_many_jobs_keeps_them_for_as_long_as_its_record_says():
+def test_watcher_honors_longer_lease_from_job_record():
     watch = watching()
     lease = Lease(1, A, lease_s=3 * LEASE_S)
     watch.update_from_record(lease, 6, 0.0)
@@ -64,7 +64,7 @@ def test_a_master_of_many_jobs_keeps_them_for_as_long_as_its_record_says():
     assert 3 * LEASE_S <= run(watch, 99, version=6, lease=lease) <= 3 * LEASE_S + 0.2
 
 
-def test_no_lease_is_longer_than_the_bound_whatever_a_record_says():
+def test_excessive_lease_in_job_record_is_capped():
     watch = watching()
     lease = Lease(1, A, lease_s=1e9)
     watch.update_from_record(lease, 6, 0.0)
@@ -73,7 +73,7 @@ def test_no_lease_is_longer_than_the_bound_whatever_a_record_says():
     assert longest_s <= run(watch, 999, version=6, lease=lease) <= longest_s + 0.2
 
 
-def test_a_watcher_that_runs_late_gives_more_time():
+def test_overloaded_watcher_delays_takeover():
     watch = watching()
     watch.record_no_response(denied=False)
     watch.update_from_record(watch.lease, 5, LEASE_S + 1)
@@ -82,7 +82,7 @@ def test_a_watcher_that_runs_late_gives_more_time():
     assert watch.step(LEASE_S + 2, 0, late_s=2.0) is WatchStep.TAKE
 
 
-def test_the_record_is_read_again_before_the_job_is_taken():
+def test_job_record_is_reread_before_takeover():
     watch = watching()
     watch.record_no_response(denied=False)
     assert watch.step(LEASE_S + 1, 0) is WatchStep.READ
@@ -90,7 +90,7 @@ def test_the_record_is_read_again_before_the_job_is_taken():
     assert watch.step(LEASE_S + 1, 0) is WatchStep.TAKE
 
 
-def test_a_master_that_renews_its_lease_keeps_the_job_though_it_cannot_be_reached():
+def test_unreachable_master_keeps_job_while_renewing_lease():
     watch = watching()
     for version in range(6, 60):
         watch.record_no_response(denied=False)
@@ -98,7 +98,7 @@ def test_a_master_that_renews_its_lease_keeps_the_job_though_it_cannot_be_reache
         assert run(watch, now_s + 1, version=version, start_s=now_s) is None
 
 
-def test_watchers_come_one_after_the_other():
+def test_takeovers_are_staggered_by_watcher_rank():
     took = []
     for rank in range(3):
         watch = watching()
@@ -108,19 +108,19 @@ def test_watchers_come_one_after_the_other():
     assert took[1] + TAKEOVER_STAGGER_S <= took[2] + 0.1
 
 
-def test_a_node_that_denies_being_the_master_is_not_waited_for():
+def test_takeover_is_immediate_if_node_denies_being_master():
     watch = watching()
     watch.record_no_response(denied=True)
     assert run(watch, 10, start_s=1) < 1.2
 
 
-def test_one_that_has_resigned_is_not_waited_for():
+def test_takeover_is_immediate_if_master_resigned():
     watch = watching()
     watch.record_no_response(denied=False)
     assert run(watch, 10, version=6, lease=Lease(1, None), start_s=1.1) < 1.5
 
 
-def test_a_new_master_is_asked_before_it_is_doubted():
+def test_new_master_does_not_inherit_suspicion_of_old_master():
     watch = watching()
     watch.record_no_response(denied=True)
     watch.update_from_record(Lease(2, B), 9, 1.0)
@@ -129,19 +129,19 @@ def test_a_new_master_is_asked_before_it_is_doubted():
     assert watch.lease.epoch == 2
 
 
-def test_an_answer_from_an_older_epoch_is_no_sign_of_life():
+def test_response_from_older_epoch_does_not_prevent_takeover():
     watch = watching(epoch=4)
     watch.record_no_response(denied=False)
     watch.record_response(3, 0.0)
     assert run(watch, 10) is not None
 
 
-def test_a_job_without_a_first_master_is_begun_after_a_while():
+def test_job_without_initial_master_is_started_after_one_lease():
     watch = JobWatch(LEASE_S, 0.0)
     assert LEASE_S <= run(watch, 10, version=0, lease=Lease()) <= LEASE_S + 0.2
 
 
-def test_a_job_that_the_owner_begins_is_left_to_it():
+def test_job_started_by_its_owner_is_not_taken_over():
     watch = JobWatch(LEASE_S, 0.0)
     assert run(watch, 4, version=1, lease=Lease(1, A)) is None
     watch.record_response(1, 4.0)
@@ -149,7 +149,7 @@ def test_a_job_that_the_owner_begins_is_left_to_it():
 
 
 @given(st.lists(st.tuples(st.sampled_from(["heard", "silent", "denied"]), st.floats(0, 2))))
-def test_a_silent_master_of_an_unchanged_record_is_always_replaced_in_the_end(story):
+def test_unresponsive_master_without_lease_renewal_is_eventually_replaced(story):
     watch, now_s = watching(), 0.0
     for what, seconds in story:
         now_s += seconds

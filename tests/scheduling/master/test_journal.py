@@ -83,7 +83,7 @@ def of_shards(number, *names):
     return Commit(number, tuple((name, Shard()) for name in names), None, None, ())
 
 
-def test_a_short_job_writes_only_what_has_something_in_it(ring):
+def test_short_job_writes_only_non_empty_shards(ring):
     birth, spec = spec_of(ring)
     journal, clock = master_of(ring, birth, spec, ring.nodes[0])
     journal.write(of_shards(1, "maps/0"))
@@ -96,7 +96,7 @@ def test_a_short_job_writes_only_what_has_something_in_it(ring):
     assert written(ring, birth, spec) == ["maps/0"]
 
 
-def test_a_longer_one_has_all_shards_written_a_few_at_a_time(ring):
+def test_long_job_creates_all_shards_in_batches(ring):
     birth, spec = spec_of(ring, splits=20 * 252, partitions=PARTITIONS)
     every = [*shard_labels(len(spec.splits), PARTITIONS, PARTITIONS)]
     assert len(every) > SHARDS_PER_ROUND_MAX + 2
@@ -108,7 +108,7 @@ def test_a_longer_one_has_all_shards_written_a_few_at_a_time(ring):
     assert written(ring, birth, spec) == every
 
 
-def test_how_the_reduce_tasks_are_cut_outlives_masters(ring):
+def test_reduce_partitioning_survives_takeover(ring):
     birth, spec = spec_of(ring)
     journal, _ = master_of(ring, birth, spec, ring.nodes[0])
     journal.write(Commit(1, (), (PARTITIONS,), None, ()))
@@ -118,7 +118,7 @@ def test_how_the_reduce_tasks_are_cut_outlives_masters(ring):
 
 
 @pytest.mark.long
-def test_a_job_outlives_all_members_that_its_records_were_created_on(ring):
+def test_job_survives_loss_of_all_initial_record_members(ring):
     birth, spec = spec_of(ring)
     journal, clock = master_of(ring, birth, spec, ring.nodes[0])
     clock.now += CREATE_SHARDS_AFTER_S
@@ -134,7 +134,7 @@ def test_a_job_outlives_all_members_that_its_records_were_created_on(ring):
     assert set(written(ring, birth, spec)) >= {"maps/2", "finals/2"}
 
 
-def test_creating_a_shard_again_changes_nothing_and_a_later_master_fences_it(ring):
+def test_shard_creation_is_idempotent_and_new_master_fences_old_master(ring):
     birth, spec = spec_of(ring)
     first, clock = master_of(ring, birth, spec, ring.nodes[0])
     batch = of_shards(1, "maps/0")
@@ -165,7 +165,7 @@ class Refusing:
         return self._records.change(record, change, within_s=within_s)
 
 
-def test_a_shard_that_cannot_be_written_does_not_keep_the_job_waiting(ring):
+def test_failed_shard_creation_does_not_block_job_and_is_retried_later(ring):
     birth, spec = spec_of(ring)
     records = Refusing(ring.nodes[0].records, birth.record("maps/1").name)
     journal = Writer(records, birth, ring.nodes[0].me)
@@ -183,7 +183,7 @@ def test_a_shard_that_cannot_be_written_does_not_keep_the_job_waiting(ring):
     assert len(written(ring, birth, spec)) == 6
 
 
-def test_a_renewed_lease_is_written_so_that_watchers_see_it(ring):
+def test_lease_renewal_increments_record_version(ring):
     birth, spec = spec_of(ring)
     journal, clock = master_of(ring, birth, spec, ring.nodes[0])
     before = ring.client.read(birth.record())
@@ -195,7 +195,7 @@ def test_a_renewed_lease_is_written_so_that_watchers_see_it(ring):
     assert journal.journal.wrote_s == clock.now
 
 
-def test_a_job_whose_master_resigns_can_be_taken_over_at_once(ring):
+def test_resigning_clears_master_and_lease_in_record(ring):
     birth, spec = spec_of(ring)
     journal, _ = master_of(ring, birth, spec, ring.nodes[0])
     assert Lease.decode(ring.client.read(birth.record()).value).master is not None
@@ -204,7 +204,7 @@ def test_a_job_whose_master_resigns_can_be_taken_over_at_once(ring):
     assert (lease.epoch, lease.master, lease.lease_s) == (1, None, 0.0)
 
 
-def test_the_shards_of_a_master_that_leaves_at_once_outlive_their_first_members():
+def test_shards_survive_loss_of_initial_members_after_early_resignation():
     with RecordRing(3) as ring:
         birth, spec = spec_of(ring)
         master_of(ring, birth, spec, ring.nodes[0])[0].resign()
@@ -218,7 +218,7 @@ def test_the_shards_of_a_master_that_leaves_at_once_outlive_their_first_members(
         last.write(of_shards(1, "finals/0"))
 
 
-def test_the_first_members_are_reported_until_all_shards_are_written(ring):
+def test_initial_members_are_reported_until_all_shards_are_written(ring):
     birth, spec = spec_of(ring, splits=20 * 252)
     journal, clock = master_of(ring, birth, spec, ring.nodes[0])
     clock.now += CREATE_SHARDS_AFTER_S
@@ -228,7 +228,7 @@ def test_the_first_members_are_reported_until_all_shards_are_written(ring):
     assert journal.journal.unwritten_on == ()
 
 
-def test_the_next_stage_begins_on_the_members_to_which_the_job_has_just_moved(ring):
+def test_next_stage_creates_shards_on_current_members_of_job_record(ring):
     birth, spec = spec_of(ring)
     journal, clock = master_of(ring, birth, spec, ring.nodes[0])
     journal.journal.begin_stage(1, len(spec.splits), spec.partitions)
@@ -243,7 +243,7 @@ def test_the_next_stage_begins_on_the_members_to_which_the_job_has_just_moved(ri
     assert ring.client.read(birth.record("stage/2/maps/0")).born == staying
 
 
-def test_one_thread_at_a_time_uses_a_journal(ring):
+def test_journal_operations_are_mutually_exclusive(ring):
     birth, spec = spec_of(ring)
     journal, _ = master_of(ring, birth, spec, ring.nodes[0])
     first, second = journal.journal.write(of_shards(1, "maps/0")), journal.journal.resign()
@@ -254,7 +254,7 @@ def test_one_thread_at_a_time_uses_a_journal(ring):
     assert turn.acquire(blocking=False)
 
 
-def test_a_master_that_was_overtaken_reads_no_ledger(ring):
+def test_fenced_master_cannot_read_ledger(ring):
     birth, spec = spec_of(ring)
     first, _ = master_of(ring, birth, spec, ring.nodes[0])
     second, _ = master_of(ring, birth, spec, ring.nodes[1], seen_epoch=1)

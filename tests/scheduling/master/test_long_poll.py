@@ -45,21 +45,21 @@ class Board:
 
 
 @pytest.mark.parametrize("body", [GetJob("a"), GetCheck("a"), Ping()], ids=repr)
-def test_a_request_without_a_hold_time_is_not_held(body: Message) -> None:
+def test_request_without_wait_time_is_not_held(body: Message) -> None:
     board = Board()
     assert board.hold(body) is None
     assert board.is_empty()
 
 
 @pytest.mark.parametrize("body", [GetJob("a", hold_s=1.0), GetCheck("a", 1.0)], ids=repr)
-def test_a_request_is_answered_at_once_if_there_is_news_already(body: Message) -> None:
+def test_request_is_not_held_if_update_is_already_available(body: Message) -> None:
     board = Board()
     board.news.add("a")
     assert board.hold(body) is None
     assert board.is_empty()
 
 
-def test_a_change_wakes_whom_it_is_about_and_once() -> None:
+def test_change_wakes_only_matching_waiters_once() -> None:
     board = Board()
     holds = [board.held(name) for name in ("a", "b", "a")]
     board.changes.note("a")
@@ -73,7 +73,7 @@ def test_a_change_wakes_whom_it_is_about_and_once() -> None:
     assert board.is_empty()
 
 
-def test_a_change_before_anybody_waits_is_not_missed() -> None:
+def test_change_before_callback_registration_is_not_missed() -> None:
     board = Board()
     hold = board.hold(GetCheck("a", 1.0))
     assert hold is not None
@@ -82,7 +82,7 @@ def test_a_change_before_anybody_waits_is_not_missed() -> None:
     assert board.woken == ["at once"]
 
 
-def test_a_change_while_it_is_looked_for_is_not_missed() -> None:
+def test_change_during_initial_check_is_not_missed() -> None:
     board = Board()
 
     def look(message: GetJob) -> bool:
@@ -97,7 +97,7 @@ def test_a_change_while_it_is_looked_for_is_not_missed() -> None:
     assert board.woken == ["at once"]
 
 
-def test_beyond_the_bound_no_request_is_held_until_there_is_room() -> None:
+def test_number_of_long_polls_is_bounded() -> None:
     board = Board(holds_max=2)
     first, _ = board.held("a"), board.held("b")
     assert board.hold(GetJob("c", hold_s=1.0)) is None
@@ -106,11 +106,11 @@ def test_beyond_the_bound_no_request_is_held_until_there_is_room() -> None:
     board.held("c")
 
 
-def test_no_request_is_held_for_longer_than_the_bound() -> None:
+def test_long_poll_duration_is_capped() -> None:
     assert Board().held("a", hold_s=10 * HOLD_S_MAX).hold_s == HOLD_S_MAX
 
 
-def test_closing_answers_all_held_requests_and_holds_no_more() -> None:
+def test_close_wakes_all_long_polls_and_accepts_no_more() -> None:
     board = Board()
     holds = [board.held("a"), board.held("b")]
     board.holds.close()
@@ -121,7 +121,7 @@ def test_closing_answers_all_held_requests_and_holds_no_more() -> None:
     assert board.is_empty()
 
 
-def test_a_fault_in_looking_leaves_nothing() -> None:
+def test_error_in_initial_check_leaks_no_long_poll() -> None:
     board = Board()
 
     def faulty(message: GetJob) -> bool:
@@ -142,7 +142,7 @@ def test_a_fault_in_looking_leaves_nothing() -> None:
         (resource.RLIM_INFINITY, HOLDS_MAX),
     ],
 )
-def test_most_descriptors_are_left_for_other_things(
+def test_long_poll_limit_leaves_most_file_descriptors_free(
     descriptors: int, holds: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda kind: (descriptors, descriptors))

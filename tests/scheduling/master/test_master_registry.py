@@ -44,9 +44,7 @@ NODE, ATTEMPT = Member(Address("n", 1), 1), AttemptId("job", "map", 0, 0)
 
 @pytest.mark.long
 @pytest.mark.parametrize("ttl_s", [0.0, 60.0])
-def test_results_are_kept_for_their_time_and_no_longer(
-    ttl_s: float, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_results_expire_after_ttl(ttl_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "UNFETCHED_TTL_S", 120.0)
     run = run_of(rules=TaskRules(result_ttl_s=ttl_s))
     after(run, 20)
@@ -77,7 +75,7 @@ def test_fetched_results_expire_early_unless_the_job_sets_a_ttl(
 
 
 @pytest.mark.parametrize(("released", "messages"), [(True, [True]), (False, [False])])
-def test_nodes_get_one_message_about_a_job_that_is_released_at_its_end(
+def test_job_released_on_completion_sends_one_message_per_node(
     released: bool, messages: list[bool]
 ) -> None:
     run = run_of()
@@ -93,7 +91,7 @@ def test_nodes_get_one_message_about_a_job_that_is_released_at_its_end(
     assert received == messages
 
 
-def test_the_end_of_a_job_is_announced_even_if_its_master_must_forget_it() -> None:
+def test_job_completion_is_broadcast_even_if_job_is_deleted_immediately() -> None:
     run = run_of()
     master, other = run.nodes[:2]
     job_id = run.cluster.spec.job_id
@@ -106,14 +104,14 @@ def test_the_end_of_a_job_is_announced_even_if_its_master_must_forget_it() -> No
     assert received == [job_id]
 
 
-def test_the_first_tasks_are_given_out_at_once() -> None:
+def test_first_tasks_are_dispatched_without_waiting_for_tick() -> None:
     run = run_of()
     run.nodes[0].masters.tick = lambda: None  # type: ignore[method-assign]
     after(run, 0.5)
     assert len(run.cluster.runs) == 4
 
 
-def test_there_is_news_of_a_job_when_it_begins_and_when_it_ends() -> None:
+def test_status_update_is_available_when_job_starts_and_finishes() -> None:
     run = run_of()
     masters, job_id = run.nodes[0].masters, run.cluster.spec.job_id
     assert not masters.has_news(GetJob(job_id))
@@ -125,7 +123,7 @@ def test_there_is_news_of_a_job_when_it_begins_and_when_it_ends() -> None:
     assert masters.has_news(GetJob("another"))
 
 
-def test_the_master_of_a_released_job_ends_at_once() -> None:
+def test_master_of_released_job_exits_immediately() -> None:
     run = run_of(100)
     after(run, 1)
     masters = run.nodes[0].masters
@@ -134,7 +132,7 @@ def test_the_master_of_a_released_job_ends_at_once() -> None:
     assert masters._context.leases._masters == 0
 
 
-def test_records_that_a_long_job_will_need_are_written_at_its_beginning() -> None:
+def test_long_job_creates_all_shard_records_early() -> None:
     run = run_of(1000)
     after(run, 3)
     spec = run.cluster.spec
@@ -143,7 +141,7 @@ def test_records_that_a_long_job_will_need_are_written_at_its_beginning() -> Non
     assert len(records) == 1 + wanted > 5
 
 
-def test_a_master_that_was_replaced_steps_down() -> None:
+def test_replaced_master_steps_down() -> None:
     run = run_of(60, submitted_at_s=time.time() - 91)
     after(run, 1)
     first = run.nodes[0]
@@ -158,7 +156,7 @@ def test_a_master_that_was_replaced_steps_down() -> None:
     assert second.masters.lines()[0].progress.elapsed_s > 91, "since the job was submitted"
 
 
-def test_a_node_that_leaves_hands_its_jobs_over() -> None:
+def test_closing_job_resigns_lease_but_dropping_job_does_not() -> None:
     run = run_of(60)
     after(run, 1)
     first, second = run.nodes[:2]
@@ -178,7 +176,7 @@ def test_a_node_that_leaves_hands_its_jobs_over() -> None:
 
 
 @pytest.mark.long
-def test_a_master_logs_once_which_nodes_it_waits_for_and_continues(
+def test_master_without_quorum_logs_once_and_job_finishes_after_recovery(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -197,7 +195,7 @@ def test_a_master_logs_once_which_nodes_it_waits_for_and_continues(
     assert {node.masters.epoch_of(run.cluster.spec.job_id) for node in run.nodes} == {OVER}
 
 
-def test_a_job_that_no_master_could_run_fails_with_a_reason() -> None:
+def test_job_with_invalid_specification_fails_with_reason() -> None:
     run = run_of(partitions=0)
     after(run, 2)
     status = run.nodes[0].handle(GetJob(run.cluster.spec.job_id), None)
@@ -208,7 +206,7 @@ def test_a_job_that_no_master_could_run_fails_with_a_reason() -> None:
     assert run.cluster.takeovers == 0
 
 
-def test_a_master_gives_out_no_task_of_a_job_that_was_cancelled_before_it() -> None:
+def test_new_master_starts_no_tasks_of_cancelled_job() -> None:
     run = run_of(60)
     after(run, 1)
     first, second = run.nodes[:2]
@@ -222,7 +220,7 @@ def test_a_master_gives_out_no_task_of_a_job_that_was_cancelled_before_it() -> N
     assert all(node.masters.epoch_of(job_id) == OVER for node in run.nodes if node.up)
 
 
-def test_for_a_new_master_only_the_outputs_of_listed_nodes_count() -> None:
+def test_new_master_counts_only_map_outputs_on_known_nodes() -> None:
     run = run_of(60)
     after(run, 4)
     received: list[AdoptJob] = []
@@ -244,7 +242,7 @@ def test_for_a_new_master_only_the_outputs_of_listed_nodes_count() -> None:
 
 
 @pytest.mark.parametrize("was_sent", [True, False])
-def test_a_stop_order_follows_a_start_order_that_was_sent(was_sent: bool) -> None:
+def test_stop_order_is_sent_only_if_start_order_was_sent(was_sent: bool) -> None:
     sent: list[Any] = []
     post: Any = SimpleNamespace(
         withdraw=lambda node, attempt: not was_sent,
@@ -265,7 +263,7 @@ def test_a_stop_order_follows_a_start_order_that_was_sent(was_sent: bool) -> Non
         (Unreachable("silent"), AttemptRefused(ATTEMPT, NODE, busy=False, reason="silent")),
     ],
 )
-def test_the_answer_to_an_order_becomes_an_event(answer: Any, event: Any) -> None:
+def test_order_response_is_converted_to_scheduler_event(answer: Any, event: Any) -> None:
     received: list[Any] = []
     post: Any = SimpleNamespace(put=lambda node, key, order, answered: answered(answer))
     spec: Any = SimpleNamespace(rules=TaskRules(), functions=Functions(b"", None, b""))
@@ -275,7 +273,7 @@ def test_the_answer_to_an_order_becomes_an_event(answer: Any, event: Any) -> Non
 
 
 @pytest.mark.parametrize(("label", "shown"), [(1, "stage 1, map"), (0, "map")])
-def test_an_order_has_the_rules_and_the_label_of_its_stage(label: int, shown: str) -> None:
+def test_start_order_includes_task_rules_and_stage_label(label: int, shown: str) -> None:
     sent: list[Any] = []
     post: Any = SimpleNamespace(put=lambda node, key, order, answered: sent.append(order))
     rules = TaskRules(gpus_per_worker=2, avoided_nodes=(NODE,))
@@ -289,7 +287,7 @@ def test_an_order_has_the_rules_and_the_label_of_its_stage(label: int, shown: st
 
 
 @pytest.mark.slow
-def test_a_master_that_cannot_write_forgets_a_released_job() -> None:
+def test_master_without_quorum_still_drops_released_job() -> None:
     run = run_of(1000)
     after(run, 1)
     cut_off(run)

@@ -10,13 +10,13 @@ from map_reduce.scheduling.effects import FetchBlock
 from map_reduce.scheduling.master.specification import read_specification
 
 
-def test_one_that_is_too_long_is_refused_before_a_byte_of_it_is_read() -> None:
+def test_oversized_specification_is_rejected_before_fetch() -> None:
     steps = read_specification(BlockRef("j/spec", SPEC_BYTES_MAX + 1, b"d"))
     with pytest.raises(ProtocolError, match=f"{SPEC_BYTES_MAX + 1} bytes, more than"):
         next(steps)
 
 
-def test_an_invalid_specification_is_refused() -> None:
+def test_invalid_specification_is_rejected() -> None:
     ref = BlockRef("j/spec", SPEC_BYTES_MAX, b"d")
     steps = read_specification(ref)
     assert next(steps) == FetchBlock(ref)

@@ -20,7 +20,7 @@ from simulation.jobs.run import CheckedRun
 from simulation.jobs.work import SyntheticWork
 
 
-def test_a_job_that_waits_for_slots_writes_its_records():
+def test_job_waiting_for_slots_still_writes_its_records():
     without_slots = JobPlan(1, True, 5, 0, 4, False, 0.0, 0.0, ())
     run = CheckedRun(without_slots, SyntheticWork())
     run.nodes[0].masters.submit(run.cluster.spec.job_id, run.specification)
@@ -33,9 +33,7 @@ def test_a_job_that_waits_for_slots_writes_its_records():
 
 
 @pytest.mark.long
-def test_the_ring_is_incomplete_until_they_have_moved_away_from_a_removed_node(
-    tmp_path, monkeypatch
-):
+def test_ring_is_incomplete_until_unwritten_records_move_off_removed_node(tmp_path, monkeypatch):
     def map_when_open(_, number):
         eventually((tmp_path / "open").exists)
         yield "sum", number

@@ -175,19 +175,19 @@ def world(monkeypatch):
     return world
 
 
-def test_a_master_that_answers_is_left_alone(world):
+def test_responsive_master_is_not_replaced(world):
     world.rounds(10 * LEASE_S)
     assert world.taken == []
 
 
-def test_a_master_whose_process_has_ended_is_followed_at_once(world):
+def test_master_is_replaced_promptly_after_its_process_exits(world):
     world.rounds(LEASE_S)
     world.epoch = None
     world.rounds(LEASE_S)
     assert world.taken[0] == 1
 
 
-def test_a_job_that_cannot_be_watched_is_logged_once_each_time(world, caplog):
+def test_unreadable_job_record_is_logged_once_per_outage(world, caplog):
     caplog.set_level("INFO", watcher.__name__)
     for times in (1, 2):
         world.readable, world.epoch = False, None
@@ -197,22 +197,22 @@ def test_a_job_that_cannot_be_watched_is_logged_once_each_time(world, caplog):
         world.rounds(2 * LEASE_S)
 
 
-def test_a_job_is_known_as_soon_as_its_specification_is_here(world):
+def test_job_is_known_as_soon_as_specification_is_stored(world):
     assert world.watcher.status(GetJob(JOB)) != NoJob(JOB)
 
 
-def test_a_job_can_be_cancelled_as_soon_as_its_specification_is_here(world):
+def test_job_can_be_cancelled_as_soon_as_specification_is_stored(world):
     assert world.watcher.cancel(JOB, "not wanted")
 
 
-def test_the_end_of_a_job_whose_master_announced_nothing_is_in_the_history(world):
+def test_finished_job_is_added_to_history_without_announcement_from_master(world):
     ended = JobState(None, JobEnd(Progress("done"), ended_at_s=time.time()))
     world.lease = Lease(1, None, 0.0, ended.encode())
     world.rounds(2 * LEASE_S)
     assert {past.job_id for past in world.past} == {JOB}
 
 
-def test_a_job_that_is_to_be_cancelled_has_that_in_its_record(world):
+def test_cancellation_is_written_to_job_record_once(world):
     world.rounds(1)
     assert world.watcher.cancel(JOB, "not wanted")
     world.rounds(1)
@@ -222,7 +222,7 @@ def test_a_job_that_is_to_be_cancelled_has_that_in_its_record(world):
     assert world.lease is before, "it is written once"
 
 
-def test_a_job_is_deleted_everywhere_when_its_time_is_over(world):
+def test_finished_job_is_deleted_on_all_nodes_after_ttl(world):
     ended = JobState(None, JobEnd(Progress("done")))
     world.lease = Lease(1, None, 0.0, ended.encode())
     world.rounds(2 * LEASE_S)
@@ -236,7 +236,7 @@ def test_a_job_is_deleted_everywhere_when_its_time_is_over(world):
     assert world.ended == [(member.address, True) for member in NODES]
 
 
-def test_results_that_expired_while_all_nodes_were_down_are_deleted_first(world):
+def test_results_that_expired_during_cluster_downtime_are_deleted_promptly(world):
     ended = JobState(None, JobEnd(Progress("done"), ended_at_s=time.time() - TTL_S - 60))
     world.lease = Lease(1, None, 0.0, ended.encode())
     world.rounds(2 * LEASE_S + len(NODES) * TTL_STAGGER_S)
@@ -262,17 +262,19 @@ def finished_world(phase: str, age_s: float, *, is_default: bool = True, **state
         ("cancelled", 2 * TTL_S, True, True),
     ],
 )
-def test_only_unfetched_results_without_a_setting_last_a_week(phase, age_s, is_default, is_deleted):
+def test_only_unfetched_results_with_default_ttl_are_kept_for_one_week(
+    phase, age_s, is_default, is_deleted
+):
     assert bool(finished_world(phase, age_s, is_default=is_default).ended) == is_deleted
 
 
 @pytest.mark.parametrize(("fetch_age_s", "is_deleted"), [(TTL_S / 2, False), (2 * TTL_S, True)])
-def test_results_expire_an_hour_after_their_fetch_despite_a_restart(fetch_age_s, is_deleted):
+def test_results_expire_one_hour_after_fetch_despite_restart(fetch_age_s, is_deleted):
     world = finished_world("done", 10 * TTL_S, fetched_at_s=time.time() - fetch_age_s)
     assert bool(world.ended) == is_deleted
 
 
-def test_watcher_deletes_results_whose_fetch_another_watcher_recorded():
+def test_watcher_expires_results_marked_fetched_by_another_watcher():
     notified, other = finished_world("done", 10 * TTL_S), finished_world("done", 10 * TTL_S)
     assert notified.watcher.mark_fetched(MarkFetched(JOB)) == Done()
     notified.rounds(1)
@@ -289,13 +291,13 @@ def test_watcher_lists_the_final_phase_of_a_job_without_a_master():
     assert line.final_phase == "failed"
 
 
-def test_a_job_whose_record_was_deleted_is_deleted_here(world):
+def test_job_with_deleted_record_is_deleted_locally(world):
     world.deleted, world.epoch = True, None
     world.rounds(2 * LEASE_S)
     assert set(world.ended) == {(ME.address, True)}
 
 
-def test_a_released_job_is_deleted_as_soon_as_it_has_ended(world):
+def test_released_job_is_deleted_as_soon_as_it_finishes(world):
     world.rounds(1)
     world.watcher.cancel(JOB, "released", release=True)
     world.rounds(1)
@@ -305,7 +307,7 @@ def test_a_released_job_is_deleted_as_soon_as_it_has_ended(world):
     assert world.ended == [(member.address, True) for member in NODES]
 
 
-def test_a_released_job_is_deleted_if_its_record_has_lost_its_majority(world):
+def test_released_job_is_deleted_if_its_record_has_no_quorum(world):
     world.rounds(1)
     world.readable = False
     world.watcher.cancel(JOB, "released", release=True)
@@ -313,7 +315,7 @@ def test_a_released_job_is_deleted_if_its_record_has_lost_its_majority(world):
     assert world.ended == [(member.address, True) for member in NODES]
 
 
-def test_a_nodes_own_copy_of_the_end_will_do_if_the_others_are_lost(world):
+def test_local_copy_of_final_state_is_used_without_quorum(world):
     world.rounds(2 * LEASE_S)
     world.readable, world.epoch = False, None
     world.rounds(2 * LEASE_S)
@@ -324,7 +326,7 @@ def test_a_nodes_own_copy_of_the_end_will_do_if_the_others_are_lost(world):
     assert (status.progress.phase, status.waiting_for) == ("done", ())
 
 
-def test_a_cancelled_job_waits_for_its_record(world):
+def test_cancellation_is_written_once_job_record_is_available_again(world):
     world.rounds(1)
     world.readable = False
     world.watcher.cancel(JOB, "cancelled")
@@ -335,7 +337,7 @@ def test_a_cancelled_job_waits_for_its_record(world):
     assert JobState.decode(world.lease.payload).cancel == "cancelled"
 
 
-def test_a_pipeline_without_a_master_has_its_stages():
+def test_pipeline_status_lists_stages_even_without_master():
     world = World(
         StagePlan((Stage("count", (StageInput(),)), Stage("sort", (StageInput(1),))), (0,), 1)
     )
@@ -345,7 +347,7 @@ def test_a_pipeline_without_a_master_has_its_stages():
     assert [stage.name for stage in stages] == ["count", "sort"]
 
 
-def test_a_slow_master_is_not_asked_again_before_it_has_answered(world):
+def test_watcher_has_at_most_one_pending_request_to_master(world):
     world.rounds(LEASE_S)
     for _ in range(5):
         world.watcher.step()

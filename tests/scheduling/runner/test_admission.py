@@ -57,7 +57,7 @@ class Node:
         return [message.job_id for _, message in self.services.invitations(ME)]
 
 
-def test_the_job_that_has_waited_longest_gets_the_seat_of_one_that_ends():
+def test_longest_waiting_job_is_admitted_when_another_job_finishes():
     node = Node()
     assert not node.takes("first")
     node.now_s += 0.1
@@ -70,7 +70,7 @@ def test_the_job_that_has_waited_longest_gets_the_seat_of_one_that_ends():
     assert node.takes("first")
 
 
-def test_a_long_job_makes_room_and_continues():
+def test_long_job_stops_counting_toward_admission_limit_and_continues():
     node = Node()
     node.end_attempt(0, SEATED_WORK_S_MAX / 2)
     assert not node.takes("small")
@@ -79,20 +79,20 @@ def test_a_long_job_makes_room_and_continues():
     assert node.takes(1, task=1)
 
 
-def test_a_job_with_slow_records_makes_room_before_its_attempt_ends():
+def test_job_with_slow_records_stops_counting_toward_admission_limit_early():
     node = Node()
     running = node.services.orders[order(0).attempt]
     node.services.record_rest(running, Rest(1, 100, 0, SEATED_WORK_S_MAX / 10, 0.0))
     assert node.takes("small")
 
 
-def test_attempts_that_never_end_do_not_keep_their_seats():
+def test_stuck_attempts_do_not_block_admission_forever():
     node = Node()
     node.now_s += 2 * SEATED_S_MAX
     assert node.takes("small")
 
 
-def test_a_job_that_sends_no_more_work_loses_its_seat():
+def test_idle_job_stops_counting_toward_admission_limit():
     node = Node()
     node.end_attempt(0, 0.0)
     node.now_s += 2 * SEATED_IDLE_S_MAX
@@ -100,7 +100,7 @@ def test_a_job_that_sends_no_more_work_loses_its_seat():
     assert not node.takes("another")
 
 
-def test_no_job_waits_while_a_slot_is_free():
+def test_job_is_admitted_whenever_slot_is_free():
     node = Node(slots=SEATS + 1)
     assert node.takes("next")
     assert not node.takes("another")

@@ -34,7 +34,7 @@ SHAPES = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 30), st.integers(0
 
 
 @given(SHAPES, st.data())
-def test_every_byte_comes_to_its_place_whatever_fails_and_in_whatever_order(shapes, data):
+def test_every_byte_is_written_at_correct_offset_despite_failures_and_reordering(shapes, data):
     work = work_of(shapes)
     numbers = (
         data.draw(st.lists(st.sampled_from(range(len(shapes))), unique=True)) if shapes else []
@@ -72,7 +72,7 @@ def test_every_byte_comes_to_its_place_whatever_fails_and_in_whatever_order(shap
 
 
 @given(SHAPES, st.integers(1, 100))
-def test_as_few_requests_as_the_bytes_allow(shapes, bytes_max):
+def test_plan_uses_minimum_number_of_requests(shapes, bytes_max):
     plan = FetchPlan(work_of(shapes), range(len(shapes)), NODES[0])
     for node in plan.nodes:
         expected = plan.runs(node, bytes_max)
@@ -84,7 +84,7 @@ def test_as_few_requests_as_the_bytes_allow(shapes, bytes_max):
     assert set(plan.nodes) == {NODES[place] for place, _, _ in shapes}
 
 
-def test_thousands_of_tiny_sources_come_in_a_few_requests():
+def test_thousands_of_tiny_sources_are_fetched_in_few_requests():
     plan = FetchPlan(work_of([(1, 0, 3)] * 2500), range(2500), NODES[0])
     assert plan.runs(NODES[1], 1 << 20) == 3
     sizes = []
@@ -93,7 +93,7 @@ def test_thousands_of_tiny_sources_come_in_a_few_requests():
     assert sizes == [RANGES_MAX, RANGES_MAX, 2500 - 2 * RANGES_MAX]
 
 
-def test_each_node_begins_with_the_one_that_comes_after_it():
+def test_each_node_starts_fetching_from_next_node():
     work = work_of([(0, 0, 1), (1, 0, 1), (2, 0, 1)])
     begun = [FetchPlan(work, range(3), me).nodes for me in NODES]
     assert begun == [
@@ -103,7 +103,7 @@ def test_each_node_begins_with_the_one_that_comes_after_it():
     ]
 
 
-def test_only_a_requested_source_can_be_reported_as_lost():
+def test_only_requested_source_can_be_reported_as_lost():
     work = work_of([(1, 0, 5), (1, 5, 5), (2, 0, 5)])
     plan = FetchPlan(work, range(3), NODES[0])
     run = plan.take(NODES[1], 100)

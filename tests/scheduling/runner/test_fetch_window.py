@@ -34,7 +34,7 @@ def over_a_link(pace, bytes_per_s, nodes, answers, latency_s=0.0):
 
 
 @given(st.integers(1, 1_000_000_000), st.integers(1, 64))
-def test_no_link_seems_dead_over_which_the_smallest_pieces_come_in_time(bytes_per_s, nodes):
+def test_slow_link_does_not_time_out_if_minimum_request_size_fits(bytes_per_s, nodes):
     if nodes * BYTES_MIN / bytes_per_s <= TIMEOUT_S:
         over_a_link(FetchWindow(), bytes_per_s, nodes, 30)
 
@@ -52,18 +52,18 @@ def test_no_link_seems_dead_over_which_the_smallest_pieces_come_in_time(bytes_pe
         (60_000, 9, (BYTES_MIN, 1)),
     ],
 )
-def test_the_fetch_window_settles_at_the_capacity_of_the_link(bytes_per_s, nodes, settled):
+def test_window_converges_to_link_capacity(bytes_per_s, nodes, settled):
     assert set(over_a_link(FetchWindow(), bytes_per_s, nodes, 30)[10:]) == {settled}
 
 
 @pytest.mark.parametrize("latency_s", [0.0, 0.005, 0.1])
-def test_a_fast_link_is_used_whole_after_a_few_answers(latency_s):
+def test_window_reaches_maximum_quickly_on_fast_link(latency_s):
     came = over_a_link(FetchWindow(), 1e9, 1, 6, latency_s)
     assert came[0] == (BYTES_MIN, 1)
     assert came[-1] == (BYTES_MAX, IN_FLIGHT_MAX)
 
 
-def test_after_a_slow_answer_one_request_is_under_way_at_a_time():
+def test_slow_response_limits_concurrency_to_one_request():
     pace = FetchWindow()
     pace.record_response(BYTES_MIN, 0.001)
     assert pace.in_flight_max == IN_FLIGHT_MAX
@@ -77,7 +77,7 @@ def test_after_a_slow_answer_one_request_is_under_way_at_a_time():
     assert pace.in_flight_max == 1
 
 
-def test_answers_that_were_slow_together_count_once():
+def test_concurrent_slow_responses_halve_window_only_once():
     pace = FetchWindow()
     pace.record_response(512 << 10, 0.01)
     for _ in range(3):
@@ -85,7 +85,7 @@ def test_answers_that_were_slow_together_count_once():
     assert pace.bytes_max == BYTES_MAX // 2
 
 
-def test_quick_answers_to_small_requests_say_nothing_of_large_ones():
+def test_fast_responses_to_tiny_requests_do_not_grow_window():
     pace = FetchWindow()
     for _ in range(10):
         pace.record_response(1000, 0.001)
@@ -93,7 +93,7 @@ def test_quick_answers_to_small_requests_say_nothing_of_large_ones():
 
 
 @given(st.integers(1, BYTES_MAX))
-def test_a_request_without_an_answer_is_repeated_once_and_smaller(length_bytes):
+def test_failed_request_is_retried_once_at_minimum_size(length_bytes):
     pace = FetchWindow()
     assert pace.failed(length_bytes) == (length_bytes > BYTES_MIN)
     assert pace.bytes_max == BYTES_MIN
@@ -101,7 +101,7 @@ def test_a_request_without_an_answer_is_repeated_once_and_smaller(length_bytes):
 
 
 @given(st.lists(st.tuples(st.integers(1, BYTES_MAX), st.floats(0, 20)), max_size=50))
-def test_sizes_stay_within_their_bounds(answers):
+def test_request_size_and_concurrency_stay_within_bounds(answers):
     pace = FetchWindow()
     for length_bytes, seconds in answers:
         pace.record_response(length_bytes, seconds)

@@ -132,7 +132,7 @@ def contents(result):
     return came
 
 
-def test_large_ones_are_read_where_they_lie_and_the_others_are_asked_for(nodes_at):
+def test_large_outputs_are_read_in_place_and_small_outputs_are_fetched(nodes_at):
     nodes = nodes_at()
     sources = [nodes.keep(0, LARGE), nodes.keep(1, 10), nodes.keep(2, LARGE), nodes.keep(3, 0)]
     result = nodes.fetch(sources)
@@ -142,7 +142,7 @@ def test_large_ones_are_read_where_they_lie_and_the_others_are_asked_for(nodes_a
     assert [result[n].path.stat().st_ino for n in (0, 2)] == theirs
 
 
-def test_a_fetched_output_stays_readable_after_its_node_deletes_it(nodes_at):
+def test_fetched_output_stays_readable_after_its_node_deletes_it(nodes_at):
     nodes = nodes_at()
     sources = [nodes.keep(0, LARGE)]
     result = nodes.fetch(sources)
@@ -152,7 +152,7 @@ def test_a_fetched_output_stays_readable_after_its_node_deletes_it(nodes_at):
 
 
 @pytest.mark.parametrize("hosts", [("10.0.0.1", "127.0.0.1"), ("127.0.0.1", "10.0.0.2")])
-def test_a_node_that_may_be_on_another_machine_is_not_asked_for_files(nodes_at, hosts):
+def test_file_paths_are_not_requested_from_possibly_remote_node(nodes_at, hosts):
     nodes = nodes_at(*hosts)
     sources = [nodes.keep(0, LARGE)]
     assert contents(nodes.fetch(sources)) == expected(sources)
@@ -185,7 +185,7 @@ def a_link_to_it(nodes, place):
         lambda nodes, place: FilePlace("", 0, 0, 0),
     ],
 )
-def test_a_file_that_is_not_what_was_meant_is_not_read(nodes_at, wrong):
+def test_mismatched_file_is_not_read_in_place(nodes_at, wrong):
     nodes = nodes_at()
     sources = [nodes.keep(0, LARGE)]
 
@@ -200,7 +200,7 @@ def test_a_file_that_is_not_what_was_meant_is_not_read(nodes_at, wrong):
     assert [path.name for path in (nodes.folder / "attempt").iterdir()] == ["sources"]
 
 
-def test_a_file_of_another_user_is_not_read(nodes_at, monkeypatch):
+def test_file_owned_by_another_user_is_not_read_in_place(nodes_at, monkeypatch):
     nodes = nodes_at()
     sources = [nodes.keep(0, LARGE)]
     mine = os.geteuid()
@@ -210,14 +210,14 @@ def test_a_file_of_another_user_is_not_read(nodes_at, monkeypatch):
 
 
 @pytest.mark.parametrize("reply", [FilePlaces(()), No("not here")])
-def test_a_node_that_names_no_files_is_asked_for_the_bytes(nodes_at, reply):
+def test_outputs_are_fetched_if_node_provides_no_file_paths(nodes_at, reply):
     nodes = nodes_at()
     sources = [nodes.keep(0, LARGE), nodes.keep(1, LARGE)]
     nodes.twist = lambda request, right: reply if isinstance(request, GetFiles) else right
     assert contents(nodes.fetch(sources)) == expected(sources)
 
 
-def test_an_output_in_memory_has_no_file(nodes_at):
+def test_in_memory_output_has_no_file_path(nodes_at):
     nodes = nodes_at()
     source = nodes.keep(0, 10)
     names = GetFiles("job/map/", ("0", "1"))
@@ -227,7 +227,7 @@ def test_an_output_in_memory_has_no_file(nodes_at):
     assert nodes.store.bytes_in_memory(source.name) is not None
 
 
-def test_a_node_outside_loopback_names_no_file(nodes_at):
+def test_non_loopback_node_does_not_reveal_file_paths(nodes_at):
     nodes = nodes_at()
     nodes.keep(0, LARGE)
     names = GetFiles("job/map/", ("0",))
@@ -235,7 +235,7 @@ def test_a_node_outside_loopback_names_no_file(nodes_at):
     assert locate_files(nodes.store, Address("10.0.0.5", 1), names) == FilePlaces(())
 
 
-def test_no_thread_is_needed_for_what_is_all_in_files(nodes_at):
+def test_reading_outputs_in_place_starts_no_threads(nodes_at):
     nodes = nodes_at()
     before = {thread.name for thread in threading.enumerate()}
     nodes.fetch([nodes.keep(0, LARGE)])

@@ -248,7 +248,7 @@ def world(tmp_path, monkeypatch):
         yield created
 
 
-def test_sources_of_many_nodes_come_in_the_order_of_the_work(world):
+def test_sources_from_many_nodes_are_returned_in_requested_order(world):
     peers = [world.peer(name) for name in "abc"]
     lengths = (5, 0, LARGE, 3 * LARGE + 7, 1, 70_000)
     sources = []
@@ -262,19 +262,19 @@ def test_sources_of_many_nodes_come_in_the_order_of_the_work(world):
     assert came == [content(source.name, source.length_bytes) for source in sources]
 
 
-def test_a_thousand_small_sources_take_one_request_of_each_node(world):
+def test_thousand_small_sources_need_one_request_per_node(world):
     peers = [world.peer(name) for name in "ab"]
     sources = [peers[n % 2].keep(f"{JOB}/map/{n}", 10) for n in range(1000)]
     assert len(b"".join(world.fetch(sources))) == 10_000
     assert [len(peer.asked) for peer in peers] == [1, 1]
 
 
-def test_a_fetch_without_sources_creates_no_file(world, tmp_path):
+def test_fetch_without_sources_creates_no_file(world, tmp_path):
     assert world.fetch([]) == []
     assert list(tmp_path.iterdir()) == []
 
 
-def test_requests_of_all_nodes_are_under_way_side_by_side_up_to_the_bound_of_each(world):
+def test_nodes_are_fetched_concurrently_up_to_per_node_limit(world):
     peers = [world.peer(name, held=True) for name in "ab"]
     large = 10 * BYTES_MIN
     fetches = [
@@ -293,7 +293,7 @@ def test_requests_of_all_nodes_are_under_way_side_by_side_up_to_the_bound_of_eac
     assert [peer.in_flight_max for peer in peers] == [IN_FLIGHT_MAX, IN_FLIGHT_MAX]
 
 
-def test_there_are_no_more_requests_under_way_than_threads(world):
+def test_in_flight_requests_do_not_exceed_thread_limit(world):
     peers = [world.peer(f"p{n}", held=True) for n in range(2 * THREADS_MAX // IN_FLIGHT_MAX)]
     fetch = world.begin([p.keep(f"{JOB}/map/{p.address.host}", 5 * BYTES_MIN) for p in peers])
     for _ in range(THREADS_MAX):
@@ -305,7 +305,7 @@ def test_there_are_no_more_requests_under_way_than_threads(world):
     fetch.end()
 
 
-def test_an_attempt_that_wants_little_does_not_wait_for_one_that_wants_much(world):
+def test_small_fetch_does_not_wait_for_large_fetch(world):
     peer = world.peer("a", held=True)
     much = world.begin([peer.keep(f"{JOB}/map/0", 40 * BYTES_MIN)], 0)
     peer.await_requests(IN_FLIGHT_MAX)
@@ -319,7 +319,7 @@ def test_an_attempt_that_wants_little_does_not_wait_for_one_that_wants_much(worl
     assert len(much.end()[0]) == 40 * BYTES_MIN
 
 
-def test_exactly_the_source_that_is_not_there_is_lost(world):
+def test_lost_source_error_identifies_missing_output(world):
     peer, other = world.peer("a"), world.peer("b")
     sources = [peer.keep(f"{JOB}/map/{n}", 10) for n in range(9)] + [other.keep(f"{JOB}/map/9", 10)]
     peer.store.discard(f"{JOB}/map/5")
@@ -328,7 +328,7 @@ def test_exactly_the_source_that_is_not_there_is_lost(world):
     assert caught.value.source == sources[5]
 
 
-def test_a_source_that_ends_too_early_is_lost(world):
+def test_truncated_source_is_reported_as_lost(world):
     source = world.peer("a").keep(f"{JOB}/map/0", 10)
     longer = Source(source.node, source.name, 4, 7)
     with pytest.raises(LostSource) as caught:
@@ -336,7 +336,7 @@ def test_a_source_that_ends_too_early_is_lost(world):
     assert caught.value.source == longer
 
 
-def test_an_output_missing_on_its_own_node_counts_as_lost(world):
+def test_missing_local_output_is_reported_as_lost(world):
     world.store.adopt_bytes(BlockRef(f"{JOB}/map/0", 3, b""), b"abc")
     for source in (Source(ME.address, f"{JOB}/map/0", 1, 3), Source(ME.address, "gone", 0, 1)):
         with pytest.raises(LostSource) as caught:
@@ -353,7 +353,7 @@ def test_an_output_missing_on_its_own_node_counts_as_lost(world):
         lambda request, reply: NoBlock("job/map/another"),
     ],
 )
-def test_a_node_that_sends_other_than_it_was_asked_for_is_named(world, twist):
+def test_invalid_response_raises_lost_source_with_node_address(world, twist):
     source = world.peer("a", twist=twist).keep(f"{JOB}/map/0", 10)
     with pytest.raises(LostSource, match=r"a:\d") as caught:
         world.fetch([source])
@@ -361,7 +361,7 @@ def test_a_node_that_sends_other_than_it_was_asked_for_is_named(world, twist):
     assert isinstance(caught.value.__cause__, ProtocolError)
 
 
-def test_a_peer_that_dies_in_the_middle_loses_its_sources_alone(world):
+def test_peer_death_during_fetch_reports_its_source_as_lost(world):
     dying, living = world.peer("a", held=True), world.peer("b")
     sources = [
         peer.keep(f"{JOB}/map/{peer.address.host}", 8 * BYTES_MIN) for peer in (dying, living)
@@ -379,7 +379,7 @@ def test_a_peer_that_dies_in_the_middle_loses_its_sources_alone(world):
     assert caught.value.source == sources[0]
 
 
-def test_a_request_without_an_answer_is_repeated_smaller_and_then_given_up(world):
+def test_timed_out_request_is_retried_smaller_and_then_abandoned(world):
     silent = Scripted(Unreachable("no reply"))
     source = Source(Address("a", 1), f"{JOB}/map/0", 0, LARGE)
     world.links.record_response(source.node, LARGE // 2, 0.0001)
@@ -389,7 +389,7 @@ def test_a_request_without_an_answer_is_repeated_smaller_and_then_given_up(world
     assert silent.asked == [(LARGE, TIMEOUT_LARGE_S), (BYTES_MIN, TIMEOUT_S)]
 
 
-def test_a_silent_node_is_waited_for_once_by_all_that_wait_for_it(world):
+def test_single_timeout_fails_all_fetches_waiting_for_that_node(world):
     silence = Silence()
     world.shuffling = world.shuffling_over(silence)
     gone, other = Address("gone", 1), Address("other", 1)
@@ -416,7 +416,7 @@ def test_a_silent_node_is_waited_for_once_by_all_that_wait_for_it(world):
             fetch.end()
 
 
-def test_a_link_that_is_too_slow_for_large_requests_carries_small_ones(world):
+def test_fetch_over_slow_link_falls_back_to_small_requests(world):
     def answer(request):
         wanted = sum(row[2] for row in request.rows)
         if wanted > BYTES_MIN:
@@ -431,7 +431,7 @@ def test_a_link_that_is_too_slow_for_large_requests_carries_small_ones(world):
     assert [wanted for wanted, _ in slow.asked][:2] == [LARGE, BYTES_MIN]
 
 
-def test_after_a_slow_answer_less_is_asked_for_by_one_request(world):
+def test_slow_response_reduces_request_size_and_concurrency(world):
     peer = world.peer("a", held=True)
     fetch = world.begin([peer.keep(f"{JOB}/map/0", 40 * BYTES_MIN)])
     peer.await_requests(IN_FLIGHT_MAX)
@@ -444,7 +444,7 @@ def test_after_a_slow_answer_less_is_asked_for_by_one_request(world):
     fetch.end()
 
 
-def test_a_node_of_which_nothing_is_known_is_asked_for_little_by_one_request(world):
+def test_fetch_from_new_node_starts_with_one_small_request(world):
     peer = Peer(world.network, "unknown", held=True)
     fetch = world.begin([peer.keep(f"{JOB}/map/0", 40 * BYTES_MIN)])
     peer.await_requests(1)
@@ -459,7 +459,7 @@ def test_a_node_of_which_nothing_is_known_is_asked_for_little_by_one_request(wor
 
 
 @pytest.mark.parametrize("error", [NotListening("gone"), Refused("no"), ProtocolError("what?")])
-def test_an_answer_that_is_final_is_not_asked_for_again(world, error):
+def test_permanent_error_is_not_retried(world, error):
     peer = Scripted(error)
     source = Source(Address("a", 1), f"{JOB}/map/0", 0, LARGE)
     with pytest.raises(LostSource) as caught:
@@ -468,7 +468,7 @@ def test_an_answer_that_is_final_is_not_asked_for_again(world, error):
     assert len(peer.asked) == 1
 
 
-def test_a_file_that_cannot_be_written_is_an_error_at_once(world, tmp_path):
+def test_local_write_error_is_raised_immediately(world, tmp_path):
     peer = world.peer("a", held=True)
     fetch = world.begin([peer.keep(f"{JOB}/map/0", 10)])
     peer.await_requests(1)
@@ -478,7 +478,7 @@ def test_a_file_that_cannot_be_written_is_an_error_at_once(world, tmp_path):
         fetch.end()
 
 
-def test_one_lost_source_ends_the_wait_for_all_others_and_nothing_more_is_asked(world):
+def test_lost_source_aborts_remaining_requests_of_fetch(world):
     silent, other = world.peer("a", held=True), world.peer("b")
     lost = Source(other.address, f"{JOB}/map/1", 0, 5)
     fetch = world.begin([silent.keep(f"{JOB}/map/0", 20 * BYTES_MIN), lost])
@@ -490,7 +490,7 @@ def test_one_lost_source_ends_the_wait_for_all_others_and_nothing_more_is_asked(
     assert len(silent.asked) <= IN_FLIGHT_MAX  # those that were on their way already
 
 
-def test_an_attempt_that_is_stopped_asks_for_nothing_more_and_others_go_on(world):
+def test_stopping_attempt_cancels_only_its_own_fetch(world):
     peer = world.peer("a", held=True)
     stopped = world.begin([peer.keep(f"{JOB}/map/0", 20 * BYTES_MIN)], 0)
     peer.await_requests(IN_FLIGHT_MAX)
@@ -504,7 +504,7 @@ def test_an_attempt_that_is_stopped_asks_for_nothing_more_and_others_go_on(world
     assert len(peer.asked) == IN_FLIGHT_MAX + 1
 
 
-def test_a_job_that_is_forgotten_fetches_nothing_more_and_others_do(world, tmp_path):
+def test_forget_job_cancels_only_fetches_of_that_job(world, tmp_path):
     fetcher = NodeInputFetcher(None, None, None, world.links, tmp_path, world._wants, lambda: 0.0)
     fetcher._shuffle = world.shuffling
     peer = world.peer("a", held=True)
@@ -518,7 +518,7 @@ def test_a_job_that_is_forgotten_fetches_nothing_more_and_others_do(world, tmp_p
         fetch.end()
 
 
-def test_a_node_that_closes_fetches_nothing_more(world, tmp_path):
+def test_closed_fetcher_rejects_new_fetches(world, tmp_path):
     fetcher = NodeInputFetcher(None, None, None, world.links, tmp_path, world._wants, lambda: 0.0)
     fetcher._shuffle = world.shuffling
     fetcher.close()
@@ -526,7 +526,7 @@ def test_a_node_that_closes_fetches_nothing_more(world, tmp_path):
         world.fetch([world.peer("a").keep(f"{JOB}/map/0", 10)])
 
 
-def test_an_attempt_that_is_no_longer_wanted_asks_for_nothing(world):
+def test_cancelled_attempt_sends_no_requests(world):
     peer = world.peer("a")
     world.unwanted.add(order_of([]).attempt)
     with pytest.raises(Refused, match="was cancelled"):
@@ -534,7 +534,7 @@ def test_an_attempt_that_is_no_longer_wanted_asks_for_nothing(world):
     assert peer.asked == []
 
 
-def test_a_node_that_closes_in_the_middle_waits_for_nothing(world):
+def test_close_aborts_running_fetches_and_leaks_no_threads(world):
     peer = world.peer("a", held=True)
     fetches = [
         world.begin([peer.keep(f"{JOB}/map/{task}", 20 * BYTES_MIN)], task) for task in range(3)
@@ -552,7 +552,7 @@ def test_a_node_that_closes_in_the_middle_waits_for_nothing(world):
     assert len(peer.asked) == IN_FLIGHT_MAX
 
 
-def test_ranges_are_answered_one_after_another():
+def test_read_ranges_concatenates_ranges_in_request_order():
     store = MemoryBlockStore()
     for name in ("job/map/0", "job/map/1"):
         store.adopt_bytes(BlockRef(name, 100, b""), content(name, 100))
@@ -565,7 +565,7 @@ def test_ranges_are_answered_one_after_another():
     assert read_ranges(store, GetRanges("", (("job/map/0", 91, 10),))) == NoBlock("job/map/0")
 
 
-def test_a_job_can_end_while_its_side_inputs_are_deleted(tmp_path, monkeypatch):
+def test_side_input_cleanup_tolerates_concurrent_job_deletion(tmp_path, monkeypatch):
     fetcher = NodeInputFetcher(None, None, None, None, tmp_path, None, lambda: 0.0)
     (folder := fetcher._job_folder("job")).mkdir(parents=True)
     scandir = os.scandir
@@ -580,7 +580,7 @@ def test_a_job_can_end_while_its_side_inputs_are_deleted(tmp_path, monkeypatch):
     assert not folder.exists()
 
 
-def test_attempts_that_begin_together_fetch_a_side_input_once(tmp_path, monkeypatch):
+def test_concurrent_attempts_fetch_side_input_once(tmp_path, monkeypatch):
     fetched = []
     fetcher = NodeInputFetcher(None, None, None, None, tmp_path, None, lambda: 0.0)
     side = SideInput(1, BlockRef(f"{JOB}/parts/1.1", 0, b""))

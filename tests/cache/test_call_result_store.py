@@ -1,0 +1,536 @@
+"""The store of answers: which answer a key selects, and what merges, damage and eviction cost."""
+
+import os
+import random
+import shutil
+import subprocess
+import sys
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+
+import msgspec
+import pytest
+
+from map_reduce.cache import delayed_sync, eviction_order, folder_store
+from map_reduce.cache.call_results import files, merging, reader
+from map_reduce.cache.call_results.file_format import encode_index
+from map_reduce.cache.call_results.merging import Merger
+from map_reduce.cache.call_results.reader import CallResultReader
+from map_reduce.cache.call_results.writer import CallResultWriter
+from map_reduce.cache.folder_store import FolderStore
+from map_reduce.cache.store import EntryOwner
+from map_reduce.client.cache.evictions import EvictionWatch
+from map_reduce.errors import MapReduceWarning
+from map_reduce.execution.calls.journal import JournalRow, JournalWriter, make_result_id
+from map_reduce.messages.cache import CacheEntry, derive_key
+from map_reduce.messages.call_cache import AnswerKey
+from map_reduce.messages.entry_names import has_results_from_0_3
+from map_reduce.messages.identifiers import digest_of
+
+KEY, OTHER_KEY = derive_key("ask"), derive_key("other")
+OWNER = EntryOwner("0" * 64, "job")
+TOKENS = (("Reply", "token"),)
+
+
+def digest(value):
+    return digest_of(repr(value).encode())
+
+
+def row(number, item=None, origin=None, size=0, **changes):
+    key = key_of(number if item is None else item, number if origin is None else origin)
+    pickled = b"answer %d;" % number + bytes(size)
+    made = JournalRow(number, key.digest, key.origin, False, False, pickled, {}, [], number + 1)
+    return msgspec.structs.replace(made, **changes)
+
+
+def key_of(item, origin=None, *rest):
+    return AnswerKey(digest(item), digest(item if origin is None else origin), *rest)
+
+
+def numbers_of(answers):
+    return [one and int(one.pickled.partition(b";")[0].split()[1]) for one in answers]
+
+
+def found(source, count, key=KEY):
+    """Return the number in the answer of each of the first items, or None."""
+    own = source if isinstance(source, CallResultReader) else CallResultReader(source, key)
+    keys, answers = [*map(key_of, range(count))], []
+    while len(answers) < count:
+        answers += own.find(keys[len(answers) :])
+    return numbers_of(answers)
+
+
+@pytest.fixture(autouse=True)
+def no_delayed_sync(monkeypatch):
+    monkeypatch.setattr(delayed_sync.DelayedSync, "add", lambda *paths: None)
+
+
+@pytest.fixture
+def store(tmp_path):
+    return FolderStore(tmp_path / "cache", 1024)
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return tmp_path / "cache" / "entries-1" / "keys" / KEY
+
+
+@pytest.fixture
+def add(tmp_path, monkeypatch):
+    """Stores each list of rows as a file, without merging."""
+
+    def add(store, *lists, key=KEY, owner=OWNER, tokens=TOKENS):
+        with monkeypatch.context() as patch:
+            patch.setattr(CallResultWriter, "_merge", lambda self: None)
+            for rows in lists:
+                CallResultWriter(store, key, owner, tmp_path).add(tokens, rows)
+
+    return add
+
+
+@pytest.fixture
+def put(tmp_path):
+    def put(store, key, name, data, owner=OWNER):
+        (tmp_path / "entry").write_bytes(data)
+        assert store.put(key, name, tmp_path / "entry", owner)
+
+    return put
+
+
+def singles(count, **changes):
+    return [[row(number, **changes)] for number in range(count)]
+
+
+def merge_all(store, scratch):
+    return Merger(store, scratch).merge(files.list_files(store, KEY))
+
+
+def damage(path, text):
+    data = path.read_bytes()
+    assert text in data
+    path.write_bytes(data.replace(text, bytes(len(text))))
+
+
+class TestSelection:
+    def test_stored_result_round_trips_with_all_fields(self, store, add):
+        assert CallResultReader(store, KEY).is_empty
+        add(store, [row(0, counters={"tokens": 7}, needs_origin=True)])
+        add(store, [row(1)], tokens=())
+        first, second, third = CallResultReader(store, KEY).find([*map(key_of, range(3))])
+        assert msgspec.structs.astuple(first) == (1, b"answer 0;", {"tokens": 7}, True, TOKENS)
+        assert (second.tokens, third) == ((), None)
+
+    def test_failures_and_printed_lines_are_not_stored(self, store, folder, tmp_path):
+        writer = CallResultWriter(store, KEY, OWNER, tmp_path)
+        journal = JournalWriter(tmp_path / "j", TOKENS, lambda _, path: writer.add_journal(path))
+        journal.add(row(0, has_failed=True))
+        journal.flush()
+        assert store.find([KEY]) == {}
+        journal.add(row(1, printed=[("stdout", b"secret")]))
+        journal.flush()
+        assert found(store, 2) == [None, 1]
+        assert not any(b"secret" in path.read_bytes() for path in folder.iterdir())
+        assert (tmp_path / "j").exists()
+
+    @pytest.mark.parametrize("count", [3, 40])
+    @pytest.mark.parametrize("is_merged", [False, True])
+    def test_each_occurrence_of_equal_items_gets_its_own_result(
+        self, store, add, tmp_path, count, is_merged
+    ):
+        rows = [row(number, "a", "here") for number in range(count)]
+        add(store, rows[:0:-1], rows[:2], [row(99, "a", "there", needs_origin=True)])
+        assert not is_merged or merge_all(store, tmp_path)
+        keys = [key_of("a", "here", occurrence) for occurrence in range(count + 1)]
+        keys += [key_of("a", "there"), key_of("a", "there", 1), key_of("a", "elsewhere")]
+        keys += [key_of("a", "here", 1, (2,)), key_of("a", "there", 0, (100, 1))]
+        expected = [*range(count), 0, 99, 0, 0, 2, 1]
+        assert numbers_of(CallResultReader(store, KEY).find(keys)) == expected
+
+    def test_origin_dependent_result_is_not_served_to_other_origin(self, store, add):
+        add(store, [row(0, needs_origin=True)])
+        assert CallResultReader(store, KEY).find([key_of(0, "elsewhere")]) == [None]
+
+    def test_items_with_colliding_hashes_are_distinguished(self, store, add):
+        twin = (int.from_bytes(digest(0), "big") + (2**64 - 59) * (2**32 - 5)).to_bytes(16, "big")
+        add(store, [row(0)])
+        assert CallResultReader(store, KEY).find([AnswerKey(twin, digest(0))]) == [None]
+        add(store, [row(1, origin=0, digest=twin)])
+        assert numbers_of(CallResultReader(store, KEY).find([AnswerKey(twin, digest(0))])) == [1]
+
+    def test_lookup_stops_at_byte_limit(self, store, add, monkeypatch):
+        monkeypatch.setattr(reader, "FOUND_BYTES_MAX", 1500)
+        add(store, [row(0, size=2000), row(1, size=1000), row(2, size=1000), row(3)])
+        own, keys = CallResultReader(store, KEY), [*map(key_of, range(4))]
+        assert [numbers_of(own.find(keys[start:])) for start in (0, 1)] == [[0], [1, 2]]
+
+    def test_reader_does_not_see_later_results_even_after_merge(self, store, add, tmp_path):
+        add(store, [row(0)])
+        own = CallResultReader(store, KEY)
+        assert not own.is_empty
+        add(store, [row(1)])
+        assert merge_all(store, tmp_path)
+        assert found(own, 2) == [0, None]
+        assert found(store, 2) == [0, 1]
+
+
+class TestDamage:
+    def test_corrupt_row_does_not_affect_other_rows(self, store, add, folder, tmp_path):
+        add(store, [row(0), row(1), row(2)])
+        damage(next(folder.iterdir()), b"answer 1")
+        add(store, [row(3)])
+        assert found(store, 4) == [0, None, 2, 3]
+        assert merge_all(store, tmp_path)
+        assert found(store, 4) == [0, None, 2, 3]
+
+    def test_duplicate_row_is_served_if_one_copy_is_corrupt(self, store, add, folder):
+        add(store, [row(0)], [row(0)])
+        for path in folder.iterdir():
+            intact = path.read_bytes()
+            damage(path, b"answer 0")
+            assert found(store, 1) == [0]
+            path.write_bytes(intact)
+
+    @pytest.mark.parametrize("kept_bytes", [128, 140, -3])
+    def test_truncated_file_does_not_affect_other_files(
+        self, store, add, folder, tmp_path, kept_bytes
+    ):
+        add(store, [row(0)])
+        path = next(folder.iterdir())
+        path.write_bytes(path.read_bytes()[:kept_bytes])
+        add(store, [row(1)])
+        assert found(store, 2) == [None, 1]
+        assert merge_all(store, tmp_path)
+        assert (found(store, 2), len([*folder.iterdir()])) == ([None, 1], 1)
+
+    def test_evicted_file_does_not_affect_other_files(self, store, add, folder):
+        add(store, *singles(2))
+        own = CallResultReader(store, KEY)
+        assert not own.is_empty
+        min(folder.iterdir()).unlink()
+        assert found(own, 2) == [None, 1]
+
+    def test_lookups_recover_after_storage_outage(self, store, add, folder, tmp_path):
+        add(store, *singles(2))
+        own = CallResultReader(store, KEY)
+        assert not own.is_empty
+        folder.rename(tmp_path / "away")
+        assert found(own, 2) == [None, None]
+        (tmp_path / "away").rename(folder)
+        assert found(own, 2) == [0, 1]
+
+
+class Killed(BaseException):
+    pass
+
+
+class TestMerging:
+    @pytest.mark.parametrize("method", ["find", "read_ranges"])
+    @pytest.mark.parametrize("turn", range(2))
+    def test_lookup_finds_all_results_despite_concurrent_merge(
+        self, store, add, tmp_path, method, turn
+    ):
+        add(store, *singles(3))
+        other, real, turns = FolderStore(tmp_path / "cache", 1024), getattr(store, method), []
+
+        def merge_meanwhile(*arguments, **options):
+            turns.append(1)
+            if len(turns) == turn + 1:
+                assert merge_all(other, tmp_path)
+                if method == "find":
+                    return {}  # a listing can miss both the parts and the merged file
+            return real(*arguments, **options)
+
+        setattr(store, method, merge_meanwhile)
+        assert found(store, 3) == [0, 1, 2]
+        assert len(turns) > turn
+
+    def test_lookups_succeed_while_merged_source_files_are_deleted(
+        self, store, add, folder, tmp_path
+    ):
+        add(store, *singles(4))
+        own = CallResultReader(store, KEY)
+        assert not own.is_empty
+        parts = {path: path.read_bytes() for path in folder.iterdir()}
+        assert merge_all(store, tmp_path)
+        for path, data in parts.items():
+            path.write_bytes(data)
+        for path in parts:
+            path.unlink()
+            assert found(own, 4) == [0, 1, 2, 3]
+
+    def test_marker_of_release_0_3_survives_merge(self, store, add, folder, tmp_path):
+        add(store, *singles(2))
+        converted = max(folder.iterdir())
+        converted.rename(f"{converted}.v3")
+        assert merge_all(store, tmp_path)
+        assert [*map(has_results_from_0_3, os.listdir(folder))] == [True]
+        assert found(store, 2) == [0, 1]
+
+    def test_merge_interrupted_at_any_point_loses_no_results(
+        self, store, add, folder, tmp_path, monkeypatch
+    ):
+        """After a loss of power, only what was synchronised is there, but any deletion can be."""
+        add(store, *singles(3))
+        shutil.copytree(folder, tmp_path / "before")
+        parts = {*folder.iterdir()}
+        for point in range(100):
+            steps, synced_files, synced_names = [], set(), set()
+
+            def step(real, *arguments, steps=steps, point=point):
+                if len(steps) >= point:
+                    raise Killed
+                steps.append(real)
+                return real(*arguments)
+
+            def sync(path, inodes=synced_files, names=synced_names):
+                names.update(os.listdir(path)) if path.is_dir() else inodes.add(path.stat().st_ino)
+
+            with monkeypatch.context() as patch:
+                patch.setattr(folder_store, "sync_path", sync)
+                for name in ("write_entry", "sync_path", "replace_equal_file", "discard_file"):
+                    real = getattr(folder_store, name)
+                    patch.setattr(folder_store, name, lambda *a, real=real: step(real, *a))
+                try:
+                    is_done = merge_all(store, tmp_path)
+                except Killed:
+                    is_done = False
+            assert found(store, 3) == [0, 1, 2]
+            for path in {*folder.iterdir()} - parts:
+                if path.name not in synced_names or path.stat().st_ino not in synced_files:
+                    path.unlink()
+            assert found(store, 3) == [0, 1, 2]
+            if is_done:
+                break
+            shutil.rmtree(folder)
+            shutil.copytree(tmp_path / "before", folder)
+        assert (point, len([*folder.iterdir()])) == (8, 1)
+
+    def test_threads_write_merge_and_read_concurrently(self, store, tmp_path):
+        def work(first):
+            writer = CallResultWriter(FolderStore(tmp_path / "cache", 1024), KEY, OWNER, tmp_path)
+            for number in range(first, 200, 4):
+                writer.add(TOKENS, [row(number)])
+                if number % 5 == 0:
+                    assert found(store, 200)[first : number + 1 : 4] == [
+                        *range(first, number + 1, 4)
+                    ]
+            writer.close()
+
+        with ThreadPoolExecutor(4) as threads:
+            [*threads.map(work, range(4))]
+        assert found(store, 200) == [*range(200)]
+
+    def test_run_with_only_cache_hits_writes_nothing(self, store, folder, tmp_path):
+        writer = CallResultWriter(store, KEY, OWNER, tmp_path)
+        for rows in singles(70):
+            writer.add(TOKENS, rows)
+        writer.close()
+        store.put = store.replace = None
+        assert found(store, 70) == [*range(70)]
+        CallResultWriter(store, KEY, OWNER, tmp_path / "unused").close()
+        assert len([*folder.iterdir()]) < 20
+        assert not (tmp_path / "unused").exists()
+
+    def test_leftover_files_are_merged_by_age_and_label(self, add, folder, tmp_path):
+        store = FolderStore(tmp_path / "cache", 1)
+        rows = singles(80, size=2500)
+        add(store, *rows[:40])
+        add(store, *rows[40:], owner=EntryOwner("1" * 64, "later"))
+        Merger(store, tmp_path).merge_tiers(files.list_files(store, KEY))
+        assert found(store, 80) == [*range(80)]
+        sizes = [entry.size_bytes for entry in store.find([KEY])[KEY]]
+        assert len(sizes) == 4
+        assert max(sizes) <= (1 << 20) // 16
+        store.clear("later")
+        max(folder.iterdir()).unlink()
+        left = [number for number in found(store, 80) if number is not None]
+        assert left == [*range(len(left))]
+        assert 20 <= len(left) < 40
+
+    @pytest.mark.parametrize(
+        ("calls", "files_max"), [(1500, 250), pytest.param(100_000, 1000, marks=pytest.mark.slow)]
+    )
+    def test_slow_calls_of_many_workers_leave_few_files(self, monkeypatch, calls, files_max):
+        """Each call is so slow that it is stored alone, so this needs no clock."""
+
+        def write_to_memory(builder, scratch):
+            index = encode_index(builder._index, builder._token_sets)
+            return b"".join([index, *builder._rows]), len(index)
+
+        monkeypatch.setattr(files.FileBuilder, "write", write_to_memory)
+        store = MemoryStore()
+        writers = [CallResultWriter(store, KEY, OWNER, None) for _ in range(500)]
+        for number in range(calls):
+            writers[number % len(writers)].add(TOKENS, [row(number, size=1000)])
+        assert store.files_max <= files_max
+        assert store.written_bytes < 5 * 1100 * calls
+        assert found(store, calls) == [*range(calls)]
+
+
+class MemoryStore:
+    """A store with one key, which takes bytes in place of files, and counts what it gets."""
+
+    def __init__(self):
+        self.entries, self.files_max, self.written_bytes = {}, 0, 0
+
+    def find(self, keys):
+        return {KEY: [*self.entries]}
+
+    def put(self, key, name, data, owner):
+        self.entries[CacheEntry(key, name, len(data))] = data
+        self.written_bytes += len(data)
+        self.files_max = max(self.files_max, len(self.entries))
+        return True
+
+    def replace(self, parts, name, data):
+        self.put(KEY, name, data, OWNER)
+        return all([*map(self.entries.pop, parts)])
+
+    def read_ranges(self, ranges, best_copy=False):
+        return {one: [self.entries[one][a : a + n] for a, n in own] for one, own in ranges.items()}
+
+    def read_labels(self, entries):
+        return dict.fromkeys(entries, OWNER.label)
+
+    def limit_bytes(self):
+        return 1 << 30
+
+
+class TestJournalsOfEarlierReleases:
+    OF_0_3, OF_0_5 = "0-3-" + "a" * 12, "3-4-" + "b" * 16
+
+    @pytest.fixture(autouse=True)
+    def journals(self, store, put):
+        rows = [row(2), row(0, has_failed=True), row(1, printed=[("stdout", b"secret")])]
+        without_ids = [msgspec.structs.astuple(one)[:-1] for one in rows]
+        put(store, KEY, self.OF_0_3, msgspec.msgpack.encode([TOKENS, without_ids]))
+        put(store, KEY, self.OF_0_5, msgspec.msgpack.encode([(), [row(3)]]))
+
+    def check(self, own):
+        answers = own.find([*map(key_of, range(4))])
+        assert numbers_of(answers) == [None, 1, 2, 3]
+        ids = [make_result_id(f"{self.OF_0_3} {place}".encode()) for place in (1, 2)]
+        assert [one.id for one in answers[1:]] == [*ids, 4]
+        assert [one.tokens for one in answers[1:]] == [TOKENS, TOKENS, ()]
+
+    def test_legacy_journals_are_unchanged_by_merge_of_result_files(
+        self, store, add, put, folder, tmp_path
+    ):
+        for number in range(merging.FAN_IN):
+            put(store, KEY, f"7-8-{number:016x}", b"no journal")
+        before = {path: path.read_bytes() for path in folder.iterdir()}
+        add(store, *singles(30)[4:])
+        assert Merger(store, tmp_path).merge_tiers(files.list_files(store, KEY)) == 1
+        assert {path: path.read_bytes() for path in before} == before
+        self.check(CallResultReader(store, KEY))
+
+    def test_journal_row_corrupted_after_indexing_is_not_served(self, store, folder):
+        own = CallResultReader(store, KEY)
+        self.check(own)
+        damage(folder / self.OF_0_3, b"answer 1")
+        assert found(own, 4) == [None, None, 2, 3]
+
+    @pytest.mark.parametrize("needs_origin", [False, True])
+    def test_repeated_call_does_not_overwrite_stored_result(self, store, add, put, needs_origin):
+        add(store, [row(9, needs_origin=needs_origin)])
+        again = row(9, needs_origin=needs_origin, pickled=b"answer 99;", answer_id=5)
+        put(store, KEY, "9-10-" + "c" * 16, msgspec.msgpack.encode([(), [again]]))
+        assert found(store, 10)[9] == 9
+
+    @pytest.mark.parametrize(
+        ("in_journal", "in_file", "needs_origin"),
+        [([5, 7], [6, 8], False), ([6], [8], True), ([6, 8], [6], False)],
+        ids=["repeated", "resumed", "partly converted by 0.6"],
+    )
+    def test_equal_items_keep_their_results_across_files_and_journals(
+        self, store, add, put, in_journal, in_file, needs_origin
+    ):
+        def rows(numbers):
+            return [row(number, "a", "here", needs_origin=needs_origin) for number in numbers]
+
+        add(store, rows(in_file))
+        put(store, KEY, "5-9-" + "c" * 16, msgspec.msgpack.encode([(), rows(in_journal)]))
+        keys = [key_of("a", "here", occurrence) for occurrence in range(2)]
+        assert numbers_of(CallResultReader(store, KEY).find(keys)) == [6, 8]
+
+
+class TestEviction:
+    @pytest.fixture
+    def store(self, tmp_path):
+        return FolderStore(tmp_path / "cache", 1)
+
+    def test_oldest_results_are_evicted_with_one_warning(self, store, put, tmp_path):
+        notes = {derive_key(name): name for name in ("last-run", "made-by", "f" * 32)}
+        for key, name in notes.items():
+            put(store, key, name, b"note")
+        watch = EvictionWatch(FolderStore(tmp_path / "cache", 1))
+        writer = CallResultWriter(store, KEY, OWNER, tmp_path)
+        rows = singles(150, size=10_000)
+        for own in rows[:70]:
+            writer.add(TOKENS, own)
+        watch.check()
+        assert found(store, 70) == [*range(70)]
+        for own in rows[70:]:
+            writer.add(TOKENS, own)
+        with pytest.warns(MapReduceWarning, match=r"MR_CACHE_MB_MAX \(now 1;"):
+            watch.check()
+        writer.add(TOKENS, [row(150, size=300_000)])
+        with warnings.catch_warnings():
+            warnings.simplefilter("error")
+            watch.check()
+        left = [number for number in found(store, 151) if number is not None]
+        assert left == [*range(left[0], 151)]
+        assert len(left) > 35
+        assert store.find(notes).keys() == notes.keys()
+
+    def test_results_of_running_step_are_evicted_last(self, store, add, put):
+        add(store, *singles(30, size=10_000))
+        add(store, *singles(30, size=10_000), key=OTHER_KEY)
+        assert not CallResultReader(store, KEY).is_empty
+        put(store, derive_key("output"), "0-end.1", bytes(200_000))
+        add(store, *singles(50, size=10_000)[30:])
+        assert store.find([derive_key("output")]) == {}
+        assert store.count_result_evictions() == 0
+        add(store, *singles(72, size=10_000)[50:])
+        assert found(store, 72) == [*range(72)]
+        assert found(store, 30, OTHER_KEY)[::29] == [None, 29]
+
+    def test_unused_results_are_evicted_before_newer_entries(self, store, add, put, folder):
+        add(store, *singles(40, size=10_000))
+        long_ago = folder.stat().st_mtime - 2 * eviction_order.IN_USE_S
+        os.utime(folder, (long_ago, long_ago))
+        keys = [derive_key(number) for number in range(7)]
+        for key in keys:
+            put(store, key, "0-end.1", random.randbytes(100_000))
+        assert len(store.find(keys)) == 7
+        assert found(store, 40)[::39] == [None, 39]
+
+    @pytest.mark.long
+    def test_pipeline_warns_once_about_eviction_and_rerun_reuses_remaining_results(self, tmp_path):
+        def run(limit_mb):
+            settings = {"MR_CACHE_FOLDER": str(tmp_path / "cache"), "MR_CACHE_MB_MAX": limit_mb}
+            environment = {**os.environ, **settings, "MR_SLOTS": "1"}
+            (tmp_path / "calls").write_text("")
+            command = [sys.executable, "-W", "always", "program.py"]
+            done = subprocess.run(
+                command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=True
+            )
+            return done.stderr.count("MR_CACHE_MB_MAX (now"), (tmp_path / "calls").stat().st_size
+
+        (tmp_path / "program.py").write_text(PROGRAM)
+        assert run("4") == (1, 120)
+        warnings_given, calls = run("100")
+        assert (warnings_given, 0 < calls < 60) == (0, True)
+
+
+PROGRAM = """
+from map_reduce import Options, ServerInterface
+
+def ask(number):
+    with open("calls", "a") as calls:
+        calls.write(".")
+    return bytes(40_000)
+
+with ServerInterface("embedded") as server:
+    server.read(range(120), options=Options(cache=True)).map(ask, retry=1).count()
+"""

@@ -1,0 +1,246 @@
+"""Code that was written for Spark, pandas or a pool gets a message that says what to write."""
+
+import operator
+import warnings
+
+import pytest
+
+from map_reduce import Csv, Excel, Files, Options, ServerInterface, reducers
+from map_reduce.cli.output import check_bad_records_file
+from map_reduce.client.pipeline.method_hints import SERVER_METHOD_HINTS
+from map_reduce.errors import (
+    ConfigError,
+    FunctionError,
+    InputError,
+    InputTypeError,
+    MapReduceWarning,
+    OutputError,
+    ReduceError,
+)
+
+PAIRS = [(2, 3), (2, 4)]
+FOLD = r"functools\.reduce\(function, values\)"
+
+
+def keep_first(v1, v2):
+    """A docstring changes nothing."""
+    return v1
+
+
+@pytest.mark.parametrize("functions", [[operator.mul], [reducers.collect, operator.add]])
+def test_operator_function_is_rejected_as_reducer(read, functions):
+    with pytest.raises(FunctionError, match=FOLD):
+        read(PAIRS).reduce_by_key(*functions)
+
+
+@pytest.mark.parametrize("function", [lambda a, b: a, lambda x, y: x * y, keep_first])
+def test_fold_style_reducer_warns_if_it_would_not_fail(read, function):
+    with pytest.warns(MapReduceWarning, match=FOLD) as caught:
+        read(PAIRS).reduce_by_key(function)
+    assert [warning.filename for warning in caught] == [__file__]
+
+
+@pytest.mark.parametrize(
+    ("function", "result"),
+    [(lambda a, b: sum(b), 7), (lambda x, y: y[0], 3), (lambda key, values: key, 2)],
+)
+def test_valid_reducer_does_not_warn(read, function, result):
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", MapReduceWarning)
+        assert read(PAIRS).reduce_by_key(function).collect() == [(2, result)]
+
+
+@pytest.mark.parametrize("key", ["a", ""])  # a TypeError, and an IndexError
+def test_fold_style_reducer_fails_with_hint(read, key):
+    pairs = read([(key, (5, 1)), (key, (7, 1))])
+    with pytest.raises(ReduceError, match=FOLD):
+        pairs.reduce_by_key(lambda a, b: (a[0] + b[0], a[1] + b[1])).collect()
+
+
+def test_unrelated_errors_do_not_get_fold_style_reducer_hint(read):
+    def divide(a, b):
+        return a / b
+
+    for run in (
+        read(PAIRS).reduce_by_key(lambda key, values: divide(key, 0)).collect,
+        lambda: read([1, 0]).reduce(divide),
+    ):
+        with pytest.raises(ZeroDivisionError) as caught:
+            run()
+        assert "functools" not in str(caught.value)
+
+
+@pytest.mark.parametrize("name", ["map_async", "apply_async", "join"])
+def test_pool_only_method_on_server_suggests_server_pool(server, name):
+    with pytest.raises(AttributeError, match=r"pool = server\.pool\(\) once"):
+        getattr(server, name)
+
+
+def test_pipeline_is_not_mistaken_for_mapping_or_sequence(read):
+    """So it has neither ``keys`` nor ``__getitem__``, not even to give advice."""
+    assert dict(read(PAIRS)) == {2: 4}
+    assert pytest.importorskip("pyarrow").array(read([1, 2])).to_pylist() == [1, 2]
+
+
+def test_starmap_on_server_suggests_working_replacement(server):
+    assert not {*SERVER_METHOD_HINTS} & {*dir(server)}
+    with pytest.raises(AttributeError, match="no attribute 'starmap'; write ") as caught:
+        server.starmap(pow, PAIRS)
+    advice = str(caught.value).partition("write ")[2]
+    assert eval(advice, {"server": server, "function": pow, "items": PAIRS}) == [8, 16]
+
+
+@pytest.mark.parametrize(
+    ("keyword", "text"),
+    [
+        ("chunksize", "remove it"),
+        ("cache", r"write options=Options\(cache=True\)"),
+        ("nonsense", "unexpected keyword argument 'nonsense'"),
+    ],
+)
+def test_unknown_map_keyword_raises_with_hint(server, keyword, text):
+    with pytest.raises(TypeError, match=text):
+        server.map(str, [1], **{keyword: True})
+
+
+@pytest.mark.parametrize(
+    ("address", "text"),
+    [(4, r'ServerInterface\("embedded", slots=4\)'), (object(), "^an object is not a cluster")],
+)
+def test_invalid_cluster_address_argument_raises_with_hint(address, text):
+    with pytest.raises(ConfigError, match=text):
+        ServerInterface(address)
+
+
+def test_join_with_dataframe_raises_with_hint_to_use_read(read):
+    frame = pytest.importorskip("pandas").DataFrame({"id": [1, 2]})
+    with pytest.raises(ConfigError, match=r"not a DataFrame; make one with server\.read"):
+        read([{"id": 1}]).join(frame, on="id")
+
+
+def test_skip_hint_is_shown_only_if_skipping_is_disabled(read, tmp_path):
+    path = tmp_path / "rows.csv"
+    path.write_text("a,b\n1,2\n1,2,3\n4,5\n")
+    with pytest.raises(InputError, match="skip:10"):
+        read(Csv(path)).collect()
+    with pytest.warns(MapReduceWarning, match="needs quotes") as caught:
+        read(Csv(path), options=Options(on_bad_record="skip:10")).collect()
+    assert "skip:10" not in str(caught[0].message)
+
+
+def test_bad_records_file_can_be_in_folder_that_does_not_exist_yet(letters, tmp_path):
+    for path in (letters, tmp_path / "new" / "folder" / "bad.jsonl"):
+        check_bad_records_file(str(path))
+    for path in (tmp_path, letters / "bad.jsonl"):
+        with pytest.raises(OutputError, match="cannot be written"):
+            check_bad_records_file(str(path))
+
+
+def test_the_title_of_a_pipeline_names_its_input_once(server, letters):
+    job = server.read(letters).map(len).start()
+    (title,) = (info.title for info in server.jobs() if info.id == job.id)
+    job.result()
+    assert title.startswith("map(len)")
+    assert title.count("letters.txt") == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("shuffle", r"write map\(lambda item: \(random"),
+        ("train_test_split", "write assign.*split the items into train and test"),
+        ("add_column", "write assign"),
+    ],
+)
+def test_method_from_dataset_library_raises_with_hint(read, name, text):
+    with pytest.raises(AttributeError, match=text):
+        getattr(read(PAIRS), name)
+
+
+class Model:
+    def __call__(self, batch):
+        return batch
+
+
+class Reversed(Model):
+    def __init__(self, batch):
+        self.batch = batch
+
+    def __iter__(self):
+        return reversed(self.batch)
+
+
+def test_model_class_as_batch_function_raises_with_per_worker_hint(read):
+    with pytest.raises(FunctionError, match=r"per_worker\(lambda: Model\(\)\)"):
+        read(PAIRS).map_batches(Model)
+    for function in (Reversed, list, Model()):
+        assert sorted(read(PAIRS).map_batches(function)) == PAIRS
+
+
+@pytest.fixture
+def sales(tmp_path):
+    path = tmp_path / "sales.csv"
+    path.write_text("city,amount\nRome,5\nOslo,7\n")
+    return path
+
+
+@pytest.mark.parametrize(
+    "action",
+    [
+        lambda lines, folder: lines.save(folder, "parquet"),
+        lambda lines, folder: lines.save(folder),
+        lambda lines, _: lines.to_pandas(),
+        lambda lines, _: lines.persist().limit(2).to_arrow(),
+    ],
+)
+def test_using_lines_of_bare_csv_path_as_table_warns_once(read, sales, tmp_path, action):
+    pytest.importorskip("pandas")
+    pytest.importorskip("pyarrow")
+    with pytest.warns(MapReduceWarning, match=r"as lines.* write read\(Csv\(") as caught:
+        action(read(sales), tmp_path / "out")
+    assert [warning.filename for warning in caught] == [__file__]
+
+
+def test_warning_for_a_bare_jsonl_path_names_json_lines(read, tmp_path):
+    path = tmp_path / "rows.jsonl"
+    path.write_text('{"a": 1}\n')
+    with pytest.warns(MapReduceWarning, match=r"write read\(JsonLines\("):
+        read(path).save(tmp_path / "out")
+
+
+@pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
+def test_saving_rows_or_intended_lines_does_not_warn(read, sales, letters, tmp_path):
+    pipelines = [Csv(sales), Files(sales), letters, read(sales).map(len), read(sales).sort("city")]
+    for number, data in enumerate(pipelines):
+        read(data).save(tmp_path / str(number))
+    read(sales).save(tmp_path / "lines", "lines.gz")
+
+
+@pytest.mark.parametrize("second", ["amount", "asc"])
+def test_sort_with_a_string_as_reverse_warns_and_keeps_its_order(read, second):
+    with pytest.warns(MapReduceWarning, match=rf"sort\(\['city', '{second}'\]\).*reverse=False"):
+        rows = read([{"city": "Oslo"}, {"city": "Rome"}]).sort("city", second)
+    assert rows.collect() == [{"city": "Rome"}, {"city": "Oslo"}]
+
+
+@pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
+@pytest.mark.parametrize("reverse", [True, 1, [True], "desc", "DESC"])
+def test_sort_with_a_descending_direction_does_not_warn(read, reverse):
+    assert read([(1,), (2,)]).sort(0, reverse).collect() == [(2,), (1,)]
+
+
+def test_assigning_a_string_shows_how_to_assign_a_constant(read):
+    with pytest.raises(KeyError, match="constant, write lambda row: 'web'"):
+        read([{"id": 1}]).assign(source="web").collect()
+
+
+@pytest.mark.parametrize("kind", [Csv, Excel, Files])
+def test_hint_for_a_list_of_paths_names_the_called_class(kind):
+    with pytest.raises(InputTypeError, match=rf"pass {kind.__name__}\(\*paths\)"):
+        kind(["a", "b"])
+
+
+@pytest.mark.parametrize(("kind", "header"), [(Csv, None), (Csv, 0), (Excel, 0)])
+def test_pandas_style_header_argument_is_rejected_with_valid_forms(kind, header):
+    with pytest.raises(ConfigError, match=f"header must be .*a list of .*got {header}"):
+        kind("a", header=header)

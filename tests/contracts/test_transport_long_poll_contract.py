@@ -1,0 +1,143 @@
+"""The Transport port, if a node holds requests until there is news."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from transport_world import PATIENCE_S, World, ask
+from waiting import eventually
+
+from map_reduce.dht.transport import pyro_server
+from map_reduce.errors import Unreachable
+from map_reduce.messages import Done, GetCheck, GetJob, Message, No, Ping, Request
+from map_reduce.scheduling.master.change_notifier import ChangeListeners
+from map_reduce.scheduling.master.long_poll import LongPoll, LongPolls
+
+LONG_S = 3600.0  # nobody waits for so long
+BRIEF_S = 0.05
+HELD = GetJob("a job", hold_s=LONG_S)
+
+
+class Waiting:
+    """A node whose one job has no news until :meth:`tell`."""
+
+    def __init__(self, holds_max: int = 1000) -> None:
+        self.changes = ChangeListeners()
+        self.news = False
+        self.holds = LongPolls(
+            self.changes, lambda message: self.news, lambda name: self.news, holds_max=holds_max
+        )
+        self.held = threading.Semaphore(0)
+
+    def answer(self, request: Request) -> Message:
+        return No("news" if self.news else "none")
+
+    def to_hold(self, request: Request) -> LongPoll | None:
+        hold = self.holds.to_hold(request)
+        if hold is not None:
+            self.held.release()
+        return hold
+
+    def await_held(self, count: int = 1) -> None:
+        for _ in range(count):
+            assert self.held.acquire(timeout=PATIENCE_S)
+
+    def tell(self) -> None:
+        self.news = True
+        self.changes.note("a job")
+
+    @property
+    def open(self) -> int:
+        return len(self.holds._open)
+
+
+@pytest.fixture
+def threads() -> Iterator[ThreadPoolExecutor]:
+    with ThreadPoolExecutor(100) as made:
+        yield made
+
+
+@pytest.mark.parametrize("body", [HELD, GetCheck("a job", LONG_S)], ids=["job", "check"])
+def test_long_poll_returns_when_state_changes(
+    world: World, threads: ThreadPoolExecutor, body: Message
+) -> None:
+    node = Waiting()
+    _, address = world.node(node.answer, to_hold=node.to_hold)
+    call = threads.submit(world.transport().call, address, ask(body), PATIENCE_S)
+    node.await_held()
+    assert not call.done()
+    node.tell()
+    assert call.result(PATIENCE_S) == No("news")
+    assert node.open == 0
+
+
+def test_long_poll_returns_after_timeout(world: World) -> None:
+    node = Waiting()
+    _, address = world.node(node.answer, to_hold=node.to_hold)
+    caller = world.transport()
+    for _ in range(2):
+        body = GetJob("a job", hold_s=BRIEF_S)
+        assert caller.call(address, ask(body), PATIENCE_S) == No("none")
+    node.await_held(2)
+    assert node.open == 0
+
+
+@pytest.mark.long
+def test_long_polls_do_not_delay_other_requests(world: World, threads: ThreadPoolExecutor) -> None:
+    """More than the transport in memory has threads."""
+    node, count = Waiting(), 80
+    _, address = world.node(node.answer, to_hold=node.to_hold)
+    caller = world.transport()
+    calls = [threads.submit(caller.call, address, ask(HELD), PATIENCE_S) for _ in range(count)]
+    node.await_held(count)
+    assert world.transport().call(address, ask(Ping()), PATIENCE_S) == No("none")
+    node.tell()
+    assert [call.result(PATIENCE_S) for call in calls] == [No("news")] * count
+
+
+def test_closing_long_polls_releases_callers_and_node_keeps_serving(
+    world: World, threads: ThreadPoolExecutor
+) -> None:
+    node = Waiting()
+    _, address = world.node(node.answer, to_hold=node.to_hold)
+    caller = world.transport()
+    call = threads.submit(caller.call, address, ask(HELD), PATIENCE_S)
+    node.await_held()
+    node.holds.close()
+    assert call.result(PATIENCE_S) == No("none")
+    assert caller.call(address, ask(HELD), PATIENCE_S) == No("none")
+
+
+@pytest.mark.parametrize(("closes", "sign_s"), [("node", LONG_S), ("caller", BRIEF_S)])
+def test_closing_caller_or_node_aborts_long_poll(
+    world: World,
+    threads: ThreadPoolExecutor,
+    monkeypatch: pytest.MonkeyPatch,
+    closes: str,
+    sign_s: float,
+) -> None:
+    """At once, or at the latest when the node next looks whether its caller is there."""
+    monkeypatch.setattr(pyro_server, "HOLD_HEARTBEAT_S", sign_s)
+    node = Waiting()
+    answering, address = world.node(node.answer, to_hold=node.to_hold)
+    caller = world.transport()
+    call = threads.submit(caller.call, address, ask(HELD), PATIENCE_S)
+    node.await_held()
+    (answering if closes == "node" else caller).close()
+    with pytest.raises(Unreachable):
+        call.result(PATIENCE_S)
+    eventually(lambda: node.open == 0)
+
+
+def test_error_in_long_poll_setup_is_logged_and_request_is_still_handled(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
+    def faulty(request: Request) -> LongPoll | None:
+        raise ValueError("a defect")
+
+    _, address = world.node(lambda request: Done(), to_hold=faulty)
+    assert world.transport().call(address, ask(HELD), PATIENCE_S) == Done()
+    assert "waiting for a GetJob failed" in caplog.text

@@ -1,0 +1,247 @@
+"""The membership view and its gossip."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from map_reduce.dht.ring.view import SECTORS, TOMBSTONES_MAX, MembershipView
+from map_reduce.messages import Sighting
+from map_reduce.messages.identifiers import Address, Member, distance
+
+ME = Member(Address("me", 1), 1)
+CROWD = [Member(Address("peer", port), life) for port in range(30) for life in (1, 2)]
+A, A_AGAIN, B, *_ = CROWD
+
+
+def never(member: Member) -> float | None:
+    return None
+
+
+def merged(view: MembershipView, *sightings: Sighting, now_s: float = 100.0) -> list[Member]:
+    return view.merge(sightings, now_s, never, news=True)
+
+
+def living(member: Member, version: int = 0) -> Sighting:
+    return Sighting(member, version, False, 0.0)
+
+
+def gone(member: Member, version: int = 0, silent_s: float = 9.0) -> Sighting:
+    return Sighting(member, version, True, silent_s)
+
+
+ANY_SIGHTING = st.builds(
+    Sighting, st.sampled_from(CROWD), st.integers(0, 2), st.booleans(), st.just(9.0)
+)
+
+
+@given(st.lists(ANY_SIGHTING, max_size=60), st.randoms(use_true_random=False))
+def test_view_is_independent_of_update_order(sightings: list[Sighting], random: object) -> None:
+    """Of each address the highest incarnation, version and "gone", whatever came when."""
+    view, other = MembershipView(ME), MembershipView(ME)
+    merged(view, *sightings)
+    shuffled = list(sightings)
+    random.shuffle(shuffled)  # type: ignore[attr-defined]
+    merged(other, *shuffled)
+    best: dict[Address, Sighting] = {}
+    for reported in sightings:
+        known = best.get(reported.member.address, reported)
+        best[reported.member.address] = max(known, reported, key=rank)
+    alive = [reported.member for reported in best.values() if not reported.gone]
+    expected = sorted(alive, key=lambda m: distance(ME.identifier, m.identifier))
+    assert view.living() == other.living() == tuple(expected)
+    assert view.digests() == other.digests()
+
+
+def test_view_distinguishes_graceful_leave_from_death() -> None:
+    view, other = MembershipView(ME), MembershipView(B)
+    merged(view, living(A), living(CROWD[4]))
+    view.gone(A, 90.0, left=True)
+    view.gone(CROWD[4], 90.0)
+    merged(other, *view.news(100.0))
+    for one in (view, other):
+        assert one.has_left(A)
+        assert one.is_gone(CROWD[4])
+        assert not one.has_left(CROWD[4])
+        merged(one, living(A_AGAIN))
+        assert not one.has_left(A)
+
+
+def rank(reported: Sighting) -> tuple[int, int, bool]:
+    return reported.member.incarnation, reported.version, reported.gone
+
+
+@given(
+    st.lists(ANY_SIGHTING, max_size=60),
+    st.lists(ANY_SIGHTING, max_size=60),
+)
+def test_one_exchange_in_each_direction_synchronizes_two_views(
+    mine: list[Sighting], theirs: list[Sighting]
+) -> None:
+    view = MembershipView(ME)
+    peer = Member(Address("partner", 1), 1)
+    other = MembershipView(peer)
+    merged(view, *mine, living(peer))
+    merged(other, *theirs, living(ME))
+    exchange(view, other, ME)
+    exchange(other, view, peer)
+    assert set(view.living()) - {peer} == set(other.living()) - {ME}
+    assert view.digests() == other.digests()
+
+
+def exchange(asker: MembershipView, asked: MembershipView, me: Member) -> None:
+    rest = asked.differing(asker.digests(), me, 100.0)
+    merged(asked, *asker.news(100.0))
+    merged(asker, *asked.news(100.0), *rest)
+
+
+def test_stale_gossip_does_not_revive_dead_member() -> None:
+    view = MembershipView(ME)
+    merged(view, living(A), gone(A), living(A))
+    view.learn([A])
+    assert view.living() == ()
+    assert view.is_gone(A)
+
+
+def test_higher_version_or_newer_incarnation_takes_precedence() -> None:
+    view = MembershipView(ME)
+    merged(view, gone(A, 3))
+    assert merged(view, living(A, 4)) == [A]
+    assert view.living() == (A,)
+    merged(view, gone(A, 3))
+    assert view.living() == (A,)
+    merged(view, gone(A, 9), living(A_AGAIN))
+    assert view.living() == (A_AGAIN,)
+    merged(view, gone(A, 10))
+    assert view.living() == (A_AGAIN,)
+
+
+def test_stale_gossip_about_forgotten_member_is_ignored() -> None:
+    view = MembershipView(ME)
+    merged(view, living(A, 2))
+    view.forget(A)
+    assert view.living() == ()
+    merged(view, gone(A, 1))
+    assert not view.is_gone(A)
+    view.gone(A, since_s=90.0)
+    assert view.sighting(A.address, 90.0) == gone(A, 2, silent_s=0.0)
+    merged(view, living(A_AGAIN))
+    view.forget(A_AGAIN)
+    merged(view, living(A, 7), gone(A, 7))
+    view.learn([A])
+    assert view.sighting(A.address, 100.0) is None
+    view.learn([A_AGAIN])
+    assert view.living() == (A_AGAIN,)
+
+
+def test_member_refutes_report_of_its_own_death() -> None:
+    view = MembershipView(ME)
+    view.clear_news()
+    assert merged(view, gone(ME, 4)) == [ME]
+    assert view.news(100.0) == (living(ME, 5),)
+    assert merged(view, gone(ME, 4)) == [], "once is enough"
+
+
+def test_death_report_is_refuted_by_more_recent_contact() -> None:
+    view = MembershipView(ME)
+    merged(view, living(A))
+    refuted = view.merge([gone(A, 0, silent_s=9.0)], 100.0, lambda m: 95.0, news=True)
+    assert refuted == [A]
+    assert view.sighting(A.address, 100.0) == living(A, 1)
+    assert view.merge([gone(A, 1, silent_s=4.0)], 100.0, lambda m: 95.0, news=True) == []
+    assert view.is_gone(A)
+
+
+def test_message_from_member_clears_its_dead_status() -> None:
+    view = MembershipView(ME)
+    merged(view, living(A))
+    view.gone(A, since_s=90.0)
+    assert view.living() == ()
+    view.record_alive(A, 100.0)
+    assert view.sighting(A.address, 100.0) == living(A, 1)
+
+
+def test_gossip_response_informs_requester_that_it_was_declared_dead() -> None:
+    view = MembershipView(ME)
+    view.gone(A, since_s=90.0)
+    assert view.differing((), A, 100.0) == (gone(A, 0, 10.0),)
+
+
+def test_updates_are_gossiped_newest_first_and_limited_number_of_times() -> None:
+    view = MembershipView(ME)
+    view.clear_news()
+    merged(view, living(A))
+    merged(view, living(B))
+    assert view.news(100.0) == (living(B), living(A))
+    assert view.has_fresh_news
+    reported = sum(bool(view.news(100.0)) for _ in range(100))
+    assert 3 <= reported < 20
+    assert not view.has_fresh_news
+
+
+def test_single_update_changes_only_one_sector_digest() -> None:
+    view, other = MembershipView(ME), MembershipView(ME)
+    for each in (view, other):
+        merged(each, *map(living, CROWD[::2]))
+    merged(other, living(A, 1))
+    differ = [mine != theirs for mine, theirs in zip(view.digests(), other.digests(), strict=True)]
+    assert differ.count(True) == 1
+    assert living(A, 1) in other.differing(view.digests(), None, 100.0)
+    assert len(other.differing(view.digests(), None, 100.0)) < len(CROWD) // 2
+
+
+def test_number_of_tombstones_is_bounded() -> None:
+    view = MembershipView(ME)
+    many = [Member(Address("grave", port), 1) for port in range(TOMBSTONES_MAX + 50)]
+    merged(view, *map(gone, many))
+    assert view.is_gone(many[-1])
+    assert not view.is_gone(many[0])
+
+
+def test_full_view_keeps_nearest_members_and_has_no_digests() -> None:
+    view = MembershipView(ME, members_max=5)
+    merged(view, *map(living, CROWD[::2]))
+    nearest = sorted(CROWD[::2], key=lambda m: distance(ME.identifier, m.identifier))
+    assert view.living() == tuple(nearest[:5])
+    assert view.is_full
+    assert view.digests() == ()
+    assert members_of(view.differing((0,) * SECTORS, None, 100.0)) == set(nearest[:5])
+
+
+def members_of(sightings: Iterable[Sighting]) -> set[Member]:
+    return {sighting.member for sighting in sightings}
+
+
+many = st.lists(st.integers(0, 400), min_size=1, max_size=80, unique=True)
+
+
+@given(many, st.lists(st.integers(0, 400), max_size=10), st.integers(0, 999), st.integers(0, 6))
+def test_response_lists_all_known_members_of_differing_sectors(
+    hosts: list[int], dead: list[int], gone_s: int, other: int
+) -> None:
+    me, *others = (Member(Address(f"n{host}", 1), 1) for host in hosts)
+    view = MembershipView(me)
+    view.learn(others)
+    buried = [m for host in dict.fromkeys(dead) if (m := Member(Address(f"n{host}", 1), 1)) != me]
+    for member in buried:
+        view.gone(member, gone_s)
+    asked = list(view.digests())
+    for sector in range(other, SECTORS, 3):
+        asked[sector] ^= 1
+    reported = view.differing(asked, None, 1000.0)
+    known = [me, *view.living(), *(m for m in buried if view.is_gone(m))]
+    wanted = [m for m in known if m.identifier * SECTORS >> 160 in range(other, SECTORS, 3)]
+    assert [sighting.member for sighting in reported] == wanted
+    assert all(view.sighting(t.member.address, 1000.0) == t for t in reported)
+
+
+@given(many, st.integers(0, 400))
+def test_clockwise_from_lists_members_in_ring_order(hosts: list[int], place: int) -> None:
+    me, *others = (Member(Address(f"n{host}", 1), 1) for host in hosts)
+    view = MembershipView(me)
+    view.learn(others)
+    start = Address(f"n{place}", 1).identifier
+    expected = sorted(others, key=lambda m: distance(start, m.identifier))
+    assert list(view.clockwise_from(start)) == expected

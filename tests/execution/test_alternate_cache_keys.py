@@ -1,0 +1,38 @@
+"""A stored answer is found whether the Decimals of its item have their own places or a file's."""
+
+from decimal import Decimal
+
+import pytest
+
+from map_reduce.execution.calls.alternate_keys import FORMS_MAX, list_other_forms
+
+PRICE, IN_FILE = Decimal("12.90"), Decimal("12.900000000")
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        ({"price": PRICE, "n": 1}, {"price": IN_FILE, "n": 1}),
+        ({"price": PRICE, "tax": Decimal("0.1")}, {"price": IN_FILE, "tax": Decimal("0.1")}),
+        ([{"a": [Decimal("0.00"), PRICE]}], [{"a": [Decimal("0E-9"), IN_FILE]}]),
+        (("key", Decimal("0.0123456789")), ("key", Decimal("0.012345678900000000"))),
+        (Decimal("1" * 25 + ".5"), Decimal("1" * 25 + ".500000000")),
+    ],
+)
+def test_alternate_decimal_forms_are_symmetric(one, other):
+    assert repr(other) in map(repr, list_other_forms(one))
+    assert repr(one) in map(repr, list_other_forms(other))
+    assert all(form == one for form in list_other_forms(other))
+
+
+def test_wide_row_has_bounded_alternate_forms_with_file_form_first():
+    forms = [*list_other_forms(dict.fromkeys(range(40), PRICE))]
+    assert repr(forms[0]) == repr(dict.fromkeys(range(40), IN_FILE))
+    assert len(forms) <= FORMS_MAX
+
+
+def test_items_without_ordinary_decimals_have_no_alternate_forms():
+    circle = []
+    circle += [circle] * 100
+    for item in ({"a": 1.5}, Decimal("NaN"), Decimal("1E+999999"), circle):
+        assert not [*list_other_forms(item)]

@@ -1,0 +1,46 @@
+"""The ids by which a run notices that items share a stored answer."""
+
+import msgspec
+
+from map_reduce.execution.calls import shared_results
+from map_reduce.execution.calls.journal import JournalIndex
+from map_reduce.messages.call_cache import AnswerKey
+from map_reduce.messages.tally import AnswerIds, Tally
+from map_reduce.scheduling.jobs.tally import JobTally
+
+
+def using(*ids):
+    return Tally(answers=AnswerIds("map(ask)", ids))
+
+
+def test_only_smallest_result_ids_are_tracked_above_the_limit(monkeypatch):
+    monkeypatch.setattr(shared_results, "IDS_MAX", 10)
+    used = shared_results.UsedResultIds()
+    assert not used.add("map(ask)", range(1000, 0, -1))
+    assert len(used.of_attempt().ids) <= 10
+    assert used.add("map(ask)", [1])
+
+
+def test_rerun_task_does_not_trigger_shared_result_warning():
+    job = JobTally()
+    job.take_back("map", (0, 0), job.add("map", (0, 0), using(1, 2)))
+    assert job.add("map", (0, 0), using(1, 2)).answers is None  # the job's record has no room
+    assert not job.shown().warnings
+    job.add("map", (1, 0), using(3, 2))
+    assert job.shown().warnings
+
+
+def test_duplicate_legacy_journal_rows_get_distinct_deterministic_ids(tmp_path):
+    row = [0, b"digest", b"origin", False, False, b"answer", {}, []]
+    paths = [tmp_path / "first", tmp_path / "second"]
+    for path in paths:
+        path.write_bytes(msgspec.msgpack.encode([[], [row, row]]))
+
+    def read_ids(paths):
+        index = JournalIndex(paths)
+        ids = {index.find_item(AnswerKey(b"digest", b"origin", n)).answer_id for n in range(4)}
+        index.close()
+        return ids
+
+    assert len(read_ids(paths)) == 4
+    assert read_ids(paths) == read_ids(paths[::-1])

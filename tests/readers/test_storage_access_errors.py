@@ -1,0 +1,160 @@
+"""Expired credentials end a run, and no refusal of a store comes from the cache."""
+
+from __future__ import annotations
+
+import gzip
+from collections.abc import Iterator
+
+import pytest
+from loopback_only import loopback_only
+from releases import Versions
+from store_servers import KEY, REGION, SECRET, WebServer, nothing_kept, web_server
+
+from map_reduce import Files, Options, ServerInterface
+from map_reduce.client.inputs.describe import describe_input
+from map_reduce.client.inputs.files.text_splits import plan_file_splits
+from map_reduce.errors import CredentialsError, MapReduceWarning
+from map_reduce.execution.batch_reader import read_batches
+
+pytestmark = pytest.mark.long
+
+
+class RefusingServer(WebServer):
+    """Answers as S3 does. It has a ``refusal`` for the file b, after ``reads_left`` downloads."""
+
+    refusal: tuple[int, str] | None = None
+    reads_left = 0
+    refuses_lookups = False
+
+    def answer(self, request):
+        is_lookup = request.command == "HEAD" or request.headers["Range"] == "bytes=0-0"
+        if self.refusal and request.path.endswith("/b") and (self.refuses_lookups or not is_lookup):
+            self.reads_left -= 1
+            if self.reads_left < 0:
+                status, code = self.refusal
+                body = f"<Error><Code>{code}</Code><Message>{code}</Message></Error>"
+                return self._send(request, status, body.encode())
+        return super().answer(request)
+
+    def in_s3(self, token: str = "first") -> Files:
+        options = {"key": KEY, "secret": SECRET, "token": token, "endpoint_url": self.address("")}
+        options["client_kwargs"] = {"region_name": REGION}
+        return Files("s3://books/a", "s3://books/b", storage_options=options)
+
+
+@pytest.fixture(scope="module")
+def module_web() -> Iterator[RefusingServer]:
+    with loopback_only(), nothing_kept(), web_server(RefusingServer) as server:
+        yield server
+
+
+@pytest.fixture
+def web(module_web, tmp_path, monkeypatch) -> RefusingServer:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    module_web.files = {"books/a": b"1\n2\n", "books/b": b"3\n4\n"}
+    module_web.refusal = None
+    module_web.reads_left = 0
+    module_web.refuses_lookups = False
+    return module_web
+
+
+def read_numbers(files: Files) -> list[int]:
+    with ServerInterface("inline", quiet=True) as server:
+        options = Options(cache=True, on_bad_record="skip")
+        return server.read(files, options=options).map(int).collect()
+
+
+@pytest.mark.parametrize("refuses_lookups", [False, True])
+@pytest.mark.parametrize("refusal", [(400, "ExpiredToken"), (403, "InvalidAccessKeyId")])
+def test_invalid_credentials_abort_the_run(web, refusal, refuses_lookups):
+    web.refusal = refusal
+    web.refuses_lookups = refuses_lookups
+    with pytest.raises(CredentialsError, match=refusal[1]):
+        read_numbers(web.in_s3())
+
+
+def test_expired_url_aborts_but_single_forbidden_file_is_skipped(web):
+    files = Files(web.address("books/a"), web.address("books/b"))
+    splits = plan_file_splits(describe_input(files), 2).splits
+    web.refusal = 403, "AccessDenied"
+    web.refuses_lookups = True
+    with pytest.raises(CredentialsError, match="403"):
+        list(read_batches(splits[-1], None))
+    with pytest.warns(MapReduceWarning, match="skipped.* whatever its size"):
+        assert read_numbers(files) == [1, 2]
+
+
+@pytest.mark.parametrize(
+    "refusal", [(403, "AccessDenied"), (403, "InvalidObjectState"), (400, "InvalidRequest")]
+)
+def test_single_denied_file_is_skipped_but_not_cached(web, refusal):
+    web.refusal = refusal
+    with pytest.warns(MapReduceWarning, match="skipped.* 50 % of the input's bytes"):
+        assert read_numbers(web.in_s3()) == [1, 2]
+    web.refusal = None
+    assert read_numbers(web.in_s3()) == [1, 2, 3, 4]
+
+
+def test_warning_includes_size_of_file_denied_during_split_planning(web):
+    web.files["books/b"] *= 4_000_000
+    web.refusal = 403, "AccessDenied"
+    with pytest.warns(MapReduceWarning, match="100 % of the input's bytes"):
+        assert read_numbers(web.in_s3()) == [1, 2]
+
+
+def test_cache_stays_valid_after_credentials_change(web):
+    read_numbers(web.in_s3())
+    web.refusal = 400, "InvalidRequest"
+    assert read_numbers(web.in_s3("second")) == [1, 2, 3, 4]
+
+
+PAID = """
+import sys, time
+from map_reduce import Files, Options, ServerInterface
+
+def pay(line):
+    with open("bill", "a") as bill:
+        bill.write(line)
+    for _ in range(int(sys.argv[1])):
+        time.sleep(0.3)  # the task is divided
+    return int(line)
+
+with ServerInterface("embedded", slots=1, quiet=True) as server:
+    files = Files(*sys.argv[2:], storage_options={"headers": {"Authorization": "same"}})
+    numbers = server.read(files, options=Options(cache=True, on_bad_record="skip")).map(pay)
+    print([number for number, _ in numbers.count_by().sort().collect()])
+"""
+
+
+@pytest.mark.parametrize(
+    ("refusal", "first", "bill"),
+    [((400, "ExpiredToken"), "[1, 2, 5]", "34"), (None, "[1, 2, 3, 4, 5]", "")],
+)
+def test_only_access_errors_cached_by_old_release_are_recomputed(
+    web, tmp_path, refusal, first, bill
+):
+    versions = Versions(tmp_path)
+    web.files["books/damaged.gz"] = gzip.compress(b"5\n") + gzip.compress(b"6\n")[:11]
+    arguments = "0", *map(web.address, web.files)
+    web.refusal = refusal
+    assert versions.script("0.6.0", PAID, *arguments) == first
+    web.refusal = None
+    (versions.home / "bill").write_text("")
+    assert versions.script(None, PAID, *arguments) == "[1, 2, 3, 4, 5]"
+    assert (versions.home / "bill").read_text() == bill
+
+
+@pytest.mark.slow
+@pytest.mark.real_time("the task has to be divided during its first record")
+def test_denied_remainder_of_divided_task_in_old_cache_is_recomputed(web, tmp_path):
+    versions = Versions(tmp_path)
+    program = PAID.replace(
+        "[number for number, _ in numbers.count_by().sort().collect()]", "numbers.collect()"
+    )
+    arguments = "1", web.address("books/b")
+    web.refusal = 409, "Conflict"
+    web.reads_left = 1
+    assert versions.script("0.6.0", program, *arguments) == "[3]"
+    assert "409" in versions.run(None, "script.py", *arguments, status=1)
+    web.refusal = None
+    assert versions.script(None, program, *arguments) == "[3, 4]"

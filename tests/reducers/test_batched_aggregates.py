@@ -1,0 +1,55 @@
+"""The figures of many groups at once are those that a call for each group gives."""
+
+import decimal
+from decimal import Decimal
+
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from map_reduce import reducers
+from map_reduce.reducers.figures import Figure, FiguresReducer
+
+DECIMALS = [*map(Decimal, ["1.004", "-1.004", "-0", "1E+3", "9" * 28, "9" * 30, "NaN"])]
+COLUMNS = [[1, -2, 1 << 70], DECIMALS, [0.1, 1e308, -0.0], [None, 1, 2], [True, 0.5, "a", None]]
+GROUPS = st.sampled_from(COLUMNS).flatmap(
+    lambda cells: st.lists(st.lists(st.sampled_from(cells), min_size=1, max_size=4), min_size=1)
+)
+REDUCERS = [reducers.sum, reducers.mean, reducers.count, reducers.count_distinct, reducers.first]
+
+
+def make_reducer(reducer, skips_none=True):
+    rows = Figure("rows", reducers.count, None, False, "")
+    return FiguresReducer((Figure("figure", reducer, 0, skips_none, "a"), rows))
+
+
+@given(GROUPS, st.sampled_from(REDUCERS), st.booleans(), st.sampled_from([4, 28]))
+@example([[Decimal("9" * 30), Decimal("1.004")]], reducers.sum, True, 28)
+@example([[Decimal("-0")], [Decimal("1E+3")]], reducers.sum, True, 28)
+@example([[None], [1, None]], reducers.count, True, 28)
+def test_batched_results_match_per_group_calls(cells, figure, skips_none, precision):
+    reducer, keys = make_reducer(figure, skips_none), [*range(len(cells))]
+    groups = [[(cell,) for cell in own] for own in cells]
+    with decimal.localcontext(decimal.Context(prec=precision)):
+        if (results := reducer.reduce_at_once(keys, groups)) is not None:
+            assert repr(results) == repr([*map(reducer, keys, groups)])
+
+
+def test_common_groups_are_reduced_in_one_batch():
+    groups = [[(Decimal("1.5"),), (Decimal(2),)], [(Decimal(3),)]]
+    results = make_reducer(reducers.sum).reduce_at_once(["a", "b"], groups)
+    assert results == [{"figure": 3.5, "rows": 2}, {"figure": 3, "rows": 1}]
+
+
+def test_user_functions_and_errors_fall_back_to_per_group_calls():
+    calls = []
+
+    class Own(reducers.Reducer):
+        def __call__(self, key, values):
+            calls.append(key)
+
+    top = reducers.top(1, key=calls.append)
+    nested = reducers.as_reducer({"best": {"one": top}})
+    for figure in (lambda key, values: calls.append(key), top, nested, Own("own")):
+        assert make_reducer(figure).reduce_at_once(["a"], [[(1,), (2,)]]) is None
+    assert not calls
+    assert make_reducer(reducers.sum).reduce_at_once(["a"], [[("text",)]]) is None

@@ -1,0 +1,377 @@
+"""Stories of the scheduler for loops with limits for calls."""
+
+import pytest
+from loop_story import A, B, LoopStory, failed_at
+
+from map_reduce.messages.call_streams import FeedLane, ItemAnswer, LaneAnswers, RescuedAnswer
+from map_reduce.messages.calls import OUTAGE_RECORDS, CallLimits, CallStatus, FailureStreak
+from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, LaneStatus, LoopCapacity
+from map_reduce.messages.orders import AllowCalls, StopAttempt
+from map_reduce.messages.tally import Tally
+from map_reduce.messages.work import Counts, Failed, Failure, MapOutput, StartAttempt
+from map_reduce.scheduling.loops.call_streams import FEW_ITEMS, SLOW_ANSWER_S, STREAM_COST_S
+from map_reduce.scheduling.loops.pending_errors import URGENT_WAIT_S
+
+DONE = MapOutput("", (), Counts())
+CRASH = Failed(Failure("WorkerDiedError", "the worker process ended"), True)
+
+
+class Lane:
+    """What a worker gets and sends."""
+
+    def __init__(self, story, node, order):
+        self.story, self.node, self.order, self.id = story, node, order, order.attempt
+
+    @property
+    def allowance(self):
+        orders = (order for _, order in self.story.orders if isinstance(order, AllowCalls))
+        later = [order.allowance for order in orders if order.attempt == self.id]
+        return [self.order.work.calls.allowance, *later][-1]
+
+    @property
+    def feeds(self):
+        return [o for _, o in self.story.orders if isinstance(o, FeedLane) and o.lane == self.id]
+
+    @property
+    def fed(self):
+        return [item.split.first_index for feed in self.feeds for item in feed.items]
+
+    def say(self, **fields):
+        return self.story.hear(self.node, LaneAnswers(self.id, **fields))
+
+    begin = say
+
+    def answer(self, number, outcome=DONE):
+        is_closing = isinstance(outcome, Failed)
+        return self.say(answers=(ItemAnswer(number, outcome),), is_closing=is_closing)
+
+    def report(self, **numbers):
+        self.story.hear(self.node, LaneStatus(self.id, CallStatus(self.allowance, **numbers)))
+
+    def end(self, outcome=DONE):
+        return self.story.hear(self.node, BatchEnded(self.id, outcome))
+
+
+def lanes_of(story):
+    return [Lane(story, *pair) for pair in story.orders if isinstance(pair[1], StartAttempt)]
+
+
+def begin(slots, items, *limits, calls_max=None, **settings):
+    """Return a story with these items, and its lanes, which have begun."""
+    story = LoopStory(slots, CallLimits(*limits, calls_max=calls_max), **settings)
+    story.add(*[1] * items)
+    for lane in lanes_of(story):
+        lane.begin()
+    return story, *lanes_of(story)
+
+
+@pytest.mark.parametrize(
+    ("concurrency", "length", "calls"),
+    [(7, None, [2, 2, 3]), (2, None, [1, 1]), (7, 1, [7]), (0, None, [1, 1, 1])],
+)
+def test_initial_streams_share_concurrency_and_rate_limits(concurrency, length, calls):
+    _, *lanes = begin({A: 2, B: 1}, 1, concurrency, 6.0, length=length)
+    assert [lane.allowance.calls for lane in lanes] == calls
+    assert sum(lane.allowance.rate_per_s for lane in lanes) == pytest.approx(6)
+
+
+@pytest.mark.parametrize(("concurrency", "calls"), [(0, 1), (8, 1), (24, 3)])
+def test_more_streams_open_as_call_time_accumulates(concurrency, calls):
+    story, first, _ = begin({A: 8}, 100, concurrency)
+    for number, (costs, count) in enumerate([(0.1, 2), (3, 5), (100, 8)]):
+        first.report(wanted=50, started=1)
+        first.say(answers=(ItemAnswer(first.fed[number], DONE),), called_s=costs * STREAM_COST_S)
+        story.tick(0.1)
+        assert [lane.allowance.calls for lane in lanes_of(story)] == [calls] * count
+
+
+def test_slow_calls_open_all_streams_even_if_all_items_are_assigned():
+    story, first, _ = begin({A: 8}, 4, 8)
+    story.tick(SLOW_ANSWER_S + 0.1)
+    assert len(lanes_of(story)) == 8
+    lanes_of(story)[-1].begin()
+    story.tick(0.1)
+    assert first.feeds[-1].recalls
+
+
+def test_idle_streams_do_not_open_more_streams_or_take_reserved_quota():
+    story, first, _ = begin({A: 8}, 1, 8)
+    first.say(answers=(ItemAnswer(0, DONE),), called_s=0.0)
+    story.tick(SLOW_ANSWER_S + 0.1)
+    story.add(*[1] * 20)
+    story.tick(0.1)
+    assert [lane.allowance.calls for lane in lanes_of(story)] == [1, 1]
+
+
+def test_short_input_opens_all_streams_immediately():
+    _, *lanes = begin({A: 8}, 1, 8, length=FEW_ITEMS)
+    assert len(lanes) == 8
+
+
+def test_stream_gets_items_after_start_and_one_more_per_result():
+    story = LoopStory({A: 1}, CallLimits(2))
+    story.add(*[1] * 9)
+    [lane] = lanes_of(story)
+    assert lane.fed == []
+    lane.begin()
+    assert lane.fed == [0, 1, 2, 3]
+    lane.answer(1)
+    assert (lane.fed[4:], story.answered) == ([4], [1])
+
+
+def test_quota_is_reassigned_only_after_stream_confirms_reduction():
+    story, busy, quiet = begin({A: 2}, 10, 8)
+    busy.report(admitted=4, wanted=8, started=4)
+    quiet.report(admitted=1, wanted=1, started=1)
+    assert (busy.allowance.calls, quiet.allowance.calls) == (4, 1)
+    quiet.report(admitted=1, wanted=1, started=1)
+    assert busy.allowance.calls == 7
+    assert story.scheduler.calls.started == 5
+
+
+def test_items_queued_behind_slow_call_move_to_idle_stream():
+    story, first, second = begin({A: 2}, 2)
+    assert (first.fed, second.fed) == ([0, 1], [])
+    story.tick(0.1)
+    assert first.feeds[-1].recalls
+    first.say(given_back=(1,))
+    assert second.fed == [1]
+
+
+def test_new_stream_opens_for_item_queued_behind_slow_call():
+    story, first, second = begin({A: 2}, 1)
+    second.end()
+    story.add(1)
+    assert first.fed == [0, 1]
+    story.tick(0.1)
+    _, _, third = lanes_of(story)
+    third.begin()
+    story.tick(0.1)
+    first.say(given_back=(1,))
+    assert third.fed == [1]
+
+
+def test_items_of_preempted_stream_move_to_replacement_stream():
+    story, lane = begin({A: 1}, 3, 1)
+    lane.say(given_back=(1,), is_closing=True)
+    lane.say(answers=(ItemAnswer(0, DONE),), is_closing=True)
+    lane.end()
+    successor = lanes_of(story)[1]
+    successor.begin()
+    assert (lane.fed, successor.fed) == ([0, 1], [1, 2])
+
+
+def test_quota_of_lost_node_is_released_only_after_lease_expires():
+    story, lost = begin({A: 1, B: 1}, 2, 1, lease_s=5.0)
+    assert story.lose(lost.node) + story.tick(5.5) == []
+    story.tick(1)
+    successor = lanes_of(story)[1]
+    successor.begin()
+    assert (successor.node, successor.fed) == (B, [0, 1])
+
+
+def test_error_is_deferred_until_earlier_items_finish():
+    story, lane = begin({A: 1}, 9, 3)
+    lane.answer(1, failed_at(1, retry=False))
+    assert story.ledger.failure is None
+    lane.say(answers=(ItemAnswer(2, DONE), ItemAnswer(0, DONE)), is_closing=True)
+    assert (story.ledger.failure.message, story.answered) == ("at item 1", [0])
+
+
+@pytest.mark.parametrize("skips", [False, True])
+def test_isolated_stream_identifies_crashing_item(skips):
+    story, lane = begin({A: 1}, 2, 2, skips=skips)
+    for _ in range(2):
+        assert (lane.order.careful, lane.fed) == (False, [0, 1])
+        lane.end(CRASH)
+        (lane := lanes_of(story)[-1]).begin()
+    assert (lane.order.careful, lane.fed) == (True, [0])
+    lane.answer(0)
+    crash = failed_at(1, "WorkerDiedError", sure=True, is_local=skips)
+    lane.end(crash)
+    if skips:
+        assert (story.ledger.outcomes[1].left_out, story.ledger.failure) == ((1,), None)
+    else:
+        (lane := lanes_of(story)[-1]).begin()
+        lane.end(crash)
+        assert "at item 1" in story.ledger.failure.message
+        assert story.answered == [0]
+
+
+def test_function_load_error_fails_loop():
+    story = LoopStory({A: 1}, CallLimits(2))
+    story.add(1, 1)
+    lanes_of(story)[0].end(Failed(Failure("FunctionError", "it does not load"), False))
+    assert story.ledger.failure.message == "it does not load"
+
+
+def test_outage_stops_loop_only_after_consecutive_failures():
+    story, lane = begin({A: 1}, 3 * OUTAGE_RECORDS, 2, skips=True)
+    for number in range(2 * OUTAGE_RECORDS):
+        assert story.ledger.failure is None
+        streak = FailureStreak(0, 1, 1, "HTTP 503")
+        bad = MapOutput("", (), Counts(), Tally(left_out=(number,)), streak=streak)
+        lane.answer(number, DONE if number == OUTAGE_RECORDS - 1 else bad)
+    assert "HTTP 503" in story.ledger.failure.message
+
+
+def test_unused_call_budget_is_reassigned_before_loop_fails():
+    story, first, second = begin({A: 2}, 9, 2, calls_max=4)
+    assert (first.allowance.total, second.allowance.total) == (2, 2)
+    first.report(admitted=1, waiting=1, wanted=2, started=2)
+    second.end(MapOutput("", (), Counts(calls_started=1)))
+    story.tick(0.1)
+    lanes_of(story)[2].report()  # it waits for a slot, and gives its call back
+    story.tick(0.1)
+    assert (first.allowance.total, story.ledger.failure) == (3, None)
+    first.report(admitted=1, waiting=1, wanted=2, started=3)
+    assert story.ledger.failure.kind == "CallLimitError"
+
+
+def test_call_limit_error_does_not_replace_item_error():
+    story, lane = begin({A: 1}, 4, 3, calls_max=2)
+    lane.answer(0)
+    story.scheduler.handle_event(
+        A, LaneAnswers(lane.id, (ItemAnswer(1, failed_at(1, retry=False)),))
+    )
+    lane.report(admitted=1, waiting=1, wanted=1, started=2)
+    assert story.ledger.failure.message == "at item 1"
+
+
+def test_result_recovered_from_dead_worker_journal_is_passed_to_next_stream():
+    story, lane = begin({A: 1}, 2, 2)
+    lane.say(is_closing=True, rescued=(RescuedAnswer(1, b"row"),))
+    lane.end(CRASH)
+    (successor := lanes_of(story)[1]).begin()
+    assert [item.rescued for item in successor.feeds[0].items] == [b"", b"row"]
+
+
+def test_closing_loop_waits_for_running_calls_and_starts_no_new_calls():
+    story, lane = begin({A: 1}, 9, 1)
+    story.scheduler.end_calls()
+    assert [order.ends for _, order in story.act()] == [True]
+    lane.say(given_back=(1,), is_closing=True)
+    assert story.scheduler.has_calls_to_await
+    lane.answer(0)
+    assert not story.scheduler.has_calls_to_await
+    lane.end()
+    story.tick(0.1)
+    assert (len(lanes_of(story)), lane.fed) == (1, [0, 1])
+
+
+@pytest.mark.parametrize(("result_bytes", "is_far"), [(10, True), (1 << 20, False)])
+def test_fast_items_are_prefetched_deeply_unless_results_are_large(result_bytes, is_far):
+    story, lane = begin({A: 1}, 200, 1)
+    for number in range(20):
+        lane.answer(number, bytes(result_bytes))
+    story.tick(0.001)
+    assert (len(lane.fed) > 100) == (story.scheduler.batches_wanted > 100) == is_far
+    assert is_far or len(lane.fed) <= 20 + 2 + 4
+
+
+def stopped(story):
+    stops = (order for _, order in story.orders if isinstance(order, StopAttempt))
+    return [order.attempt for order in stops if not order.if_waiting]
+
+
+@pytest.mark.parametrize("skips", [False, True])
+def test_retry_preempts_stream_with_later_calls_unless_loop_skips_bad_items(skips):
+    story, lane = begin({A: 1}, 2, 2, skips=skips)
+    lane.answer(0, failed_at(0, "MemoryError"))
+    story.tick(0.1)
+    assert stopped(story) == []
+    story.tick(2 * URGENT_WAIT_S)
+    assert stopped(story) == ([] if skips else [lane.id])
+    if not skips:
+        lane.answer(1)  # this was under way
+        assert len(lanes_of(story)) == 1  # its calls can still be in flight
+        story.tick(1.5)
+        (successor := lanes_of(story)[1]).begin()
+        assert successor.fed == [0, 1]
+
+
+@pytest.mark.parametrize("paid", [{"cache_key": "key"}, {"calls_max": 100}], ids=str)
+def test_retry_never_preempts_paid_calls(paid):
+    story = LoopStory({A: 1}, CallLimits(2, **paid))
+    story.add(1, 1)
+    [lane] = lanes_of(story)
+    lane.begin()
+    lane.answer(0, failed_at(0, "MemoryError"))
+    story.tick(0.1)
+    story.tick(2 * URGENT_WAIT_S)
+    assert (lane.fed, stopped(story)) == ([0, 1], [])
+
+
+def test_retry_is_not_queued_behind_later_call():
+    story, first, second = begin({A: 2}, 1)
+    story.add(1)
+    first.end(CRASH)
+    story.tick(0.1)
+    story.tick(10)  # the new lane loads a model
+    (successor := lanes_of(story)[2]).begin()
+    assert (second.fed, successor.fed, stopped(story)) == ([1], [0], [])
+
+
+def test_stream_waiting_for_slot_preempts_stream_with_later_calls():
+    story, first, second = begin({A: 2}, 1)
+    story.add(1)
+    first.end(CRASH)
+    story.tick(0.1)
+    story.tick(2 * URGENT_WAIT_S)
+    waiting = lanes_of(story)[2]
+    assert (A, StopAttempt(waiting.id, 1, True)) in story.orders
+    story.hear(A, BatchWithdrawn(waiting.id))
+    assert stopped(story) == [second.id]
+    (successor := lanes_of(story)[3]).begin()
+    assert successor.fed == [0, 1]
+
+
+def test_stream_is_notified_once_each_time_it_becomes_idle():
+    story, lane = begin({A: 1}, 2, 2)
+    lane.answer(0)
+    lane.answer(1)
+    story.tick(0.1)
+    story.add(1)
+    lane.answer(2)
+    assert [feed.is_idle for feed in lane.feeds] == [False, True, False, True]
+    assert len(lanes_of(story)) == 1
+
+
+@pytest.mark.parametrize(("started", "left"), [([1, 2], 5), ([1], 7), ([1, None], 3)])
+def test_unused_call_budget_is_released_when_node_clears_its_streams(started, left):
+    story, *lanes = begin({A: 2}, 9, 2, calls_max=8)
+    story.scheduler.settle_calls(A, dict(zip((lane.id for lane in lanes), started, strict=False)))
+    story.lose(A)
+    story.scheduler.record_capacity(A, LoopCapacity(1))
+    story.tick(10)
+    assert [lane.allowance.total for lane in lanes_of(story)[2:]] == [left]
+
+
+def test_stream_gets_no_items_while_result_buffer_is_full():
+    story, lane = begin({A: 1}, 10, 1, untaken_bytes_max=10_000)
+    lane.answer(0, bytes(10_000))
+    assert lane.fed == [0, 1]
+    story.ledger.record_taken([0])
+    story.act()
+    assert lane.fed == [0, 1, 2]
+
+
+def test_prefetched_items_are_recalled_when_results_become_large():
+    story, lane = begin({A: 1}, 1000, 1)
+    for number in range(100):
+        lane.answer(number, b"")
+    story.tick(0.1)
+    lane.answer(100, b"")
+    assert len(lane.fed) > 200
+    assert not any(feed.recalls for feed in lane.feeds)
+    lane.answer(101, bytes(1 << 20))
+    assert lane.feeds[-1].recalls
+
+
+def test_stream_prefetches_more_items_if_node_stores_results_slowly():
+    story, lane = begin({A: 1}, 100, 2)
+    lane.answer(0)
+    story.tick(0.1)
+    before = len(lane.fed)
+    lane.say(store_s=1.0)
+    assert len(lane.fed) >= before + 5

@@ -1,0 +1,171 @@
+"""The executor's state: its answers and reports to masters that come and go."""
+
+from itertools import count
+
+from map_reduce.messages import (
+    AdoptJob,
+    AttemptId,
+    Busy,
+    CheckWork,
+    Counts,
+    Done,
+    Functions,
+    JobAdopted,
+    MapOutput,
+    No,
+    RoomAgain,
+    StartAttempt,
+    TaskRules,
+)
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.timeouts import SLOW_S_MAX, TASKS_SILENT_S
+from map_reduce.scheduling.runner.state import UNTHROTTLED_JOBS_MAX, TaskRunnerState
+
+ME = Member(Address("me", 1), 1)
+FIRST, SECOND = Address("first", 1), Address("second", 1)
+
+
+def services(now_s=lambda: 0.0):
+    return TaskRunnerState(
+        now_s=now_s,
+        attempts_max=8,
+        slots=2,
+        give_up_s=30,
+        is_over=lambda job_id: False,
+        has_output=lambda name: True,
+    )
+
+
+def order(task=0, epoch=1, master=FIRST, job="job", priority=1.0):
+    return StartAttempt(
+        attempt=AttemptId(job, "map", task, 0, epoch),
+        epoch=epoch,
+        master=master,
+        functions=Functions(b"", None, b""),
+        work=CheckWork(),
+        rules=TaskRules(timeout_s=1, priority=priority),
+        careful=False,
+    )
+
+
+def made(task=0):
+    return MapOutput(f"out{task}", (1,), Counts())
+
+
+def adoption(epoch=2, master=SECOND, maps=b""):
+    return AdoptJob("job", epoch, master, maps, b"", ())
+
+
+def test_report_acknowledged_by_old_master_during_takeover_is_resent():
+    here, first = services(), order()
+    here.take(first)
+    here.ended(first, made())
+    master, message = here.report(first, ME)
+    assert master == FIRST
+    answer, _ = here.adopt(adoption())
+    assert answer == JobAdopted((first.attempt,), ()), "the new master waits for it"
+    here.reported(first.attempt, message.epoch)  # what the old one took does not count
+    master, again = here.report(first, ME)
+    assert (master, again.epoch) == (SECOND, 2)
+    here.reported(first.attempt, again.epoch)
+    assert here.report(first, ME) is None
+
+
+def test_outcome_is_reported_to_each_new_master_until_committed():
+    here, first = services(), order()
+    here.take(first)
+    here.ended(first, made())
+    here.reported(first.attempt, here.report(first, ME)[1].epoch)
+    for epoch in (2, 3):
+        answer, again = here.adopt(adoption(epoch))
+        assert answer.attempts == (first.attempt,)
+        _, message = here.report(again[0], ME)
+        assert message.outcome == made()
+        here.reported(again[0].attempt, message.epoch)
+    assert here.adopt(adoption(4, maps=b"\x01")) == (JobAdopted((), ()), [])
+    assert here.adopt(adoption(5)) == (JobAdopted((), ()), []), "then it is forgotten"
+
+
+def test_duplicate_start_order_is_executed_once():
+    here, first = services(), order()
+    assert here.take(first) == (Done(), True)
+    assert here.take(first) == (Done(), False)
+    here.ended(first, made())
+    assert here.take(first) == (Done(), False)
+    here.reported(first.attempt, here.report(first, ME)[1].epoch)
+    assert here.take(first) == (Done(), False), "late, after its report"
+
+
+def test_order_from_older_epoch_is_rejected():
+    here = services()
+    assert here.take(order(epoch=3, master=SECOND)) == (Done(), True)
+    assert here.take(order(epoch=3, master=SECOND)) == (Done(), False)
+    refusal, begun = here.take(order(1, epoch=2))
+    assert isinstance(refusal, No)
+    assert not begun
+    assert here.masters() == {"job": SECOND}
+
+
+def test_finished_job_leaves_no_state():
+    here, first = services(), order()
+    here.take(first)
+    here.ended(first, made())
+    here.end_job("job")
+    assert here.report(first, ME) is None
+    assert here.masters() == {}
+    assert not here.orders
+    assert not here.unreported
+
+
+def test_rejected_jobs_are_notified_of_capacity_by_priority_then_arrival():
+    here = services(count(step=0.001).__next__)
+    at_work = [order(job=f"job{number}") for number in range(8)]
+    taken = [one for one in at_work if here.take(one) == (Done(), True)]
+    for job, priority in (("late", 1.0), ("later", 1.0), ("urgent", 100.0)):
+        assert here.take(order(job=job, priority=priority)) == (Busy(), False)
+
+    def invited(**options):
+        return [message.job_id for _, message in here.invitations(ME, **options)]
+
+    assert invited() == []
+    here.end_job(taken.pop().attempt.job_id)
+    assert invited() == ["urgent"]
+    assert invited() == [], "its order is under way"
+    here.end_job(taken.pop().attempt.job_id)
+    assert here.invitations(ME) == [(FIRST, RoomAgain("late", ME))]
+    assert invited(again=True) == ["later"], "nothing came of the others"
+
+
+def test_heartbeats_to_many_masters_are_throttled_but_stay_within_timeout():
+    now = [0.0]
+    few, many = services(lambda: now[0]), services(lambda: now[0])
+    for number in range(UNTHROTTLED_JOBS_MAX):
+        few.take(order(job=f"job{number}"))
+    for number in range(10_000):
+        many.take(order(job=f"job{number}"))
+    for here in (few, many):
+        assert here.heartbeats_due() == here.masters()
+    assert few.heartbeats_due() == few.masters()
+    assert many.heartbeats_due() == {}
+    now[0] += TASKS_SILENT_S / 3
+    assert many.heartbeats_due() == many.masters()
+
+
+def test_attempt_counts_as_behind_other_jobs_only_if_those_fill_all_slots():
+    node = services()
+    for task in range(3):
+        node.orders[order(task).attempt] = order(task)
+    assert node.is_behind_others(order(job="another"), slots=2)
+    assert not node.is_behind_others(order(3), slots=2)
+    assert not node.is_behind_others(order(job="another"), slots=3)
+
+
+def test_job_with_slow_master_is_abandoned_only_after_longer_timeout():
+    now = [0.0]
+    here = services(lambda: now[0])
+    here.take(order())
+    now[0] = SLOW_S_MAX / 2
+    assert here.record_lookup("job", None)
+    assert not here.record_lookup("job", None, is_slow=True)
+    now[0] = SLOW_S_MAX
+    assert here.record_lookup("job", None, is_slow=True)

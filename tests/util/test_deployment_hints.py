@@ -1,0 +1,63 @@
+"""The advice about nodes fits the way in which the cluster was made."""
+
+from __future__ import annotations
+
+from typing import get_args
+
+import pytest
+
+from map_reduce.cli.ssh_setup.agent import OWNER_VARIABLE
+from map_reduce.messages.splits import Storage
+from map_reduce.readers.storage.store_errors import read_error
+from map_reduce.util import hints
+
+
+def test_install_hint_in_script_suggests_pip():
+    assert hints.install("lz4") == "run pip install lz4"
+
+
+def test_hints_on_node_started_by_up_suggest_up_flags_instead_of_pip(monkeypatch):
+    monkeypatch.setenv(OWNER_VARIABLE, "/srv/node")
+    assert "list lz4 in a file for `map-reduce up --requirements FILE`" in hints.install("lz4")
+    assert "pip" not in hints.install("lz4")
+    assert hints.set_variable("HF_TOKEN") == "run `map-reduce up --env HF_TOKEN`"
+
+
+def test_only_secret_variables_need_listing_in_worker_variables(monkeypatch):
+    monkeypatch.setenv(hints.ORIGIN_VARIABLE, "manual")
+    assert hints.set_variable("MODE") == "set MODE for every node"
+    assert "MR_WORKER_VARIABLES" in hints.set_variable("HF_TOKEN")
+
+
+@pytest.mark.parametrize(
+    ("origin", "scheme", "text"),
+    [
+        ("up", "s3", "`map-reduce up --env AWS_ACCESS_KEY_ID --env AWS_SECRET_ACCESS_KEY`"),
+        (
+            "up",
+            "hdfs",
+            "kinit on every host of `map-reduce up`, or run `map-reduce up --env HADOOP",
+        ),
+        ("up", "gs", "`map-reduce up --env NAME`"),
+        ("manual", "s3", "_KEY for every node, and add their names to MR_WORKER_VARIABLES"),
+        ("engine", "https", "~/.netrc on every worker of the engine"),
+        ("embedded", "s3", "or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; for public data"),
+    ],
+)
+def test_access_denied_error_explains_how_to_pass_credentials(origin, scheme, text, monkeypatch):
+    monkeypatch.setenv(hints.ORIGIN_VARIABLE, origin)
+    assert text in str(read_error(f"{scheme}://books/a", PermissionError(), Storage(), 1))
+
+
+@pytest.mark.parametrize("origin", get_args(hints.ClusterOrigin))
+def test_hints_mention_up_command_only_for_clusters_started_by_up(origin, monkeypatch):
+    monkeypatch.setenv(hints.ORIGIN_VARIABLE, origin)
+    texts = (
+        hints.install("lz4"),
+        hints.match_packages(origin),
+        hints.set_variable("MODE"),
+        hints.on_machines(),
+        hints.upgrade_nodes(origin),
+        hints.upgrade_nodes(origin, at_once=True),
+    )
+    assert {"map-reduce up" in text for text in texts} == {origin == "up"}
