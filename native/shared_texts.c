@@ -4,7 +4,7 @@
 #include "hashing.h"
 #include "lines.h"
 
-#define DECIMAL_PLACES_MAX ((size_t)1 << 16)
+#define PLACES_MAX ((size_t)1 << 16)
 #define PICKLED_BYTES_PER_PLACE 64
 #define TEXT_BYTES_MAX 15
 
@@ -17,7 +17,7 @@ SharedTexts
 new_shared_texts(size_t pickled_bytes)
 {
     size_t places = 64;
-    while (places < DECIMAL_PLACES_MAX && places * PICKLED_BYTES_PER_PLACE < pickled_bytes) {
+    while (places < PLACES_MAX && places * PICKLED_BYTES_PER_PLACE < pickled_bytes) {
         places *= 2;
     }
     return (SharedTexts){NULL, places - 1};

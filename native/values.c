@@ -8,7 +8,7 @@
 #define LARGE_TEXT (1 << 14)
 
 /* Objects whose pickle is shorter than this may be written any number of times. */
-#define FAST_CRC_BYTES_MIN 32
+#define LONG_BYTES 32
 
 /* Maximum total size of repeated objects, in addition to one eighth of the output. */
 #define KNOWN_BYTES_MAX ((size_t)1 << 16)
@@ -140,7 +140,7 @@ write_part(const Writer *writer, PyObject *value, int depth)
     /* Look up a container before writing its elements, because an element can evict it from ``repeats``. */
     int was_known = is_container(value) && *known_place(repeats, value, 1) == value;
     int written = is_container(value) ? write_container(writer, value, depth) : write_item(out, value);
-    if (written <= 0 || written_bytes(out) - before < FAST_CRC_BYTES_MIN || Py_REFCNT(value) < 2) {
+    if (written <= 0 || written_bytes(out) - before < LONG_BYTES || Py_REFCNT(value) < 2) {
         return written; /* an object with a single reference cannot be a repeat */
     }
     int again = is_repeated(writer, value, written_bytes(out) - before);

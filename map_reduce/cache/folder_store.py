@@ -45,10 +45,10 @@ from map_reduce.errors import ConfigError
 from map_reduce.messages.cache import CacheEntry
 from map_reduce.system.files import (
     DELETABLE,
-    advise_closing,
     delete_file,
     discard_file,
     is_open_to_others,
+    make_private_command,
     open_descriptor,
     read_at,
     remove_tree,
@@ -385,7 +385,7 @@ def _check_private(folder: Path) -> None:
     if status.st_uid != user_id():
         raise OSError(errno.EPERM, f"{folder} belongs to another user")
     if is_open_to_others(folder, status, stat.S_IWGRP | stat.S_IWOTH):
-        command = advise_closing(folder, "700")
+        command = make_private_command(folder, "700")
         raise OSError(errno.EPERM, f"other users can write to it; run `{command}`")
 
 

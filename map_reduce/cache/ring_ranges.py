@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from map_reduce.cache.ring_requests import CacheRequests
 from map_reduce.dht.blocks.service import Locate
-from map_reduce.messages import CACHE_ROWS_MAX, PIECE_BYTES_MAX, CachedRanges, ReadCached
+from map_reduce.messages import CACHE_ROWS_MAX, REQUEST_DATA_BYTES_MAX, CachedRanges, ReadCached
 from map_reduce.messages.identifiers import Member, identifier_of
 
 NAMES_MAX = 512
@@ -68,9 +68,9 @@ def _build_requests(ranges: BlockRanges) -> Iterator[ReadCached]:
     for name, own in ranges.items():
         for offset, length_bytes in own:
             for start in _chunk_starts(length_bytes):
-                chunk_bytes = min(PIECE_BYTES_MAX, length_bytes - start)
+                chunk_bytes = min(REQUEST_DATA_BYTES_MAX, length_bytes - start)
                 is_full = len(rows) >= CACHE_ROWS_MAX or len(indexes) >= NAMES_MAX
-                if is_full or size_bytes + chunk_bytes > PIECE_BYTES_MAX:
+                if is_full or size_bytes + chunk_bytes > REQUEST_DATA_BYTES_MAX:
                     yield ReadCached(tuple(indexes), tuple(rows))
                     indexes = {}
                     rows = []
@@ -82,7 +82,7 @@ def _build_requests(ranges: BlockRanges) -> Iterator[ReadCached]:
 
 
 def _chunk_starts(length_bytes: int) -> range:
-    return range(0, max(1, length_bytes), PIECE_BYTES_MAX)
+    return range(0, max(1, length_bytes), REQUEST_DATA_BYTES_MAX)
 
 
 def _join_chunks(ranges: Sequence[tuple[int, int]], chunks: list[bytes]) -> list[bytes]:

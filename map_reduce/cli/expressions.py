@@ -144,7 +144,8 @@ class Inline:
             hint = did_you_mean(name, map(str, arguments[0]))
             raise ValueError(
                 f'the row has no "{name}"{hint or "."} If some rows do not have it, write '
-                f'{_string_subscripts(self.tree)[name]}.get("{name}"), which is then a missing value'
+                f'{_string_subscripts(self.tree)[name]}.get("{name}"), '
+                "which is then a missing value"
             ) from None
 
     def __reduce__(self) -> Any:

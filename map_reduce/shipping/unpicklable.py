@@ -93,7 +93,10 @@ def hint_for_function(sentence: str) -> str:
     if "(lazy_import)" in sentence:
         return "If only the nodes have this module, import it inside the function."
     if _SHARED_TYPE.search(sentence):
-        return f"{shared_objects.SHARING_HINT}. If only the function uses it, create it inside the function."
+        return (
+            f"{shared_objects.SHARING_HINT}. "
+            "If only the function uses it, create it inside the function."
+        )
     if "(generator)" in sentence:
         return "Convert it to a list first."
     if "handle.JobHandle)" in sentence:

@@ -11,7 +11,7 @@ import stat
 from pathlib import Path
 
 from map_reduce.errors import ConfigError
-from map_reduce.system.files import advise_closing, is_open_to_others, user_id
+from map_reduce.system.files import is_open_to_others, make_private_command, user_id
 from map_reduce.util.fs import make_storage_error
 
 INNER_NAME = "node"
@@ -58,5 +58,5 @@ def make_private(folder: Path) -> None:
     if is_open_to_others(folder, status, stat.S_IWOTH):
         raise ConfigError(
             f"cannot keep data in {folder}: every user of this machine can write to it; run "
-            f"{advise_closing(folder, 'o-w')}, or choose a new folder inside it (MR_DATA_FOLDER)"
+            f"{make_private_command(folder, 'o-w')}, or choose a new folder inside it (MR_DATA_FOLDER)"
         )

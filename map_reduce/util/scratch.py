@@ -34,7 +34,7 @@ from map_reduce.system.files import (
     DELETABLE,
     discard_file,
     disk_bytes,
-    lasting_temporary_folder,
+    durable_temporary_folder,
     lock_file,
     lock_folder,
     open_descriptor,
@@ -194,7 +194,7 @@ class ScratchFolder:
 
 def _scratch_parent() -> str:
     """Return the parent of all scratch folders, which must be suitable for long-lived data."""
-    return lasting_temporary_folder(temporary_folder())
+    return durable_temporary_folder(temporary_folder())
 
 
 def _remove_or_abandon(folder: Path) -> None:

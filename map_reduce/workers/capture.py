@@ -9,7 +9,7 @@ output file, so that the node can interleave the two streams. Marks also signal 
 
     LOADING … LOADED   the job's functions are being loaded
     RESTARTED          the attempt starts over, and may print the same lines again
-    PARTIAL_OUTPUT              a new partial output starts; the mark holds its first record, not a length
+    PARTIAL_OUTPUT     a new partial output starts; the mark holds its first record, not a length
     RECORD             a log record for the script follows; the mark holds the record's length
 
 When an attempt finishes, the worker reports the length of the standard error file, so that the node

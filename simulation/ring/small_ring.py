@@ -68,7 +68,9 @@ STEP_DESCRIPTIONS = {
     SmallRingStep.BEGINS: "begins to stabilize",
     SmallRingStep.DROPS_WRONGLY: "wrongly drops",
     SmallRingStep.CONTINUES: "goes on",
-    SmallRingStep.CONTINUES_WITH_FALSE_VERDICT: "goes on, and the notified wrongly doubts its predecessor",
+    SmallRingStep.CONTINUES_WITH_FALSE_VERDICT: (
+        "goes on, and the notified wrongly doubts its predecessor"
+    ),
     SmallRingStep.CRASHES: "crashes",
     SmallRingStep.JOINS: "joins",
     SmallRingStep.PINGS: "pings its dead predecessor",

@@ -28,7 +28,8 @@ def describe_state(state: RingState) -> str:
     if not state.joined:
         return f"{state.me.address.host} is {state.standing.value}"
     cut_off = ", cut off" if state.cut_off else ""
-    return f"{state.me.address.host}: {_describe_neighbours(state.predecessor, state.successors)}{cut_off}"
+    neighbours = _describe_neighbours(state.predecessor, state.successors)
+    return f"{state.me.address.host}: {neighbours}{cut_off}"
 
 
 def _describe_neighbours(predecessor: Member | None, successors: tuple[Member, ...]) -> str:

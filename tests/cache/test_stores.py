@@ -114,7 +114,7 @@ class TestBothStores:
         assert {*store.find([A, B, C])} == {A, C}
 
     def test_read_ranges_returns_requested_bytes(self, store, put, monkeypatch):
-        monkeypatch.setattr(ring_ranges, "PIECE_BYTES_MAX", 100)
+        monkeypatch.setattr(ring_ranges, "REQUEST_DATA_BYTES_MAX", 100)
         data = bytes(range(256))
         for name in ("a", "b", "gone"):
             assert put(store, A, name, data, name)

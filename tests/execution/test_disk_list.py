@@ -33,7 +33,7 @@ def small_pieces() -> Iterator[None]:
         patch.setattr(disk_list, "VALUES_MAX", 4)
         patch.setattr(disk_list, "INITIAL_BUFFER_VALUES", 3)
         patch.setattr(value_file, "CACHED_CHUNKS_MAX", 2)
-        patch.setattr(disk_list, "PIECE_BYTES_MAX", 0)  # so that no slice is a plain list
+        patch.setattr(disk_list, "VALUE_CHUNK_BYTES_MAX", 0)  # so that no slice is a plain list
         patch.setattr(disk_list, "SORT_BATCH_VALUES", 5)
         patch.setattr(disk_list, "FAN_IN", 2)
         patch.setattr(disk_list, "RUNS_MAX", 6)
@@ -252,7 +252,7 @@ def test_disk_values_can_be_read_after_reduce_and_by_several_threads() -> None:
 
 
 def test_small_slice_is_a_plain_list(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk_list, "PIECE_BYTES_MAX", 1000)
+    monkeypatch.setattr(disk_list, "VALUE_CHUNK_BYTES_MAX", 1000)
     with folder() as here:
         values = stored(here, range(10_000))
         assert type(values[:5]) is list

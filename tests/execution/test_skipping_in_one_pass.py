@@ -29,7 +29,7 @@ class Steps(DivisibleMap):
     def __init__(self, *steps):
         self.steps = steps
 
-    def begin_steps(self, has_batches):
+    def start_steps(self, has_batches):
         chain, batched, batchers = fusion.AS_VALUES, None, []
         first = next((at for at, (_, size) in enumerate(self.steps) if size and has_batches), None)
         for number, (function, size) in reversed([*enumerate(self.steps)]):

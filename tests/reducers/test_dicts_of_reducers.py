@@ -81,7 +81,7 @@ def test_a_bad_value_fails_in_reduce_and_not_in_the_combiner():
 @pytest.mark.slow
 def test_values_on_disk_are_not_copied_to_memory(kind, tmp_path, monkeypatch):
     monkeypatch.setattr(disk_list, "VALUES_MAX", 256)
-    monkeypatch.setattr(disk_list, "PIECE_BYTES_MAX", 1 << 14)
+    monkeypatch.setattr(disk_list, "VALUE_CHUNK_BYTES_MAX", 1 << 14)
     monkeypatch.setattr(disk_list, "SORT_BATCH_VALUES", 2048)
     values = [kind(number * 7 % 101) for number in range(40_000 if kind is float else 20_000)]
     expected, stored = one_by_one(BOUNDED, values), on_disk(values, tmp_path)

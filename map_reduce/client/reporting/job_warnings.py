@@ -28,7 +28,8 @@ def list_warnings(job_id: str, tally: Tally, flags: str = "") -> list[tuple[str,
     if not (tally.records_skipped or tally.keys_skipped):
         return list(tally.warnings)
     text = (
-        f"{_TOTAL_LOSS_PREFIXES.get(tally.total_loss, '')}{_count(tally)} {_describe_outcome(tally)}. "
+        f"{_TOTAL_LOSS_PREFIXES.get(tally.total_loss, '')}{_count(tally)} "
+        f"{_describe_outcome(tally)}. "
         f"{_describe_unread_files(tally)}"
         f"{_describe_most_frequent(tally)}. {_describe_lost_items(tally)}"
         f"To see the first ones: map-reduce show {short_id(job_id)}{flags}. "

@@ -157,7 +157,7 @@ class _FusedMap(DivisibleMap):
         self._divide = divide
         self._is_keyed = is_keyed
 
-    def begin_steps(self, has_batches: bool) -> DividedMap:
+    def start_steps(self, has_batches: bool) -> DividedMap:
         return self._divide(has_batches)
 
     def begin(self) -> TaskFunction:

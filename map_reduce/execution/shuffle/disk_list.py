@@ -43,7 +43,7 @@ from map_reduce.execution.shuffle.value_file import ValueChunk, ValueFile, Value
 VALUES_MAX = 1 << 13
 """Maximum number of values per chunk."""
 
-PIECE_BYTES_MAX = 1 << 19
+VALUE_CHUNK_BYTES_MAX = 1 << 19
 """Approximate size limit of a chunk. It is small because reading one value loads a whole chunk."""
 
 INITIAL_BUFFER_VALUES = 1 << 8
@@ -90,7 +90,7 @@ class _ChunkList:
         new_chunks: list[tuple[ValueChunk, int]] = []
         first = count = 0
         while first < len(values):
-            count = count_that_fits(values, first, VALUES_MAX, PIECE_BYTES_MAX)
+            count = count_that_fits(values, first, VALUES_MAX, VALUE_CHUNK_BYTES_MAX)
             new_chunks.append(
                 (self.file.write(values[first : first + count], self.version, pinned), count)
             )
@@ -279,7 +279,7 @@ class DiskValues:
             run, at = self._find(self._position(index, "list index out of range"))
             return run[at] if isinstance(run, list) else run.read_item(at)
         runs = self._slice_runs(range(len(self))[index])
-        if sum(run.bytes for run in runs if isinstance(run, _FileRange)) > PIECE_BYTES_MAX:
+        if sum(run.bytes for run in runs if isinstance(run, _FileRange)) > VALUE_CHUNK_BYTES_MAX:
             return _new_user_list(self._file, runs)
         return [*DiskValues(self._file, runs)]
 

@@ -151,7 +151,7 @@ class DividedMap(NamedTuple):
 class DivisibleMap(PerTask):
     """A map function that consists of steps, and can be divided into a :class:`DividedMap`."""
 
-    def begin_steps(self, has_batches: bool) -> DividedMap:
+    def start_steps(self, has_batches: bool) -> DividedMap:
         """Return the sections of the function for the next task.
 
         If ``has_batches`` is False, each ``map_batches`` receives one item at a time and is part of

@@ -169,7 +169,8 @@ def all_nodes_refused(seconds: float, last_refusal: tuple[Member, str] | None) -
         last = f" The last to refuse was {node}: {reason or 'it gave no reason'}."
     return Failure(
         Refused.__name__,
-        f"for {seconds:g} s no node has accepted a task of the job.{last} {_hint_for_node_failure(last)}",
+        f"for {seconds:g} s no node has accepted a task of the job.{last} "
+        f"{_hint_for_node_failure(last)}",
     )
 
 

@@ -46,7 +46,7 @@ remove_tree = _system.remove_tree
 changed_at_ns = _system.changed_at_ns
 allocated_bytes = _system.allocated_bytes
 disk_bytes = _system.disk_bytes
-lasting_temporary_folder = _system.lasting_temporary_folder
+durable_temporary_folder = _system.durable_temporary_folder
 open_files_max = _system.open_files_max
 read_attribute = _system.read_attribute
 write_attribute = _system.write_attribute
@@ -56,7 +56,7 @@ copy_owner = _system.copy_owner
 read_access_list = _system.read_access_list
 INHERITING_FOLDER_MODE = _system.INHERITING_FOLDER_MODE
 is_open_to_others = _system.is_open_to_others
-advise_closing = _system.advise_closing
+make_private_command = _system.make_private_command
 
 CAN_SEE_WRITERS = _system.CAN_SEE_WRITERS
 has_other_writer = _system.has_other_writer

@@ -253,7 +253,7 @@ def disk_bytes(folder: AnyPath) -> tuple[int, int]:
     return usage.total, usage.free
 
 
-def lasting_temporary_folder(folder: str) -> str:
+def durable_temporary_folder(folder: str) -> str:
     return folder
 
 
@@ -302,7 +302,7 @@ def is_open_to_others(path: AnyPath, status: os.stat_result, rights: int) -> boo
         _kernel.LocalFree(text)
 
 
-def advise_closing(folder: AnyPath, mode: str) -> str:
+def make_private_command(folder: AnyPath, mode: str) -> str:
     user = os.environ.get("USERNAME", "%USERNAME%")
     return f'icacls "{folder}" /inheritance:r /grant:r "{user}:(OI)(CI)F"'
 
