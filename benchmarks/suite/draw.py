@@ -18,7 +18,7 @@ PICTURE = ROOT / "docs/figures/speed.svg"
 
 PANELS = {
     "Your own functions": ("multiprocessing by hand", ("map-reduce", "DuckDB")),
-    "Ready-made functions": ("DuckDB", ("map-reduce", "by hand")),
+    "Built-in functions": ("DuckDB", ("map-reduce", "by hand")),
     "One function over many items": ("the fastest other", ("server.map", "joblib")),
 }
 """By the heading of a table: what its ratios refer to, and the columns to draw."""

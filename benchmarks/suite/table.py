@@ -43,7 +43,7 @@ def tables(seconds: Seconds, contenders: Sequence[str]) -> Iterator[str]:
     """Yield the lines of both tables. If a reference is missing, the first contender is used."""
     for title, is_builtin_map, reference in (
         ("Your own functions", False, BY_HAND),
-        ("Ready-made functions", True, DUCKDB),
+        ("Built-in functions", True, DUCKDB),
     ):
         rows = {
             name: times
