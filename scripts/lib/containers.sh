@@ -206,13 +206,13 @@ import shutil, sys
 from pathlib import Path
 
 from map_reduce.dht.transport.certificates import AUTHORITY_DAYS
-from map_reduce.dht.transport.authority import issue_to, make_authority
+from map_reduce.dht.transport.authority import create_authority, issue_to
 from map_reduce.dht.transport.roles import Role
 
 folder, name, *wanted = sys.argv[1:]
 folder = Path(folder)
 if not (folder / "authorities.pem").exists():
-    make_authority(folder)
+    create_authority(folder)
 
 def issue(target, role, hosts):
     shutil.rmtree(folder / target, ignore_errors=True)
