@@ -42,7 +42,7 @@ def _read_from(
     chunks: dict[str, list[bytes | None]] = {name: [] for own in assigned.values() for name in own}
     waiting = {member: _build_requests(own) for member, own in assigned.items()}
     while messages := {peer: sent for peer, own in waiting.items() if (sent := next(own, None))}:
-        replies = requests.ask(messages)
+        replies = requests.request_all(messages)
         for member, message in messages.items():
             reply = replies.get(member)
             if isinstance(reply, CachedRanges) and len(reply.parts) == len(message.rows):

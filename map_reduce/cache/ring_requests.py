@@ -85,7 +85,7 @@ class CacheRequests:
 
     def states(self) -> dict[Member, CacheState]:
         """Return the cache state of each member that responds."""
-        replies = self.ask(dict.fromkeys(self._members(), GetCacheState()))
+        replies = self.request_all(dict.fromkeys(self._members(), GetCacheState()))
         return {member: one for member, one in replies.items() if isinstance(one, CacheState)}
 
     def sort_by_cost(self, members: Sequence[Member]) -> list[Member]:
@@ -97,7 +97,7 @@ class CacheRequests:
         """Send each request to all members, and return the members that failed to confirm one."""
         members = responsive = list(self._members())
         for request in requests:
-            replies = self.ask(dict.fromkeys(responsive, request))
+            replies = self.request_all(dict.fromkeys(responsive, request))
             responsive = [member for member, reply in replies.items() if isinstance(reply, Done)]
         return sorted({*members} - {*responsive})
 
@@ -110,7 +110,7 @@ class CacheRequests:
         pages: dict[Member, list[Page]] = {}
         skips = dict.fromkeys(members, 0)
         while skips:
-            replies = self.ask({member: request(skip) for member, skip in skips.items()})
+            replies = self.request_all({member: request(skip) for member, skip in skips.items()})
             previous_skips = skips
             skips = {}
             for member, reply in replies.items():
@@ -120,7 +120,7 @@ class CacheRequests:
                         skips[member] = previous_skips[member] + len(reply.rows)
         return pages
 
-    def ask(self, requests: Mapping[Member, Message]) -> dict[Member, Message]:
+    def request_all(self, requests: Mapping[Member, Message]) -> dict[Member, Message]:
         """Send each member its request, and return the replies.
 
         This does not wait for members that are known to be unresponsive, unless all of them are.

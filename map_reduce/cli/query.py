@@ -65,7 +65,7 @@ class Query:
     def __init__(self, options: argparse.Namespace, notation: Notation) -> None:
         _check_flags(options)
         self._options = options
-        self.doubts: dict[str, str] = {}
+        self.expression_errors: dict[str, str] = {}
         texts = {role: getattr(options, role) for role in ("map", "reduce", "combine", "by")}
         texts["sort-values"] = options.sort_values
         given = {role: text for role, text in texts.items() if text}
@@ -345,7 +345,9 @@ class Query:
             except FunctionError as error:
                 if _CODE.search(text) or REFERENCE.fullmatch(text):
                     raise
-                self.doubts[flag] = f"If you mean an expression rather than a column: {error}"
+                self.expression_errors[flag] = (
+                    f"If you mean an expression rather than a column: {error}"
+                )
                 names = split_reducers(text) if flag == "key" else [text.strip()]
         first_words = {re.split(r"[ .-]", name)[0] for name in names}
         is_column = has_rows and "line" in first_words

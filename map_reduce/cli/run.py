@@ -217,7 +217,7 @@ def _preview(
     try:
         first = results.take(options.head)
     except (MapError, ReduceError) as error:
-        print(f"map-reduce: {error}", *query.doubts.values(), sep="\n", file=sys.stderr)
+        print(f"map-reduce: {error}", *query.expression_errors.values(), sep="\n", file=sys.stderr)
         if options.on_bad_record == "fail":
             print(SKIP_HINT, file=sys.stderr)
         return EXIT_FAILED
@@ -253,7 +253,7 @@ def _follow(
         else:
             save_output(job, options, query.functions.get("by"))
     except (MapError, ReduceError) as error:
-        print(f"map-reduce: {error}", *query.doubts.values(), sep="\n", file=sys.stderr)
+        print(f"map-reduce: {error}", *query.expression_errors.values(), sep="\n", file=sys.stderr)
         if options.on_bad_record == "fail":
             write_next_steps(job, flags, sys.stderr)
         return EXIT_FAILED

@@ -667,7 +667,7 @@ class ServerInterface:
         from map_reduce.client.cluster import jobs as cluster_jobs
         from map_reduce.client.jobs import attached_dataset, handle, launch
 
-        session = self._settled()
+        session = self._flushed_session()
         session.with_retries(session.members)
         job_id = cluster_jobs.find_job(session, job_id)
         submitted, status = launch.find_submitted(session, job_id)
@@ -694,7 +694,7 @@ class ServerInterface:
         """
         from map_reduce.client.cluster import jobs as cluster_jobs
 
-        return cluster_jobs.list_cluster_jobs(self._settled())
+        return cluster_jobs.list_cluster_jobs(self._flushed_session())
 
     def health(self) -> ClusterHealth:
         """Check all nodes and return the cluster's problems, as ``map-reduce ring`` does.
@@ -752,7 +752,7 @@ class ServerInterface:
         """
         from map_reduce.client.history import listing, sources
 
-        return listing.past_jobs(sources.ClusterHistory(self._settled()), count)
+        return listing.past_jobs(sources.ClusterHistory(self._flushed_session()), count)
 
     def record(self, job_id: str) -> JobRecord:
         """Return a job's printable history record, even if its results are gone.
@@ -772,7 +772,7 @@ class ServerInterface:
         """
         from map_reduce.client.history import records
 
-        return records.find_cluster_record(self._settled(), job_id)
+        return records.find_cluster_record(self._flushed_session(), job_id)
 
     def await_results(
         self, job: JobHandle[Key, Value] | None = None, timeout_s: float | None = None
@@ -807,7 +807,7 @@ class ServerInterface:
                 server.close()
         """
         if self._open_later is not None:
-            self._open_later = _refuse_closed
+            self._open_later = _raise_closed
             return
         # If an exception is being handled, unfinished work is expected and needs no warning.
         is_failing = sys.exc_info()[1] is not None
@@ -880,7 +880,7 @@ class ServerInterface:
         with self._lock:
             self._started.add(job)
 
-    def _settled(self) -> Session:
+    def _flushed_session(self) -> Session:
         """Wait until the cluster has executed the session's pending requests, and return it."""
         self._session.check_usable()
         self._session.settle()
@@ -898,7 +898,7 @@ class ServerInterface:
             raise
 
 
-def _refuse_closed() -> NoReturn:
+def _raise_closed() -> NoReturn:
     raise ClusterError("this ServerInterface was closed; create a new one")
 
 

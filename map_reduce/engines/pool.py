@@ -469,7 +469,7 @@ class EnginePool:
             self._resend(task, call.slices, error)
             return
         outcome = hosted.outcome
-        self._sites.note(hosted.site)
+        self._sites.record_response(hosted.site)
         if not is_search and isinstance(outcome, Failed) and outcome.is_local:
             search = SiteSearch(self._engine, self._sites, call, hosted)
             self._follow(task, call, search.future, is_search=True)

@@ -45,7 +45,7 @@ class Sites:
         """Record that workers have joined or left, which invalidates the known sites."""
         self._changed_s = time.monotonic()
 
-    def note(self, site: str) -> None:
+    def record_response(self, site: str) -> None:
         """Record that a site has just responded."""
         self._seen_s[site] = time.monotonic()
 
@@ -67,7 +67,7 @@ class Sites:
             for future in self._engine.submit(calls):
                 slot = future.result(SURVEY_TIMEOUT_S).told
                 slots.add(slot)
-                self.note(slot.split()[0].decode())
+                self.record_response(slot.split()[0].decode())
             if len(slots) >= self._engine.slots:
                 return
 

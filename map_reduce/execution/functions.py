@@ -147,10 +147,10 @@ def load_functions(
         raise FunctionError("the functions of the job are not (map, reduce, combine, …)")
     if PROCESS.is_worker:
         PROCESS.script_classes |= find_module_level_classes().intersection(PROCESS.filled)
-    if PROCESS.generator_notes:
+    if PROCESS.generator_flags:
         from map_reduce.execution import random_warnings
 
-        random_warnings.watch_unseeded_job(loaded, PROCESS.generator_notes)
+        random_warnings.watch_unseeded_job(loaded, PROCESS.generator_flags)
     return assemble_functions(JobFunctions(*loaded))
 
 

@@ -227,7 +227,7 @@ def _open_text_streams(split: FileText, wanted: WantedCells | None) -> Iterator[
         return read_text_streams(split)
     if get_record_kind(split.format).is_table:
         return read_text_streams(split, needed=wanted.exclusive_names if wanted.names else None)
-    return read_text_streams(split, split_reader.PIECE_BYTES * (SCAN_FACTOR if wanted.scans else 1))
+    return read_text_streams(split, split_reader.CHUNK_BYTES * (SCAN_FACTOR if wanted.scans else 1))
 
 
 def _new_batch(
@@ -263,5 +263,5 @@ def _read_block(
 
 
 def _read_chunks(file: io.FileIO) -> Iterator[ChunkWithProgress]:
-    while data := file.read(split_reader.PIECE_BYTES):
+    while data := file.read(split_reader.CHUNK_BYTES):
         yield data, file.tell()

@@ -27,6 +27,6 @@ class _GeneratedClassWalk(Walk):
         super().__init__(is_input=True)
         self._has_imported = has_imported
 
-    def _note_generated_class(self, module: str) -> None:
+    def _record_generated_class(self, module: str) -> None:
         if self._has_imported and module.partition(".")[0].isidentifier():
             self.packages.add(module)

@@ -245,7 +245,7 @@ class Walk(ValueDigester):
         if is_own or type(value) is types.FunctionType:
             self._record_module(module)
         else:
-            self._note_generated_class(module)
+            self._record_generated_class(module)
         name = self._make_name(_qualify(module, value.__qualname__))
         self._docstrings.append(value.__doc__ if type(value.__doc__) is str else None)
         if type(value) is types.FunctionType:
@@ -264,7 +264,7 @@ class Walk(ValueDigester):
         if module is not None and name not in MAIN_NAMES:
             (self.modules if is_user_module(module) else self.packages).add(name)
 
-    def _note_generated_class(self, module: str) -> None:
+    def _record_generated_class(self, module: str) -> None:
         self.has_generated_classes = True
         self._record_module(module)
 

@@ -111,7 +111,7 @@ def _prepare_process(bundle: CodeBundle) -> None:
     if (stamp := bundle.settings.get("folder")) is not None:
         _enter_folder(stamp)
     PROCESS.warning_filters = bundle.settings.get("warnings", ())
-    PROCESS.generator_notes = bundle.settings.get("generators", ())
+    PROCESS.generator_flags = bundle.settings.get("generators", ())
     environment.set_variables(bundle.variables, whole=bundle.is_private)
     process_settings.apply_early_settings(bundle.settings)
     PROCESS.lines = {}

@@ -197,7 +197,7 @@ def locate_in_file(array: Any, root: Any) -> ArrayLocation:
     )
 
 
-def find_place(array: Any) -> ArrayLocation | None:
+def find_location(array: Any) -> ArrayLocation | None:
     """Return the file location of a writable memmap or a view of one, or None for other arrays."""
     if not array.flags.writeable or (root := find_root(array)) is None:
         return None
@@ -219,7 +219,7 @@ def _get_effective_strides(shape: tuple[int, ...], strides: tuple[int, ...]) -> 
 
 def reduce_array(array: Any) -> Any:
     """Reduce a writable memmap to a copy of its data and its location in the file."""
-    place = find_place(array)
+    place = find_location(array)
     assert place is not None
     return load_copy, (type(array), numpy.asarray(array).copy("A"), tuple(place))
 

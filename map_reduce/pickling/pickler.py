@@ -91,7 +91,7 @@ def is_writable_memmap(value: Any) -> bool:
         return False
     from map_reduce.pickling import memmaps
 
-    return memmaps.find_place(value) is not None
+    return memmaps.find_location(value) is not None
 
 
 def reduce_memmap(array: Any) -> Any:

@@ -95,7 +95,7 @@ class ProcessState:
         """Classes that were sent by value with the job's functions (``call_results.py``)."""
         self.kept_alive: list[Any] = []
         """Strong references to objects that the script owns and its functions reference weakly."""
-        self.generator_notes: Sequence[str] = ()
+        self.generator_flags: Sequence[str] = ()
         """Flags for how sending has affected the script's RNGs (``random_warnings.py``)."""
         self.new_generators: list[Any] = []
         """Freshly seeded random generators that replace the script's global variables."""

@@ -386,7 +386,7 @@ def find_or_define(
             if definition is None:
                 raise
         else:
-            if definition is not None and _lacks_state(module_name, value):
+            if definition is not None and _is_missing_state(module_name, value):
                 imported = value
                 value = pickle.loads(definition)
                 PROCESS.from_items[id(value)] = Replacement(
@@ -398,7 +398,7 @@ def find_or_define(
     return load(definition)
 
 
-def _lacks_state(module_name: str, value: Any) -> bool:
+def _is_missing_state(module_name: str, value: Any) -> bool:
     """Return whether an imported object should be replaced by its pickled definition.
 
     If a worker imports a module that was not sent with the job, its objects are missing the

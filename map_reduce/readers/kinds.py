@@ -40,14 +40,18 @@ def detect_format(first: bytes, format: TextFormat, path: str) -> tuple[TextForm
     if not kind.is_text:
         return format, 0, 0
     format, start = detect_encoding(first, kind.initial_format(format), path)
-    return (format, start, 0) if start == len(first) else kind.begin(first, format, start, path)
+    return (
+        (format, start, 0)
+        if start == len(first)
+        else kind.detect_layout(first, format, start, path)
+    )
 
 
 class WholeText(RecordKind):
     r"""Reads a whole file as one string with ``\n`` line endings. The record's key is the path."""
 
     unit = ""
-    is_cut = False
+    is_splittable = False
     follows_lines = False
 
     def whole(

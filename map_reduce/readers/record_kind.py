@@ -42,7 +42,7 @@ class RecordKind:
         is_in_archive: whether each file must be an archive, whose members are the records.
         is_table: whether this is a :class:`~map_reduce.readers.tables.rows.TableRows`.
         is_packed: whether the file format has built-in compression.
-        is_cut: whether a file can be split between records.
+        is_splittable: whether a file can be split between records.
         is_scanned: whether a worker must read all data that precedes its split.
         follows_lines: whether every line ending, however it is defined, ends a record.
     """
@@ -52,7 +52,7 @@ class RecordKind:
     is_in_archive = False
     is_table = False
     is_packed = False
-    is_cut = True
+    is_splittable = True
     is_scanned = False
     follows_lines = True
 
@@ -68,7 +68,7 @@ class RecordKind:
         """Return the format to use before any of the file has been inspected."""
         return format
 
-    def begin(
+    def detect_layout(
         self, first: bytes, format: TextFormat, start: int, path: str
     ) -> tuple[TextFormat, int, int]:
         """Complete the format from the file's first bytes.
@@ -78,7 +78,7 @@ class RecordKind:
         """
         return format, start, 0
 
-    def unwrapped(
+    def unwrap_container(
         self, lines: Lines, chunks: Iterable[ChunkWithProgress]
     ) -> tuple[TextFormat, Iterable[ChunkWithProgress]]:
         """Strip any container around the records, and return the inner text's format and chunks."""

@@ -40,7 +40,7 @@ NESTING_DEPTH_MAX = 8
 """Maximum nesting depth of compression and archives. Some archives contain themselves."""
 
 
-PIECE_BYTES = 1 << 17
+CHUNK_BYTES = 1 << 17
 """Default read size. It is small enough for a chunk to stay in the CPU cache until it is mapped."""
 
 LINES_BEFORE_BYTES_MAX = 1 << 30
@@ -80,7 +80,7 @@ def read_text_streams(
     """
     with open_split(split) as file:
         file.check_unchanged(split)
-        size = chunk_bytes or PIECE_BYTES
+        size = chunk_bytes or CHUNK_BYTES
         if not isinstance(file, OpenFile) and file.is_encoded:
             if split.end - split.start < split.file_size or split.is_part_of_compressed:
                 raise InputUnreadableError(
@@ -165,7 +165,7 @@ def _table_text(
     may_grow: bool = False,
 ) -> Text:
     kind: Any = get_record_kind(split.format)
-    chunks = kind.pieces(file, split, chunk_bytes, needed, may_grow)
+    chunks = kind.read_frames(file, split, chunk_bytes, needed, may_grow)
     return Text(split.path, split.format, split.start, split.first_line, chunks, False)
 
 
@@ -214,7 +214,7 @@ def _unpack_texts(
         raw_chunks = _read_chunks(stream, source, chunk_bytes, first[start:])
         lines = Lines(path, format, start, packed=depth > 0)
         kind = get_record_kind(format)
-        format, chunks = kind.unwrapped(lines, raw_chunks)
+        format, chunks = kind.unwrap_container(lines, raw_chunks)
         yield Text(path, format, start, line, chunks, depth > 0 or kind.is_packed)
     elif depth == NESTING_DEPTH_MAX:
         raise InputUnreadableError(
@@ -366,7 +366,7 @@ def lines_before(split: FileText) -> int | None:
     count = 0
     with open_file(split.path) as file:
         while at < split.start:
-            data = file.read_at(at, min(PIECE_BYTES, split.start - at))
+            data = file.read_at(at, min(CHUNK_BYTES, split.start - at))
             if not data:
                 return None
             at += len(data)

@@ -234,7 +234,9 @@ class FiguresReducer(Reducer):
         self._unchecked[number] -= len(sample)
         cells = (value for value in sample if not isinstance(value, Part))
         where = f"the aggregate {figure.name!r}"
-        key_type_warnings.tell(key_type_warnings.check_ranking(cells, figure.column or None, where))
+        key_type_warnings.issue_warnings(
+            key_type_warnings.check_ranking(cells, figure.column or None, where)
+        )
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
         if len(values) < ROWS_PER_PART_MIN and kinds_of(values) == _ROWS:

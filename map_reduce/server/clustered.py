@@ -155,7 +155,7 @@ class ClusterServices:
         self.node_counter = NodeCounter(
             ring.has_left, config.data_folder, records.find_identities, lambda: peers.cluster_id
         )
-        records.last_addresses = self.node_counter.places()
+        records.last_addresses = self.node_counter.addresses_by_identity()
         self.health = NodeHealth(
             own=own,
             repair=self.repair,

@@ -57,7 +57,7 @@ SLURM_HINT = (
 )
 
 
-def advise(word: str) -> str:
+def hint_for_problem(word: str) -> str:
     """Return the suggested fix for a problem category, which must be a key of :data:`HINTS`."""
     is_about_lost_hosts = word in ("nodes", "records", "copies")
     return SLURM_HINT if is_about_lost_hosts and own_origin() == "slurm" else HINTS[word]
@@ -146,7 +146,7 @@ class NodeHealth:
             if now_s >= self._next_s.setdefault(problem.word, now_s + LOG_AFTER_S):
                 self._next_s[problem.word] = now_s + LOG_AGAIN_S
                 self._logged.add(problem.word)
-                hint = f". To do: {advise(problem.word)}" if problem.word in HINTS else ""
+                hint = f". To do: {hint_for_problem(problem.word)}" if problem.word in HINTS else ""
                 log.warning("problem with %s: %s%s", problem.word, problem.text, hint)
         for word in self._next_s.keys() - {problem.word for problem in problems}:
             del self._next_s[word]

@@ -31,7 +31,7 @@ SEEDS_AT_A_TIME = 4
 LOOK_UP_S_MIN, LOOK_UP_S_MAX = 2.0, 60.0
 """Minimum and maximum interval between lookups of the seeds' host names."""
 
-ANSWER_S_MAX = 1.0
+RESPONSE_S_MAX = 1.0
 
 AUTO = "auto"
 """Special host value that stands for the IP address of this machine's host name."""
@@ -134,7 +134,7 @@ def expand_seeds(seeds: Sequence[Address], resolve: Resolve = resolve_host) -> l
 
 def _resolve_with_timeout(resolver: Resolver) -> Resolve:
     """Return a resolve function that fails if the DNS server does not respond within a second."""
-    return lambda host: sorted(resolver.addresses(host, time.monotonic() + ANSWER_S_MAX))
+    return lambda host: sorted(resolver.addresses(host, time.monotonic() + RESPONSE_S_MAX))
 
 
 class SeedResolver:

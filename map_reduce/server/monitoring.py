@@ -122,7 +122,7 @@ class MonitoringServer:
             "metrics_address (MR_METRICS_ADDRESS)",
             at.host,
             at.port,
-            partial(_MonitoringHandler, self.answer),
+            partial(_MonitoringHandler, self.handle_get),
             requests_max=REQUESTS_MAX,
             request_s_max=REQUEST_S_MAX,
         )
@@ -143,7 +143,7 @@ class MonitoringServer:
         self.leave()
         self._server.close()
 
-    def answer(self, path: str, accept: str) -> MonitoringResponse:
+    def handle_get(self, path: str, accept: str) -> MonitoringResponse:
         """Return the response to a GET request for ``path``."""
         if path not in ("/health", "/alive", "/metrics"):
             return MonitoringResponse(

@@ -142,7 +142,7 @@ class NodeCounter:
         is_consistent = len(unmatched) == self.last.wanted - len(self._seen)
         return tuple(map(Address.parse, unmatched)) if is_consistent else ()
 
-    def places(self) -> dict[int, Address]:
+    def addresses_by_identity(self) -> dict[int, Address]:
         """Return the address of each record store identity, as of the last complete ring."""
         return {
             known: Address.parse(address_text)

@@ -452,12 +452,12 @@ class Session:
     def hold_s_max(self, waited_s: float) -> float:
         """Return the maximum long-poll time for a client that has waited ``waited_s`` for a job.
 
-        After the poll, the client should call :meth:`follow_members`, as a new ring grows within
-        seconds.
+        After the poll, the client should call :meth:`refresh_members_if_stale`, as a new ring
+        grows within seconds.
         """
         return max(MEMBERS_REFRESH_S_MIN, waited_s) if self._knows_few_members() else math.inf
 
-    def follow_members(self) -> None:
+    def refresh_members_if_stale(self) -> None:
         """Refresh the member list if it is stale.
 
         Otherwise, all nodes that a waiting client knows could leave, while its job continues on

@@ -20,7 +20,7 @@ FINAL_RESPONSE_S_MAX = 0.5
 SEND_S_MAX = 5.0
 
 
-class Attendance:
+class LivenessRequest:
     """Keeps a request open on a node, to signal that the script is alive.
 
     No thread waits for the response, so no timeout can close the connection while the script is

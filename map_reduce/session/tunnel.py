@@ -153,7 +153,7 @@ class Tunnel:
             except OSError as error:
                 if way is self._direct and self._found_s > valid_since_s:
                     raise
-                self._lose(way, error)
+                self._drop_path(way, error)
                 if time.monotonic() >= deadline:
                     raise NotConnected(str(error)) from error
 
@@ -166,7 +166,7 @@ class Tunnel:
         try:
             master.check_permitted(failures)
         except TunnelDeniedError as error:
-            self._lose(master, error)
+            self._drop_path(master, error)
             return TunnelError(f"{master.name}: {error}")
         if failures and all(reason.endswith(REFUSED) for reason in failures):
             return ConnectionRefusedError(REFUSED)
@@ -178,7 +178,7 @@ class Tunnel:
         if os.getpid() != self._owner_pid:
             raise TunnelError("the tunnel belongs to the parent of this process")
         if isinstance(way := self._path, Login) and not way.is_running:
-            self._lose(way, TunnelError("ssh exited"))
+            self._drop_path(way, TunnelError("ssh exited"))
         with self._changed:
             while self._path is None:
                 if self._is_closed:
@@ -189,7 +189,7 @@ class Tunnel:
                 self._changed.wait(left_s)
             return self._path
 
-    def _lose(self, way: NetworkPath, error: OSError) -> None:
+    def _drop_path(self, way: NetworkPath, error: OSError) -> None:
         with self._changed:
             if self._path is not way:
                 return

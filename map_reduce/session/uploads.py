@@ -21,7 +21,7 @@ from map_reduce.messages import LARGE_BYTES_MIN, AttendParts, BlockRef, Message,
 from map_reduce.messages.identifiers import DIGEST_BYTES, Member, digest_of
 from map_reduce.messages.timeouts import CUT_OFF_S_MAX
 from map_reduce.pickling.buffers import locate_buffers
-from map_reduce.session.heartbeat import LIVENESS_RENEW_S, Attendance
+from map_reduce.session.heartbeat import LIVENESS_RENEW_S, LivenessRequest
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ class Uploads:
         self._script_id = os.urandom(32).hex()
         self._spreader = BlockUploader(self._script_id)
         self._lock = threading.Lock()
-        self._liveness_requests: dict[Member, Attendance] = {}
+        self._liveness_requests: dict[Member, LivenessRequest] = {}
         self._closed = threading.Event()
 
     def store(self, blocks: Mapping[BlockRef, bytes], *, are_functions: bool) -> int:
@@ -49,7 +49,7 @@ class Uploads:
         # Lookup errors can be ignored here, because put_all() repeats the lookups.
         with suppress(Unreachable):
             groups = {ref: self._blocks.group(ref) for ref in blocks}
-            parts = {ref: self._cut(blocks[ref], ref.digest, are_functions) for ref in blocks}
+            parts = {ref: self._split(blocks[ref], ref.digest, are_functions) for ref in blocks}
             spread = self._spread(parts, groups)
         self._blocks.put_all(blocks, spread.holders)
         return spread.sent_bytes
@@ -66,7 +66,7 @@ class Uploads:
         @cache
         def split() -> tuple[bytes, _Parts]:
             digest = digest_of(data)
-            return digest, self._cut(data, digest, are_functions)
+            return digest, self._split(data, digest, are_functions)
 
         def spread(member: Member) -> str | None:
             digest, parts = split()
@@ -92,7 +92,7 @@ class Uploads:
             for attendance in self._liveness_requests.values():
                 attendance.drop()
 
-    def _cut(self, data: bytes, digest: bytes, are_functions: bool) -> _Parts:
+    def _split(self, data: bytes, digest: bytes, are_functions: bool) -> _Parts:
         boundaries = _find_array_boundaries(data) if are_functions else []
         parts = []
         for start, end in itertools.pairwise([0, *boundaries, len(data)]):
@@ -156,7 +156,7 @@ class Uploads:
                 try_start_thread(
                     threading.Thread(target=self._renew_periodically, name=name, daemon=True)
                 )
-            new = Attendance(self._peers, member, AttendParts(self._script_id, CUT_OFF_S_MAX))
+            new = LivenessRequest(self._peers, member, AttendParts(self._script_id, CUT_OFF_S_MAX))
             return (
                 not self._closed.is_set()
                 and self._liveness_requests.setdefault(member, new).renew()

@@ -25,7 +25,7 @@ from map_reduce.session.ssh_master import TunnelError, describe_target
 from map_reduce.util.ssh import NOT_OPENED
 from map_reduce.util.ssh_config import HostConfig
 
-ANSWER_S_MAX = 8.0
+RESPONSE_S_MAX = 8.0
 """Timeout for a probe through the user's ssh master, and the minimum interval between probes."""
 
 NEXT_NODE_S = 0.5
@@ -60,7 +60,7 @@ class UserMaster:
 
     def await_node(self) -> None:
         """Wait until the master has connected to one of the nodes. Raises OSError."""
-        output = self._probe(self._nodes, ANSWER_S_MAX)
+        output = self._probe(self._nodes, RESPONSE_S_MAX)
         if _OPENED in output:
             return
         if NOT_OPENED in output:
@@ -68,7 +68,7 @@ class UserMaster:
                 "your ControlMaster reaches no node; start the nodes, or check that the ssh server "
                 "allows forwarding"
             )
-        raise TunnelError(f"no answer within {ANSWER_S_MAX:g} s{self._host.stale_master_hint()}")
+        raise TunnelError(f"no answer within {RESPONSE_S_MAX:g} s{self._host.stale_master_hint()}")
 
     def accepts(self, address: Address, timeout_s: float) -> bool:
         """Return whether a node accepts connections at ``address``."""
@@ -85,14 +85,14 @@ class UserMaster:
             self._start(address, far.fileno(), subprocess.DEVNULL)
             undo.pop_all()
         with self._lock:
-            if time.monotonic() > self._probed_s + ANSWER_S_MAX:
+            if time.monotonic() > self._probed_s + RESPONSE_S_MAX:
                 self._probed_s = time.monotonic()
                 threading.Thread(target=self._check, name="map_reduce probe", daemon=True).start()
         return near
 
     def _check(self) -> None:
         with contextlib.suppress(OSError):
-            output = self._probe(self._nodes, ANSWER_S_MAX)
+            output = self._probe(self._nodes, RESPONSE_S_MAX)
             if _OPENED in output or NOT_OPENED in output:
                 return
         self.close()

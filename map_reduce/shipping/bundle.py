@@ -256,7 +256,7 @@ class BundleBuilder:
         """Names of the modules that define the pickled objects."""
         self.packages: set[str] = set()
         """Top-level packages that the functions use and that must be installed on the nodes."""
-        self.generator_notes: set[str] = set()
+        self.generator_flags: set[str] = set()
         self._copied: set[str] = set()
         self._bytes_max = bytes_max
         self._taken_bytes = 0
@@ -690,7 +690,7 @@ class BundleBuilder:
 
         if not generators.is_seeded(value):
             return new
-        self.generator_notes.add("variable")
+        self.generator_flags.add("variable")
         return DeferredCall(rebuild.note_lost_seed, (new,))
 
     def describe_generators(self) -> list[str]:
@@ -701,12 +701,12 @@ class BundleBuilder:
         if self.packages and "numpy.random" in sys.modules:
             names.add("numpy.random")
         if not names:
-            return sorted(self.generator_notes)
+            return sorted(self.generator_flags)
         from map_reduce.pickling import generators
 
         found = generators.list_global_generators()
         seeded = {name for name in names & found.keys() if generators.is_seeded(found[name])}
-        return sorted(self.generator_notes | seeded)
+        return sorted(self.generator_flags | seeded)
 
     def store_source_lines(self, code: types.CodeType, namespace: Mapping[str, Any]) -> None:
         """Store the source lines of code that is sent by value, for use in tracebacks."""
@@ -892,7 +892,7 @@ class _TrackingPickler(ArrayPickler):
         self._builder.markers.consider(value)
         self._builder.named_modules.add(_get_module_name(value))
         if issubclass(kind, self._generator_types):
-            self._builder.generator_notes.add("copied")
+            self._builder.generator_flags.add("copied")
         if (reducer := self._process_reducers.get(kind)) is not None:
             return reducer(value)
         if kind.__name__ == "CPUDispatcher" and kind.__module__ == "numba.core.registry":

@@ -26,8 +26,8 @@ IMPORT_S_MAX = 120
 _PROGRAM = f"""
 import pickle, sys
 sys.path[:], sys.argv[:] = pickle.load(sys.stdin.buffer)
-from {__name__} import answer_script
-answer_script()
+from {__name__} import run_child_process
+run_child_process()
 """
 
 
@@ -69,7 +69,7 @@ def call_in_new_process(function: Callable[[], T], *modules: str) -> T | None:
     return None
 
 
-def answer_script() -> None:
+def run_child_process() -> None:
     """Unpickle a function from stdin, call it, and write its pickled result to stdout."""
     function = pickle.load(sys.stdin.buffer)
     output = os.dup(1)

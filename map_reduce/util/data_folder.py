@@ -58,5 +58,6 @@ def make_private(folder: Path) -> None:
     if is_open_to_others(folder, status, stat.S_IWOTH):
         raise ConfigError(
             f"cannot keep data in {folder}: every user of this machine can write to it; run "
-            f"{make_private_command(folder, 'o-w')}, or choose a new folder inside it (MR_DATA_FOLDER)"
+            f"{make_private_command(folder, 'o-w')}, or choose a new folder inside it "
+            "(MR_DATA_FOLDER)"
         )

@@ -26,7 +26,7 @@ from map_reduce.system.files import (
 )
 
 LOCK_NAME = "owner.lock"
-ADVICE = {
+HINTS = {
     errno.ENOSPC: "free some space there",
     errno.EDQUOT: "free some space there",
     errno.EROFS: "check its disk",
@@ -36,8 +36,8 @@ ADVICE = {
 
 def make_storage_error(what: str, folder: Path, error: OSError) -> ConfigError:
     """Return a ConfigError, with a hint if possible, for a node's unusable data folder."""
-    advice = ADVICE.get(error.errno or 0)
-    to_do = f"; {advice}, then start the node again" if advice else ""
+    hint = HINTS.get(error.errno or 0)
+    to_do = f"; {hint}, then start the node again" if hint else ""
     return ConfigError(f"cannot keep {what} in {folder}: {error.strerror}{to_do}")
 
 

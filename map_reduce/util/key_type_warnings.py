@@ -59,7 +59,7 @@ _CURRENCY = r"[^-+\d\s.,()'eE]"
 """A pattern for currency characters, which distinguish amounts from codes and phone numbers."""
 
 
-def tell(warnings: Warnings) -> None:
+def issue_warnings(warnings: Warnings) -> None:
     """Issue the warnings that a check has returned."""
     for subject, text in warnings:
         warn(text, subject=subject)
@@ -267,7 +267,7 @@ def check_ranking(values: Iterable[Any], key: Any, where: str) -> Warnings:
 
 def check_top_keys(pairs: Sequence[tuple[Any, Any]], key: Any, where: str) -> None:
     """Warn if ``top`` ranks its (key, item) pairs by numeric strings instead of numbers."""
-    tell(check_ranking([pair[0] for pair in spread(pairs)], key, where))
+    issue_warnings(check_ranking([pair[0] for pair in spread(pairs)], key, where))
 
 
 def _read_numerals(cells: Iterable[Any]) -> dict[str, float]:

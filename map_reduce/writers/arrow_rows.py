@@ -90,7 +90,7 @@ def _prepare_for_saving(
     field: Any, array: Any, known: Column | None, *, is_from_values: bool
 ) -> tuple[Any, Any]:
     """Return the field and array to save for a frame's column, recording its original type."""
-    from map_reduce.writers.column_types import EMPTY_DECIMALS, with_room, with_saved_type
+    from map_reduce.writers.column_types import EMPTY_DECIMALS, widen_decimals, with_saved_type
     from map_reduce.writers.type_metadata import restored_type, with_original_type
 
     own = array.type
@@ -99,7 +99,7 @@ def _prepare_for_saving(
         own = require_pyarrow().null()
         is_from_values = True
     if is_from_values:
-        array = with_room(array)
+        array = widen_decimals(array)
     elif saved is not None and restored_type(saved) == restored_type(
         with_original_type(saved, own)
     ):

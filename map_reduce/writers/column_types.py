@@ -93,7 +93,7 @@ def with_known_type(array: Any, cells: Sequence[Any], known: Column | None, use:
     if types.is_integer(array.type) and known and known.type in wider:
         with suppress(*CONVERSION_ERRORS):
             array = array.cast(of_class)
-    return with_room(array) if use == "file" else array
+    return widen_decimals(array) if use == "file" else array
 
 
 def with_saved_type(array: Any, kind: Any) -> Any:
@@ -134,7 +134,7 @@ def type_for_null_column(kind: Any) -> Any:
     return EMPTY_DECIMALS if is_too_long else kind
 
 
-def with_room(array: Any) -> Any:
+def widen_decimals(array: Any) -> Any:
     """Widen the decimals in a column with an inferred type, for saving to a file."""
     kind = widen_decimal_type(array.type)
     return array if kind == array.type else array.cast(kind)

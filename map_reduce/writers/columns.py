@@ -314,7 +314,7 @@ class ColumnUnion:
         self.columns = tuple(columns)
         self._positions = {column: at for at, column in enumerate(self.columns)}
         self._spellings: dict[ResultColumn, ResultColumn] = {}
-        self._spelled = 0
+        self._checked_count = 0
 
     def add(self, row: ResultRow) -> list[Any]:
         """Add a row's columns, and return its cells aligned to the union, with None in the gaps."""
@@ -335,11 +335,11 @@ class ColumnUnion:
 
     def _check_spellings(self, own: tuple[ResultColumn, ...]) -> None:
         """Warn if a row's new columns are only different spellings of existing columns."""
-        for column in self.columns[self._spelled :]:
+        for column in self.columns[self._checked_count :]:
             first = self._spellings.setdefault(_folded(column), column)
             if first != column and column in own and first not in own:
                 _warn_of_spelling(first[1], column[1])
-        self._spelled = len(self.columns)
+        self._checked_count = len(self.columns)
 
     def selector(self, columns: Iterable[ResultColumn]) -> Callable[[list[Any]], list[Any]]:
         """Return a function that extracts the given columns from a row returned by :meth:`add`.

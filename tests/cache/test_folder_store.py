@@ -242,4 +242,4 @@ def test_cache_is_rejected_on_external_engine():
         ServerInterface(executor, quiet=True) as server,
         pytest.raises(ConfigError, match="needs an embedded node or a ring"),
     ):
-        _ = server._settled().cache
+        _ = server._flushed_session().cache

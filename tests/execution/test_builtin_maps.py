@@ -120,7 +120,7 @@ def test_text_fast_path_matches_calling_map_per_line(
     text, function, reduce, partitions, piece_bytes
 ):
     with folder() as here, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(split_reader, "PIECE_BYTES", piece_bytes)
+        patch.setattr(split_reader, "CHUNK_BYTES", piece_bytes)
         path = here / "text"
         path.write_bytes(text)
         quickly = run(function, reduce, split_of(path), partitions)

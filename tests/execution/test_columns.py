@@ -199,7 +199,7 @@ def compare(function, reduce, split, settings):
 def test_columnar_and_row_paths_agree_on_text_input(job, reduce, settings, piece_bytes):
     rows, text, function = job
     with folder() as here, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(split_reader, "PIECE_BYTES", piece_bytes)
+        patch.setattr(split_reader, "CHUNK_BYTES", piece_bytes)
         (here / "text").write_bytes(text)
         compare(function, reduce, split_of(here / "text", rows), settings)
 

@@ -97,7 +97,7 @@ def test_lines_match_source_text_for_any_encoding_and_compression(
     text: str, piece: int, compression: str, encoding: str
 ) -> None:
     with pytest.MonkeyPatch.context() as patch, folder() as here:
-        patch.setattr(split_reader, "PIECE_BYTES", piece)
+        patch.setattr(split_reader, "CHUNK_BYTES", piece)
         path = here / "file"
         path.write_bytes(PACKERS[compression](text.encode(encoding)))
         split = file_split(path, encoding=encoding, compression=compression)
@@ -121,7 +121,7 @@ def test_file_splits_yield_lines_with_correct_line_numbers(
     bounds = sorted({0, len(data), *(ends[cut % len(ends)] for cut in cuts)})
     form, _ = detect_encoding(data, TextFormat(), "/f")
     with pytest.MonkeyPatch.context() as patch, folder() as here:
-        patch.setattr(split_reader, "PIECE_BYTES", piece)
+        patch.setattr(split_reader, "CHUNK_BYTES", piece)
         path = here / "file"
         path.write_bytes(data)
         of_file, of_blocks = [], []
@@ -193,7 +193,7 @@ def test_undecodable_bytes_raise_error_with_offset_and_hint(
     offset: int,
     byte: str,
 ) -> None:
-    monkeypatch.setattr(split_reader, "PIECE_BYTES", piece)
+    monkeypatch.setattr(split_reader, "CHUNK_BYTES", piece)
     path = tmp_path / "file.txt"
     path.write_bytes(data)
     with pytest.raises(InputEncodingError) as caught:
@@ -279,7 +279,7 @@ def test_file_modified_before_reading_raises_changed_error(tmp_path: Path) -> No
 def test_file_modified_during_reading_raises_changed_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(split_reader, "PIECE_BYTES", 2)
+    monkeypatch.setattr(split_reader, "CHUNK_BYTES", 2)
     path = tmp_path / "file"
     for change in (b"a\nb\nc\n", b"a\n", b"x\ny\n"):
         path.write_bytes(b"a\nb\n")
@@ -323,7 +323,7 @@ def test_input_error_fails_attempt_and_names_the_node(tmp_path: Path) -> None:
 def test_line_batch_is_reiterable_and_later_error_has_correct_offset(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(split_reader, "PIECE_BYTES", 12)
+    monkeypatch.setattr(split_reader, "CHUNK_BYTES", 12)
     path = tmp_path / "text"
     path.write_bytes(b"one\ntwo\nsix\n" + b"ten \xff\n")
     batches = read_batches(file_split(path), None)

@@ -41,7 +41,7 @@ COUNTING = LoadedFunctions(
 def test_progress_tracker_reports_current_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(split_reader, "PIECE_BYTES", 4)
+    monkeypatch.setattr(split_reader, "CHUNK_BYTES", 4)
     tracker = ProgressTracker()
     seen = []
 

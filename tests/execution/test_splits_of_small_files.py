@@ -67,7 +67,7 @@ def test_lines_are_numbered_per_file_and_positioned_per_split(
     contents: list[str], piece: int, compression: str, encoding: str, keep_bad: bool
 ) -> None:
     with pytest.MonkeyPatch.context() as patch, folder() as here:
-        patch.setattr(split_reader, "PIECE_BYTES", piece)
+        patch.setattr(split_reader, "CHUNK_BYTES", piece)
         packed = [PACKERS[compression](text.encode(encoding)) for text in contents]
         paths = written(here, *packed)
         split = split_of(paths, encoding=encoding, compression=compression)

@@ -156,7 +156,7 @@ def test_released_lines_keep_their_line_numbers(
 ) -> None:
     functions = LoadedFunctions(lambda number, line: [(number, line)], lambda key, v: v[0], None)
     with folder() as here, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(split_reader, "PIECE_BYTES", piece)
+        patch.setattr(split_reader, "CHUNK_BYTES", piece)
         patch.setattr(mapper, "FIRST_BATCH_RECORDS", records)
         path = here / "text"
         path.write_text("\n".join(lines))

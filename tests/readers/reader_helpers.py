@@ -22,7 +22,7 @@ def shrink(patch: pytest.MonkeyPatch, split_bytes: int, read_bytes: int) -> None
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
         patch.setattr(text_splits, name, split_bytes)
     patch.setattr(line_counts, "READ_BYTES", read_bytes)
-    patch.setattr(split_reader, "PIECE_BYTES", read_bytes)
+    patch.setattr(split_reader, "CHUNK_BYTES", read_bytes)
 
 
 def records_of(splits: Any, **how: Any) -> Iterator[tuple[int, Any]]:

@@ -237,7 +237,7 @@ TEXT = "\n".join(LINES).encode()
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Files are cut as if they were large."""
     monkeypatch.setattr(text_splits, "SPLIT_BYTES_MIN", 2000)
-    monkeypatch.setattr(split_reader, "PIECE_BYTES", 5000)
+    monkeypatch.setattr(split_reader, "CHUNK_BYTES", 5000)
 
 
 def values_of(path: Path, processes: int = 4) -> list[list[tuple[int, object]]]:

@@ -404,13 +404,13 @@ def test_request_count_does_not_grow_with_partitions(
     bucket: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     methods = []
-    ask = RemoteStore.ask
+    ask = RemoteStore.start_request
 
     def note(store: RemoteStore, method: str, *arguments: Any, **named: Any) -> Any:
         methods.append(method)
         return ask(store, method, *arguments, **named)
 
-    monkeypatch.setattr(RemoteStore, "ask", note)
+    monkeypatch.setattr(RemoteStore, "start_request", note)
     counts = set()
     for year in range(3):
         bucket.put(f"t/y={year}/m=1/part-00000.parquet", table(1))

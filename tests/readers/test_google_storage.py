@@ -78,7 +78,7 @@ def test_results_are_saved_to_bucket(storage_options: dict[str, Any]) -> None:
 
     def parts() -> Iterator[Any]:
         yield [[("a", 1)]]
-        yield [[("b", "x" * uploads.PIECE_BYTES)]]
+        yield [[("b", "x" * uploads.CHUNK_BYTES)]]
         assert files.find("books") == []
 
     files = fsspec.filesystem(
@@ -87,7 +87,7 @@ def test_results_are_saved_to_bucket(storage_options: dict[str, Any]) -> None:
     saved = save(parts(), open_destination("gs://books/out", storage_options), "text")
     assert saved == ["gs://books/out/part-00000.txt", "gs://books/out/part-00001.txt"]
     assert files.cat_file("books/out/part-00000.txt") == b"a\t1\n"
-    assert files.size("books/out/part-00001.txt") == uploads.PIECE_BYTES + 3
+    assert files.size("books/out/part-00001.txt") == uploads.CHUNK_BYTES + 3
     with pytest.raises(OutputError, match="is not empty"):
         open_destination("gs://books/out", storage_options).check()
 

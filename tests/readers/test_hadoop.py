@@ -78,7 +78,7 @@ def files(server: Hadoop, tmp_path_factory: pytest.TempPathFactory) -> Any:
     large.write_bytes(WORDS.encode())
     # A busy NameNode can refuse any block after the second, so repeat the upload as a save does.
     store = remote.open_store(f"{server.address}/words", Storage())
-    store.repeat(lambda: uploads.upload(files, large, "/words/large.txt", bool)).commit()
+    store.call_with_retries(lambda: uploads.upload(files, large, "/words/large.txt", bool)).commit()
     table = io.BytesIO()
     parquet.write_table(pyarrow.table({"city": ["Rome", "Oslo"], "amount": [3, 4]}), table)
     for path, data in {

@@ -110,7 +110,7 @@ def test_failed_data_node_request_is_retried(
     hdfs: HdfsServer, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connections.disconnect()
-    monkeypatch.setattr(timeouts, "ANSWER_S_MAX", 0.3 if how == "silent" else 60)
+    monkeypatch.setattr(timeouts, "RESPONSE_S_MAX", 0.3 if how == "silent" else 60)
     hdfs.files = {"a.txt": b"few"}
     splits = splits_of(hdfs.address("a.txt"))
     hdfs.failing["a.txt"] = 2, how
@@ -166,9 +166,9 @@ def test_upload_restarts_if_block_is_not_yet_replicated(
     upload = functools.partial(uploads.upload, files, source, target.as_posix(), bool)
     files.failures = ["NotReplicatedYetException"] * 3
     with pytest.raises(RuntimeError, match="NotReplicatedYetException"):
-        store.repeat(upload)
+        store.call_with_retries(upload)
     files.failures = ["NotReplicatedYetException"] * 2
-    store.repeat(upload).commit()
+    store.call_with_retries(upload).commit()
     assert (sorted(tmp_path.iterdir()), target.read_bytes()) == ([source, target], TEXT)
 
 

@@ -46,5 +46,5 @@ def test_undecodable_line_is_a_bad_record(name: str, tmp_path: Path) -> None:
     [split] = plan_file_splits(source, 1).splits
     found = [value for batch in read_batches(split, None, keep_bad=True) for value in batch.values]
     good = [value for value in found if type(value) not in (Undecodable, UnreadableInput)]
-    assert len(good) == (2 if sample.is_cut else 0)
+    assert len(good) == (2 if sample.is_splittable else 0)
     assert len(good) < len(found)

@@ -401,7 +401,7 @@ def test_failed_s3_request_is_retried(web: WebServer, how: str) -> None:
 def test_failed_http_request_is_retried(
     web: WebServer, how: str, gives_ranges: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(timeouts, "ANSWER_S_MAX", 0.5 if how == "silent" else 60)
+    monkeypatch.setattr(timeouts, "RESPONSE_S_MAX", 0.5 if how == "silent" else 60)
     web.gives_ranges = gives_ranges
     web.files["a.txt"] = TEXT
     files = describe_input(web.address("a.txt"))
@@ -434,7 +434,7 @@ def test_repeated_failures_raise_error_naming_the_url(
     web.files["a.txt"] = TEXT
     splits = splits_of(web.address("a.txt"))
     if how == "silent":
-        monkeypatch.setattr(timeouts, "ANSWER_S_MAX", 0.2)
+        monkeypatch.setattr(timeouts, "RESPONSE_S_MAX", 0.2)
         connections.disconnect()
     web.failing["a.txt"] = 1000, how
     where = (
@@ -490,7 +490,7 @@ def test_a_file_that_changed_after_submission_is_an_error(
 def test_object_modified_during_read_raises_changed_error(
     s3: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(split_reader, "PIECE_BYTES", 500)  # some ranges come after the change
+    monkeypatch.setattr(split_reader, "CHUNK_BYTES", 500)  # some ranges come after the change
     split = splits_of(Files(s3.put("a.txt", TEXT), storage_options=s3.options))[1]
     batches = read_batches(split, None)
     next(batches)

@@ -32,7 +32,7 @@ TEXT = b"one\ntwo\n"
 @pytest.fixture
 def silent(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """The address of a server that never answers. There the limits are short."""
-    monkeypatch.setattr(timeouts, "ANSWER_S_MAX", 0.1)
+    monkeypatch.setattr(timeouts, "RESPONSE_S_MAX", 0.1)
     monkeypatch.setattr(timeouts, "LIST_S_MAX", 0.1)
     monkeypatch.setattr(timeouts, "RETRY_DELAYS_S", (0.001,))
     with loopback_only(), nothing_kept(), socket.create_server(("127.0.0.1", 0)) as server:
@@ -105,7 +105,7 @@ def test_read_from_unresponsive_server_times_out(
 ) -> None:
     def records_in_any_time() -> list[Any]:
         with monkeypatch.context() as patch:
-            patch.setattr(timeouts, "ANSWER_S_MAX", 60)
+            patch.setattr(timeouts, "RESPONSE_S_MAX", 60)
             patch.setattr(timeouts, "LIST_S_MAX", 60)
             return records(mute)
 

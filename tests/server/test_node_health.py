@@ -113,7 +113,7 @@ def test_node_that_does_not_return_after_full_restart_is_missing(tmp_path: Path)
     logged[moved] = 3
     again.update([A, moved])
     assert again.count().missing == (B.address,)
-    assert again.places() == {1: A.address, 2: B.address, 3: C.address}
+    assert again.addresses_by_identity() == {1: A.address, 2: B.address, 3: C.address}
 
 
 def test_nodes_returning_with_swapped_addresses_are_not_missing(tmp_path: Path) -> None:

@@ -116,24 +116,24 @@ def test_dashboard_shows_jobs_of_scripts_without_cluster(
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))  # without the jobs of other tests
     shown = ScriptSource(None)
-    assert shown.answer("jobs")["jobs"] == []
+    assert shown.get_data("jobs")["jobs"] == []
     showing = StatusFileWriter(answer, printed(), scripts_folder)
     showing.step()
-    status_file = shown.answer("jobs")
+    status_file = shown.get_data("jobs")
     assert [job["id"] for job in status_file["jobs"]] == [JOB]
     assert status_file["scripts"] == 1
-    assert shown.answer(f"job/{JOB}")["id"] == JOB
+    assert shown.get_data(f"job/{JOB}")["id"] == JOB
     showing.close()
-    assert shown.answer(f"job/{JOB}")["id"] == JOB, "it is shown as it was last"
-    assert shown.answer("jobs")["scripts"] == 0
-    prints = shown.answer(f"prints/{JOB}")
+    assert shown.get_data(f"job/{JOB}")["id"] == JOB, "it is shown as it was last"
+    assert shown.get_data("jobs")["scripts"] == 0
+    prints = shown.get_data(f"prints/{JOB}")
     assert prints["lines"][-1] == ("map 0", "", f"<b>{LINES_MAX + 8}")
     assert (len(prints["lines"]), prints["before"]) == (LINES_MAX, 9)
     for kind in ("job", "prints"):
         with pytest.raises(JobLostError):
-            shown.answer(f"{kind}/{'1' * 64}")
+            shown.get_data(f"{kind}/{'1' * 64}")
     with pytest.raises(KeyError):
-        shown.answer("secrets")
+        shown.get_data("secrets")
 
 
 def test_current_command_is_shell_quoted(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,7 @@ class Sample(NamedTuple):
     is_whole: bool = False
     """A small file is one record."""
 
-    is_cut: bool = True
+    is_splittable: bool = True
     """Several workers read parts of a large one."""
 
 
@@ -54,8 +54,10 @@ SAMPLES = {
     "lines": Sample("lines", lines("%\n"), Files),
     "csv": Sample("csv", lambda names: b"name,x\n" + lines('%,"1\n2"\n')(names), Csv),
     "jsonl": Sample("jsonl", lines('["%"]\n'), JsonLines),
-    "json": Sample("json", lambda names: json.dumps(names).encode(), JsonArray, is_cut=False),
-    "excel": Sample("excel", workbook, Excel, is_cut=False),
+    "json": Sample(
+        "json", lambda names: json.dumps(names).encode(), JsonArray, is_splittable=False
+    ),
+    "excel": Sample("excel", workbook, Excel, is_splittable=False),
     "detected": Sample("jsonl", lines('{"name": "%"}\n'), TableOfAnyKind),
     "parquet": Sample("parquet", table, Parquet),
     "batches": Sample(
@@ -73,13 +75,13 @@ SAMPLES = {
         lambda *paths: TextRecords(*paths, separator="|"),
         ("--separator", "|"),
     ),
-    "text": Sample("text", lines("%\n"), WholeFiles, is_whole=True, is_cut=False),
+    "text": Sample("text", lines("%\n"), WholeFiles, is_whole=True, is_splittable=False),
     "bytes": Sample(
         "bytes",
         lines("%\n"),
         lambda *paths: WholeFiles(*paths, binary=True),
         is_whole=True,
-        is_cut=False,
+        is_splittable=False,
     ),
 }
 

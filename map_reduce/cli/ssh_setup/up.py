@@ -175,10 +175,10 @@ class Rollout:
         with tempfile.TemporaryDirectory(prefix="map-reduce-up-") as folder:
             self._build_releases(Path(folder))
             # Save the hosts first, so that `down` finds all of them after Ctrl-C.
-            self._remember({*known, *fleet.usable})
+            self._save_hosts({*known, *fleet.usable})
             fleet.for_each(fleet.usable, self._prepare)
         if fleet.usable:
-            self._remember({*known, *fleet.usable})
+            self._save_hosts({*known, *fleet.usable})
         else:
             # No host was changed, so restore the saved state to let the user correct the flags.
             save_deployment(earlier)
@@ -240,7 +240,7 @@ class Rollout:
         if not any(plan):
             fleet.say(name, "is up to date")
 
-    def _remember(self, names: set[str]) -> None:
+    def _save_hosts(self, names: set[str]) -> None:
         """Save the deployment with the named hosts.
 
         A host keeps its previous flags until the new ones have worked, so that ``down`` can still
@@ -263,7 +263,7 @@ class Rollout:
             fleet.say(name, "is lost, and a new host has replaced it")
             del fleet.failures[name], fleet.hosts[name]
         if replaced:
-            self._remember({host.name for host in self._deployment.hosts} - {*replaced})
+            self._save_hosts({host.name for host in self._deployment.hosts} - {*replaced})
 
     def _start(self, name: str) -> None:
         self._fleet.say(name, "starting its node")

@@ -20,7 +20,7 @@ from map_reduce.dht.records.health import RecordsHealth
 from map_reduce.dht.ring.census import SilentMember
 from map_reduce.messages import ENDED, HealthProblem, MissingNode, NodeStatus, names
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.server.health import advise
+from map_reduce.server.health import hint_for_problem
 from map_reduce.util.plurals import format_count
 
 JOBS_SHOWN_MAX = 10
@@ -86,7 +86,7 @@ class Finding(NamedTuple):
         if self.missing and all(node.distrust for node in self.missing):
             # These nodes are running, and each is reported separately as a certificate problem.
             return ""
-        return advise(self.word)
+        return hint_for_problem(self.word)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the finding as a JSON-serializable dict."""

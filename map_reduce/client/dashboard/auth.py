@@ -77,7 +77,7 @@ class SessionStore:
                 keys.popitem(last=False)
         return key
 
-    def refusal(self, headers: Headers, *, opens_page: bool) -> str | None:
+    def rejection_reason(self, headers: Headers, *, opens_page: bool) -> str | None:
         """Return why a request must be rejected regardless of its session, or else None.
 
         Args:

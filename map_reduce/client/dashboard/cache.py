@@ -48,7 +48,7 @@ WAIT_S_MAX = 30.0
 class DataSource(Protocol):
     """Provides the data that the dashboard shows. Implementations must be thread-safe."""
 
-    def answer(self, question: str) -> Any:
+    def get_data(self, question: str) -> Any:
         """Return the JSON-serializable data for a query.
 
         Args:
@@ -173,7 +173,7 @@ class ResponseCache:
         problem = ""
         gone = False
         try:
-            entry.values = self._source.answer(question)
+            entry.values = self._source.get_data(question)
             entry.fetched_s = self._now_s()
         except KeyError:
             with self._lock:

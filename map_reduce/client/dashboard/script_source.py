@@ -37,7 +37,7 @@ class ScriptSource:
         self._jobs: dict[str, tuple[ScriptJobs, ReportedJob]] = {}
         self._printed: dict[str, JobPrints] = {}
 
-    def answer(self, question: str) -> Any:
+    def get_data(self, question: str) -> Any:
         kind, _, job_id = question.partition("/")
         if question == "jobs":
             return self._all_jobs()
@@ -46,7 +46,7 @@ class ScriptSource:
         if kind == "prints" and (view := self._prints(job_id)) is not None:
             return view
         if self._cluster is not None:
-            return self._cluster.answer(question)
+            return self._cluster.get_data(question)
         if kind in ("job", "prints"):
             raise JobLostError("no running script has this job")
         if question == "ring":
@@ -67,7 +67,7 @@ class ScriptSource:
         view: dict[str, Any] = {"where": "scripts on this machine", "silent": 0, "more": 0}
         view |= {"nodes": 0, "slots": 0, "busy": 0, "jobs": [], "health": None}
         if self._cluster is not None:
-            view = self._cluster.answer("jobs")
+            view = self._cluster.get_data("jobs")
         jobs = [
             {**job_entry(line, ""), "program": _script_name(script)}
             for script in scripts

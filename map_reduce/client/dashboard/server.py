@@ -183,7 +183,7 @@ class _Handler(BaseHTTPRequestHandler):
         """Serve a static file, or the data for a query at ``/answers/QUERY``."""
         path = self.path.partition("?")[0].lstrip("/")
         file = self._files.get(path)
-        if refusal := self._sessions.refusal(self.headers, opens_page=file is not None):
+        if refusal := self._sessions.rejection_reason(self.headers, opens_page=file is not None):
             self._send_text(HTTPStatus.FORBIDDEN, refusal)
         elif file is not None:
             self._send(HTTPStatus.OK, file.content_type, file.packed)
@@ -199,7 +199,7 @@ class _Handler(BaseHTTPRequestHandler):
         link. ``/cancel`` cancels the job whose id is in the body.
         """
         body = self._body()
-        refusal = self._sessions.refusal(self.headers, opens_page=False)
+        refusal = self._sessions.rejection_reason(self.headers, opens_page=False)
         if refusal is not None:
             self._send_text(HTTPStatus.FORBIDDEN, refusal)
         elif self.path == "/enter":

@@ -222,7 +222,7 @@ class ClusterSource:
         self._health: ClusterHealth | None = None
         self._next_health_s = 0.0
 
-    def answer(self, question: str) -> Any:
+    def get_data(self, question: str) -> Any:
         """Return the data for the query ``jobs``, ``ring``, ``job/ID`` or ``prints/ID``."""
         kind, _, job_id = question.partition("/")
         if question == "jobs":

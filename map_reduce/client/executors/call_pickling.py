@@ -149,7 +149,7 @@ class CallSerializer:
             source = self._store_function(head, FUNCTION_BYTES_MAX, shared)
             function: SerializedFunction = source, [], False
             arguments = [self._store_inline(tail), self._store_buffers(pickler, shared), True]
-            needs = self._find_needs(pickler.definitions, call[0], shared)
+            needs = self._find_dependencies(pickler.definitions, call[0], shared)
         return with_submit_time((function, arguments)), needs
 
     def pack_function(self, function: Any) -> SharedFunction:
@@ -172,7 +172,7 @@ class CallSerializer:
         shared = dict.fromkeys(function.shared)
         if PLAIN_TYPES.issuperset(map(type, arguments)):
             with self._lock:
-                needs = self._find_needs(function.definitions, call[0], shared)
+                needs = self._find_dependencies(function.definitions, call[0], shared)
             return with_submit_time((function.packed, arguments)), needs
         values = _split_arguments(arguments, {})
         pickles, pickler = _dump_or_explain(call, *values, kind=self._map_pickler)
@@ -183,7 +183,7 @@ class CallSerializer:
         with self._lock:
             packed = [self._store_inline(pickles), self._store_buffers(pickler, shared), False]
             definitions = {**function.definitions, **pickler.definitions}
-            needs = self._find_needs(definitions, call[0], shared)
+            needs = self._find_dependencies(definitions, call[0], shared)
         return with_submit_time((function.packed, packed)), needs
 
     def list_bundles(self) -> list[tuple[Definitions, CodeBytes]]:
@@ -215,7 +215,7 @@ class CallSerializer:
                 buffers.append(kept.name)
         return buffers
 
-    def _find_needs(
+    def _find_dependencies(
         self, definitions: Definitions, function: object, shared: dict[SharedBytes, None]
     ) -> BatchDependencies:
         self._latest = tuple(shared) or self._latest

@@ -36,7 +36,7 @@ from map_reduce.client.executors import interrupts
 from map_reduce.client.executors.pool_arguments import PoolArguments
 from map_reduce.client.executors.queued_calls import BaseDispatcher, CallRange
 from map_reduce.client.inputs.items.chunking import CHUNK_BYTES_TARGET
-from map_reduce.client.loops.batch_sizing import BatchPacer, choose_batch_s
+from map_reduce.client.loops.batch_sizing import LoopBatchSizer, choose_batch_s
 from map_reduce.client.loops.context import LoopContext
 from map_reduce.client.loops.dependencies import BatchDependencies
 from map_reduce.client.loops.run import LoopRun
@@ -79,11 +79,11 @@ class _SentCalls:
     """A batch of calls in flight. ``missing`` is the number of calls that have no outcome yet."""
 
     def __init__(
-        self, ranges: list[CallRange], needs: BatchDependencies, pacer: BatchPacer
+        self, ranges: list[CallRange], needs: BatchDependencies, sizer: LoopBatchSizer
     ) -> None:
         self.ranges = ranges
         self.needs = needs
-        self.pacer = pacer
+        self.sizer = sizer
         self.count = self.missing = sum(len(call_range.calls) for call_range in ranges)
         self.answered: list[tuple[int, int]] = []
         self.sent_s = time.monotonic()
@@ -93,7 +93,7 @@ class _SentCalls:
         offset = 0
         for call_range in self.ranges:
             if offset < end and start < offset + len(call_range.calls):
-                yield call_range.cut(max(0, start - offset), end - offset)
+                yield call_range.slice(max(0, start - offset), end - offset)
             offset += len(call_range.calls)
 
     def list_unfinished_calls(self) -> list[CallRange]:
@@ -140,7 +140,7 @@ class CallDispatcher(BaseDispatcher):
         self._can_send = threading.Condition(lock)
         self._can_receive = threading.Condition(lock)
         self._queues: dict[Hashable, _CallQueue] = {}
-        self._sizers: dict[Hashable, BatchPacer] = {}  # same keys as _queues
+        self._sizers: dict[Hashable, LoopBatchSizer] = {}  # same keys as _queues
         self._running: dict[int, _SentCalls] = {}  # keyed by the number of the first item
         self._added = self._ended = 0
         self._is_all_sent = self._is_interrupted = False
@@ -201,7 +201,7 @@ class CallDispatcher(BaseDispatcher):
         for calls in dropped:
             if self._broken is None:
                 calls.recipient.cancel(calls.first, len(calls.calls))
-            elif calls.recipient.begin():
+            elif calls.recipient.mark_running():
                 calls.fail(self._broken)
 
     def abort(self, error: Exception | None = None) -> None:
@@ -251,17 +251,17 @@ class CallDispatcher(BaseDispatcher):
         key, queue = min(self._queues.items(), key=lambda pair: pair[1].ranges[0][0])
         if len(self._sizers) > SIZERS_MAX:
             self._sizers.clear()
-        pacer = self._sizers.setdefault(key, BatchPacer())
+        sizer = self._sizers.setdefault(key, LoopBatchSizer())
         _, first, needs = queue.ranges[0]
         batch_s = BATCH_S
-        if first.recipient.takes_long_batches:
+        if first.recipient.allows_long_batches:
             batch_s = choose_batch_s(time.monotonic() - self._busy_since_s)
         # Spread the queue over all slots, so that a small number of calls is sent one at a time.
         share = queue.calls // (BATCHES_PER_SLOT * self._slots)
         if first.recipient.waits_for_all:
-            queue.shares = queue.shares or [pacer.share(queue.calls, self._slots)] * self._slots
+            queue.shares = queue.shares or [sizer.share(queue.calls, self._slots)] * self._slots
             share = queue.shares.pop()
-        capacity = max(1, min(pacer.size(max(batch_s, 2 * self._round_trip_s)), share))
+        capacity = max(1, min(sizer.size(max(batch_s, 2 * self._round_trip_s)), share))
         if self._sends_singly:
             capacity = 1
         ranges = list[CallRange]()
@@ -281,13 +281,13 @@ class CallDispatcher(BaseDispatcher):
             ):
                 break
             number, calls, _ = queue.ranges.popleft()
-            if not calls.recipient.begin():
+            if not calls.recipient.mark_running():
                 queue.calls -= len(calls.calls)
                 self._ended += len(calls.calls)
                 continue
             if len(calls.calls) > capacity:
-                queue.ranges.appendleft((number + capacity, calls.cut(capacity), needs))
-                calls = calls.cut(0, capacity)
+                queue.ranges.appendleft((number + capacity, calls.slice(capacity), needs))
+                calls = calls.slice(0, capacity)
             ranges.append(calls)
             capacity = capacity - len(calls.calls)
             queue.calls = queue.calls - len(calls.calls)
@@ -296,7 +296,7 @@ class CallDispatcher(BaseDispatcher):
                 break
         if not queue.ranges:
             del self._queues[key]
-        return _SentCalls(ranges, needs, pacer)
+        return _SentCalls(ranges, needs, sizer)
 
     def _send(self, batch: _SentCalls) -> None:
         try:
@@ -320,7 +320,7 @@ class CallDispatcher(BaseDispatcher):
             )
             self._run = run
             first = run.items_added
-            batch.pacer.record_sent(len(calls), run.add(calls, batch.needs, batch.pacer.item_s))
+            batch.sizer.record_sent(len(calls), run.add(calls, batch.needs, batch.sizer.item_s))
             with self._can_receive:
                 self._running[first] = batch
                 self._can_receive.notify()
@@ -378,9 +378,9 @@ class CallDispatcher(BaseDispatcher):
             # Only one batch per slot was running. The later ones were still waiting for a worker.
             interrupted = int(index < self._slots)
             if interrupted:
-                self._fail([first.cut(0, 1)], _describe_stop())
-            if rest := [calls for calls in (first.cut(interrupted), *others) if calls.calls]:
-                self._send(_SentCalls(rest, batch.needs, batch.pacer))
+                self._fail([first.slice(0, 1)], _describe_stop())
+            if rest := [calls for calls in (first.slice(interrupted), *others) if calls.calls]:
+                self._send(_SentCalls(rest, batch.needs, batch.sizer))
 
     def _abort_run(self, run: LoopRun, error: Exception) -> None:
         if self.serves_pool and isinstance(error, JobCancelledError) and not self._abort_error:
@@ -392,7 +392,7 @@ class CallDispatcher(BaseDispatcher):
             has_other_code = batch.needs.code is not batches[0].needs.code
             came_later = is_gone and run.lost_contact_before(batch.sent_s)
             if came_later or (isinstance(error, FunctionError) and has_other_code):
-                self._send(_SentCalls(batch.list_unfinished_calls(), batch.needs, batch.pacer))
+                self._send(_SentCalls(batch.list_unfinished_calls(), batch.needs, batch.sizer))
             else:
                 self._fail(batch.list_unfinished_calls(), error)
 
@@ -401,7 +401,7 @@ class CallDispatcher(BaseDispatcher):
         with self._run_lock, self._can_send:
             first = max(first for first in self._running if first <= outcomes.first)
             batch = self._running[first]
-            batch.pacer.record_outcomes(outcomes)
+            batch.sizer.record_outcomes(outcomes)
             batch.answered.append(span := (outcomes.first - first, outcomes.end - first))
             batch.missing -= outcomes.end - outcomes.first
             self._ended += outcomes.end - outcomes.first

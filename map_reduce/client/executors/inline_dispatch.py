@@ -37,7 +37,7 @@ class InlineDispatcher(BaseDispatcher):
     def add(self, calls: CallRange, needs: BatchDependencies, kind: str) -> None:
         """Run the calls, and deliver their outcomes to the recipient."""
         self.check_open()
-        calls.recipient.begin()
+        calls.recipient.mark_running()
         for number, call in enumerate(calls.calls, calls.first):
             outcome = self._broken or self._make_call(call, needs)
             # This outcome means that the initializer has failed (``workers/preparation.py``).

@@ -74,11 +74,11 @@ class PoolCallSerializer(CallSerializer):
         namespaces = (self._main, *map(vars, modules))
         self._earlier = {id(namespace): _without_pools(namespace) for namespace in namespaces}
 
-    def _find_needs(
+    def _find_dependencies(
         self, definitions: Definitions, function: object, shared: dict[SharedBytes, None]
     ) -> BatchDependencies:
         is_first = not self._bundles
-        own = super()._find_needs(definitions, function, shared)
+        own = super()._find_dependencies(definitions, function, shared)
         # Attach the first bundle's imports, so that a node imports them once for all its workers.
         if is_first and own.code.imports:
             self._code.imports = own.code.imports

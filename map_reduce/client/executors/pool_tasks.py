@@ -105,11 +105,11 @@ class PoolTasks:
         recipient = _ResultRecipient(self)
         if set_length is None:
             for task in tasks:
-                if recipient.refusal is None:
+                if recipient.submit_error is None:
                     self._submit(recipient, task)
                 else:
                     # The map will fail anyway, and diagnosing each failure separately is slow.
-                    recipient.take(task[1], [recipient.refusal])
+                    recipient.take(task[1], [recipient.submit_error])
             return
         with self.changed:
             self._sources += 1
@@ -204,7 +204,7 @@ class PoolTasks:
             kind = kind_of(arguments[0] if function is run_chunk else function)
             self._dispatcher.add(CallRange(recipient, number, [call]), needs, kind)
         except Exception as error:  # noqa: BLE001  the error becomes the task's result
-            recipient.refusal = error
+            recipient.submit_error = error
             recipient.take(number, [error])
             return 0
         return count_call_bytes(call) + sum(
@@ -225,10 +225,10 @@ class PoolTasks:
 class _ResultRecipient:
     """Delivers outcomes to the pool's result object for ``key``, which then runs the callbacks."""
 
-    takes_long_batches = True
+    allows_long_batches = True
     waits_for_all: bool
     key: int
-    refusal: Exception | None = None
+    submit_error: Exception | None = None
     """The error that prevented one of the result object's tasks from being sent, if any."""
 
     def __init__(self, tasks: PoolTasks) -> None:
@@ -238,7 +238,7 @@ class _ResultRecipient:
         # A lock is needed because a task that cannot be sent is failed in the caller's thread.
         self._lock = threading.Lock()
 
-    def begin(self) -> bool:
+    def mark_running(self) -> bool:
         return True
 
     def cancel(self, first: int, count: int) -> None:

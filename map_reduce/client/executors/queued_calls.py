@@ -48,15 +48,15 @@ class Recipient(Protocol):
     """Interface for the receiver of a numbered sequence of calls' outcomes, such as a future.
 
     Attributes:
-        takes_long_batches: False if each call should complete, or be cancellable, individually.
+        allows_long_batches: False if each call should complete, or be cancellable, individually.
         waits_for_all: whether the outcomes are useful only once all have been received. Only then
             is even a small number of calls batched, since a slow call briefly delays its batch.
     """
 
-    takes_long_batches: bool
+    allows_long_batches: bool
     waits_for_all: bool
 
-    def begin(self) -> bool:
+    def mark_running(self) -> bool:
         """Record that calls are about to be sent. Return False if they have been cancelled."""
 
     def cancel(self, first: int, count: int) -> None:
@@ -73,7 +73,7 @@ class CallRange(NamedTuple):
     first: int
     calls: Sequence[SerializedCall]
 
-    def cut(self, start: int, end: int | None = None) -> CallRange:
+    def slice(self, start: int, end: int | None = None) -> CallRange:
         return CallRange(self.recipient, self.first + start, self.calls[start:end])
 
     def fail(self, error: BaseException) -> None:
@@ -83,7 +83,7 @@ class CallRange(NamedTuple):
 class FutureRecipient:
     """A recipient that completes the future of a single call."""
 
-    takes_long_batches = False
+    allows_long_batches = False
     waits_for_all = False
 
     def __init__(self, future: futures.Future[Any]) -> None:
@@ -96,7 +96,7 @@ class FutureRecipient:
             self._short_result = with_short_traceback(future.result)
             future.result = self._short_result  # type: ignore[method-assign]
 
-    def begin(self) -> bool:
+    def mark_running(self) -> bool:
         return self._future.set_running_or_notify_cancel()
 
     def cancel(self, first: int, count: int) -> None:
@@ -124,7 +124,7 @@ class MapRecipient:
             can be unpickled after the executor has shut down.
     """
 
-    takes_long_batches = True
+    allows_long_batches = True
     waits_for_all = False
 
     def __init__(self) -> None:
@@ -134,7 +134,7 @@ class MapRecipient:
         self._outcomes: dict[int, Sequence[CallOutcome | BaseException]] = {}
         self._is_abandoned = False
 
-    def begin(self) -> bool:
+    def mark_running(self) -> bool:
         return not self._is_abandoned
 
     def cancel(self, first: int, count: int) -> None:

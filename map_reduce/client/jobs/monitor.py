@@ -243,7 +243,7 @@ class JobMonitor:
                     elif blockage.should_report_lost(status.waiting_for):
                         self._warn_of_missing_nodes(status, bar)
                     bar.show(status.progress)
-                    self._session.follow_members()
+                    self._session.refresh_members_if_stale()
                 now_s = time.monotonic()
                 if now_s >= deadline_s:
                     raise self.timeout_error(timeout_s)

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable
 from typing import Any
 
-from map_reduce.client.loops.batch_sizing import BATCH_S_MIN, BatchPacer, choose_batch_s
+from map_reduce.client.loops.batch_sizing import BATCH_S_MIN, LoopBatchSizer, choose_batch_s
 from map_reduce.client.loops.dependencies import BatchDependencies
 from map_reduce.client.loops.feeder import LoopInput, Outcomes
 from map_reduce.client.loops.run import LoopRun
@@ -21,7 +21,7 @@ class BatchFeeder:
         self._input = items
         self._run = run
         self._needs = needs
-        self._sizer = BatchPacer()
+        self._sizer = LoopBatchSizer()
         self._knows_speed = False
         self._start_s = time.monotonic()
 
@@ -40,7 +40,7 @@ class BatchFeeder:
                 self._input.truncate_at(self._run.items_added, error)
         return ()
 
-    def note(self, outcomes: ItemOutcomes) -> Iterable[Outcomes]:
+    def record_outcomes(self, outcomes: ItemOutcomes) -> Iterable[Outcomes]:
         self._knows_speed = True
         self._sizer.record_outcomes(outcomes)
         return ()

@@ -51,7 +51,7 @@ class _MovingAverage:
         self.value = self._amount / self._items
 
 
-class BatchPacer:
+class LoopBatchSizer:
     """Chooses batch sizes from the measured time and size of earlier items.
 
     Slow or large items are sent one at a time, and fast ones in batches. Items are assumed to be

@@ -111,14 +111,16 @@ class CallFeeder:
             self._send(calls)
         return *self._reuse(reused), *self._count_copies(copies), *uncalled
 
-    def note(self, outcomes: ItemOutcomes) -> Iterable[Outcomes]:
+    def record_outcomes(self, outcomes: ItemOutcomes) -> Iterable[Outcomes]:
         if self._cache is not None:
             self._cache.evictions.poll()
             if outcomes.stored_id is not None:
                 self._cache.record_used([outcomes.stored_id])
         if self._equal_items is None:
             return ()
-        return self._count_copies(self._equal_items.note(outcomes, self._run.unpickle(outcomes)))
+        return self._count_copies(
+            self._equal_items.record_outcomes(outcomes, self._run.unpickle(outcomes))
+        )
 
     def finish(self) -> None:
         if self._cache is not None:
@@ -154,7 +156,7 @@ class CallFeeder:
         read_items: list[_ReadItem] = []
         for number, item in enumerate(restore(group), items.count - len(group)):
             first = number if equal_items is None else equal_items.find(item, number)
-            query = None if cache is None else cache.ask(item, first)
+            query = None if cache is None else cache.build_query(item, first)
             read_items.append((number, item, first, query))
         return read_items
 

@@ -60,8 +60,8 @@ class EqualItems:
     def copy(self, group: int, number: int) -> list[ItemOutcomes]:
         """Return the outcome for a duplicate whose group has already been sent to a worker.
 
-        If the call is still in progress, return an empty list. :meth:`note` then returns the
-        outcome later.
+        If the call is still in progress, return an empty list. :meth:`record_outcomes` then
+        returns the outcome later.
         """
         if group in self._outcomes:
             return self._make_copies(group, [number])
@@ -69,7 +69,7 @@ class EqualItems:
         self._waiting_count += 1
         return []
 
-    def note(self, outcomes: ItemOutcomes, results: Sequence[Any]) -> list[ItemOutcomes]:
+    def record_outcomes(self, outcomes: ItemOutcomes, results: Sequence[Any]) -> list[ItemOutcomes]:
         """Store the results of calls, and return outcomes for the duplicates waiting on them."""
         remaining = iter(results)
         bad = iter(outcomes.bad)

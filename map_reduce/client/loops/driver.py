@@ -303,7 +303,7 @@ class LoopDriver:
             )
             rounds_max = UNRESPONSIVE_ROUNDS_MAX if member in members else 0
             if self._unresponsive_rounds[member] > rounds_max:
-                self._lose(link, "it did not answer")
+                self._drop_link(link, "it did not answer")
         self._set_members(members)
         awaited_gpus = self._scheduler.awaits_gpus
         self._scheduler.update_members(members)
@@ -337,17 +337,17 @@ class LoopDriver:
             if isinstance(error, LinkClearedError):
                 self._relink(link, error)
             else:
-                self._lose(link, str(error))
+                self._drop_link(link, str(error))
 
     def _relink(self, link: NodeLink, cleared: LinkClearedError) -> None:
         """Reconnect immediately to a node that cleared its link after losing the connection."""
         if cleared.calls_started is not None:
             self._scheduler.settle_calls(link.member, dict(cleared.calls_started))
-        self._lose(link, str(cleared))
+        self._drop_link(link, str(cleared))
         self._lost.remove(link.member)
         self._open_links()
 
-    def _lose(self, link: NodeLink, reason: str) -> None:
+    def _drop_link(self, link: NodeLink, reason: str) -> None:
         member = link.member
         link.close(ends_loop=False)
         del self._links[member], self._unresponsive_rounds[member]

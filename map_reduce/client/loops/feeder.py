@@ -50,8 +50,8 @@ class LoopInput:
         length: the number of items, or None if it is unknown.
         can_change: whether reading an item could modify an earlier one.
         count: the number of items read so far.
-        is_awaited: whether :meth:`can_read` has returned False and ``on_arrival`` is still pending.
-        on_arrival: called, from any thread, when :meth:`can_read` should be tried again.
+        is_awaited: whether :meth:`can_read` has returned False and ``on_readable`` is pending.
+        on_readable: called, from any thread, when :meth:`can_read` should be tried again.
         on_end: called with ``count`` after the last result, unless there was an error.
     """
 
@@ -64,7 +64,7 @@ class LoopInput:
         self.has_more = True
         self.error: BaseException | None = None
         self.is_awaited = False
-        self.on_arrival: Callable[[], None] = lambda: None
+        self.on_readable: Callable[[], None] = lambda: None
         self.on_end: Callable[[int], None] = lambda _: None
         # chain() never advances the user's iterator again once it is exhausted.
         self._items = chain(items)
@@ -124,10 +124,11 @@ class LoopInput:
         self._take(items, size - len(items))
 
     def _take(self, items: list[Any], count: int) -> bool:
-        """Append ``count`` items. Return False if the input ends or :meth:`hurry` intervenes."""
+        """Append ``count`` items. Return False if the input ends or the read is interrupted."""
         end = len(items) + count
         if self.can_change:
-            # map() reads the items without a Python-level loop. It iterates over a list, so hurry()
+            # map() reads the items without a Python-level loop. It iterates over a list, so
+            # interrupt_slow_read()
             # can stop it after any item by clearing that list from another thread.
             turns: list[Iterator[Any]] = [self._items] * count
             self._pending_reads = turns
@@ -149,7 +150,7 @@ class LoopInput:
         """The number of items read, including those of a :meth:`read` in progress. Thread-safe."""
         return self.count + len(self._batch)
 
-    def hurry(self) -> None:
+    def interrupt_slow_read(self) -> None:
         """Stop an overlong :meth:`read` after its current item. Can be called from any thread."""
         # Get the list before checking the time, so that it cannot belong to a later read.
         turns = self._pending_reads
@@ -199,7 +200,7 @@ class Feeder(Protocol):
     def feed(self) -> Iterable[Outcomes]:
         """Send the next items, and return the outcomes of any that need no worker."""
 
-    def note(self, outcomes: ItemOutcomes) -> Iterable[Outcomes]:
+    def record_outcomes(self, outcomes: ItemOutcomes) -> Iterable[Outcomes]:
         """Record outcomes from a worker, and return the outcomes of any duplicate items."""
 
     def finish(self) -> None:

@@ -87,7 +87,7 @@ class LoopCache:
         """The object tokens of the function and of all items digested so far."""
         return tuple(sorted({*self._function_tokens, *self._digester.tokens}))
 
-    def ask(self, item: Any, number: int) -> Question:
+    def build_query(self, item: Any, number: int) -> Question:
         """Build the cache query for an item."""
         if number == 0 and type(item) is dict:
             self._record_columns(item)

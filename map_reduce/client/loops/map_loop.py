@@ -109,7 +109,7 @@ class MapLoop:
         self._input.on_end(self._input.count)
 
     def _watch_input(self) -> None:
-        self._input.on_arrival = self._run.wake
+        self._input.on_readable = self._run.wake
         self._warn_of_input = prepare_warning()
         self._run.watch(self._check_input)
 
@@ -119,7 +119,7 @@ class MapLoop:
         This runs in the driver's thread, because the user's thread can be blocked in the input.
         """
         items = self._input
-        items.hurry()
+        items.interrupt_slow_read()
         is_blocking = self._run.has_outcomes or items.count_so_far > self._items_fed
         if is_blocking and items.reading_s > INPUT_WAIT_S_MAX and self._warn_of_input:
             warn = self._warn_of_input
@@ -143,7 +143,7 @@ class MapLoop:
                 outcomes = waiting.pop(next_number) if ordered else waiting.pop(next(iter(waiting)))
                 next_number = outcomes.end
                 self._record_taken(outcomes)
-                self._bar.make_room()
+                self._bar.erase()
                 if skips is not None and (count := skips.count(outcomes, has_default)) is not None:
                     # Too many items were skipped. As in a plain loop, the results before the error
                     # are still yielded.
@@ -193,12 +193,12 @@ class MapLoop:
         if expects_update or run.latest.is_failing or timeout_s == 0:
             # In inline mode, the user's function runs during the wait, and can print.
             if run.is_inline:
-                self._bar.make_room()
+                self._bar.erase()
             elif timeout_s != 0:
                 self._bar.restore()
             for outcomes in run.receive(timeout_s):
                 self._buffer_outcomes([outcomes])
-                self._buffer_outcomes(self._feeder.note(outcomes))
+                self._buffer_outcomes(self._feeder.record_outcomes(outcomes))
         self._bar.show(run.progress)
 
     def _feed(self) -> float | None:
@@ -208,7 +208,7 @@ class MapLoop:
             start_s = time.monotonic()
             done = self._items_done
             # Reading the input can run user code, which can print.
-            self._bar.make_room()
+            self._bar.erase()
             self._buffer_outcomes(self._feeder.feed())
             self._items_fed = self._input.count
             # Results that needed no worker, such as cached ones, can be yielded immediately.

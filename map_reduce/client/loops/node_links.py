@@ -54,7 +54,7 @@ from map_reduce.messages.work import (
 )
 from map_reduce.scheduling.loops.lender import get_results_block
 from map_reduce.session.cluster import Session
-from map_reduce.session.heartbeat import Attendance
+from map_reduce.session.heartbeat import LivenessRequest
 
 CHUNK_BYTES = 1 << 20
 """Chunk size for transferring data. A message is sent once its orders exceed twice this size."""
@@ -405,7 +405,7 @@ class RemoteLink(NodeLink):
 
     def _receive_all(self) -> None:
         attend = AttendLoop(self._job_id, self._number, CUT_OFF_S_MAX)
-        attendance = Attendance(self._session.peers, self.member, attend)
+        attendance = LivenessRequest(self._session.peers, self.member, attend)
         is_first = True
         try:
             while not self._closed.is_set():

@@ -38,7 +38,7 @@ class ThreadedInput(LoopInput):
 
     def is_empty(self) -> bool:
         has_arrived = threading.Event()
-        self.on_arrival = has_arrived.set
+        self.on_readable = has_arrived.set
         arguments = (self._serve,)
         run = contextvars.copy_context().run
         threading.Thread(target=run, args=arguments, name="map-reduce-input", daemon=True).start()
@@ -84,7 +84,7 @@ class ThreadedInput(LoopInput):
             with self._lock:
                 self._is_requested = False
                 self._has_ended = not has_more
-                self._announce()
+                self._notify_readable()
 
     def _fetch(self, size: int) -> bool:
         """Read up to ``size`` items. Return False at the end of the input."""
@@ -99,12 +99,12 @@ class ThreadedInput(LoopInput):
                 next_sample += meter.stride
             with self._lock:
                 self._buffer.append(item)
-                self._announce()
+                self._notify_readable()
             if self._is_closed or meter.size_bytes > READ_BYTES_MAX or has_snapshot(item):
                 return True
         return len(items) == size
 
-    def _announce(self) -> None:
+    def _notify_readable(self) -> None:
         if self.is_awaited:
             self.is_awaited = False
-            self.on_arrival()
+            self.on_readable()

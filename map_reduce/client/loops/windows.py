@@ -180,7 +180,7 @@ class WindowLoop:
         """Yield the results. An exception from the input is raised after the earlier results."""
         began_s = time.monotonic()
         ended_s = -math.inf
-        chunks = self._cut(iterables, items_per_chunk)
+        chunks = self._split_into_chunks(iterables, items_per_chunk)
         bar = new_bar()
         with bar:
             while window := self._read_window(chunks, time.monotonic() - began_s):
@@ -192,7 +192,7 @@ class WindowLoop:
             raise self._input_error
         bar.summarize_all(is_done=True)
 
-    def _cut(
+    def _split_into_chunks(
         self, iterables: Sequence[Iterable[Any]], items_per_chunk: int
     ) -> Iterator[InlineItems]:
         sources = (

@@ -39,7 +39,7 @@ from map_reduce.messages import (
 )
 from map_reduce.session.cluster import Session
 
-PLACE_DIGITS = 8
+SEED_PATH_DIGITS = 8
 
 NOTHING_REUSED = "nothing is reused"
 
@@ -339,7 +339,7 @@ class PipelineCache:
 
 
 def _with_numbers(content: SplitContent, code: FeedCode) -> SplitContent:
-    return content._replace(place=derive_key(content.place, *code.numbers)[:PLACE_DIGITS])
+    return content._replace(place=derive_key(content.place, *code.numbers)[:SEED_PATH_DIGITS])
 
 
 def _by_source(split_input: SplitInput) -> list[SourceSplits]:

@@ -297,7 +297,7 @@ class PipelineHandle(JobControl, Generic[T]):
                     status = self._monitor.wait_for_update(
                         start_s, timeout_s, bar, position=position
                     )
-                bar.make_room()
+                bar.erase()
                 # Still yield the parts that were ready before a failure. _await_items() below
                 # raises the error.
                 if status.failure is not None:

@@ -122,7 +122,7 @@ class ProgressBar:
 
             print_line(RunSummary.of(job, time_s, rows).describe(noun, is_done=job.failure is None))
 
-    def make_room(self) -> None:
+    def erase(self) -> None:
         """Erase the bar from the terminal until the next redraw, so that the script can print."""
         if self._line:
             with self._bar.get_lock():

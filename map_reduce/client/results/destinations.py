@@ -9,7 +9,7 @@ from typing import Any
 
 from map_reduce.client.inputs.discovery.listing import encode_storage_options, local_path
 from map_reduce.client.results.folder import FolderDestination
-from map_reduce.client.results.publishing import Destination, SavePlace
+from map_reduce.client.results.publishing import Destination, SaveLocation
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.errors import InputError, OutputError
 from map_reduce.readers.storage.local import explain_broken_url, is_address
@@ -43,7 +43,7 @@ def open_destination(
 
 def open_location(
     folder: str | os.PathLike[str], storage_options: Mapping[str, Any] | None, options: SaveOptions
-) -> SavePlace:
+) -> SaveLocation:
     """Return the location that a save writes to. It can be checked before the format is known."""
     name = os.fspath(folder)
     if broken := explain_broken_url(name):
@@ -80,7 +80,7 @@ def locate_folder(folder: str | os.PathLike[str]) -> str:
     return path.rstrip("/") if is_address(path) else real_path(path)
 
 
-def _open_local(path: Path, options: SaveOptions) -> SavePlace:
+def _open_local(path: Path, options: SaveOptions) -> SaveLocation:
     if not options.single_file:
         return FolderDestination(path, options.mode)
     # Imported lazily, because few runs save a single file.

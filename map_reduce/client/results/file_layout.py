@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from map_reduce.client.results import file_merging
-from map_reduce.client.results.publishing import PART, Destination, SavePlace
+from map_reduce.client.results.publishing import PART, Destination, SaveLocation
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.client.results.small_files import TaskFile, choose_joins, group_by_source
 from map_reduce.client.results.staged_files import Outlines, ReachableFile
@@ -36,7 +36,7 @@ PendingFiles = list[tuple[str, Path]]
 class ArrangingDestination:
     """A :class:`Destination` that merges, adapts and numbers files before it publishes them."""
 
-    def __init__(self, place: SavePlace, format: str, options: SaveOptions) -> None:
+    def __init__(self, place: SaveLocation, format: str, options: SaveOptions) -> None:
         self._location = place
         self._format = format
         self._options = options
@@ -54,7 +54,7 @@ class ArrangingDestination:
     ) -> ArrangingDestination:
         """Return a destination that merges small files, within the tasks' own file size limits."""
         if not isinstance(destination, ArrangingDestination):
-            destination = cls(cast("SavePlace", destination), format, SaveOptions())
+            destination = cls(cast("SaveLocation", destination), format, SaveOptions())
         destination._limits = limits
         return destination
 

@@ -26,7 +26,7 @@ from map_reduce.writers.compressors import make_compressor
 from map_reduce.writers.csv_results import FileColumns
 from map_reduce.writers.formats import look_up_format, split_format
 
-PIECE_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 
 
 def join_files(
@@ -60,7 +60,7 @@ def join_files(
                 source = unpack(file, packing)
                 if has_header and path != splits[0][0]:
                     read_raw_row(source)
-                while len(chunk := chunk + source.read(PIECE_BYTES - len(chunk))) == PIECE_BYTES:
+                while len(chunk := chunk + source.read(CHUNK_BYTES - len(chunk))) == CHUNK_BYTES:
                     yield chunk
                     chunk = b""
             on_read(path)

@@ -19,7 +19,7 @@ from map_reduce.client.inputs.discovery.saved_folders import (
     parse_manifest,
 )
 from map_reduce.client.results import save_markers
-from map_reduce.client.results.publishing import PART, SavePlace, path_is_file_error
+from map_reduce.client.results.publishing import PART, SaveLocation, path_is_file_error
 from map_reduce.errors import OutputError
 from map_reduce.readers.detection.names import is_system_file
 from map_reduce.system.files import (
@@ -79,7 +79,7 @@ class DiskManifest:
         self._file.close()
 
 
-class FolderDestination(SavePlace):
+class FolderDestination(SaveLocation):
     """A destination folder on the local machine, which is created if it does not exist."""
 
     def __init__(self, path: Path, mode: str = "error") -> None:

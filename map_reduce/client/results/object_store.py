@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from map_reduce.client.inputs.discovery.saved_folders import STAGING
 from map_reduce.client.results import save_markers
-from map_reduce.client.results.publishing import SavePlace, path_is_file_error
+from map_reduce.client.results.publishing import SaveLocation, path_is_file_error
 from map_reduce.client.results.single_file import check_replaceable, path_is_folder_error
 from map_reduce.client.results.store_manifest import HEARTBEAT, StoreManifest, contested
 from map_reduce.errors import InputError, OutputError
@@ -39,7 +39,7 @@ _PARTITIONS = re.compile(r"^([^/=]*=[^/]*/)*")
 """The partition folders at the start of a name, such as ``year=2026/month=1/``."""
 
 
-class StoreDestination(SavePlace):
+class StoreDestination(SaveLocation):
     """A destination folder in a remote store. Uploads are invisible until they are published."""
 
     _manifest: StoreManifest
@@ -98,7 +98,7 @@ class StoreDestination(SavePlace):
     ) -> None:
         """Start uploading the file in the background."""
         self._uploads[name] = self._threads.submit(
-            self._store.repeat, partial(self._upload, name, staged)
+            self._store.call_with_retries, partial(self._upload, name, staged)
         )
 
     def _open(self) -> Path:
@@ -200,7 +200,7 @@ class StoreDestination(SavePlace):
             # s3fs commits an empty file with a plain write, which a save that takes over the folder
             # cannot abort. The write must be conditional, or it could truncate one of that save's
             # files.
-            self._store.repeat(file.discard)
+            self._store.call_with_retries(file.discard)
             create = partial(
                 self._store.call, "touch", self._key(name), Metadata=save_markers.METADATA
             )
@@ -208,7 +208,7 @@ class StoreDestination(SavePlace):
             with contextlib.suppress(FileExistsError):
                 conditional_writes.send_if(create, IfNoneMatch="*")
         else:
-            self._store.repeat(file.commit)
+            self._store.call_with_retries(file.commit)
         del self._uploads[name]
 
     def _check_not_stopped(self) -> None:
@@ -241,7 +241,9 @@ class StoreDestination(SavePlace):
         has_partitions = any("=" in info["name"].removeprefix(path) for info in entries)
         if has_partitions and not folder and self._address.partition("://")[0] in OBJECT_STORES:
             found = self._store.call("find", path, detail=True, seconds=timeouts.LIST_S_MAX)
-            is_recursive = not self._store.repeat(partial(self._store.can_omit_keys, path, found))
+            is_recursive = not self._store.call_with_retries(
+                partial(self._store.can_omit_keys, path, found)
+            )
             if is_recursive:
                 entries = [info for key, info in found.items() if key != path]
         stamps: dict[str, str] = {}
@@ -308,7 +310,7 @@ class StoreFile(StoreDestination):
         def commit(mode: str = "wb") -> None:
             # With mode "xb", s3fs makes the write conditional on the object not existing.
             file.mode = mode
-            self._store.repeat(file.commit)
+            self._store.call_with_retries(file.commit)
 
         with self._translating_errors():
             [upload] = self._uploads.values()

@@ -100,7 +100,7 @@ class Manifest(Protocol):
         """Release the manifest, so that another save can take it over unless it was deleted."""
 
 
-class SavePlace(Destination):
+class SaveLocation(Destination):
     """A :class:`Destination` on a disk or in a store, which might contain an earlier save's files.
 
     Attributes:
@@ -125,7 +125,7 @@ class SavePlace(Destination):
             else:
                 self._find_earlier(names)
 
-    def __enter__(self) -> SavePlace:
+    def __enter__(self) -> SaveLocation:
         self.check()
         self.start()
         return self

@@ -146,6 +146,8 @@ class StoreManifest:
         while not self._closed.wait(HEARTBEAT_S):
             try:
                 self.check_held()
-                self._store.ask("pipe_file", f"{self._folder}/{HEARTBEAT}", os.urandom(8)).wait()
+                self._store.start_request(
+                    "pipe_file", f"{self._folder}/{HEARTBEAT}", os.urandom(8)
+                ).wait()
             except Exception as error:  # noqa: BLE001  the next heartbeat might succeed
                 log.info("a heartbeat of a save has failed: %s", type(error).__name__)

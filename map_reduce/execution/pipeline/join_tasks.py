@@ -88,7 +88,7 @@ class BroadcastJoin:
         def watched(item: Any) -> Any:
             nonlocal unreported
             if (key := get_key(item)) in unreported:
-                key_type_warnings.tell(
+                key_type_warnings.issue_warnings(
                     key_type_warnings.describe_empty_match(key, self._key, where)
                 )
                 unreported = set()
@@ -100,7 +100,7 @@ class BroadcastJoin:
         order = 1 if operation.is_left else -1
         lefts, rights = (seen, self._some_keys)[::order]
         keys = (unwrap_key(operation.key), self._key)[::order]
-        key_type_warnings.tell(
+        key_type_warnings.issue_warnings(
             key_type_warnings.check_join_keys(lefts, rights, keys, operation.label.text)
         )
 
@@ -134,12 +134,12 @@ class ShuffledJoin:
         unpackers: tuple[Any, Any] = left, right
         output = self._output
         how = output.how
-        key_type_warnings.tell(self._warnings)
+        key_type_warnings.issue_warnings(self._warnings)
 
         def join(key: Any, values: list[Any]) -> Iterable[Any]:
             # If the first and the last tag differ, the group has items from both sides.
             if has_empty_cell(key) and values[0][0] != values[-1][0]:
-                key_type_warnings.tell(
+                key_type_warnings.issue_warnings(
                     key_type_warnings.describe_empty_match(key, self._key, output.label.text)
                 )
             return joins.join_group(how, unpackers, key, values)

@@ -323,7 +323,7 @@ class _StageProgram:
             bounds = partial(
                 self._get_cached, 0, partial(sorting.find_bounds, sample, task.partitions)
             )
-            key_type_warnings.tell(
+            key_type_warnings.issue_warnings(
                 self._get_cached("warnings", partial(self._check_sort, output, sample))
             )
         return LoadedFunctions(mapper, reduce, None, sorts=True, bounds=bounds)
@@ -427,7 +427,7 @@ class _StageProgram:
             )
 
         def end() -> fusion.ItemPairs:
-            key_type_warnings.tell(keys.check())
+            key_type_warnings.issue_warnings(keys.check())
             return fused.end()
 
         return fused._replace(many=many, end=end)

@@ -319,7 +319,7 @@ class _RemoteStagingFolder:
 
         files = self._store.files
         key = f"{self._store.path}/{name}"
-        self._store.repeat(
+        self._store.call_with_retries(
             lambda: uploads.upload(files, path, key, running_task().keep_alive).commit()
         )
         try:
@@ -333,4 +333,4 @@ class _RemoteStagingFolder:
 
     def _get_owner(self, name: str) -> Any:
         """Return a file's owner, or None if the storage system has no owners."""
-        return self._store.ask("info", f"{self._store.path}/{name}").wait().get("owner")
+        return self._store.start_request("info", f"{self._store.path}/{name}").wait().get("owner")

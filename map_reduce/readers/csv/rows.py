@@ -83,9 +83,9 @@ class CsvRows(RecordKind):
     def __init__(self, rows: Rows) -> None:
         super().__init__(rows)
         # Escaped quotes must be converted from the start of the file, which prevents splitting.
-        self.is_cut = not rows.escape
+        self.is_splittable = not rows.escape
 
-    def begin(
+    def detect_layout(
         self, first: bytes, format: TextFormat, start: int, path: str
     ) -> tuple[TextFormat, int, int]:
         if format.rows.guesses_encoding and format.encoding != WINDOWS:
@@ -95,7 +95,7 @@ class CsvRows(RecordKind):
             format = guess_encoding(b"" if start else sample, format)
         return detect_header(first, format, start, path)
 
-    def unwrapped(
+    def unwrap_container(
         self, lines: Lines, chunks: Iterable[ChunkWithProgress]
     ) -> tuple[TextFormat, Iterable[ChunkWithProgress]]:
         if not (self.rows.escape and self.rows.quoted):

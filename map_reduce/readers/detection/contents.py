@@ -124,7 +124,7 @@ class DetectedRows(RecordKind):
         super().__init__(rows)
         self._create_kind = create_kind
 
-    def begin(
+    def detect_layout(
         self, first: bytes, format: TextFormat, start: int, path: str
     ) -> tuple[TextFormat, int, int]:
         detected = format_of_text(first[start:].decode(format.encoding, "replace"), path)
@@ -134,4 +134,4 @@ class DetectedRows(RecordKind):
             is_default = (format.encoding, format.errors, start) == ("utf-8", "strict", 0)
             rows = replace(rows, guesses_title=True, guesses_encoding=is_default)
         format = replace(format, rows=rows)
-        return self._create_kind(rows).begin(first, format, start, path)
+        return self._create_kind(rows).detect_layout(first, format, start, path)

@@ -74,10 +74,10 @@ class Workbook(RecordKind):
 
     unit = "row"
     is_text = False
-    is_cut = False
+    is_splittable = False
     is_packed = True
 
-    def unwrapped(
+    def unwrap_container(
         self, lines: Lines, chunks: Iterable[ChunkWithProgress]
     ) -> tuple[TextFormat, Iterable[ChunkWithProgress]]:
         all_chunks = [*chunks]

@@ -148,7 +148,7 @@ def _create_parser() -> tuple[expat.XMLParserType, list[Element]]:
         completed.append((opened[-1][0], name, attributes, "".join(text)))
         text.clear()
 
-    def refuse_doctype(*_: object) -> None:
+    def reject_doctype(*_: object) -> None:
         # A DOCTYPE could declare entities that expand to a huge amount of text.
         raise ValueError("its XML has a DOCTYPE")
 
@@ -157,5 +157,5 @@ def _create_parser() -> tuple[expat.XMLParserType, list[Element]]:
     parser.StartElementHandler = start
     parser.EndElementHandler = end
     parser.CharacterDataHandler = text.append
-    parser.StartDoctypeDeclHandler = refuse_doctype
+    parser.StartDoctypeDeclHandler = reject_doctype
     return parser, completed

@@ -39,7 +39,7 @@ _DECODING_ERRORS = (msgspec.DecodeError, ValueError, RecursionError)
 class JsonLine(RecordKind):
     """The reader for JSON Lines, which parses one value from each non-empty line."""
 
-    def begin(
+    def detect_layout(
         self, first: bytes, format: TextFormat, start: int, path: str
     ) -> tuple[TextFormat, int, int]:
         text = first[start:].decode(format.encoding, "replace")
@@ -91,10 +91,10 @@ class JsonItem(JsonLine):
 class ArrayItems(JsonItem):
     """The reader for a JSON array's items, or for JSON values that are not one per line."""
 
-    is_cut = False
+    is_splittable = False
     is_scanned = True
 
-    def unwrapped(
+    def unwrap_container(
         self, lines: Lines, chunks: Iterable[ChunkWithProgress]
     ) -> tuple[TextFormat, Iterable[ChunkWithProgress]]:
         # Imported lazily, because few jobs read JSON arrays.

@@ -32,7 +32,7 @@ class PendingRequest(Generic[T]):
     """An in-flight request to a remote store, whose response can be awaited.
 
     Args:
-        seconds: the response timeout. The default is ``timeouts.ANSWER_S_MAX``.
+        seconds: the response timeout. The default is ``timeouts.RESPONSE_S_MAX``.
         progress: a function whose value is checked when the timeout expires. If the value has
             changed, the timeout restarts.
     """
@@ -42,7 +42,7 @@ class PendingRequest(Generic[T]):
     ) -> None:
         self.cancel = future.cancel
         self._future = future
-        self._seconds = seconds or timeouts.ANSWER_S_MAX
+        self._seconds = seconds or timeouts.RESPONSE_S_MAX
         self._progress = progress
         self._seen = progress()
         self._until_s = time.monotonic() + self._seconds
@@ -117,12 +117,12 @@ def connect_file_system(scheme: str, encoded: bytes) -> Any:
     """Create an fsspec file system from JSON-encoded options, and apply our timeouts."""
     options = msgspec.json.decode(encoded)
     if scheme in SCHEMES:
-        return open_file_system(scheme, options, (timeouts.CONNECT_S_MAX, timeouts.ANSWER_S_MAX))
+        return open_file_system(scheme, options, (timeouts.CONNECT_S_MAX, timeouts.RESPONSE_S_MAX))
     if scheme in WEB_SCHEMES:
         import aiohttp
 
         timeout = aiohttp.ClientTimeout(
-            None, sock_connect=timeouts.CONNECT_S_MAX, sock_read=timeouts.ANSWER_S_MAX
+            None, sock_connect=timeouts.CONNECT_S_MAX, sock_read=timeouts.RESPONSE_S_MAX
         )
         user_kwargs = options.get("client_kwargs", {})
         # Pass headers per request, because session headers would also be sent to redirect targets.

@@ -66,7 +66,7 @@ class RemoteStore:
         self.retries_itself = self._has_coroutines = getattr(self.files, "async_impl", False)
         self._connections = connections
 
-    def ask(
+    def start_request(
         self,
         method: str,
         *args: Any,
@@ -110,13 +110,15 @@ class RemoteStore:
             check(response)
             return response
 
-        return self.repeat(attempt, address, is_read=True)
+        return self.call_with_retries(attempt, address, is_read=True)
 
     def call(self, method: str, *args: Any, **keywords: Any) -> Any:
-        """Call a file system method, with the retries and errors of :meth:`repeat`."""
-        return self.repeat(lambda: self.ask(method, *args, **keywords).wait())
+        """Call a file system method, with the retries and errors of :meth:`call_with_retries`."""
+        return self.call_with_retries(lambda: self.start_request(method, *args, **keywords).wait())
 
-    def repeat(self, attempt: Callable[[], T], address: str = "", *, is_read: bool = False) -> T:
+    def call_with_retries(
+        self, attempt: Callable[[], T], address: str = "", *, is_read: bool = False
+    ) -> T:
         """Call a function that sends requests, and retry it on transient errors.
 
         Raises the last error unchanged, which can contain credentials. If ``is_read`` is set,
@@ -174,12 +176,12 @@ class RemoteStore:
             # This file system supports glob patterns, but cannot list folders.
             method, folder = "glob", self.path
         entries = self.retry(
-            lambda: self.ask(
+            lambda: self.start_request(
                 method, folder or "/", detail=True, seconds=timeouts.LIST_S_MAX, **keywords
             ),
             address=address,
         )
-        if method == "find" and self.repeat(
+        if method == "find" and self.call_with_retries(
             lambda: self.can_omit_keys(folder, entries), address, is_read=True
         ):
             return self.listing(folder, address=address)
@@ -188,13 +190,13 @@ class RemoteStore:
     def can_omit_keys(self, folder: str, keys: Iterable[str]) -> bool:
         """Return whether the ``keys`` from a recursive folder listing might be incomplete.
 
-        Call this method through :meth:`repeat`.
+        Call this method through :meth:`call_with_retries`.
         """
         return False
 
     def is_folder(self, path: str) -> bool:
         """Return whether there are files below a path. Raises the same errors as :meth:`retry`."""
-        info = self.retry(lambda: self.ask("info", path))
+        info = self.retry(lambda: self.start_request("info", path))
         if info["type"] == "directory" or self._scheme not in OBJECT_STORES:
             return bool(info["type"] == "directory")
         return any(entry["name"].startswith(f"{path}/") for entry in self.listing(path, prefix=""))
@@ -222,13 +224,15 @@ class RemoteStore:
 
     def head(self, size: int) -> bytes:
         """Return the file's first ``size`` bytes. Raises the same errors as :meth:`retry`."""
-        data: bytes = self.retry(lambda: self.ask("cat_file", self.path, start=0, end=size))
+        data: bytes = self.retry(
+            lambda: self.start_request("cat_file", self.path, start=0, end=size)
+        )
         return data
 
     def stat(self) -> StoredFile | None:
         """Return the metadata of the file at this exact URL, or None if it does not exist."""
         try:
-            info = self.retry(lambda: self.ask(self._info_method, self.path))
+            info = self.retry(lambda: self.start_request(self._info_method, self.path))
         except InputMissingError:
             return None
         if info["type"] == "directory":
@@ -240,7 +244,7 @@ class RemoteStore:
         # Create the file first, because its size serves as the progress indicator.
         open(path, "wb").close()
         size = functools.partial(os.path.getsize, path)
-        self.retry(lambda: self.ask("get_file", self.path, path, progress=size))
+        self.retry(lambda: self.start_request("get_file", self.path, path, progress=size))
         status = self.stat()
         return status.encodings if status else ()
 
@@ -248,7 +252,7 @@ class RemoteStore:
         return any(sign in self.path for sign in "*?[")
 
     def range(self, start: int, end: int, split: FileText) -> PendingRequest[bytes]:
-        return self.ask("cat_file", self.path, start=start, end=end)
+        return self.start_request("cat_file", self.path, start=start, end=end)
 
     def check_ranges(self, split: FileText) -> StoredFile | None:
         """Confirm that the ranges read so far came from the split's file. See :meth:`check`."""
@@ -295,11 +299,14 @@ class S3Store(RemoteStore):
             return False
         bucket, subfolder, _ = self.files.split_path(nested.rpartition("/")[0])
         try:
-            self.ask("call_s3", "head_object", Bucket=bucket, Key=subfolder).wait()
+            self.start_request("call_s3", "head_object", Bucket=bucket, Key=subfolder).wait()
         except (FileNotFoundError, PermissionError):
             return False
         try:
-            return "Status" in self.ask("call_s3", "get_bucket_versioning", Bucket=bucket).wait()
+            return (
+                "Status"
+                in self.start_request("call_s3", "get_bucket_versioning", Bucket=bucket).wait()
+            )
         except OSError:
             # Fall back to listing each subfolder, which is correct in any bucket.
             return True

@@ -37,7 +37,7 @@ _REASON = re.compile(r"\[Errno -?\d+\] [^'\")]+")
 def describe_store_error(error: BaseException, storage: Storage, address: str = "") -> str:
     """Return the message of a store's error, with secrets redacted."""
     if is_timeout(error):
-        return f"no answer within {timeouts.ANSWER_S_MAX:g} s"
+        return f"no answer within {timeouts.RESPONSE_S_MAX:g} s"
     if type(error).__name__ == "TooManyRedirects":
         return "too many redirects"
     text = " ".join(plain_message(error).split()) or type(error).__name__

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-ANSWER_S_MAX = 60.0
+RESPONSE_S_MAX = 60.0
 """Timeout for the response to one request, regardless of the client library's own timeouts.
 
 A whole-file download must make some progress within this time.

@@ -1,7 +1,7 @@
 """Stages files in a remote store, where they stay invisible until they are committed.
 
 All functions propagate the exceptions of the store's library. After an error, a file can be staged
-again (``RemoteStore.repeat``).
+again (``RemoteStore.call_with_retries``).
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from map_reduce.readers.storage import conditional_writes, hdfs
 from map_reduce.readers.storage.s3 import S3Mixin
 from map_reduce.readers.storage.store import RemoteStore
 
-PIECE_BYTES = 8 << 20
+CHUNK_BYTES = 8 << 20
 
-PIECES_MAX = 9_000
+CHUNKS_MAX = 9_000
 """Maximum number of parts per upload. S3 allows slightly more, and GCS has no limit."""
 
 COPY_PART_BYTES = 512 << 20
@@ -37,7 +37,7 @@ def upload(
     files: Any, path: Path, key: str, on_part: Callable[[], object], **options: Any
 ) -> PendingFile:
     """Stage the upload of a file. ``on_part`` runs before each part, and can raise to abort."""
-    size = max(PIECE_BYTES, -(-path.stat().st_size // PIECES_MAX))
+    size = max(CHUNK_BYTES, -(-path.stat().st_size // CHUNKS_MAX))
     file = files.open(key, "wb", block_size=size, autocommit=False, **options)
     # Remove the file from fsspec's transaction, because the caller commits it.
     files.transaction.files.remove(file)

@@ -78,7 +78,7 @@ class TableRows(RecordKind):
         by_group = groupby(starts, lambda start: bisect(table.places, start[0]))
         return [next(same) for _, same in by_group] if merges else starts
 
-    def pieces(
+    def read_frames(
         self,
         file: OpenFile | RangeSource,
         split: FileText,

@@ -33,7 +33,7 @@ class SeparatedRecords(RecordKind):
     def initial_format(self, format: TextFormat) -> TextFormat:
         return msgspec.structs.replace(format, line_end=self.rows.separator)
 
-    def begin(
+    def detect_layout(
         self, first: bytes, format: TextFormat, start: int, path: str
     ) -> tuple[TextFormat, int, int]:
         if not has_unambiguous_line_end(format):
@@ -41,7 +41,7 @@ class SeparatedRecords(RecordKind):
                 f"in {format.encoding}, {format.line_end!r} can be part of a character, so it "
                 f"cannot separate records; save {path!r} in UTF-8, for example with iconv"
             )
-        return super().begin(first, format, start, path)
+        return super().detect_layout(first, format, start, path)
 
     def read(
         self, lines: Lines, chunks: Iterable[ChunkWithProgress], first_line: int

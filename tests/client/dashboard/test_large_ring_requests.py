@@ -85,7 +85,7 @@ def test_all_views_together_query_at_most_100_nodes_per_refresh(
 ) -> None:
     source = ClusterSource(access, "many nodes")
     for _ in range(3):
-        jobs, ring = source.answer("jobs"), source.answer("ring")
+        jobs, ring = source.get_data("jobs"), source.get_data("ring")
     assert jobs["nodes"] == len(ring["nodes"]) == 1000
     assert sum(node["known"] for node in ring["nodes"]) == QUERIED_MAX == nodes.asked[GetNode]
     assert nodes.asked[FindSuccessor] < 100  # one walk round the ring
@@ -97,7 +97,7 @@ def test_repeated_refreshes_eventually_query_every_node(
     monkeypatch.setattr(sources, "REFRESH_S", 0.0)
     source = ClusterSource(access, "many nodes")
     for _ in range(10):
-        ring = source.answer("ring")
+        ring = source.get_data("ring")
     assert all(node["known"] for node in ring["nodes"])
     assert nodes.asked[GetNode] == 1000
 
@@ -106,9 +106,9 @@ def test_task_output_is_fetched_from_100_nodes_per_request(
     nodes: ManyNodes, access: Session
 ) -> None:
     source = ClusterSource(access, "many nodes")
-    assert len(source.answer(f"prints/{JOB}")["lines"]) == QUERIED_MAX == nodes.asked[GetOutput]
+    assert len(source.get_data(f"prints/{JOB}")["lines"]) == QUERIED_MAX == nodes.asked[GetOutput]
     for _ in range(9):
-        response = source.answer(f"prints/{JOB}")
+        response = source.get_data(f"prints/{JOB}")
     texts = [text for _, _, text in response["lines"]]
     assert texts == [f"node:{port}" for port in range(501, 1001)]  # the latest, in order of time
     assert response["before"] == 500

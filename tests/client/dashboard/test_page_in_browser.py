@@ -282,10 +282,10 @@ class Changed:
         self.source, self.values = source, values
         self.is_down = False
 
-    def answer(self, question: str) -> Any:
+    def get_data(self, question: str) -> Any:
         if self.is_down:
             raise ClusterError("no node answers")
-        return {**self.source.answer(question), **self.values}
+        return {**self.source.get_data(question), **self.values}
 
 
 def test_every_view_shows_cluster_problems_and_marks_stale_data(browser: Any, script: Any) -> None:
@@ -317,7 +317,7 @@ class ManyNodes:
         generated = (Member(Address(f"10.0.0.{number}", 9000), 1) for number in range(count))
         self.members = sorted(generated, key=lambda member: member.identifier)
 
-    def answer(self, question: str) -> Any:
+    def get_data(self, question: str) -> Any:
         silent = {self.members[0]: f"{self.members[0]} does not answer"}
         return {**large_ring_view(self.members, {}, silent, 5), "where": question}
 
@@ -325,7 +325,7 @@ class ManyNodes:
 class WarningNode(ManyNodes):
     """Answers the page with a ring whose second node has logged a warning."""
 
-    def answer(self, question: str) -> Any:
+    def get_data(self, question: str) -> Any:
         log = ((1e9, "the disk <b>is</b> slow"),)
         node = NodeStatus(self.members[1], 1, 2, 0, 0, 0, (), None, (), "3", "1", log=log)
         return {**large_ring_view(self.members, {node.member: node}, {}, 5), "where": question}

@@ -35,7 +35,7 @@ class FakeJobs:
             raise self.error
         self.cancelled.append(job_id)
 
-    def answer(self, question: str) -> Any:
+    def get_data(self, question: str) -> Any:
         if question != "jobs":
             raise KeyError(question)
         self.asked += 1
@@ -274,9 +274,9 @@ def test_expensive_responses_are_cached_longer() -> None:
     clock = [0.0]
 
     class SlowJobs(FakeJobs):
-        def answer(self, question: str) -> Any:
+        def get_data(self, question: str) -> Any:
             clock[0] += 0.1
-            return super().answer(question)
+            return super().get_data(question)
 
     jobs = SlowJobs()
     answers = ResponseCache(jobs, lambda: clock[0], lambda: clock[0])

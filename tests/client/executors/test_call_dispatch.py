@@ -109,7 +109,7 @@ class Pool:
 def pool(monkeypatch):
     pool = Pool()
     monkeypatch.setattr(dispatch, "LoopRun", lambda *_, **__: FakeRun(pool.is_open, pool.batches))
-    monkeypatch.setattr(dispatch.BatchPacer, "size", lambda *_: 1000)
+    monkeypatch.setattr(dispatch.LoopBatchSizer, "size", lambda *_: 1000)
     yield pool
     pool.open()
     pool.dispatcher.close()

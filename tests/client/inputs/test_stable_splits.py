@@ -360,8 +360,8 @@ def test_metadata_cache_evicts_oldest_entries(tmp_path, monkeypatch):
     monkeypatch.setattr(metadata_cache, "MEMO_BYTES_MAX", 100_000)
     keys = [b"%d" % number for number in range(2000)]
     for start in range(0, 2000, 50):
-        metadata_cache.remember(dict.fromkeys(keys[start : start + 50], bytes(500)))
-    assert [*metadata_cache.recall([keys[0], keys[-1]])] == [keys[-1]]
+        metadata_cache.store_metadata(dict.fromkeys(keys[start : start + 50], bytes(500)))
+    assert [*metadata_cache.load_metadata([keys[0], keys[-1]])] == [keys[-1]]
     assert (tmp_path / "cache/files/memo.sqlite").stat().st_size < 200_000
 
 

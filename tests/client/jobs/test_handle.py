@@ -63,7 +63,7 @@ def make_job(clock: Clock, replies: Iterator[Any]) -> JobHandle:
         entries=(Address("127.0.0.1", 9),),
         check_usable=lambda: None,
         hold_s_max=lambda waited_s: HOLD_S_MAX,
-        follow_members=lambda: None,
+        refresh_members_if_stale=lambda: None,
         peers=SimpleNamespace(silences=0, overdue_at_s=-math.inf),
         last_members=(),
         flags="",

@@ -72,7 +72,7 @@ def session(request, nodes):
         cluster_id="",
         closers=[],
     )
-    made.follow_members = lambda: None
+    made.refresh_members_if_stale = lambda: None
     yield made
     made.close()
 

@@ -58,7 +58,7 @@ def is_cut_off(monkeypatch):
         return send(link, message)
 
     monkeypatch.setattr(node_links.RemoteLink, "_send", send_when_connected)
-    monkeypatch.setattr(node_links.Attendance, "renew", lambda attendance: True)
+    monkeypatch.setattr(node_links.LivenessRequest, "renew", lambda attendance: True)
     monkeypatch.setattr(node_links, "HOLD_S", 0.05)
     yield event
     event.clear()

@@ -1,15 +1,15 @@
-"""How ``BatchPacer`` shares the items of a map among the slots."""
+"""How ``LoopBatchSizer`` shares the items of a map among the slots."""
 
 import pytest
 
-from map_reduce.client.loops.batch_sizing import BatchPacer
+from map_reduce.client.loops.batch_sizing import LoopBatchSizer
 from map_reduce.scheduling.loops.ledger import ItemOutcomes
 
 
 def pace(item_s):
-    pacer = BatchPacer()
-    pacer.record_outcomes(ItemOutcomes(0, 100, b"", 100 * item_s, [], []))
-    return pacer
+    sizer = LoopBatchSizer()
+    sizer.record_outcomes(ItemOutcomes(0, 100, b"", 100 * item_s, [], []))
+    return sizer
 
 
 @pytest.mark.parametrize("slots", [1, 2, 32])
@@ -29,6 +29,6 @@ def test_long_map_reserves_half_its_items_for_load_balancing():
     assert pace(0.001).share(400, 2) == 100
 
 
-@pytest.mark.parametrize("pacer", [BatchPacer(), pace(1.0)], ids=["unknown", "slow"])
-def test_potentially_slow_items_get_one_slot_each(pacer):
-    assert pacer.share(16, 32) == 1
+@pytest.mark.parametrize("sizer", [LoopBatchSizer(), pace(1.0)], ids=["unknown", "slow"])
+def test_potentially_slow_items_get_one_slot_each(sizer):
+    assert sizer.share(16, 32) == 1

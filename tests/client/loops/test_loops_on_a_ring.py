@@ -168,10 +168,10 @@ def impatient(monkeypatch):
 def test_each_result_is_yielded_once_if_nodes_are_killed_and_paused(
     cluster, gate, impatient, monkeypatch
 ):
-    lost, lose = set(), driver.LoopDriver._lose
+    lost, lose = set(), driver.LoopDriver._drop_link
     monkeypatch.setattr(
         driver.LoopDriver,
-        "_lose",
+        "_drop_link",
         lambda self, link, why: lost.add(link.member.address) or lose(self, link, why),
     )
 

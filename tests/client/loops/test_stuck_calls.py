@@ -21,7 +21,7 @@ def submit_batch(monkeypatch):
 
     def submit(executor, function):
         dispatcher = executor._dispatcher
-        monkeypatch.setattr(dispatch.BatchPacer, "size", lambda *_: CALLS)
+        monkeypatch.setattr(dispatch.LoopBatchSizer, "size", lambda *_: CALLS)
         monkeypatch.setattr(dispatch, "BATCHES_PER_SLOT", 1)
         with monkeypatch.context() as closed:
             closed.setattr(dispatcher, "_has_capacity", lambda: False)

@@ -32,7 +32,7 @@ def test_slow_input_read_stops_after_current_item(monkeypatch):
         for number in range(10_000):
             if number == 1000:
                 monkeypatch.setattr(feeder, "READ_S_MAX", -1.0)
-            items.hurry()
+            items.interrupt_slow_read()
             yield number
 
     monkeypatch.setattr(feeder, "READ_S_MAX", 600.0)

@@ -78,7 +78,7 @@ def test_large_files_are_merged_only_if_they_can_be_concatenated(tmp_path, monke
 
 
 def test_single_gzip_file_is_one_stream_regardless_of_task_division(tmp_path, monkeypatch):
-    monkeypatch.setattr(file_merging, "PIECE_BYTES", 20_000)
+    monkeypatch.setattr(file_merging, "CHUNK_BYTES", 20_000)
     [text] = save_in_parts(tmp_path / "text", "csv", 1500, single_file=True).values()
     [whole] = save_in_parts(tmp_path / "whole", "csv.gz", 1500, single_file=True).values()
     [divided] = save_in_parts(tmp_path / "divided", "csv.gz", 100, single_file=True).values()

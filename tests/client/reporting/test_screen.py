@@ -127,7 +127,7 @@ def test_input_with_a_length_prints_clean_lines(terminal):
 def test_notice_does_not_redraw_erased_bar(terminal):
     with terminal.attached(), ProgressBar("job", None) as bar:
         bar.show(Progress("map"))
-        bar.make_room()
+        bar.erase()
         print_line("notice")
         print("body")
         assert terminal.lines == ["notice", "body"]
@@ -136,7 +136,7 @@ def test_notice_does_not_redraw_erased_bar(terminal):
 def test_background_thread_does_not_restore_bar(terminal):
     with terminal.attached(), ProgressBar("job", None) as bar, ThreadPoolExecutor(1) as thread:
         bar.show(Progress("map"))
-        bar.make_room()
+        bar.erase()
         thread.submit(bar.restore).result()
         assert terminal.lines == []
         bar.restore()
@@ -146,7 +146,7 @@ def test_background_thread_does_not_restore_bar(terminal):
 def test_bar_is_not_restored_in_log_file(terminal):
     with redirect_stderr(io.StringIO()), ProgressBar("job", True) as bar:
         bar.show(Progress("map"))
-        bar.make_room()
+        bar.erase()
         written = sys.stderr.getvalue()
         bar.restore()
         assert sys.stderr.getvalue() == written

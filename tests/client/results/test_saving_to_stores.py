@@ -78,7 +78,7 @@ def test_by_function_writes_one_file_per_key(s3: S3Server) -> None:
 
 
 def test_large_files_use_multipart_upload(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(uploads, "PIECE_BYTES", 5 << 20)
+    monkeypatch.setattr(uploads, "CHUNK_BYTES", 5 << 20)
     [address] = saved(s3, [[[("a", "x" * (12 << 20))]]])
     assert s3.files.cat_file(address) == b"a\t" + b"x" * (12 << 20) + b"\n"
 

@@ -61,7 +61,7 @@ def test_all_health_views_show_same_problem_first(local_cluster, monkeypatch, ca
         assert [problem.description for problem in server.health().problems] == [expected]
         page = ClusterSource(server._session, "")
         for question in (f"job/{job.id}", "jobs", "ring"):
-            view = page.answer(question)
+            view = page.get_data(question)
             assert [problem["description"] for problem in view["health"]["problems"]] == [expected]
         assert all(node["disk"]["total"] and node["cpu"]["total"] for node in view["nodes"])
         statuses = {"ring": 5, "doctor": 5, "status": 0, "jobs": 0, f"show {job.id}": 0}
@@ -119,9 +119,9 @@ def test_all_health_views_explain_why_isolated_node_is_unavailable(
     with ServerInterface(address) as server:
         assert why in capsys.readouterr().err
         page = ClusterSource(server._session, "")
-        assert page.answer("ring")["health"]["problems"][0]["nodes"] == [address]
+        assert page.get_data("ring")["health"]["problems"][0]["nodes"] == [address]
         with pytest.raises(Unreachable, match=why):
-            page.answer("jobs")
+            page.get_data("jobs")
     for command in ("status", "jobs"):
         assert main([command, "--address", address]) == 1
         assert capsys.readouterr().err.startswith(f"map-reduce: {why}")

@@ -21,7 +21,7 @@ def inverse(number: int, item: int) -> list[tuple[int, float]]:
 
 
 def told(shown: ClusterSource, question: str) -> Any:
-    return json.loads(json.dumps(shown.answer(question), allow_nan=False))
+    return json.loads(json.dumps(shown.get_data(question), allow_nan=False))
 
 
 def test_healthy_ring_is_reported_as_complete(ring_of: Any) -> None:
@@ -59,13 +59,13 @@ def test_job_details_describe_successful_and_failed_jobs(server: ServerInterface
 
 def test_unknown_job_raises_job_lost_error(server: ServerInterface) -> None:
     with pytest.raises(JobLostError):
-        ClusterSource(server._session, "").answer(f"job/{'0' * 64}")
+        ClusterSource(server._session, "").get_data(f"job/{'0' * 64}")
 
 
 @pytest.mark.parametrize("question", ["", "job/", "job/../ring", "ring/1", f"job/{'g' * 64}"])
 def test_unknown_query_raises_key_error(server: ServerInterface, question: str) -> None:
     with pytest.raises(KeyError):
-        ClusterSource(server._session, "").answer(question)
+        ClusterSource(server._session, "").get_data(question)
 
 
 def test_job_stays_listed_after_results_are_released(server: ServerInterface) -> None:

@@ -113,7 +113,7 @@ def test_large_file_gives_same_records_whole_split_or_uploaded(
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
         monkeypatch.setattr(text_splits, name, path.stat().st_size // 3)
     splits = text_splits.plan_file_splits(source, 1).splits
-    assert len(splits) == (3 if sample.is_cut else 1)
+    assert len(splits) == (3 if sample.is_splittable else 1)
     assert records((split, None) for split in splits) == expected
     assert records(sent(source, tmp_path)) == expected
     assert sample_file_lines(source)[0].count > 0

@@ -190,7 +190,7 @@ class FileSplitPlanner:
         self._bytes_max = max(SPLIT_BYTES_MAX, split_bytes_for(job_bytes))
         self._local_bytes = _clamp(self._even_bytes, SPLIT_BYTES_MIN, self._bytes_max)
         # Each entry has a file's index in the input, its size, and its parts.
-        self._cut: list[tuple[int, int, list[FileText]]] = []
+        self._divided_files: list[tuple[int, int, list[FileText]]] = []
         self._unread: dict[int, UnreadFile] = {}
         stamps: dict[str, FileStamp] = {}
         for number, path in enumerate(files.paths):
@@ -198,12 +198,12 @@ class FileSplitPlanner:
                 if stamp is not None:
                     stamps[path] = msgspec.structs.replace(stamp, fingerprint=whole.fingerprint)
                 parts = self._divide_input(whole, file, number, is_local=stamp is not None)
-                self._cut.append((number, whole.end, parts))
+                self._divided_files.append((number, whole.end, parts))
         self.stamps = tuple(stamps.values())
 
     def parts(self) -> Iterator[FileText]:
         """Yield the parts of all files. Their lines have not been counted yet."""
-        return (part for *_, parts in self._cut for part in parts)
+        return (part for *_, parts in self._divided_files for part in parts)
 
     def plan(self, *, numbered: bool = True, count: LineCounter = count_nothing) -> FilePlan:
         """Count lines where necessary, group small files, and return the final splits.
@@ -211,11 +211,11 @@ class FileSplitPlanner:
         Args:
             numbered: whether line numbers are needed for plain text.
         """
-        uncounted = (parts for *_, parts in self._cut if _needs_count(parts, numbered))
+        uncounted = (parts for *_, parts in self._divided_files if _needs_count(parts, numbered))
         known = count([part for parts in uncounted for part in parts[:-1]])
         splits: list[FileText] = []
         total_bytes = 0
-        for number, size_bytes, parts in self._cut:
+        for number, size_bytes, parts in self._divided_files:
             with self._reading(number):
                 splits += (
                     _align_to_records(parts, known) if _needs_count(parts, numbered) else parts
@@ -232,7 +232,7 @@ class FileSplitPlanner:
         This reads all files completely. Returns None unless every file is local text that needs no
         decompression or conversion.
         """
-        firsts = {parts[0].path: parts[0] for *_, parts in self._cut if parts}
+        firsts = {parts[0].path: parts[0] for *_, parts in self._divided_files if parts}
         if self._files.stored or not all(map(_is_verbatim, firsts.values())):
             return None
         splits = []
@@ -261,7 +261,7 @@ class FileSplitPlanner:
         kind: Any = get_record_kind(self._files.format)
         remote_bytes = max(self._even_bytes, REMOTE_SPLIT_BYTES_MIN)
         part_count = round(whole.end / (self._local_bytes if is_local else remote_bytes))
-        if part_count <= 1 or not (kind.is_cut or kind.is_scanned):
+        if part_count <= 1 or not (kind.is_splittable or kind.is_scanned):
             return [whole] if whole.end or not kind.unit else []
         part_count = max(part_count, round(whole.end / self._bytes_max))
         processes = round(self._slots * whole.end / self._size_bytes)
@@ -330,7 +330,7 @@ def _divide_file(
     path = whole.path
     size = whole.end
     kind: Any = get_record_kind(whole.format)
-    if not (kind.is_cut or kind.is_scanned):
+    if not (kind.is_splittable or kind.is_scanned):
         return [whole]
     if kind.is_table:
         part_count = round(sum(shares) / shares[0])
@@ -371,7 +371,7 @@ def _is_verbatim(part: FileText) -> bool:
     except (InputError, OSError):
         # Fall back to uploading, which reports the error or skips the file.
         return False
-    return get_record_kind(format).is_cut and not line_ends(format).is_stateful
+    return get_record_kind(format).is_splittable and not line_ends(format).is_stateful
 
 
 def _needs_count(parts: Sequence[FileText], numbered: bool) -> bool:

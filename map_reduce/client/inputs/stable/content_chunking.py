@@ -106,7 +106,7 @@ def scan_files(files: FileInput) -> list[FileScan | InputError]:
     reading = digest_of(_encode((_SCAN_VERSION, FIRST_PART_BYTES, files.format)))
     versions = {path: digest for path, (digest, _) in files.versions.items()}
     keys = [digest_of(reading + _encode((path, versions.get(path)))) for path in files.paths]
-    known = metadata_cache.recall(keys)
+    known = metadata_cache.load_metadata(keys)
     scans: list[FileScan | InputError | Future[FileScan | InputError]] = []
     new: list[int] = []
     with contextlib.closing(_Scanner(files)) as scanner:
@@ -116,7 +116,7 @@ def scan_files(files: FileInput) -> list[FileScan | InputError]:
                 new.append(len(scans))
             scans.append(restored or scanner.start(path))
         results = [scan.result() if isinstance(scan, Future) else scan for scan in scans]
-    metadata_cache.remember(
+    metadata_cache.store_metadata(
         {
             keys[index]: _encode(_without_names(scan))
             for index in new

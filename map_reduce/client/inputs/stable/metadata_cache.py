@@ -29,7 +29,7 @@ LOCK_WAIT_S = 2.0
 """Timeout for acquiring the database lock while another run is writing."""
 
 
-def recall(keys: Iterable[bytes]) -> dict[bytes, bytes]:
+def load_metadata(keys: Iterable[bytes]) -> dict[bytes, bytes]:
     """Return the cached values for the given keys, omitting keys that are missing or corrupt."""
     values: dict[bytes, bytes] = {}
 
@@ -48,7 +48,7 @@ def recall(keys: Iterable[bytes]) -> dict[bytes, bytes]:
     return values
 
 
-def remember(values: Mapping[bytes, bytes]) -> None:
+def store_metadata(values: Mapping[bytes, bytes]) -> None:
     """Store the values, replacing any earlier values with the same keys."""
 
     def write(database: Connection) -> None:

@@ -31,17 +31,17 @@ def plan_calls_once(
 
     def in_order(items: Flow, to_record: Callable[..., object]) -> Flow:
         records = builder.add(sort(helper, items, 0), helper, plan.MapItems(to_record))
-        return builder.cut(records, helper, plan.StoreAtOrigins(with_origins=True))
+        return builder.finish_stage(records, helper, plan.StoreAtOrigins(with_origins=True))
 
     if flow.follows_batch:
         # Store the items first, because the items of a batch have no origins until they are stored.
         flow = builder.store(flow)
-    digested = builder.cut(
+    digested = builder.finish_stage(
         builder.add(flow, helper, plan.DigestItems(call.columns)), helper, plan.StoreItems()
     )
     occurrences = builder.add(digested, helper, plan.NumberOccurrences())
     requests = in_order(
-        builder.cut(occurrences, helper, plan.FirstOfGroups()), equal_items.make_question
+        builder.finish_stage(occurrences, helper, plan.FirstOfGroups()), equal_items.make_question
     )
     if call.batch_size:
         batches = builder.add(requests, helper, plan.MapBatches(plan.keep_batch, call.batch_size))
@@ -56,7 +56,9 @@ def plan_calls_once(
     # Use a partial only with a default, because it would change the cache keys of other steps.
     give = partial(equal_items.hand_out, has_default=True) if has_default else equal_items.hand_out
     hand_out = builder.label(plan.FlatMapItems(give), helper)
-    handed = builder.cut(merge(results, occurrences), helper, plan.CollectGroups((hand_out,)))
+    handed = builder.finish_stage(
+        merge(results, occurrences), helper, plan.CollectGroups((hand_out,))
+    )
     records = in_order(handed, equal_items.drop_position)
     # Reuse the call's label, so that replaying a bad record calls the user's function.
     label = calls.feeds[0].operations[0].label

@@ -72,7 +72,9 @@ class StageBuilder:
             return flow
         return self.add_stage(flow, plan.StoreItems(with_origins=not flow.follows_batch))
 
-    def cut(self, flow: Flow, step: steps.Step, output: StageOutput, name: str = "") -> Flow:
+    def finish_stage(
+        self, flow: Flow, step: steps.Step, output: StageOutput, name: str = ""
+    ) -> Flow:
         """Finish a stage with ``output``. If given, ``name`` replaces the step's name."""
         names = flow.names[:-1] if flow.names[-1:] == (step.name,) else flow.names
         output = self.label(output, step)

@@ -153,7 +153,9 @@ class JoinPlanner:
         builder = self._builder
         step = self._step
         output = plan.StorePairs() if step.blank_sides[side] is None else plan.StoreRows()
-        stored = builder.cut(flow, step, output, f"{('left', 'right')[side]} side of {step.name}")
+        stored = builder.finish_stage(
+            flow, step, output, f"{('left', 'right')[side]} side of {step.name}"
+        )
         self._stored_sides[len(builder.stages)] = stored
         builder.pack_last_stage(packs)
         return len(builder.stages)
@@ -171,7 +173,7 @@ class JoinPlanner:
         )
         # The right side comes first, so that each key's right items precede its left items.
         both = _unless_broadcast(merge(right, left), unless)
-        return builder.cut(
+        return builder.finish_stage(
             both, step, plan.JoinGroups(step.how, numbers, _find_known_columns(step))
         )
 

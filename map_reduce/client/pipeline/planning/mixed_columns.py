@@ -40,7 +40,7 @@ def warn_of_mixed_columns(
                 and not _is_reassigned(ordered[index:], column.name)
             ):
                 where = f"{step.name} at {step.place}"
-                key_type_warnings.tell(
+                key_type_warnings.issue_warnings(
                     key_type_warnings.describe_mixed_column(column.name, column.type, where)
                 )
                 return

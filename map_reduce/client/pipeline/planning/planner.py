@@ -189,7 +189,7 @@ class _Planner(StageBuilder):
         if not is_result:
             for operation in operations:
                 flow = self.add(flow, action, operation)
-            self.cut(flow, action, output)
+            self.finish_stage(flow, action, output)
         return Planned(PipelinePlan(tuple(self.stages)), tuple(self._sources))
 
     def _is_last_output(self, flow: Flow) -> bool:
@@ -218,23 +218,25 @@ class _Planner(StageBuilder):
                 return self._plan_rebalance(step, flow)
             case steps.LimitStep():
                 # No task knows how many items the others have, so each stores up to the limit.
-                flow = self.cut(flow, step, plan.StoreItems(limit=step.count))
+                flow = self.finish_stage(flow, step, plan.StoreItems(limit=step.count))
                 return self.add(flow, step, plan.KeepFirst(step.count))
             case steps.GroupStep():
                 flow = self.add(flow, step, plan.KeyItems(step.key, "group"))
-                return self.cut(flow, step, plan.CollectGroups())._replace(is_fresh_group=True)
+                return self.finish_stage(flow, step, plan.CollectGroups())._replace(
+                    is_fresh_group=True
+                )
             case steps.CountStep():
                 if step.key is not None:
                     flow = self.add(flow, step, plan.KeyItems(step.key, "count"))
-                return self.cut(flow, step, plan.CountGroups())
+                return self.finish_stage(flow, step, plan.CountGroups())
             case steps.ReduceStep():
-                return self.cut(flow, step, plan.ReduceGroups(step.reduce, step.combine))
+                return self.finish_stage(flow, step, plan.ReduceGroups(step.reduce, step.combine))
             case steps.DistinctStep():
                 # The operation's purpose is part of cache keys, so the stable plan keeps the value
                 # that earlier releases used.
                 keying = plan.KeyItems(step.key, "distinct" if self.is_stable else "unique")
                 flow = self.add(flow, step, keying)
-                return self.cut(flow, step, plan.FirstOfGroups())
+                return self.finish_stage(flow, step, plan.FirstOfGroups())
             case steps.SortStep() if step in self._limits:
                 return self._plan_sort_of_best(step, flow, self._limits[step])
             case steps.SortStep():
@@ -316,17 +318,19 @@ class _Planner(StageBuilder):
     def _plan_sort_of_best(self, step: steps.SortStep, flow: Flow, count: int) -> Flow:
         """Plan a sort that precedes a limit. Each task outputs only its ``count`` best items."""
         flow = self.add(flow, step, plan.KeyItems(step.key, "top"))
-        flow = self.cut(flow, step, plan.StoreBest(count, step.reverse), f"best of {step.name}")
+        flow = self.finish_stage(
+            flow, step, plan.StoreBest(count, step.reverse), f"best of {step.name}"
+        )
         return self.add(self._plan_sort(step, flow, 0), step, plan.MapItems(plan.drop_key))
 
     def _plan_sort(self, step: steps.SortStep, flow: Flow, key: plan.ItemKey) -> Flow:
         """Plan a sort as two stages: store and sample the keys, then shuffle by key range."""
         flow = self.add(flow, step, plan.KeyItems(key, "sort"))
-        flow = self.cut(flow, step, plan.StorePairs(), f"keys of {step.name}")
+        flow = self.finish_stage(flow, step, plan.StorePairs(), f"keys of {step.name}")
         self.pack_last_stage(True)
         sample = len(self.stages)
         flow = self.add(flow, step, plan.NumberTies(step.reverse))
-        return self.cut(flow, step, plan.SortGroups(sample, step.reverse))
+        return self.finish_stage(flow, step, plan.SortGroups(sample, step.reverse))
 
 
 def with_stored_groups(planned: PipelinePlan) -> PipelinePlan:
