@@ -74,7 +74,7 @@ class CacheService:
         self._answer_evictions = 0
         self.changed = self._index.changed
 
-    def answers(self) -> dict[type[Message], Callable[[Any], Message]]:
+    def handlers(self) -> dict[type[Message], Callable[[Any], Message]]:
         """Return the handler for each type of cache request."""
         return {
             FindCached: lambda message: self._index.find(message, time.time()),

@@ -78,7 +78,7 @@ class Layout:
 
     def header(self) -> list[str]:
         """Return the column names to use if there are no results."""
-        columns = _given("key", self.names) + _given("value", self.value_names or ())
+        columns = _named_columns("key", self.names) + _named_columns("value", self.value_names or ())
         return _names(columns)
 
 
@@ -94,12 +94,12 @@ def _split_named(value: Any, side: str, name: str, names: tuple[str, ...]) -> Re
         names = tuple(map(str, fields))
         cells = [*fields.values()]
     if len(cells) == len(names):
-        return _given(side, names), cells
+        return _named_columns(side, names), cells
     return split(cells[0] if len(cells) == 1 else tuple(cells), side, name)
 
 
 @lru_cache
-def _given(side: str, names: tuple[str, ...]) -> tuple[ResultColumn, ...]:
+def _named_columns(side: str, names: tuple[str, ...]) -> tuple[ResultColumn, ...]:
     return tuple((side, name) for name in names)
 
 

@@ -883,7 +883,7 @@ class ServerInterface:
     def _flushed_session(self) -> Session:
         """Wait until the cluster has executed the session's pending requests, and return it."""
         self._session.check_usable()
-        self._session.settle()
+        self._session.flush()
         return self._session
 
     @contextlib.contextmanager

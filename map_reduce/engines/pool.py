@@ -276,9 +276,9 @@ class EnginePool:
                 self._resend(task, call.slices, error)
             return
         for task, call, future in zip(tasks, calls, futures, strict=True):
-            self._follow(task, call, future)
+            self._watch_future(task, call, future)
 
-    def _follow(
+    def _watch_future(
         self, task: Assignment, call: EngineCall, future: Future[Returned], is_search: bool = False
     ) -> None:
         """Process a task's outcome once its call, or its retry on other sites, has finished."""
@@ -414,7 +414,7 @@ class EnginePool:
         parts = []
         for gap in task.local.gaps:
             if isinstance(part := self._kept.get(gap.name), StagePart):
-                self._copier.secure(part)
+                self._copier.replicate(part)
                 parts.append((gap.name, part))
         try:
             probe(self._engine, suspects.values())
@@ -427,7 +427,7 @@ class EnginePool:
         """Replicate all stored stage parts again, to replace any lost copies."""
         for each in self._kept.values():
             if isinstance(each, StagePart):
-                self._copier.secure(each)
+                self._copier.replicate(each)
 
     def _await_probes(self, task: Assignment, suspects: list[tuple[str, KeptBytes]]) -> None:
         """Wait for the probes of a task's inputs, drop the lost inputs, and requeue the task.
@@ -472,13 +472,13 @@ class EnginePool:
         self._sites.record_response(hosted.site)
         if not is_search and isinstance(outcome, Failed) and outcome.is_local:
             search = SiteSearch(self._engine, self._sites, call, hosted)
-            self._follow(task, call, search.future, is_search=True)
+            self._watch_future(task, call, search.future, is_search=True)
             return
         if hosted.part_bytes:
             name = names.result(task.order.attempt)
             self._kept[name] = part = StagePart(returned.kept, hosted.part_bytes, hosted.checksums)
             secured = partial(self._on_replicated, task, hosted, name)
-            self._copier.secure(part).add_done_callback(
+            self._copier.replicate(part).add_done_callback(
                 lambda done: self._events.put(partial(secured, done))
             )
             return

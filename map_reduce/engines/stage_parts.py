@@ -60,7 +60,7 @@ class PartCopier:
         self._engine: Any = engine
         self._threads = ThreadPoolExecutor(CONCURRENT_COPIES_MAX, "map-reduce-engine-copy")
 
-    def secure(self, part: StagePart) -> Future[None]:
+    def replicate(self, part: StagePart) -> Future[None]:
         """Start replicating a part, and return the future, which is also stored as ``part.probe``.
 
         The future fails with BlockMissingError if the part is already lost.

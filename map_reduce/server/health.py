@@ -97,7 +97,7 @@ class NodeHealth:
     ) -> None:
         self._own = own
         self._repair = repair
-        self._room = room
+        self._disk_monitor = room
         self._node_counter = node_counter
         self._why_cut_off = why_cut_off
         self._expires_at_s = expires_at_s
@@ -118,7 +118,7 @@ class NodeHealth:
             "ring": self._check_loops() or self._why_cut_off(),
             "records": self._check_records(),
             "copies": self._repair.lateness(),
-            "disk": self._room.shortage(),
+            "disk": self._disk_monitor.shortage(),
             "nodes": _describe_count(count, missing),
             "certificates": self._check_certificates(),
         }
@@ -133,7 +133,7 @@ class NodeHealth:
 
         If writing records has failed and the disk has free space again, this also rewrites them.
         """
-        if self._own.failure and not self._room.refusal():
+        if self._own.failure and not self._disk_monitor.refusal():
             self._own.renew()
         self._probe_missing_nodes()
         now_s = self._now_s()

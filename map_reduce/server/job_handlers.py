@@ -64,7 +64,7 @@ class JobHandlers(NamedTuple):
     masters: MasterRegistry
     attempts: Executor
 
-    def answers(self) -> RequestTable:
+    def handlers(self) -> RequestTable:
         """Return the handlers for all job-related requests."""
         masters, attempts = self.masters, self.attempts
 

@@ -197,7 +197,7 @@ class Node:
             self._writer = BlockWriter(
                 parts.local.store, self.repair.refuses, self.repair.deletions, parts.local.kept
             )
-            self._answers = self._build_handlers()
+            self._handlers = self._build_handlers()
             self._start(join, found)
             # On shutdown, stop the calls first, while their results can still be stored.
             self._closers.callback(self.stop_calls)
@@ -222,8 +222,8 @@ class Node:
         builder = start_builder(
             self._writer, self.peers, self._parts.ring.directory, self.changes.note, self._closers
         )
-        self._answers = {
-            **self._answers,
+        self._handlers = {
+            **self._handlers,
             BuildBlocks: builder.handle,
             AttendParts: lambda m: Done(),
         }
@@ -344,7 +344,7 @@ class Node:
         if request.cluster_id and request.cluster_id != self.peers.cluster_id:
             return WrongCluster(self.peers.cluster_id)
         body = request.body
-        handler = self._answers.get(type(body))
+        handler = self._handlers.get(type(body))
         ring = self._parts.ring.service
         reply: Message | None
         try:
@@ -360,7 +360,7 @@ class Node:
 
     def _build_handlers(self) -> RequestTable:
         return {
-            **with_loops(self._parts.jobs.answers(), self._lender, self.peers.member),
+            **with_loops(self._parts.jobs.handlers(), self._lender, self.peers.member),
             **block_handlers(
                 self._writer,
                 self.repair,
@@ -370,7 +370,7 @@ class Node:
             ),
             **record_handlers(self._handle_record, self.repair.deletions),
             **shuffle_handlers(self._parts.local.store, self.address),
-            **({} if self._parts.cache.service is None else self._parts.cache.service.answers()),
+            **({} if self._parts.cache.service is None else self._parts.cache.service.handlers()),
             GetCluster: lambda m: self._describe_cluster(),
             ListPastJobs: self.history.list_jobs,
             GetPastJobs: self.history.get_lines,

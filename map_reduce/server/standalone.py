@@ -48,7 +48,7 @@ class StandaloneRing:
         self._me = peers.member
 
     @cached_property
-    def _whole(self) -> RingService:
+    def _full_ring(self) -> RingService:
         # Import the real ring lazily, to keep startup fast.
         from map_reduce.server.clustered import build_ring
 
@@ -60,7 +60,7 @@ class StandaloneRing:
         """Handle a ring message and return the reply. Return None for any other message."""
         if isinstance(message, FindSuccessor):
             return Route(True, (self._me,))
-        return self._whole.handle(message, sender)
+        return self._full_ring.handle(message, sender)
 
     def view(self) -> tuple[Member, tuple[Member, ...]]:
         return self._me, (self._me,)
@@ -91,7 +91,7 @@ class StandaloneRepair:
     ) -> None:
         self._me = me
         self._store = store
-        self._room = room
+        self._disk_monitor = room
         self._end_job = end_job
         self.deletions = DeletedJobs(clock.now_s, config.deleted_jobs_max)
         store.watch(changed)
@@ -111,7 +111,7 @@ class StandaloneRepair:
 
     def problems(self) -> tuple[HealthProblem, ...]:
         """Return the node's health problems. The only possible one is low disk space."""
-        shortage = self._room.shortage()
+        shortage = self._disk_monitor.shortage()
         return (HealthProblem("disk", shortage),) if shortage else ()
 
 

@@ -196,7 +196,7 @@ class Session:
         """The slot and GPU counts that each node reported most recently."""
         self._lock = threading.Lock()
         self._unread: list[tuple[Posted, Callable[[], object]]] = []
-        self._closers.callback(self.settle)
+        self._closers.callback(self.flush)
         self._closers.callback(self._close_loops)
         self._node = node
         self._remote = remote
@@ -553,7 +553,7 @@ class Session:
         with self._lock:
             self._unread.append((posted, retry))
 
-    def settle(self) -> None:
+    def flush(self) -> None:
         """Wait until the nodes have executed all posted requests. Call this before listing jobs."""
         self._await_closing_loops()
         self._read_posted()
@@ -611,7 +611,7 @@ class Session:
             self._node.lending.printed.listener = listener
 
     @contextmanager
-    def hearing(self, name: str) -> Iterator[ChangeWaiter]:
+    def subscribed(self, name: str) -> Iterator[ChangeWaiter]:
         """Yield a :class:`ChangeWaiter` for the job or check called ``name``.
 
         An embedded node notifies the waiter directly. With an external cluster, the waiter

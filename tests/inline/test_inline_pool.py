@@ -233,7 +233,7 @@ def test_mapped_function_is_garbage_collected(server: ServerInterface) -> None:
 
     reference = weakref.ref(function)
     by_map(server, function, [1])
-    server._session.settle()
+    server._session.flush()
     del function
     gc.collect()
     assert reference() is None

@@ -83,7 +83,7 @@ def test_job_completion_wakes_listener_in_nodes_process() -> None:
         job = server.startup(
             [1, 2], lambda key, value: [(0, value)], lambda key, values: sum(values)
         )
-        with server._session.hearing(job.id) as hearing:
+        with server._session.subscribed(job.id) as hearing:
             if job.state != "done":
                 assert hearing._event.wait(LONG_S)
         assert job.result(LONG_S) == {0: 3}

@@ -207,7 +207,7 @@ class FunctionCheck:
         return check_id
 
     def _await_success(self, member: Member, check_id: str, deadline_s: float) -> CheckVerdict:
-        with self._session.hearing(check_id) as waiter:
+        with self._session.subscribed(check_id) as waiter:
             verdict = self._await_verdict(member, check_id, waiter, deadline_s)
         if verdict.failure is not None:
             raise to_exception(verdict.failure)

@@ -49,7 +49,7 @@ def await_acceptance(session: Session, birth: Birth, owner: Member | None) -> bo
             are slow.
     """
     poller = JobPoller(session, birth.name, owner)
-    with session.hearing(birth.name) as hearing:
+    with session.subscribed(birth.name) as hearing:
         return _poll_until_accepted(session, birth, poller, hearing)
 
 

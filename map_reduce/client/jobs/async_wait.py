@@ -21,7 +21,7 @@ _Result_co = TypeVar("_Result_co", covariant=True)
 class AwaitedJob(Protocol[_Result_co]):
     """The interface of a ``JobControl`` subclass that provides results."""
 
-    def _follow(self, stop: threading.Event) -> None: ...
+    def _wait_until_stopped(self, stop: threading.Event) -> None: ...
 
     def result(self) -> _Result_co: ...
 
@@ -44,7 +44,7 @@ async def await_result(job: AwaitedJob[_Result_co]) -> _Result_co:
 
     def fetch() -> None:
         try:
-            job._follow(stop)
+            job._wait_until_stopped(stop)
             if not stop.is_set():
                 outcome.set_result(job.result())
         except BaseException as error:  # noqa: BLE001  The awaiting coroutine re-raises it.

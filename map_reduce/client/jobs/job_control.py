@@ -402,7 +402,7 @@ class JobControl(StoredInput):
             self._on_interrupt(interrupt)
             raise
 
-    def _follow(self, stop: threading.Event) -> None:
+    def _wait_until_stopped(self, stop: threading.Event) -> None:
         """Wait until the job has finished, successfully or not, or another thread sets ``stop``."""
         while self.is_running and not stop.is_set():
             with contextlib.suppress(JobTimeoutError), self._waiting(STOP_S_MAX) as start_s:

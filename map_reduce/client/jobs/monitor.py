@@ -205,7 +205,7 @@ class JobMonitor:
         if self.idle_watch is not None:
             check_interval_s = min(check_interval_s, SAMPLE_S)
         round_s_max = POLL_S_MAX if bar.is_shown else check_interval_s
-        with self._session.hearing(self._job_id) as waiter:
+        with self._session.subscribed(self._job_id) as waiter:
             while True:
                 if (claim := self._session.claims.get(self._job_id)) is not None:
                     claim.renew(self._session.last_members)

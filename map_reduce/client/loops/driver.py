@@ -100,7 +100,7 @@ class LoopDriver:
             Other threads can put None into this queue to wake its reader.
         on_tick: a callback that runs in the driver's thread at each tick.
         last_state: receives the loop's history entry when the loop is closed.
-        reached_s: the maximum ``reached_s`` of all the loop's links.
+        last_contact_s: the maximum ``last_contact_s`` of all the loop's links.
         progress: the loop's progress as of the last tick.
     """
 
@@ -115,7 +115,7 @@ class LoopDriver:
         self.on_tick: Callable[[], None] = lambda: None
         self.last_state: SimpleQueue[PastJob | None] = SimpleQueue()
         self.is_closing = False
-        self.reached_s = 0.0
+        self.last_contact_s = 0.0
         self.progress = Progress()
         self._session = session
         self._identity = identity
@@ -136,7 +136,7 @@ class LoopDriver:
         self._ticked_s = time.monotonic()
         self._shown_s = -math.inf
         self._published = RunUpdate()
-        self._ending: tuple[str, Failure | None] | None = None
+        self._final_status: tuple[str, Failure | None] | None = None
         self._is_aborted = False
         self._thread = threading.Thread(target=self._run, name="map-reduce-loop", daemon=True)
         session.loops.add(self)
@@ -172,10 +172,10 @@ class LoopDriver:
     def _run(self) -> None:
         try:
             self._connect()
-            while self._ending is None:
+            while self._final_status is None:
                 self._step()
                 self._run_actions()
-            if self._ending[0] == "failed" and self._scheduler.has_cache:
+            if self._final_status[0] == "failed" and self._scheduler.has_cache:
                 self._await_calls()
         except BaseException as error:  # noqa: BLE001  re-raised in the user's thread
             self._abort(error)
@@ -231,7 +231,7 @@ class LoopDriver:
             self._tick(now_s)
         if now_s - self._shown_s >= STATUS_INTERVAL_S and self._links:
             self._shown_s = now_s
-            self._show("map", scheduler.ledger.failure)
+            self._send_status("map", scheduler.ledger.failure)
         for member, order in scheduler.take_orders():
             self._links[member].queue(order)
         for link in self._links.values():
@@ -311,7 +311,7 @@ class LoopDriver:
             log.warning("%s", format_gpu_wait(self._identity.job_id, self._session.flags))
 
     def _on_capacity(self, link: NodeLink, capacity: LoopCapacity) -> None:
-        self.reached_s = max(self.reached_s, link.reached_s)
+        self.last_contact_s = max(self.last_contact_s, link.last_contact_s)
         if self._links.get(link.member) is link:
             self._session.loop_capacities[link.member] = capacity
             self._scheduler.record_capacity(link.member, capacity)
@@ -357,7 +357,7 @@ class LoopDriver:
         # If that node was listing the loop as a job, make another node take over immediately.
         self._shown_s = -math.inf
 
-    def _show(self, phase: str, failure: Failure | None) -> PastJob:
+    def _send_status(self, phase: str, failure: Failure | None) -> PastJob:
         """Send the loop's state to the nodes that list it as a job, and return that state.
 
         If none of those nodes is responsive, the first responsive node is added to them.
@@ -386,15 +386,15 @@ class LoopDriver:
 
     def _end(self, phase: str, failure: Failure | None) -> None:
         # Keep the first reason, because close() is also called after a success or a failure.
-        self._ending = self._ending or (phase, failure or self._scheduler.ledger.failure)
+        self._final_status = self._final_status or (phase, failure or self._scheduler.ledger.failure)
 
     def _finish(self) -> None:
-        assert self._ending is not None
+        assert self._final_status is not None
         self.is_closing = True
         if self._watch is not None:
             self._watch.close()
-        self._scheduler.finish(is_done=self._ending == ("done", None))
-        job = self._show(*self._ending)
+        self._scheduler.finish(is_done=self._final_status == ("done", None))
+        job = self._send_status(*self._final_status)
         for link in self._links.values():
             link.close(ends_loop=True)
         # The user's thread is waiting for the final state. With a cache, deliver it only after the

@@ -128,8 +128,8 @@ class LoopInput:
         end = len(items) + count
         if self.can_change:
             # map() reads the items without a Python-level loop. It iterates over a list, so
-            # interrupt_slow_read()
-            # can stop it after any item by clearing that list from another thread.
+            # interrupt_slow_read() can stop it after any item by clearing that list from another
+            # thread.
             turns: list[Iterator[Any]] = [self._items] * count
             self._pending_reads = turns
             items += map(next, turns)

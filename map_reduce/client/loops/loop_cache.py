@@ -73,7 +73,7 @@ class LoopCache:
         self._used = None if policy.dedupe else UsedResultIds()
         self._digester = ItemDigester(with_code=not loop.has_version, with_all_tokens=True)
         self._reader = CallResultReader(store, calls.key)
-        self._answers = CallResultLookup(
+        self._lookup = CallResultLookup(
             self._reader.find, self._digester, self._function_tokens, unpickle
         )
 
@@ -107,7 +107,7 @@ class LoopCache:
 
         The list may cover only a prefix of the queries.
         """
-        found = self._answers.look_up(questions)
+        found = self._lookup.look_up(questions)
         self.record_used(answer.stored.id for answer in found if answer is not None)
         return found
 

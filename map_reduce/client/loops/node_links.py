@@ -113,7 +113,7 @@ class NodeLink:
     Attributes:
         is_silent: whether the node failed to respond to the latest request.
         round_trip_s: the shortest response time to orders so far, or 0 before the first response.
-        reached_s: the time at which the latest accepted orders were sent, or 0 if there are none.
+        last_contact_s: the time at which the latest accepted orders were sent, or 0 if there are none.
     """
 
     _chunk_bytes = CHUNK_BYTES
@@ -130,7 +130,7 @@ class NodeLink:
         self.member = member
         self.is_silent = False
         self.round_trip_s = 0.0
-        self.reached_s = 0.0
+        self.last_contact_s = 0.0
         self._session = session
         self._job_id = job_id
         self._number = number
@@ -248,7 +248,7 @@ class NodeLink:
         taken_s = time.monotonic() - sent_s
         # The shortest time is closest to the latency. Longer ones include transfers and retries.
         self.round_trip_s = min(self.round_trip_s or taken_s, taken_s)
-        self.reached_s = sent_s
+        self.last_contact_s = sent_s
         self._ordered += 1
         self._listener.record_capacity(self, capacity)
 

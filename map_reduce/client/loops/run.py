@@ -195,7 +195,7 @@ class LoopRun:
 
     def lost_contact_before(self, time_s: float) -> bool:
         """Return whether nodes have accepted orders, but none that were sent since ``time_s``."""
-        return 0 < self._driver.reached_s < time_s
+        return 0 < self._driver.last_contact_s < time_s
 
     def add(self, items: Sequence[Any], needs: BatchDependencies, item_s: float = 0.0) -> int:
         """Send a batch of items, and return their pickled size in bytes.

@@ -107,7 +107,7 @@ def test_file_check_is_sent_to_all_nodes_concurrently(server, watch, tmp_path):
 
 def test_members_and_slot_counts_are_refreshed_in_one_round_trip(server, watch, monkeypatch):
     gate = threading.Barrier(2 + NODES, timeout=PATIENCE_S)
-    server._session.settle()  # a repeated release would wait at the gate
+    server._session.flush()  # a repeated release would wait at the gate
     monkeypatch.setattr(server._session, "_capacity_expires_s", 0)
     watch(lambda messages: gate.wait())
     assert server._session.capacity()[0] == NODES
@@ -133,7 +133,7 @@ def test_release_is_not_resent_if_its_response_is_read_late(server, watch, monke
     assert select.select([posted], [], [], PATIENCE_S)[0]
     posted.deadline, sent = 0, []
     watch(sent.extend)
-    server._session.settle()
+    server._session.flush()
     assert not sent
 
 

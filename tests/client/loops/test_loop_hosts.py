@@ -22,6 +22,6 @@ def test_final_loop_state_is_sent_to_node_even_after_it_restarts(monkeypatch):
         ([second, restarted], "done"),
     ]:
         loop._members, loop._links = members, {member: links[member] for member in members}
-        loop._show(phase, None)
+        loop._send_status(phase, None)
 
     assert [link.show.call_count for link in links.values()] == [1, 2, 1]

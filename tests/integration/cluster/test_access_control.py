@@ -182,7 +182,7 @@ def test_fire_and_forget_request_is_repeated_unless_it_succeeded(
 ) -> None:
     with contextlib.closing(embed(ClusterConfig(), NodeConfig(slots=1))) as access:
         asked_again: list[bool] = []
-        for settle in (access.settle, access.close):
+        for settle in (access.flush, access.close):
             access.read_later(PostedBefore(answer), lambda: asked_again.append(True))  # type: ignore[arg-type]
             assert not asked_again
             settle()
