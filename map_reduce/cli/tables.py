@@ -78,7 +78,9 @@ class Layout:
 
     def header(self) -> list[str]:
         """Return the column names to use if there are no results."""
-        columns = _named_columns("key", self.names) + _named_columns("value", self.value_names or ())
+        columns = _named_columns("key", self.names) + _named_columns(
+            "value", self.value_names or ()
+        )
         return _names(columns)
 
 

@@ -49,8 +49,8 @@ def await_acceptance(session: Session, birth: Birth, owner: Member | None) -> bo
             are slow.
     """
     poller = JobPoller(session, birth.name, owner)
-    with session.subscribed(birth.name) as hearing:
-        return _poll_until_accepted(session, birth, poller, hearing)
+    with session.subscribed(birth.name) as waiter:
+        return _poll_until_accepted(session, birth, poller, waiter)
 
 
 def _poll_until_accepted(

@@ -386,7 +386,10 @@ class LoopDriver:
 
     def _end(self, phase: str, failure: Failure | None) -> None:
         # Keep the first reason, because close() is also called after a success or a failure.
-        self._final_status = self._final_status or (phase, failure or self._scheduler.ledger.failure)
+        self._final_status = self._final_status or (
+            phase,
+            failure or self._scheduler.ledger.failure,
+        )
 
     def _finish(self) -> None:
         assert self._final_status is not None

@@ -113,7 +113,7 @@ class NodeLink:
     Attributes:
         is_silent: whether the node failed to respond to the latest request.
         round_trip_s: the shortest response time to orders so far, or 0 before the first response.
-        last_contact_s: the time at which the latest accepted orders were sent, or 0 if there are none.
+        last_contact_s: when the latest accepted orders were sent, or 0 if there are none.
     """
 
     _chunk_bytes = CHUNK_BYTES

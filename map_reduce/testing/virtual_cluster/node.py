@@ -191,7 +191,7 @@ class SimulatedJobService:
             context, blocks, retention=Retention(RESULT_TTL_S, is_default=True)
         )
         self._handlers = JobHandlers(self.masters, attempts)
-        self._answers = self._handlers.answers()
+        self._answers = self._handlers.handlers()
         first_s = draws.within(0, 250) / 1000
         for work in self._handlers.rounds().values():
             host.world.begin(host, self._repeat(work, first_s))

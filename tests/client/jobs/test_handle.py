@@ -52,9 +52,9 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 def make_job(clock: Clock, replies: Iterator[Any]) -> JobHandle:
     """Each reply takes so long, and is a status or an error."""
     pauses = SimpleNamespace(wait=clock.wait, clear=lambda: None)
-    hearing = ChangeWaiter(cast(threading.Event, pauses), is_notified=False)
+    waiter = ChangeWaiter(cast(threading.Event, pauses), is_notified=False)
     access = SimpleNamespace(
-        hearing=lambda name: contextlib.nullcontext(hearing),
+        subscribed=lambda name: contextlib.nullcontext(waiter),
         is_open=True,
         is_closed=False,
         is_embedded=False,
