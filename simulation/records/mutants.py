@@ -43,7 +43,7 @@ class SkipsIdentityWriteEpochless(SkipsIdentityWrite, EpochlessBallots):
 class NewMajorityOnly(Proposer):
     """A mutant that requires only a majority of the new members during a reconfiguration."""
 
-    def _deciding(self, state: RecordState) -> tuple[Config, ...]:
+    def _quorum_configs(self, state: RecordState) -> tuple[Config, ...]:
         return state.configs[-1:]
 
 
@@ -59,21 +59,21 @@ class CurrentSuccessors(Proposer):
 
     view: Config = ()
 
-    def _deciding(self, state: RecordState) -> tuple[Config, ...]:
+    def _quorum_configs(self, state: RecordState) -> tuple[Config, ...]:
         return (self.view or state.configs[-1],)
 
 
 class UndoesReconfiguration(Proposer):
     """A mutant that undoes another node's unfinished reconfiguration instead of finishing it."""
 
-    def _way_out(self, joint: RecordState) -> tuple[Config, ...]:
+    def _configs_after_joint(self, joint: RecordState) -> tuple[Config, ...]:
         return (joint.configs[0],)
 
 
 class BlindRetry(Proposer):
     """A mutant that retries a write without checking whether the first attempt took effect."""
 
-    def _found_own(
+    def _find_own_write(
         self, record: Record, own_writes: dict[Ballot, RecordState], read: RecordState
     ) -> RecordState | None:
         return None
@@ -92,7 +92,7 @@ class LaterWrite(Proposer):
 class AnyoneSkipsPrepare(Proposer):
     """A mutant in which any process, not only the record's creator, can skip phase 1 at first."""
 
-    def _may_begin(self, record: Record) -> bool:
+    def _can_skip_first_prepare(self, record: Record) -> bool:
         return record.name not in self._begun
 
 
