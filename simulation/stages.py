@@ -184,7 +184,7 @@ class LossRun(WholeRun):
         self._losses = plan
         self._cluster.heavy = False
         self.world.fetcher = self._staged
-        self.world.begin(Host(self.world), self._lose_nodes())
+        self.world.start_process(Host(self.world), self._lose_nodes())
 
     def _lose_nodes(self) -> VirtualProcess[None]:
         """Kill holders of one block in successive waves, while no task can read the block."""
@@ -196,7 +196,7 @@ class LossRun(WholeRun):
         for number, count in enumerate(plan.losses):
             yield Sleep(REPAIR_S if number else 0.0)
             for node in sorted(world.blocks.histories[name].sound)[:count]:
-                world.tell(f"*** n{node} is lost with {name}")
+                world.log(f"*** n{node} is lost with {name}")
                 world.end(node, disk_lost=True)
                 self._count("nodes lost")
         self._staged.is_held = False

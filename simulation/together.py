@@ -153,8 +153,8 @@ class WholeNode(BlockProcess):
             None,
             world.fetcher,
         )
-        world.begin(self, self._repair_records())
-        world.begin(self, self._follow_ring())
+        world.start_process(self, self._repair_records())
+        world.start_process(self, self._follow_ring())
 
     def handle(
         self, message: Message, sender: Member | None
@@ -325,7 +325,7 @@ class WholeRun(BlockRun):
         super()._after_quiet()
         endings: list[JobEnd | ClusterError | None] = []
         node = world.whole_nodes()[0]
-        node.run(self._ending(node), lambda end, error: endings.append(error or end))
+        node.run(self._read_job_end(node), lambda end, error: endings.append(error or end))
         world.run(world.now_us + 30 * SECOND_US, lambda: bool(endings))
         ending = endings[0] if endings else None
         if not isinstance(ending, JobEnd):
@@ -360,7 +360,7 @@ class WholeRun(BlockRun):
             and all(node.jobs.over or not node.store.ref_of(spec.job_id) for node in nodes)
         )
 
-    def _ending(self, node: WholeNode) -> VirtualProcess[JobEnd | None]:
+    def _read_job_end(self, node: WholeNode) -> VirtualProcess[JobEnd | None]:
         """Read the job's outcome from its record, and inline all blocks that it refers to."""
         assert self._cluster.birth is not None
         record = self._cluster.birth.record()

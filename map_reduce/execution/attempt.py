@@ -487,11 +487,13 @@ class _Attempt:
             self._counters,
             self._bad_file,
             caution=self._caution,
-            singly_from=self._singly_from,
+            unbatched_from=self._singly_from,
             can_repeat=self._calls is None,
             pickling=pickling,
             doubts=self._unconfirmed_failures,
-            on_unsettled=self._tracker.window.end_partial_output if is_cached else return_none,
+            on_transient_failure=self._tracker.window.end_partial_output
+            if is_cached
+            else return_none,
             on_failure=None if self._calls is None else self._calls.record_failure,
             on_skip=self._tracker.record_skipped,
         )

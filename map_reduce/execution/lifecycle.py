@@ -23,19 +23,19 @@ def prepare_functions(functions: LoadedFunctions, folder: Path) -> None:
             function.prepare(folder)
 
 
-def begin_task(function: Any) -> TaskFunction:
+def start_task(function: Any) -> TaskFunction:
     """Run the per-task setup of a map or reduce function, and return its callables for the task."""
     if isinstance(function, PerTask):
         return function.begin()
     if isinstance(function, CountingMap):
-        counted = begin_task(function.map)
+        counted = start_task(function.map)
         stream = counted.stream and CountingMap(counted.stream)
         return TaskFunction(CountingMap(counted.call), lambda: with_ones(counted.end()), stream)
     if isinstance(function, SortingReduce):
-        inner = begin_task(function.reduce)
+        inner = start_task(function.reduce)
         return TaskFunction(SortingReduce(inner.call, function.key), inner.end)
     if isinstance(function, FormattingReduce):
-        inner = begin_task(function.reduce)
+        inner = start_task(function.reduce)
         formatted = FormattingReduce(inner.call, function.format)
 
         def end() -> Iterable[tuple[Any, Any]]:

@@ -126,7 +126,7 @@ class TimeSampler:
         # The time of the last sample, or None while no attempt is being measured.
         self._sampled_s: float | None = None
 
-    def begin(self, now_s: float) -> None:
+    def start(self, now_s: float) -> None:
         """Start measuring. The earlier time, which includes loading the functions, is not counted.
 
         Args:

@@ -76,7 +76,7 @@ class _JobGenerators:
         )
         PROCESS.rng_checks.append(DrawWatch(kept, text, allows_seeding=True))
 
-    def begin_call(self, seed: int, call: str, carried: NamedGenerators) -> None:
+    def start_call(self, seed: int, call: str, carried: NamedGenerators) -> None:
         is_first = self.seed is None
         self.seed = seed
         self.call = call
@@ -132,7 +132,7 @@ class Seeder(msgspec.Struct, frozen=True):
     def prepare(self, function: Any, place: str) -> None:
         """Seed all generators for calling ``function`` with the item at seed path ``place``."""
         own = _job_generators.get()
-        own.begin_call(self.seed, self.name_call(place), own.find_carried(function))
+        own.start_call(self.seed, self.name_call(place), own.find_carried(function))
 
 
 class HarmlessSeeder(Seeder, frozen=True):
@@ -215,10 +215,10 @@ class SeededMap(msgspec.Struct, frozen=True):
     inputs: tuple[InputPlaces, ...]
 
     def __call__(self, key: Any, value: Any) -> Any:
-        self.seeder.prepare(self.function, self.find_place(key))
+        self.seeder.prepare(self.function, self.find_seed_path(key))
         return self.function(key, value)
 
-    def find_place(self, key: Any) -> str:
+    def find_seed_path(self, key: Any) -> str:
         """Return the seed path of the record that is being mapped."""
         number = running_task().input
         places = self.inputs[number]

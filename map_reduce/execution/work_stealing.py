@@ -164,7 +164,7 @@ class RecordWindow:
     The range is ``first`` … ``last - 1``, or up to the end of the split if ``last`` is None.
 
     The watcher thread calls :meth:`end_partial_output_if_due`, and the mapping thread calls all
-    other methods. Both can call :meth:`give_back`.
+    other methods. Both can call :meth:`release`.
 
     Args:
         patience_s: the average time per record above which the remaining records are released.
@@ -272,7 +272,7 @@ class RecordWindow:
                 self._first_bytes = read.bytes_at(start)
             while start < end:
                 stop = end if sizer is None else min(end, start + sizer.size)
-                yield RecordRange(self._cut(batch, read, start, stop), start, end, read)
+                yield RecordRange(self._slice_batch(batch, read, start, stop), start, end, read)
                 if self._is_truncated:
                     # The next partial output resumes within this batch.
                     return
@@ -288,7 +288,7 @@ class RecordWindow:
             yield batch
             since_s = time.monotonic()
 
-    def _cut(self, batch: Batch, read: _BatchPosition, start: int, end: int) -> Batch:
+    def _slice_batch(self, batch: Batch, read: _BatchPosition, start: int, end: int) -> Batch:
         if (start, end) == (0, read.records) and not self._first_bytes:
             return batch
         wanted = slice(start, end)
@@ -418,7 +418,7 @@ class RecordWindow:
         with self._lock:
             self._part = self._since_s = None
 
-    def give_back(
+    def release(
         self,
         now_s: float,
         *,

@@ -161,7 +161,7 @@ class ClusterServices:
             repair=self.repair,
             room=room,
             node_counter=self.node_counter,
-            why_cut_off=ring.why_cut_off,
+            cut_off_message=ring.cut_off_message,
             expires_at_s=expires_at_s,
             now_s=clock.now_s,
             loops=loops,
@@ -176,7 +176,7 @@ class ClusterServices:
             gone_after_s=config.record_move_after_s,
             buried_max=config.deleted_jobs_max,
             rng=random.Random(),
-            place_of=records.place_of,
+            address_of=records.address_of,
             nodes_expected=lambda: self.node_counter.last.wanted,
         )
 

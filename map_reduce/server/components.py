@@ -51,7 +51,7 @@ from map_reduce.scheduling.runner.fetch import NodeInputFetcher
 from map_reduce.scheduling.runner.output_store import OutputStore
 from map_reduce.scheduling.runner.peer_limits import ShuffleLinks
 from map_reduce.scheduling.runner.reporter import MasterContact
-from map_reduce.scheduling.runner.runner import Executor, ExecutorObservers, TaskRunnerSettings
+from map_reduce.scheduling.runner.runner import ExecutorObservers, TaskRunner, TaskRunnerSettings
 from map_reduce.scheduling.runner.task_output import PrintedLines
 from map_reduce.scheduling.runner.work_totals import WorkCounter
 from map_reduce.server.cache import (
@@ -162,7 +162,7 @@ class CacheParts(NamedTuple):
 class ExecutorParts(NamedTuple):
     """A node's task runner, with its driver and the output and statistics that it collects."""
 
-    attempts: Executor
+    attempts: TaskRunner
     driver: ThreadDriver
     printed: PrintedLines
     done: WorkCounter
@@ -389,7 +389,7 @@ def _build_executor(
     fetched = local.scratch.path / "fetched"
     driver = ThreadDriver(peers, ring.records, ring.blocks)
     is_local = base.is_standalone or peers.member.address.is_loopback
-    attempts = Executor(
+    attempts = TaskRunner(
         me=peers,
         driver=driver,
         fetching=lambda wanted: NodeInputFetcher(
@@ -411,7 +411,7 @@ def _build_executor(
             ring.blocks.choose,
             digests=not base.is_standalone,
             compresses=compression.is_wanted(config.compression, is_local=is_local),
-            no_room=(lambda: "") if base.is_embedded else local.room.refusal,
+            check_capacity=(lambda: "") if base.is_embedded else local.room.refusal,
         ),
         masters=MasterContact(
             post=BatchSender(peers, ReportAttempts, "map-reduce-reports"),
@@ -425,7 +425,7 @@ def _build_executor(
             give_up_s=JOB_UNKNOWN_S,
             alone=base.is_embedded,
         ),
-        observers=ExecutorObservers(printed=printed, totals=done, on_verdict=base.changes.note),
+        observers=ExecutorObservers(printed=printed, totals=done, on_verdict=base.changes.notify),
         cache=cache.store,
         journals=cache.journals,
         restored=open_restored_jobs(config.data_folder, local.store, base.clock.now_s),
@@ -498,7 +498,7 @@ def _build_masters(
             replicas=cluster.replicas,
         ),
         changes=base.changes,
-        note_past=local.lending.history.note,
+        note_past=local.lending.history.record,
         final_value=partial(final_value, local.lending.history, local.replica),
         ended=done.job_ended,
         has_free_slot=lambda: local.pool.busy() < local.pool.slots,

@@ -52,14 +52,14 @@ def block_handlers(
     carry_out: Callable[[DiskSteps], Any],
     *,
     submit: Callable[[str, BlockRef], object],
-    note_past: Callable[[Sequence[bytes]], object] = lambda lines: None,
+    add_to_history: Callable[[Sequence[bytes]], object] = lambda lines: None,
 ) -> RequestTable:
     """Return the handlers for block requests and for EndJob, which deletes a job's blocks.
 
     Args:
         carry_out: converts a procedure that uses the disk into the handler's return value.
         submit: starts a job once its specification has been received.
-        note_past: adds entries for finished jobs to the history.
+        add_to_history: adds entries for finished jobs to the history.
     """
 
     def put_chunk(message: PutPiece) -> DiskSteps:
@@ -82,7 +82,7 @@ def block_handlers(
 
     def end_job(message: EndJob) -> Message:
         if message.past:
-            note_past([message.past])
+            add_to_history([message.past])
         repair.ended(EndedJob(message.job_id, message.blocks))
         return Done()
 

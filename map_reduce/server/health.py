@@ -74,7 +74,7 @@ class NodeHealth:
     """Checks a node for problems, and logs when they appear and when they are resolved.
 
     Args:
-        why_cut_off: see :class:`~map_reduce.dht.ring.service.RingService`.
+        cut_off_message: see :class:`~map_reduce.dht.ring.service.RingService`.
         expires_at_s: returns when the node's certificates expire, as Unix time, or None if it has
             none.
         now_s: returns the monotonic time in seconds.
@@ -89,7 +89,7 @@ class NodeHealth:
         repair: BlockRepair,
         room: DiskSpaceMonitor,
         node_counter: NodeCounter,
-        why_cut_off: Callable[[], str],
+        cut_off_message: Callable[[], str],
         expires_at_s: Callable[[], float | None],
         now_s: Callable[[], float],
         loops: Sequence[PeriodicThread] = (),
@@ -99,7 +99,7 @@ class NodeHealth:
         self._repair = repair
         self._disk_monitor = room
         self._node_counter = node_counter
-        self._why_cut_off = why_cut_off
+        self._cut_off_message = cut_off_message
         self._expires_at_s = expires_at_s
         self._now_s = now_s
         self._loops = loops
@@ -115,9 +115,9 @@ class NodeHealth:
         count = self._node_counter.count()
         missing = self._list_missing(count)
         texts = {
-            "ring": self._check_loops() or self._why_cut_off(),
+            "ring": self._check_loops() or self._cut_off_message(),
             "records": self._check_records(),
-            "copies": self._repair.lateness(),
+            "copies": self._repair.describe_delay(),
             "disk": self._disk_monitor.shortage(),
             "nodes": _describe_count(count, missing),
             "certificates": self._check_certificates(),

@@ -34,7 +34,7 @@ from map_reduce.messages.timeouts import MASTER_LOOKUP_INTERVAL_S
 from map_reduce.scheduling.effects import Steps, as_steps
 from map_reduce.scheduling.master.master import reported_job_id
 from map_reduce.scheduling.master.registry import MasterRegistry
-from map_reduce.scheduling.runner.runner import Executor
+from map_reduce.scheduling.runner.runner import TaskRunner
 from map_reduce.system.names import user_name
 
 RequestTable = dict[type[Message], Callable[[Any], Any]]
@@ -62,7 +62,7 @@ class JobHandlers(NamedTuple):
     """A node's job components: the masters of its own jobs, and the task runner for all jobs."""
 
     masters: MasterRegistry
-    attempts: Executor
+    attempts: TaskRunner
 
     def handlers(self) -> RequestTable:
         """Return the handlers for all job-related requests."""

@@ -25,7 +25,7 @@ def record_unreported_outcome(history: History, own: LocalReplica, job_id: str) 
         log.warning("the outcome of job %s is unknown: %s", job_id, error)
         return
     if past is not None:
-        history.note(past)
+        history.record(past)
 
 
 def final_value(history: History, own: LocalReplica, job_id: str) -> bytes | None:

@@ -66,7 +66,7 @@ def open_lending(
     done = WorkCounter()
 
     def record_end(job: PastJob, notifies_others: bool) -> None:
-        line = history.note(job)
+        line = history.record(job)
         done.job_ended(job.progress.phase)
         if ring is not None and notifies_others:
             ring.announce(job.job_id, line)
@@ -87,7 +87,7 @@ def open_lending(
     # Calling str() returns "", so an embedded node never rejects data.
     refusal = str if ring is None else ring.refusal
     hooks = LenderHooks(
-        changes.note,
+        changes.notify,
         refusal,
         printed.add,
         done.attempt_ended,

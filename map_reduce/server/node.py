@@ -220,7 +220,7 @@ class Node:
         from map_reduce.server.joining import RingJoiner
 
         builder = start_builder(
-            self._writer, self.peers, self._parts.ring.directory, self.changes.note, self._closers
+            self._writer, self.peers, self._parts.ring.directory, self.changes.notify, self._closers
         )
         self._handlers = {
             **self._handlers,
@@ -256,7 +256,7 @@ class Node:
         kept = self._parts.local.kept
         assert kept is not None
         ring = services.ring
-        late = self._lateness.note
+        late = self._lateness.record_delay
         loops = self._loops
         tasks: Mapping[str, LoopTask] = {
             "ring": (ring.maintain, ring.pause_s),
@@ -366,7 +366,7 @@ class Node:
                 self.repair,
                 lambda steps: perform(steps, lambda effect: effect.call()),
                 submit=self._parts.masters.submit,
-                note_past=self.history.add,
+                add_to_history=self.history.add,
             ),
             **record_handlers(self._handle_record, self.repair.deletions),
             **shuffle_handlers(self._parts.local.store, self.address),

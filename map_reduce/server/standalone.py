@@ -106,7 +106,7 @@ class StandaloneRepair:
 
     def ended(self, ended: EndedJob) -> None:
         """Delete a finished job's blocks, and prevent them from being stored again."""
-        self.deletions.note(ended)
+        self.deletions.record(ended)
         self._end_job(ended.job_id, ended.blocks)
 
     def problems(self) -> tuple[HealthProblem, ...]:

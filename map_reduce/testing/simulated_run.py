@@ -133,9 +133,11 @@ class _SimulatedJob:
     def run(self, plan: JobPlan) -> JobVerdict:
         with tempfile.TemporaryDirectory(prefix="map-reduce-simulated-") as folder, silenced_log():
             load = partial(unpickle, self._functions)
-            return JobRun(plan, UserWork(load, self._cut, self._check_result, Path(folder))).run()
+            return JobRun(
+                plan, UserWork(load, self._split_input, self._check_result, Path(folder))
+            ).run()
 
-    def _cut(self, splits: int) -> Sequence[InlineItems]:
+    def _split_input(self, splits: int) -> Sequence[InlineItems]:
         if splits not in self._splits_by_count:
             size = max(1, -(-len(self._records) // splits))
             starts = range(0, len(self._records), size)

@@ -78,7 +78,7 @@ class CallLink:
             self._is_new = False
             return (self._quota, self._received_s) if is_new else None
 
-    def note(self, status: CallStatus) -> bool:
+    def record_status(self, status: CallStatus) -> bool:
         """Record the worker's call status, and return whether the attempt is waiting for calls."""
         with self._lock:
             earlier = self._status
@@ -150,8 +150,8 @@ class CallStreamLink(CallLink):
                 self.feeds.append((FeedLane(self.idle_feed.lane, (), ends=True), ()))
                 self.idle_feed = None
 
-    def note(self, status: CallStatus) -> bool:
+    def record_status(self, status: CallStatus) -> bool:
         self._on_status(status)
-        is_waiting = super().note(status)
+        is_waiting = super().record_status(status)
         self._reported_s = self._now_s()
         return is_waiting

@@ -296,7 +296,7 @@ def _watching(task: Assignment, tracker: ProgressTracker) -> Iterator[None]:
         while not has_ended.wait(REPORT_INTERVAL_S):
             tracker.window.end_partial_output_if_due(time.monotonic())
             if link is not None and (status := find_call_status(tracker)) is not None:
-                link.note(status)
+                link.record_status(status)
 
     if link is not None:
         link.connect(pass_on := partial(_forward_to_attempt, link, tracker, threading.Lock()))

@@ -150,7 +150,7 @@ class OomGuard:
         find_largest: Callable[[Collection[int], Collection[int]], LargestWorker] | None = None,
         processor: ProcessorPinning | None = None,
     ) -> None:
-        self._room = room
+        self._memory = room
         self._now_s = now_s
         self._find_largest = find_largest or find_largest_worker
         self._checked_s = self._late_s = 0.0
@@ -165,7 +165,7 @@ class OomGuard:
     def check(self, workers: Collection[GuardedWorker]) -> None:
         """Measure the free memory, and pin, pause or kill workers (see the module docstring)."""
         by_pid = {worker.pid: worker for worker in workers if worker.pid and not worker.oom_kill}
-        if self.wait_s is None or not by_pid or (room := self._room.look()) is None:
+        if self.wait_s is None or not by_pid or (room := self._memory.look()) is None:
             self._left_bytes = 0
             return
         left = room.left_bytes
@@ -184,7 +184,7 @@ class OomGuard:
         if self.is_short != (now_s < self._short_until_s):
             self.is_short = not self.is_short
             change = self._processor.pin if self.is_short else self._processor.unpin
-            change(by_pid, self._room.processes())
+            change(by_pid, self._memory.processes())
         per_s = PINNED_ALLOCATION_BYTES_PER_S if self.is_short else ALL_CPUS_ALLOCATION_BYTES_PER_S
         self.wait_s = min(CHECK_S_MAX, max(CHECK_S_MIN, left / per_s))
         # If a worker was just killed, keep the others paused until its memory is freed.
@@ -193,7 +193,7 @@ class OomGuard:
             self._stop(by_pid)
             return
         if left < max(low_bytes // CRITICAL_MEMORY_DIVISOR, next_bytes):
-            largest = self._find_largest(by_pid, self._room.processes())
+            largest = self._find_largest(by_pid, self._memory.processes())
             if largest.filled_bytes >= low_bytes:
                 used_mb = largest.used_bytes >> 20
                 limit_mb = room.limit_bytes >> 20

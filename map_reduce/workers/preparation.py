@@ -13,7 +13,7 @@ from map_reduce.execution.error_text import explain_limit
 from map_reduce.pickling import PROCESS
 from map_reduce.util.environment import THREAD_VARIABLES
 from map_reduce.util.user_warnings import warn
-from map_reduce.workers.child.reuse_check import Leftovers
+from map_reduce.workers.child.reuse_check import ReuseCheck
 from map_reduce.workers.per_worker import TIMEOUT_S_MAX, PerWorker
 
 
@@ -59,7 +59,7 @@ class PreparedCalls:
         script_imports.import_deferred()
         self._calls += 1
         if self._calls == self._preparation.calls_max:
-            Leftovers.demanded = "it has made as many calls as max_tasks_per_child allows"
+            ReuseCheck.demanded = "it has made as many calls as max_tasks_per_child allows"
         return self._run_call(call) if self._error is None else self._error
 
     def _initialize(self) -> Exception | None:

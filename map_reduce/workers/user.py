@@ -87,11 +87,11 @@ class WorkerUser(NamedTuple):
             os.chown(folder, -1, self.gid)
             folder.chmod(0o2750)
 
-    def give(self, folder: Path) -> None:
+    def chown_to_user(self, folder: Path) -> None:
         """Make this user the owner of a worker's folder, or of a file in it."""
         os.chown(folder, self.uid, self.gid)
 
-    def take_back(self, path: Path) -> None:
+    def reclaim(self, path: Path) -> None:
         """Transfer ownership of an attempt's output to the node.
 
         The file must already have been moved out of the worker's folder.

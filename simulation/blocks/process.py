@@ -120,7 +120,7 @@ class BlockProcess(MemberProcess):
         self.leaving = False
         self._stepping_since_us = 0
         self._in_order = False
-        world.begin(self, self._run_repair())
+        world.start_process(self, self._run_repair())
 
     def _create_planner(self, *arguments: Any, **keywords: Any) -> RepairPlanner:
         kind = self.world.mutant.planner
@@ -187,9 +187,9 @@ class BlockProcess(MemberProcess):
                 self._stepping_since_us = world.now_us
                 report = yield from translated(self.repair.steps(), self._grant)
                 if report.repair_pass is not None:
-                    world.tell(f"{name} looked: {report.repair_pass}")
+                    world.log(f"{name} looked: {report.repair_pass}")
         problems = yield from translated(self.repair.leaving_steps(), self._grant)
-        world.tell(f"{name} handed over: {problems}")
+        world.log(f"{name} handed over: {problems}")
         # A node that is alone in its ring hands nothing over, so its departure is not graceful.
         self._in_order = self.planner.leaving and not problems
         super().leave()

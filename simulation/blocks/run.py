@@ -100,8 +100,8 @@ class BlockRun:
                 return
             perform_act(world, act)
             return
-        world.trace.note(world.now_us, ACTED, *(*act.nodes, 0, 0)[:2])
-        world.tell(f"*** {str(act).split(': ', 1)[1]}")
+        world.trace.record(world.now_us, ACTED, *(*act.nodes, 0, 0)[:2])
+        world.log(f"*** {str(act).split(': ', 1)[1]}")
         node = act.nodes[0]
         match act.kind:
             case RingActKind.CRASH:
@@ -188,7 +188,7 @@ class BlockRun:
         offset = choice % len(data)
         damaged = data[:offset] if kind == BlockKind.TEAR else _flipped(data, offset)
         disk.files[name] = StoredBlock(ref, damaged)
-        world.tell(f"    n{node}: {name} is damaged")
+        world.log(f"    n{node}: {name} is damaged")
         world.blocks.damaged(node, name)
 
     def _count(self, event: str) -> None:
@@ -227,7 +227,7 @@ class BlockRun:
 
         def on_stored(result: StoreResult | None, error: ClusterError | None) -> None:
             self._count("puts refused" if result is None else "puts acknowledged")
-            world.tell(f"put {ref.name}: {error or result}")
+            world.log(f"put {ref.name}: {error or result}")
             if result is not None:
                 world.blocks.acknowledged(ref.name, result)
 
@@ -250,7 +250,7 @@ class BlockRun:
 
         def on_read(_: None, error: ClusterError | None) -> None:
             self._count("reads failed" if error else "reads done")
-            world.tell(f"read {ref.name}: {error or user.data!r}")
+            world.log(f"read {ref.name}: {error or user.data!r}")
             if error is None:
                 world.blocks.read(ref.name, user.data)
             elif failed is not None:
@@ -263,7 +263,7 @@ class BlockRun:
         self.world.blocks.job_ends(job_id, blocks)
 
         def on_announced(count: int | None, error: ClusterError | None) -> None:
-            self.world.tell(f"end of {job_id}: {count} told, {error}")
+            self.world.log(f"end of {job_id}: {count} told, {error}")
 
         announcing = _announce_end(self._entry_addresses(node), job_id, blocks)
         Host(self.world).run(translated(announcing, BlockUser().grant), on_announced)

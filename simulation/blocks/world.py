@@ -90,7 +90,7 @@ class BlockWorld(DiskWorld):
 
     def _changed(self, number: int, name: str) -> None:
         present = name in self.disks[number].files
-        self.trace.note(self.now_us, WRITTEN, number, int(present))
+        self.trace.record(self.now_us, WRITTEN, number, int(present))
         if self.trace.lines is not None:
-            self.tell(f"    n{number} {'has' if present else 'has no more'} {name}")
+            self.log(f"    n{number} {'has' if present else 'has no more'} {name}")
         self.blocks.changed(number, name)

@@ -91,6 +91,6 @@ def make_calls(
             in_flight += 1
         waiting = max(0, min(remaining, quota.calls - in_flight))
         counts = in_flight + waiting, in_flight, waiting, in_flight + remaining, len(run.calls)
-        link.note(CallStatus(quota, *counts))
+        link.record_status(CallStatus(quota, *counts))
         on_results(len([*takewhile(lambda call: call[1] <= now_s(), run.calls)]))
         yield Sleep(STEP_S)

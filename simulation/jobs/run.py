@@ -85,7 +85,7 @@ class CheckedRun(JobRun):
         draws = RandomStream(self.plan.seed, f"node {number} after {before.member.incarnation}")
         node = SimulatedNode(self.cluster, number, self.plan.slots, draws, before)
         self.nodes[number] = node
-        self.world.place(node)
+        self.world.add_host(node)
         node.masters.watcher.changed(self.cluster.spec.job_id)
         self._notify_masters()
 
@@ -97,7 +97,7 @@ class CheckedRun(JobRun):
             return f"J1: {self.cluster.problems[0]}"
         return super()._violation()
 
-    def _check_ending(self, ending: JobEnd) -> str | None:
+    def _check_job_end(self, ending: JobEnd) -> str | None:
         takeovers = self.cluster.last_epoch - 1
         if self.plan.step_s_max and takeovers > len(self.plan.acts) + NEEDLESS_TAKEOVERS_MAX:
             return f"J3: the job was taken over {takeovers} times"
@@ -105,7 +105,7 @@ class CheckedRun(JobRun):
             return f"J7: {problem}"
         if self.cancelled_s is not None and ending.progress.phase == "cancelled":
             return None if self._is_over() else "J5: a node does not know that the job has ended"
-        return super()._check_ending(ending)
+        return super()._check_job_end(ending)
 
     def _check_cancellation(self) -> str | None:
         cancelled_s = self.cancelled_s

@@ -60,7 +60,7 @@ class LendingPool:
         task.number = next(self._numbers)
         self.jobs.add(task.order.attempt.job_id)
         if self.queue.running < self.slots and self.queue.has_capacity(task.job):
-            self.queue.begin(task)
+            self.queue.mark_running(task)
             self._start(task)
         else:
             self.queue.put(task)

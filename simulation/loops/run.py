@@ -71,7 +71,7 @@ class _LoopPlanRun:
         self._world.nodes[number] = LendingNode(pool, self._folder / str(next(self._numbers)))
 
     def _announce(self, act: PlanEvent) -> None:
-        self._world.tell("***", act)
+        self._world.log("***", act)
         self._world.verdict.work[act.kind] += 1
 
     def _inject_node_fault(self, act: PlanEvent) -> None:

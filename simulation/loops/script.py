@@ -255,12 +255,12 @@ class _SimulatedLink:
             if self._is_open:
                 world.time.at(RETRY_US, script, self._send, request)
 
-        world.trace.note(world.time.now_us, isinstance(request, OrderLoop), self._node_number, 0)
+        world.trace.record(world.time.now_us, isinstance(request, OrderLoop), self._node_number, 0)
         if not node.is_reachable:
             repeat()
             return
         if isinstance(request, OrderLoop):
-            world.tell(self._job_id, "to", self._member, *map(_describe, request.orders))
+            world.log(self._job_id, "to", self._member, *map(_describe, request.orders))
         node.ask(request, send_reply)
 
     def _receive(self, request: Message, reply: Message) -> None:
@@ -274,7 +274,7 @@ class _SimulatedLink:
             self.flush()
             return
         if not isinstance(reply, LoopCapacity):
-            self._world.tell(self._job_id, "from", member, reply)
+            self._world.log(self._job_id, "from", member, reply)
         if isinstance(reply, LoopCapacity):
             scheduler.record_capacity(member, reply)
         elif isinstance(reply, LoopEvents):

@@ -230,7 +230,7 @@ class SimulatedCallStream(LoopWorker):
             waiting = len(self._admitted)
             admitted = in_flight + waiting
             numbers = admitted, in_flight, waiting, admitted + len(self._queue), self._started
-            self._link.note(CallStatus(self.allowance, *numbers))
+            self._link.record_status(CallStatus(self.allowance, *numbers))
             self.later(REPORT_INTERVAL_S, self._report)
 
     def _work(self) -> None:

@@ -30,9 +30,9 @@ class LoopWorld:
     def draw_delay_us(self) -> int:
         return self.draw.heavy_tailed(1, self.plan.delay_us_max)
 
-    def tell(self, *parts: object) -> None:
+    def log(self, *parts: object) -> None:
         if self.trace.lines is not None:
-            self.trace.tell(self.time.now_us, " ".join(map(str, parts))[:TRACE_LINE_LENGTH_MAX])
+            self.trace.log(self.time.now_us, " ".join(map(str, parts))[:TRACE_LINE_LENGTH_MAX])
 
     def require(self, holds: object, violation: str) -> None:
         self.verdict.checks += 1

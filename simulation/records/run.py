@@ -96,8 +96,8 @@ class RecordRun:
 
     def _perform(self, act: RecordAct) -> None:
         world = self._world
-        world.trace.note(world.now_us, ACTED, *(*act.nodes, 0, 0)[:2])
-        world.trace.tell(world.now_us, f"*** {str(act).split(': ', 1)[1]}")
+        world.trace.record(world.now_us, ACTED, *(*act.nodes, 0, 0)[:2])
+        world.trace.log(world.now_us, f"*** {str(act).split(': ', 1)[1]}")
         if inject_fault(world, act):
             return
         node = act.nodes[0]
@@ -120,7 +120,7 @@ class RecordRun:
             process.slow_until_us = world.now_us + act.duration_us
             return
         if process.paused_until_us > world.now_us:
-            self._world.tell(f"n{process.number} is paused")
+            self._world.log(f"n{process.number} is paused")
             return
         if act.first:
             process.proposer.forget(world.record)
@@ -156,7 +156,7 @@ class RecordRun:
 
         def on_done(state: RecordState | None, error: ClusterError | None) -> None:
             self._count("changes of members", error)
-            self._world.tell(f"n{process.number} changed members: {state or error}")
+            self._world.log(f"n{process.number} changed members: {state or error}")
 
         process.run(
             process.driver.settle(process.proposer.reconfigure(world.record, members)), on_done
@@ -240,7 +240,7 @@ class RecordRun:
 
         def on_done(value: RecordState | ChangeOutcome | None, error: ClusterError | None) -> None:
             self._count(act.kind, error)
-            self._world.tell(f"n{process.number} {act.kind}{arguments}: {value or error}")
+            self._world.log(f"n{process.number} {act.kind}{arguments}: {value or error}")
             deleted = isinstance(value, RecordState) and value.deleted
             if deleted or isinstance(error, Refused) or (act.kind == "delete" and not error):
                 self._deleted = min(self._deleted, self._world.trace.events)
@@ -306,7 +306,7 @@ class RecordRun:
 
         def on_done(value: RecordState | ChangeOutcome | None, error: ClusterError | None) -> None:
             self._count(act.kind, error)
-            self._world.tell(f"n{process.number} {act.kind}: {value or error}")
+            self._world.log(f"n{process.number} {act.kind}: {value or error}")
             if value is not None:
                 state = value.state if isinstance(value, ChangeOutcome) else value
                 if isinstance(value, ChangeOutcome) and value.changed and act.kind == "commit":

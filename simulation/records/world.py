@@ -114,7 +114,7 @@ class ReplicaProcess(Host):
             world.at(busy_us, self, self._write, effect.held)
 
     def _write(self, held: Held) -> None:
-        self.world.trace.note(self.world.now_us, WRITTEN, self.number, held.promised.number)
+        self.world.trace.record(self.world.now_us, WRITTEN, self.number, held.promised.number)
         self.disk.pop(held.name, None)
         if not held.is_empty:
             self.disk[held.name] = held
@@ -240,7 +240,7 @@ class RecordWorld(World):
         self._started += 1
         me = Member(self.addresses[number], self._started)
         process = ReplicaProcess(self, number, me, self._replicas[number])
-        self.place(process)
+        self.add_host(process)
         if self._repair_members:
             self._start_repair(process)
         if hint:

@@ -50,10 +50,10 @@ def run_plan(
 def perform_act(world: RingWorld, act: PlanEvent, lookups: Counter[str] | None = None) -> None:
     """Apply a plan event if possible. The outcome of a lookup event is counted in ``lookups``."""
     if act.kind != RingActKind.LOOKUP:
-        world.trace.note(world.now_us, ACTED, *(*act.nodes, 0, 0)[:2])
+        world.trace.record(world.now_us, ACTED, *(*act.nodes, 0, 0)[:2])
         nodes = act.nodes if act.kind != RingActKind.SETTLE else ()
         names = " ".join(world.addresses[node].host for node in nodes)
-        world.tell(f"*** {act.kind} {names}{act.lasting}")
+        world.log(f"*** {act.kind} {names}{act.lasting}")
     if inject_fault(world, act):
         return
     match act.kind:
@@ -91,7 +91,7 @@ def _start_lookup(world: RingWorld, first: int, key: int, lookup_counts: Counter
     def on_done(members: tuple[Member, ...] | None, error: ClusterError | None) -> None:
         if members is None:
             lookup_counts["lookups failed"] += 1
-            world.trace.tell(world.now_us, f"lookup of key {key}: {error}")
+            world.trace.log(world.now_us, f"lookup of key {key}: {error}")
             return
         circle = world.judge.circle()
         right = bool(circle.members) and members[0] == circle.owner(target)

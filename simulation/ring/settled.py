@@ -31,7 +31,7 @@ class Circle:
 
     def __init__(self, members: Iterable[Member]) -> None:
         self.members = sorted(members, key=lambda m: m.identifier)
-        self._places = [m.identifier for m in self.members]
+        self._identifiers = [m.identifier for m in self.members]
 
     def owner(self, target: Identifier) -> Member:
         """Return the first member at or after the target, clockwise."""
@@ -39,7 +39,7 @@ class Circle:
 
     def place_of(self, target: Identifier) -> int:
         """Return the index of the target's owner in ``members``."""
-        return bisect_left(self._places, target) % len(self.members)
+        return bisect_left(self._identifiers, target) % len(self.members)
 
     def behind(self, member: Member) -> tuple[Member, ...]:
         """Return the other members clockwise from ``member``, or all if it is not a member."""

@@ -147,7 +147,7 @@ class SmallRing:
         self._by_asking = by_asking
         self._replayer = MemberReplayer(kind, successors_max, by_asking=by_asking)
         self._locals: _InternTable[MemberValue] = _InternTable()
-        self._places: _InternTable[Neighbours] = _InternTable()
+        self._neighbours: _InternTable[Neighbours] = _InternTable()
         self._views: _InternTable[tuple[Member, ...]] = _InternTable()
         self._known: _InternTable[frozenset[Member]] = _InternTable()
         self._messages: _InternTable[Message | _NoResponse] = _InternTable()
@@ -179,7 +179,7 @@ class SmallRing:
 
     def ring(self, state: SmallState) -> RingStates:
         """Return the predecessor and successors of each live member."""
-        return index_by_member([self._places.values[p] for p in self._shape(state) if p >= 0])
+        return index_by_member([self._neighbours.values[p] for p in self._shape(state) if p >= 0])
 
     def violations_in(self, state: SmallState) -> list[str]:
         """Describe the violated invariants. With wrong drops, only healing is guaranteed."""
@@ -400,7 +400,7 @@ class SmallRing:
         view = local.view if not local.log else local.frames[0]
         live = _Live(
             number,
-            self._places.number(local.now, local.now),
+            self._neighbours.number(local.now, local.now),
             self._views.number(view, view),
             self._known.number(local.knows, local.knows),
             self._index[local.ask.address] if local.ask is not None else -1,

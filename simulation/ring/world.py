@@ -56,7 +56,7 @@ class RingWorld(MemberWorld):
     def start(self, number: int) -> MemberProcess:
         """Start a new incarnation at a node's address."""
         process = self.new_process(number, next(self._incarnations))
-        self.place(process)
+        self.add_host(process)
         return process
 
     def new_process(self, number: int, incarnation: int) -> MemberProcess:
@@ -106,4 +106,4 @@ class RingWorld(MemberWorld):
         description = describe_state(process.ring)
         if description != process.traced_state:
             process.traced_state = description
-            self.tell(f"    {description}")
+            self.log(f"    {description}")

@@ -47,7 +47,7 @@ class Waiting:
 
     def tell(self) -> None:
         self.news = True
-        self.changes.note("a job")
+        self.changes.notify("a job")
 
     @property
     def open(self) -> int:

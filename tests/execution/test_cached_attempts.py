@@ -143,7 +143,7 @@ def test_long_task_caches_partial_outputs_and_reads_its_file_once(tmp_path, monk
         return batch_reader.read_batches(*arguments, **options)
 
     monkeypatch.setattr(map_task, "read_batches", counting_reads)
-    monkeypatch.setattr(cached_attempt, "PIECE_S", 0.0)
+    monkeypatch.setattr(cached_attempt, "PARTIAL_OUTPUT_S", 0.0)
     monkeypatch.setattr(outputs, "HELD_BYTES_MAX", 1000)
     cache = Runs(tmp_path, split)
     functions = LoadedFunctions(lambda number, line: [(0, (number, int(line)))], as_list, None)
@@ -160,14 +160,14 @@ def test_builtin_count_of_compressed_file_is_cached_in_partial_outputs(tmp_path,
     path.write_bytes(gzip.compress(text.encode(), 1))
     size, modified_ns = path.stat().st_size, path.stat().st_mtime_ns
     cache = Runs(tmp_path, FileText(str(path), 0, size, 0, size, modified_ns, TextFormat()))
-    monkeypatch.setattr(cached_attempt, "PIECE_S", 0.0)
+    monkeypatch.setattr(cached_attempt, "PARTIAL_OUTPUT_S", 0.0)
     functions, expected = assemble(maps.words, reducers.sum, None), Counter(text.split())
     assert cache.run(functions) == expected
     assert cache.outputs[0].counts.records_in == 101
     combining = Combining(tuple({OutputName.parse(name).combiner for name in cache.entries}))
     ranges = cache.ranges(combining=combining)
     assert len(ranges) > 2
-    monkeypatch.setattr(cached_attempt, "PIECE_S", 60.0)
+    monkeypatch.setattr(cached_attempt, "PARTIAL_OUTPUT_S", 60.0)
     for kept in (ranges[:1], ranges[1:2], ranges[::2], ranges):
         assert cache.run(functions, cuts, ranges=kept) == expected
     monkeypatch.setattr(map_task, "has_text_fast_path", lambda functions: False)

@@ -23,7 +23,7 @@ def test_only_smallest_result_ids_are_tracked_above_the_limit(monkeypatch):
 
 def test_rerun_task_does_not_trigger_shared_result_warning():
     job = JobTally()
-    job.take_back("map", (0, 0), job.add("map", (0, 0), using(1, 2)))
+    job.subtract("map", (0, 0), job.add("map", (0, 0), using(1, 2)))
     assert job.add("map", (0, 0), using(1, 2)).answers is None  # the job's record has no room
     assert not job.shown().warnings
     job.add("map", (1, 0), using(3, 2))

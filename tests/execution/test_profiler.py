@@ -92,7 +92,7 @@ def test_activity_is_derived_from_stack_frames(files, expected):
 def test_each_sample_is_charged_the_time_since_previous_sample():
     watch = TimeSampler()
     watch.sample(frame(OURS, USERS), 9.0)
-    watch.begin(10.0)
+    watch.start(10.0)
     watch.sample(frame(OURS, USERS), 10.5)
     watch.sample(frame(OURS), 13.5)
     watch.sample(frame(OURS, READER), 15.5)

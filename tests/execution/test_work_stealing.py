@@ -46,7 +46,7 @@ class Giving:
     def __call__(self, key: Any, value: Any) -> Any:
         self.seen.append(key)
         if len(self.seen) in self._at:
-            self.tracker.window.give_back(time.monotonic() + LATER_S)
+            self.tracker.window.release(time.monotonic() + LATER_S)
         return self._function(key, value)
 
 
@@ -206,7 +206,7 @@ def test_remaining_records_are_released_only_once(tmp_path: Path) -> None:
     rests: list[Rest | None] = []
 
     def map(key: int, value: int) -> Any:
-        rests.extend(tracker.window.give_back(time.monotonic() + LATER_S) for _ in range(3))
+        rests.extend(tracker.window.release(time.monotonic() + LATER_S) for _ in range(3))
         return [(key, value)]
 
     work = MapWork(items_split([1, 2, 3]), 1, patience_s=0.0)
@@ -249,7 +249,7 @@ def test_no_records_are_released_during_reduce(tmp_path: Path) -> None:
     given_back: list[Rest | None] = []
 
     def reduce(key: Any, values: Any) -> Any:
-        given_back.append(tracker.window.give_back(time.monotonic() + LATER_S))
+        given_back.append(tracker.window.release(time.monotonic() + LATER_S))
 
     functions = LoadedFunctions(listed, reduce, None)
     work = WholeWork(items_split([1, 2, 3]), patience_s=0.0)
@@ -282,7 +282,7 @@ def test_concurrent_release_neither_loses_nor_duplicates_records(kind: str, tmp_
         ) -> None:
             begun.wait(WAIT_S)
             take_time(turn * 2e-4)
-            rest = tracker.window.give_back(time.monotonic() + LATER_S)
+            rest = tracker.window.release(time.monotonic() + LATER_S)
             rests.extend([] if rest is None else [rest])
 
         thread = threading.Thread(target=take_back)
@@ -310,7 +310,7 @@ def test_fast_records_are_not_released() -> None:
 
     def map(key: int, value: int) -> Any:
         if key % 1000 == 999:
-            given_back.append(tracker.window.give_back(time.monotonic()))
+            given_back.append(tracker.window.release(time.monotonic()))
         return [(value, 1)]
 
     with folder() as here:
@@ -367,7 +367,7 @@ def test_record_batch_has_longer_release_threshold_than_a_row(
     window = RecordWindow(patience_s=0.001, size_bytes=100)
     part = next(window.parts(iter([Batch([0], [0], [rows], 10)])))
     assert window.enter(part, RemainingRecords(iter([])))
-    assert (window.give_back(seconds) is not None) == is_given_back
+    assert (window.release(seconds) is not None) == is_given_back
 
 
 def test_no_records_are_released_while_reading_input() -> None:
@@ -377,7 +377,7 @@ def test_no_records_are_released_while_reading_input() -> None:
 
     def read() -> Iterator[Batch]:
         for number in range(5):
-            while_reading.append(window.give_back(time.monotonic() + LATER_S))
+            while_reading.append(window.release(time.monotonic() + LATER_S))
             yield Batch(range(2), range(2), [1, 2], 10 * (number + 1))
 
     for part in window.parts(read()):
@@ -396,7 +396,7 @@ def test_no_records_are_released_while_spilling(kind, careful, tmp_path, monkeyp
 
     class Writing(Tight):
         def record_spill(self):
-            while_writing.append(tracker.window.give_back(time.monotonic() + LATER_S))
+            while_writing.append(tracker.window.release(time.monotonic() + LATER_S))
 
     work = MapWork(items_split([*range(300)]), 1, patience_s=0.0)
     how = {"careful": True, "skipping": Skipping(-1)} if careful else {}
@@ -421,25 +421,25 @@ def batch_of(records: int) -> Iterator[Batch]:
 def test_preempted_attempt_releases_even_fast_records_if_allowed(patience_s, first) -> None:
     window = RecordWindow(patience_s=patience_s, size_bytes=100)
     at_first_record(window, batch_of(3))
-    assert window.give_back(time.monotonic() + LATER_S) is None
-    rest = window.give_back(time.monotonic() + LATER_S, is_preempted=True)
+    assert window.release(time.monotonic() + LATER_S) is None
+    rest = window.release(time.monotonic() + LATER_S, is_preempted=True)
     assert (rest and rest.first) == first
 
 
 def test_records_of_later_batches_are_also_released() -> None:
     window = RecordWindow(last=5, patience_s=0.0)
     at_first_record(window, batch_of(1))
-    assert window.give_back(time.monotonic() + LATER_S).first == window.last == 1
-    assert window.give_back(time.monotonic() + LATER_S) is None
+    assert window.release(time.monotonic() + LATER_S).first == window.last == 1
+    assert window.release(time.monotonic() + LATER_S) is None
 
 
 def test_records_with_started_calls_are_not_released() -> None:
     window = RecordWindow(patience_s=0.0, size_bytes=100)
     values = at_first_record(window, batch_of(5))
     assert window.keep_before(2)
-    assert window.give_back(time.monotonic() + LATER_S, is_preempted=True) is None
+    assert window.release(time.monotonic() + LATER_S, is_preempted=True) is None
     next(values)
-    assert window.give_back(time.monotonic() + LATER_S, is_preempted=True).first == 2
+    assert window.release(time.monotonic() + LATER_S, is_preempted=True).first == 2
     assert not window.keep_before(math.inf)
 
 
@@ -453,8 +453,8 @@ def test_preempted_attempt_continues_while_rereading_would_cost_more(monkeypatch
 
     window = RecordWindow(patience_s=LATER_S, size_bytes=100)
     at_first_record(window, read_for_a_minute())
-    assert window.give_back(100.0, is_preempted=True) is None
-    assert window.give_back(120.0, is_preempted=True).first == 1
+    assert window.release(100.0, is_preempted=True) is None
+    assert window.release(120.0, is_preempted=True).first == 1
 
 
 def test_no_records_are_released_during_function_startup() -> None:
@@ -464,8 +464,8 @@ def test_no_records_are_released_during_function_startup() -> None:
     assert window.enter(part, RemainingRecords(values))
     assert next(values) == 1
     with window.paused():
-        assert window.give_back(time.monotonic() + LATER_S) is None
-    rest = window.give_back(time.monotonic() + LATER_S)
+        assert window.release(time.monotonic() + LATER_S) is None
+    rest = window.release(time.monotonic() + LATER_S)
     assert rest is not None
     assert rest.first == 1
 
@@ -494,7 +494,7 @@ def test_current_batch_is_finished_before_release_unless_too_slow(
         for number in values:
             mapped.append(number)
             if len(mapped) == begun:
-                window.give_back(seconds)
+                window.release(seconds)
         window.leave()
     assert mapped == numbers[:kept]
     assert (window.rest and window.rest.first) == kept
@@ -510,7 +510,7 @@ def test_fast_records_are_released_to_idle_slots_only_if_pipeline_allows(
     tracker = ProgressTracker()
 
     def share(key: Any, value: Any) -> Any:
-        tracker.window.give_back(time.monotonic() + LATER_S, has_idle_slots=has_idle_slots)
+        tracker.window.release(time.monotonic() + LATER_S, has_idle_slots=has_idle_slots)
         return [(0, value)]
 
     work = MapWork(items_split([0.1] * 10), 1, patience_s=10 * LATER_S)
@@ -528,7 +528,7 @@ def test_idle_slots_do_not_change_result_order_of_single_task_job(tmp_path: Path
     tracker = ProgressTracker()
 
     def share(key: Any, value: Any) -> Any:
-        tracker.window.give_back(time.monotonic() + LATER_S, has_idle_slots=True)
+        tracker.window.release(time.monotonic() + LATER_S, has_idle_slots=True)
         return [(value, 1)]
 
     work = WholeWork(items_split([*"cab"]), patience_s=10 * LATER_S)

@@ -38,13 +38,13 @@ pathlib.Path("second").write_bytes(dumps(items))
 digest = fingerprint_items(items).digest
 told = {"digest": digest.hex(), "rate": hasattr(items[0], "rate") and items[0].rate()[0]}
 if sys.argv[2:]:
-    from map_reduce.execution.calls.cached_results import CallResultLookup, Question
+    from map_reduce.execution.calls.cached_results import CallResultLookup, CacheQuery
     from map_reduce.fingerprints.items import ItemDigester
     from map_reduce.messages.call_cache import AnswerKey, StoredAnswer
     stored = {bytes.fromhex(sys.argv[2]): StoredAnswer(1, pickle.dumps(7), {}, False, ())}
     find = lambda keys: [stored.get(key.digest) for key in keys]
     lookup = CallResultLookup(find, ItemDigester(with_code=True), (), pickle.loads)
-    [found] = lookup.look_up([Question(AnswerKey(digest, b""), items)])
+    [found] = lookup.look_up([CacheQuery(AnswerKey(digest, b""), items)])
     told["is_found"] = found is not None
 print(json.dumps(told))
 """

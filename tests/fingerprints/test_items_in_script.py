@@ -158,7 +158,7 @@ print(json.dumps({"answers": answers, "sent": sent}))
 """
 
 ANSWERS = """
-from map_reduce.execution.calls.cached_results import CallResultLookup, Question
+from map_reduce.execution.calls.cached_results import CallResultLookup, CacheQuery
 from map_reduce.fingerprints import fingerprint_code
 from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.messages.call_cache import AnswerKey, StoredAnswer
@@ -187,7 +187,7 @@ stored = StoredAnswer(1, answer, {}, False, earlier)
 kinds = Point, Colour, Row, Missing, Refused, Square, OnlyInItems, shapes.Box, shapes.Base
 before = [dict(vars(kind)) for kind in kinds]
 lookup = CallResultLookup(lambda keys: [stored], digester, tokens, unpickle)
-[found] = lookup.look_up([Question(AnswerKey(digest, b""), [])])
+[found] = lookup.look_up([CacheQuery(AnswerKey(digest, b""), [])])
 item, point, colour, row, deleted, missing, refused, square, *theirs = found.result
 box, side, nothing, broken, double = theirs
 assert [*map(type, (item, point, row, refused, square, box, broken))] == [

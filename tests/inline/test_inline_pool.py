@@ -240,14 +240,14 @@ def test_mapped_function_is_garbage_collected(server: ServerInterface) -> None:
 
 
 @dataclass(frozen=True)
-class Question:
+class CacheQuery:
     number: int
 
 
-def answer(question: Question, *, calls: Path) -> Question:
+def answer(question: CacheQuery, *, calls: Path) -> CacheQuery:
     with calls.open("a") as file:
         file.write(".")
-    return Question(-question.number)
+    return CacheQuery(-question.number)
 
 
 @pytest.mark.long
@@ -257,7 +257,7 @@ def test_inline_mode_and_worker_processes_share_cache(
     addresses: Any, limits: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path / "cache"))
-    calls, questions = str(tmp_path / "calls"), [*map(Question, range(3))]
+    calls, questions = str(tmp_path / "calls"), [*map(CacheQuery, range(3))]
     for address in addresses:
         with ServerInterface(address, slots=1, quiet=True) as server:
             results = server.map(
@@ -266,7 +266,7 @@ def test_inline_mode_and_worker_processes_share_cache(
                 options=Options(cache=True),
                 **limits,
             )
-            assert [*results] == [Question(0), Question(-1), Question(-2)]
+            assert [*results] == [CacheQuery(0), CacheQuery(-1), CacheQuery(-2)]
         assert Path(calls).read_text() == "..."
 
 

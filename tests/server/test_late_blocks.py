@@ -16,7 +16,7 @@ def test_block_written_during_job_deletion_is_deleted_too():
     repair = SimpleNamespace(refuses=lambda ref: None, handle=None, deletions=deletions)
 
     def write_late(effect):
-        deletions.note(EndedJob("deleted", blocks=True))
+        deletions.record(EndedJob("deleted", blocks=True))
         return effect.call()
 
     writer = BlockWriter(store, repair.refuses, repair.deletions, None)

@@ -30,11 +30,11 @@ def health_of(**parts: Any) -> NodeHealth:
     """The health of a node that has no problem, except those of the given parts."""
     well: dict[str, Any] = {
         "own": SimpleNamespace(failure=""),
-        "repair": SimpleNamespace(lateness=lambda: ""),
+        "repair": SimpleNamespace(describe_delay=lambda: ""),
         "room": DiskSpaceMonitor(
             [Path("data")], 256, lambda folder: DiskSpace(100_000 * MIB, 1 << 40)
         ),
-        "why_cut_off": lambda: "",
+        "cut_off_message": lambda: "",
         "expires_at_s": lambda: None,
         "now_s": Clock(),
     }
@@ -239,7 +239,7 @@ def test_each_problem_has_code_and_is_logged_once(caplog: pytest.LogCaptureFixtu
     clock = Clock()
     own, late = SimpleNamespace(failure=""), [""]
     loop: Any = SimpleNamespace(name="map-reduce-ring", step_elapsed_s=STUCK_AFTER_S)
-    repair: Any = SimpleNamespace(lateness=lambda: late[0])
+    repair: Any = SimpleNamespace(describe_delay=lambda: late[0])
     free = [50_000 * MIB]
     ends_at_s: list[float | None] = [None]
     cut_off = [""]
@@ -251,7 +251,7 @@ def test_each_problem_has_code_and_is_logged_once(caplog: pytest.LogCaptureFixtu
             [Path("data")], 256, lambda folder: DiskSpace(100_000 * MIB, free[0])
         ),
         node_counter=count,
-        why_cut_off=lambda: cut_off[0],
+        cut_off_message=lambda: cut_off[0],
         expires_at_s=lambda: ends_at_s[0],
         now_s=clock,
         loops=[loop],
@@ -293,13 +293,13 @@ def test_expiring_certificates_are_reported_again_on_expiry(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     clock, ends_at_s = Clock(), [time.time() + 3600]
-    nothing = SimpleNamespace(failure="", lateness=lambda: "", shortage=lambda: "")
+    nothing = SimpleNamespace(failure="", describe_delay=lambda: "", shortage=lambda: "")
     health = NodeHealth(
         own=nothing,  # type: ignore[arg-type]
         repair=nothing,  # type: ignore[arg-type]
         room=nothing,  # type: ignore[arg-type]
         node_counter=NodeCounter(lambda member: False),
-        why_cut_off=lambda: "",
+        cut_off_message=lambda: "",
         expires_at_s=lambda: ends_at_s[0],
         now_s=clock,
     )

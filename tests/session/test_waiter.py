@@ -30,7 +30,7 @@ def test_change_between_request_and_pause_interrupts_pause() -> None:
     with changes.hearing("a job") as event:
         hearing = ChangeWaiter(event, is_notified=True)
         hearing.listen(LONG_S)
-        changes.note("a job")
+        changes.notify("a job")
         hearing.pause(0.0, LONG_S)
         assert event.is_set()
 
@@ -72,7 +72,7 @@ def test_expired_long_poll_is_repeated_immediately() -> None:
 def test_only_matching_listeners_are_woken_and_removed_listeners_are_dropped() -> None:
     changes = ChangeListeners()
     with changes.hearing("a") as first, changes.hearing("b") as other, changes.hearing("a") as same:
-        changes.note("a")
+        changes.notify("a")
         received = [event.is_set() for event in (first, other, same)]
     assert received == [True, False, True]
     assert not changes._waiting

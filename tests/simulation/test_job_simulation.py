@@ -69,7 +69,7 @@ def test_restarted_nodes_reuse_outputs_and_reruns_are_counted(down_s, heavy):
     late = {(each.attempt.task, at) for each in maps if each.began_s > 6 for at in each.records}
     assert early
     assert not [each for each in early if late & {(each.attempt.task, at) for at in each.records}]
-    figures = run._ending().figures
+    figures = run._read_job_end().figures
     assert figures.attempts >= len(run.cluster.runs)
     assert figures.repeated >= len(down_s)
 

@@ -52,7 +52,7 @@ class RecordNode:
             members_max=ring.members_max,
             gone_after_s=GONE_AFTER_S,
             rng=random.Random(number),
-            place_of=self.records.place_of,
+            address_of=self.records.address_of,
             nodes_expected=lambda: ring.nodes_expected,
         )
         self.transport.serve(self.heard)

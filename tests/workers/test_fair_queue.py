@@ -136,7 +136,7 @@ def test_prefetched_task_is_next_in_order_and_not_counted_as_running():
     assert (first.number, ahead.number) == (0, 1)
     slots.add("b", 1)
     queue.end(first)
-    queue.begin(ahead)
+    queue.mark_running(ahead)
     assert queue.take().number == 3
 
 
@@ -152,7 +152,7 @@ def test_tasks_are_prefetched_from_one_job_until_its_time_slice_ends():
         queue.end(task)
         task = ahead or queue.take()
         if ahead:
-            queue.begin(ahead)
+            queue.mark_running(ahead)
     assert task.job == job("b")
     assert queue.take_ahead(job("b")) is None
 
@@ -177,7 +177,7 @@ def test_job_keeps_its_usage_while_it_has_a_prefetched_task():
     slots.now_s = 10.0
     queue.end(first)
     slots.add("b", 1)
-    queue.begin(ahead)
+    queue.mark_running(ahead)
     queue.end(ahead)
     slots.add("a", 1)
     slots.add("b", 1)

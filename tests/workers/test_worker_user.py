@@ -103,7 +103,7 @@ def test_output_that_is_a_link_or_not_owned_by_worker_is_rejected(
     else:
         output.write_text("x")
     with pytest.raises(OSError):  # noqa: PT011  whichever way it is none
-        nobody.take_back(output)
+        nobody.reclaim(output)
     assert secret.read_text() == "x"
     assert secret.stat().st_uid == 0
 
@@ -113,7 +113,7 @@ def test_output_ownership_is_transferred_to_node(tmp_path: Path, nobody: WorkerU
     output = tmp_path / "output"
     output.write_text("x")
     os.chown(output, nobody.uid, nobody.gid)
-    nobody.take_back(output)
+    nobody.reclaim(output)
     status = output.stat()
     assert (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode)) == (0, nobody.gid, 0o640)
 

@@ -25,7 +25,7 @@ from map_reduce.util.size_meter import SizeMeter
 if TYPE_CHECKING:
     from map_reduce.client.loops.dedupe import EqualItems
     from map_reduce.client.loops.loop_cache import LoopCache
-    from map_reduce.execution.calls.cached_results import FoundCallResult, Question
+    from map_reduce.execution.calls.cached_results import CacheQuery, FoundCallResult
 
 GROUP_ITEMS_MAX = 1024
 """Maximum number of items that are looked up together. ``READ_BYTES_MAX`` limits their size."""
@@ -33,7 +33,7 @@ GROUP_ITEMS_MAX = 1024
 GROUP_S_MAX = 0.02
 """Maximum time spent reading one group of items before it is looked up."""
 
-_ReadItem = tuple[int, Any, int, "Question | None"]
+_ReadItem = tuple[int, Any, int, "CacheQuery | None"]
 """A tuple of an item's index, the item, the index of the first equal item, and its cache query."""
 
 
@@ -160,7 +160,7 @@ class CallFeeder:
             read_items.append((number, item, first, query))
         return read_items
 
-    def _digest_to_store(self, question: Question | None) -> bytes:
+    def _digest_to_store(self, question: CacheQuery | None) -> bytes:
         if self._cache is None or question is None:
             return b""
         # If the item may have changed since the lookup, digest it again. A result must never be

@@ -20,7 +20,7 @@ from map_reduce.client.cache.evictions import EvictionWatch
 from map_reduce.client.cache.last_run import warn_of_changed_limits
 from map_reduce.client.cache.lookup import CacheLookup
 from map_reduce.counters import Origin
-from map_reduce.execution.calls.cached_results import CallResultLookup, FoundCallResult, Question
+from map_reduce.execution.calls.cached_results import CacheQuery, CallResultLookup, FoundCallResult
 from map_reduce.execution.calls.outcomes import digest_origin
 from map_reduce.execution.calls.shared_results import UsedResultIds
 from map_reduce.execution.loops.function import LoopFunction
@@ -87,14 +87,14 @@ class LoopCache:
         """The object tokens of the function and of all items digested so far."""
         return tuple(sorted({*self._function_tokens, *self._digester.tokens}))
 
-    def build_query(self, item: Any, number: int) -> Question:
+    def build_query(self, item: Any, number: int) -> CacheQuery:
         """Build the cache query for an item."""
         if number == 0 and type(item) is dict:
             self._record_columns(item)
         # With dedupe, a call's seed is derived from the worker's digest of the item.
         has_unknown_seed = self._loop.dedupes and digest_builtin_item([item]) is None
         values = self._loop.list_key_values(number, item, "its digest" if has_unknown_seed else "")
-        return Question(AnswerKey(self.digest(values), digest_origin(Origin("", number))), values)
+        return CacheQuery(AnswerKey(self.digest(values), digest_origin(Origin("", number))), values)
 
     def digest(self, values: Sequence[Any]) -> bytes:
         """Return the digest of a cache query's values in their current state."""
@@ -102,7 +102,7 @@ class LoopCache:
             return digest
         return SCRIPT_PREFIX + self._digester.digest(values)
 
-    def look_up(self, questions: Sequence[Question]) -> list[FoundCallResult | None]:
+    def look_up(self, questions: Sequence[CacheQuery]) -> list[FoundCallResult | None]:
         """Return the cached result for each query, or None for a miss.
 
         The list may cover only a prefix of the queries.
@@ -111,7 +111,7 @@ class LoopCache:
         self.record_used(answer.stored.id for answer in found if answer is not None)
         return found
 
-    def record_call(self, number: int, question: Question) -> None:
+    def record_call(self, number: int, question: CacheQuery) -> None:
         """Before a call is made for an item, warn if it may repeat an earlier paid call."""
         if self._before_first_call is not None:
             self._before_first_call()

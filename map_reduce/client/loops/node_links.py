@@ -315,7 +315,7 @@ class LocalLink(NodeLink):
             self._try(lambda: self._order([*self._take_orders()]))
 
     def close(self, *, ends_loop: bool) -> None:
-        self._session.changes.leave(self._job_id, self._wake)
+        self._session.changes.unlisten(self._job_id, self._wake)
         super().close(ends_loop=ends_loop)
         self.flush()
 

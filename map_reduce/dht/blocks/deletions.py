@@ -40,7 +40,7 @@ class DeletedJobs:
         # stay in the order in which they were first recorded.
         self._jobs: dict[str, tuple[float, bool]] = {}
 
-    def note(self, ended: EndedJob, age_s: float = 0.0) -> bool:
+    def record(self, ended: EndedJob, age_s: float = 0.0) -> bool:
         """Record a job deletion from ``age_s`` seconds ago, and return whether it is new."""
         _, all_blocks = self._jobs.get(ended.job_id, (0.0, None))
         self._jobs[ended.job_id] = (self._now_s() - age_s, ended.blocks or bool(all_blocks))
@@ -75,7 +75,7 @@ class DeletedJobs:
             return No(f"{me} has different data under the name {ref.name}")
         return None
 
-    def among(self, refs: Iterable[BlockRef]) -> tuple[EndedJob, ...]:
+    def find_deletions(self, refs: Iterable[BlockRef]) -> tuple[EndedJob, ...]:
         """Return the distinct job deletions that cover any of the given blocks."""
         deletions = (self.of(ref.name) for ref in refs)
         return tuple(dict.fromkeys(ended for ended in deletions if ended is not None))

@@ -126,7 +126,7 @@ def handle_which_missing(
             missing.append(number)
         elif stored is not None and ref.name in surplus:
             marked.append(number)
-    ended = deletions.among(message.refs)
+    ended = deletions.find_deletions(message.refs)
     return MissingBlocks(tuple(missing), tuple(different), tuple(marked), ended)
 
 
@@ -174,7 +174,7 @@ def plan_strays(
     """
     all_refs = inventory.refs(Arc(me.identifier, me.identifier))
     # Find blocks that were received after their job had been deleted.
-    ended = dict.fromkeys(deletions.among(all_refs))
+    ended = dict.fromkeys(deletions.find_deletions(all_refs))
     discards: list[BlockRef] = []
     sends: list[PlannedSend] = []
     problems: list[str] = []

@@ -76,10 +76,10 @@ class Inventory:
             if names.is_replicated(ref.name):
                 self._refs[identifier_of(ref.name)] = ref
         self._digests = {position: _digest(ref) for position, ref in self._refs.items()}
-        self._places = sorted(self._refs)
+        self._positions = sorted(self._refs)
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._positions)
 
     def set(self, name: str, ref: BlockRef | None) -> None:
         """Record the block that is stored under a name, or remove the entry if ``ref`` is None."""
@@ -89,10 +89,10 @@ class Inventory:
         if ref is None:
             if position in self._refs:
                 del self._refs[position], self._digests[position]
-                del self._places[bisect_left(self._places, position)]
+                del self._positions[bisect_left(self._positions, position)]
             return
         if position not in self._refs:
-            insort(self._places, position)
+            insort(self._positions, position)
         self._refs[position] = ref
         self._digests[position] = _digest(ref)
 
@@ -120,14 +120,14 @@ class Inventory:
     def _positions_in(self, arc: Arc) -> Iterator[Identifier]:
         """Iterate over the positions of the blocks in the arc, in clockwise order."""
         spans = self._spans(arc)
-        return itertools.chain.from_iterable(self._places[start:end] for start, end in spans)
+        return itertools.chain.from_iterable(self._positions[start:end] for start, end in spans)
 
     def _spans(self, arc: Arc) -> tuple[tuple[int, int], ...]:
         """Return the index ranges that the arc covers: one, or two if the arc wraps around."""
-        start, end = (bisect_right(self._places, position) for position in arc)
+        start, end = (bisect_right(self._positions, position) for position in arc)
         if arc.after < arc.upto:
             return ((start, end),)
-        return ((start, len(self._places)), (0, end))
+        return ((start, len(self._positions)), (0, end))
 
 
 def _digest(ref: BlockRef) -> int:

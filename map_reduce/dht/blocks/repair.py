@@ -178,7 +178,7 @@ class BlockRepair:
             is_new = self._planner.ended(ended)
         self._end(ended, is_new=is_new)
 
-    def lateness(self) -> str:
+    def describe_delay(self) -> str:
         """Return a warning if blocks have been under-replicated for too long, or else ""."""
         since_s = self._planner.behind_since_s
         problems = self._planner.problems

@@ -148,7 +148,7 @@ class RepairPlanner:
         reply = handle_which_missing(self._inventory, self.deletions, self._surplus, message)
         if reply.missing and message.is_offer:
             # The peer is about to send the missing blocks, which might then need more copies.
-            self._schedule.soon(self._now_s())
+            self._schedule.schedule_soon(self._now_s())
         return reply
 
     def admit(self, ref: BlockRef) -> No | None:
@@ -163,7 +163,7 @@ class RepairPlanner:
 
         Return whether the deletion was previously unknown.
         """
-        return self.deletions.note(job, age_s)
+        return self.deletions.record(job, age_s)
 
     def step(self) -> BlockProcedure[RepairReport]:
         """Verify some blocks against their digests, and run a repair pass if one is due."""
@@ -236,7 +236,7 @@ class RepairPlanner:
         for job in (yield from query_missing(peer, refs, is_offer=False)).ended:
             yield from self._end(job)
             # Run another pass soon, to notify the other members that hold the job's blocks.
-            self._schedule.soon(self._now_s())
+            self._schedule.schedule_soon(self._now_s())
 
     def _end(self, job: EndedJob) -> BlockProcedure[None]:
         self.ended(job)
@@ -300,7 +300,7 @@ class RepairPlanner:
                     replaced.append(f"{text} was replaced with a copy from another node")
                 else:
                     not_replaced.append(f"{text} could not be replaced: {problem}")
-                    self._schedule.soon(self._now_s())
+                    self._schedule.schedule_soon(self._now_s())
             if self._now_s() >= until_s:
                 break
         return tuple(replaced), tuple(not_replaced)

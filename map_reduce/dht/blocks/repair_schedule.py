@@ -40,7 +40,7 @@ class RepairSchedule:
         self._next_s = now_s + settle_s
         self._failures = 0
 
-    def soon(self, now_s: float) -> None:
+    def schedule_soon(self, now_s: float) -> None:
         """Schedule a repair pass for no later than ``settle_s`` from now."""
         self._next_s = min(self._next_s, now_s + self._settle_s)
 

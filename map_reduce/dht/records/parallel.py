@@ -37,7 +37,7 @@ class ParallelRequester:
         name: the name of the pool's threads.
         here: an address whose requests this process handles without blocking. These requests run
             inline, because a thread would cost more than it saves.
-        place_of: returns the address at which to contact a peer. The default is ``peer.address``.
+        address_of: returns the address at which to contact a peer. The default is ``peer.address``.
     """
 
     def __init__(
@@ -47,13 +47,13 @@ class ParallelRequester:
         *,
         threads_max: int,
         here: Address | None = None,
-        place_of: Callable[[Member | Replica], Address] | None = None,
+        address_of: Callable[[Member | Replica], Address] | None = None,
     ) -> None:
-        self._resolve_address = place_of or _address_of
+        self._resolve_address = address_of or _address_of
         self._peers = peers
         self._here = here
-        self._lanes = PeerQueueExecutor(
-            name, threads_max=threads_max, per_lane_max=lambda peer: PER_PEER_MAX
+        self._peer_queues = PeerQueueExecutor(
+            name, threads_max=threads_max, per_peer_max=lambda peer: PER_PEER_MAX
         )
         self._lock = threading.Lock()
         # Requests in flight whose callers have stopped waiting for the replies.
@@ -101,7 +101,7 @@ class ParallelRequester:
 
     def close(self) -> None:
         """Stop sending requests, and wait for the running requests to finish."""
-        self._lanes.close()
+        self._peer_queues.close()
         with self._lock:
             unread = self._unread
             self._unread = []
@@ -192,7 +192,7 @@ class ParallelRequester:
             request = posted.pop(peer, None)
             if request is not None:
                 call = partial(self._take_or_ask, collector, peer, request, call)
-            self._lanes.run(address, call)
+            self._peer_queues.run(address, call)
 
     def _take_or_ask(
         self, collector: _Replies[P], peer: P, request: Posted, call: PeerCall

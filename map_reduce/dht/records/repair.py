@@ -88,7 +88,7 @@ class RecordRepair:
         ring: returns the last known members of the ring.
         members_max: the number of members that a record should have.
         gone_after_s: how long a replica must be absent before it is replaced.
-        place_of: returns a replica's last known address, which FindReplicas updates.
+        address_of: returns a replica's last known address, which FindReplicas updates.
         nodes_expected: returns how many nodes the ring should have. While it has fewer, no record's
             configuration shrinks.
     """
@@ -105,11 +105,11 @@ class RecordRepair:
         rng: random.Random,
         buried_max: int = NAMES_MAX,
         pause_s_max: float = RECORD_PAUSE_S_MAX,
-        place_of: Callable[[Replica], Address] = lambda replica: replica.address,
+        address_of: Callable[[Replica], Address] = lambda replica: replica.address,
         nodes_expected: Callable[[], float] = lambda: math.inf,
     ) -> None:
         self._nodes_expected = nodes_expected
-        self._resolve_address = place_of
+        self._resolve_address = address_of
         self._execute = carry_out
         self._own = own
         self._ring = ring

@@ -59,7 +59,7 @@ class LocalReplica:
         if isinstance(message, GetReplica):
             if self.leaving:
                 return No(f"{self.me} is leaving the ring")
-            return self._refusal() or ReplicaIs(self.me)
+            return self._rejection() or ReplicaIs(self.me)
         if isinstance(message, ListRecords):
             # Import lazily, because this module is needed only when someone inspects the ring.
             from map_reduce.dht.records.health import handle_list_records
@@ -67,7 +67,7 @@ class LocalReplica:
             return handle_list_records(self.me, self.all_entries(), message)
         replies: list[Message] = []
         if not self._execute(lambda: self._acceptor.handle(message) or (), replies):
-            return self._refusal()
+            return self._rejection()
         return replies[0] if replies else None
 
     @property
@@ -143,7 +143,7 @@ class LocalReplica:
         log.warning("%s can store records again", self.me)
         return True
 
-    def _refusal(self) -> No | None:
+    def _rejection(self) -> No | None:
         if self._failure is None:
             return None
         return No(f"{self.me} cannot store records at the moment: {self._failure}")

@@ -120,18 +120,18 @@ class Records:
         self._ring_members = ring_members
         self._replicas: dict[Member, Replica] = {}
         # Maps each replica's identity to the address at which the replica last responded.
-        self._places: dict[int, Address] = {}
+        self._addresses: dict[int, Address] = {}
         self.last_addresses: Mapping[int, Address] = {}
         """Replicas' addresses from before this process started, used only to report silent ones."""
         self._closing = threading.Event()
         if own is not None:
-            self._places[own.me.identity] = own.address
+            self._addresses[own.me.identity] = own.address
         self._parallel = ParallelRequester(
             peers,
             "map-reduce-records",
             threads_max=THREADS_MAX,
             here=own.address if own is not None and not own.waits_for_disk else None,
-            place_of=self.place_of,
+            address_of=self.address_of,
         )
 
     @property
@@ -162,7 +162,7 @@ class Records:
         ask = {member: GetRecord(record.name, member.identity) for member in members}
         replies = self._parallel.ask(ask, self._request_timeout_s, wait_for_all_replies)
         answering = [member for member, reply in replies.items() if isinstance(reply, RecordHeld)]
-        known = {**self.last_addresses, **self._places}
+        known = {**self.last_addresses, **self._addresses}
         return tuple(known.get(m.identity, m.address) for m in members if m not in answering)
 
     def find_identities(self, members: tuple[Member, ...]) -> dict[Member, int]:
@@ -248,15 +248,15 @@ class Records:
         new = {m: reply.replica for m, reply in replies.items() if isinstance(reply, ReplicaIs)}
         with self._lock:
             self._replicas.update(new)
-            self._places.update((replica.identity, m.address) for m, replica in new.items())
+            self._addresses.update((replica.identity, m.address) for m, replica in new.items())
             _forget_oldest(self._replicas)
-            _forget_oldest(self._places)
+            _forget_oldest(self._addresses)
         return known | new
 
-    def place_of(self, peer: Member | Replica) -> Address:
+    def address_of(self, peer: Member | Replica) -> Address:
         """Return a peer's current address, which can change when a replica's node restarts."""
         if isinstance(peer, Replica):
-            return self._places.get(peer.identity, peer.address)
+            return self._addresses.get(peer.identity, peer.address)
         return peer.address
 
     def discover_replicas(self) -> None:

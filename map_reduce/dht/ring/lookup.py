@@ -73,7 +73,7 @@ def lookup(target: Identifier, start: Sequence[Member | Address]) -> Procedure[t
             if isinstance(reply, Route) and reply.owns:
                 return reply.members
             if isinstance(reply, Route):
-                search.answered(peer, reply.members)
+                search.record_response(peer, reply.members)
             else:
                 search.failed(peer, describe_unexpected_reply(reply))
         if (owner := search.find_owner()) is not None:
@@ -127,7 +127,7 @@ class _Search:
                 return self._candidates[address] or address
         return None
 
-    def answered(self, peer: Member | Address, members: tuple[Member, ...]) -> None:
+    def record_response(self, peer: Member | Address, members: tuple[Member, ...]) -> None:
         self._answers[_address(peer)] = members
         self._add_members(members)
 

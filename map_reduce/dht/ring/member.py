@@ -386,10 +386,10 @@ class RingState:
         if not self.joined:
             ever = "yet" if self.standing is MemberStatus.OUTSIDE else "any more"
             return No(f"{self.me} is not in the ring {ever}")
-        return No(self.why_cut_off) if self.cut_off else None
+        return No(self.cut_off_message) if self.cut_off else None
 
     @property
-    def why_cut_off(self) -> str:
+    def cut_off_message(self) -> str:
         """Instructions for the operator if this member is cut off, or else an empty string."""
         if not self.cut_off:
             return ""

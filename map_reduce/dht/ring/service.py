@@ -67,10 +67,10 @@ class RingService:
         with self._lock:
             return self._member.members()
 
-    def why_cut_off(self) -> str:
+    def cut_off_message(self) -> str:
         """Return instructions for the operator if this node is cut off, or an empty string."""
         with self._lock:
-            return self._member.why_cut_off
+            return self._member.cut_off_message
 
     def has_left(self, member: Member) -> bool:
         """Return whether the member is known to have left gracefully, as opposed to dying."""

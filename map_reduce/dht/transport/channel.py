@@ -17,7 +17,7 @@ time before each system call.
 
 The receive buffer doubles as data is received. It is not allocated from the size in the header.
 
-If TLS is used, it starts before the first frame. :meth:`Channel.cut` and :meth:`Channel.is_quiet`
+If TLS is used, it starts before the first frame. :meth:`Channel.abort` and :meth:`Channel.is_quiet`
 then bypass TLS and use the underlying socket.
 """
 
@@ -73,7 +73,7 @@ class ConnectionLost(ConnectionError):
 
 
 class Channel:
-    """A connection that carries frames. Apart from :meth:`cut`, it is not thread-safe."""
+    """A connection that carries frames. Apart from :meth:`abort`, it is not thread-safe."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
@@ -267,7 +267,7 @@ class Channel:
         """Whether the connection was shut down locally."""
         return self._was_aborted
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Shut down the connection. A thread that is blocked on it gets :class:`ConnectionLost`."""
         self._was_aborted = True
         # The shutdown fails if the socket is already disconnected.
@@ -277,7 +277,7 @@ class Channel:
 
     def close(self) -> None:
         """Shut down the connection and close its socket."""
-        self.cut()
+        self.abort()
         self.sock.close()
 
     def _receive_body(self, size: int, deadline: float) -> bytearray:

@@ -223,7 +223,7 @@ class ConnectionPool:
     def take(self, address: Address) -> Connection | None:
         """Check out an open idle connection to the address, or return None if there is none.
 
-        The caller must pass the connection to :meth:`give` or :meth:`drop` afterwards.
+        The caller must pass the connection to :meth:`release` or :meth:`drop` afterwards.
         """
         self._reset_after_fork()
         while True:
@@ -244,7 +244,7 @@ class ConnectionPool:
     def open(self, address: Address, plane: str, deadline: float) -> Connection:
         """Open a new connection to the daemon named ``plane``.
 
-        The caller must pass the connection to :meth:`give` or :meth:`drop` afterwards.
+        The caller must pass the connection to :meth:`release` or :meth:`drop` afterwards.
 
         Raises:
             TimeoutError: connecting and the handshake did not complete before the deadline.
@@ -303,7 +303,7 @@ class ConnectionPool:
                 ) as sock:
                     deadline = time.monotonic() + HANDSHAKE_TIMEOUT_S
                     try:
-                        self.give(self._handshake(Connection(address, sock), plane, deadline))
+                        self.release(self._handshake(Connection(address, sock), plane, deadline))
                         return
                     except TimeoutError as error:
                         log.debug("%s has still not greeted: %s", address, error)
@@ -335,7 +335,7 @@ class ConnectionPool:
             raise
         return connection
 
-    def give(self, connection: Connection) -> None:
+    def release(self, connection: Connection) -> None:
         """Return a reusable connection to the pool."""
         with self._lock:
             self._busy.discard(connection)
@@ -385,7 +385,7 @@ class ConnectionPool:
             while self._idle:
                 self._idle.popitem()[1].close()
             for connection in self._busy:
-                connection.cut()
+                connection.abort()
             threads = [greeting.thread for greeting in self._handshakes.values()]
         self._dialer.close()
         for thread in threads:
@@ -521,7 +521,7 @@ class PyroPostedRequest:
         except BaseException:
             self.drop()
             raise
-        self._pool.give(self._connection)
+        self._pool.release(self._connection)
         return reply
 
     def drop(self) -> None:

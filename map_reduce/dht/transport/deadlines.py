@@ -15,7 +15,7 @@ changes nothing, because a single node may have frozen.
 
 A job's master receives requests from all nodes, so it can be overloaded when they are not. Each
 abandoned request costs it a new connection and a retry. So nodes also extend the timeout for each
-master that responds slowly (:class:`SlowPeerAllowance`).
+master that responds slowly (:class:`SlowPeerExtension`).
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ class TimeoutExtension(Protocol):
     def allowance_s(self) -> float:
         """The number of seconds to add to a request's timeout."""
 
-    def answered(self, took_s: float) -> None:
+    def record_response(self, took_s: float) -> None:
         """Record that a request got its response after ``took_s`` seconds."""
 
-    def silent(self, waited_s: float) -> None:
+    def record_timeout(self, waited_s: float) -> None:
         """Record that a request timed out after ``waited_s`` seconds."""
 
 
@@ -63,7 +63,7 @@ class LoadExtension:
         self._delay_s = 0.0
         self._recorded_s = clock.now_s()
 
-    def note(self, late_s: float) -> None:
+    def record_delay(self, late_s: float) -> None:
         """Record that a thread woke up ``late_s`` seconds later than scheduled."""
         with self._lock:
             now_s = self._clock.now_s()
@@ -82,14 +82,14 @@ class LoadExtension:
     def _decayed_delay_s(self, now_s: float) -> float:
         return self._delay_s * max(0.0, 1 - (now_s - self._recorded_s) / self.DECAY_S)
 
-    def answered(self, took_s: float) -> None:
+    def record_response(self, took_s: float) -> None:
         """Do nothing, because other nodes' response times say little about this node's load."""
 
-    def silent(self, waited_s: float) -> None:
+    def record_timeout(self, waited_s: float) -> None:
         """Do nothing, because one frozen node must not extend the timeouts for all others."""
 
 
-class SlowPeerAllowance:
+class SlowPeerExtension:
     """Extends the request timeouts of individual peers that respond slowly. Thread-safe."""
 
     EXTRA_S_MAX = TASKS_SILENT_S / 2
@@ -106,7 +106,7 @@ class SlowPeerAllowance:
     def allowance_s(self, peer: Address) -> float:
         return self._extra_s.get(peer, 0.0)
 
-    def answered(self, peer: Address, took_s: float) -> None:
+    def record_response(self, peer: Address, took_s: float) -> None:
         """Set the peer's extension to four times this response time, or 90 % of its last value.
 
         The larger of the two is used.
@@ -117,7 +117,7 @@ class SlowPeerAllowance:
         else:
             self._set(peer, extra_s)
 
-    def silent(self, peer: Address, waited_s: float) -> None:
+    def record_timeout(self, peer: Address, waited_s: float) -> None:
         self._set(peer, min(2 * waited_s, self.EXTRA_S_MAX))
 
     def _set(self, peer: Address, extra_s: float) -> None:
@@ -151,11 +151,11 @@ class ResponseTimeExtension:
             max(0.0, self.AVERAGE_MULTIPLE * self._average_s - self._timeout_s), EXTENSION_S_MAX
         )
 
-    def answered(self, took_s: float) -> None:
+    def record_response(self, took_s: float) -> None:
         self._average_s += self.WEIGHT * (took_s - self._average_s)
         self._consecutive_timeouts = 0
 
-    def silent(self, waited_s: float) -> None:
+    def record_timeout(self, waited_s: float) -> None:
         self._consecutive_timeouts += 1
         if self._consecutive_timeouts > 1:
             self._average_s = max(self._average_s, 2 * waited_s / self.AVERAGE_MULTIPLE)

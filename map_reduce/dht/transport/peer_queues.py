@@ -25,18 +25,18 @@ class PeerQueueExecutor:
 
     Args:
         name: prefix for the names of the threads, which are started on demand.
-        per_lane_max: returns the maximum number of concurrent calls for a peer, without blocking.
+        per_peer_max: returns the maximum number of concurrent calls for a peer, without blocking.
             It is evaluated before each call. A higher limit takes effect as soon as any call
             finishes.
     """
 
     def __init__(
-        self, name: str, *, threads_max: int, per_lane_max: Callable[[Address], int]
+        self, name: str, *, threads_max: int, per_peer_max: Callable[[Address], int]
     ) -> None:
         self._name = name
         self._threads = DaemonThreadPool(name, threads_max=threads_max)
         self._threads_max = threads_max
-        self._per_peer_max = per_lane_max
+        self._per_peer_max = per_peer_max
         self._lock = threading.Lock()
         self._running: dict[Address, int] = {}
         self._running_total = 0

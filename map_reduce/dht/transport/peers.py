@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager
 from typing import Any, TypeVar, overload
 
 from map_reduce.dht.transport import NOT_SHARED, Ask, Handler, Posted, Transport, refusal
-from map_reduce.dht.transport.deadlines import SlowPeerAllowance, TimeoutExtension
+from map_reduce.dht.transport.deadlines import SlowPeerExtension, TimeoutExtension
 from map_reduce.errors import NotListening, NotTrusted, Refused, Unreachable
 from map_reduce.messages import (
     BULK,
@@ -81,7 +81,7 @@ class Peers:
         self.slow_reply_at_s = -math.inf
         """Monotonic time at which a control request last took longer than ``SLOW_RESPONSE_S``."""
         self._silent: set[Address] = set()
-        self._slow_masters = SlowPeerAllowance()
+        self._slow_masters = SlowPeerExtension()
 
     def for_cluster(self, cluster_id: str) -> Peers:
         """Return a client's Peers that shares this transport, but talks to only one cluster."""
@@ -198,9 +198,9 @@ class Peers:
             reply = self._call(peer, request, timeout_s)
         except Unreachable as error:
             if error.is_overdue:
-                self._slow_masters.silent(peer, timeout_s)
+                self._slow_masters.record_timeout(peer, timeout_s)
             raise
-        self._slow_masters.answered(peer, time.monotonic() - start_s)
+        self._slow_masters.record_response(peer, time.monotonic() - start_s)
         return reply
 
     def _call(self, peer: Address, request: Request, timeout_s: float) -> Message:
@@ -215,7 +215,7 @@ class Peers:
             self.record_no_response(timeout_s)
             raise
         end_s = time.monotonic()
-        self._deadlines.answered(end_s - start_s)
+        self._deadlines.record_response(end_s - start_s)
         if end_s - start_s > SLOW_RESPONSE_S:
             self.slow_reply_at_s = end_s
         return reply
@@ -224,7 +224,7 @@ class Peers:
         """Record a timeout after ``waited_s`` seconds from a peer that may still be running."""
         self.silences += 1
         if self._deadlines is not None:
-            self._deadlines.silent(waited_s)
+            self._deadlines.record_timeout(waited_s)
 
     def ask(self, ask: Ask, timeout_s: float | None = None) -> Message:
         """Execute a procedure's :class:`Ask` effect, and return the reply."""

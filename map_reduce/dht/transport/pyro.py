@@ -247,7 +247,7 @@ class PyroTransport:
         deadline = time.monotonic() + CONNECT_AHEAD_S_MAX
         calls: list[Callable[[], None]] = [
             lambda: self._exchange_bulk(peer, lambda opened: None, deadline),
-            lambda: self._pool.give(self._open(peer, CONTROL, deadline)),
+            lambda: self._pool.release(self._open(peer, CONTROL, deadline)),
         ]
         try:
             map_concurrently(lambda call: call(), calls)
@@ -363,7 +363,7 @@ class PyroTransport:
             # The connection can contain an unread reply, even after a KeyboardInterrupt.
             self._pool.drop(connection)
             raise
-        self._pool.give(connection)
+        self._pool.release(connection)
         return reply
 
     def _exchange_bulk(
@@ -379,7 +379,7 @@ class PyroTransport:
                 # The port may now belong to another process that never responds.
                 self._pool.forget(peer)
                 raise
-        self._pool.give(self._open(peer, CONTROL, deadline))
+        self._pool.release(self._open(peer, CONTROL, deadline))
         plane = self._pool.bulk_plane(peer)
         assert plane is not None
         return self._exchange(plane.at(peer), plane.instance, exchange, deadline)

@@ -136,9 +136,9 @@ class ServedChannel(Channel):
         self.news = threading.Event()
         self.enter(ConnectionStage.GREETING)
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Shut down the connection, and wake its thread if it is waiting in a long poll."""
-        super().cut()
+        super().abort()
         self.news.set()
 
     def enter(self, stage: ConnectionStage) -> None:
@@ -216,7 +216,7 @@ class ConnectionServer:
                 return
             self._stopping.set()
             for channel in self._served.values():
-                channel.cut()
+                channel.abort()
         self._wake_sender.send(b"!")
 
     def close(self) -> None:
@@ -320,7 +320,7 @@ class ConnectionServer:
         if not candidates:
             return False
         _, victim = min(candidates, key=lambda candidate: candidate[0])
-        self._served.pop(victim).cut()
+        self._served.pop(victim).abort()
         self._evicted.add(victim)
         return True
 

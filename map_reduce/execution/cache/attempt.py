@@ -1,8 +1,8 @@
 """Runs a map attempt that reuses cached output, and caches the output that it computes.
 
 The attempt's output is divided into *partial outputs*. Each is either read from a cache entry, or
-mapped like a small task and then stored as an entry. A partial output ends after ``PIECE_S``
-seconds of mapping, so a crash loses little work::
+mapped like a small task and then stored as an entry. A partial output ends after
+``PARTIAL_OUTPUT_S`` seconds of mapping, so a crash loses little work::
 
     records   │ entry │ mapped, 4 s │ mapped │     entry     │ mapped, to the end │
 
@@ -54,7 +54,7 @@ from map_reduce.system.files import delete_file
 from map_reduce.util.job_local import is_in_script
 from map_reduce.util.user_warnings import join_warnings
 
-PIECE_S = 4.0
+PARTIAL_OUTPUT_S = 4.0
 """Mapping time after which a partial output is ended and stored in the cache."""
 
 PARTIAL_OUTPUT_S_SHORT = 0.1
@@ -231,7 +231,7 @@ class CachedAttempt:
         tracker = self._tracker
         path = self._output.with_name("piece")
         window = RecordWindow(first, last, patience_s, get_split_bytes(self._work.split))
-        piece_s = PARTIAL_OUTPUT_S_SHORT if self._work.stores_soon else PIECE_S
+        piece_s = PARTIAL_OUTPUT_S_SHORT if self._work.stores_soon else PARTIAL_OUTPUT_S
         window.limit_to_partial_output(piece_s, tracker.window.rest, self._counts.bytes_in)
         tracker.window = window
         self._bad_file.start_partial_output()

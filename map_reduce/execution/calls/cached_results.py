@@ -33,7 +33,7 @@ REJECTED_MAX = 8
 """Maximum number of unusable cached results to try for an item before it is called again."""
 
 
-class Question(NamedTuple):
+class CacheQuery(NamedTuple):
     """A cache query: an item's key, and the values from which the key's digest was computed."""
 
     key: AnswerKey
@@ -78,7 +78,7 @@ class CallResultLookup:
         self._unpickle = unpickle
         self._aliases: dict[ObjectTokens, dict[str, str]] = {}
 
-    def look_up(self, questions: Sequence[Question]) -> list[FoundCallResult | None]:
+    def look_up(self, questions: Sequence[CacheQuery]) -> list[FoundCallResult | None]:
         """Return the cached result for each query, or None for an item that needs a call.
 
         To limit memory use, the list can cover only the first queries, but it always covers at
@@ -116,7 +116,7 @@ class CallResultLookup:
             found[index] = found[index] or self._load(key, own)
         return found
 
-    def _list_other_digests(self, question: Question) -> Iterator[bytes]:
+    def _list_other_digests(self, question: CacheQuery) -> Iterator[bytes]:
         """Yield the alternative digests under which an item's result may have been cached."""
         yield from map(self._digester.digest, list_other_forms(question.values))
         if not (self._digester.with_code and question.values):

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.counters import Origin
 from map_reduce.execution.calls.batch_calls import BatchCall
-from map_reduce.execution.calls.cached_results import CallResultLookup, FoundCallResult, Question
+from map_reduce.execution.calls.cached_results import CacheQuery, CallResultLookup, FoundCallResult
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.journal import JournalIndex
 from map_reduce.execution.calls.outcomes import RecordCall
@@ -87,7 +87,7 @@ class EarlierCalls:
         Cached results are fetched lazily, so they do not all have to fit in memory at the same
         time.
         """
-        questions: list[Question] = []
+        questions: list[CacheQuery] = []
         searches = deque(self._search_journals(call, questions) for call in calls)
         calls.clear()
         results = self._look_up(questions)
@@ -100,7 +100,7 @@ class EarlierCalls:
                 self._complete_batch(search)
             yield search.call
 
-    def _search_journals(self, call: RecordCall, questions: list[Question]) -> _RecordSearch:
+    def _search_journals(self, call: RecordCall, questions: list[CacheQuery]) -> _RecordSearch:
         """Restore a record's outcome from the journals, or else add its cache queries."""
         seed = self._job_seed if self._has_version else call.seed
         values = [call.item, seed] if call.seed else [call.item]
@@ -116,11 +116,11 @@ class EarlierCalls:
         occurrence = _count(self._occurrences, call.digest)
         if (row and call.restore(row)) or self._lookup is None:
             return _RecordSearch(call, values, self._occurrences, [], False)
-        questions.append(Question(AnswerKey(call.digest, call.origin_digest, occurrence), values))
+        questions.append(CacheQuery(AnswerKey(call.digest, call.origin_digest, occurrence), values))
         return _RecordSearch(call, values, self._occurrences, [call], False)
 
     def _search_journals_by_item(
-        self, call: BatchCall, questions: list[Question]
+        self, call: BatchCall, questions: list[CacheQuery]
     ) -> list[RecordCall]:
         """Search the journals for each item of a batch, and return the items that are not found."""
         missing = []
@@ -134,7 +134,7 @@ class EarlierCalls:
                 call.printed += part.printed
             else:
                 missing.append(part)
-                questions.append(Question(key, values))
+                questions.append(CacheQuery(key, values))
         return missing
 
     def _complete_batch(self, search: _RecordSearch) -> None:
@@ -148,7 +148,7 @@ class EarlierCalls:
         if missing:
             occurrence = _count(search.occurrences, call.digest)
             key = AnswerKey(call.digest, call.origin_digest, occurrence)
-            if (found := next(self._look_up([Question(key, search.values)]), None)) is not None:
+            if (found := next(self._look_up([CacheQuery(key, search.values)]), None)) is not None:
                 whole = RecordCall(call.number, call.origin, call.item, call.digest)
                 whole.set_cached_result(found)
                 call.is_restored = call.split_result(whole)
@@ -156,7 +156,7 @@ class EarlierCalls:
         call.size_bytes += sum(part.size_bytes for part in call.parts if part.is_restored)
         call.is_restored = call.is_restored or call.restrict_to(missing)
 
-    def _look_up(self, questions: list[Question]) -> Iterator[FoundCallResult | None]:
+    def _look_up(self, questions: list[CacheQuery]) -> Iterator[FoundCallResult | None]:
         """Yield the cached result or None for each query. Yield nothing if the cache is empty."""
         first = 0
         while self._lookup is not None and first < len(questions):

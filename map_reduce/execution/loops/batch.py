@@ -67,7 +67,7 @@ class _ResultLimit:
             self._release_remaining()
 
     def _release_remaining(self) -> None:
-        self._tracker.window.give_back(time.monotonic(), is_full=True)
+        self._tracker.window.release(time.monotonic(), is_full=True)
 
 
 class _LimitedWriter(ItemWriter):

@@ -167,7 +167,7 @@ def _read_feed(
             continue
         if loop.seeder is not None and concurrency <= 1:
             call.set_seeds = partial(
-                loop.seeder.prepare, loop.function, loop.find_place(number, call.item)
+                loop.seeder.prepare, loop.function, loop.find_seed_path(number, call.item)
             )
         # A call stream that traces crashes receives only one item at a time.
         if tracker.note is not None:
@@ -313,7 +313,7 @@ class _CallStreamRunner(CallRunner):
             call = self._queue.pop()
             call.printed = []
             self._outbox.record_end(call, has_result=False)
-            self._outbox.give_back(self._items.pop(call).number)
+            self._outbox.release(self._items.pop(call).number)
 
     def _count_admissible(self) -> int:
         return len(self._queue)

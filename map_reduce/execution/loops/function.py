@@ -47,15 +47,15 @@ class LoopFunction:
         """Return the values whose digest identifies an item's call result in the cache.
 
         They are the same as in a pipeline (``execution/calls/previous_outcomes.py``). If ``place``
-        is given, it overrides the seed path from :meth:`find_place`.
+        is given, it overrides the seed path from :meth:`find_seed_path`.
         """
         if self.seeder is None:
             return [item]
         if self.has_version:
             return [item, self.seeder.seed]
-        return [item, self.seeder.name_call(place or self.find_place(number, item))]
+        return [item, self.seeder.name_call(place or self.find_seed_path(number, item))]
 
-    def find_place(self, number: int, item: Any) -> str:
+    def find_seed_path(self, number: int, item: Any) -> str:
         """Return the seed path that determines the random numbers of an item's call."""
         if not self.dedupes:
             return seed_path_of_item(number)

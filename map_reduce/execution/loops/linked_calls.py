@@ -136,7 +136,7 @@ class CallLinker:
             find, digester, self._tokens, pickle.loads, self._digester
         )
         queries = [
-            cached_results.Question(AnswerKey(digest, call.origin_digest), values)
+            cached_results.CacheQuery(AnswerKey(digest, call.origin_digest), values)
             for call, digest, values in wanted
         ]
         while queries:

@@ -93,7 +93,7 @@ class CallStreamOutbox:
         """Register a call, so that its printed output follows the output of all earlier calls."""
         self._has_ended[call] = False
 
-    def give_back(self, number: int) -> None:
+    def release(self, number: int) -> None:
         self._given_back.append(number)
         self._is_urgent = True
 

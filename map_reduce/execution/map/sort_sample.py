@@ -33,7 +33,7 @@ from map_reduce.counters import PerTask, TaskFunction
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.lifecycle import begin_task
+from map_reduce.execution.lifecycle import start_task
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.ranges import UnsortableKeys, compare_with_itself
 from map_reduce.execution.shuffle.serialization import dump_lists
@@ -153,7 +153,7 @@ def _map_sample(
                 break
             begin(number, batch, index)
             if number not in tasks:
-                tasks[number] = begin_task(map)
+                tasks[number] = start_task(map)
             sampled.take(
                 batch.values[index], tasks[number].call, batch.keys[index], batch.values[index]
             )

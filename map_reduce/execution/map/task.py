@@ -24,7 +24,7 @@ from map_reduce.counters import TaskFunction
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.functions import LoadedFunctions, has_optional_combiner
-from map_reduce.execution.lifecycle import begin_task
+from map_reduce.execution.lifecycle import start_task
 from map_reduce.execution.map.builtin_maps import TextCounter, has_text_fast_path, unwrap_map
 from map_reduce.execution.map.collectors import choose_collector, may_add_up
 from map_reduce.execution.map.collectors.contract import (
@@ -186,7 +186,7 @@ class MapPhase:
         if self._bad_records is not None:
             mapping = self._wrap_for_skipping(function, cursor, collector, self._bad_records)
         else:
-            mapping = begin_task(function)
+            mapping = start_task(function)
             if note is not None:
                 from map_reduce.execution.skipping.map_wrappers import TracingMap
 
@@ -266,7 +266,7 @@ class MapPhase:
 
     def _new_context(self) -> CollectorContext:
         functions = self._functions
-        combine = begin_task(functions.combine).call
+        combine = start_task(functions.combine).call
         return CollectorContext(
             self._spiller,
             ChangeDetector(),

@@ -122,7 +122,7 @@ class _StoringMap(PerTask):
             place = path, KEY_UNIT if self._task.is_keyed and not path else unit, number
             arguments = MapArguments(key if self._passes_keys else None, value)
             if self._seeded is not None:
-                return [(place, Placed(self._seeded.find_place(key), arguments))]
+                return [(place, Placed(self._seeded.find_seed_path(key), arguments))]
             return [(place, arguments)]
 
         return TaskFunction(store, no_final_pairs)

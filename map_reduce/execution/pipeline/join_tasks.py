@@ -41,7 +41,7 @@ class BroadcastJoin:
     def has_repeated_keys(self) -> bool:
         return bool(self._table.later)
 
-    def begin_task(
+    def start_task(
         self, operation: plan.ProbeBroadcast
     ) -> tuple[joins.ItemExpander, Lookup | None, Callable[[], None]]:
         """Prepare the join for one task.
@@ -128,7 +128,7 @@ class ShuffledJoin:
         if output.known:
             self._seen = [*map(side_columns.read_sampled_columns, paths)]
 
-    def begin_task(self, are_packed: Sequence[bool]) -> Callable[[Any, list[Any]], Iterable[Any]]:
+    def start_task(self, are_packed: Sequence[bool]) -> Callable[[Any, list[Any]], Iterable[Any]]:
         """Return the reduce function. ``are_packed`` has a flag for the left and the right side."""
         left, right = (partial(map, unpack_item) if one else iter for one in are_packed)
         unpackers: tuple[Any, Any] = left, right

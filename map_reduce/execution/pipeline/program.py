@@ -350,7 +350,7 @@ class _StageProgram:
 
         sides = [self._stages[side - 1] for side in output.sides]
         load = partial(ShuffledJoin, output, [*map(_user_key, sides)], task.samples)
-        return self._get_cached("join", load).begin_task([side.packs for side in sides])
+        return self._get_cached("join", load).start_task([side.packs for side in sides])
 
     def _load_side(self, operation: plan.ProbeBroadcast, task: StageTask) -> BroadcastJoin:
         from map_reduce.execution.pipeline.join_tasks import BroadcastJoin
@@ -390,7 +390,7 @@ class _StageProgram:
         return _expands(operations)
 
     def _probe(self, operation: plan.ProbeBroadcast, task: StageTask, rest: ItemChain) -> ItemChain:
-        probe, lookup, check = self._load_side(operation, task).begin_task(operation)
+        probe, lookup, check = self._load_side(operation, task).start_task(operation)
         if lookup is None or task.trace_step:
             chain = fusion.expand(_traced(probe, operation.label, task), operation.label, rest)
         else:

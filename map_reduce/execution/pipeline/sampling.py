@@ -24,7 +24,7 @@ def make_sampler(sample: SampleItems, locate: Callable[[], RecordSource]) -> Cal
     last_record = None
     ordinal = 0
 
-    def find_place() -> str:
+    def find_seed_path() -> str:
         """Compute the item's seed path, which plans from earlier releases do not attach."""
         nonlocal last_record, ordinal
         path, _, number = record = locate()
@@ -33,7 +33,7 @@ def make_sampler(sample: SampleItems, locate: Callable[[], RecordSource]) -> Cal
         return f"{number} {ordinal} {path}"
 
     def is_chosen(item: Any) -> bool:
-        place = item.place if type(item) is Placed else find_place()
+        place = item.place if type(item) is Placed else find_seed_path()
         digest = digest_string(f"{sample.seed} {sample.depth} {place}", _DIGEST_BYTES)
         return int.from_bytes(digest, "big") < threshold
 

@@ -162,7 +162,7 @@ class StagingWriter:
         )
         files = []
         try:
-            for partition, written in self._cut(whole, path):
+            for partition, written in self._extract_files(whole, path):
                 part, header = _apply_header(path, written, staging.header)
                 name = os.urandom(12).hex()
                 size_bytes = path.stat().st_size
@@ -176,7 +176,7 @@ class StagingWriter:
             delete_file(path)
         return files
 
-    def _cut(self, whole: OutputPart, path: Path) -> Iterator[tuple[str, OutputPart]]:
+    def _extract_files(self, whole: OutputPart, path: Path) -> Iterator[tuple[str, OutputPart]]:
         """Extract each file of the output to ``path`` in turn, and yield its partition and part."""
         if not partitions.has_several_files(whole):
             link_or_copy(self._output, path)

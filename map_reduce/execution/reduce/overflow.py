@@ -152,7 +152,7 @@ class PartitionOverflow:
     def _choose_ranges(self) -> RangePartitioner:
         """Return the parts' key ranges, which the first call chooses from the sample."""
         if self.ranges is None:
-            self.ranges = RangePartitioner.cut(sorted_keys(self._sample), PARTS)
+            self.ranges = RangePartitioner.from_sorted_keys(sorted_keys(self._sample), PARTS)
         return self.ranges
 
     def samples_of_parts(self) -> list[list[Any]]:

@@ -36,14 +36,14 @@ class PartitionWindow:
         self.is_divisible = is_divisible
         self.last = last
         self._filled = filled
-        self._begun = 0
+        self._started = 0
         self._start_s = 0.0
         self._lock = threading.Lock()
 
     def __iter__(self) -> Iterator[int]:
         """Start a new pass, and iterate over the partitions that have not been released."""
         with self._lock:
-            self._begun = 0
+            self._started = 0
             self._start_s = time.monotonic()
         return iter(self._start_next, None)
 
@@ -51,26 +51,29 @@ class PartitionWindow:
         with self._lock:
             if not self.left:
                 return None
-            self._begun += 1
-            return self._filled[self._begun - 1]
+            self._started += 1
+            return self._filled[self._started - 1]
 
     @property
     def left(self) -> int:
         """The number of partitions that have not been started."""
-        return len(self._filled) - self._begun
+        return len(self._filled) - self._started
 
-    def give_back(self, now_s: float) -> Rest | None:
+    def release(self, now_s: float) -> Rest | None:
         """Release and return the unstarted partitions if the task is slow, or return None."""
         with self._lock:
             spent_s = now_s - self._start_s
-            if not (self.is_divisible and self._begun and self.left) or spent_s < ESTIMATE_AFTER_S:
+            if (
+                not (self.is_divisible and self._started and self.left)
+                or spent_s < ESTIMATE_AFTER_S
+            ):
                 return None
-            each_s = spent_s / self._begun
+            each_s = spent_s / self._started
             # Include the finished partitions in the estimate. Otherwise many fast keys would hide a
             # few slow keys that follow them.
             if each_s * len(self._filled) < SPLIT_REDUCE_S_MIN:
                 return None
-            rest = Rest(self._filled[self._begun], self.last, 0, each_s, 0.0)
-            del self._filled[self._begun :]
+            rest = Rest(self._filled[self._started], self.last, 0, each_s, 0.0)
+            del self._filled[self._started :]
             self.last = rest.first
             return rest

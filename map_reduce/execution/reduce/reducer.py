@@ -21,7 +21,7 @@ from map_reduce.errors import ReduceError
 from map_reduce.execution.error_text import describe_key
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.functions import LoadedFunctions, reduces_by_adding
-from map_reduce.execution.lifecycle import begin_task
+from map_reduce.execution.lifecycle import start_task
 from map_reduce.execution.progress import BatchProgress, ProgressTracker, TraceRecord, return_none
 from map_reduce.execution.reduce.batches import KeyBatch, MergeContext, Segments, SumBatch
 from map_reduce.execution.reduce.formatting import get_text_format, unwrap_reduce
@@ -115,7 +115,7 @@ class ReducePhase:
         # Whether the current partition is known to contain only ints.
         self._has_only_ints = False
 
-        self._function, self._end, _ = begin_task(functions.reduce)
+        self._function, self._end, _ = start_task(functions.reduce)
         # The fast paths below bypass the wrappers, so they apply only if keys are neither traced
         # nor skipped.
         is_plain = note is None and bad_records is None

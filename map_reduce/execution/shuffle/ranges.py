@@ -53,7 +53,7 @@ class RangePartitioner:
         return cls(load(pickled, "keys of the job")[0] if pickled else [])
 
     @classmethod
-    def cut(cls, ordered: list[Any], ranges: int) -> RangePartitioner:
+    def from_sorted_keys(cls, ordered: list[Any], ranges: int) -> RangePartitioner:
         """Create a partitioner that splits sorted keys into ``ranges`` ranges of similar size.
 
         The keys can contain duplicates.

@@ -42,7 +42,7 @@ class RunFile:
         self.bytes = 0
         self._path = path
         self._file: BinaryIO | None = None
-        self._places: list[list[tuple[int, int]]] = [[] for _ in range(partitions)]
+        self._locations: list[list[tuple[int, int]]] = [[] for _ in range(partitions)]
 
     def add(self, segments: Iterator[tuple[int, bytes]]) -> None:
         """Append a run, given as (partition, segment) tuples. Raises OSError."""
@@ -50,14 +50,14 @@ class RunFile:
             self._file = open(self._path, "w+b")  # noqa: SIM115  closed by close()
         for partition, data in segments:
             self._file.write(data)
-            self._places[partition].append((self.bytes, len(data)))
+            self._locations[partition].append((self.bytes, len(data)))
             self.bytes += len(data)
         self._file.flush()
         self.runs += 1
 
     def segments(self, partition: int) -> Iterator[bytes]:
         """Yield a partition's encoded segments, including headers, in run order. Raises OSError."""
-        for offset, length in self._places[partition]:
+        for offset, length in self._locations[partition]:
             assert self._file is not None
             yield read_at(self._file.fileno(), length, offset)
 
@@ -66,7 +66,7 @@ class RunFile:
         return map(decode_own_segment, self.segments(partition))
 
     def bytes_of(self, partition: int) -> int:
-        return sum(length for _, length in self._places[partition])
+        return sum(length for _, length in self._locations[partition])
 
     def close(self) -> None:
         """Close and delete the file, discarding all runs."""
@@ -75,7 +75,7 @@ class RunFile:
             self._file = None
             delete_file(self._path)
         self.runs = self.bytes = 0
-        self._places = [[] for _ in range(self.partitions)]
+        self._locations = [[] for _ in range(self.partitions)]
 
 
 def decode_own_segment(data: bytes) -> tuple[SegmentHeader, Segment, str]:

@@ -8,7 +8,7 @@ from typing import Any
 
 from map_reduce.errors import BadKeyError, BadPairError
 from map_reduce.execution.error_text import format_value
-from map_reduce.execution.lifecycle import begin_task
+from map_reduce.execution.lifecycle import start_task
 from map_reduce.execution.map.counting import CountingMap, with_ones
 from map_reduce.execution.map.cursor import SplitCursor
 from map_reduce.execution.map.map_errors import NO_PAIR, PAIR_TYPES, RejectedPair, map_failure
@@ -34,7 +34,7 @@ def start_steps(function: MapCallable, has_batches: bool) -> DividedMap:
         return steps._replace(
             rest=lambda items: with_ones(rest(items)), end=lambda: with_ones(steps.end())
         )
-    call, end, _ = begin_task(function)
+    call, end, _ = start_task(function)
 
     def call_each(inputs: Iterable[tuple[Any, Any]]) -> Iterator[Any]:
         try:

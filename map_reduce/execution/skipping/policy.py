@@ -94,11 +94,11 @@ class BadRecordFilter:
         skipping: the rules from the attempt's order.
         counters: the counters of user code.
         file: receives all skipped records and keys.
-        singly_from: the number of the first record in the split that is mapped without batching.
+        unbatched_from: the number of the first record in the split that is mapped without batching.
         can_repeat: whether a record can be mapped a second time.
         pickling: whether to check that all results of user code can be pickled.
         doubts: the attempt's unconfirmed failures, which its successive filters share.
-        on_unsettled: called when a record fails for a reason that can be transient.
+        on_transient_failure: called when a record fails for a reason that can be transient.
         on_failure: receives each failure of a record first, and can mark it as final or raise.
         on_skip: receives the number of skipped records and keys, and the latest of them.
 
@@ -117,21 +117,21 @@ class BadRecordFilter:
         caution: Caution,
         can_repeat: bool,
         pickling: bool,
-        singly_from: float = math.inf,
+        unbatched_from: float = math.inf,
         doubts: UnconfirmedFailureTracker | None = None,
-        on_unsettled: Callable[[], None] = lambda: None,
+        on_transient_failure: Callable[[], None] = lambda: None,
         on_failure: Callable[[UserCodeFailure], None] | None = None,
         on_skip: Callable[[int, BadRecord], None] = lambda count, bad: None,
     ) -> None:
         self.caution = caution
-        self.singly_from = singly_from
+        self.unbatched_from = unbatched_from
         self.can_repeat = can_repeat
         self.pickling = pickling
         self.counters = counters
         self.has_known = bool(skipping.known)
         self.is_looking_back = False
         self.doubts = doubts or UnconfirmedFailureTracker(skipping)
-        self._on_transient_failure = on_unsettled
+        self._on_transient_failure = on_transient_failure
         self._on_failure = on_failure
         self._on_skip = on_skip
         self._skips_left = skipping.left

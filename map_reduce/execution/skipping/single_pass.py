@@ -124,7 +124,7 @@ class _Batched(_Unbatched):
             yield from self._one_by_one.map(cursor, keys, records)
 
     def _must_stop(self, cursor: SplitCursor) -> bool:
-        first = self._bad_records.singly_from
+        first = self._bad_records.unbatched_from
         return first < math.inf and cursor.number + 1 >= first
 
     def finish(self, cursor: SplitCursor) -> ItemLists:

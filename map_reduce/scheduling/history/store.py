@@ -178,7 +178,7 @@ class History:
         self._wall_s = wall_s
         self._incarnation = random.Random().getrandbits(40)
         self._lock = threading.Lock()  # guards the files and the following attributes
-        self._places: dict[str, _LinePlace] = {}
+        self._locations: dict[str, _LinePlace] = {}
         self._order: list[tuple[float, str]] = []  # sorted (end time, job id) pairs
         self._read: dict[bytes, int] = {}  # how far each file has been read
         # Jobs whose final line was written after the index was last refreshed.
@@ -194,7 +194,7 @@ class History:
         self._closing = threading.Event()
         self._writer: threading.Thread | None = None
 
-    def note(self, job: PastJob) -> bytes:
+    def record(self, job: PastJob) -> bytes:
         """Add a job to the history. Return the line to send to other nodes, or b"" if none."""
         if not self.jobs_max:
             return b""
@@ -244,7 +244,7 @@ class History:
                 return self._has_final(job_id)
 
     def _has_final(self, job_id: str) -> bool:
-        return job_id in self._places and not self._places[job_id].is_provisional
+        return job_id in self._locations and not self._locations[job_id].is_provisional
 
     def has(self, job: PastJob) -> bool:
         """Return whether the history has an entry for this job with the same epoch and end time."""
@@ -301,12 +301,12 @@ class History:
         with self._lock, self._files():
             after = message.upto if message.life == self._incarnation else 0
             later = []
-            for job_id in reversed(self._places):
-                if self._places[job_id].number <= after:
+            for job_id in reversed(self._locations):
+                if self._locations[job_id].number <= after:
                     break
                 later.append(job_id)
             job_ids = later[: -PAST_JOBS_MAX - 1 : -1]
-            upto = self._places[job_ids[-1]].number if job_ids else after
+            upto = self._locations[job_ids[-1]].number if job_ids else after
             return PastJobIds(self._incarnation, upto, tuple(job_ids))
 
     @property
@@ -316,7 +316,7 @@ class History:
     def _is_wanted(self, key: _LineKey) -> bool:
         if key.job_id in self._unread:
             return False
-        if (known := self._places.get(key.job_id)) is not None:
+        if (known := self._locations.get(key.job_id)) is not None:
             return key.replaces(known)
         if key.ended_at_s < self._oldest_s:
             return False
@@ -350,10 +350,10 @@ class History:
         gone = self._read.keys() - files.keys()
         if gone:
             self._read = {head: upto for head, upto in self._read.items() if head in files}
-            self._places = {
-                job_id: place for job_id, place in self._places.items() if place.head in files
+            self._locations = {
+                job_id: place for job_id, place in self._locations.items() if place.head in files
             }
-            self._order = [key for key in self._order if key[1] in self._places]
+            self._order = [key for key in self._order if key[1] in self._locations]
 
     def _index_new_lines(self, head: bytes, descriptor: int) -> None:
         """Index the lines that were added since the file was last read."""
@@ -373,23 +373,23 @@ class History:
         self._read[head] = offset
 
     def _put(self, key: _LineKey, head: bytes, offset: int, length_bytes: int) -> None:
-        if (known := self._places.get(key.job_id)) is not None:
+        if (known := self._locations.get(key.job_id)) is not None:
             if not key.replaces(known):
                 return
             # Reinsert the job at the end, so that polling nodes see it as new.
-            del self._places[key.job_id]
+            del self._locations[key.job_id]
             self._order.remove((known.ended_at_s, key.job_id))
         self._number += 1
         place = _LinePlace(
             head, offset, length_bytes, key.ended_at_s, self._number, key.is_provisional
         )
-        self._places[key.job_id] = place
+        self._locations[key.job_id] = place
         insort(self._order, (key.ended_at_s, key.job_id))
         if len(self._order) > self.jobs_max:
-            del self._places[self._order.pop(0)[1]]
+            del self._locations[self._order.pop(0)[1]]
 
     def _line(self, job_id: str, files: dict[bytes, int]) -> bytes | None:
-        place = self._places.get(job_id)
+        place = self._locations.get(job_id)
         if place is None or place.head not in files:
             return None
         try:

@@ -44,7 +44,7 @@ class _Account(msgspec.Struct):
     status: CallStatus | None = None
 
     @property
-    def has_begun(self) -> bool:
+    def has_started(self) -> bool:
         return self.status is not None and bool(self.status.wanted or self.status.started)
 
     @property
@@ -59,7 +59,7 @@ class _Account(msgspec.Struct):
         status = self.status
         if status is None or status.in_flight or status.started < self.held:
             return False
-        return self.is_starved or not (self.has_begun and status.allowance.calls)
+        return self.is_starved or not (self.has_started and status.allowance.calls)
 
 
 class CallBudget:
@@ -102,12 +102,12 @@ class CallBudget:
         self._requested = min(self._limit, self.charged + ahead)
         return self._requested
 
-    def begin(self, attempt: AttemptId, openings: int) -> int:
+    def start_attempt(self, attempt: AttemptId, openings: int) -> int:
         """Return the initial total of an attempt, which is one of ``openings`` that start now."""
         account = self._accounts[attempt] = _Account(0)
         return self._grant(account, min(self._step, math.ceil(self._free / openings)))
 
-    def note(self, attempt: AttemptId, status: CallStatus, *, is_current: bool) -> int:
+    def record_status(self, attempt: AttemptId, status: CallStatus, *, is_current: bool) -> int:
         """Process an attempt's status report, and return its new total.
 
         ``is_current`` is set if the attempt had received its latest quota when it sent the report.
@@ -119,7 +119,7 @@ class CallBudget:
             self._hold(account, max(account.total, min(account.held, status.started)))
         if account.status is None or status.started >= account.status.started:
             account.status = status
-        if not account.has_begun:
+        if not account.has_started:
             # Revoke the grant, since this attempt may be queued behind an attempt that needs these
             # calls to finish.
             if any(other.is_starved for other in self._accounts.values()):

@@ -75,8 +75,8 @@ class _AttemptShare(msgspec.Struct):
     total: int | None = None
 
     def is_starting(self, now_s: float) -> bool:
-        has_begun = self.status is not None and (self.status.wanted or self.status.started)
-        return not has_begun and now_s - self.began_s < STARTING_S
+        has_started = self.status is not None and (self.status.wanted or self.status.started)
+        return not has_started and now_s - self.began_s < STARTING_S
 
     def wanted_calls(self, now_s: float) -> float:
         if self.status is None or self.is_starting(now_s):
@@ -105,7 +105,7 @@ class CallQuotas:
         self._lease_s = lease_s
         self._can_change = can_change
         self._versions = count(epoch * VERSIONS_PER_EPOCH)
-        self._shares: dict[AttemptId, _AttemptShare] = {}
+        self._quotas: dict[AttemptId, _AttemptShare] = {}
         # The quotas of abandoned attempts, each with the time at which it expires.
         self._abandoned: list[tuple[float, _AttemptShare]] = []
         self._closed_until_s = -math.inf
@@ -123,7 +123,7 @@ class CallQuotas:
 
     def held(self) -> tuple[int, float]:
         """Return the total concurrency and rate that attempts might currently be using."""
-        shares = [*self._shares.values(), *(share for _, share in self._abandoned)]
+        shares = [*self._quotas.values(), *(share for _, share in self._abandoned)]
         return sum(share.held_calls for share in shares), sum(share.held_rate for share in shares)
 
     def openings(self, wanted: int, now_s: float) -> int:
@@ -135,10 +135,10 @@ class CallQuotas:
         free_calls, free_rate = self._free(now_s)
         possible = min(wanted, free_calls)
         if rate := self._limits.rate_per_s:
-            possible = min(possible, free_rate / (rate / (len(self._shares) + wanted) / 2))
+            possible = min(possible, free_rate / (rate / (len(self._quotas) + wanted) / 2))
         return int(possible)
 
-    def begin(
+    def start_attempt(
         self, attempt: AttemptId, openings: int, now_s: float, total: int | None = None
     ) -> Allowance:
         """Grant a new attempt its first quota: the free capacity divided by ``openings``."""
@@ -151,13 +151,13 @@ class CallQuotas:
             calls = int(free_calls) // openings if self._limits.concurrency else 1
             rate = free_rate / openings
         if self._limits.rate_per_s:
-            lanes = {share.lane for share in self._shares.values()}
+            lanes = {share.lane for share in self._quotas.values()}
             lane = next(lane for lane in count() if lane not in lanes)
             delay_s = (lane + self._has_history) / self._limits.rate_per_s
         allowance = Allowance(
             next(self._versions), calls, rate, self._lease_s, delay_s, total, self._rate_per_record
         )
-        self._shares[attempt] = _AttemptShare(
+        self._quotas[attempt] = _AttemptShare(
             allowance, calls, rate, lane, now_s, now_s, now_s, total=total
         )
         return allowance
@@ -167,13 +167,13 @@ class CallQuotas:
         self._closed_until_s = self._expiry_s(now_s, now_s)
         self._has_history = True
         for lane, attempt in enumerate(adopted):
-            self._shares[attempt] = _AttemptShare(
+            self._quotas[attempt] = _AttemptShare(
                 None, 0, 0.0, lane, now_s, now_s, now_s, is_known=False
             )
 
     def end(self, attempt: AttemptId, now_s: float, *, may_run: bool) -> None:
         """Release an attempt's quota, or let it expire if the attempt ``may_run`` still."""
-        share = self._shares.pop(attempt)
+        share = self._quotas.pop(attempt)
         self._has_history = True
         if may_run and self.is_limited:
             self._abandoned.append((self._expiry_s(share.sent_s, now_s), share))
@@ -184,10 +184,10 @@ class CallQuotas:
 
     def is_current(self, attempt: AttemptId, status: CallStatus) -> bool:
         """Return whether a status report confirms the attempt's latest quota."""
-        latest = self._shares[attempt].allowance
+        latest = self._quotas[attempt].allowance
         return latest is not None and status.allowance.version == latest.version
 
-    def note(
+    def record_status(
         self, attempt: AttemptId, status: CallStatus, now_s: float, total: int | None = None
     ) -> Allowance | None:
         """Process an attempt's status report, and return a quota to send if one is due.
@@ -195,7 +195,7 @@ class CallQuotas:
         Leases are renewed only here, so an attempt whose reports are not received stops making
         calls.
         """
-        share = self._shares[attempt]
+        share = self._quotas[attempt]
         if not self._can_change:
             return None
         before = share.status or CallStatus(status.allowance)
@@ -205,8 +205,8 @@ class CallQuotas:
             return self._confirm_adopted(share, status, now_s)
         # Without a concurrency limit, a rejected call blocks its whole worker anyway, so no
         # adaptive rate limit is needed.
-        if self._limits.concurrency and self._adaptive_rate.note(before, status, now_s):
-            admitted = sum(each.status.admitted for each in self._shares.values() if each.status)
+        if self._limits.concurrency and self._adaptive_rate.record_status(before, status, now_s):
+            admitted = sum(each.status.admitted for each in self._quotas.values() if each.status)
             self._rate_per_record = self._adaptive_rate.per_s / (
                 admitted or self._limits.concurrency
             )
@@ -231,11 +231,11 @@ class CallQuotas:
         Capacity is also freed for ``waiting`` additional attempts. With ``in_order``, attempts with
         earlier input take priority.
         """
-        if not (self._can_change and self.is_limited and self._shares) or self._is_closed(now_s):
+        if not (self._can_change and self.is_limited and self._quotas) or self._is_closed(now_s):
             return
         free_calls, free_rate = self._free(now_s)
         targets = self._targets(waiting, now_s, self._claims() if in_order and not waiting else {})
-        for (attempt, share), (calls, rate) in zip(self._shares.items(), targets, strict=False):
+        for (attempt, share), (calls, rate) in zip(self._quotas.items(), targets, strict=False):
             current = share.allowance
             assert current is not None
             calls = int(min(calls, share.held_calls + free_calls))
@@ -252,15 +252,15 @@ class CallQuotas:
     def _claims(self) -> dict[int, float]:
         """Return the fraction of the limits that each attempt can claim with priority.
 
-        The keys are positions in ``_shares``, and are ordered by the attempts' input.
+        The keys are positions in ``_quotas``, and are ordered by the attempts' input.
         """
-        rates = [share.pace_per_s for share in self._shares.values()]
+        rates = [share.pace_per_s for share in self._quotas.values()]
         if not any(map(math.isfinite, rates)):
             return {}
         calls_soon = max(1.0, HANDOVER_S * sum(filter(math.isfinite, rates)))
         part_max = min(1.0, PREFERRED_CALLS_MAX / self._limits.concurrency)
         ranked = sorted(
-            enumerate(self._shares.items()), key=lambda each: _input_position(each[1][0])
+            enumerate(self._quotas.items()), key=lambda each: _input_position(each[1][0])
         )
         return {
             index: min(part_max, (share.status.wanted - share.status.admitted) / calls_soon)
@@ -272,7 +272,7 @@ class CallQuotas:
         self, waiting: int, now_s: float, claims: Mapping[int, float]
     ) -> Iterator[tuple[int, float]]:
         """Return the target concurrency and rate of each attempt."""
-        shares = self._shares.values()
+        shares = self._quotas.values()
         newcomers = [math.inf] * waiting
         attempts = len(shares) + waiting
         calls = [1] * attempts
@@ -329,7 +329,7 @@ class CallQuotas:
         """Return whether quotas from an earlier master might still be in use."""
         if now_s < self._closed_until_s:
             return True
-        return not all(share.is_known for share in self._shares.values())
+        return not all(share.is_known for share in self._quotas.values())
 
     def _expiry_s(self, sent_s: float, now_s: float) -> float:
         """Return the time by which an abandoned attempt is certain to have stopped making calls.

@@ -48,7 +48,7 @@ class AdaptiveRate:
         self._decreases = 0.0
         self._suspended_until_s = -math.inf
 
-    def note(self, before: CallStatus, status: CallStatus, now_s: float) -> bool:
+    def record_status(self, before: CallStatus, status: CallStatus, now_s: float) -> bool:
         """Count the calls between two reports of an attempt. Return whether a round finished."""
         counts = self._counts
         for name in ("started", "retried", "refused", "refused_retries"):

@@ -24,9 +24,9 @@ from map_reduce.scheduling.jobs.call_budget import CallBudget
 from map_reduce.scheduling.jobs.call_quotas import CallQuotas
 from map_reduce.scheduling.jobs.call_tasks import (
     can_prioritize_first_attempt,
-    count_pieces,
     count_streamed_records,
     divide_among_attempts,
+    max_partial_outputs,
 )
 from map_reduce.scheduling.jobs.circuit_breaker import CircuitBreaker
 from map_reduce.scheduling.jobs.effects import Allow
@@ -76,7 +76,7 @@ class CallStage:
         self._samples: deque[tuple[float, int]] = deque()  # (time, value of _recent)
 
     @property
-    def _lanes(self) -> int:
+    def _concurrent_attempts(self) -> int:
         slots = self._nodes.slots_total
         return min(slots, self.limits.concurrency or slots)
 
@@ -88,16 +88,20 @@ class CallStage:
     @property
     def has_short_tasks(self) -> bool:
         """Whether each task is shortened to :meth:`task_records` records when it starts."""
-        can_prefer = self._can_change and can_prioritize_first_attempt(self.limits, self._lanes)
+        can_prefer = self._can_change and can_prioritize_first_attempt(
+            self.limits, self._concurrent_attempts
+        )
         return self._is_awaited and not can_prefer
 
     def task_records(self) -> int:
-        return count_streamed_records(self.limits, max(1, self._lanes), self._record_s)
+        return count_streamed_records(
+            self.limits, max(1, self._concurrent_attempts), self._record_s
+        )
 
     def divide_tasks(self) -> None:
         """Divide the pending tasks up front, in stages where slow calls do not divide them."""
         if self.limits.concurrency and not self.has_short_tasks:
-            divide_among_attempts(self._ledger, max(1, self._lanes))
+            divide_among_attempts(self._ledger, max(1, self._concurrent_attempts))
 
     def take_over(self, calls_reserved: int, now_s: float) -> None:
         """Resume with the running attempts and committed tasks of a previous master."""
@@ -123,7 +127,11 @@ class CallStage:
 
     def plan_reservation(self) -> int | None:
         """Return the number of calls to reserve in the job's record, if it must be raised."""
-        return None if self.budget is None else self.budget.plan_reservation(max(1, self._lanes))
+        return (
+            None
+            if self.budget is None
+            else self.budget.plan_reservation(max(1, self._concurrent_attempts))
+        )
 
     def count_startable(self, tasks: int) -> int:
         """Return how many of the waiting ``tasks`` should start, if quota is available."""
@@ -131,15 +139,17 @@ class CallStage:
             return tasks
         if self.budget is not None and not self.budget.is_ready:
             return 0
-        nodes = self._nodes.with_room(readers_only=False, queueing=False)
+        nodes = self._nodes.with_capacity(readers_only=False, queueing=False)
         free_slots = sum(-node.queued for node in nodes)
-        return max(0, min(tasks, free_slots, self._lanes - len(self._attempts)))
+        return max(0, min(tasks, free_slots, self._concurrent_attempts - len(self._attempts)))
 
-    def begin(self, id_: AttemptId, task: Task, work: Work, openings: int, now_s: float) -> Work:
+    def start_attempt(
+        self, id_: AttemptId, task: Task, work: Work, openings: int, now_s: float
+    ) -> Work:
         """Add a quota to the work of a new attempt, which is one of ``openings`` that start now."""
         assert isinstance(work, MapWork)
-        total = None if self.budget is None else self.budget.begin(id_, openings)
-        allowance = self.shares.begin(id_, openings, now_s, total)
+        total = None if self.budget is None else self.budget.start_attempt(id_, openings)
+        allowance = self.shares.start_attempt(id_, openings, now_s, total)
         tokens = () if self._spec.cache is None else self._spec.cache.tokens
         is_repeat = task.is_repeat or self._is_taken_over
         calls = CallWork(self.limits, allowance, is_repeat, tokens, self._spec.name)
@@ -148,20 +158,20 @@ class CallStage:
             and self._can_change
             and isinstance(task, MapTask)
         ):
-            calls = replace(calls, pieces_max=count_pieces(self._ledger, task))
+            calls = replace(calls, pieces_max=max_partial_outputs(self._ledger, task))
         return replace(work, cache=None, calls=calls)
 
-    def note(self, attempt: Attempt, status: CallStatus, now_s: float) -> Iterator[Allow]:
+    def record_status(self, attempt: Attempt, status: CallStatus, now_s: float) -> Iterator[Allow]:
         """Process a heartbeat's call status, and yield an Allow effect if a quota is due."""
         self._count(attempt.id, status.started, status.retried)
-        self.breaker.note(attempt.id, status.streak, now_s)
+        self.breaker.record(attempt.id, status.streak, now_s)
         known = self._statuses.get(attempt.id, status)
         self._statuses[attempt.id] = status if status.started >= known.started else known
         total = None
         if self.budget is not None:
             is_current = self.shares.is_current(attempt.id, status)
-            total = self.budget.note(attempt.id, status, is_current=is_current)
-        if (allowance := self.shares.note(attempt.id, status, now_s, total)) is not None:
+            total = self.budget.record_status(attempt.id, status, is_current=is_current)
+        if (allowance := self.shares.record_status(attempt.id, status, now_s, total)) is not None:
             yield Allow(attempt.node.member, attempt.id, allowance)
 
     def record_output(
@@ -174,7 +184,7 @@ class CallStage:
         if counts.calls_started:
             self._record_s = counts.wall_s / min(counts.calls_started, counts.records_in or 1)
         if output.streak is not None:
-            self.breaker.note(attempt.id, output.streak, now_s)
+            self.breaker.record(attempt.id, output.streak, now_s)
 
     def record_failure(self, attempt: Attempt, started: int | None) -> None:
         """Count the calls that an attempt started before it failed, if their number is known."""

@@ -62,7 +62,7 @@ def count_streamed_records(limits: CallLimits, lanes: int, record_s: float | Non
     return math.ceil(records)
 
 
-def count_pieces(ledger: Ledger, task: MapTask) -> int:
+def max_partial_outputs(ledger: Ledger, task: MapTask) -> int:
     """Return how many partial outputs an attempt can produce without overfilling the ledger."""
     records_left = sum(head.records or 0 for head in ledger.maps) - ledger.records
     share = ((task.end or 0) - task.first) / max(1, records_left)

@@ -25,7 +25,7 @@ class CircuitBreaker:
         self._total = _NO_STREAK
         self._since_s = self._latest_s = 0.0
 
-    def note(self, attempt: AttemptId, streak: FailureStreak, now_s: float) -> None:
+    def record(self, attempt: AttemptId, streak: FailureStreak, now_s: float) -> None:
         """Record an attempt's failure streak, unless the report is outdated."""
         known = self._running.get(attempt, _NO_STREAK)
         if (streak.successes, streak.failures) <= (known.successes, known.failures):

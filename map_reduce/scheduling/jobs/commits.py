@@ -94,7 +94,7 @@ class CommitBatcher:
         """Remove a task whose output was lost. Its next commit overwrites its stored entry."""
         self._maps.pop(task, None)
 
-    def cut(self) -> None:
+    def add_boundaries(self) -> None:
         """Include the reduce task boundaries in the next batch, because they have changed."""
         self._has_new_boundaries = True
 

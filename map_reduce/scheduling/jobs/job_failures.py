@@ -161,7 +161,7 @@ def gpus_did_not_return(gpus: int, seconds: float) -> Failure:
     )
 
 
-def all_nodes_refused(seconds: float, last_refusal: tuple[Member, str] | None) -> Failure:
+def all_nodes_rejected(seconds: float, last_refusal: tuple[Member, str] | None) -> Failure:
     """Return the failure for a job whose tasks no node has accepted for ``seconds``."""
     last = ""
     if last_refusal is not None:

@@ -73,7 +73,10 @@ SIZE_BYTES = 6
 
 
 class Ledger:
-    """The state of one job's tasks. Empty until :meth:`cut` is called. Attributes are read-only."""
+    """The state of one job's tasks. Attributes are read-only.
+
+    The ledger is empty until :meth:`create_map_tasks` is called.
+    """
 
     def __init__(self, stage: StageTasks = NO_STAGE, epoch: int = 1) -> None:
         self.stage = stage
@@ -105,7 +108,7 @@ class Ledger:
         self._parts: dict[tuple[int, int], MapTask] = {}
         self._parts_in_shard: Counter[int] = Counter()
 
-    def cut(self, spec: JobSpec) -> None:
+    def create_map_tasks(self, spec: JobSpec) -> None:
         """Create the job's initial map tasks, one per split."""
         self.bounds = spec.bounds
         self.partitions = spec.partitions
@@ -386,7 +389,7 @@ class Ledger:
         tally = self.tally.whole(task.phase, task.place, output.tally)
         task.lost = LostOutput(task.winner, output, tally)
         task.output = task.winner = None
-        self.tally.take_back(task.phase, task.place, output.tally)
+        self.tally.subtract(task.phase, task.place, output.tally)
         self.records -= output.counts.records_in
         self.partition_bytes = list(map(sub, self.partition_bytes, output.sizes()))
         self.maps_missing += 1

@@ -90,7 +90,7 @@ class LossTracker:
                 output = self._ledger.lose_output(task)
                 self._commits.lost(task)
                 del node.outputs[task]
-                self._progress.take_back(output.counts)
+                self._progress.subtract(output.counts)
                 if self._nodes.get(node.member):
                     task.avoid |= {node.member}
                 yield task

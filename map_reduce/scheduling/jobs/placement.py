@@ -1,6 +1,6 @@
 """Tracks the nodes that a job can use, grouped by their free capacity.
 
-Each node is in at most one of the following groups. :meth:`NodeTable.place` moves it whenever its
+Each node is in at most one of the following groups. :meth:`NodeTable.regroup` moves it whenever its
 state changes, so finding a free slot never requires scanning all nodes::
 
     free      has fewer attempts in flight than slots
@@ -95,7 +95,7 @@ class NodeTable:
                 known = NodeState(member, slots, reader=True, heard_s=now_s)
                 self._members[member] = known
             known.slots = slots
-            self.place(known)
+            self.regroup(known)
         self.slots_total = sum(node.slots for node in self)
         self._ring = sorted(member.identifier for member in current)
         return gone
@@ -120,13 +120,13 @@ class NodeTable:
         if are_short != self.has_short_tasks:
             self.has_short_tasks = are_short
             for node in self:
-                self.place(node)
+                self.regroup(node)
 
     def queued_max(self, node: NodeState) -> int:
         """Return the maximum number of attempts to queue on a node."""
         return QUEUED_PER_SLOT_MAX * node.slots if self.has_short_tasks else QUEUED_MAX
 
-    def place(self, node: NodeState) -> None:
+    def regroup(self, node: NodeState) -> None:
         """Move a node to the group that matches its current state."""
         if node.group == _IN_BACKOFF:
             return
@@ -147,13 +147,13 @@ class NodeTable:
     def wake(self, node: NodeState) -> None:
         """End a node's backoff, because it has expired or the node has capacity again."""
         self._move(node, _NOWHERE)
-        self.place(node)
+        self.regroup(node)
 
     def end_expired_backoffs(self, now_s: float) -> None:
         for node in [node for node in self._groups[_IN_BACKOFF] if node.rest_until_s <= now_s]:
             self.wake(node)
 
-    def with_room(self, readers_only: bool, queueing: bool) -> list[NodeState]:
+    def with_capacity(self, readers_only: bool, queueing: bool) -> list[NodeState]:
         """Return the nodes with a free slot. With ``queueing``, include those with queue space."""
         candidates = list(self._groups[_FREE + True])
         if not readers_only:

@@ -40,7 +40,7 @@ class ProgressCounter:
         self.extra_items += counts.extra_items
         self.input_bytes += counts.bytes_in
 
-    def take_back(self, counts: Counts) -> None:
+    def subtract(self, counts: Counts) -> None:
         self.records -= counts.records_in
         self.extra_items -= counts.extra_items
         self.input_bytes -= counts.bytes_in

@@ -34,7 +34,7 @@ def restore(
     """Populate an empty ledger from a takeover event. ``nodes`` must match the event's nodes."""
     written = event.written
     stage = ledger.stage.number
-    ledger.cut(spec)
+    ledger.create_map_tasks(spec)
     for win in written.maps:
         task = ledger.task_for_range(win.task, win.first, win.last)
         if task is None:
@@ -104,7 +104,7 @@ def adopt(
         if node is None or task is None or not _is_wanted(task, id_, node):
             yield id_, member
         elif id_ not in running.attempts:
-            running.begin(id_, task, node, ledger.size_bytes(task), now_s).taken = True
+            running.start_attempt(id_, task, node, ledger.size_bytes(task), now_s).taken = True
 
 
 def _find_map_task(ledger: Ledger, id_: AttemptId, end: int | None) -> MapTask | None:

@@ -34,7 +34,7 @@ class RunningAttempts:
         self._nodes = nodes
         self._progress = progress
 
-    def begin(
+    def start_attempt(
         self, id_: AttemptId, task: Task, node: NodeState, size_bytes: int, now_s: float
     ) -> Attempt:
         """Create an attempt, and register it with its task and its node."""
@@ -55,7 +55,7 @@ class RunningAttempts:
         if not node.attempts:
             node.heard_s = now_s
         node.attempts[id_] = self.attempts[id_] = attempt
-        self._nodes.place(node)
+        self._nodes.regroup(node)
         return attempt
 
     def find(self, attempt_id: AttemptId, member: Member) -> Attempt | None:
@@ -63,7 +63,7 @@ class RunningAttempts:
         attempt = self.attempts.get(attempt_id)
         return attempt if attempt is not None and attempt.node.member == member else None
 
-    def note(self, attempt: Attempt, running: Running, now_s: float) -> None:
+    def record_status(self, attempt: Attempt, running: Running, now_s: float) -> None:
         """Update an attempt's progress from its node's heartbeat."""
         attempt.taken = True
         attempt.report = running
@@ -106,7 +106,7 @@ class RunningAttempts:
         return ItemProgress(done, total, failures)
 
     def _count(self, attempt: Attempt, records: int, bytes_in: int) -> None:
-        self._progress.take_back(attempt.counts)
+        self._progress.subtract(attempt.counts)
         attempt.counts = Counts(max(0, records), max(0, bytes_in))
         self._progress.add(attempt.counts)
 
@@ -154,10 +154,10 @@ class RunningAttempts:
         node = attempt.node
         del self.attempts[attempt.id], node.attempts[attempt.id]
         task.attempts = tuple(other for other in task.attempts if other is not attempt)
-        self._progress.take_back(attempt.counts)
+        self._progress.subtract(attempt.counts)
         if (successor := node.next_to_run()) is not None:
             successor.slot = node.free_slot()
             successor.waits = False
             successor.since_s = now_s
-        self._nodes.place(node)
+        self._nodes.regroup(node)
         return node

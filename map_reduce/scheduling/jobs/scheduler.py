@@ -270,7 +270,7 @@ class JobScheduler:
         # The job's outcome, once decided. It may not have been written yet.
         self.ending: JobEnd | None = None
         self.timeline = timeline or TimelineRecorder(now_s)
-        self.timeline.begin_stage(stage.label, now_s)
+        self.timeline.start_stage(stage.label, now_s)
 
         allows_backups = limits.backups if spec.rules.backups is None else spec.rules.backups
         self.backups = BackupPolicy(self.timeout_s, allows_backups and stage.calls is None)
@@ -435,7 +435,7 @@ class JobScheduler:
         if self.phase is JobPhase.WAITING and splits:
             if not slots:
                 return
-            ledger.cut(self.spec)
+            ledger.create_map_tasks(self.spec)
             if self.calls is not None:
                 self.calls.divide_tasks()
             self._fill_queues()
@@ -444,7 +444,7 @@ class JobScheduler:
             ledger.plan_reduce(slots)
             self._fill_queues()
             if ledger.finals:
-                self.commits.cut()
+                self.commits.add_boundaries()
                 self._job_step(JobStep.ALL_MAPPED)
         if self.stream and self.stream.failure and not (self.attempts or self.map_queue):
             self._fail(self.stream.failure)
@@ -557,7 +557,7 @@ class JobScheduler:
         if not self.phase.ended and self.commits.is_due(self.ledger, self.ending, self._now_s):
             self._effects.append(self.commits.batch(self.ledger, self.ending))
             if self.stream is not None:
-                self.stream.begin_batch()
+                self.stream.start_batch()
 
     def _on_committed(self, number: int) -> None:
         batch = self.commits.written(number)
@@ -608,7 +608,7 @@ class JobScheduler:
         """Use idle slots: move queued attempts to them, and start backups for stragglers."""
         if self._queue is NO_TASKS:
             return  # reduce tasks cannot start yet
-        free = self.nodes.with_room(readers_only=False, queueing=False)
+        free = self.nodes.with_capacity(readers_only=False, queueing=False)
         if not (free := [n for n in free if not self._queue.has_for(n, self.nodes)]):
             return
         idle = IdleNodes(free, self.nodes.slots_total)
@@ -629,7 +629,7 @@ class JobScheduler:
             return
         # A reduce task has to wait if a map output was lost since the withdrawal was sent.
         can_start = isinstance(attempt.task, MapTask) or self._queue is self.final_queue
-        free = self.nodes.with_room(readers_only=False, queueing=False) if can_start else []
+        free = self.nodes.with_capacity(readers_only=False, queueing=False) if can_start else []
         self._move(attempt, choose_new_node(attempt, free, self._now_s), stop=False)
 
     def _move(self, attempt: Attempt, node: NodeState | None, stop: bool) -> None:
@@ -661,11 +661,11 @@ class JobScheduler:
         id_ = AttemptId(self.spec.job_id, task.phase, index, number, self.epoch, first, stage)
         work = self.ledger.work(task, self.divider.patience_s(task))
         if self.calls is not None:
-            work = self.calls.begin(id_, task, work, openings, self._now_s)
+            work = self.calls.start_attempt(id_, task, work, openings, self._now_s)
         is_slow = self.calls is not None or self.divider.sizer.is_heavy
         if is_slow and self.stream and self.spec.cache is not None and isinstance(work, MapWork):
             work = replace(work, stores_soon=True)
-        self._running.begin(id_, task, node, self.ledger.size_bytes(task), self._now_s)
+        self._running.start_attempt(id_, task, node, self.ledger.size_bytes(task), self._now_s)
         # A long part is already sized for its slot. Any slots that are still idle will get the
         # parts of other tasks.
         is_long_part = isinstance(task, MapTask) and task.patience_s is not None
@@ -727,7 +727,7 @@ class JobScheduler:
             if other is not attempt:
                 self._drop(other, stop=True)
         self._offer_slots(attempt)
-        self.divider.take_back(task, rest, self.map_queue, attempt.slots_offered)
+        self.divider.requeue_released(task, rest, self.map_queue, attempt.slots_offered)
         attempt.size_bytes = task.size_bytes
         return True
 
@@ -744,13 +744,13 @@ class JobScheduler:
         if last < task.last:
             for rest in self.ledger.divide_reduce(task, last):
                 self.final_queue.add(rest)
-            self.commits.cut()
+            self.commits.add_boundaries()
             attempt.size_bytes = self.ledger.size_bytes(task)
         return True
 
     def _repartition_reduce(self, task: Task) -> None:
         """Restart the reduce phase with more tasks, if there are free slots for them (rule 3)."""
-        if not self.backups.on or not self.nodes.with_room(readers_only=False, queueing=False):
+        if not self.backups.on or not self.nodes.with_capacity(readers_only=False, queueing=False):
             return
         if isinstance(task, MapTask):
             if not self.ledger.is_single or self.ledger.partitions == 1 or task.endings:
@@ -764,7 +764,7 @@ class JobScheduler:
             self._requeue(task)
         else:
             self._fill_queues()
-            self.commits.cut()
+            self.commits.add_boundaries()
 
     def _on_accepted(self, event: AttemptTaken) -> None:
         attempt = self._running.find(event.attempt, event.node)
@@ -792,9 +792,9 @@ class JobScheduler:
             if attempt is None:
                 self._stop_unwanted(status.attempt, member)
                 continue
-            self._running.note(attempt, status, self._now_s)
+            self._running.record_status(attempt, status, self._now_s)
             if self.calls is not None and status.calls is not None:
-                self._effects += self.calls.note(attempt, status.calls, self._now_s)
+                self._effects += self.calls.record_status(attempt, status.calls, self._now_s)
 
     def _on_rejected(self, event: AttemptRefused) -> None:
         attempt = self._running.find(event.attempt, event.node)
@@ -849,7 +849,7 @@ class JobScheduler:
         if isinstance(outcome, Failed):
             self._on_attempt_failed(attempt, outcome)
         elif isinstance(outcome, MapOutput | ReduceOutput) and self.ledger.fits(task, outcome):
-            self.backups.note(attempt, self._now_s)
+            self.backups.record_duration(attempt, self._now_s)
             self.nodes.record_task_time(self._now_s - attempt.since_s)
             if outcome.unconfirmed is None:
                 self._stop_attempts(task)

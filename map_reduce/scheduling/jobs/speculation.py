@@ -68,7 +68,7 @@ class TaskTimes:
         self._seconds: list[float] = []
         self._rates: list[float] = []
 
-    def note(self, node: NodeState, seconds: float, size_bytes: int) -> None:
+    def record_duration(self, node: NodeState, seconds: float, size_bytes: int) -> None:
         """Record the duration of a committed task, and update its node's slowness estimate."""
         expected_s = self.expected_s(size_bytes)
         if expected_s:
@@ -113,9 +113,9 @@ class BackupPolicy:
         self._timeout_s = timeout_s
         self._times: dict[str, TaskTimes] = {}
 
-    def note(self, attempt: Attempt, now_s: float) -> None:
+    def record_duration(self, attempt: Attempt, now_s: float) -> None:
         times = self._times.setdefault(attempt.task.phase, TaskTimes())
-        times.note(attempt.node, now_s - attempt.since_s, attempt.size_bytes)
+        times.record_duration(attempt.node, now_s - attempt.since_s, attempt.size_bytes)
 
     def expected_s(self, attempt: Attempt) -> float | None:
         """Return an attempt's expected duration, or None if its phase has no commits yet."""

@@ -174,7 +174,7 @@ class StageSequence:
         is_wanted = self._spec.plan is not None and self._spec.plan.streams
         return is_wanted and stage is self._stages[-1] and stage.is_map_only and not stage.reverses
 
-    def begin(self) -> tuple[JobSpec, StageTasks]:
+    def start_stage(self) -> tuple[JobSpec, StageTasks]:
         """Return the job specification and stage properties for scheduling the current stage."""
         spec, tasks = self._describe()
         # Bad records are identified by their index in a split, which would be ambiguous in a group.

@@ -72,7 +72,7 @@ class StallTimeout:
             self._served_s = now_s
         elif now_s - self._served_s > bound_s:
             if slots:
-                return job_failures.all_nodes_refused(bound_s, self._last_refusal)
+                return job_failures.all_nodes_rejected(bound_s, self._last_refusal)
             if self.had_gpus:
                 return job_failures.gpus_did_not_return(gpus, bound_s)
             if any(node.member in self._spec.rules.avoided_nodes for node in nodes):

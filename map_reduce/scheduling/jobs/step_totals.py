@@ -32,7 +32,7 @@ class StepTotals:
                 self._named.add(key)
         return tuple(kept)
 
-    def take_back(self, steps: Iterable[StepFigures]) -> None:
+    def subtract(self, steps: Iterable[StepFigures]) -> None:
         """Subtract metrics that :meth:`add` returned earlier."""
         for step in steps:
             key = self._change(step, -1)

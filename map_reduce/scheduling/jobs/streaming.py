@@ -43,7 +43,7 @@ class PartStream:
         """Add a committed task's part, which becomes ready once the next batch is written."""
         self._gathered.append(part_with_span(task))
 
-    def begin_batch(self) -> None:
+    def start_batch(self) -> None:
         self._being_written = self._gathered
         self._gathered = []
 

@@ -76,9 +76,9 @@ class JobTally:
         self._tasks_counting: dict[str, int] = {}  # how many committed tasks have used each counter
         self._kept: dict[tuple[str, TaskPosition], tuple[BadRecord, ...]] = {}
         self._bad_blocks: dict[tuple[str, TaskPosition], tuple[BlockRef, ...]] = {}
-        self._room = BAD_RECORDS_KEPT_MAX
+        self._skipped_capacity = BAD_RECORDS_KEPT_MAX
         self._steps: StepTotals | None = None
-        self._answers: UsedResultIds | None = None
+        self._result_ids: UsedResultIds | None = None
         # The largest size that one task's step metrics take in a message.
         self.step_bytes_max = 0
         # The empty phase name sorts before all others.
@@ -129,9 +129,9 @@ class JobTally:
             self._add_warnings((phase, task), self._add_result_ids(tally.answers))
         if tally.bad_blocks:
             self._bad_blocks[phase, task] = tally.bad_blocks
-        if kept := tally.skipped[: self._room]:
+        if kept := tally.skipped[: self._skipped_capacity]:
             self._kept[phase, task] = kept
-            self._room -= len(kept)
+            self._skipped_capacity -= len(kept)
         if tally.steps and self._steps is None:
             # Imported lazily, because only pipelines have steps.
             from map_reduce.scheduling.jobs import step_totals
@@ -147,8 +147,8 @@ class JobTally:
         # Imported lazily, because few jobs have cached calls.
         from map_reduce.execution.calls import shared_results
 
-        self._answers = self._answers or shared_results.UsedResultIds()
-        return self._answers.add(answers.step, answers.ids)
+        self._result_ids = self._result_ids or shared_results.UsedResultIds()
+        return self._result_ids.add(answers.step, answers.ids)
 
     def _add_warnings(self, task: tuple[str, TaskPosition], warnings: Warnings) -> None:
         """Add the warnings that have new subjects. They are kept even if the output is lost."""
@@ -162,7 +162,7 @@ class JobTally:
         warnings = self._first_to_warn.get((phase, task), ())
         return replace(tally, skipped=self._kept.get((phase, task), ()), warnings=warnings)
 
-    def take_back(self, phase: str, task: TaskPosition, tally: Tally) -> None:
+    def subtract(self, phase: str, task: TaskPosition, tally: Tally) -> None:
         """Subtract a lost output's tally, which must have been returned by :meth:`add`."""
         for name, count in tally.counters:
             self.counters[name] -= count
@@ -180,11 +180,11 @@ class JobTally:
         self._extra_failed -= tally.extra_failed
         self._errors.subtract(dict(tally.errors))
         if self._steps is not None:
-            self._steps.take_back(tally.steps)
+            self._steps.subtract(tally.steps)
         # Forget the used call results, since the rerun task will report the same ones again.
-        self._answers = None
+        self._result_ids = None
         self._bad_blocks.pop((phase, task), None)
-        self._room += len(self._kept.pop((phase, task), ()))
+        self._skipped_capacity += len(self._kept.pop((phase, task), ()))
 
     def counter_problem(self) -> str:
         """Return an error message if there are too many counters or one overflows, or else ""."""
@@ -226,5 +226,5 @@ class JobTally:
         Unlike the result of :meth:`shown`, it can be too large for a message.
         """
         blocks = chain.from_iterable(self._bad_blocks[task] for task in sorted(self._bad_blocks))
-        answers = None if self._answers is None else self._answers.of_job()
+        answers = None if self._result_ids is None else self._result_ids.of_job()
         return replace(self.shown(), bad_blocks=tuple(blocks), answers=answers)

@@ -121,7 +121,7 @@ class TaskDivider:
             return None
         return ledger.part(task, end, task.bytes_before(end))
 
-    def take_back(self, task: MapTask, rest: Rest, queue: TaskQueue, slots: int) -> None:
+    def requeue_released(self, task: MapTask, rest: Rest, queue: TaskQueue, slots: int) -> None:
         """Turn the records that an attempt has released into new tasks for ``slots`` slots."""
         begun = rest.first - task.first
         stage = self._ledger.stage

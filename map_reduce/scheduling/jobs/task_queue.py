@@ -155,7 +155,7 @@ def assign_tasks(
         # Return early, since scanning all available nodes on every event would be slow.
         return
     slots = nodes.slots_total
-    candidates = nodes.with_room(queue.readers_only, queueing=len(queue) > slots)
+    candidates = nodes.with_capacity(queue.readers_only, queueing=len(queue) > slots)
     # Prefer nodes that have mapped for this job, whose workers have already loaded its functions.
     candidates.sort(key=lambda node: not node.outputs)
     heap = [(node.is_slow, node.load, False, order, node) for order, node in enumerate(candidates)]

@@ -54,7 +54,7 @@ class PhaseThroughput:
         self._step_s = REPORT_S
         self._samples: list[_Sample] = []
 
-    def note(self, share: float, now_s: float) -> None:
+    def record(self, share: float, now_s: float) -> None:
         """Record the completed fraction of the phase, from 0 to 1."""
         if self._share is not None and share > self._share:
             self._gained += share - self._share
@@ -110,11 +110,11 @@ class TimeLeftEstimator:
 
     def record_map_progress(self, share: float, now_s: float) -> None:
         self._mapped = share
-        self._mapping.note(share, now_s)
+        self._mapping.record(share, now_s)
 
     def record_reduce_progress(self, share: float, now_s: float) -> None:
         self._mapped = None
-        self._reducing.note(share, now_s)
+        self._reducing.record(share, now_s)
 
     def estimate(self) -> TimeLeft | None:
         if self._mapped is None:

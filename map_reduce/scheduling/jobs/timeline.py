@@ -119,7 +119,7 @@ class TimelineRecorder:
             self._mark_s *= 2
         self.next_mark_s = now_s + self._mark_s
 
-    def begin_stage(self, label: int, now_s: float) -> None:
+    def start_stage(self, label: int, now_s: float) -> None:
         """Start a new stage, whose progress is added to the last sample of the previous stage.
 
         Args:

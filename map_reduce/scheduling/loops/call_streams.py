@@ -67,7 +67,7 @@ If its calls are slow, deferring streams would cause a noticeable delay in such 
 STREAM_COST_S = 0.05
 """Approximate cost of opening a call stream. One more is allowed per this much call time."""
 
-SLOW_ANSWER_S = 0.5
+SLOW_RESPONSE_S = 0.5
 """All deferred call streams are opened if the busy ones report nothing for this long."""
 
 AHEAD_S, AHEAD_ROUND_TRIPS = 0.1, 3
@@ -141,9 +141,9 @@ class CallStreamScheduler(LoopScheduler):
         super().__init__(settings, now_s)
         self._has_cached_results = has_answers
         self._limits = limits
-        self._shares = CallQuotas(limits, 1, settings.lease_s, can_change=True)
+        self._quotas = CallQuotas(limits, 1, settings.lease_s, can_change=True)
         self._budget = None if limits.calls_max is None else CallBudget(limits)
-        self._lanes: dict[AttemptId, _OpenLane] = {}
+        self._streams: dict[AttemptId, _OpenLane] = {}
         self._streams_opened = 0
         # Defer no streams if there is a rate limit or budget, since calls would then wait for the
         # unallocated part.
@@ -167,11 +167,11 @@ class CallStreamScheduler(LoopScheduler):
     @property
     def batches_wanted(self) -> int:
         concurrency = self._limits.concurrency or max(1, self.slots)
-        return 2 * concurrency + sum(map(self._count_ahead, self._lanes.values()))
+        return 2 * concurrency + sum(map(self._count_ahead, self._streams.values()))
 
     @property
     def calls(self) -> CallProgress:
-        statuses = [lane.status for lane in self._lanes.values()]
+        statuses = [lane.status for lane in self._streams.values()]
         return CallProgress(
             per_s=self._calls_per_s,
             in_flight=sum(status.in_flight for status in statuses),
@@ -182,7 +182,7 @@ class CallStreamScheduler(LoopScheduler):
 
     @property
     def failures(self) -> Failures:
-        return sum((lane.status.failures for lane in self._lanes.values()), super().failures)
+        return sum((lane.status.failures for lane in self._streams.values()), super().failures)
 
     @property
     def has_cache(self) -> bool:
@@ -190,7 +190,7 @@ class CallStreamScheduler(LoopScheduler):
 
     @property
     def has_calls_to_await(self) -> bool:
-        return any(lane.items for lane in self._lanes.values())
+        return any(lane.items for lane in self._streams.values())
 
     def add(self, *batches: LoopBatch) -> None:
         for index, batch in enumerate(batches, self.ledger.batches_added):
@@ -206,7 +206,7 @@ class CallStreamScheduler(LoopScheduler):
         assert isinstance(event, LaneAnswers | LaneStatus | BatchEnded | BatchWithdrawn)
         id_ = event.lane if isinstance(event, LaneAnswers | LaneStatus) else event.attempt
         # Ignore events from call streams that were stopped or have finished.
-        if (lane := self._lanes.get(id_)) is None:
+        if (lane := self._streams.get(id_)) is None:
             return
         if isinstance(event, LaneAnswers):
             self._on_results(lane, event)
@@ -221,7 +221,7 @@ class CallStreamScheduler(LoopScheduler):
 
     def tick(self) -> None:
         now_s = self._now_s()
-        lanes = self._lanes.values()
+        lanes = self._streams.values()
         if (passed_s := now_s - self._ticked_s) > 0:
             weight = min(1.0, passed_s / RATE_WINDOW_S)
             calls = self.metrics.calls_started
@@ -238,7 +238,7 @@ class CallStreamScheduler(LoopScheduler):
             self._on_status(lane, lane.status)
         if all(lane.is_idle for lane in lanes):
             self._heard_s = now_s
-        elif now_s - self._heard_s > SLOW_ANSWER_S:
+        elif now_s - self._heard_s > SLOW_RESPONSE_S:
             self._streams_allowed = math.inf
         self._rebalance()
         self._preempt_if_urgent()
@@ -261,7 +261,7 @@ class CallStreamScheduler(LoopScheduler):
             self._stop_at_s = self._now_s() + URGENT_WAIT_S
         elif self._now_s() >= self._stop_at_s:
             nodes = self._choose_nodes(task)
-            lanes = [*self._lanes.values()]
+            lanes = [*self._streams.values()]
             lanes = [lane for lane in lanes if lane.attempt.node in nodes] or lanes
             if all(lane.has_begun for lane in lanes):
                 self._stop_one_of(lanes)
@@ -285,7 +285,7 @@ class CallStreamScheduler(LoopScheduler):
     def _on_withdrawal(self, lane: _OpenLane) -> None:
         self._close(lane, "", may_run=False)
         if self._now_s() >= self._stop_at_s and self._find_urgent() is not None:
-            lanes = (self._lanes[id_] for id_ in lane.attempt.node.attempts)
+            lanes = (self._streams[id_] for id_ in lane.attempt.node.attempts)
             self._stop_one_of([other for other in lanes if other.has_begun])
 
     def _stop_one_of(self, lanes: list[_OpenLane]) -> None:
@@ -294,13 +294,13 @@ class CallStreamScheduler(LoopScheduler):
             lane = min(reversed(lanes), key=lambda lane: len(lane.items))
             self._stop(lane.attempt)
             self._abandon(lane.attempt)
-            self._stop_at_s = self._shares.settled_s(self._now_s()) + URGENT_WAIT_S
+            self._stop_at_s = self._quotas.settled_s(self._now_s()) + URGENT_WAIT_S
 
     def _has_only_later_items(self, lane: _OpenLane) -> bool:
         return bool(lane.items) and not any(map(self._errors.is_urgent, lane.items.values()))
 
     def settle_calls(self, member: Member, started: Mapping[AttemptId, int | None]) -> None:
-        for id_, lane in self._lanes.items():
+        for id_, lane in self._streams.items():
             if lane.attempt.node.member == member and (calls := started.get(id_, 0)) is not None:
                 self._count_calls(lane, calls, 0)
                 if self._budget is not None:
@@ -308,13 +308,13 @@ class CallStreamScheduler(LoopScheduler):
 
     def end_calls(self) -> None:
         self._is_ending = True
-        for id_, lane in self._lanes.items():
+        for id_, lane in self._streams.items():
             self._order(lane.attempt.node, FeedLane(id_, (), ends=True))
 
     def _assign(self) -> None:
         feeds: dict[_OpenLane, list[LaneItem]] = {}
         capacities = {
-            lane: self._count_capacity(lane) for lane in self._lanes.values() if lane.takes_items
+            lane: self._count_capacity(lane) for lane in self._streams.values() if lane.takes_items
         }
         while not self._is_ending and (task := self.ledger.peek()) is not None:
             if task.known_bad:
@@ -378,17 +378,17 @@ class CallStreamScheduler(LoopScheduler):
             return task
         if self._limits.concurrency and not self._deferred_streams:
             return None
-        queues = (islice(lane.items.values(), 1, None) for lane in self._lanes.values())
+        queues = (islice(lane.items.values(), 1, None) for lane in self._streams.values())
         return next(filter(self.ledger.is_open, chain.from_iterable(queues)), None)
 
     def _count_missing_streams(self, task: MapTask) -> int:
         free = sum(max(0, -node.queued) for node in self._choose_nodes(task))
-        items: float = max(len(self.ledger), len(self._lanes) + self._deferred_streams)
+        items: float = max(len(self.ledger), len(self._streams) + self._deferred_streams)
         # Plan for the loop's full length, so that the first stream does not get the entire quota.
         if not self._streams_opened:
             items = self._settings.length or math.inf
         wanted = min(items, self._limits.concurrency or math.inf)
-        return int(max(0, min(free, wanted - len(self._lanes))))
+        return int(max(0, min(free, wanted - len(self._streams))))
 
     def _open_streams(self, task: MapTask) -> None:
         now_s = self._now_s()
@@ -399,9 +399,9 @@ class CallStreamScheduler(LoopScheduler):
         if task.endings or self._crashes:
             self._streams_allowed = math.inf
         for openings in range(
-            self._shares.openings(self._count_missing_streams(task), now_s), 0, -1
+            self._quotas.openings(self._count_missing_streams(task), now_s), 0, -1
         ):
-            if len(self._lanes) + 1 > self._streams_allowed:
+            if len(self._streams) + 1 > self._streams_allowed:
                 self._deferred_streams = openings
                 return
             self._deferred_streams = min(self._deferred_streams, openings - 1)
@@ -409,14 +409,14 @@ class CallStreamScheduler(LoopScheduler):
             id_ = AttemptId(self._settings.job_id, "map", self._streams_opened, 0)
             self._streams_opened += 1
             self._reserve()
-            total = None if budget is None else budget.begin(id_, openings)
-            allowance = self._shares.begin(id_, openings, now_s, total)
+            total = None if budget is None else budget.start_attempt(id_, openings)
+            allowance = self._quotas.start_attempt(id_, openings, now_s, total)
             work = LaneWork(
                 CallWork(self._limits, allowance, label=self._settings.label),
                 self._has_cached_results,
             )
             attempt = self._begin(id_, task, node, work, is_isolated=is_isolated)
-            self._lanes[id_] = _OpenLane(
+            self._streams[id_] = _OpenLane(
                 attempt, is_isolated, CallStatus(allowance), allowance.calls
             )
 
@@ -433,8 +433,10 @@ class CallStreamScheduler(LoopScheduler):
         lane.status = status
         if self._budget is not None:
             self._reserve()
-            total = self._budget.note(id_, status, is_current=self._shares.is_current(id_, status))
-        if (allowance := self._shares.note(id_, status, self._now_s(), total)) is not None:
+            total = self._budget.record_status(
+                id_, status, is_current=self._quotas.is_current(id_, status)
+            )
+        if (allowance := self._quotas.record_status(id_, status, self._now_s(), total)) is not None:
             self._send_quota(lane, allowance)
 
     def _count_calls(self, lane: _OpenLane, started: int, retried: int) -> None:
@@ -451,8 +453,8 @@ class CallStreamScheduler(LoopScheduler):
     def _rebalance(self) -> None:
         task = self._find_waiting()
         missing = self._deferred_streams if task is None else self._count_missing_streams(task)
-        for id_, allowance in self._shares.rebalance(missing, self._now_s()):
-            self._send_quota(self._lanes[id_], allowance)
+        for id_, allowance in self._quotas.rebalance(missing, self._now_s()):
+            self._send_quota(self._streams[id_], allowance)
         if self._budget is not None and (failure := self._budget.verdict()) is not None:
             self.ledger.fail(failure)
             # In inline mode, the reader cannot end the stream, because the stream runs in its
@@ -465,7 +467,7 @@ class CallStreamScheduler(LoopScheduler):
         self._order(lane.attempt.node, AllowCalls(lane.attempt.id, 1, allowance))
 
     def _recall(self) -> None:
-        for lane in self._lanes.values():
+        for lane in self._streams.values():
             if len(lane.items) > lane.calls:
                 self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), recalls=True))
 
@@ -566,7 +568,7 @@ class CallStreamScheduler(LoopScheduler):
             self._on_failure(lane.attempt.node, first, replace(outcome, suspect=None))
 
     def _abandon(self, attempt: Attempt) -> list[MapTask]:
-        tasks = self._close(self._lanes[attempt.id], "stopped", may_run=True)
+        tasks = self._close(self._streams[attempt.id], "stopped", may_run=True)
         for task in tasks:
             self.ledger.put_back(task)
         return tasks
@@ -574,9 +576,9 @@ class CallStreamScheduler(LoopScheduler):
     def _close(self, lane: _OpenLane, kind: str, *, may_run: bool) -> list[MapTask]:
         """Remove a call stream, and return its unfinished tasks in item order."""
         id_ = lane.attempt.id
-        del self._lanes[id_]
+        del self._streams[id_]
         self._end(lane.attempt, kind)
-        self._shares.end(id_, self._now_s(), may_run=may_run)
+        self._quotas.end(id_, self._now_s(), may_run=may_run)
         if self._budget is not None:
             self._budget.forget(id_)
         return [task for _, task in sorted(lane.items.items()) if self.ledger.is_open(task)]

@@ -57,7 +57,7 @@ class LoopJournals:
         self._open_writer = open_writer
         self._changed = threading.Condition()
         self._writes: list[tuple[_Rows, Callable[[], None]]] = []
-        self._lanes = 0
+        self._open_streams = 0
         self._is_closed = False
         threading.Thread(target=self._run, name="map-reduce-answers", daemon=True).start()
 
@@ -74,12 +74,12 @@ class LoopJournals:
     def expecting(self) -> Iterator[None]:
         """Keep the writer thread alive during a ``with`` block, even after :meth:`close`."""
         with self._changed:
-            self._lanes += 1
+            self._open_streams += 1
         try:
             yield
         finally:
             with self._changed:
-                self._lanes -= 1
+                self._open_streams -= 1
                 self._changed.notify()
 
     def close(self) -> None:
@@ -119,7 +119,9 @@ class LoopJournals:
 
     def _take_waiting(self) -> list[tuple[_Rows, Callable[[], None]]]:
         with self._changed:
-            self._changed.wait_for(lambda: self._writes or (self._is_closed and not self._lanes))
+            self._changed.wait_for(
+                lambda: self._writes or (self._is_closed and not self._open_streams)
+            )
             writes = self._writes
             self._writes = []
             return writes

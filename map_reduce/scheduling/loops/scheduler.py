@@ -189,7 +189,7 @@ class LoopScheduler:
 
     def _describe_stall(self, is_lacking: bool) -> Failure:
         if self._refusal is not None:
-            return job_failures.all_nodes_refused(NO_NODE_S_MAX, self._refusal)
+            return job_failures.all_nodes_rejected(NO_NODE_S_MAX, self._refusal)
         describe = job_failures.no_node_with_packages if is_lacking else job_failures.no_node
         return describe(NO_NODE_S_MAX)
 

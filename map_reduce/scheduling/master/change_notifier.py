@@ -23,7 +23,7 @@ class ChangeListeners:
         self._lock = threading.Lock()
         self._waiting: dict[str, list[Callable[[], None]]] = {}
 
-    def note(self, name: str) -> None:
+    def notify(self, name: str) -> None:
         """Call all listeners that are registered for ``name``. This does not block."""
         with self._lock:
             for wake in self._waiting.get(name, ()):
@@ -34,7 +34,7 @@ class ChangeListeners:
         with self._lock:
             self._waiting.setdefault(name, []).append(wake)
 
-    def leave(self, name: str, wake: Callable[[], None]) -> None:
+    def unlisten(self, name: str, wake: Callable[[], None]) -> None:
         """Unregister a listener. ``wake`` is not called again after this method returns."""
         with self._lock:
             self._waiting[name].remove(wake)
@@ -49,4 +49,4 @@ class ChangeListeners:
         try:
             yield event
         finally:
-            self.leave(name, event.set)
+            self.unlisten(name, event.set)

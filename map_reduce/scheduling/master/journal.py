@@ -214,7 +214,7 @@ class Journal:
             ends.append((StageEnd.decode((yield FetchBlock(ref))), ref))
         return ends
 
-    def begin_stage(self, stage: int, splits: int, partitions: int) -> None:
+    def start_stage(self, stage: int, splits: int, partitions: int) -> None:
         """Switch to the shards of a new stage, and schedule the creation of all of them."""
         self.stage = stage
         self._create_at_s = self._clock.now_s() + CREATE_SHARDS_AFTER_S

@@ -142,7 +142,7 @@ class LongPolls:
             self._closed = True
             holds = list(self._open)
         for hold in holds:
-            hold.note()
+            hold.notify()
 
     def _remove(self, hold: LongPoll) -> None:
         with self._lock:
@@ -163,9 +163,9 @@ class LongPoll:
         self._news = False
         self._over = False
         self._wake: Callable[[], object] | None = None
-        changes.listen(name, self.note)
+        changes.listen(name, self.notify)
 
-    def note(self) -> None:
+    def notify(self) -> None:
         """Mark the response as ready, and wake the transport."""
         with self._lock:
             if self._wake is not None and not self._news:
@@ -188,5 +188,5 @@ class LongPoll:
         # Unsubscribe outside this object's lock, because the listeners' lock must be acquired
         # first.
         if not over:
-            self._changes.leave(self.name, self.note)
+            self._changes.unlisten(self.name, self.notify)
             self._ended(self)

@@ -366,14 +366,14 @@ class JobMaster:
         with self._lock:
             for end, ref in ends:
                 stages.advance(end, ref)
-            spec, stage = stages.begin()
+            spec, stage = stages.start_stage()
         try:
             check_partition_count(len(spec.splits), spec.partitions)
         except ProtocolError as error:
             # Fail the job, or every other node would take it over and hit the same error.
             yield from self._fail(str(error))
             return False
-        journal.begin_stage(stage.number, len(spec.splits), spec.partitions)
+        journal.start_stage(stage.number, len(spec.splits), spec.partitions)
         first: Event = NodesKnown(context.nodes())
         if journal.epoch > 1:
             log.info("job %s: taken over with epoch %d", self.job_id, journal.epoch)
@@ -396,7 +396,7 @@ class JobMaster:
         self._start_stage(first)
         self._orders.flush()
         # Notify clients last, because they compete for the CPU as soon as they wake up.
-        context.changes.note(self.job_id)
+        context.changes.notify(self.job_id)
         return self.ended_s is None
 
     def _create_scheduler(self, spec: JobSpec, stage: StageTasks, elapsed_s: float) -> JobScheduler:
@@ -469,8 +469,8 @@ class JobMaster:
 
     def _replace_scheduler(self, stages: StageSequence, journal: Journal, elapsed_s: float) -> None:
         """Create the scheduler of the current stage. The caller holds the lock."""
-        spec, stage = stages.begin()
-        journal.begin_stage(stage.number, len(spec.splits), spec.partitions)
+        spec, stage = stages.start_stage()
+        journal.start_stage(stage.number, len(spec.splits), spec.partitions)
         self.state.scheduler = self._create_scheduler(spec, stage, elapsed_s)
 
     def _fail(self, problem: str) -> Steps[None]:
@@ -500,7 +500,7 @@ class JobMaster:
 
     def _end(self) -> None:
         self.ended_s = self._context.clock.now_s()
-        self._context.changes.note(self.job_id)
+        self._context.changes.notify(self.job_id)
         assert self._stage_finisher is not None
         self._stage_finisher.delete_obsolete_data(has_ended=True)
         past = self._add_to_history()
@@ -628,7 +628,7 @@ class JobMaster:
         for effect in effects:
             self._execute(effect)
         if scheduler.parts_ready > ready or scheduler.awaits_gpus != awaited_gpus:
-            self._context.changes.note(self.job_id)
+            self._context.changes.notify(self.job_id)
 
     def _execute(self, effect: SchedulerEffect) -> None:
         scheduler = self.state.scheduler

@@ -51,7 +51,7 @@ class Orders:
         timeout_s: float,
         on_event: Callable[[Event], object],
     ) -> None:
-        self._post = post
+        self._sender = post
         self._me = me
         self._spec = spec
         self._epoch = epoch
@@ -77,7 +77,7 @@ class Orders:
             is_intermediate=stage.is_intermediate,
         )
         on_response = partial(self._on_start_response, effect.attempt, effect.node)
-        self._post.put(effect.node.address, effect.attempt, order, on_response)
+        self._sender.put(effect.node.address, effect.attempt, order, on_response)
 
     def stop(self, effect: Stop) -> None:
         """Queue an order to stop an attempt. The next :meth:`flush` sends it.
@@ -86,9 +86,9 @@ class Orders:
         """
         node = effect.node.address
         attempt = effect.attempt
-        if not self._post.withdraw(node, attempt):
+        if not self._sender.withdraw(node, attempt):
             order = StopAttempt(attempt, self._epoch)
-            self._post.put(node, order, order, partial(_on_stop_response, effect))
+            self._sender.put(node, order, order, partial(_on_stop_response, effect))
 
     def withdraw(self, effect: Withdraw) -> None:
         """Queue an order to stop an attempt only if it is still waiting for a slot."""
@@ -99,7 +99,7 @@ class Orders:
                 self._on_event(AttemptWithdrawn(effect.attempt, effect.node))
 
         order = StopAttempt(effect.attempt, self._epoch, if_waiting=True)
-        self._post.put(effect.node.address, order, order, answered)
+        self._sender.put(effect.node.address, order, order, answered)
 
     def allow(self, effect: Allow) -> None:
         """Queue a quota update for an attempt, replacing any update that has not been sent yet.
@@ -107,17 +107,17 @@ class Orders:
         The response is ignored, because heartbeats show which quota the attempt has.
         """
         order = AllowCalls(effect.attempt, self._epoch, effect.allowance)
-        self._post.put(effect.node.address, (AllowCalls, effect.attempt), order, lambda _: None)
+        self._sender.put(effect.node.address, (AllowCalls, effect.attempt), order, lambda _: None)
 
     def share(self, effect: Share) -> None:
         """Queue a notice to an attempt that slots are idle. The response is ignored."""
         # The quota has an outdated version, so that the attempt keeps its current one.
         outdated = Allowance(version=-1)
         order = AllowCalls(effect.attempt, self._epoch, outdated, has_idle_slots=True)
-        self._post.put(effect.node.address, (Share, effect.attempt), order, lambda _: None)
+        self._sender.put(effect.node.address, (Share, effect.attempt), order, lambda _: None)
 
     def flush(self) -> None:
-        self._post.flush()
+        self._sender.flush()
 
     def _on_start_response(
         self, attempt: AttemptId, node: Member, answer: Answer | ClusterError

@@ -97,7 +97,7 @@ class MasterRegistry:
         if lease is not None and job.was_master:
             note = f"was master in epoch {lease.epoch - 1}; {lease.master} has taken over"
         self.watcher.left(job.job_id, lease, note)
-        self._context.changes.note(job.job_id)
+        self._context.changes.notify(job.job_id)
 
     def of(self, job_id: str) -> JobMaster | Watcher:
         """Return the job's master if it is on this node, and otherwise the watcher."""
@@ -129,7 +129,7 @@ class MasterRegistry:
         job_id = message.job_id
         job = self._job(job_id)
         if job is None:
-            begun = self.watcher.has_begun(job_id)
+            begun = self.watcher.has_started(job_id)
             if not (begun and self.watcher.cancel(job_id, RELEASED, release=True)):
                 # Even a job that never started may have blocks on some nodes.
                 self._forget(job_id)
@@ -159,7 +159,7 @@ class MasterRegistry:
 
     def _drop(self, job: JobMaster) -> None:
         job.drop()
-        self._context.changes.note(job.job_id)
+        self._context.changes.notify(job.job_id)
 
     def watched(self, message: WatchJobs) -> Message:
         """Respond to a watcher with this node's epoch for each job in the request."""

@@ -280,7 +280,7 @@ class Watcher:
     def has_jobs(self) -> bool:
         return bool(self._changed or self._jobs)
 
-    def has_begun(self, job_id: str) -> bool:
+    def has_started(self, job_id: str) -> bool:
         """Return whether this node knows that the job has, or has had, a master."""
         with self._lock:
             job = self._jobs.get(job_id)

@@ -59,7 +59,7 @@ class OutputStore:
             :class:`~map_reduce.dht.blocks.service.RingBlocks`.
         compresses: whether output is compressed. Workers compress their files, and this class
             compresses inline output that it moves to a block.
-        no_room: returns the reason why the node cannot store more output, or "" if it can.
+        check_capacity: returns the reason why the node cannot store more output, or "" if it can.
     """
 
     def __init__(
@@ -69,11 +69,11 @@ class OutputStore:
         *,
         digests: bool = True,
         compresses: bool = False,
-        no_room: Callable[[], str] = lambda: "",
+        check_capacity: Callable[[], str] = lambda: "",
     ) -> None:
         self.digests = digests
         self.compresses = compresses
-        self.no_room = no_room
+        self.check_capacity = check_capacity
         self._store = store
         self._choose_name = choose_name
 

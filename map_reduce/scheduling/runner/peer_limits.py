@@ -29,17 +29,17 @@ class ShuffleLinks:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._windows: dict[Address, FetchWindow] = {}
-        self._lanes = PeerQueueExecutor(
-            "map-reduce-links", threads_max=THREADS_MAX, per_lane_max=self._in_flight_max
+        self._peer_queues = PeerQueueExecutor(
+            "map-reduce-links", threads_max=THREADS_MAX, per_peer_max=self._in_flight_max
         )
 
     def run(self, node: Address, call: PeerCall) -> None:
         """Queue a call that sends a request to the node. It is dropped after :meth:`close`."""
-        self._lanes.run(node, call)
+        self._peer_queues.run(node, call)
 
     def waiting(self, node: Address) -> int:
         """Return the number of queued calls for the node."""
-        return self._lanes.waiting(node)
+        return self._peer_queues.waiting(node)
 
     def bytes_max(self, node: Address) -> int:
         """Return the maximum size of the next request to the node."""
@@ -58,7 +58,7 @@ class ShuffleLinks:
 
     def close(self) -> None:
         """Discard the queued calls, and wait for the running calls to finish."""
-        self._lanes.close()
+        self._peer_queues.close()
 
     def _in_flight_max(self, node: Address) -> int:
         with self._lock:

@@ -93,7 +93,7 @@ class MasterReporter:
     ) -> None:
         self._me = me
         self._driver = driver
-        self._post = masters.post
+        self._sender = masters.post
         self._find_master = masters.find_master
         self._state = state
         self._lock = lock
@@ -113,11 +113,11 @@ class MasterReporter:
         for order in orders:
             with self._lock:
                 report = self._state.rest_report(order, self._me.member)
-            if report is not None and not self._post.has(*report):
+            if report is not None and not self._sender.has(*report):
                 master, message = report
                 on_response = partial(self._on_rest_response, message)
-                self._post.put(master, message, message, on_response)
-        self._post.flush()
+                self._sender.put(master, message, message, on_response)
+        self._sender.flush()
 
     def _on_rest_response(self, message: GivenBack, answer: Answer | ClusterError) -> None:
         if isinstance(answer, Done):
@@ -135,8 +135,8 @@ class MasterReporter:
             if report is not None:
                 master, message = report
                 on_response = partial(self._on_partial_outputs_response, message)
-                self._post.put(master, (PiecesMade, attempt), message, on_response)
-        self._post.flush()
+                self._sender.put(master, (PiecesMade, attempt), message, on_response)
+        self._sender.flush()
 
     def _on_partial_outputs_response(
         self, message: PiecesMade, answer: Answer | ClusterError
@@ -156,8 +156,8 @@ class MasterReporter:
             if report is not None:
                 master, message = report
                 on_response = partial(self._on_outcome_response, order.attempt, message.epoch)
-                self._post.put(master, order.attempt, message, on_response)
-        self._post.flush()
+                self._sender.put(master, order.attempt, message, on_response)
+        self._sender.flush()
 
     def _on_outcome_response(
         self, attempt: AttemptId, epoch: int, answer: Answer | ClusterError
@@ -182,9 +182,9 @@ class MasterReporter:
         with self._lock:
             invitations = self._state.invitations(self._me.member, again=again)
         for master, message in invitations:
-            self._post.put(master, message, message, lambda answer: None)
+            self._sender.put(master, message, message, lambda answer: None)
         if invitations:
-            self._post.flush()
+            self._sender.flush()
 
     def send_heartbeats(self, in_pool: Iterable[Running]) -> Steps[None]:
         """Send each master its unreported outcomes and the progress of its attempts.
@@ -204,7 +204,7 @@ class MasterReporter:
         self.report_outcomes(
             order
             for order in unreported
-            if not self._post.has(masters[order.attempt.job_id], order.attempt)
+            if not self._sender.has(masters[order.attempt.job_id], order.attempt)
         )
         self._send_rests(with_rests)
         self.report_partial_outputs(with_pieces)
@@ -255,7 +255,7 @@ class MasterReporter:
 
     def withdraw(self, master: Address, attempt: AttemptId) -> None:
         """Discard the report of a stopped attempt, unless it has already been sent."""
-        self._post.withdraw(master, attempt)
+        self._sender.withdraw(master, attempt)
 
     def close(self) -> None:
-        self._post.close()
+        self._sender.close()

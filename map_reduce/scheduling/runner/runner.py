@@ -118,7 +118,7 @@ class ExecutorObservers(msgspec.Struct, frozen=True):
     on_verdict: Callable[[str], None] = lambda check_id: None
 
 
-class Executor:
+class TaskRunner:
     """The task runner, which runs the attempts that masters send to one node. Thread-safe.
 
     Args:
@@ -189,7 +189,7 @@ class Executor:
 
     def start(self, order: StartAttempt) -> Answer:
         """Accept and start an attempt, or reject it."""
-        if reason := self._outputs.no_room():
+        if reason := self._outputs.check_capacity():
             return No(reason)
         with self._lock:
             response, should_start = self._state.take(order)

@@ -273,7 +273,7 @@ class _ShuffleFetch:
         finally:
             os.close(descriptor)
         with self._lock:
-            self.plan.arrived(run)
+            self.plan.mark_received(run)
             if not self.plan.left_bytes:
                 self._over.set()
 

@@ -120,7 +120,7 @@ class FetchPlan:
         """Requeue the ranges of a failed request, so that they are requested next."""
         self._missing[run.node].extendleft(reversed(run.parts))
 
-    def arrived(self, run: FetchRequest) -> None:
+    def mark_received(self, run: FetchRequest) -> None:
         """Record that all data of a request has been written."""
         self.left_bytes -= run.length_bytes
 

@@ -79,7 +79,7 @@ class VirtualDriver:
         self._timeout_s = timeout_s
 
     def start(self, group: ThreadGroup, steps: Steps[None]) -> None:
-        self._host.world.begin(self._host, self.carry_out(steps))
+        self._host.world.start_process(self._host, self.carry_out(steps))
 
     def finish(self, steps: Steps[T]) -> T:
         """Run a procedure to completion synchronously. It must not yield any effect."""

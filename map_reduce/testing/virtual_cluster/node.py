@@ -52,7 +52,7 @@ from map_reduce.scheduling.master.watcher import SpecificationStore
 from map_reduce.scheduling.runner.output_store import OutputStore
 from map_reduce.scheduling.runner.reporter import MasterContact
 from map_reduce.scheduling.runner.restart_state import RestoredJobs
-from map_reduce.scheduling.runner.runner import Executor, TaskRunnerSettings
+from map_reduce.scheduling.runner.runner import TaskRunner, TaskRunnerSettings
 from map_reduce.scheduling.runner.shuffle import LostSource
 from map_reduce.server.job_handlers import JobHandlers, PeriodicWork
 from map_reduce.testing.virtual_cluster.cluster import SimulatedCluster
@@ -159,7 +159,7 @@ class SimulatedJobService:
         self._store = folder.store
         me = _PeersStub(host.sender, cluster.allowance_s)
         clock = host.world
-        attempts = Executor(
+        attempts = TaskRunner(
             me=me,
             driver=driver,
             fetching=lambda wanted: fetcher or SimulatedFetcher(),
@@ -191,16 +191,16 @@ class SimulatedJobService:
             context, blocks, retention=Retention(RESULT_TTL_S, is_default=True)
         )
         self._handlers = JobHandlers(self.masters, attempts)
-        self._answers = self._handlers.handlers()
+        self._request_handlers = self._handlers.handlers()
         first_s = draws.within(0, 250) / 1000
         for work in self._handlers.rounds().values():
-            host.world.begin(host, self._repeat(work, first_s))
+            host.world.start_process(host, self._repeat(work, first_s))
 
     def handle(self, message: Any) -> Message | None:
         """Handle a request about jobs or map outputs. Return None for any other request."""
         if isinstance(message, DeleteStageData):
             self._cluster.delete_stage_data(message)
-        if (handler := self._answers.get(type(message))) is not None:
+        if (handler := self._request_handlers.get(type(message))) is not None:
             reply: Message = handler(message)
             return reply
         match message:
@@ -293,7 +293,7 @@ class SimulatedBatchSender:
 
     def flush(self) -> None:
         while self._outbox.needs_sender():
-            self._host.world.begin(self._host, self._send())
+            self._host.world.start_process(self._host, self._send())
 
     def has(self, peer: Address, key: Hashable) -> bool:
         return self._outbox.has(peer, key)

@@ -87,7 +87,7 @@ class SimulatedPool:
                 run.again = order.work.again
             self._running[order.attempt] = run
             self._cluster.runs.append(run)
-            self._cluster.world.begin(self._node, self._run(assignment, run))
+            self._cluster.world.start_process(self._node, self._run(assignment, run))
 
     def _run(self, assignment: Assignment, run: SimulatedAttempt) -> VirtualProcess[None]:
         order, rest = yield from self._divide_work(assignment, run)

@@ -105,7 +105,7 @@ class JobRun:
             for number in range(plan.nodes)
         ]
         for node in self.nodes:
-            self.world.place(node)
+            self.world.add_host(node)
         self.gone_s: dict[int, float] = {}
         # Set when the final checks start. No faults are injected after that.
         self.judged = False
@@ -189,12 +189,12 @@ class JobRun:
         return all(node.jobs.over for node in self.nodes if node.up)
 
     def _violation(self) -> str | None:
-        job_end = self._ending()
+        job_end = self._read_job_end()
         if job_end is None:
             return f"J3: the job has not ended after {self.world.now_s():.0f} s"
-        return self._check_ending(job_end)
+        return self._check_job_end(job_end)
 
-    def _check_ending(self, ending: JobEnd) -> str | None:
+    def _check_job_end(self, ending: JobEnd) -> str | None:
         if ending.failure is not None:
             return f"J2: the job has failed: {ending.failure.message}"
         if (problem := self.cluster.work.wrong(ending)) is not None:
@@ -207,7 +207,7 @@ class JobRun:
             return f"J4: {problem}"
         return None
 
-    def _ending(self) -> JobEnd | None:
+    def _read_job_end(self) -> JobEnd | None:
         """Read the job's outcome from its DHT record. Return None if there is no outcome yet."""
         endings: list[JobEnd | None] = []
         node = next(node for node in self.nodes if node.up)

@@ -103,7 +103,7 @@ class UserWork:
         create_gauge: Callable[[], SpillGauge] | None = None,
     ) -> None:
         self._load = load
-        self._cut = cut
+        self._split_input = cut
         self._check_result = judge
         self._folder = folder
         self._loaded: dict[int, LoadedFunctions] = {}
@@ -113,7 +113,7 @@ class UserWork:
         self.blocks: dict[str, bytes] = {}
 
     def spec(self, birth: Birth, plan: JobPlan) -> JobSpec:
-        splits = self._cut(plan.splits)
+        splits = self._split_input(plan.splits)
         spec = make_job_spec(birth, plan, splits)
         functions = assemble_functions(JobFunctions(*self._load()))
         sampled = Sampled(b"", 0)

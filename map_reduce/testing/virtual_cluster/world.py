@@ -324,7 +324,7 @@ class World(VirtualTime):
         # The pending timeouts of ``Ask`` requests, earliest first.
         self._timeouts: deque[tuple[int, int, OpenRequest]] = deque()
 
-    def place(self, host: Host) -> None:
+    def add_host(self, host: Host) -> None:
         """Register a host at the address that corresponds to its number."""
         self._hosts[host.number] = host
 
@@ -339,7 +339,7 @@ class World(VirtualTime):
     def number_of(self, address: Address) -> int:
         return self._number[address]
 
-    def begin(self, host: Host, process: VirtualProcess[Any]) -> None:
+    def start_process(self, host: Host, process: VirtualProcess[Any]) -> None:
         """Schedule a process to start after the current step."""
         self._step_after(0, host, self.resume, host, process)
 
@@ -406,7 +406,7 @@ class World(VirtualTime):
             wait_us = target.paused_until_us - self.now_us
             self.at(wait_us, None, self._deliver, request, number, message, key)
             return
-        self.trace.note(self.now_us, REQUESTED, asker.number, number)
+        self.trace.record(self.now_us, REQUESTED, asker.number, number)
         answer = target.handle(message, asker.sender)
         if self.trace.lines is not None:
             self._trace_request(asker, number, message, answer)
@@ -424,7 +424,7 @@ class World(VirtualTime):
         if answer is not None:
             if self.trace.lines is not None:
                 line = self.describe_message(answer)
-                self.tell(f"{self.name(number)} → {self.name(request.host.number)}  {line}")
+                self.log(f"{self.name(number)} → {self.name(request.host.number)}  {line}")
             self._reply(request, number, answer, key)
 
     def _reply(
@@ -450,21 +450,21 @@ class World(VirtualTime):
             return
         replies = request.replies
         if replies is None:
-            self.trace.note(self.now_us, REPLIED, request.host.number, request.peer)
+            self.trace.record(self.now_us, REPLIED, request.host.number, request.peer)
             self._resume_requester(request, reply)
         elif key in request.missing:
             request.missing.remove(key)
             if not isinstance(reply, ClusterError):
                 replies[key] = reply
             if not request.missing or request.enough(replies):
-                self.trace.note(self.now_us, REPLIED, request.host.number, len(replies))
+                self.trace.record(self.now_us, REPLIED, request.host.number, len(replies))
                 self._resume_requester(request, replies)
 
     def _resume_requester(self, request: OpenRequest, answer: Any) -> None:
         request.open = False
         if self.trace.lines is not None and isinstance(answer, ClusterError):
             who = f"{self.name(request.host.number)} → {self.name(request.peer)}"
-            self.trace.tell(self.now_us, f"{who}  no answer")
+            self.trace.log(self.now_us, f"{who}  no answer")
         ask = request.ask
         if ask is not None and not ask.accepts(answer) and not isinstance(answer, ClusterError):
             answer = refusal(ask, answer)
@@ -502,7 +502,7 @@ class World(VirtualTime):
     def _time_out(self, request: OpenRequest) -> None:
         if not request.open:
             return
-        self.trace.note(self.now_us, TIMED_OUT, request.host.number, request.peer)
+        self.trace.record(self.now_us, TIMED_OUT, request.host.number, request.peer)
         if request.replies is None:
             address = self.addresses[request.peer]
             error = Unreachable(f"{address} gave no answer in time")
@@ -511,9 +511,9 @@ class World(VirtualTime):
         else:
             self._resume_requester(request, request.replies)
 
-    def tell(self, text: str) -> None:
+    def log(self, text: str) -> None:
         """Add a line to the human-readable trace, if that is enabled."""
-        self.trace.tell(self.now_us, text)
+        self.trace.log(self.now_us, text)
 
     def name(self, number: int) -> str:
         return self.addresses[number].host if number >= 0 else "client"
@@ -525,7 +525,7 @@ class World(VirtualTime):
     def _trace_request(self, asker: Host, number: int, message: Message, answer: object) -> None:
         later = isinstance(answer, GeneratorType)
         line = f"{self.name(asker.number)} → {self.name(number)}  {self.describe_message(message)}"
-        self.tell(line if later else f"{line};  {self.describe_message(answer)}")
+        self.log(line if later else f"{line};  {self.describe_message(answer)}")
 
 
 class Trace:
@@ -538,7 +538,7 @@ class Trace:
         self.lines: list[str] | None = [] if readable else None
         self.events = 0
 
-    def note(self, at_us: int, kind: int, node: int, other: int) -> None:
+    def record(self, at_us: int, kind: int, node: int, other: int) -> None:
         """Count and hash one event. ``kind`` is a numeric event type, such as ``REQUESTED``."""
         self.events += 1
         self._unhashed += (at_us, kind, node, other)
@@ -550,7 +550,7 @@ class Trace:
         self._hash.update(text.encode())
         self._unhashed.clear()
 
-    def tell(self, at_us: int, text: str) -> None:
+    def log(self, at_us: int, text: str) -> None:
         """Add a line of text to the trace, if the human-readable log is enabled."""
         if self.lines is not None:
             self.lines.append(f"{at_us / 1000:10.1f} ms  {text}")

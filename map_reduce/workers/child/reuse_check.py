@@ -25,7 +25,7 @@ CHILDREN_MAX = 16
 """Maximum number of running or unreaped child processes before the worker is replaced."""
 
 
-class Leftovers:
+class ReuseCheck:
     """Detects leaked resources by comparing a worker with its state at the start of its job."""
 
     demanded = ""

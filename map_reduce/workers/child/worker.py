@@ -74,7 +74,7 @@ from map_reduce.util.user_warnings import start_process_warning_log
 from map_reduce.workers import stream_pipes
 from map_reduce.workers.attempts import find_call_status, run_order, with_calls_started
 from map_reduce.workers.capture import RESTARTED, OutputMarker
-from map_reduce.workers.child.reuse_check import Leftovers
+from map_reduce.workers.child.reuse_check import ReuseCheck
 from map_reduce.workers.confinement import Limits, confine, describe_file_limits
 from map_reduce.workers.crashes import describe_exception
 from map_reduce.workers.exit_status import EXIT_CONNECTION_CLOSED
@@ -223,7 +223,7 @@ class WorkerProcess:
         # This costs a third as much as threading.Thread, and hides the thread from user code.
         _thread.start_new_thread(self._run_watcher, ())
         self._connection.send(Ready())
-        leftovers: Leftovers | None = None
+        leftovers: ReuseCheck | None = None
         while True:
             run = _claim(self._inbox.get())
             if run is None:
@@ -233,7 +233,7 @@ class WorkerProcess:
                 set_worker_resources(run.threads, run.gpus)
                 pickled = run.local.functions or run.order.functions.inline
                 self._output.open_stdout(run.folder, through_pipes=stream_pipes.are_needed(pickled))
-                leftovers = Leftovers()
+                leftovers = ReuseCheck()
             # Use a new sampler and tracker, so that reports never mix data from two attempts.
             profile = Profile() if run.order.rules.profile else None
             watch = TimeSampler(profile)
@@ -253,7 +253,7 @@ class WorkerProcess:
         measure = choose_memory_probe()
         return measure() - self._preloaded_bytes
 
-    def _run(self, run: Run, leftovers: Leftovers) -> str:
+    def _run(self, run: Run, leftovers: ReuseCheck) -> str:
         """Run an attempt. Return the reason to replace this worker, or "" if it can be reused."""
         cpu_s = time.process_time()
         began_s = time.monotonic()
@@ -297,7 +297,7 @@ class WorkerProcess:
                 gauge = MemoryGauge(bound, self._measure_own_memory)
                 output = output_path(run.folder, run.number)
                 arguments = order, run.local, output, tracker, self._functions, self._node, gauge
-                watch.begin(time.monotonic())
+                watch.start(time.monotonic())
                 outcome, data = run_order(*arguments, partial(self._send_results, run))
         except BaseException as error:  # noqa: BLE001  user code can raise anything
             outcome = describe_exception(error, run.order.shown_attempt, self._node, mb_max)
@@ -418,10 +418,10 @@ class WorkerProcess:
                 tracker.is_preempted = run.number == self._preempted
                 if run.number == self._sharing:
                     tracker.has_idle_slots = True
-                rest = tracker.window.give_back(
+                rest = tracker.window.release(
                     now_s, is_preempted=tracker.is_preempted, has_idle_slots=tracker.has_idle_slots
                 )
-                rest = rest or tracker.partitions.give_back(now_s)
+                rest = rest or tracker.partitions.release(now_s)
                 if (rest := rest or self._request_more_reducers(tracker, now_s)) is not None:
                     self._connection.send(GaveBack(run.number, rest))
                 tracker.window.end_partial_output_if_due(now_s)

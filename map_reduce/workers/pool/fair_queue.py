@@ -156,7 +156,7 @@ class FairQueue:
         taken = sum(other.job.gpus * len(other.running) for other in holders)
         return taken + job.gpus <= self._gpus
 
-    def begin(self, task: Assignment) -> None:
+    def mark_running(self, task: Assignment) -> None:
         """Mark a task as running that bypassed the queue or came from :meth:`take_ahead`."""
         share = self._get_share(task)
         if task in share.ahead:
@@ -191,7 +191,7 @@ class FairQueue:
         """Reserve the job's next task for a slot that will soon be free.
 
         Returns None if it is another job's turn. The caller must later pass the task to
-        :meth:`begin` or :meth:`put_back`.
+        :meth:`mark_running` or :meth:`put_back`.
         """
         if self.running > self._slots:
             return None

@@ -152,8 +152,8 @@ class WorkerHandle:
             self._folder = folder
             self.output.create_stdout(folder)
             if launch.user is not None:
-                launch.user.give(stdout_path(folder))
-                launch.user.give(folder)
+                launch.user.chown_to_user(stdout_path(folder))
+                launch.user.chown_to_user(folder)
         return self._folder
 
     def send(self, message: ToWorker) -> None:

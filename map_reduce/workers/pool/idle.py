@@ -208,7 +208,7 @@ class IdleWorkers:
             worker = WorkerHandle(self._spawner, None)
         except BaseException:
             with self._changed:
-                self._shares.give_back(share)
+                self._shares.release(share)
             raise
         with self._changed:
             worker.gpus = share.gpus
@@ -243,10 +243,10 @@ class IdleWorkers:
         """Release a reaped worker's number, its GPUs, and its part of the job's worker limit."""
         self._numbers.discard(worker.number)
         if (share := self._reservations_by_worker.pop(worker, None)) is not None:
-            self._shares.give_back(share)
+            self._shares.release(share)
             self._arrived.notify_all()
 
-    def give_back(self, worker: WorkerHandle) -> None:
+    def release(self, worker: WorkerHandle) -> None:
         """Add a released worker to the idle list, or retire it if its job has finished."""
         if worker.job_is_over:
             self.discard(worker)
@@ -360,7 +360,7 @@ class IdleWorkers:
             self._changed.notify()
 
     @functools.cached_property
-    def _room(self) -> CgroupMemory:
+    def _memory(self) -> CgroupMemory:
         return CgroupMemory()
 
     def _free_memory(self, for_job: JobKey | None = None) -> None:
@@ -369,7 +369,7 @@ class IdleWorkers:
         Assigned workers are terminated first, longest idle first, and then spares. Workers that
         hold ``per_worker`` values come last, and are terminated only to make space for ``for_job``.
         """
-        while (self._assigned or self._spares) and is_memory_tight(self._room):
+        while (self._assigned or self._spares) and is_memory_tight(self._memory):
             with self._changed:
                 waiting = [worker for worker in self._assigned if not worker.holds_values]
                 waiting += self._spares
@@ -492,7 +492,7 @@ class IdleWorkers:
 
     def _start_spares(self) -> None:
         while self._spares_starting:
-            if self._in_use and is_memory_tight(self._room):
+            if self._in_use and is_memory_tight(self._memory):
                 return
             try:
                 worker = WorkerHandle(self._spawner, is_spare=True)

@@ -159,7 +159,7 @@ class ProcessWorkerPool:
         """Assign the attempt to a free slot, or return False. Call with the lock held."""
         if not (group.has_free_slot() and group.queue.has_capacity(task.job)):
             return False
-        group.queue.begin(task)
+        group.queue.mark_running(task)
         self._occupy_slot(group, task)
         return True
 

@@ -43,7 +43,7 @@ class WorkerReservations:
         self._taken.append(WorkerReservation(job, free[: job.gpus]))
         return self._taken[-1]
 
-    def give_back(self, share: WorkerReservation) -> None:
+    def release(self, share: WorkerReservation) -> None:
         self._taken.remove(share)
 
     def free_gpus(self) -> tuple[str, ...]:

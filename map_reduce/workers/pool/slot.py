@@ -207,7 +207,7 @@ class Slot:
             if self.task is None:
                 self.task = self._queue.take(task.job)
             else:
-                self._queue.begin(self.task)
+                self._queue.mark_running(self.task)
             if self.task is None or self.task.job != task.job:
                 self._release_worker()
         self._finished(task, outcome, output)
@@ -498,7 +498,7 @@ class Slot:
     def _take_file(self, written: Path, path: Path) -> Path:
         replace_file(written, path)
         if self._launch.user is not None:
-            self._launch.user.take_back(path)
+            self._launch.user.reclaim(path)
         return path
 
     def _record_progress(self, task: Assignment, report: Report) -> bool:
@@ -516,7 +516,7 @@ class Slot:
             task.current = report.current
             task.failures = report.failures
         if task.calls is not None and report.calls is not None:
-            moved |= task.calls.note(report.calls)
+            moved |= task.calls.record_status(report.calls)
         return moved
 
     def _is_unwanted(self, task: Assignment) -> bool:
@@ -592,7 +592,7 @@ class Slot:
     def _release_worker(self) -> None:
         """Return the slot's worker to the idle list. Call with the lock held."""
         if self._worker is not None:
-            self._idle.give_back(self._worker)
+            self._idle.release(self._worker)
             self._worker = None
 
     def _end_worker(self) -> str:

@@ -14,7 +14,7 @@ from map_reduce.client.loops import dedupe as equal_items
 from map_reduce.client.loops import loop_cache, map_loop
 from map_reduce.client.loops.run import LoopRun
 from map_reduce.errors import BadRecordsError, CallLimitError, MapError, MapReduceWarning
-from map_reduce.execution.calls.cached_results import CallResultLookup, Question
+from map_reduce.execution.calls.cached_results import CacheQuery, CallResultLookup
 from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.messages.call_cache import SCRIPT_PREFIX, AnswerKey, StoredAnswer
 
@@ -140,7 +140,7 @@ def test_lookup_skips_references_to_missing_cached_results():
         return [next(iter(some), None) for some in usable]
 
     lookup = CallResultLookup(find, ItemDigester(with_code=True), (), pickle.loads)
-    questions = [Question(AnswerKey(SCRIPT_PREFIX + bytes(16), b""), [])]
+    questions = [CacheQuery(AnswerKey(SCRIPT_PREFIX + bytes(16), b""), [])]
     assert lookup.look_up(questions)[0].result == "paid"
     del rows[b"\2"]
     assert lookup.look_up(questions) == [None]

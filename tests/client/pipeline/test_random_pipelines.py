@@ -177,7 +177,7 @@ def test_results_match_plain_python_with_forced_task_division(slots, monkeypatch
     monkeypatch.setattr(random_pipelines, "counted", sharing)
     monkeypatch.setattr(task_divider, "SLOTS_PER_TASK_MIN", 0)
     monkeypatch.setattr(task_divider, "PART_S_MIN", 1e-6)
-    monkeypatch.setattr(task_divider.TaskDivider, "take_back", record_rest)
+    monkeypatch.setattr(task_divider.TaskDivider, "requeue_released", record_rest)
     with ServerInterface("embedded", slots=slots, quiet=True) as server:
         for seed in range(8000 + 20 * slots, 8012 + 20 * slots):
             check(draw_case(server, seed, (5, 40, 150)), seed)

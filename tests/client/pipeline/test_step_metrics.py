@@ -171,7 +171,7 @@ def test_lost_output_is_subtracted_and_new_master_recovers_step_names():
     total = JobTally()
     lost = total.add("map", (0, 0), step_tally(1))
     kept = [total.add("map", (1, 0), step_tally(1))]
-    total.take_back("map", (0, 0), lost)
+    total.subtract("map", (0, 0), lost)
     kept.append(total.add("map", (0, 0), step_tally(1)))
     assert [bool(tally.steps[0].name) for tally in kept] == [False, True]
     successor = JobTally()

@@ -79,5 +79,5 @@ def test_fast_records_are_handed_to_idle_slots_only_in_whole_batches(size, first
     window.batch_records = size
     part = next(window.parts(iter([Batch(numbers, numbers, numbers, 0)])))
     window.enter(part, RemainingRecords(iter(numbers[5999:])))
-    rest = window.give_back(time.monotonic() + 60, has_idle_slots=True)
+    rest = window.release(time.monotonic() + 60, has_idle_slots=True)
     assert (rest and rest.first) == first

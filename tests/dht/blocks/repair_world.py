@@ -137,7 +137,7 @@ class World:
         self.moved.append((ref, source, target))
 
     def end_job(self, member: Member, ended: EndedJob) -> None:
-        self.deletions[member].note(ended)
+        self.deletions[member].record(ended)
         self.held[member] = {
             ref for ref in self.held[member] if self.deletions[member].of(ref.name) is None
         }

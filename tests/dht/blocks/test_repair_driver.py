@@ -318,12 +318,12 @@ def test_persistent_repair_failure_is_reported_until_resolved(net):
         net[ME].put(f"a/input/{number}")
     net.replies[PutPiece] = No("the disk is full")
     for looks in range(LATE_INTERVALS + 2):
-        assert bool(net[ME].repair.lateness()) == (looks > LATE_INTERVALS)
+        assert bool(net[ME].repair.describe_delay()) == (looks > LATE_INTERVALS)
         net.look()
-    assert "the disk is full" in net[ME].repair.lateness()
+    assert "the disk is full" in net[ME].repair.describe_delay()
     del net.replies[PutPiece]
     net.look()
-    assert net[ME].repair.lateness() == ""
+    assert net[ME].repair.describe_delay() == ""
 
 
 def test_source_with_damaged_copy_is_notified_and_skipped(net):

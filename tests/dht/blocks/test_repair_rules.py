@@ -86,7 +86,7 @@ def test_owner_does_not_send_deleted_or_already_replicated_blocks():
     world.held[third].add(theirs)
     inventory = Inventory([mine, gone])
     deletions = DeletedJobs(lambda: 0.0)
-    deletions.note(EndedJob("gone", True))
+    deletions.record(EndedJob("gone", True))
     plan = world.perform(
         plan_arc(
             owner, world.predecessor(owner), world.behind(owner), inventory, deletions, replicas=5
@@ -113,7 +113,7 @@ def test_stray_block_is_sent_only_to_its_owner():
 
 def test_deleted_blocks_do_not_count_as_missing():
     deletions = DeletedJobs(lambda: 0.0)
-    deletions.note(EndedJob("gone", True))
+    deletions.record(EndedJob("gone", True))
     here, gone, lacking = block("a/spec"), block("gone/spec"), block("b/spec")
     other, marked = block("a/spec", b"another put"), block("a/result/0.0")
     question = WhichMissing((here, gone, lacking, other, marked))
@@ -135,25 +135,25 @@ def test_surplus_block_with_different_content_is_neither_sent_nor_discarded():
 def test_deletion_is_remembered_for_one_day():
     now = [0.0]
     deletions = DeletedJobs(lambda: now[0])
-    assert deletions.note(EndedJob("a", False))
-    assert not deletions.note(EndedJob("a", False))
+    assert deletions.record(EndedJob("a", False))
+    assert not deletions.record(EndedJob("a", False))
     assert deletions.of("a/input/3") == EndedJob("a", False)
     assert deletions.of("a/spec") is None
-    assert deletions.note(EndedJob("a", True))
-    assert not deletions.note(EndedJob("a", False))
+    assert deletions.record(EndedJob("a", True))
+    assert not deletions.record(EndedJob("a", False))
     assert deletions.of("a/spec") == EndedJob("a", True)
     assert deletions.of("ab/spec") is None
     now[0] = DELETION_KEPT_S
     assert deletions.of("a/spec")
     now[0] = DELETION_KEPT_S + 1
     assert deletions.of("a/spec") is None
-    assert deletions.among([block("a/spec")]) == ()
+    assert deletions.find_deletions([block("a/spec")]) == ()
 
 
 def test_number_of_remembered_deletions_is_bounded():
     deletions = DeletedJobs(lambda: 0.0, jobs_max=3)
     for number in range(5):
-        deletions.note(EndedJob(f"j{number}", True))
+        deletions.record(EndedJob(f"j{number}", True))
     remembered = [number for number in range(5) if deletions.of(f"j{number}/spec")]
     assert remembered == [2, 3, 4]
 

@@ -27,7 +27,7 @@ def test_repair_waits_for_stable_neighbours_for_bounded_time(story):
         if changed:
             place = (place + 1) % len(PLACES)
         if what == "soon":
-            times.soon(now_s)
+            times.schedule_soon(now_s)
         restless_s = restless_s + after_s if changed else 0.0
         due = times.due(PLACES[place], now_s)
         if due:

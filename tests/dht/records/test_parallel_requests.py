@@ -78,7 +78,7 @@ def asker():
 
 def test_requests_over_open_connections_need_no_threads(asker, monkeypatch):
     assert asker.ask() == [0, 1, 2]
-    monkeypatch.setattr(asker.parallel._lanes, "run", None)
+    monkeypatch.setattr(asker.parallel._peer_queues, "run", None)
     for _ in range(20):
         assert asker.ask() == [0, 1, 2]
     assert [node.connections() for node in asker.nodes] == [1, 1, 1]
@@ -104,7 +104,7 @@ def test_connection_is_reused_after_late_reply(asker, monkeypatch):
     asker.nodes[1].may_answer.set()
     [late] = asker.parallel._unread
     assert select.select([late], [], [], PATIENCE_S)[0]
-    monkeypatch.setattr(asker.parallel._lanes, "run", None)
+    monkeypatch.setattr(asker.parallel._peer_queues, "run", None)
     assert asker.ask() == [0, 1, 2]
 
 
@@ -132,7 +132,7 @@ def test_request_is_resent_if_connection_drops(asker):
 
     def cut():
         for channel in [*busy.transport._daemons[0].transportServer._served.values()]:
-            channel.cut()
+            channel.abort()
         busy.may_answer.set()
 
     soon = threading.Timer(0.05, cut)

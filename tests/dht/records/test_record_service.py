@@ -134,7 +134,7 @@ def test_node_discovers_current_addresses_of_all_replicas():
         records.forget_replicas()
         records.discover_replicas()
         moved = [Replica(Address("before", 1), node.own.me.identity) for node in ring.nodes]
-        assert [records.place_of(one) for one in moved] == [n.me.address for n in ring.nodes]
+        assert [records.address_of(one) for one in moved] == [n.me.address for n in ring.nodes]
 
 
 def test_quorum_does_not_wait_for_two_unresponsive_replicas_of_five():

@@ -359,7 +359,7 @@ def test_renewed_certificates_are_used_for_new_connections(
     assert first.call(address, PING_REQUEST, PATIENCE_S) == Done()
     kept = first._pool.take(address)
     assert kept is not None
-    first._pool.give(kept)
+    first._pool.release(kept)
     with caplog.at_level(logging.INFO, "map_reduce.transport"):
         make_folder(node, authority=FOREIGN_AUTHORITY)
         with pytest.raises(NotTrusted):

@@ -30,48 +30,48 @@ class Clock:
 def test_small_scheduling_delay_does_not_extend_timeouts() -> None:
     lateness = LoadExtension(Clock())
     assert lateness.allowance_s == 0
-    lateness.note(LoadExtension.DELAY_S_MIN / 2)
+    lateness.record_delay(LoadExtension.DELAY_S_MIN / 2)
     assert lateness.allowance_s == 0
 
 
 def test_large_scheduling_delay_temporarily_extends_timeouts() -> None:
     clock = Clock()
     lateness = LoadExtension(clock)
-    lateness.note(0.1)
+    lateness.record_delay(0.1)
     assert lateness.allowance_s == pytest.approx(LoadExtension.WAITS_PER_REQUEST * 0.1)
-    lateness.note(0.01)  # one thread that was in time does not mean that all are
+    lateness.record_delay(0.01)  # one thread that was in time does not mean that all are
     assert lateness.allowance_s == pytest.approx(LoadExtension.WAITS_PER_REQUEST * 0.1)
     clock.now += LoadExtension.DECAY_S / 2
     assert lateness.allowance_s == pytest.approx(LoadExtension.WAITS_PER_REQUEST * 0.05)
     clock.now += LoadExtension.DECAY_S / 2
     assert lateness.allowance_s == 0
-    lateness.note(1e9)
+    lateness.record_delay(1e9)
     assert lateness.allowance_s == EXTENSION_S_MAX
 
 
 def test_client_timeout_grows_after_consecutive_timeouts_and_shrinks_on_success() -> None:
     times = ResponseTimeExtension(TIMEOUT_S)
     for _ in range(9):
-        times.answered(0.001)
+        times.record_response(0.001)
     assert times.allowance_s == 0
     waited_s = [TIMEOUT_S]
     for _ in range(4):
-        times.silent(waited_s[-1])
+        times.record_timeout(waited_s[-1])
         waited_s.append(TIMEOUT_S + times.allowance_s)
     assert waited_s == pytest.approx([0.5, 0.5, 1.0, 2.0, 4.0])
     for _ in range(99):
-        times.answered(0.001)
+        times.record_response(0.001)
     assert times.allowance_s == 0
     for _ in range(99):
-        times.silent(1e9)
+        times.record_timeout(1e9)
     assert times.allowance_s == EXTENSION_S_MAX
 
 
 def test_single_frozen_node_does_not_extend_client_timeout() -> None:
     times = ResponseTimeExtension(TIMEOUT_S)
     for _ in range(99):
-        times.silent(TIMEOUT_S)
-        times.answered(0.001)
+        times.record_timeout(TIMEOUT_S)
+        times.record_response(0.001)
     assert times.allowance_s == 0
 
 

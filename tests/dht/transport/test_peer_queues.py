@@ -19,7 +19,7 @@ class Calls:
     """Calls that end when the test says so, in whatever order."""
 
     def __init__(self, lanes):
-        self._lanes = lanes
+        self._peer_queues = lanes
         self._lock = threading.Lock()
         self.begun = []
         self.begins = threading.Semaphore(0)
@@ -36,7 +36,7 @@ class Calls:
             assert self.ends[name].acquire(timeout=WAIT_S)
             return left.pop(0)
 
-        self._lanes.run(lane, call)
+        self._peer_queues.run(lane, call)
 
     def await_begun(self, *names):
         """Exactly these have begun since the last time, in some order."""
@@ -55,11 +55,11 @@ class Calls:
 def lanes_of():
     made = []
 
-    def make(threads_max, per_lane_max):
+    def make(threads_max, per_peer_max):
         lanes = PeerQueueExecutor(
             "map-reduce-test-lanes",
             threads_max=threads_max,
-            per_lane_max=per_lane_max if callable(per_lane_max) else lambda lane: per_lane_max,
+            per_peer_max=per_peer_max if callable(per_peer_max) else lambda lane: per_peer_max,
         )
         made.append(lanes)
         return lanes, Calls(lanes)

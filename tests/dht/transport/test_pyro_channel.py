@@ -96,7 +96,7 @@ def test_connection_lost_error_reports_whether_frame_was_partly_received(
 def test_aborting_channel_wakes_blocked_reader(ends: tuple[Channel, Channel]) -> None:
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(ends[1].receive, (INVOKE,), soon())
-        ends[1].cut()
+        ends[1].abort()
         with pytest.raises(ConnectionLost):
             waiting.result(PATIENCE_S)
 

@@ -78,7 +78,7 @@ def test_node_sends_keepalives_until_reply(
         sign = hand.sock.recv(frame_bytes, socket.MSG_WAITALL)
         assert kind_of(sign) == PING
         assert sign == Hand.frame(PING, sequence=5)
-    holding.changes.note("a job")
+    holding.changes.notify("a job")
     while kind_of(frame := hand.sock.recv(frame_bytes, socket.MSG_WAITALL)) == PING:
         pass
     assert kind_of(frame) == RESULT
@@ -137,7 +137,7 @@ def test_long_polls_do_not_count_toward_connection_limit_and_are_not_evicted(
     assert hands(address).receive() == b""  # everybody is at work or held: turned away
     assert len(holds._open) == 2 * FEW
     go_on.set()
-    changes.note("a job")
+    changes.notify("a job")
     for hand in held + busy:
         assert wire.decode_reply(hand.receive()[25:]) == Done()
 

@@ -80,7 +80,7 @@ def test_series_is_retried_if_pooled_connection_drops(transport: Transports) -> 
         if offsets == [3, 0]:
             serving = server._daemons[1].transportServer
             with serving._lock:
-                serving._served[threading.current_thread()].cut()
+                serving._served[threading.current_thread()].abort()
         return tell_offset(request)
 
     address = serve(server, cut_once)

@@ -259,7 +259,7 @@ def test_connection_closed_by_peer_is_not_reused(
     client.call(address, PING, PATIENCE_S)
     kept = client._pool.take(address)
     assert kept is not None
-    client._pool.give(kept)
+    client._pool.release(kept)
     server.close()
     assert client._pool.take(address) is None
 
@@ -278,7 +278,7 @@ def test_call_is_retried_once_if_pooled_connection_drops(
             channels = [*serving._served.values()]
         assert channels
         for channel in channels:
-            channel.cut()
+            channel.abort()
 
     cuts = iter([False, True, False])
 
@@ -306,7 +306,7 @@ def test_call_is_not_retried_if_new_connection_drops(
         served = server._daemons[0].transportServer
         with served._lock:  # by the accept loop until it has noted this very connection
             for channel in served._served.values():
-                channel.cut()
+                channel.abort()
         return Done()
 
     server.serve(handler)
@@ -386,7 +386,7 @@ def test_transport_works_in_parent_and_child_after_fork() -> None:
         "import os, sys, warnings\n"
         "warnings.simplefilter('ignore')\n" + EXCHANGE + "exchange()\n"
         "before = client._pool.take(address)\n"
-        "client._pool.give(before)\n"
+        "client._pool.release(before)\n"
         "child = os.fork()\n"
         "if child == 0:\n"
         "    assert client._pool.take(address) is None\n"
@@ -399,7 +399,7 @@ def test_transport_works_in_parent_and_child_after_fork() -> None:
         "assert os.waitpid(child, 0)[1] == 0\n"
         "kept = client._pool.take(address)\n"
         "assert kept is not None and kept is before, 'the child has cut it'\n"
-        "client._pool.give(kept)\n"
+        "client._pool.release(kept)\n"
         "exchange()\n"
         "client.close(); server.close()\n"
         "print('both')\n"

@@ -322,7 +322,7 @@ def test_node_with_full_disk_serves_reads_and_recovers_automatically(ring_with, 
     assert len(ring.access.peers.request(victim.address, piece, Piece).data) == 10
     room._measure = measure
     for node in ring.nodes:  # rather than in a minute, when they look in any case
-        node.repair._planner._schedule.soon(node._clock.now_s())
+        node.repair._planner._schedule.schedule_soon(node._clock.now_s())
     ring.await_health([*before, late])
 
 

@@ -215,13 +215,13 @@ def test_leaving_node_responds_to_pending_long_polls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gate = tmp_path / "gate"
-    noted, note = set(), ChangeListeners.note
+    noted, note = set(), ChangeListeners.notify
 
     def note_and_record(changes: ChangeListeners, name: str) -> None:
         note(changes, name)
         noted.add((changes, name))
 
-    monkeypatch.setattr(ChangeListeners, "note", note_and_record)
+    monkeypatch.setattr(ChangeListeners, "notify", note_and_record)
     ring = MemoryRing(2)
     try:
         submitted = submit(ring.access, Job(waiting_for(gate), total), describe_inputs([1]), 1)

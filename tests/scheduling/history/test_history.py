@@ -69,7 +69,7 @@ def history(
     created = History(
         folder, jobs_max=jobs_max, days_max=days_max, later=later, wall_s=lambda: NOW_S
     )
-    guard(created, created._lock, "_places", "_read", "_unread", "_counted")
+    guard(created, created._lock, "_locations", "_read", "_unread", "_counted")
     return created
 
 
@@ -95,7 +95,7 @@ def test_history_entry_round_trips(tmp_path: Path) -> None:
         failure=Failure("MapError", "no\x07", b"\x00\xff"),
         tally=Tally((("ä", 2),), 1, 0, (bad,)),
     )
-    history(tmp_path).note(kept)
+    history(tmp_path).record(kept)
     reply = history(tmp_path).get_lines(GetPastJobs((kept.job_id, "0" * 64)))
     assert [*map(decode_entry, reply.lines)] == [kept]
 
@@ -104,7 +104,7 @@ def test_has_matches_only_entry_with_same_epoch_and_end_time(tmp_path: Path) -> 
     kept = job(1)
     past = history(tmp_path)
     assert not past.has(kept)
-    past.note(kept)
+    past.record(kept)
     assert past.has(kept)
     assert not past.has(msgspec.structs.replace(kept, epoch=2))
     assert not past.has(msgspec.structs.replace(kept, ended_at_s=kept.ended_at_s + 1))
@@ -113,7 +113,7 @@ def test_has_matches_only_entry_with_same_epoch_and_end_time(tmp_path: Path) -> 
 def test_stores_sharing_folder_see_each_others_entries(tmp_path: Path) -> None:
     entry, other = history(tmp_path), history(tmp_path)
     for number in range(6):
-        (entry, other)[number % 2].note(job(number))
+        (entry, other)[number % 2].record(job(number))
     assert numbers(entry) == numbers(other) == [5, 4, 3, 2, 1, 0]
     entry.add([encode_entry(job(3))])  # told twice, kept once
     assert (tmp_path / CURRENT_FILE).read_bytes().count(b"words") == 6
@@ -122,7 +122,7 @@ def test_stores_sharing_folder_see_each_others_entries(tmp_path: Path) -> None:
 def test_rotation_keeps_latest_jobs_and_bounds_file_size(tmp_path: Path) -> None:
     store = history(tmp_path, jobs_max=10)
     for number in range(95):
-        store.note(job(number))
+        store.record(job(number))
     assert numbers(store) == numbers(history(tmp_path, jobs_max=10)) == [*range(94, 84, -1)]
     lines = b"".join(
         (tmp_path / name).read_bytes() for name in (CURRENT_FILE, PREVIOUS_FILE)
@@ -148,31 +148,31 @@ def test_appending_entry_does_not_usually_read_whole_history(
     monkeypatch.setattr("map_reduce.scheduling.history.store.read_at", counted)
     scripts = 50
     for number in range(scripts):
-        history(tmp_path, jobs_max=1000).note(job(900 + number))
+        history(tmp_path, jobs_max=1000).record(job(900 + number))
     assert read_bytes < scripts * size_bytes / 2
 
 
 def test_entries_expire_after_retention_period(tmp_path: Path) -> None:
     store = history(tmp_path, days_max=2)
-    store.note(job(1, NOW_S - 3 * DAY_S))
-    store.note(job(2, NOW_S - DAY_S))
+    store.record(job(1, NOW_S - 3 * DAY_S))
+    store.record(job(2, NOW_S - DAY_S))
     assert numbers(store) == [2]
 
 
 def test_file_with_expired_entries_is_rotated(tmp_path: Path) -> None:
-    history(tmp_path).note(job(1, NOW_S - 3 * DAY_S))
+    history(tmp_path).record(job(1, NOW_S - 3 * DAY_S))
     later = history(tmp_path, days_max=2)
-    later.note(job(2))
-    later.note(job(3))
+    later.record(job(2))
+    later.record(job(3))
     assert b"words" in (tmp_path / PREVIOUS_FILE).read_bytes()
     assert numbers(later) == [3, 2]
 
 
 def test_truncated_line_does_not_affect_other_entries(tmp_path: Path) -> None:
-    history(tmp_path).note(job(1))
+    history(tmp_path).record(job(1))
     with open(tmp_path / CURRENT_FILE, "ab") as file:
         file.write(b"\n" + encode_entry(job(2))[:90])
-    history(tmp_path).note(job(3))
+    history(tmp_path).record(job(3))
     assert numbers(history(tmp_path)) == [3, 1]
 
 
@@ -190,15 +190,15 @@ def test_folder_creation_failure_logs_single_warning(
 ) -> None:
     (tmp_path / "file").touch()
     store = history(tmp_path / "file" / "history")
-    store.note(job(1))
-    store.note(job(2))
+    store.record(job(1))
+    store.record(job(2))
     assert numbers(store) == []
     assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
 def test_zero_job_limit_disables_history(tmp_path: Path) -> None:
     store = history(tmp_path / "history", jobs_max=0)
-    assert store.note(job(1)) == b""
+    assert store.record(job(1)) == b""
     assert numbers(store) == []
     assert not (tmp_path / "history").exists()
 
@@ -207,7 +207,7 @@ def test_zero_job_limit_disables_history(tmp_path: Path) -> None:
 def test_nothing_is_written_after_close(tmp_path: Path, later: bool) -> None:
     closed = history(tmp_path / "history", later=later)
     closed.close()
-    closed.note(job(1))
+    closed.record(job(1))
     closed.add([encode_entry(job(2))])
     assert numbers(closed) == []
     assert not (tmp_path / "history").exists()
@@ -222,16 +222,16 @@ def test_job_finishing_during_python_3_12_shutdown_is_written(
     monkeypatch.setattr(threading.Thread, "start", start_no_thread)
     monkeypatch.setattr(threading.Thread, "is_alive", lambda thread: False)
     store = history(tmp_path, later=True)
-    store.note(job(1))
+    store.record(job(1))
     store.close()
     assert numbers(history(tmp_path)) == [1]
 
 
 def test_deferred_entry_is_readable_immediately_and_after_close(tmp_path: Path) -> None:
     store = history(tmp_path, later=True)
-    assert store.note(job(1)) == b""
+    assert store.record(job(1)) == b""
     assert numbers(store) == [1]
-    store.note(job(2))
+    store.record(job(2))
     store.close()
     assert numbers(history(tmp_path)) == [2, 1]
 
@@ -243,11 +243,11 @@ def test_entry_added_during_background_write_is_flushed_on_close(tmp_path: Path)
     def write(lines: Sequence[bytes]) -> None:
         append(lines)
         if not store._closing.is_set():
-            store.note(job(2))
+            store.record(job(2))
             store._closing.set()
 
     store._append = write  # type: ignore[method-assign]
-    store.note(job(1))
+    store.record(job(1))
     store._writer.join(10)
     assert numbers(history(tmp_path)) == [2, 1]
     store.close()
@@ -269,7 +269,7 @@ def test_deferred_entry_is_written_in_background_without_read_or_close(tmp_path:
         written.set()
 
     store._append = write  # type: ignore[method-assign]
-    store.note(job(1))
+    store.record(job(1))
     assert written.wait(10)
     assert numbers(history(tmp_path)) == [1]
     store.close()
@@ -300,7 +300,7 @@ def members(count: int) -> list[Member]:
 def test_returning_node_fetches_each_missed_entry_once(tmp_path: Path) -> None:
     there, here = history(tmp_path / "there"), history(tmp_path / "here")
     there.add([encode_entry(job(number)) for number in range(1200)])
-    here.note(job(7))
+    here.record(job(7))
     asked: list[int] = []
 
     def answer(ask: Ask) -> object:
@@ -319,7 +319,7 @@ def test_returning_node_fetches_each_missed_entry_once(tmp_path: Path) -> None:
         assert len(news.lines) == new
     assert numbers(here) == numbers(there)
     assert len(asked) == len(set(asked)) == 1199
-    there.note(job(2000))
+    there.record(job(2000))
     assert perform(fetch_missed(peer, cursor, here.knows), answer).lines == (
         encode_entry(job(2000)),
     )
@@ -327,7 +327,7 @@ def test_returning_node_fetches_each_missed_entry_once(tmp_path: Path) -> None:
 
 def test_gossip_polls_peers_in_turn_and_slows_down_without_updates(tmp_path: Path) -> None:
     there, here = history(tmp_path / "there"), history(tmp_path / "here")
-    there.note(job(1))
+    there.record(job(1))
     ring = members(3)
     asked: list[Address] = []
 
@@ -393,7 +393,7 @@ def test_secrets_are_redacted_from_stage_names() -> None:
 def test_page_size_is_bounded_by_total_stage_count(tmp_path: Path) -> None:
     kept = history(tmp_path)
     for number in range(20):
-        kept.note(pipeline(number, "map"))
+        kept.record(pipeline(number, "map"))
     page = kept.list_jobs(ListPastJobs(math.inf, "", ""))
     assert page.more
     assert len(page.lines) * STAGES_MAX == LISTED_STAGES_MAX
@@ -408,11 +408,11 @@ def test_only_provisional_entry_can_be_replaced(tmp_path):
 
     store, job_id = history(tmp_path), job(1).job_id
     for at_s in (5, 7, 6):
-        store.note(end_at(at_s, SCRIPT_ABSENT))
+        store.record(end_at(at_s, SCRIPT_ABSENT))
     assert (read(store), store.knows(job_id)) == ([end_at(7, SCRIPT_ABSENT)], False)
     seen = store.news(NewPastJobs(0, 0))
     for later in (end_at(2), end_at(8, SCRIPT_ABSENT), end_at(9)):
-        store.note(later)
+        store.record(later)
     assert store.news(NewPastJobs(seen.life, seen.upto)).job_ids == (job_id,)
     for reader in (store, history(tmp_path)):
         assert (read(reader), reader.knows(job_id), pages(reader)) == ([end_at(2)], True, [[1]])

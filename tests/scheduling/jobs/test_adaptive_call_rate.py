@@ -18,10 +18,10 @@ BUSY = {"started": 100, "refused": 50}
 def list_paces(*seconds):
     """Return the pace after each second, for the calls of each."""
     pace = AdaptiveRate()
-    pace.note(IDLE, CallStatus(Allowance(), started=1), 0)
+    pace.record_status(IDLE, CallStatus(Allowance(), started=1), 0)
     paces = []
     for now_s, counts in enumerate(seconds, 1):
-        pace.note(IDLE, CallStatus(Allowance(), **counts), now_s)
+        pace.record_status(IDLE, CallStatus(Allowance(), **counts), now_s)
         paces.append(pace.per_s)
     return paces
 
@@ -63,10 +63,10 @@ def test_effective_rate_limit_is_kept():
 def test_rejections_in_one_attempt_throttle_other_attempts():
     shares = CallQuotas(CallLimits(concurrency=20), 1, math.inf, can_change=True)
     refused, other = (AttemptId("job", "map", task, 0) for task in range(2))
-    first = shares.begin(refused, 2, 0)
-    second = shares.begin(other, 1, 0)
-    shares.note(refused, CallStatus(first, admitted=10, started=40, refused=40), 0)
-    allowance = shares.note(other, CallStatus(second, admitted=10, started=40), 1)
+    first = shares.start_attempt(refused, 2, 0)
+    second = shares.start_attempt(other, 1, 0)
+    shares.record_status(refused, CallStatus(first, admitted=10, started=40, refused=40), 0)
+    allowance = shares.record_status(other, CallStatus(second, admitted=10, started=40), 1)
     assert 20 < 20 * allowance.pace_per_s < 40
 
 

@@ -23,7 +23,7 @@ def test_totals_stay_correct_as_tasks_are_added_and_removed(steps):
     job, inside = JobTally(), {}
     for task, tally in steps:  # in, and out again when its turn comes once more
         if task in inside:
-            job.take_back("map", task, inside.pop(task)[1])
+            job.subtract("map", task, inside.pop(task)[1])
         else:
             inside[task] = tally, job.add("map", task, tally)
         sums = {}
@@ -51,7 +51,7 @@ def test_skipped_record_list_is_capped_but_count_is_exact():
     job.add("map", 0, Tally(records_skipped=500, skipped=many))
     assert len(job.shown().skipped) == BAD_RECORDS_KEPT_MAX
     assert job.shown().records_skipped == 501
-    job.take_back("map", 1, first)
+    job.subtract("map", 1, first)
     assert len(job.shown().skipped) == BAD_RECORDS_KEPT_MAX - 1
     job.add("map", 1, Tally(records_skipped=1, skipped=records("again")))
     assert job.shown().skipped[-1].where == "again"

@@ -28,7 +28,7 @@ sizes_drawn = st.lists(st.one_of(st.just(0), st.integers(0, 9), st.integers(0, 1
 
 def test_map_tasks_are_selected_by_split_range():
     ledger = Ledger()
-    ledger.cut(job(items(0), items(10), items(20)))
+    ledger.create_map_tasks(job(items(0), items(10), items(20)))
     firsts = {
         (first, last): [task.index for task in ledger.map_tasks(first, last)]
         for first, last in [(0, None), (0, 2), (1, None), (1, 2)]

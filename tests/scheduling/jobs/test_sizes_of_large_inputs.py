@@ -93,7 +93,7 @@ def second_stage(plan, parts, cache=None):
     sequence = StageSequence(replace(job(), plan=plan, cache=cache))
     end = StageEnd(parts, (), StageProgress("read"), Progress(), Tally(), Figures())
     sequence.advance(end, BlockRef("end", 1, b""))
-    return sequence.begin()[0]
+    return sequence.start_stage()[0]
 
 
 def stored(size_bytes, count):

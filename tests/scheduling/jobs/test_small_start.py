@@ -87,8 +87,8 @@ def test_released_partitions_are_excluded_from_later_passes():
     before_s = time.monotonic()
     partitions = iter(window)
     assert next(partitions) == 1
-    assert window.give_back(before_s + 0.06) is None
-    assert window.give_back(time.monotonic() + 0.1).first == window.last == 4
+    assert window.release(before_s + 0.06) is None
+    assert window.release(time.monotonic() + 0.1).first == window.last == 4
     assert [*partitions] == []
     assert [*window] == [1]
 
@@ -96,7 +96,7 @@ def test_released_partitions_are_excluded_from_later_passes():
 def test_indivisible_task_keeps_its_partitions():
     window = PartitionWindow([1, 4], 8)
     next(iter(window))
-    assert window.give_back(math.inf) is None
+    assert window.release(math.inf) is None
 
 
 @pytest.mark.parametrize(

@@ -291,12 +291,12 @@ def queue_beside_an_idle_node(backups):
     return cluster, waiting
 
 
-@pytest.mark.parametrize("has_begun", [False, True])
-def test_without_backups_queued_task_moves_only_after_confirmed_withdrawal(has_begun):
+@pytest.mark.parametrize("has_started", [False, True])
+def test_without_backups_queued_task_moves_only_after_confirmed_withdrawal(has_started):
     cluster, waiting = queue_beside_an_idle_node(backups=False)
     assert set(cluster.withdrawals) == {Withdraw(A, waiting)}
     assert len(cluster.all_starts) == 3
-    if not has_begun:
+    if not has_started:
         del cluster.nodes[A].running[waiting]
         [moved] = cluster.feed(AttemptWithdrawn(waiting, A))
         assert (moved.node, moved.attempt.task) == (C, waiting.task)

@@ -69,14 +69,14 @@ class Story:
             if not worker.is_cut_off and draw() >= 5 * trouble:
                 waiting = int(worker.wanted > 1)
                 status = CallStatus(worker.allowance, worker.admitted, 1, waiting, worker.wanted, 1)
-                worker.inbox += filter(None, [self.shares.note(id_, status, now_s)])
+                worker.inbox += filter(None, [self.shares.record_status(id_, status, now_s)])
             if draw() < trouble:
                 self.disturb(id_, worker)
         waiting = max(0, lanes - len(self.workers))
         for left in range(self.shares.openings(waiting, now_s), 0, -1):
             self.number += 1
             id_ = AttemptId("job", "map", self.number, 0)
-            self.workers[id_] = Worker(self.shares.begin(id_, left, now_s), now_s)
+            self.workers[id_] = Worker(self.shares.start_attempt(id_, left, now_s), now_s)
         for id_, allowance in self.shares.rebalance(max(0, lanes - len(self.workers)), now_s):
             self.workers[id_].inbox.append(allowance)
         calls, rate = self.used()
@@ -136,14 +136,14 @@ def test_unused_quota_of_slow_attempt_moves_to_other_attempt():
 
 def test_new_master_only_renews_quotas_until_old_leases_expire():
     adopted = AttemptId("job", "map", 0, 0)
-    old = CallQuotas(LIMITS, 1, LEASE_S, can_change=True).begin(adopted, 2, 0.0)
+    old = CallQuotas(LIMITS, 1, LEASE_S, can_change=True).start_attempt(adopted, 2, 0.0)
     shares = CallQuotas(LIMITS, 2, LEASE_S, can_change=True)
     shares.take_over([adopted], 0.0)
-    renewed = shares.note(adopted, CallStatus(old, 10, 10, 0, 99), 0.5)
+    renewed = shares.record_status(adopted, CallStatus(old, 10, 10, 0, 99), 0.5)
     assert renewed.version > old.version
     assert (renewed.calls, renewed.rate_per_s) == (10, 50)
     assert not shares.openings(1, 2 * LEASE_S), "it has not confirmed"
-    shares.note(adopted, CallStatus(renewed, 10, 10, 0, 99), 1.0)
+    shares.record_status(adopted, CallStatus(renewed, 10, 10, 0, 99), 1.0)
     assert not shares.openings(1, LEASE_S)
     assert not [*shares.rebalance(0, LEASE_S)]
     assert shares.openings(1, 2 * LEASE_S)
@@ -151,7 +151,7 @@ def test_new_master_only_renews_quotas_until_old_leases_expire():
 
 def test_quota_from_master_with_high_epoch_round_trips():
     shares = CallQuotas(LIMITS, 1000, LEASE_S, can_change=True)
-    allowance = shares.begin(AttemptId("job", "map", 0, 0), 1, 0.0)
+    allowance = shares.start_attempt(AttemptId("job", "map", 0, 0), 1, 0.0)
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(allowance), type=Allowance) == allowance
 
 
@@ -188,7 +188,11 @@ def test_only_worker_confirms_quota_once_connected():
     link.connect(lambda: changes.append(link.take()))
     link.allow(third)
     assert (link.status.allowance, changes, link.take()) == (second, [(third, 0.0)], None)
-    assert [link.note(CallStatus(third, beats=beats)) for beats in (1, 1, 2)] == [True, False, True]
+    assert [link.record_status(CallStatus(third, beats=beats)) for beats in (1, 1, 2)] == [
+        True,
+        False,
+        True,
+    ]
     now_s = LEASE_S
     assert link.status.allowance == replace(third, calls=0, rate_per_s=0.0)
 

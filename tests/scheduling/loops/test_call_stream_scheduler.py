@@ -9,7 +9,7 @@ from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, LaneStatus, Lo
 from map_reduce.messages.orders import AllowCalls, StopAttempt
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import Counts, Failed, Failure, MapOutput, StartAttempt
-from map_reduce.scheduling.loops.call_streams import FEW_ITEMS, SLOW_ANSWER_S, STREAM_COST_S
+from map_reduce.scheduling.loops.call_streams import FEW_ITEMS, SLOW_RESPONSE_S, STREAM_COST_S
 from map_reduce.scheduling.loops.pending_errors import URGENT_WAIT_S
 
 DONE = MapOutput("", (), Counts())
@@ -87,7 +87,7 @@ def test_more_streams_open_as_call_time_accumulates(concurrency, calls):
 
 def test_slow_calls_open_all_streams_even_if_all_items_are_assigned():
     story, first, _ = begin({A: 8}, 4, 8)
-    story.tick(SLOW_ANSWER_S + 0.1)
+    story.tick(SLOW_RESPONSE_S + 0.1)
     assert len(lanes_of(story)) == 8
     lanes_of(story)[-1].begin()
     story.tick(0.1)
@@ -97,7 +97,7 @@ def test_slow_calls_open_all_streams_even_if_all_items_are_assigned():
 def test_idle_streams_do_not_open_more_streams_or_take_reserved_quota():
     story, first, _ = begin({A: 8}, 1, 8)
     first.say(answers=(ItemAnswer(0, DONE),), called_s=0.0)
-    story.tick(SLOW_ANSWER_S + 0.1)
+    story.tick(SLOW_RESPONSE_S + 0.1)
     story.add(*[1] * 20)
     story.tick(0.1)
     assert [lane.allowance.calls for lane in lanes_of(story)] == [1, 1]

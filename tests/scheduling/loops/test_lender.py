@@ -338,7 +338,7 @@ def test_call_results_and_counts_are_retained_for_absent_script(node, leave):
     node.order(0, PUT_CODE, start(0, lane), start(1, lane), start(2, LANE))
     for task in node.pool.tasks[::2]:
         task.calls.connect(lambda: None)
-        task.calls.note(CallStatus(allowance, started=3))
+        task.calls.record_status(CallStatus(allowance, started=3))
     node.pool.tasks[0].made_entry("0", node.write_results())
     node.pool.tasks[0].calls.on_results(LaneAnswers(id_of(0), (ItemAnswer(0, LARGE),)))
     leave()

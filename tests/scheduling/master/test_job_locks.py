@@ -30,7 +30,7 @@ from map_reduce.scheduling.master.master import JobMaster
 from map_reduce.scheduling.master.registry import MasterRegistry
 from map_reduce.scheduling.master.state import MasterState
 from map_reduce.scheduling.master.watcher import Watcher
-from map_reduce.scheduling.runner.runner import Executor
+from map_reduce.scheduling.runner.runner import TaskRunner
 from map_reduce.testing.virtual_cluster.plan import draw_plan
 from simulation.jobs.plan import with_cancels
 from simulation.jobs.work import carry_out
@@ -117,8 +117,8 @@ def made(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         guard(self, self._lock, "_jobs", "_final_states")
         GuardedWatch.lock = AnyLock([*getattr(GuardedWatch, "lock", ()), self._lock])
 
-    after(Executor, check_lock)
-    after(Executor, instances.append)
+    after(TaskRunner, check_lock)
+    after(TaskRunner, instances.append)
     after(Watcher, watch)
     after(MasterRegistry, lambda self: guard(self, self._lock, "_jobs", "_released"))
     after(MasterRegistry, instances.append)
@@ -186,7 +186,7 @@ def ask_masters(node: MasterRegistry) -> None:
     node.close()
 
 
-def ask_attempts(node: Executor) -> None:
+def ask_attempts(node: TaskRunner) -> None:
     node.stop(StopAttempt(AttemptId("job", "map", 0, 0), 1))
     assert isinstance(node.check(CheckFunctions("check", Functions(b"", None, b""))), Done)
     assert node.verdict("check") == CheckVerdict(False, None)

@@ -68,7 +68,7 @@ class Writer:
 def master_of(ring, birth, spec, node, seen_epoch=0):
     writer = Writer(node.records, birth, node.me)
     writer.claim(seen_epoch)
-    writer.journal.begin_stage(0, len(spec.splits), spec.partitions)
+    writer.journal.start_stage(0, len(spec.splits), spec.partitions)
     return writer, writer.clock
 
 
@@ -171,7 +171,7 @@ def test_failed_shard_creation_does_not_block_job_and_is_retried_later(ring):
     journal = Writer(records, birth, ring.nodes[0].me)
     clock = journal.clock
     journal.claim(0)
-    journal.journal.begin_stage(0, len(spec.splits), spec.partitions)
+    journal.journal.start_stage(0, len(spec.splits), spec.partitions)
     clock.now += CREATE_SHARDS_AFTER_S
     journal.write(of_shards(1, "maps/0"))
     assert written(ring, birth, spec) == ["maps/0"]
@@ -231,13 +231,13 @@ def test_initial_members_are_reported_until_all_shards_are_written(ring):
 def test_next_stage_creates_shards_on_current_members_of_job_record(ring):
     birth, spec = spec_of(ring)
     journal, clock = master_of(ring, birth, spec, ring.nodes[0])
-    journal.journal.begin_stage(1, len(spec.splits), spec.partitions)
+    journal.journal.start_stage(1, len(spec.splits), spec.partitions)
     journal.blocks.put.return_value = BlockRef("the end", 0, b"")
     staying = birth.members[:3]
     ring.nodes[1].records.reconfigure(birth.record(), staying)
     journal.write(Commit(1, (), None, None, (), stage_end=mock.Mock()))
     assert journal.journal.unwritten_on == staying
-    journal.journal.begin_stage(2, len(spec.splits), spec.partitions)
+    journal.journal.start_stage(2, len(spec.splits), spec.partitions)
     clock.now += CREATE_SHARDS_AFTER_S
     journal.renew()
     assert ring.client.read(birth.record("stage/2/maps/0")).born == staying

@@ -62,13 +62,13 @@ def test_request_is_not_held_if_update_is_already_available(body: Message) -> No
 def test_change_wakes_only_matching_waiters_once() -> None:
     board = Board()
     holds = [board.held(name) for name in ("a", "b", "a")]
-    board.changes.note("a")
-    board.changes.note("a")
+    board.changes.notify("a")
+    board.changes.notify("a")
     assert board.woken == ["a", "a"]
     for hold in holds:
         hold.end()
         hold.end()
-    board.changes.note("b")
+    board.changes.notify("b")
     assert board.woken == ["a", "a"]
     assert board.is_empty()
 
@@ -77,7 +77,7 @@ def test_change_before_callback_registration_is_not_missed() -> None:
     board = Board()
     hold = board.hold(GetCheck("a", 1.0))
     assert hold is not None
-    board.changes.note("a")
+    board.changes.notify("a")
     hold.set_waker(lambda: board.woken.append("at once"))
     assert board.woken == ["at once"]
 
@@ -86,7 +86,7 @@ def test_change_during_initial_check_is_not_missed() -> None:
     board = Board()
 
     def look(message: GetJob) -> bool:
-        board.changes.note(message.job_id)  # after the look, before the wait
+        board.changes.notify(message.job_id)  # after the look, before the wait
         return False
 
     hold = LongPolls(board.changes, look, bool, holds_max=1).to_hold(

@@ -62,7 +62,7 @@ def test_every_byte_is_written_at_correct_offset_despite_failures_and_reordering
             reply = b"".join(content(request.prefix + n, o, size) for n, o, size in request.rows)
             file[len(file) :] = bytes(max(0, run.at + len(reply) - len(file)))
             file[run.at : run.at + len(reply)] = reply
-            plan.arrived(run)
+            plan.mark_received(run)
     assert len(file) == begin + sum(shapes[number][2] for number in numbers)
     for number in numbers:
         _, offset, length = shapes[number]

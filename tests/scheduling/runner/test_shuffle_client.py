@@ -240,7 +240,9 @@ class GuardedFetch(shuffle._ShuffleFetch):
 @pytest.fixture
 def world(tmp_path, monkeypatch):
     monkeypatch.setattr(shuffle, "_ShuffleFetch", GuardedFetch)
-    monkeypatch.setattr(shuffle, "FetchPlan", guarded(FetchPlan, "take", "put_back", "arrived"))
+    monkeypatch.setattr(
+        shuffle, "FetchPlan", guarded(FetchPlan, "take", "put_back", "mark_received")
+    )
     with ExitStack() as closing:
         created = World(closing, tmp_path)
         guard(created.links, created.links._lock, "_windows")

@@ -62,7 +62,7 @@ from map_reduce.scheduling.runner.fetch import NodeInputFetcher
 from map_reduce.scheduling.runner.output_store import OutputStore
 from map_reduce.scheduling.runner.peer_limits import ShuffleLinks
 from map_reduce.scheduling.runner.reporter import MasterContact
-from map_reduce.scheduling.runner.runner import Executor, TaskRunnerSettings
+from map_reduce.scheduling.runner.runner import TaskRunner, TaskRunnerSettings
 from map_reduce.server.driver import ThreadDriver
 
 ME = Member(Address("me", 1), 1)
@@ -165,7 +165,7 @@ def store(tmp_path):
 def attempts_of(world, pool, store, scratch, handler=None, attempts_max=2):
     peers = Peers(world, timeout_s=1, me=ME, handler=handler)
     blocks = RingBlocks(peers, lambda target: (ME,), replicas=1, store=store)
-    executor = Executor(
+    executor = TaskRunner(
         me=peers,
         driver=ThreadDriver(peers, None, blocks),
         fetching=lambda wanted: NodeInputFetcher(
@@ -425,7 +425,7 @@ def test_unacknowledged_report_is_resent_with_heartbeats(attempts, pool, world):
     assert pool.arrived.acquire(timeout=WAIT_S)
     end(pool, order(), Checked())
     assert world.arrived.acquire(timeout=WAIT_S)
-    while attempts._reporter._post.has(MASTER, order().attempt):
+    while attempts._reporter._sender.has(MASTER, order().attempt):
         send_heartbeats(attempts)  # whatever is on its way is not sent a second time
     world.received.clear()
     world.answer = Done()
@@ -446,7 +446,7 @@ def test_released_records_are_reported_until_acknowledged(attempts, pool, world)
     assert world.arrived.acquire(timeout=WAIT_S)
     report = GivenBack(order().attempt, 1, ME, rest)
     assert world.received == [report]
-    eventually(lambda: not attempts._reporter._post.has(MASTER, report))
+    eventually(lambda: not attempts._reporter._sender.has(MASTER, report))
     world.received.clear()
     world.answer = Done()
     send_heartbeats(attempts)
@@ -706,9 +706,9 @@ def test_pool_submit_error_is_reported_as_failure(attempts, pool, world, monkeyp
 
 
 def test_node_rejects_attempts_while_disk_is_full(attempts, pool):
-    attempts._outputs.no_room = lambda: "the disk is full"
+    attempts._outputs.check_capacity = lambda: "the disk is full"
     assert attempts.start(order()) == No("the disk is full")
-    attempts._outputs.no_room = lambda: ""
+    attempts._outputs.check_capacity = lambda: ""
     assert attempts.start(order()) == Done()
     assert pool.arrived.acquire(timeout=WAIT_S)
 
