@@ -13,7 +13,7 @@ def parse(line_number, line):
     return [(0, int(line))]
 
 
-def test_miss_reason_names_changed_reducer_bad_record_policy_or_moved_file(tmp_path, monkeypatch):
+def test_report_explains_why_cache_was_missed(tmp_path, monkeypatch):
     monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path / "cache"))
     (tmp_path / "a.log").write_text("1\n2\n")
     (tmp_path / "b.log").write_text("3\nbad\n")

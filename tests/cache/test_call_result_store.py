@@ -134,7 +134,7 @@ class TestSelection:
 
     @pytest.mark.parametrize("count", [3, 40])
     @pytest.mark.parametrize("is_merged", [False, True])
-    def test_each_occurrence_of_equal_items_gets_its_own_result(
+    def test_equal_items_get_separate_results(
         self, store, add, tmp_path, count, is_merged
     ):
         rows = [row(number, "a", "here") for number in range(count)]
@@ -146,7 +146,7 @@ class TestSelection:
         expected = [*range(count), 0, 99, 0, 0, 2, 1]
         assert numbers_of(CallResultReader(store, KEY).find(keys)) == expected
 
-    def test_origin_dependent_result_is_not_served_to_other_origin(self, store, add):
+    def test_result_that_uses_origin_is_not_reused_for_another_origin(self, store, add):
         add(store, [row(0, needs_origin=True)])
         assert CallResultReader(store, KEY).find([key_of(0, "elsewhere")]) == [None]
 
@@ -163,7 +163,7 @@ class TestSelection:
         own, keys = CallResultReader(store, KEY), [*map(key_of, range(4))]
         assert [numbers_of(own.find(keys[start:])) for start in (0, 1)] == [[0], [1, 2]]
 
-    def test_reader_does_not_see_later_results_even_after_merge(self, store, add, tmp_path):
+    def test_reader_ignores_results_added_after_it_was_opened(self, store, add, tmp_path):
         add(store, [row(0)])
         own = CallResultReader(store, KEY)
         assert not own.is_empty
@@ -244,7 +244,7 @@ class TestMerging:
         assert found(store, 3) == [0, 1, 2]
         assert len(turns) > turn
 
-    def test_lookups_succeed_while_merged_source_files_are_deleted(
+    def test_lookups_succeed_while_old_files_are_deleted_after_merge(
         self, store, add, folder, tmp_path
     ):
         add(store, *singles(4))
@@ -258,7 +258,7 @@ class TestMerging:
             path.unlink()
             assert found(own, 4) == [0, 1, 2, 3]
 
-    def test_marker_of_release_0_3_survives_merge(self, store, add, folder, tmp_path):
+    def test_merge_preserves_v3_file_suffix(self, store, add, folder, tmp_path):
         add(store, *singles(2))
         converted = max(folder.iterdir())
         converted.rename(f"{converted}.v3")
@@ -331,7 +331,7 @@ class TestMerging:
         assert len([*folder.iterdir()]) < 20
         assert not (tmp_path / "unused").exists()
 
-    def test_leftover_files_are_merged_by_age_and_label(self, add, folder, tmp_path):
+    def test_merge_keeps_labels_separate_and_limits_file_size(self, add, folder, tmp_path):
         store = FolderStore(tmp_path / "cache", 1)
         rows = singles(80, size=2500)
         add(store, *rows[:40])
@@ -350,7 +350,7 @@ class TestMerging:
     @pytest.mark.parametrize(
         ("calls", "files_max"), [(1500, 250), pytest.param(100_000, 1000, marks=pytest.mark.slow)]
     )
-    def test_slow_calls_of_many_workers_leave_few_files(self, monkeypatch, calls, files_max):
+    def test_many_writers_of_single_results_create_few_files(self, monkeypatch, calls, files_max):
         """Each call is so slow that it is stored alone, so this needs no clock."""
 
         def write_to_memory(builder, scratch):
@@ -442,7 +442,7 @@ class TestJournalsOfEarlierReleases:
         [([5, 7], [6, 8], False), ([6], [8], True), ([6, 8], [6], False)],
         ids=["repeated", "resumed", "partly converted by 0.6"],
     )
-    def test_equal_items_keep_their_results_across_files_and_journals(
+    def test_equal_items_get_results_from_both_files_and_journals(
         self, store, add, put, in_journal, in_file, needs_origin
     ):
         def rows(numbers):
@@ -506,7 +506,7 @@ class TestEviction:
         assert found(store, 40)[::39] == [None, 39]
 
     @pytest.mark.long
-    def test_pipeline_warns_once_about_eviction_and_rerun_reuses_remaining_results(self, tmp_path):
+    def test_pipeline_warns_once_when_its_results_are_evicted(self, tmp_path):
         def run(limit_mb):
             settings = {"MR_CACHE_FOLDER": str(tmp_path / "cache"), "MR_CACHE_MB_MAX": limit_mb}
             environment = {**os.environ, **settings, "MR_SLOTS": "1"}

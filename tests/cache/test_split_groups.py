@@ -39,7 +39,7 @@ def run(server, data, options=CACHED):
     )
 
 
-def test_only_adjacent_cached_splits_share_a_task(server, folder):
+def test_cached_splits_are_grouped_into_one_task_only_if_adjacent(server, folder):
     numbers = [*range(FILES)]
     assert run(server, folder / "*") == (numbers, FILES, 0)
     assert run(server, folder / "*") == (numbers, 2, FILES)

@@ -34,7 +34,7 @@ def test_repeated_flag_with_different_value_is_rejected(
     assert "takes one value" in capsys.readouterr().err
 
 
-def test_equal_values_and_overrides_of_settings_are_accepted() -> None:
+def test_flag_can_be_repeated_with_same_value_or_to_override_setting() -> None:
     parser = build_parser()
     parser.parse_args(["run", "a.txt", "--map", "other"])
     command = "run a.txt --map words --map words --memory 100 --memory 200 --sort --sort"

@@ -76,12 +76,12 @@ def test_filter_does_not_change_file_format(shell, flags):
     ("flags", "expected"),
     [("--format parquet", ({".parquet"}, [])), ("--write-header", ({".csv"}, ["key,value"]))],
 )
-def test_filter_matching_nothing_saves_same_files_as_empty_job(shell, flags, expected):
+def test_filter_that_matches_nothing_still_saves_empty_output(shell, flags, expected):
     shell(f"{SUMS} --reduce sum {flags} --where False --output none")
     assert saved("none") == expected
 
 
-def test_duplicate_column_name_gets_value_prefix(shell):
+def test_value_column_is_renamed_if_it_has_same_name_as_key(shell):
     assert shell("sales.csv --key city --value city --head 1 --csv").startswith("city,value_city\n")
 
 

@@ -71,7 +71,7 @@ def test_doctor_lists_nodes_with_different_code() -> None:
     assert result.text.endswith("0.4.0 (code bb) on host:2")
 
 
-def test_doctor_reports_client_whose_code_differs_from_nodes() -> None:
+def test_doctor_reports_code_mismatch_between_client_and_nodes() -> None:
     same, other = map(check, [(VERSION, digest_code()), (VERSION, "aa")])
     assert [(each.status, each.is_note) for each in (same, other)] == [(0, False), (0, True)]
     assert "(code aa), and this machine has" in other.text

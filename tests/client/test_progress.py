@@ -54,7 +54,7 @@ TOLD = Progress(phase="done", elapsed_s=7.0)
 """By the last master: of its own part alone, if there was another before."""
 
 
-def test_a_client_that_waited_until_the_end_measures_the_time_itself():
+def test_waiting_client_measures_job_duration_locally():
     time = JobTimer(100.0)
     time.record_reply(False, 100.5, 100.5)
     time.record_reply(True, 100.6, 190.0)  # held until then

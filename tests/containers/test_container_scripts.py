@@ -33,7 +33,7 @@ def counted_words(cluster: Cluster) -> list[str]:
     return [line for line in done.stdout.splitlines() if "words," in line]
 
 
-def test_batch_run_cluster_counts_words_from_host_and_from_container(
+def test_word_count_runs_from_host_and_from_container(
     cluster: Cluster,
 ) -> None:
     output = cluster.start(3)

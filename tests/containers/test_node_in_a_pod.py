@@ -58,7 +58,7 @@ def inside(pod: str, command: str) -> str:
     return docker("exec", pod, "sh", "-c", command)
 
 
-def test_node_starts_on_world_writable_volume_waits_for_dns_and_reaps_zombies(pod: str) -> None:
+def test_node_starts_and_runs_job_in_pod_environment(pod: str) -> None:
     waits = f"the name '{HOST}' has no address"
     wait_until("it waits for its name", lambda: waits in inside(pod, "cat /tmp/log || true"))
     docker("network", "connect", "--alias", HOST, f"{NETWORK}-late", pod)

@@ -255,7 +255,7 @@ def test_block_without_digest_is_never_considered_damaged(store, tmp_path):
     assert store.read("job/map/0.0", 0, 5)[0] == b"hello"
 
 
-def test_reopening_quarantines_truncated_blocks_and_deletes_truncated_map_outputs(tmp_path, caplog):
+def test_reopening_store_removes_truncated_blocks(tmp_path, caplog):
     folder = tmp_path / "data"
     first = DiskBlockStore(folder, temporary=False)
     for name in ("a", "b"):

@@ -205,7 +205,7 @@ def lose_running_calls(engine, monkeypatch):
     monkeypatch.setattr(engine, "run", run_or_fail)
 
 
-def test_losing_both_replicas_reruns_only_stages_after_call_stage(
+def test_losing_both_replicas_does_not_repeat_completed_calls(
     copying, monkeypatch, tmp_path, caplog
 ):
     engine, server = copying

@@ -101,7 +101,7 @@ def test_examples_import_only_public_names():
     assert imported - public == set()
 
 
-def test_store_once_still_works_in_copies_of_released_examples(capsys):
+def test_store_once_action_remains_available_for_old_examples(capsys):
     from map_reduce.util.arguments import StoreOnce
 
     parser = argparse.ArgumentParser()

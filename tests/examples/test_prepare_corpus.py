@@ -96,7 +96,7 @@ def run_and_compare(folder):
 
 
 @pytest.mark.slow
-def test_new_shard_is_processed_incrementally_and_merges_duplicate_clusters(tmp_path):
+def test_new_shard_is_deduplicated_against_cached_shards(tmp_path):
     shutil.copytree(SAMPLE, tmp_path / "shards")
     (tmp_path / "shards/shard-2.jsonl").unlink()
     ids, _ = run_and_compare(tmp_path)

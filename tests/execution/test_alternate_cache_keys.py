@@ -25,7 +25,7 @@ def test_alternate_decimal_forms_are_symmetric(one, other):
     assert all(form == one for form in list_other_forms(other))
 
 
-def test_wide_row_has_bounded_alternate_forms_with_file_form_first():
+def test_wide_row_has_limited_number_of_alternate_forms():
     forms = [*list_other_forms(dict.fromkeys(range(40), PRICE))]
     assert repr(forms[0]) == repr(dict.fromkeys(range(40), IN_FILE))
     assert len(forms) <= FORMS_MAX

@@ -296,7 +296,7 @@ def test_missing_file_is_skipped_only_after_failure_is_confirmed(tmp_path: Path)
     assert told(outcome).records_skipped == 1
 
 
-def test_failing_combiner_passes_raw_values_to_reduce_when_skipping(tmp_path: Path) -> None:
+def test_reduce_gets_raw_values_if_combiner_fails_and_skipping_is_on(tmp_path: Path) -> None:
     def combine(key: Any, values: list[Any]) -> Any:
         if key == "b":
             raise ValueError(key)

@@ -36,7 +36,7 @@ def earlier_calls(find):
     return EarlierCalls(ManagedFunction(str, None), None, find, (), has_cache=True)
 
 
-def test_multipart_reply_is_reassembled_with_tokens_of_each_result(monkeypatch):
+def test_lookup_reply_is_reassembled_from_multiple_parts(monkeypatch):
     monkeypatch.setattr(lookup_channel, "PART_BYTES_MAX", 7)
     first, second = (("Row", "a"),), (("Row", "b"),)
     answers = [stored("x" * 99, first), None, stored(2, second), stored(3, first)]
@@ -64,7 +64,7 @@ def test_closing_channel_aborts_pending_lookup():
         assert isinstance(waiting.exception(10), EOFError)
 
 
-def test_duplicate_items_get_occurrence_numbers_across_lookup_groups():
+def test_duplicate_items_are_numbered_consecutively_across_lookups():
     earlier = earlier_calls(lambda keys: [stored(key.occurrence) for key in keys])
     results = []
     for group in ([("a", 0), ("b", 0), ("a", 0)], [("a", 0), ("a", 1)]):

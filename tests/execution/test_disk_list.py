@@ -284,7 +284,7 @@ def test_array_constructor_sees_all_disk_values(values: Any) -> None:
     assert array("q", values[50:]).tolist() == [*range(52, 101)]
 
 
-def test_oversized_disk_values_give_c_code_all_values_or_a_type_error(tmp_path) -> None:
+def test_c_code_never_sees_incomplete_disk_values(tmp_path) -> None:
     collected = DiskValuesBuilder(ValueFile(tmp_path, bound_bytes=64))
     collected.extend(range(100))
     values = collected.view()
@@ -342,7 +342,7 @@ def test_released_values_and_singletons_do_not_stay_in_memory(tmp_path) -> None:
     assert len(values._file.cache.flush()) < 20
 
 
-def test_mutating_value_of_sorted_copy_makes_original_list_raise(tmp_path) -> None:
+def test_original_list_raises_after_value_in_sorted_copy_is_mutated(tmp_path) -> None:
     values = stored(tmp_path, [{"n": n} for n in range(60)])
     ranked = values[:]
     ranked.sort(key=lambda value: -value["n"])

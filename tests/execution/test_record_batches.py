@@ -320,7 +320,7 @@ def test_input_error_fails_attempt_and_names_the_node(tmp_path: Path) -> None:
     assert not outcome.retry
 
 
-def test_line_batch_is_reiterable_and_later_error_has_correct_offset(
+def test_line_batch_can_be_iterated_repeatedly(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(split_reader, "CHUNK_BYTES", 12)

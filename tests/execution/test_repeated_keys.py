@@ -20,12 +20,12 @@ def measure(values):
     return len(compressed)
 
 
-def test_values_equal_to_keys_add_little_to_compressed_size():
+def test_values_equal_to_their_keys_compress_well():
     assert measure([*KEYS]) < 1.1 * measure([None] * len(KEYS))
 
 
 @pytest.mark.parametrize("at", [0, -1])
-def test_segment_with_one_value_differing_from_its_key_round_trips(at):
+def test_segment_round_trips_if_one_value_differs_from_its_key(at):
     values = [*KEYS]
     values[at] = values[at][::-1]
     measure(values)

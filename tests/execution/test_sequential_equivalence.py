@@ -305,7 +305,7 @@ def test_reduce_receives_copies_of_values_in_single_task_job() -> None:
     assert shared == [1, 2]
 
 
-def test_late_switch_to_list_pairs_duplicates_no_values_or_counters() -> None:
+def test_remapping_split_does_not_duplicate_values_or_counters() -> None:
     """The split is mapped again then: nothing is there twice, and nothing is counted twice."""
     for other in (list, lambda pair: Entry(*pair)):
         for late in (3, 40, 99):

@@ -188,7 +188,7 @@ def test_long_streak_of_failures_fails_attempt_as_unconfirmed(tmp_path):
     ("holds_values", "failing", "doubtful"),
     [(True, "def", 3), (True, "cde", 0), (False, "def", 0)],
 )
-def test_trailing_failures_are_unconfirmed_if_process_holds_state(
+def test_failures_at_end_of_task_are_unconfirmed_if_worker_is_stateful(
     phase, holds_values, failing, doubtful, tmp_path, monkeypatch
 ):
     def send(sender, key):

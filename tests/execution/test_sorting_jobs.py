@@ -182,7 +182,7 @@ def sampled(records, map=identity, ranges=4, reduce=max):
 
 
 @given(st.lists(st.tuples(st.integers(0, 99), st.integers(1, 9)), min_size=1), st.integers(1, 9))
-def test_range_bounds_balance_weight_within_two_keys(weighted, ranges):
+def test_chosen_ranges_have_nearly_equal_weights(weighted, ranges):
     weights = dict(sorted(weighted))
     keys = list(weights)
     cuts = choose_bounds(keys, list(weights.values()), ranges)
@@ -197,7 +197,7 @@ def test_range_bounds_balance_weight_within_two_keys(weighted, ranges):
         assert sum(weights[key] for key in inside) <= share + 2 * max(weights.values())
 
 
-def test_ranges_are_balanced_by_pairs_or_by_keys_with_combiner():
+def test_ranges_are_balanced_by_pair_count_unless_there_is_a_combiner():
     records = [[("a", 1)] * 97 + [("b", 1), ("c", 1), ("d", 1)]]
     assert sampled(records) == ["b"]  # one key has nearly everything
     assert sampled([*records, [("0", 1)]]) == ["a", "b"]  # and is a range of its own

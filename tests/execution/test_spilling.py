@@ -356,7 +356,7 @@ def test_memory_gauge_triggers_only_above_its_limit():
     assert gauge.is_over()
 
 
-def test_process_that_stays_above_limit_spills_only_after_growing():
+def test_process_above_memory_limit_does_not_spill_constantly():
     process = Process()
     gauge = MemoryGauge(8_000, process)
     spills = 0
@@ -368,7 +368,7 @@ def test_process_that_stays_above_limit_spills_only_after_growing():
     assert 1 <= spills <= 4
 
 
-def test_process_that_starts_above_limit_gets_headroom_before_spilling():
+def test_process_that_starts_above_limit_does_not_spill_immediately():
     process = Process()
     process.taken = 50_000
     gauge = MemoryGauge(8_000, process)
@@ -436,7 +436,7 @@ def test_memory_gauge_measures_only_after_enough_data():
     assert len(looks) == 100 * 10 // 70
 
 
-def test_grown_process_spills_when_machine_is_low_on_memory():
+def test_process_spills_when_machine_is_low_on_memory():
     process, short = Process(), [False]
     gauge = MemoryGauge(80_000, process, lambda: short[0])
     assert not gauge.is_over()

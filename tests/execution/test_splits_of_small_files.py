@@ -63,7 +63,7 @@ def three(tmp_path: Path) -> list[Path]:
     encoding=st.sampled_from(["utf-8", "utf-16", "utf-8-sig"]),
     keep_bad=st.booleans(),
 )
-def test_lines_are_numbered_per_file_and_positioned_per_split(
+def test_line_numbers_restart_for_each_file_in_split(
     contents: list[str], piece: int, compression: str, encoding: str, keep_bad: bool
 ) -> None:
     with pytest.MonkeyPatch.context() as patch, folder() as here:
@@ -243,7 +243,7 @@ def test_progress_tracker_reports_current_file_and_line(three: list[Path], tmp_p
     ]
 
 
-def test_a_suspect_line_is_skipped_in_its_own_file_only(three: list[Path], tmp_path: Path) -> None:
+def test_skipping_suspect_line_does_not_affect_other_files(three: list[Path], tmp_path: Path) -> None:
     """Line 2 is in each of them; that of the second file is left out, by its position."""
     functions = LoadedFunctions(lambda n, line: [(line, n)], lambda key, values: values[0], None)
     bad = BadRecord(f"line 2 of {three[1]}", "", "died", kind="died")

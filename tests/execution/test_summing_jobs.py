@@ -201,7 +201,7 @@ ONES_OF_A = [[("a", 1), ("a", 1)]]
 FLOAT_OF_A = [[("a", LARGE)]]
 
 
-def test_precomputed_int_sums_mixed_with_floats_force_map_rerun(tmp_path):
+def test_map_tasks_are_rerun_if_their_int_sums_are_mixed_with_floats(tmp_path):
     _, done = mapped(tmp_path, [ONES_OF_A, ONES_OF_A])
     assert results_of(*done) == [("a", 4)]
     first, second = [FLOAT_OF_A, ONES_OF_A, ONES_OF_A], [ONES_OF_A, ONES_OF_A, FLOAT_OF_A]
@@ -337,7 +337,7 @@ def test_int_sums_are_merged_without_calling_reduce():
     assert reduced([ONES, MORE]) == ([("a", 1), ("b", 7), ("c", 7)], [])
 
 
-def test_reduce_is_bypassed_without_combiner_only_for_precomputed_sums():
+def test_reduce_is_not_called_for_precomputed_sums():
     expected = [("a", 1), ("b", 7), ("c", 7)]
     assert reduced([ONES, MORE], added=True, combine=None) == (expected, [])
     assert reduced([ONES, MORE], combine=None) == (expected, ["a", "b", "c"])
@@ -372,7 +372,7 @@ def values_and_total(key, values):
     return len(values), sum(values)
 
 
-def test_reduce_receives_single_total_if_only_combiner_is_a_sum():
+def test_reduce_receives_one_total_if_combiner_computes_sum():
     splits = [[[("a", 1), ("b", 2), ("a", 3)]], [[("b", 4), ("c", 5)]], [[("a", 6)]]]
     got = run_job(splits, identity, values_and_total, recognise_sum(total), 2)
     assert got == {"a": (1, 10), "b": (1, 6), "c": (1, 5)}

@@ -290,7 +290,7 @@ def test_unsorted_job_chooses_collector_based_on_keys(taken, keys, held):
 @pytest.mark.parametrize(
     ("odd_at", "held"), [(None, PackedPairs), (1, GroupTable), (90, Pairs)], ids=str
 )
-def test_mostly_unique_string_keys_are_packed_only_if_values_are_plain(taken, map_, odd_at, held):
+def test_unique_string_keys_are_packed_only_if_values_are_plain_data(taken, map_, odd_at, held):
     keys = [*(f"é{n}" for n in range(99)), "é3", "é95"]
     splits = [[[(key, {n} if n == odd_at else n)] for n, key in enumerate(keys)]] * 2
     given = splits, assemble(map_, kept, None), [], UnboundedGauge, 1
@@ -319,7 +319,7 @@ def test_periodic_keys_are_not_estimated_as_mostly_unique(period, monkeypatch):
 
 
 @pytest.mark.parametrize("wrap", [lambda held: held, lambda held: (0, [held])], ids=["", "nested"])
-def test_lists_filled_after_yield_are_complete_with_unique_string_keys(wrap):
+def test_lists_can_be_filled_after_yield_if_keys_are_unique_strings(wrap):
     def map_(number, record):
         for n in range(record, record + 10):
             held = []
@@ -344,7 +344,7 @@ def test_pairs_are_grouped_if_there_is_a_combiner(taken):
     assert taken["map"] == [Groups] * 2
 
 
-def test_partition_totals_add_repeated_keys_within_a_segment():
+def test_repeated_keys_within_segment_are_summed():
     totals = PartitionTotals(use_table=False)
     for _ in range(2):
         assert totals.add(Segment(["a", "b", "a"], None, [1, 2, 4])) is None

@@ -345,7 +345,7 @@ def test_slow_records_are_mapped_once_for_any_kind_of_output(kind: str) -> None:
     assert [results] == run_job(functions, [split], 1)
 
 
-def test_remapping_fast_records_after_late_float_counts_each_once() -> None:
+def test_records_remapped_after_float_value_are_counted_once() -> None:
     def map(key: int, value: int) -> Any:
         counter("records").add()
         return [("a", value + 0.5 if key == 900 else value)]
@@ -359,7 +359,7 @@ def test_remapping_fast_records_after_late_float_counts_each_once() -> None:
 
 
 @pytest.mark.parametrize(("seconds", "is_given_back"), [(0.05, False), (5.0, True)])
-def test_record_batch_has_longer_release_threshold_than_a_row(
+def test_arrow_batch_is_released_later_than_single_row(
     seconds, is_given_back, monkeypatch
 ) -> None:
     rows = pytest.importorskip("pyarrow").record_batch({"n": [1, 2]})
@@ -443,7 +443,7 @@ def test_records_with_started_calls_are_not_released() -> None:
     assert not window.keep_before(math.inf)
 
 
-def test_preempted_attempt_continues_while_rereading_would_cost_more(monkeypatch) -> None:
+def test_preempted_attempt_keeps_records_if_rereading_them_is_too_slow(monkeypatch) -> None:
     now_s = [0.0]
     monkeypatch.setattr(work_stealing, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
 
@@ -482,7 +482,7 @@ def test_no_records_are_released_during_function_startup() -> None:
         (7, 3, 9.0, 3),
     ],
 )
-def test_current_batch_is_finished_before_release_unless_too_slow(
+def test_slow_batch_is_interrupted_to_release_remaining_records(
     records, begun, seconds, kept, monkeypatch
 ):
     monkeypatch.setattr(work_stealing, "time", SimpleNamespace(monotonic=lambda: 0.0))

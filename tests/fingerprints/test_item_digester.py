@@ -86,7 +86,7 @@ def test_earlier_items_do_not_affect_a_digest(values, with_code):
 
 
 @pytest.mark.long
-def test_digest_is_correct_for_items_sharing_objects_with_their_class():
+def test_digest_is_correct_if_item_contains_a_class_attribute():
     digester = ItemDigester(with_code=True)
     for x in [
         1,
@@ -124,7 +124,7 @@ def test_class_is_traversed_only_once(monkeypatch):
     assert len({first, *(digester.digest([Point(x)]) for x in range(5))}) == 5
 
 
-def test_closure_digest_reflects_current_variable_values():
+def test_closure_digest_changes_when_captured_variable_changes():
     digester, digests = ItemDigester(with_code=True), set()
 
     def read():

@@ -33,7 +33,7 @@ def test_distinguishable_items_have_different_digests(count):
 
 
 @pytest.mark.parametrize("count", [2, 50])
-def test_object_sharing_and_set_order_do_not_affect_digest(count):
+def test_digest_ignores_object_identity_and_set_order(count):
     row = ["a" * count, {0, 8}]
     assert digest([row] * count) == digest([["a" * count, {8, 0}] for _ in range(count)])
 

@@ -273,7 +273,7 @@ with ServerInterface("embedded", slots=1) as server:
 
 
 @pytest.mark.parametrize(("frames", "way"), [("01", "pipeline"), ("10", "loop")])
-def test_cached_results_for_pandas_rows_do_not_depend_on_worker_imports(tmp_path, frames, way):
+def test_pandas_rows_hit_cache_regardless_of_what_workers_imported(tmp_path, frames, way):
     versions = Versions(tmp_path)
     first = versions.script(None, ROWS, frames[0], "pipeline")
     assert versions.script(None, ROWS, frames[1], way) == first

@@ -98,7 +98,7 @@ def run_attempt(digester, module, item):
 
 
 @pytest.mark.parametrize("change", VARIABLE_CHANGES + DEEP_CHANGES)
-def test_item_in_later_attempt_has_its_original_digest(load, change):
+def test_earlier_attempt_does_not_change_item_digest(load, change):
     module, digester = load(change), StageDigester()
     item = module.Review("b")
     original = fingerprint_items([item]).digest
@@ -108,7 +108,7 @@ def test_item_in_later_attempt_has_its_original_digest(load, change):
 
 
 @pytest.mark.parametrize("change", VARIABLE_CHANGES)
-def test_new_class_or_shape_after_a_call_has_its_original_digest(load, change):
+def test_earlier_call_does_not_change_digest_of_new_item_types(load, change):
     module, digester = load(change), StageDigester()
     late = [module.Photo(), module.Review(datetime.date(2020, 1, 2)), [module.Review({1})]]
     originals = [fingerprint_items([item]).digest for item in late]
@@ -116,7 +116,7 @@ def test_new_class_or_shape_after_a_call_has_its_original_digest(load, change):
     assert [run_attempt(digester, module, item) for item in late] == originals
 
 
-def test_full_digester_keeps_its_oldest_classes(load, monkeypatch):
+def test_digest_is_stable_after_memoization_limit_is_reached(load, monkeypatch):
     monkeypatch.setattr(items, "MEMOIZED_OBJECTS_MAX", 1)
     module, digester = load("service.client = connect()"), StageDigester()
     first = run_attempt(digester, module, module.Review("a"))
@@ -125,7 +125,7 @@ def test_full_digester_keeps_its_oldest_classes(load, monkeypatch):
     assert run_attempt(digester, module, module.Review("a")) == first
 
 
-def test_item_containing_mutated_global_is_digested_with_current_contents(load):
+def test_digest_changes_when_global_inside_item_is_mutated(load):
     module, digester = load("memo['a'] = 1"), StageDigester()
     item = module.Review(module.memo)
     assert run_attempt(digester, module, item) != run_attempt(digester, module, item)
@@ -134,7 +134,7 @@ def test_item_containing_mutated_global_is_digested_with_current_contents(load):
 @pytest.mark.parametrize(
     "change", ["MODEL = 'large'", "memo['a'] = 1", "table[3] = [1]", "Review.rate = 2"]
 )
-def test_change_between_attempts_changes_the_digest(load, change):
+def test_digest_reflects_globals_modified_between_attempts(load, change):
     module, digester = load("memo, table"), StageDigester()
     item = module.Review("a")
     first = run_attempt(digester, module, item)

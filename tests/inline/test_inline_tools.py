@@ -193,7 +193,7 @@ sys.exit(DiscoverRunner().run_tests(["__main__"]))
 
 
 @pytest.mark.slow
-def test_a_django_test_keeps_its_transaction(tmp_path: Path) -> None:
+def test_inline_calls_run_inside_django_test_transaction(tmp_path: Path) -> None:
     pytest.importorskip("django")
     pytest.importorskip("joblib")
     (tmp_path / "check.py").write_text(DJANGO_TEST)

@@ -35,12 +35,12 @@ def test_decimals_are_accepted_as_values_but_not_as_keys():
     assert not compiled.Pairs(False).take(compiled.dump_lists(([Decimal(1)], [], [1])))
 
 
-def test_decimal_items_and_results_use_pickle_to_keep_cache_keys_stable():
+def test_c_extension_leaves_decimal_items_and_results_to_pickle():
     assert compiled.dump_lists(([1], [Decimal(1)])) is None
     assert compiled.Pairs().dumped([Decimal(1)]) is None
 
 
-def test_repeated_decimals_keep_their_digits_and_nans_stay_distinct():
+def test_grouping_preserves_decimal_digits_and_distinct_nans():
     texts = ["NaN", "NaN", "1.0", "1.00", "1234.567", "1234.5678", *map(str, range(3000))] * 2
     pairs = compiled.Pairs(False)
     assert pairs.add([(1, Decimal(text)) for text in texts]) is None

@@ -155,7 +155,7 @@ def test_line_iterator_is_correct_however_lines_are_used(data, names):
 
 
 @only_compiled
-def test_an_unreferenced_line_object_is_reused_with_the_right_length():
+def test_line_iterator_reuses_string_object_and_updates_its_length():
     lines = loops.AsciiLines(b"123456.5\n12\n")
     place = id(next(lines))
     others = [
@@ -311,7 +311,7 @@ def from_all(function, of_dict, given_, *each):
 
 @only_compiled
 @given(lists_of_pairs, st.sampled_from([None, 1, 10]))
-def test_iterator_variants_process_supported_pairs_and_return_the_others(lists, each):
+def test_append_from_and_add_from_return_unsupported_pairs(lists, each):
     all_pairs = [pair for batch in lists for pair in batch]
     for fits, function, given_each in (
         (fits_any, loops.append_from, ()),
@@ -352,7 +352,7 @@ def test_pairs_not_in_a_list_are_not_processed(given_):
 
 
 @only_compiled
-def test_existing_non_int_sum_is_not_modified():
+def test_add_pairs_stops_if_existing_sum_is_not_an_int():
     sums = {"a": 1.5, "b": True}
     assert loops.add_pairs(sums, [("c", 1), ("a", 1)]) == 1
     assert loops.add_pairs(sums, [("b", 1)]) == 0
@@ -387,7 +387,7 @@ class Meddler:
 @pytest.mark.long
 @only_compiled
 @pytest.mark.parametrize("function", ["append_pairs", "add_pairs"])
-def test_key_comparison_that_clears_the_containers_is_safe(function):
+def test_clearing_containers_during_key_comparison_does_not_crash(function):
     given_ = [(f"key {number}", 10**6 + number) for number in range(50)]
     of_dict: dict = {}
 
@@ -702,7 +702,7 @@ def test_kinds_of_returns_the_set_of_value_types(values_, form):
 
 
 @only_compiled
-def test_joined_concatenates_lists_only():
+def test_joined_concatenates_lists_and_returns_none_for_tuples():
     assert loops.joined([[1], [], ["a", None]]) == [1, "a", None]
     assert loops.joined([]) == []
     assert loops.joined([[1], (2,)]) is None

@@ -68,7 +68,7 @@ def grouped(pairs):
 
 @given(keys, st.integers(2, 1000))
 @example((-1, "", (), 2**61, DAY), 997)
-def test_key_round_trips_in_partition_given_by_python_hash(key, partitions):
+def test_partition_of_key_matches_python_implementation(key, partitions):
     [partition] = assign_partitions(hash_keys([key], False), partitions)
     table, packed = new_table(), loops.Pairs(False)
     for holder in table, packed:
@@ -82,7 +82,7 @@ def test_key_round_trips_in_partition_given_by_python_hash(key, partitions):
 
 @given(often_equal_keys | st.lists(keys, max_size=8))
 @example([(1, "a"), (1.0, "a"), (True, "a")])
-def test_equal_keys_are_grouped_or_the_later_key_is_rejected(some_keys):
+def test_key_grouping_matches_python_dict(some_keys):
     pairs = [(key, number) for number, key in enumerate(some_keys)]
     table, packed = new_table(counts=True), loops.Pairs(False)
     expected = grouped(taken_part(pairs, table.group(pairs)))
@@ -133,7 +133,7 @@ def test_unsupported_keys_fall_back_to_python(part):
         assert loops.Pairs(False).add([(key, 1)]) == 0
 
 
-def test_sorted_pairs_reject_keys_whose_encoding_sorts_differently():
+def test_pairs_reject_key_if_its_encoding_would_sort_incorrectly():
     assert loops.Pairs(True).add([((256,), 1)]) == 0
 
 
@@ -151,7 +151,7 @@ def mod3(number):
 
 
 @given(st.lists(values, min_size=1, max_size=4))
-def test_values_load_same_as_with_pickle(some_values):
+def test_loaded_values_match_pickle_loads(some_values):
     lists = (list(range(len(some_values))), [], some_values)
     data, packed = loops.dump_lists(lists), loops.Pairs()
     assert repr(pickle.loads(data)) == repr(loops.load_lists(data)) == repr(lists)
@@ -181,7 +181,7 @@ def test_shared_objects_fall_back_to_pickle():
     assert loops.Pairs().dumped([(1, row)]) is None
 
 
-def test_dict_still_referenced_by_map_is_not_serialized_yet():
+def test_serialization_is_deferred_while_dict_is_referenced_elsewhere():
     row, inner, packed = {"a": 1}, [], loops.Pairs()
     for pairs in [("k", row)], [("k", {"items": inner})]:
         assert packed.add(pairs) == 0

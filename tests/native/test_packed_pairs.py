@@ -362,7 +362,7 @@ def test_adjacent_keys_are_grouped_only_if_equal(keys):
 
 
 @pytest.mark.posix  # the least size of a stack
-def test_strings_with_long_common_prefix_sort_on_a_small_stack():
+def test_sorting_strings_with_long_common_prefix_does_not_overflow_stack():
     keys = ["a" * 7 * times for times in range(1000, 0, -1)]
     made = held([(key, None) for key in keys])
     before = threading.stack_size(max(64 * 1024, os.sysconf("SC_THREAD_STACK_MIN")))

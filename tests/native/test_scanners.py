@@ -90,7 +90,7 @@ def test_deeply_nested_json_falls_back_to_python():
     assert compiled.scan_json((b"k",), 1, False, line, 0)[1] == 0
 
 
-def test_all_white_space_separates_fields_or_stops_the_scanner():
+def test_scanner_splits_on_whitespace_like_str_split_or_falls_back():
     for code in [*range(10), *range(11, 0x3100), 0xFEFF, 0x1F600]:
         line = f"a{chr(code)}b c"
         cells, end = compiled.scan_lines((1,), 1, False, b"", line.encode(), 0)

@@ -167,7 +167,7 @@ small_pairs = st.lists(st.tuples(texts, st.integers(-(2**55), 2**55)), max_size=
 
 
 @given(small_pairs, small_pairs, st.integers(1, 4), st.integers(1, 9), st.integers(0, 60))
-def test_sums_pickled_by_one_table_merge_into_another(pairs, others, partitions, most, most_bytes):
+def test_pickled_sums_can_be_merged_into_another_table(pairs, others, partitions, most, most_bytes):
     table, into = new_table(), new_table()
     assert table.add(pairs) is None
     assert into.add(others) is None

@@ -39,7 +39,7 @@ def test_lookups_fail_with_too_few_next_hops_or_wrong_ring_size(
     assert int(failed) > 3
 
 
-def test_lost_key_fraction_matches_probability_of_losing_all_replicas() -> None:
+def test_fraction_of_lost_keys_matches_prediction() -> None:
     table = lost_keys(1200, 6000, [1, 3], [0.2, 0.5], seed=3)
     for members, replicas, share, lost, expected, *_ in table.rows:
         assert float(lost) > 0
@@ -48,7 +48,7 @@ def test_lost_key_fraction_matches_probability_of_losing_all_replicas() -> None:
 
 
 @pytest.mark.slow
-def test_predicted_standard_deviation_of_lost_keys_matches_samples() -> None:
+def test_variance_in_lost_keys_matches_prediction() -> None:
     lost = [float(lost_keys(200, 1000, [2], [0.5], seed).column("lost")[0]) for seed in range(30)]
     mean = sum(lost) / len(lost)
     spread = (sum((x - mean) ** 2 for x in lost) / (len(lost) - 1)) ** 0.5

@@ -15,7 +15,7 @@ TOLERANCE = 0.25
 
 
 @pytest.mark.slow
-def test_mean_path_length_is_half_log_n_and_sixteen_successors_save_two_hops() -> None:
+def test_mean_path_length_matches_prediction_for_1_and_16_successors() -> None:
     table = paths([256], [1, 16], 800, seed=1)
     alone, listed = map(float, table.column("mean"))
     assert table.column("wrong") == [0, 0]

@@ -53,7 +53,7 @@ def test_arrays_count_towards_function_size_limit(monkeypatch):
         pickle_with(np.zeros(1 << 18))
 
 
-def test_search_for_stream_paths_ignores_array_contents(tmp_path):
+def test_dev_stderr_string_inside_array_is_not_treated_as_a_path(tmp_path):
     array, path = np.array([b"/dev/stderr"] * 9000), tmp_path / "functions"
     assert b"/dev/stderr" not in buffers.without_buffers(pickle_with(array))
     path.write_bytes(pickle_with(array))

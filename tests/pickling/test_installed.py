@@ -259,7 +259,7 @@ def test_setting_that_needs_missing_package_is_skipped_with_warning():
     assert logging.getLogger("lonely").filters == []
 
 
-def test_setter_value_is_captured_only_via_side_effect_free_getter(monkeypatch):
+def test_capturing_settings_does_not_call_getters_with_side_effects(monkeypatch):
     asked = []
 
     def get_level():

@@ -243,7 +243,7 @@ context = Context()
 
 
 @pytest.mark.parametrize("part", ["Constant(9)", "type('Number', (), {'context': self})"])
-def test_installed_object_with_unloadable_attributes_keeps_its_identity(monkeypatch, part):
+def test_library_object_keeps_identity_even_if_attributes_cannot_be_unpickled(monkeypatch, part):
     installed = types.ModuleType("precise")
     installed.__file__ = sysconfig.get_path("purelib") + "/precise.py"
     monkeypatch.setitem(sys.modules, "precise", installed)

@@ -32,7 +32,7 @@ def become_machine(monkeypatch, boot, file_system):
     machine.find_file_server.cache_clear()
 
 
-def test_a_folder_is_entered_although_its_files_have_changed(project):
+def test_worker_enters_working_folder_even_if_its_files_changed(project):
     stamp = stamp_folder()
     (project / "new").touch()
     os.chdir("/")
@@ -60,7 +60,7 @@ def test_different_folder_at_same_path_is_not_entered(project):
         ("nfs4 files:/home", "nfs4 backup:/home", False),
     ],
 )
-def test_remote_machine_enters_folder_only_on_network_file_system(
+def test_remote_worker_enters_working_folder_only_if_it_is_on_shared_storage(
     project, monkeypatch, here, there, is_shared
 ):
     become_machine(monkeypatch, "one", here)
@@ -85,7 +85,7 @@ def test_folder_without_permission_is_not_entered(project):
     assert os.getcwd() == "/"
 
 
-def test_deleted_folder_is_usable_only_if_already_the_cwd(project):
+def test_deleted_folder_is_usable_only_if_process_is_already_in_it(project):
     project.rmdir()
     stamp = stamp_folder()
     assert enter_folder(stamp) == ""

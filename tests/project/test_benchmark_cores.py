@@ -12,7 +12,7 @@ RUN = Path(__file__).parents[2] / "benchmarks/run.py"
 pytestmark = pytest.mark.linux
 
 
-def test_interval_duration_is_time_of_busiest_process(tmp_path, monkeypatch):
+def test_interval_duration_is_determined_by_busiest_process(tmp_path, monkeypatch):
     processor_s = {1: 0.5, 2: 0.0, 3: 0.0}
     monkeypatch.setattr(best_time, "read_processor_s", processor_s.get)
     seen = best_time.Observation()

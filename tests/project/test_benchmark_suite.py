@@ -78,7 +78,7 @@ def test_float_rounding_differences_are_accepted_only_if_allowed():
             answers.check({"a": wrong}, {"a": right}, is_exact=False)
 
 
-def test_geometric_mean_excludes_builtin_function_workloads():
+def test_builtin_workloads_are_excluded_from_main_geometric_mean():
     seconds = {
         "words": {"by hand": 4, "map-reduce": 1, "DuckDB": 2},
         "sort": {"by hand": 2, "map-reduce": 2},

@@ -82,7 +82,7 @@ def check_views(commands, folder):
             process.terminate()
 
 
-def test_readme_cluster_supports_status_commands_and_cluster_guide(cluster, folder):
+def test_cluster_guide_examples_run_on_cluster_from_readme(cluster, folder):
     check_views(cluster, folder)
     printed, shown = run_python_blocks(read(CLUSTER), folder)
     assert printed[:-1] == shown[:-1]

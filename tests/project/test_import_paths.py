@@ -155,7 +155,7 @@ def test_every_moved_module_keeps_its_original_name_in_cache_keys():
         assert original_name_of(f"map_reduce.{current}") == f"map_reduce.{original}"
 
 
-def test_moved_package_entry_covers_its_modules():
+def test_submodules_of_moved_package_are_importable_by_former_names():
     former = importlib.import_module("map_reduce.ring.member")
     current = importlib.import_module("map_reduce.dht.ring.member")
     assert former.__all__ == [name for name in vars(current) if not name.startswith("_")]

@@ -39,14 +39,14 @@ def test_stored_names_fields_and_attributes_are_unchanged() -> None:
         pytest.fail("\n".join(changes) + EXPLANATION, pytrace=False)
 
 
-def test_parts_of_stored_formats_are_listed() -> None:
+def test_types_nested_in_stored_formats_are_listed() -> None:
     formats = {resolve(row.name) for row in read_table() if FORMAT in row.marks}
     unlisted = {part for cls in formats for part in list_nested_types(cls)} - formats
     rows = [str(describe(Row(name_of(cls), frozenset({FORMAT}), ()))) for cls in unlisted]
     assert not rows, "add these rows to stored_names.txt:\n" + "\n".join(sorted(rows))
 
 
-def test_table_is_sorted_and_has_only_known_marks() -> None:
+def test_stored_names_table_is_sorted_and_valid() -> None:
     rows = read_table()
     names = [row.name for row in rows]
     assert names == sorted(set(names))
@@ -65,7 +65,7 @@ def test_table_is_sorted_and_has_only_known_marks() -> None:
         (BYTECODE, "maps", "words.<locals>.<lambda>", "", True),
     ],
 )
-def test_trace_reports_only_what_the_table_does_not_cover(
+def test_trace_reports_only_names_missing_from_table(
     tmp_path: Path, kind: str, module: str, name: str, attributes: str, is_reported: bool
 ) -> None:
     log = tmp_path / "names.log"

@@ -275,7 +275,7 @@ def test_only_one_module_uses_cloudpickle_internals():
     assert users == {"pickling/cloudpickle_internals.py"}
 
 
-def test_readers_list_no_folders_and_discovery_imports_no_later_steps():
+def test_file_discovery_and_readers_are_kept_separate():
     """Readers list no folders, and the search for files knows none of the later steps."""
     listing = re.compile(r"\b(os\.(listdir|scandir|walk)|i?glob|rglob|iterdir)\(")
     readers = [path for path in MODULES if layer_of(path) == "readers"]

@@ -68,7 +68,7 @@ def test_counter_value_is_limited_to_62_bits() -> None:
     assert counted == {"x": COUNT_MAX, "y": -COUNT_MAX}
 
 
-def test_counter_limit_rejects_new_names_but_existing_counters_still_work() -> None:
+def test_existing_counters_still_work_after_counter_limit_is_reached() -> None:
     with counting() as counted:
         for number in range(COUNTERS_MAX):
             counter(f"c{number}").add()

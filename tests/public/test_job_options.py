@@ -113,7 +113,7 @@ def test_options_pickled_by_old_release_load_and_keep_their_digest():
         assert ValueDigester().digest(Options(seed=1, divide_by_time=by_time)).hex() == digest
 
 
-def test_subclass_fields_keep_their_positions_in_stored_pickles():
+def test_options_subclass_accepts_positional_arguments_from_old_pickles():
     class Settings(Options):
         verbose: bool = False
 

@@ -159,7 +159,7 @@ def test_typos_in_map_name_get_a_hint(text, says):
         load_function(text, "map")
 
 
-def test_builtin_name_also_defined_in_users_file_is_rejected_as_ambiguous(tmp_path):
+def test_function_name_is_rejected_if_both_builtin_and_user_defined(tmp_path):
     """Whoever forgets the file's name must not get another function's results."""
     path = tmp_path / "own_words.py"
     path.write_text("def words(at, line):\n    return []\ndef total(key, values):\n    return 1\n")

@@ -120,7 +120,7 @@ def test_link_matching_members_pattern_is_skipped_with_warning(archive, read):
         assert read(Files(archive({"a.log": "a", "b.log": LINK}), members="*.log")) == ["a"]
 
 
-def test_unreadable_member_error_suggests_members_argument(archive, read):
+def test_error_for_unreadable_archive_member_suggests_members_argument(archive, read):
     path = archive({"a.csv": TABLE, "b.zip": b"PK\5\6" + bytes(18)})
     with pytest.raises(InputUnreadableError, match=r"b\.zip' is a zip archive inside.*members="):
         read(Csv(path))

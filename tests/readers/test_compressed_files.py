@@ -312,7 +312,7 @@ def test_zstd_window_exceeding_memory_raises_memory_error(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("text", [TEXT.decode().encode("utf-16"), tarred({"a": TEXT})])
-def test_compressed_utf_16_or_tar_file_is_a_single_split(
+def test_compressed_utf_16_and_tar_files_are_not_split(
     small_parts: None, tmp_path: Path, text: bytes
 ) -> None:
     path = tmp_path / "a"

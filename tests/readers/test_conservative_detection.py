@@ -60,7 +60,7 @@ def test_plausible_first_row_is_used_as_header(save, text):
         "item, shop\n" + "nut, north\n" * 5,
     ],
 )
-def test_narrow_rows_above_wider_rows_are_not_skipped_as_title(save, above):
+def test_rows_with_too_few_columns_are_not_mistaken_for_title(save, above):
     with pytest.raises(InputUnreadableError, match="skip_lines="):
         rows(save(above + "nail,east,soon\n" + "pin,west,5\n" * 30))
 
@@ -76,7 +76,7 @@ def test_narrow_rows_above_wider_rows_are_not_skipped_as_title(save, above):
         "item name\nlong nut\nshort nut\nold bolt\n",
     ],
 )
-def test_skipping_table_like_title_causes_warning(save, above):
+def test_skipped_title_causes_warning_if_it_looks_like_data(save, above):
     lines = above.count("\n")
     with pytest.warns(MapReduceWarning, match=rf"skipped.*skip_lines={lines}.*skip_lines=0"):
         found = rows(save(above + "nail,east,soon\n" + "pin,west,5\n" * 30))
@@ -175,7 +175,7 @@ def test_decimal_mark_is_inferred_only_with_enough_evidence(save, texts, mark):
     assert recognise_map(files, WEIGHTS).decimal == mark
 
 
-def test_single_unambiguous_number_affects_declared_but_not_inferred_types(save):
+def test_one_unambiguous_number_sets_decimal_mark_only_for_declared_types(save):
     path = save(table(",", *["1,200"] * 40, "1,250,000"))
     with pytest.warns(MapReduceWarning, match=r"1,200 is 1200.*'1,250,000'.*decimal='\.'"):
         found = sequential(
@@ -220,6 +220,6 @@ def test_single_cp1252_line_in_utf_8_file_raises_encoding_error(save):
         rows(save("city,n\nBucurești,1\nIași,2\nK\udcf6ln,3\n"))
 
 
-def test_first_line_without_separator_raises_instead_of_merging_columns(save, tmp_path):
+def test_first_line_without_separator_raises_error_with_hint(save, tmp_path):
     with pytest.raises(InputUnreadableError, match="separator="):
         records(Csv(save("oops\n" + "nut;1\n" * 30), header=False), tmp_path)

@@ -246,7 +246,7 @@ def test_rows_with_wrong_column_count_raise_error_with_hint(
         records(Csv(path, skip_lines=0), tmp_path)
 
 
-def test_malformed_json_lines_are_explained_and_multiline_object_is_read(tmp_path: Path) -> None:
+def test_malformed_json_lines_raise_errors_with_hints(tmp_path: Path) -> None:
     path = tmp_path / "a.jsonl"
     path.write_text('{"a": "\\ud83d"}\n{"a"\n')
     with pytest.raises(InputUnreadableError, match=r"line 2 of .* is not valid JSON"):

@@ -120,7 +120,7 @@ def test_every_column_gets_a_unique_name(
     ],
     ids=["shifted", "open", "closed later", "long"],
 )
-def test_header_that_would_drop_cells_is_rejected(tmp_path: Path, text: str, message: str) -> None:
+def test_header_is_rejected_if_cells_would_be_lost(tmp_path: Path, text: str, message: str) -> None:
     with pytest.raises(InputUnreadableError, match=message):
         rows_of(tmp_path, text)
 

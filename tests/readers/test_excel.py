@@ -95,7 +95,7 @@ def test_cell_values_keep_their_types(path):
     assert repr([*read(path)[0].values()]) == repr([10**15, *cells[1:]])
 
 
-def test_formula_gives_saved_value_even_if_sheet_dimension_is_wrong(path):
+def test_formula_cell_gives_its_cached_value(path):
     save(path, Sales=[["a", "b"], [2, "=A2*2"]])
     with zipfile.ZipFile(path) as book:
         parts = {name: book.read(name) for name in book.namelist()}

@@ -421,7 +421,7 @@ def test_request_count_does_not_grow_with_partitions(
     assert len(counts) == 1
 
 
-def test_commit_file_next_to_json_parts_is_listed_in_a_warning(anywhere: Place) -> None:
+def test_commit_marker_among_json_files_causes_warning(anywhere: Place) -> None:
     anywhere.put("out/part-0.json", b'{"n": 1}')
     anywhere.put("out/_committed_12", b'{"added": ["part-0.json"]}')
     with pytest.warns(UserWarning, match=r"another kind: '[^']*/_committed_12'\. To choose"):
@@ -541,7 +541,7 @@ def test_undecodable_content_encoding_raises_error(
         values(WholeFiles(web.address("a"), binary=True))
 
 
-def test_status_416_does_not_mean_an_empty_file(web: ScriptedServer) -> None:
+def test_file_is_read_completely_despite_http_416_response(web: ScriptedServer) -> None:
     web.files |= {"a.txt": b"x\ny", "empty.txt": b""}
     assert values(web.address("empty.txt")) == []
     web.refuses_ranges = True
@@ -605,7 +605,7 @@ def test_delta_partition_with_percent_escapes_is_read(site: Place) -> None:
     assert numbers(site.read(Parquet, "t/y%20z/*")) == [1]
 
 
-def test_listing_handles_slashless_folders_and_redirects_to_other_matches(
+def test_html_listing_handles_redirects_and_folders_without_trailing_slash(
     web: ScriptedServer,
 ) -> None:
     web.page("logs/", '<a href="a.log"></a><a href="sub"></a><a href="latest.log"></a>')

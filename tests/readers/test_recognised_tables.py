@@ -74,7 +74,7 @@ def test_header_is_not_mistaken_for_title(save, tmp_path, text):
     assert len(records(Csv(save(text)), tmp_path)) == 2
 
 
-def test_header_is_not_skipped_for_longer_row_with_empty_cell(save):
+def test_row_longer_than_header_raises_error_even_if_it_has_empty_cell(save):
     with pytest.raises(InputUnreadableError):
         sums(Csv(save("city,amount\n\n,late,unpaid\nRome,x,y\n")))
 
@@ -105,7 +105,7 @@ def test_random_tables_match_csv_module(save, tmp_path, monkeypatch, seed):
     assert [row for _, row in records(Csv(path), tmp_path)] == expected
 
 
-def test_cp1252_is_detected_late_in_file_and_in_compressed_file(save):
+def test_cp1252_is_detected_even_in_large_or_compressed_files(save):
     text = TABLE + ("x" * 99 + ",0\n") * 4000 + "Köln,1\n"
     assert sums(Csv(save(text, encoding="cp1252")))["Köln"] == 1
     assert sums(Csv(save(gzip.compress((TABLE + "Köln,1\n").encode("cp1252")))))["Köln"] == 1
@@ -121,12 +121,12 @@ def test_cp1252_is_detected_late_in_file_and_in_compressed_file(save):
         "Köln,1\n".encode("cp850"),
     ],
 )
-def test_damaged_utf_8_and_other_code_pages_are_errors(save, rows):
+def test_corrupt_utf_8_or_unsupported_code_page_raises_encoding_error(save, rows):
     with pytest.raises(InputEncodingError):
         sums(Csv(save(TABLE.encode() + rows)))
 
 
-def test_utf_8_after_cp1252_sample_raises_mixed_encoding_error(save):
+def test_file_mixing_cp1252_and_utf_8_raises_encoding_error(save):
     data = (TABLE + "Köln,1\n" + ("x" * 99 + ",0\n") * 4000).encode("cp1252") + "Köln,1\n".encode()
     with pytest.raises(InputEncodingError, match="mixes two encodings"):
         sums(Csv(save(gzip.compress(data))))

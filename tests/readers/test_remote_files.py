@@ -243,7 +243,7 @@ def test_html_listing_ignores_navigation_links_and_reports_dead_links(web: WebSe
         describe_input(web.address("logs/*"))
 
 
-def test_redirects_are_followed_and_failures_hide_signatures(web: WebServer) -> None:
+def test_redirects_are_followed_and_errors_hide_url_signatures(web: WebServer) -> None:
     web.files["there/a.txt"] = b"x"
     web.redirects = {"a.txt": f"/there/a.txt?signature={SECRET}", "round.txt": "/round.txt"}
     assert records(web.address("a.txt")) == [(0, "x")]

@@ -109,7 +109,7 @@ def read(splits) -> list[dict]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("where", [(), ("inline",)])
-def test_split_row_group_needs_about_as_many_requests_as_pyarrow(
+def test_divided_row_group_is_read_with_few_requests(
     source, sizes, where, tmp_path, monkeypatch
 ):
     endpoint = source.storage_options["endpoint_url"]
@@ -162,7 +162,7 @@ def test_reading_works_without_free_disk_space(source, folder, monkeypatch):
 
 
 @pytest.mark.long
-def test_bytes_of_changed_object_are_not_shared(s3, source, folder):
+def test_download_is_not_shared_if_remote_object_changed(s3, source, folder):
     split = cut(source)[0]
     s3.put("a/b/c.parquet", bytes(split.file_size))
     with pytest.raises(InputChangedError):

@@ -73,7 +73,7 @@ def test_invalid_credentials_abort_the_run(web, refusal, refuses_lookups):
         read_numbers(web.in_s3())
 
 
-def test_expired_url_aborts_but_single_forbidden_file_is_skipped(web):
+def test_expired_url_aborts_run_but_one_forbidden_file_is_skipped(web):
     files = Files(web.address("books/a"), web.address("books/b"))
     splits = plan_file_splits(describe_input(files), 2).splits
     web.refusal = 403, "AccessDenied"
@@ -130,7 +130,7 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
     ("refusal", "first", "bill"),
     [((400, "ExpiredToken"), "[1, 2, 5]", "34"), (None, "[1, 2, 3, 4, 5]", "")],
 )
-def test_only_access_errors_cached_by_old_release_are_recomputed(
+def test_upgrade_recomputes_only_results_affected_by_access_errors(
     web, tmp_path, refusal, first, bill
 ):
     versions = Versions(tmp_path)
@@ -146,7 +146,7 @@ def test_only_access_errors_cached_by_old_release_are_recomputed(
 
 @pytest.mark.slow
 @pytest.mark.real_time("the task has to be divided during its first record")
-def test_denied_remainder_of_divided_task_in_old_cache_is_recomputed(web, tmp_path):
+def test_cached_result_truncated_by_access_error_is_recomputed(web, tmp_path):
     versions = Versions(tmp_path)
     program = PAID.replace(
         "[number for number, _ in numbers.count_by().sort().collect()]", "numbers.collect()"

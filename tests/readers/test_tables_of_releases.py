@@ -271,7 +271,7 @@ def test_tables_rejected_by_old_releases_do_not_give_wrong_results(readings):
     assert wrong == []
 
 
-def test_table_fixed_since_0_4_0_warns_once_with_confirming_argument(readings):
+def test_table_misread_by_0_4_0_is_now_read_with_one_warning(readings):
     restored = [
         (table, outcomes[None].warnings)
         for table, outcomes in readings
@@ -285,7 +285,7 @@ def test_table_fixed_since_0_4_0_warns_once_with_confirming_argument(readings):
 
 
 @pytest.mark.filterwarnings("ignore::map_reduce.errors.MapReduceWarning")
-def test_hint_for_table_no_longer_detected_gives_correct_result(readings):
+def test_hint_gives_working_argument_if_format_is_no_longer_detected(readings):
     lost = [
         (table, outcomes[None])
         for table, outcomes in readings

@@ -48,7 +48,7 @@ def test_combined_decimal_sum_matches_sequential_sum(texts, context):
             assert repr(reducer("key", again)) == expected
 
 
-def test_combiner_stores_mixed_decimals_and_ints_as_one_run():
+def test_combiner_stores_mixed_decimals_and_ints_compactly():
     part = reducers.sum.combine("key", [Decimal("1.25"), 2] * 100)
     assert [*map(type, part.content[-1])] == [WrittenRun]
     assert repr(reducers.sum("key", [part])) == "Decimal('325.00')"

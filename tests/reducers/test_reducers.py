@@ -132,7 +132,7 @@ def test_top_rejects_invalid_k_and_key(make):
         reducers.top(1, key=3)
 
 
-def test_only_some_builtin_reducers_can_be_combiner_for_custom_reduce():
+def test_custom_reduce_accepts_only_compatible_builtin_combiners():
     def reduce(key, values):
         return sum(values)
 

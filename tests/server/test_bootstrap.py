@@ -51,7 +51,7 @@ class Story:
         return self.end
 
 
-def test_first_node_in_order_creates_ring_immediately_if_none_exists() -> None:
+def test_node_with_lowest_address_creates_ring_immediately() -> None:
     story = Story()
     assert story.run(A, [C, B]) == "founded"
     assert story.now == 0.0
@@ -70,7 +70,7 @@ def test_waiting_node_logs_reason_once(caplog: pytest.LogCaptureFixture) -> None
     assert sum("none of the nodes to join answers" in text for text in caplog.messages) == 1
 
 
-def test_later_nodes_wait_their_turn_and_join_if_ring_appears() -> None:
+def test_node_waits_for_lower_addresses_before_creating_ring() -> None:
     late = Story(ring_at_s=TURN_S / 2)
     assert late.run(B, [A, C]) == "joined"
     alone = Story()
@@ -113,7 +113,7 @@ def test_host_name_expands_to_all_its_addresses() -> None:
     assert expand_seeds(seeds, resolve) == [A, B, *seeds]
 
 
-def test_own_host_is_explicit_value_or_resolved_from_host_name() -> None:
+def test_own_host_is_resolved_automatically_unless_configured() -> None:
     assert own_host("10.1.2.3", lambda host: pytest.fail("looked up")) == "10.1.2.3"
     assert own_host("auto", lambda host: ["127.0.1.1", "10.0.0.7"]) == "10.0.0.7"
     with pytest.raises(ConfigError, match="is known only on this machine"):

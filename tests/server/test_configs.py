@@ -24,7 +24,7 @@ def test_public_settings_have_documented_defaults():
     assert cluster.replicas == configs.DHT_REPLICATION_SIZE
 
 
-def test_default_result_ttl_is_an_hour_but_differs_from_an_explicit_hour():
+def test_default_result_ttl_is_distinguishable_from_same_explicit_value():
     default = dataclasses.replace(NodeConfig.from_environment({}), slots=1)
     explicit = NodeConfig.from_environment({"MR_RESULT_TTL": "3600"})
     assert default.result_ttl_s == explicit.result_ttl_s == 3600.0
@@ -84,7 +84,7 @@ def test_cluster_settings_include_every_config_field():
     }
 
 
-def test_setting_missing_from_older_ring_is_compared_as_default():
+def test_setting_unknown_to_older_ring_is_assumed_to_have_default_value():
     theirs = ClusterConfig().settings()
     del theirs["backups"]
     assert ClusterConfig().differs_from(theirs, "there") == ""

@@ -74,7 +74,7 @@ def test_lost_node_counts_as_missing_until_replaced(tmp_path: Path) -> None:
     assert NodeCounter({C}.__contains__, tmp_path).last.wanted == 2
 
 
-def test_accepting_ring_size_also_covers_node_that_just_died(tmp_path: Path) -> None:
+def test_node_that_just_died_is_not_missing_after_ring_size_is_accepted(tmp_path: Path) -> None:
     count = NodeCounter(lambda member: False, tmp_path)
     count.update([A, B, C])
     count.accept()
@@ -84,7 +84,7 @@ def test_accepting_ring_size_also_covers_node_that_just_died(tmp_path: Path) -> 
     assert count.count()[:2] == (1, 2)
 
 
-def test_node_without_data_folder_is_not_missing_after_graceful_leave() -> None:
+def test_stateless_node_is_not_reported_missing_after_leaving_gracefully() -> None:
     left: set[Member] = set()
     count = NodeCounter(left.__contains__)
     count.update([A, B, C])
@@ -146,7 +146,7 @@ def test_frozen_node_is_distinguished_from_missing_node() -> None:
     assert [problem.text for problem in health.problems()] == [logged]
 
 
-def test_missing_since_time_survives_restart(tmp_path, monkeypatch) -> None:
+def test_time_when_node_went_missing_survives_restart(tmp_path, monkeypatch) -> None:
     def since_after(count: NodeCounter, members: list[Member], at_s: float) -> dict[int, float]:
         monkeypatch.setattr(node_count, "time", SimpleNamespace(time=lambda: at_s))
         count.update(members)

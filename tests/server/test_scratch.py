@@ -40,7 +40,7 @@ def test_running_nodes_folder_is_not_removed(temporary):
     two.close()
 
 
-def test_killed_process_folder_is_removed_by_next_process(temporary):
+def test_scratch_folder_of_killed_process_is_removed_by_next_process(temporary):
     code = (
         "import os, signal; from map_reduce.util.scratch import ScratchFolder as Scratch;"
         "Scratch().folder('blocks'); os.kill(os.getpid(), signal.SIGKILL)"
@@ -54,7 +54,7 @@ def test_killed_process_folder_is_removed_by_next_process(temporary):
     scratch.close()
 
 
-def test_new_folder_is_not_removed_as_abandoned_before_locking(temporary, monkeypatch):
+def test_cleanup_does_not_remove_new_folder_that_is_not_yet_locked(temporary, monkeypatch):
     def sweep_and_lock(descriptor):
         monkeypatch.setattr("map_reduce.util.scratch.lock_file", lock_file)
         remove_abandoned()
@@ -100,7 +100,7 @@ def imitate_machine(monkeypatch, host, boot, file_system):
         ("container", "2", "ext4", sys.platform == "linux"),
     ],
 )
-def test_folder_is_removed_only_if_its_lock_is_reliable_on_this_machine(
+def test_folder_is_kept_if_its_lock_cannot_be_checked_reliably(
     temporary, monkeypatch, host, boot, file_system, is_removed
 ):
     imitate_machine(monkeypatch, "a.example", "1", file_system)
@@ -111,7 +111,7 @@ def test_folder_is_removed_only_if_its_lock_is_reliable_on_this_machine(
     scratch.close()
 
 
-def test_file_server_does_not_remove_its_clients_folders(temporary, monkeypatch):
+def test_nfs_server_does_not_remove_scratch_folders_of_its_clients(temporary, monkeypatch):
     imitate_machine(monkeypatch, "client", "1", "nfs")
     scratch = ScratchFolder()
     imitate_machine(monkeypatch, "server", "2", "ext4")
@@ -121,7 +121,7 @@ def test_file_server_does_not_remove_its_clients_folders(temporary, monkeypatch)
 
 
 @pytest.mark.parametrize(("file_system", "is_removed"), [("xfs", True), ("wekafs", False)])
-def test_old_release_folders_are_removed_only_from_local_disks(
+def test_folders_from_old_releases_are_removed_only_on_local_disks(
     temporary, monkeypatch, file_system, is_removed
 ):
     (folder := temporary / f"{PREFIX}old").mkdir()
@@ -165,7 +165,7 @@ def is_locked(folder):
 
 @pytest.mark.skipif(os.name != "posix", reason="Windows has no locks on folders")
 @pytest.mark.parametrize("deleted", ["", "*.lock", "blocks"])
-def test_restore_recreates_private_locked_folder_after_cleaning(temporary, deleted):
+def test_deleted_scratch_folder_is_recreated_with_lock_and_permissions(temporary, deleted):
     scratch = ScratchFolder()
     scratch.folder("blocks")
     assert is_locked(scratch.path)

@@ -37,7 +37,7 @@ def address(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[str]
         assert main(["stop"]) == 0
 
 
-def test_ring_with_other_python_version_is_skipped_unless_explicitly_named(
+def test_ring_with_different_python_version_is_skipped_or_rejected(
     address: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     advice = "run `map-reduce stop`, and then `map-reduce cluster`"

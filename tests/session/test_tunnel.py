@@ -97,7 +97,7 @@ def test_reachable_ports_need_no_ssh_even_if_node_is_down(site):
     assert site.hosts() == []
 
 
-def test_one_ssh_login_serves_both_ports_after_network_change(site, monkeypatch):
+def test_fallback_to_ssh_uses_one_login_for_both_ports(site, monkeypatch):
     client = site.connect("a", "b", is_required=False)
     reject_direct_connections(monkeypatch)
     for request in (PING_REQUEST, PIECE_REQUEST):
@@ -105,7 +105,7 @@ def test_one_ssh_login_serves_both_ports_after_network_change(site, monkeypatch)
     assert site.hosts() == ["a"]
 
 
-def test_firewall_is_not_mistaken_for_stopped_node_when_ssh_fails(site, monkeypatch):
+def test_blocked_port_and_failing_ssh_raise_generic_unreachable_error(site, monkeypatch):
     client = site.connect("locked", "off", is_required=False)
     reject_direct_connections(monkeypatch)
 
@@ -149,7 +149,7 @@ def test_connection_refused_and_untrusted_certificate_are_detected_through_ssh(s
         client.call(site.serve("other", authority=FOREIGN_AUTHORITY), PING_REQUEST, PATIENCE_S)
 
 
-def test_no_route_from_tunnel_host_is_not_reported_as_connection_refused(site):
+def test_routing_error_behind_tunnel_is_not_reported_as_connection_refused(site):
     with pytest.raises(Unreachable, match=r"apart cannot reach it .*No route") as caught:
         site.connect("apart").call(site.node, PING_REQUEST, PATIENCE_S)
     assert type(caught.value) is Unreachable
@@ -183,7 +183,7 @@ sys.stdin.read()
 """
 
 
-def test_killed_script_leaves_no_ssh_or_folder_even_if_child_survives(site):
+def test_ssh_process_and_folder_are_cleaned_up_when_script_is_killed(site):
     command = [sys.executable, "-c", KILLED_SCRIPT, *site.ssh]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as script:
         folder = Path(script.stdout.readline().decode().strip())

@@ -25,7 +25,7 @@ class Event(threading.Event):
         return self.is_set()
 
 
-def test_change_between_request_and_pause_interrupts_pause() -> None:
+def test_notification_just_before_pause_is_not_missed() -> None:
     changes = ChangeListeners()
     with changes.hearing("a job") as event:
         hearing = ChangeWaiter(event, is_notified=True)
@@ -69,7 +69,7 @@ def test_expired_long_poll_is_repeated_immediately() -> None:
     assert event.waited_s == [1.0]
 
 
-def test_only_matching_listeners_are_woken_and_removed_listeners_are_dropped() -> None:
+def test_change_wakes_only_matching_listeners() -> None:
     changes = ChangeListeners()
     with changes.hearing("a") as first, changes.hearing("b") as other, changes.hearing("a") as same:
         changes.notify("a")

@@ -81,12 +81,12 @@ def test_mutation_of_outer_variables_is_detected(function, expected):
 
 
 @pytest.mark.parametrize(("function", "expected"), [(abs, True), (set_threads, False)])
-def test_table_packages_are_not_preloaded_if_function_sets_environment(function, expected):
+def test_pyarrow_is_not_preloaded_if_function_sets_environment_variables(function, expected):
     planned = plan_pipeline(read([1]).map(function)._step, ACTION, plan.WriteFiles("parquet"))
     assert bool(list_table_packages(planned.plan)) is expected
 
 
-def test_per_worker_counts_as_state_but_still_allows_preloading():
+def test_function_using_per_worker_is_stateful_but_allows_preloading():
     value = per_worker(list)
     rows = read([1]).map(lambda item: value())
     planned = plan_pipeline(rows._step, ACTION, plan.WriteFiles("parquet"))

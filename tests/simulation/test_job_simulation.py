@@ -59,7 +59,7 @@ def test_consecutive_master_failures_do_not_slow_down_takeover():
 
 @pytest.mark.parametrize("heavy", [False, True])
 @pytest.mark.parametrize("down_s", [{0: 1, 1: 1.5, 2: 3}, {2: 1}], ids=["all", "not the master"])
-def test_restarted_nodes_reuse_outputs_and_reruns_are_counted(down_s, heavy):
+def test_restarted_nodes_reuse_their_map_outputs(down_s, heavy):
     acts = tuple(JobFault(6_000_000, "restart", (n,), int(s * 1e6)) for n, s in down_s.items())
     plan = JobPlan(1, False, 3, 1, 9 if heavy else 45, True, 0.0, 0.0, acts, heavy=heavy)
     run = CheckedRun(plan, SyntheticWork())
@@ -74,7 +74,7 @@ def test_restarted_nodes_reuse_outputs_and_reruns_are_counted(down_s, heavy):
     assert figures.repeated >= len(down_s)
 
 
-def test_new_master_can_rerun_map_task_for_adopted_reduce_attempt():
+def test_repeating_map_task_after_takeover_is_not_a_violation():
     run = CheckedRun(with_cancels(draw_plan(1798319814)), SyntheticWork())
     assert run.run().violation is None
     run.cluster.schedulers[-1].reported.clear()

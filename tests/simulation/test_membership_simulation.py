@@ -41,7 +41,7 @@ def test_short_pauses_and_network_faults_cause_no_false_deaths() -> None:
     assert false_deaths(12, 100, 3, acts, PlainMember) != []
 
 
-def test_broken_link_causes_false_deaths_only_without_witnesses() -> None:
+def test_witnesses_prevent_false_deaths_on_one_way_link() -> None:
     assert false_deaths(6, 60, 1, ONE_WAY, RingMember) == []
     assert false_deaths(6, 60, 1, ONE_WAY, mutants.UnconfirmedDeaths) != []
 
@@ -108,7 +108,7 @@ def test_partitioned_rings_merge_after_network_heals() -> None:
     assert float(table.column("ideal after s")[0]) < 120
 
 
-def test_early_death_of_first_member_leaves_ring_ideal_or_not_serving() -> None:
+def test_ring_heals_or_stops_serving_if_first_member_dies_early() -> None:
     table = bootstrap(8, [1, 20, 3000], seed=1)
     counts = (table.column(name) for name in ("serve", "cut off", "refused"))
     for *numbers, outcome in zip(*counts, table.column("outcome"), strict=True):

@@ -65,7 +65,7 @@ def test_exploration_detects_mutants(kind: type[RingMember], by_asking: bool, fo
     assert found in wrong
 
 
-def test_exploration_finds_permanent_double_loop_without_view_candidates() -> None:
+def test_exploration_detects_mutant_whose_ring_never_heals() -> None:
     ring = SmallRing(
         in_ring_order(4),
         2,
@@ -102,7 +102,7 @@ def double_loop(kind: type[RingMember]) -> tuple[SmallRing, SmallState]:
     return ring, state
 
 
-def test_double_loop_heals_only_with_candidate_injection() -> None:
+def test_ring_that_wraps_around_twice_heals_only_with_membership_view() -> None:
     ring, state = double_loop(RingMember)
     assert ring.heals(state, set())
     ring, state = double_loop(mutants.NoViewCandidates)

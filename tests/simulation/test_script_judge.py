@@ -67,7 +67,7 @@ def test_excessive_read_ahead_bytes_are_detected(monkeypatch, sizes, what):
     assert f"of {what} were ahead" in found
 
 
-def test_three_short_rounds_cover_every_short_scenario_and_kind():
+def test_three_rounds_cover_all_short_scenarios():
     plans = [plan for seed in range(3) for plan in draw_round(seed, Path(), is_long=False)]
     short = {name: story for name, story in STORIES.items() if not story.is_long}
     expected = {(name, kind) for name, story in short.items() for kind in story.kinds}

@@ -21,7 +21,7 @@ def test_node_losses_cause_no_lost_items_or_stage_reruns(seed):
 @pytest.mark.parametrize(
     ("module", "seed"), [(transfer, 0), (anti_entropy, 3)], ids=["stored", "repaired"]
 )
-def test_pipeline_fails_with_one_fewer_intermediate_copy(monkeypatch, module, seed):
+def test_pipeline_fails_if_intermediate_data_has_too_few_replicas(monkeypatch, module, seed):
     monkeypatch.setattr(module, "intermediate_copies", lambda members: 2)
     monkeypatch.setitem(judge.INTERMEDIATE_COPIES, 5, 2)  # so only the pipeline can notice
     assert "J2: the job has failed" in stages.run_plan(stages.draw_plan(seed)).violation

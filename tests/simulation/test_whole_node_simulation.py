@@ -16,7 +16,7 @@ def test_jobs_are_correct_on_fully_simulated_nodes(capsys):
 
 
 @pytest.mark.long
-def test_run_is_deterministic_and_missing_takeover_is_detected():
+def test_simulator_is_deterministic_and_detects_missing_takeover():
     first, again = (run_plan(draw_plan(TAKEN_OVER)) for _ in range(2))
     assert first.violation is None
     assert first.work["takeovers"] == 1
@@ -25,7 +25,7 @@ def test_run_is_deterministic_and_missing_takeover_is_detected():
         assert "J5" in (run_plan(draw_plan(TAKEN_OVER)).violation or "")
 
 
-def test_plan_passes_with_all_faults_removed():
+def test_simulation_passes_without_faults():
     assert run_plan(draw_plan(TAKEN_OVER).keeping(())).violation is None
 
 

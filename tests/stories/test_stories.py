@@ -104,7 +104,7 @@ def test_protocol_trace_matches_golden_file(name: str) -> None:
     assert_as_written(name, tell(name))
 
 
-def test_witnesses_waiting_to_join_do_not_block_failure_detection() -> None:
+def test_dead_node_is_detected_even_if_its_witnesses_are_still_joining() -> None:
     settings = RingRunSettings(seed=267, members=6, seconds=30, quiet_s_max=30)
     verdict = run_plan(settings, draw_plan(settings), readable=True)
     assert not verdict.violation

@@ -118,7 +118,7 @@ def test_partitioned_parquet_works_with_long_paths(server, deep):
     assert sorted(read, key=ROWS.index) == ROWS
 
 
-def test_partial_last_line_is_awaited_if_writers_cannot_be_detected(tmp_path, monkeypatch):
+def test_incomplete_last_line_is_awaited_if_os_cannot_detect_writers(tmp_path, monkeypatch):
     path = tmp_path / "log"
     path.write_bytes(b"one\ntw")
     monkeypatch.setattr(growing_files, "CAN_SEE_WRITERS", False)

@@ -175,7 +175,7 @@ for word in ("open", "len"):
 
 
 @pytest.mark.slow
-def test_optimize_flag_changes_cache_keys_only_of_affected_code(run, tmp_path):
+def test_python_optimize_flag_invalidates_cache_only_for_affected_code(run, tmp_path):
     (tmp_path / "checks.py").write_text(
         "def is_checked():\n    assert (seen := True)\n    return 'seen' in locals()\n"
     )

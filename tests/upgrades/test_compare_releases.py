@@ -28,7 +28,7 @@ def test_generated_program_is_deterministic_and_compiles():
 
 
 @pytest.mark.parametrize("step", [".map(draw)", "show_log(", "check", "split, "])
-def test_short_ci_round_covers_randomness_logging_skipping_and_startup(step):
+def test_programs_generated_in_ci_cover_key_features(step):
     count = re.search(r"releases --seed 0 --programs (\d+)", (ROOT / ".ci/run").read_text())[1]
     programs = map(draw_program, range(int(count)))
     assert any(step in program and '"id": list(range(0))' not in program for program in programs)
@@ -90,12 +90,12 @@ ITEMS, CALLS = "line 5, items", "line 6, paid calls"
         ({"line 4, error": "MapError"}, {"line 4, error": "OutputError"}, []),
     ],
 )
-def test_changed_output_new_errors_and_extra_calls_count_as_differences(old, new, labels):
+def test_comparison_detects_changed_output_new_errors_and_extra_calls(old, new, labels):
     found = find_differences({(0, FIRST_RUN): old}, {(0, FIRST_RUN): new})
     assert [one.label for one in found] == labels
 
 
-def test_run_after_upgrade_must_make_no_more_calls_than_cached_rerun():
+def test_cache_misses_after_upgrade_are_reported_as_difference():
     old = {(0, FIRST_RUN): {CALLS: "5"}, (0, SECOND_RUN): {CALLS: "0"}}
     found = find_differences(old, {(0, UPGRADED_RUN): {CALLS: "5"}})
     assert list(found) == [Difference(0, UPGRADED_RUN, CALLS, "0", "5")]
@@ -109,14 +109,14 @@ def is_accepted(versions, seed, subject, old, new, earlier=None):
     return any(accepts(one, difference, runs) for one in select_accepted(*versions))
 
 
-def test_difference_is_accepted_only_across_release_that_introduced_it():
+def test_known_difference_is_accepted_only_for_release_that_introduced_it():
     difference = 0, "type of id in Parquet", "int64", "int32"
     assert is_accepted([(0, 4, 0), (0, 6, 0)], *difference)
     assert not is_accepted([(0, 5, 0), (0, 6, 0)], *difference)
     assert not is_accepted([(0, 4, 0), (0, 6, 0)], 0, "type of id in Parquet", "int64", "double")
 
 
-def test_restored_result_is_accepted_only_if_it_matches_older_release_after_save():
+def test_reverted_parquet_result_is_accepted_only_if_older_release_agrees():
     saving, other = (
         next(seed for seed in range(100) if reads_saved_parquet(draw_program(seed)) == wanted)
         for wanted in (True, False)

@@ -43,7 +43,7 @@ def test_incompressible_data_is_not_compressed():
     [zlib.compress(bytes(1 << 22)), zlib.compress(bytes(999)), SHORT[:-1], b"plain text", b""],
     ids=["longer", "shorter", "cut", "plain", "empty"],
 )
-def test_size_mismatch_is_rejected_without_exceeding_declared_size(data):
+def test_decompression_rejects_wrong_size_and_writes_no_excess_data(data):
     output = io.BytesIO()
     with pytest.raises(BlockCorruptError, match="block b"):
         output.writelines(decompress_file(io.BytesIO(data), 1000, "block b"))

@@ -39,7 +39,7 @@ def test_signal_handler_runs_after_outermost_block_exits() -> None:
         signal.raise_signal(signal.SIGINT)
 
 
-def test_raising_handler_does_not_stop_others_from_running_or_being_restored() -> None:
+def test_exception_in_one_signal_handler_does_not_affect_other_handlers() -> None:
     received: list[int] = []
 
     def note(number: int, frame: FrameType | None) -> None:
@@ -64,7 +64,7 @@ def test_raising_handler_does_not_stop_others_from_running_or_being_restored() -
         signal.signal(signal.SIGALRM, before)
 
 
-def test_block_can_be_reentered_while_handlers_are_being_restored() -> None:
+def test_deferred_signals_can_be_reentered_while_restoring_handlers() -> None:
     class Collecting(DeferredSignals):
         def _restore(self) -> None:
             with self:

@@ -16,14 +16,14 @@ def test_install_hint_in_script_suggests_pip():
     assert hints.install("lz4") == "run pip install lz4"
 
 
-def test_hints_on_node_started_by_up_suggest_up_flags_instead_of_pip(monkeypatch):
+def test_hints_suggest_up_command_if_it_started_the_node(monkeypatch):
     monkeypatch.setenv(OWNER_VARIABLE, "/srv/node")
     assert "list lz4 in a file for `map-reduce up --requirements FILE`" in hints.install("lz4")
     assert "pip" not in hints.install("lz4")
     assert hints.set_variable("HF_TOKEN") == "run `map-reduce up --env HF_TOKEN`"
 
 
-def test_only_secret_variables_need_listing_in_worker_variables(monkeypatch):
+def test_hint_mentions_mr_worker_variables_only_for_secrets(monkeypatch):
     monkeypatch.setenv(hints.ORIGIN_VARIABLE, "manual")
     assert hints.set_variable("MODE") == "set MODE for every node"
     assert "MR_WORKER_VARIABLES" in hints.set_variable("HF_TOKEN")

@@ -96,7 +96,7 @@ def test_monkeypatched_stdlib_function_is_not_trusted(monkeypatch):
     assert not is_harmless(HARMLESS["module"])
 
 
-def test_mutable_globals_are_untrusted_if_other_code_can_change_them():
+def test_function_is_not_harmless_if_other_code_can_rebind_its_globals():
     others = ColumnUsageAnalysis([rebinds])
     assert is_harmless(HARMLESS["cell"], others)
     assert not is_harmless(HARMLESS["helper"], others)

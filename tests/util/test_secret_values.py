@@ -95,7 +95,7 @@ def test_redact_removes_full_and_truncated_secrets() -> None:
     ]
 
 
-def test_public_file_name_does_not_depend_on_secret_variables() -> None:
+def test_public_name_does_not_redact_secret_in_url_path() -> None:
     assert public_name(f"https://host/{KEY}/a") == f"https://host/{KEY}/a"
 
 
@@ -108,7 +108,7 @@ def test_words_numbers_and_paths_are_not_treated_as_secrets(
 
 
 @pytest.mark.parametrize("value", [NAME, "map-reduce"])
-def test_concealed_data_survives_masking_of_common_value(
+def test_concealed_secret_can_be_revealed_after_another_secret_is_masked(
     value: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SECRET_NAME", value)

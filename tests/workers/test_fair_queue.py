@@ -85,7 +85,7 @@ def test_jobs_on_one_slot_get_equal_time_not_equal_task_counts():
     assert 0.8 < counts["quick"] * 0.1 / (counts["slow"] * 2) < 1.25
 
 
-def test_late_job_gets_no_credit_for_time_before_it_arrived():
+def test_late_job_shares_slot_equally_with_earlier_job():
     slots = Slots(1)
     slots.add("early", 1000)
     slots.run(100, {"early": 1})
@@ -169,7 +169,7 @@ def test_requeued_task_runs_next_in_its_job():
     assert queue.take() is queue.take_ahead(job("a")) is None
 
 
-def test_job_keeps_its_usage_while_it_has_a_prefetched_task():
+def test_slot_usage_is_not_reset_while_job_has_prefetched_task():
     slots = Slots(1)
     slots.add("a", 2)
     queue = slots.queue
@@ -193,7 +193,7 @@ def test_job_state_is_removed_when_last_prefetched_task_is_discarded():
     assert slots.queue._shares == {}
 
 
-def test_slot_stays_with_its_job_for_a_time_slice():
+def test_slot_switches_jobs_about_once_per_time_slice():
     """Each change of the job takes another process."""
     slots = Slots(1)
     for job in "abcd":

@@ -119,13 +119,13 @@ def test_small_job_runs_in_extra_slot_without_preemption():
     assert not node.preemptions
 
 
-def test_new_job_starts_despite_short_high_priority_tasks():
+def test_stream_of_high_priority_tasks_does_not_starve_new_job():
     node = busy_node(slots=1, task_s=0.25, priority=1000)
     node.add("new", tasks=1)
     assert node.run(1) == {"new": 1}
 
 
-def test_returning_preempted_job_is_not_penalized_for_earlier_solo_usage():
+def test_job_is_not_penalized_for_time_when_it_ran_alone():
     node = busy_node(slots=1, has_memory=False, tasks=1)
     node.run(100)
     node.add("new", tasks=1)
@@ -142,7 +142,7 @@ def test_returning_preempted_job_is_not_penalized_for_earlier_solo_usage():
     assert node.slot_s["long"]
 
 
-def test_low_usage_of_third_job_gives_new_job_no_extra_credit():
+def test_new_job_gets_equal_share_even_if_another_job_uses_few_slots():
     node = busy_node(slots=2, has_memory=False)
     node.add("one task", tasks=1, priority=100)
     node.run(200)
@@ -171,7 +171,7 @@ def test_a_stream_of_small_jobs_does_not_starve_a_long_one(priority, share_min, 
     assert len(node.slot_s) > 5
 
 
-def test_new_lower_priority_job_gets_gpu_for_part_of_a_time_slice():
+def test_low_priority_job_gets_shorter_gpu_time_slice():
     node = busy_node(gpus=1, priority=2, gpus_per_worker=1)
     node.add("new", gpus_per_worker=1)
     node.run(GPU_TURN_S)
@@ -189,7 +189,7 @@ def test_job_keeps_gpu_between_stages_and_releases_it_when_finished():
     assert node.run(0.5) == {"long": 1}
 
 
-def test_cpu_job_does_not_end_time_slice_of_gpu_job():
+def test_gpu_job_keeps_its_time_slice_when_cpu_job_runs():
     node = busy_node(slots=1, gpus=1, has_memory=False, gpus_per_worker=1)
     node.add("new", gpus_per_worker=1)
     node.run(20)
@@ -236,7 +236,7 @@ def test_job_gets_no_more_slots_than_it_can_use():
     assert node.run(2) == {"long": 2, "one task": 1, "one worker": 1}
 
 
-def test_new_job_uses_extra_slots_while_running_tasks_are_indivisible():
+def test_new_job_uses_extra_slots_if_running_tasks_cannot_be_divided():
     node = busy_node(task_s=60, is_divisible=False)
     node.add("new", 0.25)
     assert node.run(30) == {"long": 4, "new": 2}
@@ -244,7 +244,7 @@ def test_new_job_uses_extra_slots_while_running_tasks_are_indivisible():
     assert not node.preemptions
 
 
-def test_extra_slots_are_limited_and_last_is_reserved_for_job_without_slot():
+def test_last_extra_slot_is_reserved_for_job_that_has_no_slot():
     node = busy_node(is_divisible=False)
     node.add("urgent", priority=100, is_divisible=False)
     assert node.run(2) == {"long": 4, "urgent": 4}

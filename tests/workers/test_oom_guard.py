@@ -250,7 +250,7 @@ with open(path) as file:
 """
 
 
-def test_worker_oom_score_is_maximal_under_high_node_score_as_in_kubernetes() -> None:
+def test_worker_oom_score_is_1000_under_kubernetes() -> None:
     output_text = subprocess.run(
         [sys.executable, "-c", SCORES], capture_output=True, text=True
     ).stdout

@@ -49,7 +49,7 @@ def make_preloadable(monkeypatch: pytest.MonkeyPatch, *names: str) -> None:
         monkeypatch.setattr(module, "PRELOADABLE_MODULES", module.PRELOADABLE_MODULES | {*names})
 
 
-def test_packages_are_preloaded_by_fork_server_from_third_job_on(scratch: Path) -> None:
+def test_fork_server_preloads_packages_only_after_two_jobs(scratch: Path) -> None:
     drawn: list[Any] = []
     was_ahead: list[bool] = []
 
@@ -105,7 +105,7 @@ def test_preloaded_packages_do_not_count_against_memory_limit(
         assert "MemoryError" in str(outcome_of_filling(300))
 
 
-def test_on_a_cluster_only_jobs_with_the_same_imports_share_packages(
+def test_cluster_jobs_share_preloaded_packages_only_if_imports_match(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "reader.py").write_text("import os, numpy\nMARK = os.environ.get('MARK')\n")
@@ -148,7 +148,7 @@ def test_on_a_cluster_only_jobs_with_the_same_imports_share_packages(
         assert not is_ahead(b"two", "2")
 
 
-def test_slow_packages_are_imported_once_for_all_workers_of_a_first_job(
+def test_first_job_imports_slow_packages_once_for_all_workers(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "lively.py").write_text(
@@ -183,7 +183,7 @@ def test_package_of_loop_items_is_preloaded() -> None:
     assert subprocess.check_output([sys.executable, "-c", script]).split() == [b"True", b"True"]
 
 
-def test_packages_of_earlier_jobs_stay_imported_if_later_jobs_need_more(
+def test_preloading_new_packages_keeps_previously_preloaded_packages(
     scratch: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Recorded:
@@ -211,7 +211,7 @@ def test_packages_of_earlier_jobs_stay_imported_if_later_jobs_need_more(
     assert [*fork_server.modules] == ["numpy", "pytest"]
 
 
-def test_job_whose_modules_shadow_installed_modules_causes_no_preloading(
+def test_preloading_is_skipped_if_user_module_shadows_installed_module(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(process_state.PROCESS, "files", {"mine": "/home/a/mine.py"})

@@ -296,7 +296,7 @@ def test_worker_death_is_detected_while_its_forked_child_is_alive(
         os.kill(forked, signal.SIGKILL)
 
 
-def test_task_stopped_after_finishing_but_before_reporting_is_discarded(
+def test_finished_task_is_discarded_if_stopped_before_it_is_reported(
     pool: ProcessWorkerPool, scratch: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plain, ended = pool._finished, threading.Event()
@@ -385,7 +385,7 @@ def test_idle_workers_exit_when_memory_is_low(
         assert process_of(pool) not in (waiting, *clean)
 
 
-def test_expecting_work_prestarts_few_forked_or_all_spawned_workers(scratch: Path) -> None:
+def test_pool_starts_workers_in_advance_when_work_is_expected(scratch: Path) -> None:
     with process_pool(scratch, slots=3) as pool:
         pool.expect()
         pids = spare_pids(pool)
@@ -396,7 +396,7 @@ def test_expecting_work_prestarts_few_forked_or_all_spawned_workers(scratch: Pat
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_slot_waits_for_starting_worker_and_starts_its_own_on_failure(
+def test_slot_starts_new_worker_only_if_pending_worker_fails_to_start(
     scratch: Path, monkeypatch: pytest.MonkeyPatch, fails: bool
 ) -> None:
     is_starting, is_wanted, starters = threading.Event(), threading.Event(), []
@@ -565,7 +565,7 @@ def test_no_spare_worker_is_started_while_all_slots_are_busy(scratch: Path) -> N
         assert not at_work & {*spare_pids(pool)}
 
 
-def test_spare_worker_start_is_delayed_after_slot_of_full_pool_frees_up(
+def test_spare_worker_is_not_started_immediately_when_a_slot_becomes_free(
     scratch: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gates = [Gate(scratch.parent / f"gate-{number}") for number in range(2)]

@@ -138,7 +138,7 @@ def test_crash_in_prefetched_attempt_is_blamed_on_that_attempt(
     assert pid not in [pid_of(ended.outcome()) for ended in behind]
 
 
-def test_worker_unfit_for_reuse_does_not_start_prefetched_attempt(
+def test_prefetched_attempt_moves_to_new_worker_if_old_one_is_unusable(
     pool: ProcessWorkerPool, gate: Gate, way_on: Gate
 ) -> None:
     pid, present, ends = line_up(pool, gate, way_on, lambda: os.close(1))
@@ -252,7 +252,7 @@ def test_timeout_of_current_attempt_does_not_fail_prefetched_attempt(
     assert len({pid_of(ended.outcome()) for ended in ends}) == 1
 
 
-def test_attempt_prefetched_behind_slow_attempt_moves_to_another_worker(
+def test_prefetched_attempt_moves_to_another_worker_if_current_one_is_slow(
     scratch: Path, gate: Gate, way_on: Gate, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pool_slot, "SLOW_ATTEMPT_S", 0.02)

@@ -128,7 +128,7 @@ def test_stopping_job_kills_its_workers_and_their_children(
     wait_until_gone(pid, child)
 
 
-def test_function_check_of_other_job_does_not_replace_worker_of_job(
+def test_checking_functions_for_another_job_keeps_existing_worker(
     pool: ProcessWorkerPool,
 ) -> None:
     def loaded(index: int, item: Any) -> Any:

@@ -119,7 +119,7 @@ def test_output_ownership_is_transferred_to_node(tmp_path: Path, nobody: WorkerU
 
 
 @pytest.mark.parametrize("trick", ["link", "pipe", "folder", "long"])
-def test_trace_that_is_a_link_special_file_or_oversized_is_ignored(
+def test_trace_file_is_ignored_unless_it_is_a_small_regular_file(
     tmp_path: Path, trick: str
 ) -> None:
     note = tmp_path / "note"

@@ -371,7 +371,7 @@ print([[*batch.values] for batch in batches_of(split, None, keep_bad=True)])
     ("pandas", "expected"),
     [("with", "[[{'x': Period('2024-03', 'M')}]]"), ("without", "unreadable value of column 'x'")],
 )
-def test_period_columns_in_fresh_process_are_readable_only_with_pandas(
+def test_reading_period_columns_requires_pandas(
     tmp_path: Path, pandas: str, expected: str
 ) -> None:
     pd.DataFrame({"x": [MONTH]}).to_parquet(tmp_path / "rows")

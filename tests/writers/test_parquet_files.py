@@ -66,7 +66,7 @@ def test_error_suggests_json_only_if_json_can_represent_the_row(value, advice):
 
 
 @pytest.mark.parametrize("code", "?bBhHiIlLqQefd")
-def test_numpy_scalars_and_vectors_skip_trial_conversion(code, monkeypatch):
+def test_numpy_values_are_accepted_without_a_trial_arrow_conversion(code, monkeypatch):
     vector = np.array([0, 1, -1]).astype(code)
     row = {"vector": vector[::2], "empty": vector[:0], "number": vector[-1]}
     assert items_to_table([row])["vector"].to_pylist() == [vector[::2].tolist()]
@@ -95,7 +95,7 @@ def test_unsupported_vector_dtype_fails_during_row_conversion(code):
 
 
 @pytest.mark.long
-def test_aligning_files_does_not_import_pandas(tmp_path):
+def test_aligning_parquet_schemas_does_not_import_pandas(tmp_path):
     parquet.write_table(pa.table({"a": [1]}), tmp_path / "a.parquet")
     program = (
         "import pathlib, sys; from map_reduce.writers.parquet import align_schemas;"

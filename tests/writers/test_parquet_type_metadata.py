@@ -125,7 +125,7 @@ def test_invalid_or_missing_type_metadata_does_not_change_values():
         assert repr(read_values("edited.parquet")) == repr([value])
 
 
-def test_all_null_frame_does_not_widen_decimal_scale_of_other_frames():
+def test_frame_with_only_nulls_does_not_affect_decimal_scale():
     types = TableTypes("frame", Schema((Column("x", "Decimal"),)))
     frames = [items_to_table([{"x": value}], None, types) for value in (None, Decimal("1.5"))]
     assert frames[0].schema.types == [pa.decimal128(18, 9)]
@@ -154,7 +154,7 @@ def test_stale_type_metadata_does_not_round_floats(value, is_restored, in_list):
         (12_000, pa.decimal128(6, 2), False),
     ],
 )
-def test_int_and_decimal_columns_get_saved_type_if_values_fit(value, saved, fits):
+def test_numeric_column_is_cast_to_saved_type_if_values_fit(value, saved, fits):
     from map_reduce.writers.column_types import with_saved_type
 
     array = pa.array([value, None])

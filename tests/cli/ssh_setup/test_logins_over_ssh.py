@@ -196,7 +196,7 @@ def test_dead_jump_host_control_master_is_reported_with_exit_command(laptop):
         assert ON_THE_CLUSTER in laptop.run_python("job.py")
 
 
-def test_slow_proxy_honors_users_connect_timeout(laptop, tmp_path):
+def test_connect_timeout_in_ssh_config_applies_to_proxy(laptop, tmp_path):
     proxy = f"Host plain\n ProxyCommand sh -c 'sleep 11; exec ssh -F {SSH_CONFIG} -W %h:%p gate'"
     laptop.go_through("plain")
     laptop.configure(f"{proxy}\n ConnectTimeout 60")

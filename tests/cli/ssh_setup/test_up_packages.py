@@ -59,7 +59,7 @@ def fetched(built):
 
 
 @pytest.mark.slow
-def test_pinning_one_package_keeps_local_versions_of_other_packages(build, tmp_path):
+def test_pinning_one_package_does_not_upgrade_others(build, tmp_path):
     for name in ("left", "right"):
         write_wheel(tmp_path, name, 1)
         write_wheel(tmp_path, name, 2)
@@ -168,7 +168,7 @@ def laptop(tmp_path, monkeypatch):
     return laptop
 
 
-def test_package_scope_selects_nothing_installed_extras_or_all_packages(laptop):
+def test_package_scope_selects_which_packages_are_sent(laptop):
     laptop.install("openpyxl", "xml", "unused; extra == 'more'", "old; python_version < '3'")
     laptop.install("xml", "openpyxl")
     laptop.install("unused")
@@ -220,7 +220,7 @@ def test_unsendable_packages_are_reported_and_others_are_sent(laptop, tmp_path, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scope", ["add_extras", "add_all"])
-def test_host_only_dependency_is_fetched_or_reported(laptop, tmp_path, scope):
+def test_dependency_needed_only_on_hosts_is_fetched_or_reported(laptop, tmp_path, scope):
     def choose():
         choice = package_choice.PackageChoice(OTHER, laptop.base, {}, laptop.folder)
         getattr(choice, scope)()
@@ -234,7 +234,7 @@ def test_host_only_dependency_is_fetched_or_reported(laptop, tmp_path, scope):
     assert choose().chosen.keys() == {"lz4", "driver", "tool"}
 
 
-def test_release_name_depends_on_content_without_building_wheels(laptop, monkeypatch):
+def test_release_name_is_computed_from_package_contents(laptop, monkeypatch):
     monkeypatch.delattr(release, "_write_wheel")
     names = []
     for code in ("one", "one", "two"):

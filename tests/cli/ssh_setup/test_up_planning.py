@@ -117,7 +117,7 @@ def test_host_plan_contains_only_needed_steps(facts, steps):
     assert [step for step, is_needed in plan._asdict().items() if is_needed] == steps
 
 
-def test_closed_ports_are_attributed_to_fewest_hosts_preferring_new_hosts():
+def test_closed_ports_are_blamed_on_as_few_hosts_as_possible():
     closed = [ClosedPort("c", "a", 9000, "timed out"), ClosedPort("c", "b", 9000, "timed out")]
     assert [*planning.blame_closed_ports(closed, ())] == ["c"]
     assert [*planning.blame_closed_ports(closed, {"c"})] == ["a", "b"]
@@ -128,7 +128,7 @@ def test_lost_host_is_dropped_only_when_new_host_replaces_it():
     assert planning.choose_replaced(["a"], [], added=0) == []
 
 
-def test_flags_update_saved_deployment_unless_change_requires_down():
+def test_flags_update_running_deployment_unless_restart_is_needed():
     known = Deployment(is_up=True, environment={"A": "1", "B": "2"})
     assert planning.apply_flags(known, {}, ["A=", "C=x=y"]).environment == {"B": "2", "C": "x=y"}
     for changes in ({"port": 9100}, {"python_version": "3.9"}):

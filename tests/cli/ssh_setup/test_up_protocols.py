@@ -35,7 +35,7 @@ def remember(tmp_path, monkeypatch):
     ],
 )
 @pytest.mark.parametrize("arguments", [["up"], ["down", "a"]])
-def test_partial_change_of_cluster_with_other_protocol_is_rejected(
+def test_partial_cluster_update_is_rejected_if_protocol_differs(
     remember, capsys, arguments, fields, version, command
 ):
     with socket.create_server(("127.0.0.1", 0)) as node:

@@ -37,7 +37,7 @@ def test_invalid_variable_is_rejected_without_printing_its_value(monkeypatch, fl
     assert "made-up" not in str(caught.value)
 
 
-def test_secret_looking_names_are_added_to_worker_variables():
+def test_variables_with_secret_like_names_are_exposed_to_workers():
     assert expose_to_workers({"REGION": "north"}) == {"REGION": "north"}
     given = {"API_KEY": "1", "REGION": "north", "MR_WORKER_VARIABLES": "A_TOKEN,NETRC"}
     assert expose_to_workers(given) == {**given, "MR_WORKER_VARIABLES": "A_TOKEN,NETRC API_KEY"}

@@ -57,7 +57,7 @@ def test_different_function_or_version_does_not_warn(warnings_of):
         assert warnings_of(function, retry=1, version=version) == []
 
 
-def test_changed_argument_warns_only_if_it_changes_between_script_runs(warnings_of, monkeypatch):
+def test_changed_argument_warns_only_in_new_process(warnings_of, monkeypatch):
     for scale in 1, 2:
         assert warnings_of(partial(simulate, scale=scale), retry=1) == []
     monkeypatch.setattr(call_keys, "_KEYS_RUN_IN_PROCESS", set())

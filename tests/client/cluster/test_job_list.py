@@ -37,14 +37,14 @@ def test_watchers_report_missing_nodes_if_job_has_no_master():
     ]
 
 
-def test_watcher_that_knows_the_final_phase_wins_over_other_watchers():
+def test_job_list_prefers_watcher_that_knows_final_phase():
     informed = msgspec.structs.replace(line("watched"), final_phase="done")
     lines = [("a:1", line("watched")), ("b:1", informed)]
     for order in (lines, lines[::-1]):
         assert merge_job_lines(order) == [JobInfo("job", "words", "done", "", 1)]
 
 
-def test_retained_job_older_than_listed_history_is_shown_as_done(monkeypatch):
+def test_old_job_is_still_listed_if_its_results_are_kept(monkeypatch):
     history = [
         JobInfo(f"{n}", "", "done", "", 1, ended_at_s=1e9 - n, kept=False) for n in range(99)
     ]

@@ -85,7 +85,7 @@ def test_wait_prints_repeated_reason_only_once(monkeypatch, capsys) -> None:
     assert capsys.readouterr().err.count(" s: no cluster is known\n") == 1
 
 
-def test_each_category_has_an_exit_status_and_the_lowest_wins() -> None:
+def test_lowest_exit_status_is_used_if_there_are_several_problems() -> None:
     sick = {
         A: node(A, ("certificates", "end"), ("nodes", "2 of 3"), ("a word of a later version", "")),
         B: node(B, ("disk", "full"), ("copies", "few"), ("nodes", "2 of 3"), ("records", "none")),
@@ -112,7 +112,7 @@ def test_expected_node_count_argument_overrides_count_reported_by_nodes() -> Non
     ]
 
 
-def test_missing_replicas_are_a_problem_only_if_completeness_is_required() -> None:
+def test_missing_replicas_are_reported_only_in_complete_check() -> None:
     health = BlocksHealth((ArcHealth(A, 10, 10, 4, True),), ())
     report = replace(WELL, health=health, records=RecordsHealth(3, ("a",), (), ()))
     assert list_findings(report) == []
@@ -142,7 +142,7 @@ def lacking(*blocks: str, **changes: Any) -> RingReport:
     ],
     ids=["busy", "lost copy", "unsettled ring", "outage"],
 )
-def test_health_wait_stops_when_only_new_blocks_are_under_replicated(
+def test_waiting_for_healthy_ring_ignores_newly_written_blocks(
     command, reports, monkeypatch
 ) -> None:
     ask = mock.Mock(side_effect=reports)
@@ -179,7 +179,7 @@ def watching(phase: str, *lost: Member) -> dict[Member, NodeStatus]:
         ("done", [], [JOB], [JOB], False),  # its master has the result
     ],
 )
-def test_jobs_that_wait_for_lost_records_are_a_problem(
+def test_health_check_reports_jobs_waiting_for_lost_records(
     phase: str, lost: list[Member], blocked: list[str], kept: list[str], waits: bool
 ) -> None:
     records = RecordsHealth(len(kept), (), tuple(blocked), (), frozenset(kept))

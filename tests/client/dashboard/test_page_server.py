@@ -321,7 +321,7 @@ def test_close_waits_until_open_pages_receive_final_response() -> None:
     assert not closing.is_alive()
 
 
-def test_drain_is_not_finished_by_response_created_before_it() -> None:
+def test_drain_waits_until_final_response_is_sent() -> None:
     jobs = FakeJobs()
     answers = ResponseCache(jobs)
     early = answers.get("jobs")

@@ -144,7 +144,7 @@ def test_map_yields_results_in_order_until_worker_crashes(pool):
 
 
 @pytest.mark.parametrize(("waits_for_all", "sizes"), [(True, [3, 3]), (False, [3, 1, 1, 1])])
-def test_last_queued_calls_share_a_batch_only_if_awaited_together(pool, waits_for_all, sizes):
+def test_queued_calls_are_batched_if_caller_waits_for_all_results(pool, waits_for_all, sizes):
     eventually(pool.submit("keeps the sender waiting").running)
     maps = MapRecipient(), MapRecipient()
     for results in maps:
@@ -165,7 +165,7 @@ def test_cancelled_call_is_not_sent_and_does_not_shift_other_results(pool):
     assert [item for batch in pool.batches for item in batch] == others
 
 
-def test_aborted_run_fails_only_pending_calls_and_next_call_starts_new_run(pool):
+def test_executor_starts_new_run_after_run_is_aborted(pool):
     pool.open()
     answered = pool.submit(1)
     assert get_outcome(answered) == 1
@@ -173,7 +173,7 @@ def test_aborted_run_fails_only_pending_calls_and_next_call_starts_new_run(pool)
     assert get_outcome(pool.submit(2)) == 2
 
 
-def test_calls_submitted_after_idle_run_exits_start_new_run(pool):
+def test_submitting_to_idle_executor_starts_new_run(pool):
     pool.open()
     pool.submit("is the last before a restart").result(WAIT_S)
     assert [*map(get_outcome, [*map(pool.submit, range(9))])] == [*range(9)]

@@ -150,7 +150,7 @@ def test_arguments_and_closures_are_snapshotted_when_call_is_pickled(packer, run
     assert run(packed) == [1, 2, 3]
 
 
-def test_the_arrays_of_a_function_and_of_its_arguments_are_not_mixed_up(packer, run, array):
+def test_arrays_in_function_and_arguments_are_kept_separate(packer, run, array):
     bound = partial(lambda first, second: (int(first[0]), int(np.max(second))), array + 1)
     function = packer.pack_function(bound)
     assert run(packer.pack_arguments(function, (array + 2,))) == (1, 2)
@@ -170,7 +170,7 @@ def test_object_shared_by_function_and_argument_keeps_its_identity(packer, run):
     assert results == [True, False]
 
 
-def test_the_code_is_pickled_again_only_if_a_global_was_assigned(packer):
+def test_function_is_pickled_again_only_after_global_changes(packer):
     script = {"__name__": "__main__", "rate": 1}
     exec("def scale(n): return n * rate", script)
     codes = []

@@ -45,7 +45,7 @@ def record_data_sent(monkeypatch):
     return sizes
 
 
-def test_different_functions_run_in_one_job_and_closures_share_workers(server):
+def test_executor_runs_different_functions_in_one_job(server):
     known = {job.id for job in server.history()}
     with server.executor() as pool:
         closures = [pool.submit(lambda n=n: (n, os.getpid())) for n in range(40)]
@@ -78,7 +78,7 @@ def test_timeout_fails_only_the_slow_call(server):
     assert quick.result() == 1
 
 
-def test_job_cancel_fails_running_calls_and_executor_stays_usable(server, gate, tmp_path):
+def test_executor_is_still_usable_after_its_job_is_cancelled(server, gate, tmp_path):
     def cancel():
         (job,) = eventually(lambda: [job for job in server.jobs() if job.phase == "map"])
         server.attach(job.id).cancel()
@@ -200,7 +200,7 @@ def test_cancel_futures_after_caught_ctrl_c_cancels_running_call(server, press_c
 
 
 @pytest.mark.parametrize("way", ["goes on", "submits again", "ignores it in workers"])
-def test_running_call_survives_ctrl_c_if_script_continues_or_ignores_it(
+def test_running_call_continues_if_ctrl_c_is_caught_or_ignored(
     server, press_ctrl_c, gate, way
 ):
     ignoring = {"initializer": signal.signal, "initargs": (signal.SIGINT, signal.SIG_IGN)}

@@ -45,7 +45,7 @@ def test_script_class_definition_is_not_sent_back_with_results(pool):
     assert [*map(type, pool.map(wrap, range(3)))] == [kind] * 3
 
 
-def test_results_can_be_read_after_the_script_has_dropped_their_class(server):
+def test_results_are_readable_after_script_stops_referencing_their_class(server):
     with server.executor() as executor:
         results = executor.map(namedtuple("Box", "number"), range(3))
     del executor

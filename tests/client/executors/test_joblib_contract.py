@@ -38,7 +38,7 @@ def test_n_jobs_zero_raises_value_error(backend):
         Parallel(n_jobs=0)([delayed(int)("1")])
 
 
-def test_error_aborts_other_calls_and_parallel_stays_usable(backend):
+def test_parallel_object_is_reusable_after_error(backend):
     with Parallel() as parallel:
         with pytest.raises(ValueError, match="invalid literal"):
             parallel([delayed(signal.pause)(), delayed(int)("x")])

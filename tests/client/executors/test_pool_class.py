@@ -173,7 +173,7 @@ def test_more_processes_than_slots_cause_a_warning(server):
 
 
 @pytest.mark.long
-def test_calls_that_wait_for_each_other_run_concurrently_after_fast_calls(tmp_path):
+def test_interdependent_calls_run_concurrently_even_after_many_fast_calls(tmp_path):
     def meet(name):
         if name:
             (tmp_path / name).touch()
@@ -264,7 +264,7 @@ def test_later_import_in_worker_does_not_undo_or_repeat_module_setup(run):
 
 
 @pytest.mark.long
-def test_all_functions_share_workers_and_globals_from_pool_creation(run):
+def test_pool_functions_see_globals_captured_at_pool_creation(run):
     script = """
         import decimal, functools, sys
         import first, second

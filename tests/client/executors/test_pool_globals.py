@@ -77,7 +77,7 @@ def test_secret_in_large_global_is_reported_to_workers(server, script, monkeypat
         ("data = [text]; other = [text[1:] + 'x']", "data == other and data is not other"),
     ],
 )
-def test_large_global_keeps_its_aliases(server, script, setup, expression):
+def test_references_to_large_global_keep_their_identity(server, script, setup, expression):
     script.text = TEXT
     exec(setup, vars(script))
     define(script, check=expression)
@@ -86,7 +86,7 @@ def test_large_global_keeps_its_aliases(server, script, setup, expression):
 
 
 @pytest.mark.long
-def test_large_global_keeps_aliases_in_a_module(server, script, tmp_path, monkeypatch):
+def test_object_shared_by_large_global_and_module_keeps_its_identity(server, script, tmp_path, monkeypatch):
     (tmp_path / "pool_rows.py").write_text("row = []")
     monkeypatch.syspath_prepend(tmp_path)
     exec("import pool_rows", vars(script))

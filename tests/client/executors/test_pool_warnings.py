@@ -58,7 +58,7 @@ def test_unsendable_calls_warn_once(server, recorded, method):
     ("initializer", "argument", "reason"),
     [(None, Unloadable(), "cannot be unpickled"), (partial(int, "x"), 1, "initializer failed")],
 )
-def test_calls_that_a_worker_cannot_start_warn_once(
+def test_pool_warns_once_if_worker_cannot_start_calls(
     server, recorded, initializer, argument, reason
 ):
     with server.pool(1, initializer) as pool:
@@ -117,7 +117,7 @@ def test_writable_views_of_shared_memory_are_detected(shared_array):
         memory.unlink()
 
 
-def test_private_views_read_only_views_and_memmaps_are_not_flagged_as_shared(
+def test_safe_array_views_are_not_flagged_as_shared_memory(
     shared_array, tmp_path
 ):
     shared_array.flags.writeable = False

@@ -89,7 +89,7 @@ class Hosts:
         ("SS", "", ""),
     ],
 )
-def test_file_is_read_by_node_majority_unless_cache_keys_would_change(
+def test_nodes_read_file_directly_if_most_have_it_and_caching_allows(
     path, hosts, readers, with_cache
 ):
     assert Hosts(hosts).readers_of(path) == readers
@@ -109,7 +109,7 @@ def test_mounted_file_gets_same_splits_as_uploaded_file(path, monkeypatch):
     assert cut("MMM") == cut("LLL")
 
 
-def test_compressed_mounted_file_is_uploaded_if_splits_can_affect_results(path):
+def test_compressed_file_is_uploaded_if_results_can_depend_on_splits(path):
     path.write_bytes(gzip.compress(path.read_bytes()))
     assert not Hosts("MMM").readers_of(path)
     assert Hosts("MMM").readers_of(path, hides_splits=True)
@@ -159,7 +159,7 @@ def on_two_nodes():
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_same_file", [True, False])
-def test_unchecked_node_reads_file_only_if_fingerprint_matches(
+def test_node_reads_its_own_copy_of_file_only_if_fingerprint_matches(
     on_two_nodes, path, monkeypatch, is_same_file
 ):
     find = InputSplitter._find_readers
@@ -177,7 +177,7 @@ def test_unchecked_node_reads_file_only_if_fingerprint_matches(
 
 
 @pytest.mark.long
-def test_mounted_file_is_uploaded_only_if_script_could_delete_it_during_job(
+def test_shared_file_is_uploaded_only_for_background_jobs(
     on_two_nodes, path, monkeypatch
 ):
     sent = []

@@ -158,7 +158,7 @@ def test_split_count_grows_with_file_size_and_slots(tmp_path):
 @pytest.mark.parametrize(
     ("slots", "shares"), [(2, [4, 4, 4, 4, 4, 4, 2, 2, 1, 1]), (3, [4] * 9 + [2, 2, 2, 1, 1, 1])]
 )
-def test_the_last_splits_of_each_slot_are_shorter(tmp_path, monkeypatch, slots, shares, numbered):
+def test_splits_get_shorter_near_end_of_file(tmp_path, monkeypatch, slots, shares, numbered):
     monkeypatch.setattr(text_splits, "SPLIT_BYTES_MIN", 10)
     files = describe_input(write(tmp_path, "a", b"word\n" * 100 * sum(shares)))
     splits = plan_file_splits(files, slots, numbered=numbered).splits
@@ -200,7 +200,7 @@ LETTERS = st.text(alphabet=st.sampled_from("aб\n\r\u0a0a\u0d0aé€"), max_size
 
 @settings(max_examples=30)
 @given(content=LETTERS.filter(lambda text: "\r" not in text or "\n" in text))
-def test_utf7_text_becomes_one_split_and_utf8_blocks(content):
+def test_utf7_file_is_one_split_and_is_transcoded_to_utf8(content):
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
         shrink(patch, 5, 3)
         path = write(Path(folder), "a", content.encode("utf-7"))

@@ -55,7 +55,7 @@ def test_file_inputs_resolve_to_expected_file_names(folder, data, expected):
     assert names(data) == expected
 
 
-def test_existing_file_with_glob_characters_is_read_literally(folder):
+def test_file_name_with_glob_characters_is_matched_literally(folder):
     (folder / "[ab].txt").write_text("x")
     assert names("[ab].txt") == ["[ab].txt"]
 

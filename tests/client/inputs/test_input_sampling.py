@@ -142,7 +142,7 @@ def test_several_inputs_are_combined_into_one_sample(tmp_path):
     assert text.text in both.text
 
 
-def test_sort_sample_converts_text_to_records_with_file_and_line_number(tmp_path):
+def test_sample_for_sorting_includes_file_names_and_line_numbers(tmp_path):
     path = tmp_path / "a.txt"
     path.write_text("".join(f"line {n}\n" for n in range(10)))
     sample = sample_inputs([in_ring(5), *describe_inputs(path)], 1.0, SLOTS, PER_CHUNK)

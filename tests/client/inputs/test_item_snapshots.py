@@ -194,7 +194,7 @@ def test_undetected_change_of_large_shared_object_warns(monkeypatch):
 
 @pytest.mark.long
 @pytest.mark.parametrize("address", ["embedded", "inline"])
-def test_every_api_sees_item_state_as_of_its_yield(address):
+def test_every_api_snapshots_items_when_they_are_yielded(address):
     def level(item, *_):
         return item[1]["level"]
 

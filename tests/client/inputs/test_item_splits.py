@@ -72,7 +72,7 @@ def test_a_few_small_items_are_one_chunk():
     assert counts(range(8), per_chunk=1) == [8]
 
 
-def test_sized_input_gets_few_chunks_per_slot_and_shorter_final_chunks():
+def test_chunk_sizes_depend_on_input_length_and_slot_count():
     assert counts(range(900)) == [120] * 6 + [60, 60, 30, 30]
     assert len(counts(range(16_000), slots=64)) == 5 * 64
     assert counts(range(800), slots=1) == [200] * 4
@@ -87,7 +87,7 @@ def test_unsized_input_gets_growing_chunks():
     assert counts(iter(range(1000))) == [128, 256, 512, 104]
 
 
-def test_chunks_of_large_items_stay_near_target_size_and_below_maximum(monkeypatch):
+def test_chunks_of_large_items_respect_byte_limits(monkeypatch):
     monkeypatch.setattr(chunking, "CHUNK_BYTES_TARGET", 1_000)
     monkeypatch.setattr(chunking, "CHUNK_BYTES_MAX", 10_000)
     data = [f"{n:0100}" for n in range(5_000)]
@@ -153,7 +153,7 @@ def iter_forever():
         (6_000, 30, 120),
     ],
 )
-def test_many_slots_get_several_chunks_each_only_if_input_is_large_enough(length, slots, chunks):
+def test_number_of_chunks_depends_on_input_length_and_slot_count(length, slots, chunks):
     sizes = chunk_sizes(length, slots, items_per_chunk=16)
     assert len(sizes) == chunks
     assert sum(sizes[:-1]) < length <= sum(sizes)

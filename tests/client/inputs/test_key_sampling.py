@@ -103,7 +103,7 @@ def test_sample_of_long_lines_stays_near_byte_limit(tmp_path, monkeypatch):
     assert key_ranges.BYTES_MAX / 2 < sum(len(line) for _, line in pairs) < 2 * key_ranges.BYTES_MAX
 
 
-def test_large_whole_files_are_sampled_at_minimum_number_of_positions(tmp_path, monkeypatch):
+def test_minimum_number_of_whole_files_is_sampled_even_if_they_are_large(tmp_path, monkeypatch):
     monkeypatch.setattr(key_ranges, "PARTITION_INPUT_BYTES", 100_000)
     for number in range(2 * key_ranges.POSITIONS_MIN):
         (tmp_path / f"{number}.txt").write_text(f"{number:200000}")

@@ -64,7 +64,7 @@ def has_input(messages):
     return is_piece and first.ref.name != names.specification(names.job_of(first.ref.name))
 
 
-def test_list_upload_overlaps_function_check_and_fetch_takes_one_round_trip(server, watch):
+def test_list_upload_and_result_fetch_send_requests_concurrently(server, watch):
     gate = threading.Barrier(NODES + 1, timeout=PATIENCE_S)
     stores, fetches = [], []
 
@@ -126,7 +126,7 @@ def test_slot_count_query_is_retried_after_outage(server, watch, monkeypatch):
     assert not unasked
 
 
-def test_release_is_not_resent_if_its_response_is_read_late(server, watch, monkeypatch):
+def test_release_request_is_not_resent_if_reply_is_read_late(server, watch, monkeypatch):
     monkeypatch.setattr("map_reduce.session.cluster.LATE_READ_S", PATIENCE_S)
     assert server.read([1]).collect() == [1]
     ((posted, _),) = server._session._unread

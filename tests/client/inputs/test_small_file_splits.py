@@ -119,7 +119,7 @@ def test_small_files_get_several_splits_despite_one_large_file(tmp_path, monkeyp
     assert sorted(counts(splits[:-1])) == [4, 6, 6, 6, 6, 6, 6]
 
 
-def test_small_files_get_as_many_splits_as_one_file_of_same_total_size(tmp_path, monkeypatch):
+def test_split_count_for_small_files_depends_on_total_size(tmp_path, monkeypatch):
     monkeypatch.setattr(text_module, "SPLIT_BYTES_MIN", 100)
     monkeypatch.setattr(text_module, "SPLIT_BYTES_MAX", 400)
     small = write_all(tmp_path, [20, 50, 30] * 80)
@@ -197,7 +197,7 @@ def test_million_files_fit_job_specification_size_limit():
     assert 200 * len(msgspec.msgpack.encode(splits)) < SPEC_BYTES_MAX
 
 
-def test_files_for_batches_share_splits_in_multiples_of_the_batch_size():
+def test_files_per_split_is_multiple_of_batch_size():
     groups = group_small_files([10] * 650, [650] * 650, 10_000, 8, multiple=64)
     assert [index for group in groups for index in group] == [*range(650)]
     assert len(groups) >= 8

@@ -182,7 +182,7 @@ def test_splits_do_not_depend_on_other_files_or_slot_count(tmp_path):
     assert split([other, log], slots=50).splits[-len(alone.splits) :] == alone.splits
 
 
-def test_rotated_log_keeps_its_digests_under_new_path(tmp_path):
+def test_renaming_log_file_does_not_change_its_digests(tmp_path):
     log = write(tmp_path / "log", lines(3000))
     before = split(log).contents
     for old, new in zip(before, split(log.rename(tmp_path / "log.1")).contents, strict=True):
@@ -314,7 +314,7 @@ def test_file_modified_during_hashing_is_reported_as_changed(tmp_path, settled, 
     assert not checksums.is_unchanged(split(path).contents[0].stamps[0])
 
 
-def test_split_checksums_stay_valid_while_log_only_grows(tmp_path, settled, monkeypatch):
+def test_appending_to_file_does_not_invalidate_split_checksums(tmp_path, settled, monkeypatch):
     path = write(tmp_path / "log", lines(3000))
     all_stamps = [content.stamps[0] for content in split(path).contents]
     with monkeypatch.context() as patch:
@@ -365,7 +365,7 @@ def test_metadata_cache_evicts_oldest_entries(tmp_path, monkeypatch):
     assert (tmp_path / "cache/files/memo.sqlite").stat().st_size < 200_000
 
 
-def test_uploaded_blocks_keep_digests_when_file_or_pipe_input_grows(tmp_path, monkeypatch):
+def test_appending_to_input_does_not_change_digests_of_earlier_blocks(tmp_path, monkeypatch):
     monkeypatch.setattr(file_splits, "BLOCK_BYTES", 100_000)
     path = write(tmp_path / "log", lines(50_000))
     result = split(path, sees_files=False)
@@ -436,7 +436,7 @@ def test_equal_items_with_different_keys_have_different_digests():
     assert digests({0: 1}) != digests([(0, 1)])
 
 
-def test_chunks_have_whole_batches_and_bounded_bytes(monkeypatch):
+def test_chunk_sizes_respect_batch_size_and_byte_limit(monkeypatch):
     batches = split(ItemInput(range(20_005), False, None, multiple=10)).splits
     assert {each.count % 10 for each in batches[:-1]} == {0}
     assert sum(each.count for each in batches) == 20_005
@@ -477,7 +477,7 @@ def test_blocks_in_ring_have_digests_only_if_they_contain_plain_data(tmp_path):
     assert content([SimpleNamespace()]) is None
 
 
-def test_result_part_has_digest_only_if_all_its_pickles_are_plain_data():
+def test_result_part_has_digest_only_if_it_contains_plain_data():
     plain, other = pickle.dumps(([1], [2])), pickle.dumps(([1], [SimpleNamespace()]))
     parts = [PartItems(plain * 2, None, 2, index) for index in (None, 0)]
     *known, unknown = split(RingInput((*parts, PartItems(plain + other, None, 2)))).contents

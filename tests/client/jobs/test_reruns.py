@@ -15,7 +15,7 @@ def line(phase, work_key="work"):
 
 
 @pytest.mark.parametrize("phase", ["waiting", "map", "reduce", "watched"])
-def test_rerun_waits_for_equivalent_unclaimed_job(phase):
+def test_rerun_waits_for_identical_job_that_has_no_client(phase):
     assert choose_predecessors("work", TICKET, [line(phase)], {}) == {"job"}
 
 
@@ -33,11 +33,11 @@ def test_rerun_ignores_finished_job_even_if_watcher_lists_it(phase):
     assert not choose_predecessors("work", TICKET, [line("watched"), line(phase)], {}, ["job"])
 
 
-def test_rerun_waits_only_for_runs_with_earlier_tickets():
+def test_rerun_waits_only_for_earlier_runs():
     claims = {"earlier": TICKET - 1, "own": TICKET, "later": TICKET + 1}
     assert choose_predecessors("work", TICKET, [], claims) == {"earlier"}
 
 
 @pytest.mark.parametrize("lines", [[], [line("map")]])
-def test_rerun_keeps_waiting_for_predecessor_after_it_is_submitted_and_claimed(lines):
+def test_rerun_keeps_waiting_after_earlier_job_is_claimed(lines):
     assert choose_predecessors("work", TICKET, lines, {"job": NO_TICKET}, ["job"]) == {"job"}

@@ -133,7 +133,7 @@ def test_job_is_reported_lost_soon_after_slow_nodes_exit(session, nodes):
     assert OVERLOAD_S < nodes.now_s < OVERLOAD_S + JOB_LOST_S + 2 * CALL_S
 
 
-def test_a_job_is_not_lost_while_nodes_read_its_record(session, nodes):
+def test_job_is_not_reported_lost_while_nodes_are_loading_it(session, nodes):
     def status(_):
         nodes.now_s += CLUSTER_SILENT_S
         if nodes.now_s < OVERLOAD_S:
@@ -178,7 +178,7 @@ def test_warning_does_not_suggest_restarting_slow_nodes(session, nodes, caplog):
 
 
 @pytest.mark.parametrize("slow_until_s", [0.0, math.inf], ids=["replaced", "frozen"])
-def test_warning_eventually_suggests_restarting_nodes_that_never_serve_job(
+def test_warning_suggests_restarting_nodes_after_long_wait(
     session, nodes, caplog, slow_until_s
 ):
     nodes.slow_until_s = slow_until_s

@@ -115,7 +115,7 @@ def test_script_uploads_block_directly_if_nodes_do_not_assemble_it(ring, script)
 
 
 @pytest.mark.slow
-def test_cached_uploads_are_freed_for_killed_script_but_kept_for_idle_script(ring, script):
+def test_cached_uploads_are_deleted_only_after_their_script_dies(ring, script):
     digest = script.store(script.data).digest
     earlier = {*find_files(ring, f"{KEPT}/*kept*")}
     code = f"""import os, map_reduce
@@ -130,7 +130,7 @@ os.kill(os.getpid(), 9)"""
 
 
 @pytest.mark.slow
-def test_upload_is_resent_to_one_other_node_if_its_only_receiver_dies():
+def test_upload_is_resent_if_receiving_node_dies():
     with ChaosCluster(NODES, keep_data=True) as ring, ring.server() as server:
         script = Script(server)
         send_series = script.peers.send_series

@@ -69,7 +69,7 @@ def list_phases(server):
 
 
 @pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="it stops a process")
-def test_call_of_suspended_script_keeps_running_until_script_is_killed(node, server, monkeypatch):
+def test_call_keeps_running_while_script_is_suspended(node, server, monkeypatch):
     pool, sweeps = node._parts.local.pool, []
     with subprocess.Popen([sys.executable, "-c", SCRIPT, str(node.address)]) as script:
         try:

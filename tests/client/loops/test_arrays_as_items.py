@@ -25,7 +25,7 @@ def test_arrays_round_trip_unchanged_and_writable(server):
 
 
 @pytest.mark.long
-def test_dataframe_is_one_item_in_a_list_and_yields_column_names_as_input(server):
+def test_map_over_dataframe_iterates_over_column_names(server):
     frame = pd.DataFrame({"a": [1], "b": [2], "c": [3]})
     assert list(server.map(str.upper, frame)) == ["A", "B", "C"]
     [doubled] = server.map(lambda whole: whole * 2, [frame])

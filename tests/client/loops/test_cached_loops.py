@@ -70,7 +70,7 @@ def test_loops_and_pipelines_share_cached_results(server, step, seed):
 
 
 @pytest.mark.long
-def test_cache_hit_in_worker_updates_counters_and_next_run_needs_no_worker(server, cached, sent):
+def test_results_cached_by_pipeline_update_counters_in_loop(server, cached, sent):
     letters, items = counter("letters"), [Review("a"), Review("bc")]
 
     def measure(review):
@@ -251,7 +251,7 @@ def test_deduplicated_loop_draws_same_random_numbers_as_pipeline(server):
 
 
 @pytest.mark.long
-def test_all_duplicates_of_failed_item_count_as_bad_records(server):
+def test_each_duplicate_of_failed_item_is_a_bad_record(server):
     def parse(rule):
         options = Options(on_bad_record=rule)
         return [*server.map(int, ["1", "x", "x", "x", "2"], dedupe=True, options=options)]
@@ -288,7 +288,7 @@ class TestRerunWithFailures:
         expected = [None if number in bad else "food" for number in range(450)]
         assert label_all(server, cached, items, dedupe=dedupe) == expected
 
-    def test_outage_stops_the_loop_between_cached_items(self, server, cached):
+    def test_outage_stops_loop_even_if_some_items_are_cached(self, server, cached):
         label_all(server, cached, range(20))
         with pytest.raises(BadRecordsError, match="in a row failed"):
             label_all(server, cached, [*range(10), *range(-400, 0), *range(10, 20)])

@@ -45,7 +45,7 @@ def test_removing_items_during_loop_warns_that_items_may_be_missed(server):
         [todo.remove(number) for number in server.map(abs, todo, concurrency=1)]
 
 
-def test_reusing_input_cursor_in_loop_body_processes_all_rows_and_warns(server):
+def test_loop_warns_if_its_body_reuses_input_cursor(server):
     with closing(sqlite3.connect(":memory:")) as database:
         cursor = database.execute("create table todo (number)")
         cursor.executemany("insert into todo values (?)", zip(range(COUNT)))

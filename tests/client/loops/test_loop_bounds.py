@@ -94,7 +94,7 @@ def test_large_results_of_duplicate_items_are_delivered_in_small_groups(server, 
 
 
 @pytest.mark.long
-def test_slow_consumer_pauses_remainder_of_batch_with_large_results(server, monkeypatch):
+def test_slow_consumer_pauses_batch_that_returns_large_results(server, monkeypatch):
     monkeypatch.setattr(map_loop, "WAITING_BYTES_MAX", MIB)
     schedulers, create = [], run._create_scheduler
     monkeypatch.setattr(

@@ -22,7 +22,7 @@ def test_first_calls_get_separate_copies_of_arguments_and_closure(server, length
     assert len({*map(id, results)}) == 16
 
 
-def test_executor_map_sees_function_state_changed_by_input_generator(server):
+def test_executor_map_sees_changes_made_by_input_generator(server):
     settings = {}
 
     def list_keys():

@@ -16,7 +16,7 @@ def run_command(*arguments):
     return done.stdout + done.stderr
 
 
-def test_show_counts_failed_task_and_replay_prints_only_user_frames(tmp_path, monkeypatch):
+def test_failed_loop_can_be_shown_and_replayed_from_cli(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     with ServerInterface(slots=1, quiet=True) as server, pytest.raises(ZeroDivisionError):
         [*server.map(lambda a, b: a / b, [1, 1], [1, 0])]

@@ -93,7 +93,7 @@ def test_worker_output_is_printed_in_item_order(gate, capfd):
     assert capfd.readouterr().out.splitlines() == expected
 
 
-def test_calls_see_their_origin_and_only_final_retry_updates_counters(server, tmp_path):
+def test_retried_call_updates_counters_only_once(server, tmp_path):
     def work(item):
         counter("items").add()
         if not (path := tmp_path / item).exists():
@@ -153,7 +153,7 @@ def test_unpicklable_result_is_raised_at_its_item_or_skipped(server, limits):
         assert [*loop(options=SKIP)] == [*range(333), *range(334, 500)]
 
 
-def test_exactly_calls_max_calls_are_made(server, tmp_path):
+def test_number_of_calls_is_limited_by_calls_max(server, tmp_path):
     def work(number):
         (tmp_path / os.urandom(8).hex()).touch()
         return number
@@ -165,7 +165,7 @@ def test_exactly_calls_max_calls_are_made(server, tmp_path):
     assert len(os.listdir(tmp_path)) == 18
 
 
-def test_call_streams_yield_slot_to_another_job_without_losing_items(server, gate):
+def test_loop_shares_its_slot_with_another_job_without_losing_items(server, gate):
     path = gate.path
     items = itertools.takewhile(lambda _: not path.exists(), itertools.count())
     results, got = server.map(abs, items, concurrency=4, rate="200/s"), []

@@ -52,7 +52,7 @@ def compared(monkeypatch):
 
 
 @pytest.mark.parametrize("has_page_map", [True, False])
-def test_writes_to_copy_are_flushed_without_overwriting_other_writes(
+def test_flushing_memmap_copy_does_not_overwrite_other_writes(
     stored, send, monkeypatch, has_page_map
 ):
     if not has_page_map:

@@ -93,7 +93,7 @@ def test_closed_loop_leaves_no_files_on_its_node(server, limits):
 
 
 @pytest.mark.long
-def test_loop_only_script_does_not_import_master_ring_or_block_modules():
+def test_script_that_only_runs_loops_does_not_import_cluster_modules():
     script = (
         "import sys, map_reduce\n"
         "server = map_reduce.ServerInterface(slots=1, quiet=True)\n"

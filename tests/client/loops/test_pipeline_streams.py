@@ -95,7 +95,7 @@ def part(split, first=0, end=0):
 
 
 @pytest.mark.parametrize("ordered", [True, False])
-def test_parts_listed_again_by_new_master_are_yielded_once(ordered):
+def test_parts_are_not_yielded_twice_after_master_takeover(ordered):
     parts, order = [part(0, 0, 5), part(0, 5), part(1), part(2)], PartOrder(ordered=ordered)
     got = [
         *order.add([parts[2], parts[0]]),

@@ -88,7 +88,7 @@ def test_item_mutated_by_generator_after_yield_is_snapshotted(server):
     assert list(server.map(lambda row: row["n"], rows())) == list(range(500))
 
 
-def test_infinite_input_has_bounded_read_ahead_and_close_cancels_job(server, gate):
+def test_loop_over_infinite_input_limits_read_ahead_and_can_be_closed(server, gate):
     # Later calls wait: otherwise one worker can make thousands of them while the other starts.
     wait, numbers = gate.waiter(), itertools.count()
     results = server.map(lambda n: n if n < 3 else wait(), numbers)
@@ -254,7 +254,7 @@ def test_stop_iteration_in_the_function_is_an_error_that_names_the_item(server, 
 
 @pytest.mark.long
 @each_way
-def test_repeated_array_is_sent_with_function_and_each_call_gets_a_copy(server, way):
+def test_each_call_gets_own_copy_of_repeated_array(server, way):
     numpy = pytest.importorskip("numpy")
     array = numpy.zeros(1 << 18)
 
@@ -270,7 +270,7 @@ def test_repeated_array_is_sent_with_function_and_each_call_gets_a_copy(server, 
     assert list(items) == ["<array>"] * 2
 
 
-def test_results_of_sized_input_have_length_until_iteration_starts(server):
+def test_results_support_len_until_iteration_starts(server):
     items = [-1, -2]
     results = server.map(abs, items)
     items.append(-3)
@@ -314,7 +314,7 @@ def test_exhausted_results_release_their_input(server):
     assert watched() is None
 
 
-def test_results_are_a_generator_whose_repr_explains_lazy_evaluation(server):
+def test_repr_of_results_explains_lazy_evaluation(server):
     results = server.map(abs, [-1, -2])
     assert inspect.isgenerator(results)  # or numpy.sum would return it without a word
     assert "as in list(server.map(...))" in repr(results)

@@ -85,7 +85,7 @@ def test_writes_through_memmap_views_of_any_layout_are_flushed(server, tmp_path,
     assert array.tolist() == expected.tolist()
 
 
-def test_concurrent_calls_keep_their_own_memmap_writes_and_warn_of_conflict(
+def test_concurrent_writes_to_same_memmap_element_warn(
     server, output, tmp_path
 ):
     def use(scratch, number):

@@ -55,7 +55,7 @@ def check_results(futures, numbers, size_bytes=1):
 
 
 @pytest.mark.parametrize("size_bytes", [1, 100_000])
-def test_calls_around_a_stuck_call_finish_and_run_once(server, gate, submit_batch, size_bytes):
+def test_stuck_call_does_not_block_or_repeat_other_calls(server, gate, submit_batch, size_bytes):
     work, read_log = make_work(gate, stuck=[5], size_bytes=size_bytes)
     with server.executor() as executor:
         futures = submit_batch(executor, work)
@@ -66,7 +66,7 @@ def test_calls_around_a_stuck_call_finish_and_run_once(server, gate, submit_batc
     assert read_log() == [*range(CALLS)]
 
 
-def test_calls_before_a_stuck_call_are_not_repeated_if_it_crashes(server, gate, submit_batch):
+def test_crash_of_stuck_call_does_not_repeat_other_calls(server, gate, submit_batch):
     work, read_log = make_work(gate, stuck=[5], crashes=[5])
     with server.executor() as executor:
         futures = submit_batch(executor, work)
@@ -76,7 +76,7 @@ def test_calls_before_a_stuck_call_are_not_repeated_if_it_crashes(server, gate, 
     assert [number for number in read_log() if number != 5] == [*range(5), *range(6, CALLS)]
 
 
-def test_calls_between_a_crash_and_a_stuck_call_finish(server, gate, submit_batch):
+def test_other_calls_finish_if_one_call_crashes_and_another_hangs(server, gate, submit_batch):
     work, _ = make_work(gate, stuck=[4], crashes=[1])
     with server.executor() as executor:
         # An earlier call makes the items' numbers differ from their positions in the batch.

@@ -102,7 +102,7 @@ def read_all_without_exhausting(server):
         (read_all_without_exhausting, 0),
     ],
 )
-def test_close_warns_once_of_each_unfinished_run(own_server, capsys, start, warnings):
+def test_close_warns_once_about_each_unfinished_run(own_server, capsys, start, warnings):
     kept = start(own_server)
     gc.collect()
     own_server.close()

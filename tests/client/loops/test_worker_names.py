@@ -8,7 +8,7 @@ from map_reduce import ServerInterface
 from map_reduce.errors import WorkerDiedError
 
 
-def test_live_workers_have_distinct_names_and_replacement_reuses_free_number(tmp_path_factory):
+def test_replacement_worker_reuses_name_of_crashed_worker(tmp_path_factory):
     def meet(folder):
         import multiprocessing
 

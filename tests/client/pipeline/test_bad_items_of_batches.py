@@ -50,7 +50,7 @@ def embed(read, tmp_path):
         ),
     ],
 )
-def test_only_bad_items_are_skipped_and_limit_counts_their_batch_once(embed, arguments):
+def test_bad_items_in_same_batch_count_once_toward_limit(embed, arguments):
     bad = [0, 5, 6, 63]
     good = [number for number in NUMBERS if number not in bad]
     step = embed(bad, "skip:2", **arguments)
@@ -75,7 +75,7 @@ def test_a_second_run_sends_only_the_bad_item(embed, sent):
     assert sent() == [[21]]
 
 
-def test_search_for_bad_item_does_not_retry_it(embed, sent):
+def test_isolated_bad_item_is_not_retried(embed, sent):
     assert len(embed([21], retry=Retry(3, backoff_s=0)).collect()) == 63
     assert sent().count([21]) == 1
 
@@ -97,12 +97,12 @@ def test_outage_with_unknown_error_causes_few_extra_calls(embed, sent):
     assert len(sent()) <= 32 + 8 + 32 / 4
 
 
-def test_search_for_bad_item_does_not_use_up_calls_max(embed):
+def test_failed_batch_is_not_split_if_that_would_exceed_calls_max(embed):
     with pytest.warns(Warning, match="a batch of 16 items failed as a whole"):
         assert embed([1], calls_max=4).collect() == NUMBERS[16:]
 
 
-def test_batch_is_not_searched_if_bad_records_cannot_be_skipped(embed, sent):
+def test_failed_batch_is_not_split_if_skipping_is_disabled(embed, sent):
     with pytest.raises(MapError):
         embed([1], "fail").collect()
     assert {*map(len, sent())} == {16}

@@ -9,7 +9,7 @@ pytestmark = pytest.mark.long
 
 @pytest.mark.parametrize("dedupe", [False, True])
 @pytest.mark.parametrize("form", ["loop", "column", "batches"])
-def test_calls_max_zero_returns_default_for_uncached_items_without_caching_it(
+def test_uncached_items_get_default_if_calls_max_is_zero(
     worker_server, calls, form, dedupe
 ):
     spell = calls.noting("call", str)

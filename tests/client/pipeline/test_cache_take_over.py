@@ -143,7 +143,7 @@ def test_results_cached_under_old_secret_are_reused_only_with_take_over(run, cal
 
 
 @pytest.mark.long
-def test_warning_offers_old_results_and_take_over_covers_only_one_change(run, calls):
+def test_take_over_code_applies_only_to_the_reported_change(run, calls):
     first = run(Client(calls.path, timeout=10))
     with warnings.catch_warnings():
         warnings.simplefilter("error", MapReduceWarning)
@@ -162,7 +162,7 @@ def test_warning_offers_old_results_and_take_over_covers_only_one_change(run, ca
     assert "stored, the attribute `model` of `Client` has changed." in said[0]
 
 
-def test_estimate_and_partial_run_offer_take_over_after_project_is_moved(
+def test_warning_suggests_take_over_after_project_is_moved(
     read, calls, version, monkeypatch
 ):
     def plan(folder, options=CACHE, **limits):
@@ -181,7 +181,7 @@ def test_estimate_and_partial_run_offer_take_over_after_project_is_moved(
     assert len(moved.collect()) == 3
 
 
-def test_results_of_another_step_in_same_run_are_not_offered_for_take_over(read, calls, version):
+def test_take_over_is_not_suggested_between_steps_of_same_run(read, calls, version):
     small, large = (partial(ask, log=calls.path, model=model) for model in ("small", "large"))
     first = read(["a"], options=CACHE).map(small, version=version)
     first.collect()

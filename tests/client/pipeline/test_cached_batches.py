@@ -56,7 +56,7 @@ def test_only_new_items_are_sent(embed, arguments):
 
 
 @pytest.mark.long
-def test_results_cached_per_batch_are_reused_with_per_item(embed):
+def test_per_item_mode_reuses_results_cached_for_whole_batches(embed):
     embed(TEXTS, concurrency=4)
     assert embed(TEXTS, per_item=True) == []
     assert embed(TEXTS[::-3], per_item=True) == []

@@ -30,7 +30,7 @@ def test_cached_calls_are_reused_after_limits_and_other_steps_change(read, calls
     assert calls.count("ask") == 7
 
 
-def test_later_stages_see_the_calls_that_succeed_in_a_second_run(read, calls, options, tmp_path):
+def test_rerun_updates_later_stages_when_failed_call_succeeds(read, calls, options, tmp_path):
     marker = tmp_path / "is-up"
     ask = calls.noting("ask", lambda n: n if n != 2 or marker.exists() else 1 / 0)
     skipping = options(on_bad_record="skip:1")
@@ -52,7 +52,7 @@ def test_lambdas_under_a_version_do_not_share_results(read):
     assert steps.take(2) == steps.collect() == [-2, -3]
 
 
-def test_an_inserted_line_repeats_calls_only_if_map_uses_its_number(server, letters, options):
+def test_inserting_line_repeats_calls_only_if_map_uses_line_numbers(server, letters, options):
     def count(map):
         limited = options(concurrency=2)
         return run(server.startup(letters, map, reducers.sum, name=map.__name__, options=limited))

@@ -43,7 +43,7 @@ def test_cheap_steps_have_same_plan_with_and_without_cache(read, sales):
 
 
 @pytest.mark.parametrize("is_broadcast", [True, False])
-def test_cached_pruned_rows_are_not_reused_by_steps_that_need_more_columns(
+def test_pruned_rows_in_cache_are_not_reused_if_more_columns_are_needed(
     read, sales, monkeypatch, is_broadcast
 ):
     monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 1 << 20 if is_broadcast else -1)
@@ -63,7 +63,7 @@ def test_cache_entries_of_input_depend_on_columns_read(sales):
     assert rows.collect() == [ROWS[1]]
 
 
-def test_changing_steps_fused_into_reduce_tasks_does_not_reuse_stale_stage(sales, monkeypatch):
+def test_changing_fused_steps_invalidates_cached_stage(sales, monkeypatch):
     monkeypatch.setattr(reduce_fusion, "ITEMS_MIN", 0)
     counts = sales().count_by("shop")
     doubled = counts.map(lambda pair: ("all", 2 * pair[1]))
@@ -84,7 +84,7 @@ def test_costly_step_stays_cached_when_later_steps_use_other_columns(sales, call
     assert calls.count("ask") == len(ROWS)
 
 
-def test_costly_map_prunes_columns_and_stays_cached_after_adding_branch(sales, calls):
+def test_adding_branch_does_not_repeat_calls_of_costly_map(sales, calls):
     ask, rows = calls.noting("ask"), sales()
     notes = rows.map(lambda row: ask(row["note"]))
     assert "1 of 4 columns" in notes.explain()
@@ -122,7 +122,7 @@ def test_second_job_on_sorted_handle_reuses_cached_calls(server, sales, calls):
     assert calls.count("ask") == len(ROWS)
 
 
-def test_newly_added_plan_field_enters_cache_key_only_if_set(monkeypatch):
+def test_new_plan_field_affects_cache_key_only_if_set(monkeypatch):
     monkeypatch.setitem(FORMS, plan.SampleItems, "Sample fraction seed")
     sample = plan.SampleItems(0.5, 1)
     assert describe_form(sample) == ("Sample", [0.5, 1])

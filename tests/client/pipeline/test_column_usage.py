@@ -155,7 +155,7 @@ def test_unpacking_a_row_needs_all_its_keys():
     assert find_accessed_keys(lambda row: row["a"]) == {"a"}
 
 
-def test_closure_variable_is_analyzed_unless_another_function_rebinds_it():
+def test_closure_variable_is_not_analyzed_if_it_can_be_reassigned():
     def helper(row):
         return row["a"]
 
@@ -237,13 +237,13 @@ def test_columns_are_tracked_through_dict_union(result):
     assert find(function) >= union.parts
 
 
-def test_only_operands_of_union_operator_must_be_dicts():
+def test_find_union_reports_operands_that_must_be_dicts():
     assert find_union(lambda pair: {**pair[0]} | pair[1]).operands == {(1,)}
     assert find_union(lambda pair: pair[0][1]).operands == {(0, 1)}
     assert find_union(lambda row: {**row} if row["a"] else None) is None
 
 
-def test_the_columns_of_any_result_are_the_same_for_pruned_rows():
+def test_pruning_does_not_change_used_columns_of_function_result():
     pair, pruned = ({"a": 1, "c": 3, "d": 4}, {"b": 2, "c": 5, "e": 6}), 0
 
     def look(function, rows):

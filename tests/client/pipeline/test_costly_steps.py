@@ -102,5 +102,5 @@ def test_builtin_regex_map_is_costly_but_builtin_sum_is_not():
 
 
 @pytest.mark.parametrize("item", [PATTERN, count_down])
-def test_input_items_whose_code_can_loop_count_as_costly(item):
+def test_pipeline_is_costly_if_input_items_have_code_that_can_loop(item):
     assert find_costly_steps(read([item])).steps

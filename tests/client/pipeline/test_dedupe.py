@@ -89,7 +89,7 @@ def test_equal_values_of_different_types_are_not_deduplicated(server):
 
 
 @pytest.mark.long
-def test_every_item_of_a_failed_call_is_a_bad_record(server, calls):
+def test_all_items_sharing_failed_call_are_bad_records(server, calls):
     items = ["1", "x", "1", "x", "x"]
     numbers = server.read(items, options=Options(on_bad_record="skip")).map(
         calls.of(int), dedupe=True
@@ -126,7 +126,7 @@ def test_bad_record_percentage_is_based_on_all_items_including_duplicates(server
 
 
 @pytest.mark.long
-def test_server_map_accepts_infinite_argument_and_calls_max_counts_distinct_items(server):
+def test_calls_max_counts_only_distinct_items_in_server_map(server):
     powers = server.map(pow, [2, 3, 2, 3], itertools.repeat(2), dedupe=True, calls_max=2)
     assert [*powers] == [4, 9, 4, 9]
 

@@ -54,7 +54,7 @@ def can_share(monkeypatch):
         collect_with_set_up,
     ],
 )
-def test_tasks_with_visible_boundaries_are_divisible_only_with_divide_by_time(
+def test_divide_by_time_allows_division_even_if_it_can_affect_results(
     run, by_time, inline, can_share, tmp_path
 ):
     run(inline.read([{"n": 1}], options=Options(divide_by_time=by_time)), tmp_path / "out")
@@ -72,7 +72,7 @@ def test_job_tasks_are_divisible_unless_job_has_custom_combiner(
     assert {*can_share} == {expected}
 
 
-def test_tasks_of_cached_persist_are_not_divided_by_time(inline, can_share):
+def test_divide_by_time_is_ignored_for_persist_with_cache(inline, can_share):
     inline.read([1], options=Options(cache=True, divide_by_time=True)).map(abs).persist().collect()
     assert can_share == [False, True]
 

@@ -58,7 +58,7 @@ def list_reasons(division):
         (ITEMS.sort(), save("csv.gz", single_file=True), [SAVED_FILES, None]),
     ],
 )
-def test_each_stage_reports_why_it_is_indivisible_unless_divide_by_time_is_set(
+def test_indivisible_stages_report_a_reason(
     pipeline, action, expected
 ):
     assert list_reasons(decide(pipeline, action)) == expected
@@ -71,7 +71,7 @@ def test_each_stage_reports_why_it_is_indivisible_unless_divide_by_time_is_set(
     ("pipeline", "expected"),
     [(COMBINED, COMBINER), (ITEMS.filter(bool).map_batches(sorted), BATCHES)],
 )
-def test_divide_by_time_does_not_override_rules_that_protect_results(pipeline, expected, by_time):
+def test_divide_by_time_is_ignored_where_division_is_unsafe(pipeline, expected, by_time):
     assert decide(pipeline, save("parquet"), divide_by_time=by_time).find_reason() == expected
 
 
@@ -86,7 +86,7 @@ def test_divide_by_time_does_not_override_rules_that_protect_results(pipeline, e
         (ITEMS, LOOP, {"divide_by_time": True}, False),
     ],
 )
-def test_job_starts_with_few_tasks_only_if_task_boundaries_are_invisible(
+def test_job_starts_with_few_tasks_only_if_results_cannot_depend_on_tasks(
     pipeline, action, settings, expected
 ):
     assert decide(pipeline, action, **settings).begins_small is expected

@@ -86,7 +86,7 @@ def test_slow_steps_are_deferred_to_last_stage(server, tmp_path, calls):
     assert calls.count("step") == len(ROWS)
 
 
-def test_file_saved_early_is_not_merged_with_files_of_divided_task():
+def test_merging_saved_parts_keeps_files_from_different_splits_separate():
     def file(name, *span):
         return OutputPart(1, name, None, "text", span=PartSpan(*span) if span else None)
 

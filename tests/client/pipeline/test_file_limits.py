@@ -24,7 +24,7 @@ def count_rows(paths: list[Any]) -> list[int]:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_fill_file_approaches_size_limit_in_few_writes_for_any_row_sizes(seed):
+def test_fill_file_gets_close_to_size_limit_in_few_writes(seed):
     chance = random.Random(seed)
     sizes = [0, *accumulate(int(chance.paretovariate(0.7)) for _ in range(5000))]
     limit, written = chance.choice([1, 100, 10_000, 10**12]), []

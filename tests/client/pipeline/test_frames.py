@@ -55,7 +55,7 @@ def typed(rows):
 
 @pytest.mark.long
 @pytest.mark.parametrize("format", KINDS)
-def test_values_and_types_round_trip_through_frames_from_rows_and_parquet(
+def test_frames_preserve_values_and_types(
     read, table, tmp_path, format
 ):
     def check(frame):
@@ -104,7 +104,7 @@ def test_frames_and_rows_are_saved_in_same_partitions(read, table, tmp_path):
 
 
 @pytest.mark.long
-def test_pandas_gets_the_columns_of_parquet_with_their_types(read, tmp_path):
+def test_pandas_frames_preserve_parquet_column_types(read, tmp_path):
     frame = pd.DataFrame({"n": np.arange(3, dtype="int8")}, index=pd.Index([*"abc"], name="key"))
     frame.to_parquet(tmp_path / "in.parquet")
     steps = read(Parquet(tmp_path / "in.parquet")).map_batches(same, format="pandas")
@@ -182,7 +182,7 @@ def test_frame_that_arrow_cannot_represent_falls_back_to_python_rows(read):
 
 
 @pytest.mark.long
-def test_row_branch_still_gets_rows_if_other_branch_uses_frames(read, table):
+def test_one_branch_can_use_rows_while_another_uses_frames(read, table):
     rows = read(table)
     assert rows.map_batches(same, format="arrow").concat(rows).collect() == ROWS * 2
 

@@ -61,7 +61,7 @@ def test_batches_stay_full_after_a_hang(read):
     assert run_with_stops(read, "inside", [19], hang, timeout_s=1).count(8) == 32
 
 
-def test_no_record_is_blamed_if_only_full_batches_crash(read):
+def test_no_record_is_skipped_if_crash_occurs_only_in_full_batch(read):
     numbers = read(range(20), options=Options(on_bad_record="skip:1"))
     handle = numbers.map_batches(
         lambda batch: crash() if batch[1:2] == [9] else batch, size=8

@@ -53,7 +53,7 @@ def test_large_items_from_generator_do_not_accumulate_in_memory(where):
     assert max(len(alive) for _ in chain.one(Placed("", 0))) <= 2 * fusion.ITEMS_AT_FIRST
 
 
-def test_origin_raises_in_batch_step_even_if_results_are_consumed_eagerly():
+def test_origin_is_unavailable_in_batch_step():
     chain = fusion.in_batches(
         lambda _: [origin()], 1, LABEL, fusion.AS_PAIRS._replace(many=lambda items: iter([*items]))
     )

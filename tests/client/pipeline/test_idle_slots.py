@@ -13,7 +13,7 @@ ITEMS = 100_000
 
 
 @pytest.mark.parametrize("sorts", [False, True], ids=["map task", "reduce task"])
-def test_last_running_task_is_divided_with_idle_node(sorts, tmp_path):
+def test_last_running_task_shares_its_work_with_idle_node(sorts, tmp_path):
     def work(number):
         """Only the first items take time, and only until a second process has some of them."""
         if number < ITEMS // 2 and number % 100 == 99:

@@ -110,7 +110,7 @@ def test_grouping_by_mixed_string_and_int_keys_warns_once(read):
     assert count == 6000
 
 
-def test_concat_with_conflicting_column_types_warns_only_if_column_is_used(read, tmp_path):
+def test_concat_warns_about_type_conflict_only_if_column_is_used(read, tmp_path):
     (tmp_path / "a.csv").write_text("zip,n\n10115,1\n")
     (tmp_path / "b.csv").write_text("zip,n\n10115,1\n01067,1\n")
     first, second = (read(Csv(tmp_path / name, types="infer")) for name in ("a.csv", "b.csv"))

@@ -76,7 +76,7 @@ def test_schema_includes_parquet_and_partition_column_types(read, tmp_path):
     assert read(files).schema() == {"n": int, "note": str, "day": date}
 
 
-def test_parquet_is_detected_from_path_and_text_file_is_still_read_as_lines(read, tmp_path):
+def test_parquet_input_is_detected_from_its_path(read, tmp_path):
     pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     (folder := tmp_path / "all.parquet").mkdir()
     parquet.write_table(pa.Table.from_pylist(ROWS), file := folder / "a.parquet")
@@ -165,14 +165,14 @@ def test_late_bound_loop_variable_warns_once(read):
     assert "'column' has changed since assign('id_copy')" in text
 
 
-def test_late_bound_global_warns_even_if_its_step_has_already_run(read):
+def test_late_bound_global_variable_warns_even_after_step_has_run(read):
     script = {"__name__": "__main__", "numbers": read(range(9))}
     loop = "for k in (2, 3):\n numbers = numbers.filter(lambda n: n % k)\n numbers.count()"
     [text] = list_warnings(lambda: exec(loop, script))
     assert "'k' has changed" in text
 
 
-def test_intentionally_changed_or_default_bound_variables_do_not_warn(read):
+def test_intentional_variable_changes_do_not_trigger_late_binding_warning(read):
     least = 1
     numbers = read(range(4)).filter(lambda n: n >= least)
     assert numbers.count() == 3

@@ -72,7 +72,7 @@ def test_key_type_mismatch_warns_even_if_join_skips_rows_lazily(read, table, is_
 
 
 @pytest.mark.long
-def test_large_column_is_read_in_small_batches_despite_many_unread_columns(tmp_path):
+def test_unread_columns_do_not_affect_batch_size(tmp_path):
     unread = {f"c{number}": [0] * 200 for number in range(200)}
     texts = [f"{number:50000}" for number in range(200)]
     parquet.write_table(pa.table({"text": texts} | unread), tmp_path / "wide.parquet")
@@ -83,7 +83,7 @@ def test_large_column_is_read_in_small_batches_despite_many_unread_columns(tmp_p
 
 
 @pytest.mark.skipif(compiled is None, reason="needs the compiled module")
-def test_other_column_types_are_converted_eagerly_unless_a_value_is_invalid():
+def test_lazy_rows_convert_other_column_types_eagerly():
     from map_reduce.readers.tables.arrow_values import lazy_rows
 
     rows = [{"id": n, "tags": [n], "is_odd": bool(n % 2)} for n in range(3)]

@@ -31,7 +31,7 @@ def join_on_key(keys, keeps, keeps_unmatched=False):
     return fusion.probe(pytest.fail, lookup, LABEL, fusion.AS_PAIRS)
 
 
-def test_a_filter_sees_only_its_columns_while_it_drops_most_rows():
+def test_selective_filter_receives_only_columns_it_uses():
     narrower = RowNarrower(is_early)
     assert narrower.narrow(rows := lazy(), passed=0)
     assert next(rows) == {"id": 0}
@@ -79,7 +79,7 @@ JOINS = {
 
 
 @pytest.mark.parametrize(("keeps", "keeps_unmatched", "join"), JOINS.values(), ids=JOINS)
-def test_join_on_lazy_rows_has_same_results_and_counts_as_on_dicts(keeps, keeps_unmatched, join):
+def test_join_treats_lazy_rows_like_dicts(keeps, keeps_unmatched, join):
     alone = join_on_key([1], keeps, keeps_unmatched)
     assert [*alone.many(lazy())] == [item for row in ROWS for item in join(row)]
 

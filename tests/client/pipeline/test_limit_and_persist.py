@@ -53,7 +53,7 @@ def test_step_shared_by_limit_and_another_branch_runs_once(read, calls):
 
 
 @pytest.mark.long
-def test_limit_keeps_path_items_and_allows_csv_column_access(read, tmp_path):
+def test_limit_works_with_path_items_and_csv_rows(read, tmp_path):
     assert read(["a"]).map(Path).limit(1).collect() == [Path("a")]
     (path := tmp_path / "sales.csv").write_text("city,n\nRome,1\nRome,2\nOslo,3\n")
     assert read(path).limit(2).count_by("city").collect() == [("Rome", 2)]
@@ -61,7 +61,7 @@ def test_limit_keeps_path_items_and_allows_csv_column_access(read, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("options", [Options(), Options(seed=1), Options(cache=True)])
-def test_tasks_keep_only_their_best_for_a_limit_after_a_sort(read, options):
+def test_limit_after_sort_discards_items_within_each_task(read, options):
     ranked = read(range(9000), options=options).sort(lambda n: n % 10, reverse=True)
     for count in (2, 4):
         handle = ranked.limit(count).start()
@@ -78,7 +78,7 @@ def test_seed_makes_limit_after_count_by_deterministic(read):
 
 
 @pytest.mark.long
-def test_error_step_number_counts_persist_and_limit_steps(read):
+def test_step_numbers_in_errors_include_persist_and_limit(read):
     with pytest.raises(ValueError, match=r"step 5, map\(int\) at test_limit_and_persist"):
         read(["a"]).map(str).persist().map(str).limit(1).map(int).collect()
 
@@ -100,7 +100,7 @@ def test_persist_runs_once_until_it_is_released(read, calls, tmp_path):
 
 
 @pytest.mark.long
-def test_persisted_csv_path_keeps_its_rows_until_released(read, tmp_path):
+def test_persisted_csv_ignores_file_changes_until_released(read, tmp_path):
     (path := tmp_path / "sales.csv").write_text("city,n\nRome,1\nRome,2\n")
     kept = read(path).persist()
     assert kept.count_by("city").collect() == [("Rome", 2)]

@@ -24,7 +24,7 @@ def check(pipeline, expected):
 
 
 @pytest.mark.parametrize("is_left", [True, False])
-def test_side_with_larger_input_is_broadcast_if_it_is_small_after_filtering(read, calls, is_left):
+def test_join_broadcasts_side_that_is_small_after_filtering(read, calls, is_left):
     few = read([*FEW, *[None] * 5000]).filter(calls.noting("filter"))
     sides = [(few, FEW), (read(MANY), MANY)][:: 1 if is_left else -1]
     (left, lefts), (right, rights) = sides
@@ -45,13 +45,13 @@ def test_side_with_larger_input_is_broadcast_if_it_is_small_after_filtering(read
         (lambda rows: rows, "right"),
     ],
 )
-def test_filtered_side_is_stored_first_unless_output_order_would_change(read, end, side):
+def test_join_computes_filtered_side_first_if_output_order_allows(read, end, side):
     lefts, rights = (read([{"n": n} for n in range(count)]) for count in (200, 100))
     text = end(lefts.filter(bool).join(rights, "n", merge=True)).explain()
     assert (text.index("a list of 200") < text.index("a list of 100")) == (side == "left")
 
 
-def test_filtered_side_is_not_stored_first_if_its_input_is_much_larger(read):
+def test_join_computes_unfiltered_side_first_if_it_is_much_smaller(read):
     lefts, rights = (read([{"n": n} for n in range(count)]) for count in (350, 100))
     text = lefts.filter(bool).join(rights, "n", merge=True).count_by("n").explain()
     assert text.index("a list of 100") < text.index("a list of 350")
@@ -64,12 +64,12 @@ def test_filtered_side_is_not_stored_first_if_its_input_is_much_larger(read):
         lambda rows: rows.assign(view=lambda row: (n for n in row)),
     ],
 )
-def test_a_filter_does_not_make_a_join_store_objects_that_cannot_be_pickled(read, add_view):
+def test_filtered_join_side_can_contain_unpicklable_objects(read, add_view):
     lefts, rights = (read([{"n": n} for n in range(count)]) for count in (200, 100))
     assert add_view(lefts).filter(bool).join(rights, "n").count() == 100
 
 
-def test_a_side_that_is_larger_than_a_filtered_one_need_not_be_picklable(read):
+def test_unpicklable_join_side_works_if_other_side_is_filtered(read):
     """It has less input, so it would be stored if filters did not count."""
     lefts, rights = (read([{"n": n} for n in range(count)]) for count in (200, 100))
     viewed = rights.map(lambda row: {**row, "view": (n for n in row)})
@@ -109,13 +109,13 @@ def join_expanded_side(read, make_item):
     return candidates.join(edges, on=[0, 1], how="semi")
 
 
-def test_expanded_side_is_not_stored_if_the_join_is_only_counted(read):
+def test_counting_join_does_not_store_flat_map_output(read):
     joined = join_expanded_side(read, lambda number: (0, number))
     handle = joined.aggregate(n=reducers.count).start()
     assert handle.result() == [{"n": 50}]
     assert handle.report.stored_bytes < 10_000
 
 
-def test_iterators_in_expanded_side_are_passed_to_later_steps_as_lists(read):
+def test_join_converts_iterators_from_flat_map_to_lists(read):
     joined = join_expanded_side(read, lambda number: (0, number, iter("ab")))
     assert joined.count_by(lambda item: len(item[2])).collect() == [(2, 50)]

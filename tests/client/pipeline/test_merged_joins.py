@@ -69,7 +69,7 @@ def rows(names, *cells):
 
 
 @pytest.mark.parametrize("seed", [None, 1])
-def test_a_missing_side_has_none_in_all_its_columns(read, either_way, seed):
+def test_unmatched_rows_are_padded_with_none(read, either_way, seed):
     left = read([{"n": "a", "k": 1}, {"n": "b", "k": 2}], options=Options(seed=seed))
     right = read([{"k": 1, "n": "x"}, {"k": 3, "n": "y"}, {"k": None, "rare": 0}])
     both, only_left = ("a", 1, "x", None), ("b", 2, None, None)
@@ -80,7 +80,7 @@ def test_a_missing_side_has_none_in_all_its_columns(read, either_way, seed):
     assert in_order(outer) == rows(names, both, only_left, *only_right)
 
 
-def test_unmatched_row_of_right_join_keeps_key_and_fills_left_with_none(read, either_way):
+def test_right_join_fills_left_columns_of_unmatched_row_with_none(read, either_way):
     joined = read([{"k": 1, "a": 2}]).join(read([{"b": 4, "k": 3}]), "k", "right", merge=True)
     assert in_order(joined) == rows("k a b", (3, None, 4))
 
@@ -124,7 +124,7 @@ def test_empty_side_with_unknown_columns_warns(read):
         assert read([{"k": 1}]).join(read([]), "k", "left", merge=True).collect() == [{"k": 1}]
 
 
-def test_cached_join_keeps_columns_of_missing_side(read, either_way):
+def test_cached_left_join_fills_unmatched_columns_with_none(read, either_way):
     left = read([{"k": 1}], options=Options(cache=True))
     joined = left.join(read([{"k": 2, "a": 3}]), "k", "left", merge=True)
     assert joined.collect() == joined.collect() == [{"k": 1, "a": None}]

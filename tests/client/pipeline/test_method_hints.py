@@ -268,7 +268,7 @@ def test_every_hint_has_a_test_case(hints, cases):
 
 @pytest.mark.long
 @pytest.mark.parametrize("names", CASES, ids=lambda names: names.split()[0])
-def test_hinted_code_matches_result_of_other_librarys_method(read, tmp_path, names):
+def test_code_in_method_hints_gives_expected_results(read, tmp_path, names):
     results, items, variables = CASES[names]
     variables = {**variables, "other": read(variables.get("other", OTHER))}
     first = read(items).persist() if variables.get("is_persisted") else read(items)
@@ -279,7 +279,7 @@ def test_hinted_code_matches_result_of_other_librarys_method(read, tmp_path, nam
 
 
 @pytest.mark.parametrize("name", ["dropna", "fillna", "astype"])
-def test_hint_for_missing_values_handles_empty_cells_without_a_type(read, tmp_path, name):
+def test_missing_value_hints_work_on_untyped_csv(read, tmp_path, name):
     path = tmp_path / "rows.csv"
     path.write_text("id,amount\n1,\n")
     expected = {"dropna": [], "fillna": [0], "astype": [None]}[name]
@@ -287,7 +287,7 @@ def test_hint_for_missing_values_handles_empty_cells_without_a_type(read, tmp_pa
     assert [row["amount"] for row in rows] == expected
 
 
-def test_hint_with_a_join_by_key_mentions_none_keys():
+def test_join_hints_warn_that_none_keys_never_match():
     for name, hint in METHOD_HINTS.items():
         if "on=0" in hint or "merge=True" in hint:
             assert "None matches nothing" in hint, name
@@ -301,7 +301,7 @@ def test_per_group_method_after_group_by_gets_no_hint(read, name):
 
 @pytest.mark.filterwarnings("ignore:.*neither Parquet nor Arrow")
 @pytest.mark.parametrize("names", SERVER_CASES, ids=lambda names: names.split()[0])
-def test_hinted_server_code_matches_result_of_other_librarys_method(inline_server, tmp_path, names):
+def test_code_in_server_hints_gives_expected_results(inline_server, tmp_path, names):
     [result], items, variables = SERVER_CASES[names]
     (tmp_path / "data").mkdir()
     FRAME.to_csv(tmp_path / "data.csv", index=False)

@@ -34,7 +34,7 @@ def test_operator_function_is_rejected_as_reducer(read, functions):
 
 
 @pytest.mark.parametrize("function", [lambda a, b: a, lambda x, y: x * y, keep_first])
-def test_fold_style_reducer_warns_if_it_would_not_fail(read, function):
+def test_fold_style_reducer_warns_when_step_is_defined(read, function):
     with pytest.warns(MapReduceWarning, match=FOLD) as caught:
         read(PAIRS).reduce_by_key(function)
     assert [warning.filename for warning in caught] == [__file__]
@@ -193,7 +193,7 @@ def sales(tmp_path):
         lambda lines, _: lines.persist().limit(2).to_arrow(),
     ],
 )
-def test_using_lines_of_bare_csv_path_as_table_warns_once(read, sales, tmp_path, action):
+def test_treating_csv_lines_as_table_warns_once(read, sales, tmp_path, action):
     pytest.importorskip("pandas")
     pytest.importorskip("pyarrow")
     with pytest.warns(MapReduceWarning, match=r"as lines.* write read\(Csv\(") as caught:
@@ -201,7 +201,7 @@ def test_using_lines_of_bare_csv_path_as_table_warns_once(read, sales, tmp_path,
     assert [warning.filename for warning in caught] == [__file__]
 
 
-def test_warning_for_a_bare_jsonl_path_names_json_lines(read, tmp_path):
+def test_jsonl_file_read_as_lines_suggests_json_lines_reader(read, tmp_path):
     path = tmp_path / "rows.jsonl"
     path.write_text('{"a": 1}\n')
     with pytest.warns(MapReduceWarning, match=r"write read\(JsonLines\("):
@@ -209,7 +209,7 @@ def test_warning_for_a_bare_jsonl_path_names_json_lines(read, tmp_path):
 
 
 @pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
-def test_saving_rows_or_intended_lines_does_not_warn(read, sales, letters, tmp_path):
+def test_saving_rows_or_explicit_lines_does_not_warn(read, sales, letters, tmp_path):
     pipelines = [Csv(sales), Files(sales), letters, read(sales).map(len), read(sales).sort("city")]
     for number, data in enumerate(pipelines):
         read(data).save(tmp_path / str(number))
@@ -217,7 +217,7 @@ def test_saving_rows_or_intended_lines_does_not_warn(read, sales, letters, tmp_p
 
 
 @pytest.mark.parametrize("second", ["amount", "asc"])
-def test_sort_with_a_string_as_reverse_warns_and_keeps_its_order(read, second):
+def test_passing_string_as_reverse_warns_and_sorts_descending(read, second):
     with pytest.warns(MapReduceWarning, match=rf"sort\(\['city', '{second}'\]\).*reverse=False"):
         rows = read([{"city": "Oslo"}, {"city": "Rome"}]).sort("city", second)
     assert rows.collect() == [{"city": "Rome"}, {"city": "Oslo"}]
@@ -229,13 +229,13 @@ def test_sort_with_a_descending_direction_does_not_warn(read, reverse):
     assert read([(1,), (2,)]).sort(0, reverse).collect() == [(2,), (1,)]
 
 
-def test_assigning_a_string_shows_how_to_assign_a_constant(read):
+def test_assign_with_unknown_column_suggests_syntax_for_constants(read):
     with pytest.raises(KeyError, match="constant, write lambda row: 'web'"):
         read([{"id": 1}]).assign(source="web").collect()
 
 
 @pytest.mark.parametrize("kind", [Csv, Excel, Files])
-def test_hint_for_a_list_of_paths_names_the_called_class(kind):
+def test_passing_list_of_paths_suggests_unpacking_it(kind):
     with pytest.raises(InputTypeError, match=rf"pass {kind.__name__}\(\*paths\)"):
         kind(["a", "b"])
 

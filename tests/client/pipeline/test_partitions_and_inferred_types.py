@@ -90,7 +90,7 @@ def test_using_whole_rows_warns_if_partition_columns_are_missing(server, tmp_pat
         assert are_missing == ([] if kind is Parquet else [True])
 
 
-def test_partition_type_that_depends_on_matched_folders_warns(server, tmp_path):
+def test_warning_is_issued_if_partition_type_depends_on_glob_pattern(server, tmp_path):
     parquet, pyarrow = map(pytest.importorskip, ("pyarrow.parquet", "pyarrow"))
     for month in ("09", "10", "11"):
         (tmp_path / f"month={month}").mkdir()
@@ -109,7 +109,7 @@ def test_partition_type_that_depends_on_matched_folders_warns(server, tmp_path):
     assert count("month=1?", 10) == count("*", 10, partitions={"month": int}) == (1, [])
 
 
-def test_no_warning_if_path_names_partition_or_files_contain_column(read, tmp_path):
+def test_no_partition_warning_if_folder_is_explicit_or_files_have_column(read, tmp_path):
     path = write_folders(tmp_path, Csv)
     assert told(read(Csv(tmp_path / FOLDERS[0] / "*")).map(day_of).collect) == ([None], [])
     for folder in FOLDERS:

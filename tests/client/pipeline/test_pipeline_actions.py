@@ -26,7 +26,7 @@ def terabyte(tmp_path):
     path.unlink()
 
 
-def test_take_maps_only_what_it_needs(read, terabyte, calls):
+def test_take_maps_only_required_items(read, terabyte, calls):
     numbers = read(terabyte).map(calls.noting("map", int))
     assert numbers.filter(lambda n: n % 3 == 0).take(5) == [0, 3, 6, 9, 12]
     assert calls.count("map") == 13

@@ -72,7 +72,7 @@ def test_only_a_new_file_is_mapped(read, calls, logs, ending):
 
 @pytest.mark.long
 @pytest.mark.parametrize("how", ["left", "outer"])
-def test_a_join_maps_only_the_new_file_of_a_side(read, calls, logs, tmp_path, how):
+def test_cached_join_maps_only_newly_added_file(read, calls, logs, tmp_path, how):
     small = tmp_path / "small"
     small.mkdir()
     write(small / "a", [1, 2, 77])
@@ -174,7 +174,7 @@ def test_take_does_not_cache_partial_output_as_complete(read, calls, logs):
 
 
 @pytest.mark.long
-def test_a_version_does_not_mix_up_two_steps_on_one_input(read, logs):
+def test_two_steps_with_same_cache_version_have_separate_results(read, logs):
     options = Options(cache=Cache(version=str(logs)))
     both = (
         read(logs / "*", options=options)
@@ -195,7 +195,7 @@ def test_origin_reports_new_name_of_renamed_file(read, logs):
 
 
 @pytest.mark.long
-def test_bad_records_of_a_stored_stage_are_listed_and_count_against_the_limit(read, calls, logs):
+def test_cached_stage_still_reports_its_bad_records(read, calls, logs):
     write(logs / "bad.log", ["x", 3, "y"])
 
     def action(options=SKIP):
@@ -212,7 +212,7 @@ def test_bad_records_of_a_stored_stage_are_listed_and_count_against_the_limit(re
 
 
 @pytest.mark.long
-def test_stage_that_skipped_record_after_transient_error_is_not_reused(read, logs, tmp_path):
+def test_stage_is_not_reused_if_it_skipped_a_transient_failure(read, logs, tmp_path):
     service = tmp_path / "service"
 
     def parse(line):
@@ -230,7 +230,7 @@ def test_stage_that_skipped_record_after_transient_error_is_not_reused(read, log
 
 
 @pytest.mark.long
-def test_a_stage_whose_file_has_changed_during_the_run_is_not_stored(tmp_path):
+def test_stage_is_not_cached_if_input_changes_during_run(tmp_path):
     first, last, once = tmp_path / "first", tmp_path / "last", tmp_path / "once"
     write(first, [0])
     write(last, [1, *[0] * 5000])  # the edit is far from its end
@@ -257,7 +257,7 @@ def test_a_stage_whose_file_has_changed_during_the_run_is_not_stored(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.workers
-def test_rerun_resumes_within_failed_later_stage(read, calls, logs, tmp_path):
+def test_rerun_reuses_partial_output_of_failed_stage(read, calls, logs, tmp_path):
     repaired = tmp_path / "repaired"
 
     def later(text):

@@ -59,7 +59,7 @@ def test_every_shuffled_join_type_matches_nested_loop_result(read, how):
 
 
 @pytest.mark.parametrize("on", [0, -2, [0, 1], [-2, 1]])
-def test_positional_keys_match_in_all_kinds_of_items(read, on):
+def test_join_by_position_works_on_tuples_lists_and_dicts(read, on):
     # The first keys of a task are checked for mistakes, and bypass the fast path.
     unmatched = [(9, 9)] * KEYS_MAX
     matching = [(1, 2), [1, 2], namedtuple("Edge", "a b")(1, 2), (1.0, 2), {0: 1, 1: 2, -2: 1}]
@@ -83,7 +83,7 @@ def test_multi_column_key_containing_none_does_not_match(read):
     assert joined.collect() == [(lefts[0], rights[0])]
 
 
-def test_a_column_is_found_in_the_pairs_of_a_join(read):
+def test_joined_pairs_can_be_grouped_by_column_name(read):
     orders, customers = read([{"c": 1}, {"c": 1}, {"c": 2}]), read([{"c": 1, "land": "PE"}])
     counts = orders.join(customers, on="c", how="left").count_by("land")
     assert dict(counts) == {"PE": 2, None: 1}

@@ -28,7 +28,7 @@ def test_a_large_shuffle_spills_with_the_default_options(step):
         assert handle.report.spilled_bytes > 0
 
 
-def test_memory_growth_limit_ignores_memory_left_by_earlier_tasks():
+def test_memory_growth_is_measured_from_first_task():
     used = [1000]
 
     def measure():
@@ -43,7 +43,7 @@ def test_memory_growth_limit_ignores_memory_left_by_earlier_tasks():
     assert gauge.is_over()
 
 
-def test_memory_growth_limit_does_not_raise_lower_existing_limit():
+def test_limit_growth_never_increases_memory_limit():
     gauge = MemoryGauge(500, lambda: 1000)
     gauge.limit_growth(100)
     assert gauge.bound_bytes == 500

@@ -44,7 +44,7 @@ def test_plan_says_that_built_in_sums_do_not_combine_arrays(read):
     assert note not in pairs.reduce_by_key(reducers.sum, lambda _, values: sum(values)).explain()
 
 
-def test_the_smaller_side_of_a_join_is_the_one_to_broadcast(read):
+def test_smaller_join_side_is_broadcast(read):
     small, large = read([1]), read([1, 2])
     for joined in (small.join(large, on=abs), large.join(small, on=abs)):
         _, source, output, *_ = joined.explain().split("\n")

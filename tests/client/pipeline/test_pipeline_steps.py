@@ -62,12 +62,12 @@ def test_equal_keys_of_different_types_are_one_group(read):
     assert [type(value) for value in (key, *values)] == [float, float, int, bool, np.int64]
 
 
-def test_none_and_nan_each_are_one_group(read):
+def test_none_and_nan_keys_form_two_separate_groups(read):
     counts = read([math.nan, None, float("nan"), None, None]).count_by().sort().collect()
     assert str(counts) == "[(None, 3), (nan, 2)]"
 
 
-def test_groups_by_several_columns_keep_the_order_of_values(read):
+def test_group_by_multiple_columns_preserves_value_order(read):
     rows = [{"a": n % 2, "b": n % 3, "n": n} for n in range(6000)]
     groups = dict(read(rows).group_by(["a", "b"]).collect())
     assert groups == {(n % 2, n % 3): rows[n::6] for n in range(6)}
@@ -94,7 +94,7 @@ def test_distinct_keeps_first_of_equal_items(read):
     assert read([Point([1]), Point([1])]).distinct().collect() == [Point([1])]
 
 
-def test_a_sample_depends_on_its_seed_alone(read):
+def test_sample_is_determined_by_its_seed(read):
     sample = read(range(4000)).sample(0.25, seed=1).collect()
     assert 850 < len(sample) < 1150
     assert read(iter(range(4000))).sample(0.25, seed=1).take(50) == sample[:50]
@@ -111,7 +111,7 @@ def test_each_function_is_called_once_for_each_item(read, calls):
     assert [*map(calls.count, names)] == [200, 200, 200, 250, 50]
 
 
-def test_a_branch_does_not_see_the_changes_of_another(read):
+def test_mutation_in_one_branch_does_not_affect_another(read):
     def mark(row):
         row["marked"] = True
         return row
@@ -130,7 +130,7 @@ def test_batches_are_full_after_a_filter(read):
 
 
 @pytest.mark.long
-def test_slow_batches_stay_whole(read):
+def test_slow_map_batches_function_still_gets_full_batches(read):
     slow = read(range(200)).map_batches(lambda batch: [spin(batch) or len(batch)], size=20)
     assert slow.collect() == [20] * 10
 

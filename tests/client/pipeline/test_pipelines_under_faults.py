@@ -162,7 +162,7 @@ def test_data_between_stages_is_deleted_while_later_stages_run(cluster, server, 
 
 
 @pytest.mark.usefixtures("empty")
-def test_a_stored_iterator_is_deleted_when_its_script_ends(cluster, server):
+def test_uploaded_iterator_is_deleted_when_server_closes(cluster, server):
     with cluster.server() as other:
         squares = other.read(number * number for number in range(100))
         assert squares.count() == squares.count() == 100
@@ -170,7 +170,7 @@ def test_a_stored_iterator_is_deleted_when_its_script_ends(cluster, server):
     eventually(lambda: server.jobs() == [])
 
 
-def test_another_process_gets_the_items_of_a_script_that_was_killed(cluster, tmp_path):
+def test_another_process_can_fetch_results_after_script_is_killed(cluster, tmp_path):
     script = f"""
 import os, pathlib, time
 from map_reduce import ServerInterface

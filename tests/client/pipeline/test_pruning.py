@@ -61,7 +61,7 @@ def price(row):
     return row["Unit Price"]
 
 
-def test_explain_names_the_columns_or_the_step_that_needs_all(sales, shops):
+def test_explain_shows_which_columns_are_read(sales, shops):
     cheap = sales.filter(lambda row: price(row) < 9)
     assert notes(cheap.count_by("city")) == ["2 of 5 columns: city, Unit Price"]
     assert notes(cheap) == ["all columns, for collect()"]
@@ -164,7 +164,7 @@ class Counting:
         return {"n": len(row)}
 
 
-def test_dict_union_is_not_pruned_if_user_code_could_notice(read, sales, shops):
+def test_dict_union_is_pruned_only_if_result_is_unaffected(read, sales, shops):
     others = read([1]).map(lambda _: Counting())
     united = sales.join(others, left_on="id", right_on=lambda _: 1).map(lambda p: p[0] | p[1])
     assert united.map(lambda row: row["n"]).collect() == [5] * 5
@@ -195,7 +195,7 @@ SKIP = Options(on_bad_record="skip")
 STORED = "all columns, for on_bad_record: the rows are stored, and a bad one is shown whole"
 
 
-def test_skipping_bad_records_disables_pruning_only_for_stored_rows(
+def test_stored_rows_are_not_pruned_if_bad_records_are_skipped(
     read, sales, shops, monkeypatch
 ):
     sales = read(sales, options=SKIP)
@@ -264,7 +264,7 @@ SAFE = {
 
 @pytest.mark.parametrize("broadcasts", [True, False])
 @pytest.mark.parametrize("name", SAFE)
-def test_rows_that_cannot_fail_later_are_pruned_even_when_skipping(
+def test_rows_are_pruned_despite_skip_policy_if_later_steps_cannot_fail(
     read, sales, shops, name, broadcasts, monkeypatch
 ):
     monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 1 << 20 if broadcasts else -1)
@@ -282,7 +282,7 @@ def test_rows_that_cannot_fail_later_are_pruned_even_when_skipping(
 @pytest.mark.parametrize("broadcasts", [True, False])
 @pytest.mark.parametrize(("cell", "is_safe"), [("text", True), (b"\xff", False)])
 @pytest.mark.filterwarnings("ignore:.*skipped")
-def test_saving_simple_cells_allows_pruning_when_skipping(
+def test_rows_are_pruned_despite_skip_policy_if_save_cannot_fail(
     read, tmp_path, cell, is_safe, broadcasts, monkeypatch
 ):
     monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 1 << 20 if broadcasts else -1)
@@ -296,7 +296,7 @@ def test_saving_simple_cells_allows_pruning_when_skipping(
     assert len((tmp_path / "out.jsonl").read_text().splitlines()) == (2 if is_safe else 1)
 
 
-def test_saving_csv_integers_as_parquet_disables_pruning_when_skipping(
+def test_skip_policy_disables_pruning_when_csv_is_saved_as_parquet(
     read, sales, ending, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(pruning, "prune_columns", prune := Mock(wraps=pruning.prune_columns))
@@ -304,7 +304,7 @@ def test_saving_csv_integers_as_parquet_disables_pruning_when_skipping(
     assert bool(prune.call_args.kwargs["whole_for"]) is (ending == "csv")
 
 
-def test_rows_that_might_miss_a_column_are_stored_unpruned(read, sales, shops, tmp_path, ending):
+def test_rows_are_not_pruned_if_a_column_might_be_missing(read, sales, shops, tmp_path, ending):
     sales = read(sales, options=SKIP)
     write(tmp_path / f"mixed/a.{ending}", SHOPS)
     kind = type(write(tmp_path / f"mixed/b.{ending}", [{"id": 1, "city": "F"}]))
@@ -314,7 +314,7 @@ def test_rows_that_might_miss_a_column_are_stored_unpruned(read, sales, shops, t
     assert STORED in notes(merge(sales.assign(x=lambda row: [row["id"]]), shops).count_by("x"))
 
 
-def test_filter_does_not_change_reported_origin_of_bad_join_pair(read, sales, shops):
+def test_filter_before_join_preserves_origin_of_bad_record(read, sales, shops):
     filtered = read(sales, options=SKIP).filter(price).filter(price).filter(price)
     totals = filtered.join(shops, on="id", merge=True).aggregate(total=(invert, reducers.sum))
     _, saved, _ = run_with_bad_records(totals)
@@ -410,7 +410,7 @@ def test_typed_csv_row_of_empty_cells_becomes_none_values(read, tmp_path):
     assert read(Csv(path, columns=["id"])).count() == 2
 
 
-def test_blank_and_header_csv_rows_are_detected_from_all_cells_despite_pruning(read, tmp_path):
+def test_pruning_does_not_make_csv_rows_look_blank_or_like_headers(read, tmp_path):
     (tmp_path / "a.csv").write_text("id,text\n1,a\n,b\n,\nid,text\nid,é\n", encoding="utf-8")
     rows = read(Csv(tmp_path / "a.csv"))
     assert rows.map(lambda row: row["id"]).collect() == ["1", "", "id"]

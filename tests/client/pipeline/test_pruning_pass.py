@@ -92,12 +92,12 @@ def test_only_the_columns_that_steps_can_see_are_read(sales, build, expected):
     assert columns_read(build(sales)) == [expected]
 
 
-def test_a_count_reads_one_column_so_that_no_row_is_empty(sales):
+def test_count_reads_only_one_column(sales):
     assert columns_read(sales, shows_items=False) == [["id"]]
 
 
 @pytest.mark.parametrize("name", ["city", "city_right", "city_right_right"])
-def test_merge_reads_all_columns_that_determine_suffixed_name(sales, shops, name):
+def test_selecting_suffixed_column_reads_conflicting_columns_of_both_sides(sales, shops, name):
     merged = sales.join(shops, on="id", merge=True).select(name)
     assert columns_read(merged) == [["id", "city"], ["id", "city", "city_right"]]
 
@@ -123,7 +123,7 @@ def test_semi_and_anti_joins_read_only_key_of_right_side(sales, shops, how):
     assert columns_read(kept.select("id")) == [["id", "note"], ["size"]]
 
 
-def test_the_column_of_a_filter_is_dropped_before_rows_are_stored(sales):
+def test_column_used_only_by_filter_is_not_stored(sales):
     kept = sales.filter(price)
     assert columns_dropped(kept.select("id")) == []
     assert columns_dropped(kept.distinct("city").select("id")) == [("Unit Price",)]
@@ -136,12 +136,12 @@ def test_columns_are_dropped_from_a_copy_of_the_row():
     assert row == {"id": 1, "note": "a"}
 
 
-def test_whole_for_prevents_dropping_columns_from_stored_rows(sales):
+def test_no_columns_are_dropped_if_whole_rows_are_required(sales):
     pipeline = sales.filter(price).sort("id").select("id")
     assert columns_dropped(pipeline, whole_for="a reason") == []
 
 
-def test_skipping_bad_records_prunes_only_inputs_whose_rows_are_not_stored(sales):
+def test_skip_policy_allows_pruning_only_if_rows_are_not_stored(sales):
     def unread(pipeline):
         skipping = read(pipeline, Options(on_bad_record="skip"))
         planned = skipping._plan(ACTION, plan.StoreItems(), runs=False)

@@ -39,7 +39,7 @@ def test_copied_random_generator_warns_only_if_used(read, make):
         read(range(3)).map(lambda _: copied.random()).collect()
 
 
-def test_ignored_seed_of_global_random_generator_warns(read):
+def test_seeded_generator_in_global_variable_warns(read):
     with pytest.warns(MapReduceWarning, match="global variable"):
         read(range(3)).map(with_global(np.random.default_rng(42))).collect()
 

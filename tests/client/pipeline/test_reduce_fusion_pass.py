@@ -52,7 +52,7 @@ def test_nothing_is_fused_if_branches_start_with_different_steps(distinct):
     assert moved(distinct.map(str).sort().concat(distinct.map(abs))) == []
 
 
-def test_step_before_join_is_fused_although_both_join_strategies_read_it(distinct):
+def test_step_before_join_is_fused(distinct):
     assert moved(distinct.filter(abs).join(read([1]), on=hash)) == [abs]
 
 
@@ -78,7 +78,7 @@ def test_items_are_replaced_by_placeholders_only_if_they_are_counted(distinct):
     assert not find_later_steps(distinct.map(str)).is_counted
 
 
-def test_fused_combiner_requires_builtin_reducer_and_no_descending_sort(distinct):
+def test_combiner_is_fused_only_for_builtin_reducers(distinct):
     def combiner(items, reduce):
         return find_later_steps(items.map(tuple).reduce_by_key(reduce)).combiner
 

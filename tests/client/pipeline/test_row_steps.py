@@ -155,7 +155,7 @@ def test_aggregates_do_not_depend_on_how_values_are_combined(parts, kind):
         values[cut] = combined if type(combined) is SeveralValues else [combined]
 
 
-def test_a_sum_beside_a_median_is_combined_in_parts_of_bounded_size():
+def test_combining_sum_and_median_produces_parts_of_bounded_size():
     reducer = make_reducer(reducers.sum, reducers.median)
     parts = reducer.combine("key", reducer.combine("key", [(1,)] * 20 * ROWS_PER_PART_MAX))
     assert [list(map(len, part.content)) for part in parts] == [[1, 1, ROWS_PER_PART_MAX]] * 20

@@ -98,7 +98,7 @@ def test_folder_with_unrelated_files_is_rejected_before_run(server, tmp_path, na
 
 
 @pytest.mark.long
-def test_unfinished_file_of_another_program_is_not_mistaken_for_interrupted_save(server, tmp_path):
+def test_save_does_not_delete_unfinished_file_of_another_program(server, tmp_path):
     (out := tmp_path / "out").mkdir()
     for name in ("part-00000.csv", ".notes.txt.unfinished"):
         (out / name).write_text("mine")
@@ -130,7 +130,7 @@ def test_overwrite_replaces_only_files_written_by_save(server, tmp_path, name):
 
 @pytest.mark.long
 @pytest.mark.usefixtures("either_mark")
-def test_append_neither_replaces_nor_claims_files_of_other_programs(server, tmp_path):
+def test_save_never_rewrites_files_from_other_programs(server, tmp_path):
     (out := tmp_path / "out.parquet").mkdir()
     parquet.write_table(
         pytest.importorskip("pyarrow").table({"x": [1]}), out / "part-00000.parquet"

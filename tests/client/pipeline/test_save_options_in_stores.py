@@ -98,7 +98,7 @@ def uploads_in(s3: S3Server) -> list[Any]:
 
 
 @pytest.mark.slow
-def test_the_script_uploads_only_the_staged_files_that_it_changes(s3, server, monkeypatch):
+def test_script_uploads_only_staged_files_that_it_modified(s3, server, monkeypatch):
     address, uploaded, upload = "s3://books/staged.parquet", [], uploads.upload
     stale = f"staged.parquet/.staging-1-{'0' * 24}"
     s3.put(f"{stale}/token", b"x")

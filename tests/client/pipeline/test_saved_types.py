@@ -90,7 +90,7 @@ PARTITIONERS = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("program", PARTITIONERS)
-def test_the_partitions_of_other_programs_are_read_with_their_types(server, program):
+def test_partitions_written_by_other_libraries_keep_their_types(server, program):
     draw, kinds = random.Random(program), {"paid": bool, "day": date, "shop": int}
     rows = [
         {"id": at} | {name: KINDS[kind][1](draw) for name, kind in kinds.items()} for at in range(6)
@@ -102,7 +102,7 @@ def test_the_partitions_of_other_programs_are_read_with_their_types(server, prog
 
 
 @pytest.mark.long
-def test_untouched_columns_keep_the_types_of_their_source(server):
+def test_unmodified_columns_keep_their_original_types(server):
     columns = {
         "id": pa.array([1, 2], pa.int8()),
         "large": pa.array([2**64 - 1, None], pa.uint64()),
@@ -127,7 +127,7 @@ def test_untouched_columns_keep_the_types_of_their_source(server):
 
 
 @pytest.mark.long
-def test_pandas_decimals_are_widened_and_select_merges_column_spellings(server):
+def test_select_merges_column_names_that_differ_in_case(server):
     Path("1.csv").write_text("City,price\nRome,1.5\n")
     Path("2.csv").write_text("city,price\nOslo,2\n")
     rows = server.read(Csv("?.csv", types={"price": Decimal}))
@@ -140,7 +140,7 @@ def test_pandas_decimals_are_widened_and_select_merges_column_spellings(server):
 
 
 @pytest.mark.long
-def test_an_inferred_column_without_values_is_saved_without_a_type(server):
+def test_empty_inferred_column_is_saved_with_null_type(server):
     Path("1.csv").write_text("id,note\n1,\n")
     Path("2.csv").write_text("id,note\n2,5\n")
     empty, filled = (server.read(Csv(name, types="infer")) for name in ("1.csv", "2.csv"))
@@ -188,7 +188,7 @@ def test_decimal_scale_is_increased_only_if_needed(parts, kind):
         (Column("x", "datetime"), datetime(2026, 1, 1, tzinfo=timezone.utc)),
     ],
 )
-def test_values_that_do_not_fit_known_type_determine_column_type(known, value):
+def test_column_type_changes_if_new_values_do_not_fit(known, value):
     append([{"x": None}], "parquet", known)
     append([{"x": value}], "parquet", known)
     gap, found = parquet.read_table("out")["x"].to_pylist()
@@ -228,7 +228,7 @@ def test_append_rejects_changed_partition_column_type():
 
 
 @pytest.mark.parametrize("partition_by", [(), ("a",)])
-def test_empty_append_writes_header_and_does_not_block_later_columns(partition_by):
+def test_appending_no_rows_does_not_restrict_later_columns(partition_by):
     def texts(rows):
         paths = append(rows, "csv", Column("a"), partition_by=partition_by)
         return [path.read_text() for path in paths]
@@ -244,7 +244,7 @@ def test_single_row_of_headerless_csv_is_not_mistaken_for_header():
     assert path.read_text() == "1\n"
 
 
-def test_two_spellings_of_column_warn_only_if_in_different_rows():
+def test_warning_is_issued_if_rows_spell_column_name_differently():
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         items_to_table([{"a": 1}, {"a": 1, "A": 2}, {"A": 2, "b": 3}])
@@ -254,7 +254,7 @@ def test_two_spellings_of_column_warn_only_if_in_different_rows():
 
 @pytest.mark.long
 @pytest.mark.parametrize("format", ["arrow", "pandas", "polars"])
-def test_columns_that_pass_through_frames_keep_the_types_of_their_file(server, format):
+def test_map_batches_with_frames_preserves_parquet_column_types(server, format):
     append([{"x": 7, "price": Decimal("12.99")}], "parquet", stored(pa.int32()))
     server.read(Parquet("out")).map_batches(lambda frame: frame, format=format).save("2.parquet")
     assert parquet.read_table("2.parquet").schema.types == [pa.int32(), MONEY]
@@ -264,7 +264,7 @@ def test_columns_that_pass_through_frames_keep_the_types_of_their_file(server, f
 @pytest.mark.long
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 2}], ids=["plain", "managed"])
 @pytest.mark.parametrize("texts", [("12.90", "12.900000000"), ("12.900000000", "12.90")])
-def test_cached_result_is_found_for_equal_decimal_with_different_scale(
+def test_equal_decimals_with_different_scales_share_cached_result(
     server, tmp_path, limits, texts
 ):
     def ask(text):

@@ -143,7 +143,7 @@ SAMPLES = {
 
 
 @pytest.mark.parametrize("name", SAMPLES)
-def test_samples_are_same_in_every_setup_without_seed_option(servers, tmp_path, name):
+def test_sample_is_reproducible_without_seed_option(servers, tmp_path, name):
     def run(server, files, options):
         return sorted(SAMPLES[name](server.read(files, options=options)).collect(), key=repr)
 
@@ -227,7 +227,7 @@ def test_all_generators_captured_by_function_are_seeded(servers):
     assert len(set(numbers)) == 7 * 300
 
 
-def test_per_worker_setup_does_not_consume_random_numbers_of_item(servers):
+def test_per_worker_setup_does_not_affect_random_numbers_for_items(servers):
     @per_worker
     def model():
         return random.random(), np.random.default_rng()
@@ -298,7 +298,7 @@ def test_killed_worker_does_not_change_random_numbers(read, tmp_path):
     assert mark.exists()
 
 
-def test_a_failed_batch_loses_only_its_bad_item(read):
+def test_only_bad_item_of_failed_batch_is_skipped(read):
     def invert(numbers):
         counter("items").add(len(numbers))
         return [1 / number for number in numbers]
@@ -311,7 +311,7 @@ def test_a_failed_batch_loses_only_its_bad_item(read):
     assert (run.skipped_total, run.counters["items"]) == (1, 19)
 
 
-def test_errors_show_items_and_steps_as_written(read):
+def test_seed_does_not_change_items_or_steps_shown_in_errors(read):
     steps = read([{"a": 1}], options=SEED).count_by("a").map(lambda pair: pair[1] / 0)
     with pytest.raises(MapError, match=r"step 2, map\(lambda\).*: \(1, 1\)"):
         steps.collect()

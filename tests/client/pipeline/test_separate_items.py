@@ -66,7 +66,7 @@ def run(pipeline):
 @pytest.mark.workers
 @pytest.mark.parametrize("rule", ["skip:1", "skip:34%"])
 @pytest.mark.parametrize("make", [joined, joined_twice, grouped, grouped_rows])
-def test_each_bad_item_is_listed_and_limit_counts_source_record_once(read, make, rule):
+def test_bad_items_from_same_record_count_once_toward_limit(read, make, rule):
     assert run(make(read, rule=rule).map(check)) == (GOOD, BAD, len(GOOD))
 
 
@@ -88,7 +88,7 @@ class TestAfterABorder:
     def test_source_record_whose_items_all_fail_is_one_bad_record(self, read, make):
         assert run(make(read, [0, 2, *BAD]).map(check)) == ([0, 2], BAD[:1], 2)
 
-    def test_a_second_run_with_the_cache_keeps_within_the_limit(self, read, make):
+    def test_cached_rerun_does_not_exceed_bad_record_limit(self, read, make):
         pipeline = make(read, rule="skip:1", cache=True, separate_items=True).map(check).sort()
         assert run(pipeline) == run(pipeline) == (GOOD, BAD, len(GOOD))
 
@@ -126,7 +126,7 @@ def test_flat_map_items_are_skipped_individually_after_join(read):
     assert run(kept.map(check)) == (GOOD, BAD, len(GOOD))
 
 
-def test_take_skips_what_collect_skips(read):
+def test_take_skips_same_items_as_collect(read):
     lists = read([NUMBERS[:40], NUMBERS[40:]], options=Options(on_bad_record="skip:1"))
     assert lists.flat_map(list).rebalance().map(check).take(50) == GOOD[:50]
 
@@ -188,7 +188,7 @@ LATER = {
 @pytest.mark.parametrize("make", [joined, grouped])
 class TestBeforeAStageThatCanFail:
     @pytest.mark.parametrize("rule", ["skip:1", "skip:34%"])
-    def test_a_limit_skips_the_whole_row_with_a_warning(self, read, make, later, rule):
+    def test_whole_row_is_skipped_with_warning_if_bad_records_are_limited(self, read, make, later, rule):
         numbers = make(read, [0, 1, 2, 4, 10], rule=rule, cache=True).map(check)
         for _ in range(2):
             with whole_rows():
@@ -197,7 +197,7 @@ class TestBeforeAStageThatCanFail:
             assert sorted(LATER[later](numbers).take(5)) == [0, 2]
 
     @pytest.mark.parametrize("options", [{}, {"rule": "skip:2", "separate_items": True}])
-    def test_good_items_are_kept_without_limit_or_with_separate_items(
+    def test_good_items_are_kept_if_skipping_is_unlimited_or_per_item(
         self, read, make, later, options
     ):
         pipeline = LATER[later](make(read, [0, 1, 2, 4, 10], **options).map(check))
@@ -211,7 +211,7 @@ class TestBeforeAStageThatCanFail:
             LATER[later](copies).collect()
 
 
-def test_a_row_counts_once_if_a_batch_drops_and_multiplies_items(read):
+def test_row_is_counted_once_even_if_batch_step_changes_item_count(read):
     numbers = joined(read, [0, 1, 2, 4], rule="skip:1").map(check)
     with whole_rows():
         assert numbers.map_batches(double_or_drop, size=3).sort().map(check_later).collect() == [0]
@@ -230,21 +230,21 @@ def test_good_items_of_bad_row_are_kept_if_only_sorted_or_aggregated(read, recwa
 
 
 @pytest.mark.parametrize("before", [lambda pairs: pairs, lambda pairs: pairs.map_batches(list)])
-def test_a_row_is_skipped_whole_if_the_reducer_rejects_another_of_its_pairs(read, before):
+def test_whole_row_is_skipped_if_reducer_rejects_one_of_its_values(read, before):
     numbers = joined(read, [0, 1, 2, 4], rule="skip:1").map(check)
     pairs = before(numbers.map(lambda number: ("total", "n/a" if number == 1 else number)))
     with whole_rows():
         assert pairs.reduce_by_key(reducers.sum).collect() == [("total", 2)]
 
 
-def test_row_is_skipped_whole_if_its_value_is_incomparable_with_other_rows(read):
+def test_whole_row_is_skipped_if_its_value_cannot_be_compared(read):
     numbers = joined(read, [0, 1, 2, 4], rule="skip:1").map(check)
     pairs = numbers.map(lambda number: ("best", "n/a" if number == 1 else number))
     with whole_rows():
         assert pairs.reduce_by_key(reducers.max).collect() == [("best", 2)]
 
 
-def test_row_is_skipped_whole_if_later_step_cannot_use_its_aggregate(read):
+def test_whole_row_is_skipped_if_it_causes_failure_after_aggregation(read):
     numbers = joined(read, [0, 1, 2, 4], rule="skip:1").map(check)
     rows = numbers.map(lambda n: {"key": n, "value": {"a": 1} if n == 1 else 5})
     firsts = rows.aggregate("key", value=("value", reducers.first))
@@ -269,7 +269,7 @@ def in_batches(read, step=check, rule="skip:1", dedupe=False, **options):
 
 
 @pytest.mark.parametrize("dedupe", [False, True])
-def test_per_item_batch_is_skipped_whole_unless_separate_items_is_set(read, dedupe):
+def test_whole_batch_is_skipped_unless_separate_items_is_set(read, dedupe):
     numbers = in_batches(read, dedupe=dedupe)
     assert numbers.collect() == numbers.take(9) == [1, 10, 0, 2]
     with pytest.warns(MapReduceWarning, match="a batch of 3 items.*separate_items=True"):
@@ -306,7 +306,7 @@ def test_cache_is_not_shared_between_separate_items_settings(read, make):
 
 @pytest.mark.parametrize("make", [joined, grouped])
 @pytest.mark.parametrize("order", [1, -1])
-def test_adding_later_step_repeats_no_call_if_bad_item_has_no_siblings(read, make, order):
+def test_adding_step_repeats_no_calls_if_bad_row_has_only_one_item(read, make, order):
     numbers = make(read, [0, 2, 3, 4], rule="skip:1", cache=True).map(check)
     stamps = numbers.map(lambda number: uuid.uuid4().int)
     if make is joined:
@@ -330,7 +330,7 @@ ENDINGS = {
 
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("make", [joined, grouped])
-def test_a_later_step_reuses_the_good_items_of_a_bad_row(read, make, ending, calls, tmp_path):
+def test_good_items_from_bad_row_are_cached_for_later_steps(read, make, ending, calls, tmp_path):
     numbers = make(read, [0, 1, 2, 4, 10], rule="skip:1", cache=True)
     checked = numbers.map(calls.noting("check", check))
     if make is joined:
@@ -349,7 +349,7 @@ def test_changing_bad_record_limit_repeats_no_call(read, calls):
     assert calls.count("check") == 5
 
 
-def test_an_error_says_how_to_skip_cached_items_that_exceed_the_limit(read, calls):
+def test_limit_error_for_cached_items_suggests_disabling_separate_items(read, calls):
     noted = calls.noting("check", check)
 
     def sort(**options):
@@ -362,7 +362,7 @@ def test_an_error_says_how_to_skip_cached_items_that_exceed_the_limit(read, call
     assert sort(separate_items=False).map(check_later).collect() == [0, 2]
 
 
-def test_reducer_error_over_limit_suggests_separate_items_false(read):
+def test_limit_error_in_reducer_suggests_disabling_separate_items(read):
     def add_up(rule):
         numbers = joined(read, [0, 1, 2, 4], rule=rule, cache=True).map(check)
         pairs = numbers.map(lambda number: (number, number))
@@ -373,13 +373,13 @@ def test_reducer_error_over_limit_suggests_separate_items_false(read):
         add_up("skip:1")
 
 
-def test_error_has_no_separate_items_hint_if_bad_pairs_alone_exceed_limit(read):
+def test_limit_error_omits_separate_items_hint_if_it_would_not_help(read):
     with pytest.raises(BadRecordsError) as raised:
         joined(read, rule="skip:1%").map(check).collect()
     assert "separate_items=False" not in str(raised.value)
 
 
-def test_separate_items_true_does_not_reuse_stage_that_skipped_whole_rows(read, calls):
+def test_enabling_separate_items_recomputes_stage_that_skipped_whole_rows(read, calls):
     noted = calls.noting("check", check)
 
     def sort(rule, **options):

@@ -38,7 +38,7 @@ def one_warning(step="map(ask)"):
     assert all(part in text for part in (step, "equal items", "(prompt, n)", "dedupe=True"))
 
 
-def test_repeated_items_sharing_cached_results_warn_even_if_stage_is_reused(read, cached):
+def test_shared_result_warning_is_repeated_when_stage_is_cached(read, cached):
     questions = read(["Name a colour."] * 100, options=cached)
     with pytest.raises(CallLimitError):
         questions.map(ask, concurrency=4, calls_max=10).collect()
@@ -52,7 +52,7 @@ def test_repeated_items_sharing_cached_results_warn_even_if_stage_is_reused(read
 
 
 @pytest.mark.slow
-def test_more_duplicates_than_cached_results_warn_in_collect_and_take(read, cached):
+def test_warning_is_issued_if_duplicates_outnumber_cached_results(read, cached):
     def vote(times):
         return read(["a", "b"], options=cached).flat_map(lambda q: [q] * times).map(ask, retry=2)
 
@@ -63,7 +63,7 @@ def test_more_duplicates_than_cached_results_warn_in_collect_and_take(read, cach
         assert vote(5).filter(lambda answer: False).take(1) == []
 
 
-def test_duplicate_items_in_different_tasks_warn_but_reordered_items_do_not(read, cached):
+def test_duplicate_items_in_different_tasks_warn(read, cached):
     def answer(items):
         return read(items, options=cached).map(ask, concurrency=4).collect()
 
@@ -73,14 +73,14 @@ def test_duplicate_items_in_different_tasks_warn_but_reordered_items_do_not(read
         assert answer([*range(100), 0]) == [*first, first[0]]
 
 
-def test_duplicates_from_one_record_keep_distinct_cached_results_across_tasks(read, cached):
+def test_duplicate_items_from_one_record_get_separate_cached_results(read, cached):
     answers = read(["a"], options=cached).flat_map(lambda q: [q] * 100).map(ask, concurrency=4)
     first = answers.collect()
     assert answers.collect() == first
     assert len(set(first)) == 100
 
 
-def test_duplicate_loop_items_warn_once_if_they_share_cached_result(server, cached):
+def test_loop_warns_once_if_duplicate_items_share_cached_result(server, cached):
     samples = [*server.map(ask, "aa", options=cached, retry=2)]
     assert len(set(samples)) == 2
     assert [*server.map(ask, iter("aa"), options=cached, retry=2)] == samples
@@ -89,7 +89,7 @@ def test_duplicate_loop_items_warn_once_if_they_share_cached_result(server, cach
 
 
 @pytest.mark.parametrize("per_item", [False, True])
-def test_duplicate_batches_or_batch_items_sharing_cached_results_warn(read, cached, per_item):
+def test_map_batches_warns_if_duplicates_share_cached_results(read, cached, per_item):
     def answer(count):
         questions = read(["a"] * count, options=cached)
         return questions.map_batches(ask_all, size=2, per_item=per_item, retry=2).collect()

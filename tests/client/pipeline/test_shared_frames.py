@@ -49,7 +49,7 @@ def test_two_workers_share_one_row_group(read, table, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.workers
-def test_a_second_step_gets_all_results_of_a_small_table(read, table):
+def test_small_table_reaches_second_batch_step_as_one_batch(read, table):
     def count_slowly(frame):
         take_time(0.1)
         return [len(frame)]

@@ -100,7 +100,7 @@ def simulate(server, runs, plan, limits):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 20), marks=pytest.mark.slow)])
-def test_limits_hold_and_each_record_has_one_outcome(server, runs, seeds):
+def test_call_limits_are_respected_under_simulated_faults(server, runs, seeds):
     takeovers = repeats = 0
     for seed in seeds:
         plan = with_restarts(draw_plan(seed)) if seed % 7 == 6 else draw_plan(seed)
@@ -122,7 +122,7 @@ class StreamedLabels(NamedTuple):
 
 @pytest.mark.long
 @pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 40), marks=pytest.mark.slow)])
-def test_partial_outputs_never_change_and_call_limits_hold(server, runs, seeds):
+def test_streamed_results_never_change_under_simulated_faults(server, runs, seeds):
     takeovers = pieces = 0
     for seed in seeds:
         limits = LIMITS[(0, 1, 3)[seed % 3]]
@@ -159,7 +159,7 @@ def test_run_without_faults_reaches_rate_limit_and_repeats_no_call(
 
 @pytest.mark.long
 @pytest.mark.parametrize("waits", [True, False])
-def test_partitioned_master_stops_calls_before_new_master_starts_them(
+def test_new_master_waits_for_calls_of_disconnected_master_to_stop(
     server, runs, monkeypatch, waits
 ):
     """If the next master does not wait for the leases, the check finds too many calls."""

@@ -29,7 +29,7 @@ def add(key, values):
         (lambda pairs: pairs.map(len), {"seed": 0}, False),
     ],
 )
-def test_job_starts_with_few_tasks_unless_task_boundaries_are_visible(build, options, expected):
+def test_job_starts_with_few_tasks_if_task_count_cannot_affect_results(build, options, expected):
     planned = plan_pipeline(build(read([(1, 0.1)]))._step, ACTION, StoreItems())
     assert can_start_small(planned.plan, Options(**options)) is expected
 

@@ -70,7 +70,7 @@ def test_job_progress_hides_stages_and_counts_each_record_once(server):
 
 
 @pytest.mark.long
-def test_messages_and_labels_name_no_stage(capsys, monkeypatch):
+def test_job_messages_do_not_mention_stages(capsys, monkeypatch):
     monkeypatch.setenv("MAP_REDUCE_TRACEBACK", "full")
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
 
@@ -152,7 +152,7 @@ def test_bad_records_are_skipped_and_can_be_replayed(server):
 
 
 @pytest.mark.long
-def test_bad_records_have_their_own_keys_and_values(server):
+def test_bad_records_report_original_keys_and_values(server):
     options = Options(on_bad_record="skip:50%", retry=1)
     job = server.startup(["1", "x"], lambda _, text: [(0, int(text))], total, options=options)
     assert job.result() == {0: 1}

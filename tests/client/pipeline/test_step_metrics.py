@@ -167,7 +167,7 @@ def step_tally(*numbers):
 
 
 @pytest.mark.long
-def test_lost_output_is_subtracted_and_new_master_recovers_step_names():
+def test_step_metrics_are_correct_after_lost_output_and_takeover():
     total = JobTally()
     lost = total.add("map", (0, 0), step_tally(1))
     kept = [total.add("map", (1, 0), step_tally(1))]

@@ -129,7 +129,7 @@ def test_two_projects_share_no_results(read, version, monkeypatch):
             assert run("/topics", "topic of ") == ["topic of a"]
 
 
-def test_functions_with_one_name_in_one_pipeline_are_not_mixed(read, version):
+def test_different_functions_with_same_name_and_version_are_rejected(read, version):
     first, second = (define(PROMPT=prompt) for prompt in "xy")
     steps = read(["a"], options=CACHE).map(first, version=version).map(second, version=version)
     with pytest.raises(ConfigError, match="Give them different versions"):
@@ -166,7 +166,7 @@ def test_cache_version_warns_about_edited_function_in_job(server, version, retry
         assert run(2) == {"a": 1}
 
 
-def test_partial_under_cache_version_stays_cached_after_adding_step(read, calls, version):
+def test_versioned_functools_partial_is_not_called_again_after_adding_step(read, calls, version):
     ask = partial(calls.noting("ask", max), "b")
     texts = read(["a"], options=Options(cache=Cache(version=version)))
     assert texts.map(ask, retry=2).collect() == texts.filter(bool).map(ask, retry=2).collect()

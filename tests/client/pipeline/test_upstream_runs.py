@@ -50,7 +50,7 @@ def test_handle_includes_counters_and_bad_records_of_upstream_jobs(read, tmp_pat
         ]
 
 
-def test_only_action_that_ran_persisted_steps_reports_their_counters(read):
+def test_counters_of_persisted_steps_are_reported_only_by_first_action(read):
     numbers = read(["1", "x"], options=SKIP).map(parse).persist()
     with pytest.warns(MapReduceWarning):
         first = numbers.start()

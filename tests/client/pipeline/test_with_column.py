@@ -78,7 +78,7 @@ def test_failed_row_is_skipped_without_default(read, limits):
     assert kept == [row for row in LABELLED if row["n"]]
 
 
-def test_all_rows_of_a_batch_that_fails_as_a_whole_get_the_default(read):
+def test_every_row_of_failed_batch_gets_default(read):
     rows = read(ROWS).with_column("n", lambda texts: [], "text", batch_size=3, default=0)
     assert rows.collect() == [{**row, "n": 0} for row in ROWS]
 
@@ -114,7 +114,7 @@ def test_default_does_not_hide_failure_of_another_step(read, limits):
 @pytest.mark.parametrize(
     "fail", [lambda: os._exit(1), lambda: threading.Lock()], ids=["crash", "lock"]
 )
-def test_a_call_without_a_usable_outcome_gets_the_default(server, fail):
+def test_call_that_returns_no_usable_result_gets_default(server, fail):
     def call(text):
         return fail() if text == "2" else int(text)
 

@@ -37,7 +37,7 @@ def test_idle_slots_cause_a_warning_after_five_seconds():
     assert find_warning_time(progress_at) == 5
 
 
-def test_idle_time_counts_from_when_few_tasks_remain():
+def test_idle_timer_starts_when_task_count_drops():
     assert find_warning_time(lambda at_s: progress_at(at_s, tasks=32 if at_s < 11 else 2)) == 15
 
 
@@ -60,11 +60,11 @@ def test_run_that_would_gain_little_gets_no_warning(progress):
 
 
 @pytest.mark.parametrize("cluster", [{"reason": None}, {"free_slots": 16}])
-def test_no_warning_without_a_reason_or_free_slots(cluster):
+def test_no_idle_warning_if_cause_is_unknown_or_all_slots_are_busy(cluster):
     assert find_warning_time(progress_at, **cluster) is None
 
 
-def test_later_stage_warns_with_its_own_tasks_and_records():
+def test_idle_warning_is_based_on_current_stage():
     watch = IdleWatch(32, lambda progress: REASON, lambda: 31)
     for time_s in 3, 6:
         running = StageProgress("second", "map", tasks_total=1, records=5000 * time_s)
@@ -84,7 +84,7 @@ def test_later_stage_warns_with_its_own_tasks_and_records():
         (Options(), object(), False),
     ],
 )
-def test_job_is_not_watched_if_the_user_chose_its_limit(options, inline, is_watched):
+def test_idle_warning_is_disabled_if_user_chose_the_limit(options, inline, is_watched):
     session = SimpleNamespace(inline=inline, uses_engine=False, can_pass_options=True)
     assert (watch_idle_slots(session, options, 32, max) is not None) is is_watched
 
@@ -104,13 +104,13 @@ def test_startup_job_reports_why_its_tasks_cannot_be_divided(combine, by_time, t
     assert reason is None if expected is None else expected in reason.cause
 
 
-def test_job_is_not_watched_if_its_user_cannot_pass_options():
+def test_idle_warning_is_disabled_if_user_cannot_pass_options():
     session = SimpleNamespace(inline=None, uses_engine=False, can_pass_options=False)
     assert watch_idle_slots(session, Options(), 32, max) is None
 
 
 @pytest.mark.long
-def test_run_warns_once_before_its_end_even_if_warnings_are_errors(tmp_path, monkeypatch, caplog):
+def test_idle_warning_is_logged_during_run_even_if_warnings_are_errors(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(idle_slots, "SAMPLE_S", 1.0)
     monkeypatch.setattr(idle_slots, "RECORD_S_MIN", 0.0)
     monkeypatch.setattr(idle_slots, "RECORD_S_MAX", 1.0)  # the machine can be busy

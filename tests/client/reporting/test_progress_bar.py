@@ -58,7 +58,7 @@ def test_bars_and_summaries_match_golden_file(capsys):
     assert max(map(len, lines)) < 80
 
 
-def test_there_is_no_bar_without_a_terminal_or_for_a_short_run(capsys):
+def test_bar_is_hidden_without_terminal_and_for_short_runs(capsys):
     ProgressBar("job", None).show(running(1, 2, Failures(1, "ValueError")))
     ProgressBar("job", True).show(Progress("map", elapsed_s=0.1))
     assert capsys.readouterr().err == ""

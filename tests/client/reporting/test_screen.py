@@ -109,7 +109,7 @@ def test_inline_function_prints_clean_lines(terminal, inline):
 
 
 @pytest.mark.long
-def test_input_with_a_length_prints_clean_lines(terminal):
+def test_progress_bar_does_not_garble_lines_printed_by_input(terminal):
     class Numbers:
         def __len__(self):
             return 20

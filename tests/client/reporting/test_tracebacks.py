@@ -127,7 +127,7 @@ def test_traceback_renders_as_plain_text_without_active_ipython_shell(ipython):
     assert "FunctionError: wrong" in FunctionError("wrong")._render_traceback_()[-1]
 
 
-def test_a_prepared_warning_is_shown_once_in_each_run_of_a_cell():
+def test_deferred_warning_is_shown_once_per_cell_execution():
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("default")
         for _ in range(2):
@@ -172,7 +172,7 @@ def test_library_bug_in_future_keeps_library_frames(server, ipython, monkeypatch
 
 
 @pytest.mark.parametrize("allowed", ["skip:5", "skip:20%"])
-def test_too_many_bad_records_show_their_line_and_their_error_once(allowed):
+def test_bad_records_error_shows_source_line_and_cause_once(allowed):
     options = Options(on_bad_record=allowed)
     with ServerInterface("inline", quiet=True) as inline:
         pipeline = inline.read([0] * 9, options=options).map(invert)
@@ -225,7 +225,7 @@ def test_file_not_found_error_names_node(server):
         loop(server, open, ["no such file"])
 
 
-def test_a_failed_call_does_not_run_the_repr_of_its_arguments(server):
+def test_failed_call_does_not_invoke_repr_on_its_arguments(server):
     with server.executor() as executor:
         error = executor.submit(divmod, {"a": SimpleNamespace()}, 0.5).exception()
     assert str(error.__cause__).startswith("in the call with {'a': <SimpleNamespace>}, 0.5. ")

@@ -52,7 +52,7 @@ def record(proxy: Proxy) -> list[tuple[str, bytes]]:
 
 
 @pytest.mark.parametrize("action", ["append", "overwrite", "error", "read"])
-def test_requests_do_not_grow_with_nested_partitions(s3, proxy, action):
+def test_request_count_does_not_depend_on_number_of_partitions(s3, proxy, action):
     def count_requests(partitions: int) -> int:
         address = f"s3://books/{os.urandom(8).hex()}"
 
@@ -89,7 +89,7 @@ def test_save_downloads_only_first_line_of_manifest(proxy):
     assert not [body for body in downloads if b"part-" in body]
 
 
-def test_entering_a_destination_checks_it_once(s3, proxy):
+def test_opening_destination_sends_one_request(s3, proxy):
     s3.put("once/part-00000.txt", b"a\n")
     requests = record(proxy)
     with open_destination("s3://books/once", proxy.options, SaveOptions("append"), "lines"):

@@ -207,7 +207,7 @@ def test_simultaneous_appends_keep_all_rows(tmp_path):
 
 
 @pytest.mark.posix
-def test_append_sees_files_of_save_that_finishes_while_lock_is_acquired(tmp_path, monkeypatch):
+def test_append_sees_files_saved_while_waiting_for_lock(tmp_path, monkeypatch):
     def lock_later(descriptor):
         monkeypatch.setattr(folder, "lock_file", lock_file)
         saved(tmp_path, "text")

@@ -184,7 +184,7 @@ def test_save_retries_any_failed_request(s3, proxy, arrives, step):
         slow("error", "error", 1),
     ],
 )
-def test_save_presumed_dead_at_any_request_leaves_consistent_folder(
+def test_folder_is_consistent_if_stalled_save_resumes_after_another_save(
     s3, proxy, mode, other_mode, step
 ):
     """Its requests arrive after another save has ended."""
@@ -377,7 +377,7 @@ def test_files_are_deleted_in_bulk_and_failed_delete_is_retried(s3, proxy, monke
 
 
 @pytest.mark.parametrize("suffix", ["", "/"])
-def test_folder_is_read_by_name_after_each_save(s3, server, suffix):
+def test_folder_is_readable_after_append_and_overwrite(s3, server, suffix):
     """In a versioned bucket, SeaweedFS returns an empty page if its first keys are deleted."""
     folder = Folder(s3, "error")
     rows: list[str] = []
@@ -390,7 +390,7 @@ def test_folder_is_read_by_name_after_each_save(s3, server, suffix):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not SEAWEEDFS, reason="moto's listings are complete")
-def test_listing_of_several_pages_with_deleted_keys_is_complete(s3, server):
+def test_paginated_listing_is_complete_despite_deleted_keys(s3, server):
     folder = Folder(s3, "error")
     names = [f"k={k:03}/part-{number:05}.txt" for k in range(340) for number in range(6)]
     deleted = [name for name in names if name[-5] in "012"]

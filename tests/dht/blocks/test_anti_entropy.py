@@ -194,7 +194,7 @@ def test_invalid_missing_blocks_response_raises_protocol_error(reply):
 
 
 @pytest.mark.long
-def test_healthy_ring_needs_few_requests_to_check_replicas_and_stray_blocks():
+def test_repair_of_healthy_ring_needs_few_requests():
     world = World(members(10), 5)
     world.held[world.ring[0]].update(MANY[:500])
     world.repair()

@@ -86,7 +86,7 @@ def test_estimate_includes_intermediate_blocks(monkeypatch, copies, short):
     assert world.perform(count_block_copies(world.ring, replicas=5)).short == short
 
 
-def test_second_count_ignores_blocks_being_written_or_deleted(monkeypatch):
+def test_recount_ignores_blocks_being_written_or_deleted(monkeypatch):
     world = World(members(5), 5)
     lost, written, deleted, new = (block(f"job/input/{number}") for number in range(4))
 

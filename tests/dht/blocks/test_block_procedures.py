@@ -163,7 +163,7 @@ def test_store_succeeds_only_if_majority_of_replica_group_has_block(
     assert ring.here == (content if me in group and acknowledged else b"")
 
 
-def test_unresponsive_member_is_only_pinged_if_two_others_store_block():
+def test_unresponsive_member_is_only_pinged_if_block_has_enough_copies():
     one, silent, me = MEMBERS[:3]
     ring, asked = Ring(["sound", "silent", "sound"], b"hello"), []
 

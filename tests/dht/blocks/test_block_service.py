@@ -100,7 +100,7 @@ def some_blocks(count, size=10):
     return {BlockRef(f"job/{data[0]}", size, digest_of(data)): data for data in contents}
 
 
-def test_client_splits_large_block_into_bounded_request_series(replicas, monkeypatch):
+def test_client_transfers_large_block_in_groups_of_limited_size(replicas, monkeypatch):
     monkeypatch.setattr("map_reduce.dht.blocks.client_transfer.SERIES_BYTES_MAX", 3 * CHUNK_BYTES)
     blocks = RingBlocks(Peers(replicas, timeout_s=1), lambda target: MEMBERS, replicas=1)
     data = bytes(4 * CHUNK_BYTES) + b"end"
@@ -141,7 +141,7 @@ def test_put_all_falls_back_to_sequential_uploads_after_timeouts(replicas, monke
     assert replicas.copies() == [2] * 5 + [0, 0]
 
 
-def test_get_some_batches_requests_and_omits_damaged_and_missing_blocks(blocks, replicas):
+def test_try_get_many_omits_damaged_and_missing_blocks(blocks, replicas):
     stored = some_blocks(4, CHUNK_BYTES + 1)
     blocks.put_all(stored)
     owner, refs = replicas.stores[MEMBERS[0].address], [*stored]

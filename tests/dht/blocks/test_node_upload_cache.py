@@ -45,7 +45,7 @@ def node(tmp_path):
     return node
 
 
-def test_only_uploads_of_absent_script_are_evicted(node):
+def test_cached_uploads_are_evicted_only_if_their_script_is_gone(node):
     node.now_s += SCRIPT_ABSENT_S + 1
     node.kept.clear_absent(lambda script: script == OTHER)
     node.now_s += 1
@@ -63,7 +63,7 @@ def test_cached_parts_are_evicted_to_fit_block(node):
     assert not node.sizes()
 
 
-def test_cached_parts_are_evicted_before_disk_counts_as_nearly_full(node):
+def test_cached_parts_are_evicted_before_reporting_low_disk_space(node):
     node.used_bytes = 690
     assert not node.room.shortage()
     assert not node.sizes()

@@ -44,7 +44,7 @@ def test_surplus_copy_is_kept_until_all_group_members_confirm_block():
     assert discards() == ()
 
 
-def test_surplus_copy_is_kept_while_owner_has_incomplete_successor_list():
+def test_surplus_copy_is_kept_if_replica_group_is_not_fully_known():
     world = World(members(8), 5)
     world.held[world.ring[0]].update(BLOCKS)
     world.repair()
@@ -121,7 +121,7 @@ def test_deleted_blocks_do_not_count_as_missing():
     assert reply == MissingBlocks((2,), (3,), (4,), (EndedJob("gone", True),))
 
 
-def test_surplus_block_with_different_content_is_neither_sent_nor_discarded():
+def test_conflicting_surplus_block_is_neither_sent_nor_discarded():
     world = World(members(8), 5)
     ref, other = block("job/input/0"), block("job/input/0", b"another put")
     for member in world.group(ref):

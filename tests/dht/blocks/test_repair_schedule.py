@@ -38,7 +38,7 @@ def test_repair_waits_for_stable_neighbours_for_bounded_time(story):
         assert now_s - looked_s <= INTERVAL_S + UNSETTLED_MAX * SETTLE_S + 5.0
 
 
-def test_failed_passes_back_off_until_success():
+def test_failed_repairs_are_retried_with_exponential_backoff():
     times = RepairSchedule(SETTLE_S, INTERVAL_S, PLACES[0], 0.0)
     now_s, gaps = 0.0, []
     for _ in range(7):

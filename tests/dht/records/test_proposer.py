@@ -168,7 +168,7 @@ def test_retry_reapplies_change_that_had_no_effect():
     assert settled.state.value == b"yx"
 
 
-def test_change_stays_undecided_after_too_many_later_writes():
+def test_write_outcome_is_undecided_after_too_many_competing_writes():
     cluster = Cluster()
     p, rival = proposer(1), proposer(2)
 
@@ -235,7 +235,7 @@ def test_old_members_alone_cannot_commit_after_reconfiguration():
         cluster.run(write, {1, 2, 3})
 
 
-def test_proposer_with_hint_needs_only_new_members():
+def test_proposer_that_knows_new_members_does_not_need_old_members():
     cluster = Cluster(size=6)
     cluster.run(proposer(1).reconfigure(cluster.record, cluster.replicas[3:]))
     p = proposer(2)

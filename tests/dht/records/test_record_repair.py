@@ -112,7 +112,7 @@ def test_members_with_new_addresses_are_not_replaced(tmp_path):
             store.close()
 
 
-def test_new_node_at_old_address_of_moved_replica_does_not_disrupt_record(tmp_path):
+def test_record_is_unaffected_if_new_node_reuses_replica_address(tmp_path):
     store = open_records(tmp_path)
     with RecordRing(3, make_store=lambda n: store if n == 1 else MemoryRecordStore()) as ring:
         record = ring.record(members=3)
@@ -232,7 +232,7 @@ def held_of(ring, record):
     return [one for node in ring.nodes for one in node.own.all_entries() if one.name == record.name]
 
 
-def test_all_holders_discard_state_of_deleted_record_after_one_day(ring):
+def test_deleted_record_is_purged_from_all_nodes_after_one_day(ring):
     record = ring.record(members=1)
     write(ring, record, bytes(1000))
     # n1 is a former member and does not hear of the deletion

@@ -70,7 +70,7 @@ def test_local_pause_does_not_count_toward_replica_timeout():
     assert not fellows.gone(N[1])
 
 
-def test_tracker_forgets_replicas_without_shared_records():
+def test_tracker_forgets_replicas_that_are_no_longer_relevant():
     clock = Clock()
     fellows = ReplicaTracker(clock.now_s, gone_after_s=0)
     fellows.saw(replica(1, identity=77))
@@ -83,7 +83,7 @@ def test_tracker_forgets_replicas_without_shared_records():
 # ------------------------------------------------------------------ whose turn it is
 
 
-def test_repair_is_needed_only_on_members_of_incomplete_record():
+def test_only_members_repair_an_incomplete_record():
     care_of = make_care()
     nobody, ring_members = (lambda one: False), (lambda one: True)
     assert not care_of.needed(holding(N[:3]), nobody, nodes=8)
@@ -162,7 +162,7 @@ def test_failed_repair_is_retried_with_backoff():
 # ------------------------------------------------------------------ burying
 
 
-def test_tombstones_are_checked_after_one_day_and_live_records_periodically():
+def test_tombstones_and_live_records_are_checked_on_schedule():
     clock = Clock()
     burials = TombstoneChecks(clock.now_s, lambda: 0.5)
     dead, alive = holding(N[:3], deleted=True, name="dead"), holding(N[:3], name="alive")
@@ -179,7 +179,7 @@ def test_tombstones_are_checked_after_one_day_and_live_records_periodically():
     assert not burials.due(Held("promised", Ballot(0, 1, None)))
 
 
-def test_deleted_record_names_expire_by_age_and_count():
+def test_names_of_deleted_records_expire_when_too_old_or_too_many():
     now_s = 10 * tombstones.NAMES_KEPT_S
     buried = [Held(f"r{age}", buried_s=now_s - age) for age in range(5)]
     old = Held("old", buried_s=now_s - tombstones.NAMES_KEPT_S - 1)
@@ -187,7 +187,7 @@ def test_deleted_record_names_expire_by_age_and_count():
     assert set(find_expired_names([*buried, old], now_s, 3)) == {"r3", "r4", "old"}
 
 
-def test_single_replica_with_expired_tombstone_proves_deletion():
+def test_record_reads_as_deleted_if_one_replica_remembers_deletion():
     cluster = Cluster(size=5, members=5)
     first = proposer(1)
     cluster.run(first.compare_and_set(cluster.record, lambda value: b"v"))

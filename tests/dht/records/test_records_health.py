@@ -76,7 +76,7 @@ def test_member_with_new_address_is_not_reported_missing():
     assert nodes.health()[:4] == (1, (), (), ())
 
 
-def test_dead_or_wiped_members_count_as_missing_and_can_block_record():
+def test_record_is_blocked_if_most_members_are_dead_or_wiped():
     nodes = Nodes()
     nodes.keep(held("a", tuple(REPLICAS[:5])), 3, 4)
     nodes.dead = {MEMBERS[0]}

@@ -71,7 +71,7 @@ def test_detector_does_not_wait_for_witness_outside_ring() -> None:
     assert times.detector.dead(PEER), "the only one that could confirm it has done so"
 
 
-def test_detector_waits_for_witness_that_has_since_joined() -> None:
+def test_detector_waits_for_witness_once_it_has_joined_ring() -> None:
     times = Times(members=4)
     times.detector.record_abstention(OTHERS[1])
     times.record_witness_report(OTHERS[1], ago_s=0.1)
@@ -93,7 +93,7 @@ def test_refused_connections_mark_peer_dead_sooner_than_timeouts() -> None:
         assert times.detector.dead(PEER)
 
 
-def test_longer_timeout_applies_unless_all_witnesses_see_refused_connections() -> None:
+def test_short_timeout_requires_all_witnesses_to_see_refused_connections() -> None:
     times = Times(members=4)
     times.silent(1, refused=True)
     times.record_witness_report(OTHERS[0], refused=True)
@@ -201,7 +201,7 @@ def test_timeout_grows_with_ring_size() -> None:
     assert many.patience_s(PEER) == pytest.approx(23.0, abs=0.1)
 
 
-def test_witness_report_of_exit_marks_only_that_incarnation_as_exited() -> None:
+def test_exit_report_does_not_apply_to_newer_incarnation() -> None:
     times = Times(members=4)
     times.detector.record_witness_report(
         OTHERS[0], Account(PEER, 3.0, failing=False, refused=False, ended=True)
@@ -210,7 +210,7 @@ def test_witness_report_of_exit_marks_only_that_incarnation_as_exited() -> None:
     assert not times.detector.ended(Member(PEER.address, PEER.incarnation + 1))
 
 
-def test_refuted_death_restarts_timeout() -> None:
+def test_timeout_restarts_when_peer_refutes_its_death() -> None:
     times = Times(members=2)
     times.silent(11)
     assert times.detector.dead(PEER)

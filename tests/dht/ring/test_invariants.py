@@ -85,7 +85,7 @@ def test_member_listed_only_by_old_incarnation_is_not_a_principal() -> None:
     assert B not in principals(states)
 
 
-def test_old_incarnation_at_end_of_list_does_not_hide_skipped_member() -> None:
+def test_skipped_member_is_not_a_principal_despite_stale_successor_entry() -> None:
     """Else B would be a principal only for as long as C lives again."""
     old = Member(C.address, 0)
     with_c = index_by_member(

@@ -69,7 +69,7 @@ def test_join_is_rejected_while_predecessor_stays_busy() -> None:
     perform(ring.up[B].join([A]), ring.ask)
 
 
-def test_stabilizing_member_withholds_neighbours_but_responds_to_pings() -> None:
+def test_member_responds_to_pings_while_stabilizing() -> None:
     ring = settled([A, B])
     member = ring.up[A]
     stabilize = member.stabilize()
@@ -241,7 +241,7 @@ def test_member_becomes_stable_a_few_rounds_after_join() -> None:
     assert ring.up[A].settled
 
 
-def test_member_list_is_complete_or_none() -> None:
+def test_member_list_is_none_if_it_might_be_incomplete() -> None:
     ring = settled([A, B, C, D])
     for member in ring.up.values():
         named = member.members()

@@ -200,7 +200,7 @@ def test_number_of_tombstones_is_bounded() -> None:
     assert not view.is_gone(many[0])
 
 
-def test_full_view_keeps_nearest_members_and_has_no_digests() -> None:
+def test_view_at_capacity_keeps_only_nearest_members() -> None:
     view = MembershipView(ME, members_max=5)
     merged(view, *map(living, CROWD[::2]))
     nearest = sorted(CROWD[::2], key=lambda m: distance(ME.identifier, m.identifier))
@@ -218,7 +218,7 @@ many = st.lists(st.integers(0, 400), min_size=1, max_size=80, unique=True)
 
 
 @given(many, st.lists(st.integers(0, 400), max_size=10), st.integers(0, 999), st.integers(0, 6))
-def test_response_lists_all_known_members_of_differing_sectors(
+def test_gossip_response_lists_members_of_sectors_that_differ(
     hosts: list[int], dead: list[int], gone_s: int, other: int
 ) -> None:
     me, *others = (Member(Address(f"n{host}", 1), 1) for host in hosts)

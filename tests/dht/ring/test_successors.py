@@ -46,7 +46,7 @@ def test_successor_list_is_always_ordered_bounded_and_excludes_owner(
     assert len(chain) <= length_max
 
 
-def test_list_covers_whole_ring_if_it_reaches_owner_in_order() -> None:
+def test_successor_list_covers_ring_if_it_wraps_around_to_owner() -> None:
     assert covers_whole_ring(A, B, (C, A))
     assert covers_whole_ring(A, B, (A,))
     assert not covers_whole_ring(A, B, (C, D))

@@ -155,7 +155,7 @@ def test_undecodable_message_does_not_fail_rest_of_batch(post, network, callback
     assert [tasks for _, tasks in network.requests] == [[0], [1, 2, 3], [1], [2], [3]]
 
 
-def test_peer_death_during_individual_retries_fails_rest_without_more_calls(
+def test_remaining_retries_fail_immediately_if_peer_dies(
     post, network, callbacks
 ):
     plain, asked = network.call, []
@@ -311,7 +311,7 @@ def start(task):
     return Start(NODE, attempt(task), CheckWork(), False)
 
 
-def test_stop_order_follows_sent_start_or_cancels_queued_start(orders, network, scheduler_events):
+def test_stop_order_never_overtakes_start_order(orders, network, scheduler_events):
     received = []
     network.call = recording(network.call, received)
     gate = network.gates[NODE.address] = threading.Event()

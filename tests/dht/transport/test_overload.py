@@ -151,7 +151,7 @@ def test_background_handshake_is_not_retried_without_new_calls(
     eventually(lambda: not greeting_threads())
 
 
-def test_timeout_counts_as_overdue_but_refused_connection_does_not(
+def test_peer_is_marked_overdue_on_timeout_but_not_on_refused_connection(
     deaf: DeafNode, client: PyroTransport, transport: Transports
 ) -> None:
     peers = Peers(client, timeout_s=SHORT_S)

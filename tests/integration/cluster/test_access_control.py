@@ -98,7 +98,7 @@ def test_other_local_user_is_denied_access(tmp_path: Path) -> None:
             assert server.startup(TEXT, words, total).result(WAIT_S) == COUNTS
 
 
-def test_ring_with_certificates_runs_job_renews_and_enforces_roles(
+def test_ring_supports_certificate_renewal_and_enforces_roles(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A job, renewal while the ring runs, and who may not do what."""
@@ -177,7 +177,7 @@ class PostedBefore:
 @pytest.mark.parametrize(
     ("answer", "repeated"), [(Done(), 0), (NoJob("a job"), 1), (Busy(), 1)], ids=str
 )
-def test_fire_and_forget_request_is_repeated_unless_it_succeeded(
+def test_background_request_is_resent_unless_it_succeeded(
     answer: Message, repeated: int
 ) -> None:
     with contextlib.closing(embed(ClusterConfig(), NodeConfig(slots=1))) as access:

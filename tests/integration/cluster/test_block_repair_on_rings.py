@@ -234,7 +234,7 @@ def test_graceful_leave_needs_no_repair(ring_with):
 
 
 @pytest.mark.slow
-def test_finished_jobs_blocks_are_not_restored_by_repair(ring_with):
+def test_repair_does_not_restore_blocks_of_finished_job(ring_with):
     ring = ring_with(6)
     refs = ring.put(20)
     kept = ring.access.blocks.put("other/input/0", b"stays")

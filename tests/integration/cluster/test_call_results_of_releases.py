@@ -51,7 +51,7 @@ def test_old_release_results_are_reused_and_offered_after_secret_changes(tmp_pat
     assert not [path for path in files if b"-key-0123" in path.read_bytes()]
 
 
-def test_old_release_results_are_offered_if_project_moves_during_upgrade(tmp_path, monkeypatch):
+def test_moved_project_gets_hint_to_reuse_results_of_old_release(tmp_path, monkeypatch):
     versions, use = Versions(tmp_path), "first-key-0123 small step"
     assert versions.script("0.4.0", SCRIPT, use) == "1"
     versions.home = versions.home.rename(tmp_path / "moved")

@@ -181,7 +181,7 @@ def test_lookup_on_stable_eight_node_ring_needs_at_most_two_requests():
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("known", [1, 2, 3, 6])
-def test_joining_nodes_join_or_fail_cleanly_when_seed_node_dies(known):
+def test_new_nodes_join_or_fail_cleanly_if_seed_node_dies(known):
     with ChaosCluster(1, settings=QUICK) as cluster:
         result = start_while_the_seed_dies(cluster, 7, known)
         assert result.joined + len(result.refusals) == 7

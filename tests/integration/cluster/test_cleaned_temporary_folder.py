@@ -12,7 +12,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("kind", ["embedded", "inline", "cluster"])
-def test_node_runs_all_kinds_of_work_after_its_folder_is_deleted(tmp_path, monkeypatch, kind):
+def test_jobs_still_run_after_temporary_folder_is_deleted(tmp_path, monkeypatch, kind):
     temporary = tmp_path / "temporary"
     temporary.mkdir()
     items = [bytes([number]) * (1 << 20) for number in range(3)]

@@ -95,7 +95,7 @@ def alike(tmp_path: Path) -> Iterator[Alike]:
 
 
 @pytest.mark.slow
-def test_identically_started_nodes_form_one_ring_and_keep_results_after_restart(
+def test_nodes_started_with_same_command_form_one_ring_that_survives_restart(
     alike: Alike,
 ) -> None:
     alike.start(2, 1, 0)

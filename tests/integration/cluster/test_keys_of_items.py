@@ -106,7 +106,7 @@ def test_rerun_makes_no_call_until_a_constant_is_edited(
     assert run(versions, edited, pipeline, mode, in_module=in_module) == (calls, "larger")
 
 
-def test_results_cached_by_0_7_0_under_mutated_globals_are_reused(tmp_path):
+def test_results_cached_by_0_7_0_are_reused_even_if_calls_mutate_globals(tmp_path):
     versions = Versions(tmp_path)
     assert run(versions, PICKLABLE, LATE_CLASS, release="0.7.0") == (60, "small")
     # The new item's call opens the client, so the worker has the state that the stored keys cover.
@@ -157,7 +157,7 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
     ["from shop import parse_with_file as parse", SHOP + "parse = parse_with_row"],
     ids=["file", "row"],
 )
-def test_global_filled_by_earlier_step_causes_no_stale_result(tmp_path, header):
+def test_result_is_not_stale_if_earlier_step_fills_a_global(tmp_path, header):
     versions = Versions(tmp_path)
     (versions.home / "shop.py").write_text(SHOP)
     assert versions.script(None, header + ORDERS, "10") == "[0, 10, 20]"
@@ -192,7 +192,7 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
 """
 
 
-def test_worker_does_not_call_getstate_of_the_functions_globals(tmp_path):
+def test_worker_does_not_call_getstate_on_global_variables(tmp_path):
     assert Versions(tmp_path).script(None, DESTRUCTIVE_GETSTATE) == "['A', 'B']"
 
 

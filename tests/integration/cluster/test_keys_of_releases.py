@@ -145,7 +145,7 @@ def test_steps_after_stored_output_are_not_recomputed_after_upgrade(
     assert run(versions, None, STORED_OUTPUTS) == (items, set())
 
 
-def test_loop_classified_as_cheap_by_old_release_keeps_its_cache_entries(
+def test_loop_reuses_cache_entries_written_by_0_5_0(
     versions: Versions,
 ) -> None:
     assert versions.script("0.5.0", BEGINNING + SLOW_SEARCH) == "250 [False, False]"
@@ -154,7 +154,7 @@ def test_loop_classified_as_cheap_by_old_release_keeps_its_cache_entries(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", releases_since("0.4.0"))
-def test_table_with_ambiguous_title_is_recomputed_only_if_rows_differ(
+def test_upgrade_recomputes_only_tables_that_are_now_parsed_differently(
     versions: Versions, release: str
 ) -> None:
     then, paid = run(versions, release, TITLES)

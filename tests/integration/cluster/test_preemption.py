@@ -46,14 +46,14 @@ def check_that_a_small_job_passes(server, folder, options=None, **limits):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 4}], ids=["plain", "with a concurrency"])
-def test_node_without_extra_slots_preempts_long_task_for_small_job(tmp_path, monkeypatch, limits):
+def test_small_job_preempts_long_task_if_extra_slots_are_disabled(tmp_path, monkeypatch, limits):
     monkeypatch.setenv("MR_EXTRA_SLOTS", "0")
     with ServerInterface("embedded", slots=1, quiet=True) as server:
         check_that_a_small_job_passes(server, tmp_path, **limits)
 
 
 @pytest.mark.slow
-def test_calls_queued_behind_slow_call_resume_after_preemption(tmp_path):
+def test_preempted_job_makes_each_queued_call_exactly_once(tmp_path):
     slow = SlowFunction(tmp_path)
     (others := tmp_path / "others").mkdir()
     other = SlowFunction(others)

@@ -151,7 +151,7 @@ def lab(cluster, tmp_path):
 
 
 @pytest.mark.long
-def test_restart_of_killed_script_with_other_limits_repeats_no_call(lab):
+def test_killed_script_repeats_no_calls_when_rerun_with_new_concurrency(lab):
     lab.run_and_kill_script()
     second = lab.run_script(concurrency=5)
     read_awaited_id(second)
@@ -177,7 +177,7 @@ def test_rerun_of_interrupted_cell_repeats_no_call(lab, kind, capsys):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("difference", ["input", "user", "uncached"])
-def test_different_run_does_not_wait(lab, difference, monkeypatch):
+def test_unrelated_run_does_not_wait_for_earlier_job(lab, difference, monkeypatch):
     cache = difference != "uncached"
     lab.start_and_interrupt(cache=cache)
     if difference == "user":
@@ -188,7 +188,7 @@ def test_different_run_does_not_wait(lab, difference, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_same_server", [True, False])
-def test_equal_jobs_with_live_scripts_run_concurrently(lab, is_same_server):
+def test_identical_jobs_run_concurrently_if_both_clients_are_alive(lab, is_same_server):
     lab.start()
     with lab.cluster.server() as other:
         lab.start(server=lab.server if is_same_server else other)
@@ -196,7 +196,7 @@ def test_equal_jobs_with_live_scripts_run_concurrently(lab, is_same_server):
 
 
 @pytest.mark.slow
-def test_two_waiting_scripts_share_the_rest_of_a_cancelled_job(lab):
+def test_waiting_scripts_do_not_duplicate_work_after_job_is_cancelled(lab):
     lab.run_and_kill_script()
     second = lab.run_script()
     first_id = read_awaited_id(second)
@@ -232,7 +232,7 @@ def test_script_interrupted_while_waiting_submits_no_job(lab):
 
 
 @pytest.mark.slow
-def test_interrupted_wait_leaves_no_claim(lab):
+def test_job_claim_is_released_when_wait_is_interrupted(lab):
     first = lab.start_and_interrupt()
     with (
         mock.patch.object(duplicate_jobs, "print_notice", side_effect=KeyboardInterrupt),
@@ -245,7 +245,7 @@ def test_interrupted_wait_leaves_no_claim(lab):
 
 
 @pytest.mark.slow
-def test_rerun_of_start_and_close_returns_a_real_job_and_repeats_no_call(lab):
+def test_restarting_job_after_client_closes_repeats_no_calls(lab):
     with lab.cluster.server() as first:
         lab.start(server=first)
     open_gate_at_notice = mock.patch.object(

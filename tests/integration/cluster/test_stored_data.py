@@ -625,7 +625,7 @@ def test_old_releases_cache_is_reused_without_new_calls(versions: Versions, rele
         assert sorted(in_keys - covered) == [], "CACHED_RUNS needs a case for these names in keys"
 
 
-def test_cheap_steps_reuse_stages_cached_by_old_release(versions: Versions) -> None:
+def test_pipeline_reuses_stages_cached_by_old_release(versions: Versions) -> None:
     script = """
 from map_reduce import Csv, Options, ServerInterface
 with ServerInterface("embedded", quiet=True, slots=1) as server:
@@ -639,7 +639,7 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
     assert versions.script(None, script) == "[2, 2] {True}"
 
 
-def test_result_affected_by_bug_fix_is_recomputed_unless_from_paid_calls(
+def test_upgrade_recomputes_buggy_results_but_does_not_repeat_paid_calls(
     versions: Versions,
 ) -> None:
     then, now = (
@@ -678,7 +678,7 @@ def test_overwriting_folder_without_save_markers_is_rejected_with_reason(
     assert (versions.home / "table/part-00000.csv").read_text().split() == ["day,city", "1,Rome"]
 
 
-def test_cached_calls_of_partial_function_are_reused_after_adding_step(versions: Versions) -> None:
+def test_adding_a_step_does_not_invalidate_cache_of_functools_partial(versions: Versions) -> None:
     script = """
 from functools import partial
 from map_reduce import Cache, Options, ServerInterface
@@ -768,5 +768,5 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
 """
 
 
-def test_empty_rows_of_typed_table_are_still_counted(versions: Versions) -> None:
+def test_empty_rows_in_typed_csv_are_counted_as_in_old_release(versions: Versions) -> None:
     assert [versions.script(version, COUNT_TYPED_ROWS) for version in ("0.4.0", None)] == ["3", "3"]

@@ -216,7 +216,7 @@ def test_exception_and_results_load_from_old_data_folder(versions: Versions, rel
         ]
 
 
-def test_only_archives_and_workbooks_are_remapped_after_upgrade(versions: Versions) -> None:
+def test_upgrade_recomputes_only_results_from_archives_and_workbooks(versions: Versions) -> None:
     home, log = versions.home, versions.home / "log"
     (home / "plain.csv").write_text("city\nBern\n")
     (home / "packed.gz").write_bytes(gzip.compress(b"city\nGraz\n"))

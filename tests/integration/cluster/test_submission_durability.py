@@ -74,7 +74,7 @@ def is_clean(ring: MemoryRing) -> bool:
     return not any(status.blocks or status.jobs or status.watched for status in abouts)
 
 
-def test_job_is_resubmitted_if_majority_is_lost_during_input_upload(
+def test_job_is_resubmitted_if_most_nodes_are_lost_during_upload(
     ring: MemoryRing, caplog: pytest.LogCaptureFixture
 ) -> None:
     def items() -> Iterator[str]:
@@ -133,7 +133,7 @@ def seen(
     return acceptance.await_acceptance(cast(Session, access), CERTIFICATE, None)
 
 
-def test_members_restarted_without_state_count_as_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_members_that_restart_without_their_state_are_considered_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     anew = {replica: Replica(replica.address, 9) for replica in HERE[1:]}
     assert not seen({HERE[0]: HERE[0], **anew}, HERE, monkeypatch)
 
@@ -149,7 +149,7 @@ def test_unresponsive_members_count_as_lost_after_leaving_ring(
     [{HERE[0]: HERE[0]}, dict.fromkeys(HERE), {HERE[0]: Replica(HERE[0].address, 9)}],
     ids=["silent but in the ring", "about to leave", "one gone"],
 )
-def test_submission_times_out_while_majority_could_still_return(
+def test_submission_times_out_if_nodes_are_unresponsive_but_not_lost(
     answers: dict[Replica, Replica | None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(ClusterError, match=r"did not begin within .* node:1, node:2, node:3"):

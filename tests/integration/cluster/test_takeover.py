@@ -218,7 +218,7 @@ def test_job_survives_simultaneous_death_of_two_of_five_nodes(gate):
 
 
 @pytest.mark.slow
-def test_job_reports_waiting_for_record_majority_and_then_resumes(gate, monkeypatch):
+def test_job_waits_for_unresponsive_replicas_and_then_resumes(gate, monkeypatch):
     """Its master says so, and so does another node if the master is among the missing."""
     monkeypatch.setenv("MR_DEAD_AFTER", "600")  # or the last node is soon cut off, and says that
     with LocalCluster(3, slots=1) as three, client_of(three) as server:

@@ -127,7 +127,7 @@ def test_all_health_views_explain_why_isolated_node_is_unavailable(
         assert capsys.readouterr().err.startswith(f"map-reduce: {why}")
 
 
-def test_missing_node_is_reported_once_with_time_from_longest_running_node():
+def test_missing_node_report_uses_timestamp_from_oldest_node():
     def witness(up_s, since_s):
         problem = HealthProblem("nodes", "missing: n:3", (MissingNode(Address("n", 3), since_s),))
         return mock.Mock(up_s=up_s, problems=[problem])
@@ -164,13 +164,13 @@ def test_expired_certificate_is_reported_as_expired(monkeypatch, tmp_path, capsy
         assert capsys.readouterr().err.endswith("the certificate has expired\n")
 
 
-def test_connect_to_listening_node_succeeds_after_deadline():
+def test_connecting_to_listening_node_succeeds_even_if_deadline_has_passed():
     with socket.create_server(("127.0.0.1", 0)) as node, socket.socket() as client:
         _connect_socket(client, node.getsockname(), deadline=time.monotonic() - 1)
         assert client.getpeername() == node.getsockname()
 
 
-def test_job_list_shows_running_then_newest_jobs_and_fits_terminal(monkeypatch):
+def test_job_list_is_sorted_and_fits_terminal_width(monkeypatch):
     def ended(letter, at_s, kept):
         return JobInfo(letter * 64, "n" * 90, "done", "", 1, time_s=1e4, ended_at_s=at_s, kept=kept)
 

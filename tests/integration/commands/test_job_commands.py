@@ -369,7 +369,7 @@ signal.pause()
 """
 
 
-def test_script_interrupted_between_calls_lists_its_running_jobs(
+def test_interrupted_script_lists_jobs_that_are_still_running(
     address: str, server: ServerInterface
 ) -> None:
     done = subprocess.run(

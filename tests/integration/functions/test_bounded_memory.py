@@ -41,7 +41,7 @@ def test_million_keys_are_reduced_within_tight_memory_limit(server):
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_single_key_with_values_exceeding_memory_limit_is_reduced(server):
+def test_reduce_handles_key_whose_values_exceed_memory_limit(server):
     def many(number, first):
         for n in range(first, first + 100_000):
             yield "the key", f"{n:07}".ljust(150, ".")

@@ -88,7 +88,7 @@ def test_retry_after_header_is_honored_up_to_maximum_backoff(server, service):
         assert second - first >= least_s
 
 
-def test_retries_do_not_multiply_with_task_attempts_and_error_names_input_line(
+def test_failing_call_stops_at_retry_limit_and_error_names_input_line(
     server, service, tmp_path
 ):
     service.answer = lambda number, count: number == 17 and 503
@@ -102,7 +102,7 @@ def test_retries_do_not_multiply_with_task_attempts_and_error_names_input_line(
     assert all(count == 1 for number, count in service.calls.items() if number != 17)
 
 
-def test_origins_counters_and_prints_belong_to_their_records(server, service):
+def test_concurrent_calls_keep_their_origins_counters_and_output_separate(server, service):
     service.answer = lambda number, count: service.take_time(random.random() / 100)
     ask = client_of(service)
 
@@ -136,7 +136,7 @@ def test_timeout_applies_to_each_call(server, service, client):
 
 
 @pytest.mark.real_time("the rate is measured from the first call, which a standstill delays")
-def test_rate_limit_wait_is_exempt_from_timeout_and_retries_are_rate_limited(server, service):
+def test_retries_obey_rate_limit_without_timing_out(server, service):
     service.answer = lambda number, count: count == 1 and 503
     calls = server.read(range(20), options=Options(timeout_s=1.0))
     assert calls.map(client_of(service), concurrency=20, rate="20/s", retry=QUICK).collect()
@@ -226,7 +226,7 @@ def test_record_that_always_crashes_worker_is_skipped(server):
     assert job.skipped_total == 1
 
 
-def test_cached_rerun_calls_only_failed_and_new_records(server, service):
+def test_cached_rerun_processes_only_failed_and_new_records(server, service):
     service.answer = lambda number, count: count == 1 and number % 9 == 4 and 500
     ask, options = client_of(service), Options(on_bad_record="skip:20", cache=True)
     first = server.read(range(50), options=options).map(ask, concurrency=5).collect()
@@ -240,7 +240,7 @@ def test_cached_rerun_calls_only_failed_and_new_records(server, service):
 
 @pytest.mark.real_time("after a standstill, other nodes repeat the calls of a node that lives")
 @pytest.mark.slow
-def test_limits_hold_and_few_calls_repeat_after_master_is_killed(service):
+def test_call_limits_are_still_enforced_after_master_is_killed(service):
     service.answer = lambda number, count: service.take_time(0.05)
     with ChaosCluster(3) as cluster, cluster.server() as server:
         calls = server.read(range(600)).map(client_of(service), concurrency=9, rate="50/s")

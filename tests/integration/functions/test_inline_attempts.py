@@ -74,7 +74,7 @@ def test_limited_calls_run_in_order_in_calling_thread(script, way, is_async):
 
 @pytest.mark.long
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 1}], ids=["plain", "limits"])
-def test_seeded_run_matches_workers_and_preserves_scripts_random_state(script, server, limits):
+def test_seeded_run_gives_same_random_numbers_inline_and_in_workers(script, server, limits):
     numpy = pytest.importorskip("numpy")
     own, arrays = random.Random(1), numpy.random.default_rng(1)
 
@@ -129,7 +129,7 @@ def test_per_worker_values_are_created_and_cleaned_up_per_job(script, is_async):
 
 
 @LIMITS
-def test_per_worker_setup_failure_fails_job_even_if_caught(script, limits):
+def test_per_worker_setup_error_fails_job_even_if_user_code_catches_it(script, limits):
     @per_worker
     def model():
         raise ValueError("no weights")
@@ -187,7 +187,7 @@ def test_a_nested_job_has_its_own_counters(script, limits):
     assert outer.counters == {"outer": 2}
 
 
-def test_memory_gauge_ignores_scripts_existing_memory(monkeypatch):
+def test_memory_gauge_ignores_memory_allocated_before_the_run(monkeypatch):
     used = [1 << 50]
     monkeypatch.setattr(inline, "choose_memory_probe", lambda: lambda: used[0])
     gauge = inline.create_gauge()

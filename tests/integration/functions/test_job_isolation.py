@@ -100,7 +100,7 @@ def test_job_result_on_ring_matches_run_in_fresh_process(local_cluster, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [30, pytest.param(100, marks=pytest.mark.slow)])
-def test_small_jobs_use_at_most_one_process_per_slot_and_share_none(count):
+def test_small_jobs_do_not_share_worker_processes(count):
     with ServerInterface("embedded", slots=2, quiet=True) as server:
         jobs = [
             server.startup(range(200), lambda n, item: [(os.getpid(), 1)], lambda pid, ones: 1)

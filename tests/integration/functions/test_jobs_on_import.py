@@ -99,7 +99,7 @@ if depth < 3:
     assert lines == ["2 [9] True", "1 [9] True", "0 [9] False"]
 
 
-def test_module_can_run_job_on_import_with_other_modules_function(tmp_path):
+def test_job_started_on_import_can_use_function_from_another_module(tmp_path):
     module = """
 import other
 TABLE = list(server.map(other.double, range(3)))
@@ -110,7 +110,7 @@ def look_up(n):
     assert done.stdout == "[4]\n", done.stderr
 
 
-def test_import_time_job_with_empty_input_in_worker_does_not_recurse(tmp_path):
+def test_job_started_on_import_does_not_recurse_if_its_input_is_empty(tmp_path):
     done = run(tmp_path, "print(*server.map(square, map(int, sys.stdin)), end='')")
     assert done.stdout == "9", done.stderr
 

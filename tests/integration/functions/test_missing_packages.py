@@ -282,7 +282,7 @@ def test_fallback_registered_in_sys_modules_satisfies_import(server, monkeypatch
         del sys.modules["own_fallback"], sys.modules["own_work"]
 
 
-def test_module_added_to_path_by_earlier_step_needs_ignore_option(server):
+def test_module_added_to_sys_path_at_run_time_is_rejected_by_default(server):
     folder = Path("plugins").absolute()
     folder.mkdir()
     (folder / "provided.py").write_text("VALUE = 7")
@@ -363,7 +363,7 @@ def test_cli_rejects_output_format_needing_missing_package(cluster, tmp_path):
     assert not (tmp_path / "out").exists()
 
 
-def test_package_borrowed_from_scripts_path_is_accepted(borrowing, tmp_path):
+def test_package_available_only_on_client_sys_path_is_accepted(borrowing, tmp_path):
     borrowing.read([{"a": 1}]).save(tmp_path / "out", format="parquet")
     assert borrowing.read(Parquet(tmp_path / "out")).collect() == [{"a": 1}]
 

@@ -57,7 +57,7 @@ def distinct(server, function, items=200, **options):
     return set(job.result())
 
 
-def test_per_worker_value_lasts_across_tasks_and_stages_and_is_cleaned_up(tmp_path, monkeypatch):
+def test_per_worker_value_is_created_and_cleaned_up_once_per_job(tmp_path, monkeypatch):
     monkeypatch.setenv("MR_TASKS_PER_WORKER_MAX", "1")
     model = logged_model(tmp_path / "log")
     with embedded(4) as server:
@@ -67,7 +67,7 @@ def test_per_worker_value_lasts_across_tasks_and_stages_and_is_cleaned_up(tmp_pa
     assert noted(tmp_path / "log") == [f"open {pid}", f"close {pid}"]
 
 
-def test_threads_share_per_worker_value_and_scripts_value_is_not_sent(server):
+def test_threads_in_one_process_share_one_per_worker_value(server):
     @per_worker
     def model():
         take_time(0.05)
@@ -82,7 +82,7 @@ def test_threads_share_per_worker_value_and_scripts_value_is_not_sent(server):
     assert distinct(server, use, 4) == {(1, True)}
 
 
-def test_coroutines_share_async_setup_and_cleanup_runs_on_same_event_loop(tmp_path):
+def test_async_per_worker_setup_and_cleanup_run_once_on_same_event_loop(tmp_path):
     log = tmp_path / "log"
 
     @per_worker
@@ -225,7 +225,7 @@ def note(text):
 """
 
 
-def test_cache_key_covers_setup_code_but_not_value_and_script_cleans_up(tmp_path):
+def test_editing_per_worker_setup_code_invalidates_cache(tmp_path):
     (tmp_path / "helpers.py").write_text(HELPERS)
     env = {**os.environ, "PYTHONPATH": str(ROOT), "MR_CACHE_FOLDER": str(tmp_path / "cache")}
 
@@ -293,7 +293,7 @@ def test_a_job_fails_if_no_node_has_enough_gpus(monkeypatch):
 
 
 @pytest.mark.slow
-def test_task_moves_to_another_node_if_setup_misses_package(tmp_path):
+def test_task_moves_to_another_node_if_setup_cannot_import_package(tmp_path):
     @per_worker
     def model():
         first = tmp_path / "first"

@@ -127,13 +127,13 @@ class Places(MRJob):
         pass
 
 
-def test_each_file_gets_own_mapper_with_partition_and_offset(run):
+def test_each_mapper_sees_partition_number_and_offset_of_its_file(run):
     files = {"a": b"", "b": b"x\n", "c.gz": gzip.compress(b""), "d": b"yy\n"}
     places = [("a", [0, 0, 0]), ("b", [1, 0, 2]), ("c.gz", [2, 0, 0]), ("d", [3, 0, 3])]
     assert run(Places, files) == places
 
 
-def test_mapper_that_takes_over_lines_gets_correct_start_offset(run):
+def test_mapper_gets_correct_start_offset_when_task_is_divided(run):
     class Offsets(MRJob):
         def mapper_init(self):
             self.at = int(jobconf_from_env("mapreduce.map.input.start"))

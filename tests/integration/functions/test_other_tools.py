@@ -94,7 +94,7 @@ def test_cache_key_covers_only_options_used_by_function(tmp_path):
     assert run(tmp_path, "bin/shop", "5", "0", "0").stdout == "(10, 1, 3)\n"
 
 
-def test_unsent_state_of_installed_command_triggers_warning(tmp_path):
+def test_warning_is_raised_if_workers_miss_state_set_by_cli_tool(tmp_path):
     write(tmp_path, SHOP)
     done = run(tmp_path, "bin/shop", "1", "7", "0")
     assert "shop.config.options has a different value in the workers" in done.stderr
@@ -156,7 +156,7 @@ def main():
         ("None", "if table is None: table = [1]", "RATE"),
     ],
 )
-def test_loaded_flag_is_sent_only_together_with_its_table(empty, fill, sent, tmp_path):
+def test_is_loaded_flag_is_not_sent_without_the_data_it_describes(empty, fill, sent, tmp_path):
     write(tmp_path, SHOP | {"lib/shop/cli.py": LOADING.format(empty=empty, fill=fill)})
     assert run(tmp_path, "bin/shop").stdout.strip() == sent
 
@@ -186,7 +186,7 @@ def main():
 
 
 @pytest.mark.slow
-def test_in_place_change_affects_inline_cache_key_and_warns_on_cached_run(tmp_path):
+def test_mutating_a_table_in_place_invalidates_cache_in_inline_mode(tmp_path):
     write(tmp_path, TABLE)
     lines = run(tmp_path, "bin/shop", "inline", "embedded").stdout.splitlines()
     assert lines == ["10 False", "2 False", "14 False", "2 False", "2 True"]
@@ -264,7 +264,7 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
 
 
 @pytest.mark.slow
-def test_numba_keeps_its_cache_but_not_the_old_values_of_globals(tmp_path):
+def test_numba_cache_does_not_return_stale_globals(tmp_path):
     pytest.importorskip("numba")
     write(tmp_path, NUMBA)
     assert run(tmp_path, "job.py").stdout == "(6, 30, 0, 1) (6, 30, 0, 0)\n"
@@ -381,7 +381,7 @@ for function in (in_script, rates.in_module, in_both):
 }
 
 
-def test_django_setting_already_sent_with_script_adds_nothing_to_cache_key(tmp_path):
+def test_django_setting_assigned_by_script_does_not_change_cache_key(tmp_path):
     pytest.importorskip("django")
     write(tmp_path, ASSIGNED)
     assert run(tmp_path, "job.py").stdout.split() == ["False", "True", "True"]

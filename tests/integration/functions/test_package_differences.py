@@ -151,7 +151,7 @@ def test_strict_policy_makes_version_mismatch_an_error(scene, runs):
     assert f"rates is 1.0 in your script and 2.0 on {scene.poor}" in runs["strict"]["result"]
 
 
-def test_package_borrowed_from_scripts_path_works_with_warning(scene, runs):
+def test_package_available_only_on_client_sys_path_works_with_warning(scene, runs):
     assert runs["lent"]["result"] == {"3.0": 60}
     (warning,) = runs["lent"]["warnings"]
     assert "borrow" in warning
@@ -159,7 +159,7 @@ def test_package_borrowed_from_scripts_path_works_with_warning(scene, runs):
 
 
 @pytest.mark.parametrize(("package", "version"), [("scarce", "1.0"), ("rare", "7")])
-def test_package_missing_on_node_is_reported_even_if_script_lacks_it(scene, runs, package, version):
+def test_package_missing_on_one_node_is_reported_even_if_client_lacks_it(scene, runs, package, version):
     assert runs[package]["result"] == {version: 60}
     (warning,) = runs[package]["warnings"]
     assert f"{package} is missing on {scene.poor}. Tasks avoid" in warning

@@ -107,7 +107,7 @@ def test_imports_setup_and_concurrent_calls_use_scripts_working_folder(cluster, 
     assert os.path.isdir("imports")
 
 
-def test_engine_runs_functions_in_scripts_folder_without_changing_own_folder(project):
+def test_engine_runs_functions_in_working_folder_of_script(project):
     with ThreadPoolExecutor(1) as pool, ServerInterface(pool, quiet=True) as server:
         assert run(server, lambda _: os.getcwd()) == (str(project), [])
         os.mkdir("inner")
@@ -170,7 +170,7 @@ def test_jobs_run_after_scripts_working_folder_is_deleted(cluster, project):
     assert "the script's working folder was deleted" in text
 
 
-def test_process_setting_that_worker_cannot_apply_is_reported_to_script(cluster, monkeypatch):
+def test_locale_that_worker_cannot_apply_is_reported_to_script(cluster, monkeypatch):
     capture = process_settings.capture_settings
     monkeypatch.setattr(
         process_settings,

@@ -83,7 +83,7 @@ def test_results_containing_secret_are_reused_without_storing_secret(
     assert files_with(key, own_surroundings / "cache", own_surroundings / "state") == []
 
 
-def test_call_returning_secret_is_cached_per_secret_value(
+def test_changing_a_secret_invalidates_cached_results_that_contain_it(
     server: ServerInterface, monkeypatch: pytest.MonkeyPatch, own_surroundings: Path
 ) -> None:
     texts = server.read(["cat"], options=Options(cache=Cache(version="1")))

@@ -102,7 +102,7 @@ def test_bad_records_is_empty_for_clean_job_and_raises_if_failed_or_released(ser
         released.bad_records()
 
 
-def test_long_bad_record_block_list_is_stored_separately(server, monkeypatch):
+def test_block_list_for_bad_records_is_stored_separately_if_too_long(server, monkeypatch):
     monkeypatch.setattr(journal, "BAD_BLOCKS_MAX", 0)
     job = server.startup(texts(30), parse, reducers.sum, options=ANY)
     assert [bad.key for bad in job.bad_records()] == [*range(0, 30, 3)]

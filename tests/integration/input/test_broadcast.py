@@ -79,7 +79,7 @@ def test_workers_look_up_plain_results_without_building_dict(server, name):
 
 @pytest.mark.skipif(compiled is None, reason="only compiled code writes plain results")
 @pytest.mark.parametrize("name", ["none", "counts", "many", "plain"])
-def test_script_broadcasts_plain_results_without_building_dict(server, name, monkeypatch):
+def test_broadcasting_plain_results_does_not_build_a_dict_in_script(server, name, monkeypatch):
     job = job_with(server, RESULTS[name])
     with monkeypatch.context() as patch:
         patch.delattr(results, "read_result_dict")
@@ -91,7 +91,7 @@ def test_script_broadcasts_plain_results_without_building_dict(server, name, mon
 
 @pytest.mark.skipif(compiled is None, reason="only compiled code writes plain results")
 @pytest.mark.parametrize("keys", [[], ["a"], ["a", "b"], ["a" * 100_000]])
-def test_python_pickles_are_not_mistaken_for_plain_results(keys):
+def test_are_plain_rejects_pickled_objects_and_truncated_data(keys):
     plain, other = compiled.dump_lists((keys, keys)), dumps((keys, [Point(1)] * len(keys)))
     assert results.are_plain(plain + plain)
     for data in (other, plain + other, other + plain, plain[:-1]):

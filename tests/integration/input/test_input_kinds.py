@@ -99,7 +99,7 @@ def sent(files: FileInput, folder: Path) -> Iterator[tuple[Split, Path]]:
         yield BlockText(ref, block.path, block.start, block.first_line, block.format), path
 
 
-def test_large_file_gives_same_records_whole_split_or_uploaded(
+def test_large_file_gives_same_records_however_it_is_read(
     sample: Sample, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its records are the same whether it is read as a whole, in parts, or from the ring."""

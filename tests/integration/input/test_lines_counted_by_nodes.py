@@ -88,7 +88,7 @@ class TestCuts:
         assert counted_here
 
 
-def test_failed_nodes_file_ranges_are_counted_by_other_nodes(counted_here, tmp_path):
+def test_line_counting_moves_to_other_nodes_if_one_node_fails(counted_here, tmp_path):
     class Check:
         def list_count_slots(self, readers):
             return readers
@@ -119,7 +119,7 @@ def test_origins_and_errors_have_correct_line_numbers(shared_server, counted_her
     assert not counted_here
 
 
-def test_unloadable_function_fails_job_but_not_line_counting(shared_server, counted_here, tmp_path):
+def test_line_counting_succeeds_even_if_map_function_cannot_be_loaded(shared_server, counted_here, tmp_path):
     class Unloadable:
         def __reduce__(self):
             return int, ("no number",)

@@ -60,7 +60,7 @@ def test_hint_for_delta_table_with_deletion_vector_works(server, tmp_path):
         server.read(Parquet(*deltalake.DeltaTable(tmp_path).file_uris())).count()
 
 
-def test_checkpointed_delta_table_with_string_partition_warns_and_reads_via_scan(server, tmp_path):
+def test_delta_table_with_checkpoint_warns_about_partition_column_type(server, tmp_path):
     deltalake.write_deltalake(tmp_path, TABLE, partition_by="shop")
     table = deltalake.DeltaTable(tmp_path)
     table.create_checkpoint()

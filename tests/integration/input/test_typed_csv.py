@@ -208,7 +208,7 @@ def test_column_absent_from_sample_is_read_as_string_with_warning(tmp_path: Path
         assert rows_of(Csv(tmp_path / "*.csv", types="infer"))[23] == {"n": 1, "late": "2"}
 
 
-def test_explain_shows_inferred_types_as_reusable_argument(
+def test_explain_prints_inferred_types_as_valid_python_argument(
     server: ServerInterface, tmp_path: Path
 ) -> None:
     sales = Csv(write(tmp_path), types="infer")

@@ -153,7 +153,7 @@ except asyncio.TimeoutError:
 """
 
 
-def test_asyncio_is_imported_lazily_and_program_exits_after_await_timeout():
+def test_program_exits_cleanly_after_await_times_out():
     command = [sys.executable, "-c", PROGRAM]
     done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=True)
     assert done.stdout == "gave up\n"

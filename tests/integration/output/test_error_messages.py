@@ -173,7 +173,7 @@ def test_custom_exception_is_raised_with_its_own_class(server):
     assert caught.value.original.code == 7
 
 
-def test_sys_exit_in_map_is_map_error_not_worker_crash(server):
+def test_sys_exit_in_map_raises_map_error(server):
     text = fails(server, MapError, ["a"], lambda n, x: exit(3), total)
     assert "SystemExit" in text
 

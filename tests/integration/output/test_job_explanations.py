@@ -103,7 +103,7 @@ def test_report_shows_fraction_of_time_in_user_code(server, tmp_path):
         (Figures(9.0, 10.0, 8.0), (None, 0.8, None), "your functions take 80%"),  # an old history
     ],
 )
-def test_hint_names_most_time_consuming_activity(server, figures, shares, advice):
+def test_hint_names_the_activity_that_took_longest(server, figures, shares, advice):
     job = server.startup(["a"], words, count)
     job.result()
     explanation = explain_measured(figures, server.record(job.id)._progress, combines=None)
@@ -199,7 +199,7 @@ def test_skew_is_computed_and_sizes_and_durations_are_formatted():
     ]
 
 
-def test_upload_is_counted_once_and_replica_traffic_is_summed_over_stages(local_cluster):
+def test_explain_reports_uploaded_replicated_and_shuffled_bytes(local_cluster):
     items = [os.urandom(10_000) for _ in range(400)]
     with ServerInterface(str(local_cluster.nodes[0].address), quiet=True) as server:
         run = server.read(items).sort(lambda item: item[:4]).start()

@@ -124,7 +124,7 @@ def test_retry_that_logs_different_message_is_delivered(server, caplog, tmp_path
     assert [m for m in caplog.messages if m.startswith("status")] == ["status 503", "status 200"]
 
 
-def test_equal_logs_of_items_with_same_origin_are_not_deduplicated(server, caplog):
+def test_identical_log_messages_from_flat_map_items_are_all_delivered(server, caplog):
     def refund(order):
         take_time(0.03)  # so that the task is divided
         log.info("refunded")
@@ -167,7 +167,7 @@ def test_rich_handler_shows_traceback(server):
     assert "return 1 / number" in console.file.getvalue()
 
 
-def test_failing_calls_log_record_is_delivered_once(server, caplog):
+def test_message_logged_by_failing_call_is_delivered_once(server, caplog):
     def fail(number):
         log.error("about to fail")
         raise OSError("no")
@@ -281,7 +281,7 @@ def test_stream_handler_output_is_treated_as_printed_output(capsys):
     assert capsys.readouterr().err == ""
 
 
-def test_logging_does_not_make_cached_results_position_dependent(server, caplog):
+def test_function_that_logs_still_hits_cache_when_items_are_reordered(server, caplog):
     cached = partial(in_a_loop, server, note, concurrency=2, options=Options(cache=True))
     cached([1, 2])
     assert "item 2" in caplog.messages
@@ -300,7 +300,7 @@ def test_log_record_from_worker_cleanup_is_delivered(caplog):
     assert caplog.messages.count("closed") == 1
 
 
-def test_basic_config_in_worker_works_if_script_has_no_stream_or_file_handler(
+def test_worker_can_configure_logging_if_script_has_no_stream_or_file_handler(
     server, caplog, tmp_path
 ):
     def configure(path):

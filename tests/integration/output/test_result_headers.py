@@ -78,7 +78,7 @@ def test_job_saves_csv_with_expected_header(server, tmp_path, save_as, results, 
     assert text_of(job.save(tmp_path / "out", save_as or "csv", header=header)) == text
 
 
-def test_empty_result_gets_header_with_format_from_save_as(server, tmp_path):
+def test_empty_result_is_saved_with_csv_header(server, tmp_path):
     assert text_of(start(server, {}, "csv").save(tmp_path, header=["x", "y"])) == "x,y\n"
 
 

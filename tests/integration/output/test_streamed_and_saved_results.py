@@ -238,7 +238,7 @@ def total(key, values):
     return sum(values)
 
 
-def test_ints_after_float_are_summed_in_sequential_order(server):
+def test_sum_of_floats_and_ints_matches_sequential_sum(server):
     """Which other splits hold cannot be known to a map task, so it may have to be made again."""
     numbers = [1e16, *[1] * 4000]
     job = server.startup(numbers, lambda at, number: [(at % 3, number)], total)

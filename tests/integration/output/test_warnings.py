@@ -82,7 +82,7 @@ def test_downstream_job_warns_about_records_skipped_upstream(server):
 
 
 @pytest.mark.long
-def test_take_sums_skipped_records_over_all_rounds(server):
+def test_take_warns_once_with_total_number_of_skipped_records(server):
     texts = iter(["x"] * 5000 + ["1"])
     items = server.read(texts, options=SKIP).map(int)
     assert only_warning(lambda: items.take(1)).startswith("5,000 bad records were skipped")

@@ -100,7 +100,7 @@ def test_history_entry_round_trips(tmp_path: Path) -> None:
     assert [*map(decode_entry, reply.lines)] == [kept]
 
 
-def test_has_matches_only_entry_with_same_epoch_and_end_time(tmp_path: Path) -> None:
+def test_history_lookup_compares_epoch_and_end_time(tmp_path: Path) -> None:
     kept = job(1)
     past = history(tmp_path)
     assert not past.has(kept)
@@ -213,7 +213,7 @@ def test_nothing_is_written_after_close(tmp_path: Path, later: bool) -> None:
     assert not (tmp_path / "history").exists()
 
 
-def test_job_finishing_during_python_3_12_shutdown_is_written(
+def test_history_is_written_even_during_interpreter_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def start_no_thread(*_: object) -> None:
@@ -325,7 +325,7 @@ def test_returning_node_fetches_each_missed_entry_once(tmp_path: Path) -> None:
     )
 
 
-def test_gossip_polls_peers_in_turn_and_slows_down_without_updates(tmp_path: Path) -> None:
+def test_gossip_polls_every_peer_and_backs_off_when_idle(tmp_path: Path) -> None:
     there, here = history(tmp_path / "there"), history(tmp_path / "here")
     there.record(job(1))
     ring = members(3)
@@ -350,7 +350,7 @@ def test_gossip_polls_peers_in_turn_and_slows_down_without_updates(tmp_path: Pat
 
 
 @pytest.mark.parametrize(("count", "most"), [(1, 0), (2, 1), (5, 3), (100, 7)])
-def test_gossip_along_fingers_reaches_whole_ring_in_logarithmic_rounds(
+def test_gossip_reaches_all_nodes_in_logarithmic_number_of_rounds(
     count: int, most: int
 ) -> None:
     ring = members(count)

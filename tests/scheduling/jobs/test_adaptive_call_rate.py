@@ -70,7 +70,7 @@ def test_rejections_in_one_attempt_throttle_other_attempts():
     assert 20 < 20 * allowance.pace_per_s < 40
 
 
-def test_oldest_call_is_released_first_and_idle_time_allows_no_burst():
+def test_paced_queue_releases_calls_in_order_without_bursts():
     queue = PacedQueue(0.5)
     released = []
     queue.advance(100)
@@ -84,7 +84,7 @@ def test_oldest_call_is_released_first_and_idle_time_allows_no_burst():
     assert released == [2, 7, 9]
 
 
-def test_frequently_failed_call_waits_longer_and_delays_later_calls():
+def test_repeatedly_failing_call_delays_itself_and_later_calls():
     queue = PacedQueue(0)
     released = []
     queue.add(1, 3, partial(released.append, 1))

@@ -33,7 +33,7 @@ def run_all(cluster):
         cluster.feed(cluster.end(at, attempt))
 
 
-def test_single_task_job_finishes_only_after_one_ledger_write():
+def test_single_task_job_is_not_done_until_ledger_is_written():
     cluster = slow_ledger(1, A)
     run_all(cluster)
     assert cluster.ending is None
@@ -252,7 +252,7 @@ def test_new_master_keeps_reduce_partitioning_despite_more_slots():
     cluster.check_result()
 
 
-def test_duplicate_attempt_on_node_that_missed_takeover_is_stopped():
+def test_duplicate_attempt_is_stopped_when_node_reports_late_after_takeover():
     cluster = of_items(2, A, B, slots=1)
     cluster.take_all()
     cluster.take_over(deaf=[B])

@@ -57,7 +57,7 @@ def test_unrecorded_failure_does_not_count_after_takeover():
     assert cluster.ending.failure
 
 
-def test_new_master_keeps_record_tracing_and_avoids_failed_nodes():
+def test_new_master_retries_crashed_task_on_another_node_with_tracing():
     cluster = cluster_of(attempts_max=10)
     where = starts_of(cluster)[0].node
     fail(cluster, died())

@@ -72,7 +72,7 @@ def test_final_stats_aggregate_committed_tasks():
     assert (result.attempts, result.repeated) == (4 + result.reduce_s.count, 0)
 
 
-def test_rerun_task_counts_once_but_all_attempts_are_counted():
+def test_stats_include_all_attempts_but_exclude_lost_work():
     cluster = cluster_of(map(items, range(4)), member(1), member(2))
     cluster.take_all()
     end_map(cluster, 1)

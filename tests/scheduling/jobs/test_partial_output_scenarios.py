@@ -88,7 +88,7 @@ def test_new_master_continues_attempt_from_committed_partial_outputs():
     assert not cluster.stops
 
 
-def test_abandoned_attempt_is_stopped_despite_committed_partial_output():
+def test_abandoned_attempt_is_stopped_even_if_some_output_was_committed():
     cluster, attempt = begin()
     report(cluster, attempt, 0, 3)
     cluster.wait(6)
@@ -97,7 +97,7 @@ def test_abandoned_attempt_is_stopped_despite_committed_partial_output():
     assert [stop.attempt for stop in cluster.stops] == [attempt]
 
 
-def test_permanent_failure_right_after_partial_output_needs_no_rerun():
+def test_permanent_failure_keeps_partial_output_without_rerun():
     cluster, attempt = begin()
     failed = replace(failed_at("map", 3), retry=False, record=3)
     cluster.feed(AttemptEnded(attempt, 1, NODE, failed, (piece(0, 3),)))
@@ -120,7 +120,7 @@ def test_partial_output_limits_fit_ledger_capacity():
 
 
 @pytest.mark.parametrize("settings", [{"reaches_attempts": False}, {"concurrency": 2}])
-def test_streaming_uses_short_tasks_if_first_call_stream_cannot_be_prioritized(settings):
+def test_streaming_uses_short_tasks_if_early_records_cannot_be_prioritized(settings):
     cluster, _ = begin(slots=2, **settings)
     assert all(start.work.last < RECORDS // 100 for start in cluster.all_starts)
 
@@ -145,7 +145,7 @@ def test_streaming_gives_most_of_quota_to_earliest_records(has_loop, expected):
     assert [allowance.calls for allowance in latest.values()] == expected
 
 
-def test_node_reports_partial_outputs_without_gaps_and_resends_to_new_master():
+def test_unacknowledged_partial_outputs_are_reported_in_order_to_each_master():
     kept = RetainedPartialOutputs(0)
     kept.add(piece(3, 5))
     assert kept.unconfirmed(1) == ()

@@ -101,7 +101,7 @@ def test_partition_ranges_are_contiguous_and_complete(sizes, tasks_max):
 
 
 @given(st.lists(st.integers(0, 30), min_size=1, max_size=9), st.integers(1, 9))
-def test_grouping_minimizes_largest_range(sizes, tasks_max):
+def test_partition_grouping_minimizes_size_of_largest_group(sizes, tasks_max):
     """Against every way to cut; a range with a single partition that has bytes can't be cut."""
 
     def cost(cuts):

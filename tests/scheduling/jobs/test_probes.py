@@ -80,7 +80,7 @@ def test_one_probe_confirms_remote_service_errors():
 
 
 @pytest.mark.parametrize("outcome", [Probed(), Probed((101,), True), died()])
-def test_task_reruns_on_node_whose_probe_did_not_confirm_all_failures(outcome):
+def test_task_reruns_on_probing_node_if_failures_are_not_reproduced(outcome):
     cluster = cluster_of(nodes=NODES)
     end_with_doubts(cluster, 1, 2)
     probe = end_probe(cluster, outcome)
@@ -90,7 +90,7 @@ def test_task_reruns_on_node_whose_probe_did_not_confirm_all_failures(outcome):
     assert winner(cluster) == again.attempt
 
 
-def test_output_of_rerun_waits_for_probes_on_remaining_nodes():
+def test_rerun_is_committed_after_another_node_confirms_its_failures():
     cluster = cluster_of()
     end_with_doubts(cluster, 1, 2)
     end_probe(cluster, Probed())
@@ -100,7 +100,7 @@ def test_output_of_rerun_waits_for_probes_on_remaining_nodes():
     assert winner(cluster) == second.attempt
 
 
-def test_output_is_dropped_if_another_node_processed_its_failed_record():
+def test_output_is_dropped_if_its_failed_record_succeeds_on_another_node():
     cluster = cluster_of()
     end_with_doubts(cluster, 1)
     end_probe(cluster, Probed())

@@ -212,7 +212,7 @@ def test_record_that_times_out_is_skipped():
     cluster.check_result()
 
 
-def test_failures_before_task_is_divided_do_not_count_against_remainder():
+def test_remainder_of_divided_task_starts_with_zero_failures():
     cluster = cluster_of(splits=1, rules=ANY, nodes=(A,), attempts_max=2)
     fail(cluster, failed_at("map", 7, "WorkerDiedError"))
     attempt = cluster.all_starts[-1].attempt
@@ -290,7 +290,7 @@ def test_remote_service_errors_need_only_two_nodes_for_confirmation():
     assert confirmed_in(cluster) == [(), (5, 6)]
 
 
-def test_node_without_package_does_not_delay_confirmation():
+def test_node_missing_a_package_is_not_needed_to_confirm_bad_record():
     cluster = cluster_of(rules=ANY, nodes=(A, B))
     fail(cluster, doubts(5))
     fail(cluster, NO_PACKAGE)
@@ -305,7 +305,7 @@ def test_job_fails_if_each_node_is_missing_different_files():
     assert failure_of(cluster).message.startswith("no file")
 
 
-def test_confirmed_failures_do_not_apply_to_requeued_records():
+def test_requeued_records_do_not_inherit_confirmed_failures():
     cluster = cluster_of(splits=1, rules=ANY, nodes=(A,))
     fail(cluster, msgspec.structs.replace(doubts(1), rest=Rest(5, 10, 50, 0.0001, 0.0)))
     again = {start.attempt.first: start.skipping.confirmed for start in starts_of(cluster)[1:]}
@@ -390,7 +390,7 @@ def test_skipped_key_fraction_is_checked_at_job_end():
         assert (cluster.ending.failure is not None) == fails
 
 
-def test_records_skipped_in_lost_output_do_not_count():
+def test_skipped_record_count_excludes_lost_outputs():
     cluster = cluster_of(rules=TaskRules(True, 3), nodes=(A, B))
     end_map(cluster, 0, 2)
     cluster.crash(starts_of(cluster)[0].node)

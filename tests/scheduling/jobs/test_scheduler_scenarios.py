@@ -156,7 +156,7 @@ def test_few_tasks_are_spread_evenly_across_nodes():
     assert [len(starts_on(cluster, at)) for at in (A, B, C)] == [2, 2, 2]
 
 
-def test_extra_task_is_queued_per_node_only_if_many_tasks_remain():
+def test_nodes_queue_an_extra_task_only_if_many_tasks_remain():
     cluster = of_items(50)
     cluster.join(A, B, slots=2)
     assert [len(starts_on(cluster, at)) for at in (A, B)] == [3, 3]
@@ -186,7 +186,7 @@ def answer_checks(cluster):
         cluster.feed(cluster.end(checks[0].node, checks[0].attempt))
 
 
-def test_node_without_input_file_gets_only_other_splits():
+def test_file_splits_are_assigned_only_to_nodes_that_have_the_file():
     of_files = (lines(0), lines(1), small_files("a.txt", "b.txt"))
     cluster = cluster_of(*of_files, items(3), readers=(B.address,), attempts_max=1, losses_max=0)
     cluster.join(A, B, slots=1)
@@ -385,7 +385,7 @@ def test_malformed_map_output_fails_with_protocol_error(sizes):
     assert failure_of(cluster).kind == "ProtocolError"
 
 
-def test_late_acknowledgement_stops_abandoned_attempt_but_not_finished_attempt():
+def test_late_acknowledgement_of_abandoned_attempt_triggers_stop_order():
     cluster = of_items(3)
     cluster.join(A, B, slots=1)
     start = cluster.starts[0]
@@ -580,7 +580,7 @@ def test_unfetchable_map_output_is_recomputed_before_reduce_resumes():
     assert after[0].phase == "map"
 
 
-def test_outputs_of_node_with_repeated_fetch_failures_are_recomputed_elsewhere():
+def test_repeatedly_unfetchable_outputs_are_recomputed_on_another_node():
     cluster = of_items(12)
     cluster.join(A, B)
     cluster.settle("reduce")
@@ -700,7 +700,7 @@ def test_slow_keys_restart_reduce_with_more_tasks():
     cluster.check_result()
 
 
-def test_slow_keys_do_not_restart_partly_finished_reduce():
+def test_partly_finished_reduce_is_not_restarted_for_slow_keys():
     cluster = of_items(3)
     cluster.join(A, slots=1)
     cluster.settle("reduce")
@@ -729,7 +729,7 @@ def test_new_master_keeps_at_most_two_attempts_per_task():
     cluster.check_result()
 
 
-def test_new_master_stops_attempt_from_before_reduce_restart():
+def test_new_master_stops_obsolete_reduce_attempt():
     cluster, old = with_slow_keys()
     at, attempt = old[0]
     cluster.nodes[at].running[attempt] = cluster.all_starts[-1].work  # the order to stop was lost
@@ -740,7 +740,7 @@ def test_new_master_stops_attempt_from_before_reduce_restart():
     cluster.check_result()
 
 
-def test_slow_keys_cause_no_restart_without_free_slot_or_backups():
+def test_slow_reduce_is_not_restarted_if_slots_are_full_or_backups_are_off():
     for slots, options in ((1, {}), (2, {"backups": False})):
         cluster = of_items(1, **options)
         cluster.join(A, slots=slots)
@@ -767,7 +767,7 @@ def test_attempts_of_unresponsive_node_are_abandoned():
     assert cluster.starts[-1].node == A
 
 
-def test_heartbeat_timeout_grows_after_node_turns_out_to_be_slow():
+def test_heartbeat_timeout_is_extended_for_slow_node():
     cluster = of_items(2)
     cluster.join(A, B, slots=1)
 
@@ -789,7 +789,7 @@ def test_heartbeat_timeout_grows_after_node_turns_out_to_be_slow():
     assert count_stops_while_silent(2 * SILENCE_S_MAX) > 0
 
 
-def test_idle_time_does_not_count_toward_heartbeat_timeout():
+def test_previously_idle_node_is_not_timed_out_when_it_gets_a_task():
     cluster = of_items(1)
     cluster.join(A, B)
     cluster.take_all()
@@ -835,7 +835,7 @@ def test_job_without_slots_fails_after_timeout(nodes):
     assert failure_of(cluster).kind == "NoNodeError"
 
 
-def test_losing_all_nodes_reports_no_node_error_rather_than_missing_input():
+def test_losing_all_nodes_raises_no_node_error():
     cluster = cluster_of(lines(0), lines(1), readers=(A.address,))
     cluster.join(A)
     cluster.crash(A)
@@ -985,7 +985,7 @@ def test_reduce_failure_without_lost_source_counts_toward_attempt_limit():
 
 
 @pytest.mark.parametrize("total", [150, 1000])
-def test_final_byte_progress_equals_total_regardless_of_node_counts(total):
+def test_byte_progress_ends_at_total_input_size(total):
     """Compressed input is counted as it is read, which may be more or less than was submitted."""
     cluster = of_items(2, input_bytes=total)
     cluster.join(A, slots=1)

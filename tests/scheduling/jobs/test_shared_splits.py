@@ -92,7 +92,7 @@ def test_undivided_split_is_deleted_with_its_attempt(fetcher, tmp_path):
     assert not list_files(tmp_path)
 
 
-def test_split_is_reused_after_its_attempt_returns_records(fetcher, blocks):
+def test_split_is_not_fetched_again_for_requeued_records(fetcher, blocks):
     whole = make_order()
     fetcher._fetch(whole)
     fetcher.share_split(whole)

@@ -29,7 +29,7 @@ def give_back_first(cluster: FakeCluster):
     return at, attempt, cluster.give_back_partitions(at, attempt)
 
 
-def test_fast_reduce_starts_with_few_tasks_on_mapping_node():
+def test_reduce_starts_with_few_tasks_on_node_that_ran_the_map():
     cluster = reducing()
     assert 2 * len(cluster.running()) < len(reducing(begins_small=False).running())
     assert cluster.all_starts[0].node == cluster.all_starts[1].node
@@ -37,7 +37,7 @@ def test_fast_reduce_starts_with_few_tasks_on_mapping_node():
     cluster.check_result()
 
 
-def test_slow_reduce_scales_out_after_one_report_without_stopping_attempts():
+def test_slow_reduce_adds_tasks_without_stopping_running_attempts():
     cluster = reducing()
     for at, attempt in cluster.dividing_reducers():
         cluster.feed(cluster.give_back_partitions(at, attempt))
@@ -63,7 +63,7 @@ def test_new_master_finishes_divided_reduce(is_reported, is_written):
     cluster.check_result()
 
 
-def test_output_of_divided_task_is_committed_after_new_boundaries():
+def test_new_task_boundaries_are_committed_before_task_output():
     cluster = reducing()
     at, attempt, _ = give_back_first(cluster)
     cluster.feed(cluster.end(at, attempt))
@@ -82,7 +82,7 @@ def test_output_overlapping_partitions_of_other_tasks_is_discarded():
     cluster.check_result()
 
 
-def test_released_partitions_are_excluded_from_later_passes():
+def test_partition_window_stops_yielding_released_partitions():
     window = PartitionWindow([1, 4, 6], 8, is_divisible=True)
     before_s = time.monotonic()
     partitions = iter(window)

@@ -292,7 +292,7 @@ def queue_beside_an_idle_node(backups):
 
 
 @pytest.mark.parametrize("has_started", [False, True])
-def test_without_backups_queued_task_moves_only_after_confirmed_withdrawal(has_started):
+def test_queued_task_moves_only_after_withdrawal_if_backups_are_disabled(has_started):
     cluster, waiting = queue_beside_an_idle_node(backups=False)
     assert set(cluster.withdrawals) == {Withdraw(A, waiting)}
     assert len(cluster.all_starts) == 3
@@ -360,7 +360,7 @@ def test_task_continues_if_original_or_backup_crashes():
         cluster.check_result()
 
 
-def test_backup_lost_with_its_node_restarts_on_another_node():
+def test_backup_restarts_elsewhere_if_its_node_is_lost():
     cluster, slow = tail_of()
     pass_time(cluster, 5 * TASK_S)
     [(first_at, _)] = backups_of(cluster)

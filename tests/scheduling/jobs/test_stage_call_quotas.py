@@ -134,7 +134,7 @@ def test_unused_quota_of_slow_attempt_moves_to_other_attempt():
     assert other.allowance.rate_per_s > 97
 
 
-def test_new_master_only_renews_quotas_until_old_leases_expire():
+def test_new_master_grants_no_new_quotas_until_old_leases_expire():
     adopted = AttemptId("job", "map", 0, 0)
     old = CallQuotas(LIMITS, 1, LEASE_S, can_change=True).start_attempt(adopted, 2, 0.0)
     shares = CallQuotas(LIMITS, 2, LEASE_S, can_change=True)
@@ -155,13 +155,13 @@ def test_quota_from_master_with_high_epoch_round_trips():
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(allowance), type=Allowance) == allowance
 
 
-def test_call_stage_dominates_job_progress():
+def test_job_progress_is_weighted_toward_stage_that_makes_calls():
     stages = StageProgress("read", "done", 1.0), StageProgress("map", "map", 0.2, has_calls=True)
     progress = Progress("map", input_bytes_done=9, input_bytes_total=9, stages=stages)
     assert 0.2 < progress.fraction < 0.25
 
 
-def test_fair_division_also_distributes_unclaimed_capacity():
+def test_divide_fairly_distributes_surplus_capacity():
     assert divide_fairly(12, [1, math.inf, 100]) == [1, 5.5, 5.5]
     assert divide_fairly(12, [1, 3]) == [5, 7]
 
@@ -174,11 +174,11 @@ def test_fair_division_also_distributes_unclaimed_capacity():
         ({0: 0.5, 1: 1.0, 2: 1.0}, [6, 5, 1]),
     ],
 )
-def test_claims_above_fair_share_are_granted_in_order(claims, expected):
+def test_requests_for_extra_quota_are_granted_in_order(claims, expected):
     assert divide_by_claims(12, [100] * 3, claims, 1) == expected
 
 
-def test_only_worker_confirms_quota_once_connected():
+def test_quota_change_takes_effect_only_after_worker_confirms_it():
     now_s, changes = 0.0, []
     first, second, third = (Allowance(number, 5, 1.0, LEASE_S) for number in range(3))
     link = CallLink(first, lambda: now_s)
@@ -229,7 +229,7 @@ def test_each_call_stream_gets_one_long_task(splits, concurrency, slots, expecte
     assert not scheduler.map_queue
 
 
-def test_remainder_of_preempted_attempt_stays_one_task():
+def test_preempted_task_is_requeued_without_being_divided():
     scheduler, (first,) = begin(parts(1, 9000), CallLimits(50), 1)
     assert first.work.patience_s < math.inf
     rest = Rest(first=100, known=9000, kept_bytes=1, record_s=1.0, read_s=0.0)
@@ -257,7 +257,7 @@ def test_unacknowledged_start_is_retried_after_lease_expires():
 
 
 @pytest.mark.parametrize("reaches_attempts", [True, False])
-def test_progress_counts_records_and_reachable_attempts_get_lease_renewals(reaches_attempts):
+def test_progress_includes_call_statistics_and_leases_are_renewed(reaches_attempts):
     scheduler, (start,) = begin(parts(20), CallLimits(5), 2, reaches_attempts=reaches_attempts)
     orders = scheduler.handle(Tick(), 0.0)
     for now_s in (1, 2):

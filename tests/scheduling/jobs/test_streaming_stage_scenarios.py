@@ -47,7 +47,7 @@ def test_failure_is_deferred_until_earlier_records_finish():
     assert cluster.ending.failure == bad_record(4).failure
 
 
-def test_earliest_bad_record_in_input_determines_failure():
+def test_job_failure_reports_the_earliest_bad_record():
     cluster = streaming_cluster(3)
     cluster.end_one("map", 2, bad_record(7))
     cluster.end_one("map", 0, bad_record(3))
@@ -61,7 +61,7 @@ def spans(parts):
 
 
 @pytest.mark.parametrize("bad", range(RECORDS))
-def test_failure_without_known_record_is_narrowed_down_by_reruns(bad):
+def test_reruns_locate_the_failing_record_if_it_is_unknown(bad):
     cluster, mapped = streaming_cluster(2), 0
     while cluster.ending is None:
         node, attempt = cluster.running()[-1]
@@ -85,5 +85,5 @@ def test_released_records_are_requeued_in_input_order():
     assert places == sorted(places)
 
 
-def test_streaming_call_task_is_sized_to_take_a_few_seconds():
+def test_streaming_tasks_are_sized_to_take_a_few_seconds():
     assert count_streamed_records(CallLimits(concurrency=4), 2, 1 / 8) == 8 * 4

@@ -280,7 +280,7 @@ def test_splits_of_fast_records_are_not_divided(records):
 
 @pytest.mark.parametrize("text", [False, True], ids=["items", "lines"])
 @pytest.mark.parametrize(("splits", "nodes"), [(1, 1), (2, 4)])
-def test_long_task_of_fast_records_is_divided_once_across_all_slots(text, splits, nodes):
+def test_long_task_is_divided_once_to_use_all_slots(text, splits, nodes):
     cluster = Cluster([[0.0005] * (32_000 // splits)] * splits, 16 // nodes, nodes, text)
     assert cluster.run() <= 1.2
     assert cluster.scheduler.ledger.maps_total == splits + 16
@@ -296,7 +296,7 @@ def test_long_task_is_divided_after_other_tasks_finish():
 
 
 @pytest.mark.parametrize(("splits", "records"), [(4, 4000), (1, 1000)], ids=["busy", "short"])
-def test_fast_records_are_not_divided_without_idle_slots_and_enough_work(splits, records):
+def test_fast_tasks_are_not_divided_if_short_or_if_all_slots_are_busy(splits, records):
     cluster = Cluster([[0.0005] * records] * splits, 4)
     cluster.run()
     assert not cluster.scheduler.ledger.is_divided
@@ -309,7 +309,7 @@ def test_read_dominated_work_is_not_divided():
 
 
 @pytest.mark.long
-def test_slow_lines_do_not_need_one_task_per_read_batch():
+def test_slow_lines_are_parallelized_without_too_many_tasks():
     cluster = Cluster([[0.008] * 3000], 4, text=True, batch=4)
     assert cluster.run() <= 1.2 * 6
     assert cluster.tasks < 3000 / 4 / 2
@@ -325,7 +325,7 @@ def test_remote_archive_is_divided_into_few_tasks():
     assert len([*cluster.scheduler.ledger.map_tasks()]) <= 6
 
 
-def test_slow_first_line_does_not_divide_unread_lines():
+def test_one_slow_line_does_not_fragment_the_remaining_input():
     cluster = Cluster([[0.1] + [0.00001] * 10_000], 1, text=True)
     cluster.run()
     assert max(task.first for task in cluster.scheduler.ledger.map_tasks()) == BATCH

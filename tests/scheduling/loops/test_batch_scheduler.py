@@ -68,7 +68,7 @@ def withdraw(story, item):
     return story.hear(member, BatchWithdrawn(order.attempt))
 
 
-def test_batches_are_assigned_by_slot_count_and_excess_is_queued():
+def test_nodes_get_batches_in_proportion_to_their_slots():
     story = LoopStory({A: 1, B: 2})
     nodes = [node for node, _ in started(story.add(*[1] * 14))]
     assert (nodes[:3], nodes.count(A), nodes.count(B)) == ([A, B, B], 4, 8)
@@ -76,7 +76,7 @@ def test_batches_are_assigned_by_slot_count_and_excess_is_queued():
     assert story.answered == [1]
 
 
-def test_worker_limit_applies_across_nodes_and_reuses_same_workers():
+def test_worker_limit_applies_across_all_nodes():
     story = LoopStory({B: 2}, workers_max=3)
     assert [node for node, _ in started(story.add(1, 1))] == [B, B]
     story.scheduler.record_capacity(A, LoopCapacity(2))
@@ -128,7 +128,7 @@ def test_early_results_count_once_when_attempt_finishes():
 
 
 @pytest.mark.parametrize(("first", "count"), [(1, 2), (0, 6)])
-def test_early_results_are_ignored_after_gap_or_if_covering_whole_task(first, count):
+def test_early_results_are_ignored_unless_they_are_a_proper_prefix(first, count):
     story = LoopStory({A: 1})
     story.add(6)
     progress(story, 0, first, count)
@@ -148,7 +148,7 @@ def add_avoiding(story, member):
     return story.act()
 
 
-def test_batch_waits_for_pending_node_instead_of_using_avoided_node():
+def test_batch_waits_for_new_node_rather_than_run_on_avoided_node():
     story = LoopStory({A: 1})
     story.scheduler.pending_nodes.add(B)
     assert add_avoiding(story, A) == []
@@ -157,7 +157,7 @@ def test_batch_waits_for_pending_node_instead_of_using_avoided_node():
     assert started(story.lose(B)) == [(A, range(1))]
 
 
-def test_local_failure_is_final_if_only_avoided_nodes_are_untried():
+def test_failure_is_final_if_all_other_nodes_are_avoided():
     story = LoopStory({A: 1, B: 1})
     add_avoiding(story, A)
     for _ in range(2):
@@ -178,7 +178,7 @@ def test_released_slow_items_are_rebatched_by_measured_duration():
     assert (story.answered, story.ledger.batches) == ([*range(5)], {})
 
 
-def test_error_is_confirmed_on_another_node_and_waits_for_earlier_items():
+def test_loop_fails_only_after_error_is_confirmed_and_earlier_items_finish():
     story = LoopStory({A: 1, B: 1, C: 1})
     story.add(2, 10, 2)
     error = failed_at(7, record=5)
@@ -218,7 +218,7 @@ def test_unpicklable_result_is_located_by_bisection(bad):
 
 
 @pytest.mark.parametrize("winner", [A, B], ids=["first", "backup"])
-def test_first_outcome_of_slow_batch_or_its_backup_is_used(winner):
+def test_batch_with_backup_uses_whichever_result_arrives_first(winner):
     story = LoopStory({A: 1, B: 1}, backups=True)
     story.add(1, 1)
     end(story, 1)
@@ -247,7 +247,7 @@ def test_repeatedly_lost_batch_fails_loop():
     assert "it is silent" in story.ledger.failure.message
 
 
-def test_too_many_counters_fail_loop_and_stop_running_batches():
+def test_loop_fails_and_stops_batches_if_counter_limit_is_exceeded():
     story = LoopStory({A: 2})
     story.add(1, 1)
     counters = tuple((str(number), 1) for number in range(COUNTERS_MAX + 1))
@@ -319,7 +319,7 @@ def test_loop_without_usable_node_fails_with_reason_after_timeout(cause):
     assert cause in story.ledger.failure.message
 
 
-def test_script_suspension_does_not_count_toward_no_node_timeout():
+def test_loop_does_not_time_out_because_script_was_suspended():
     story = LoopStory({})
     story.add(1)
     for story.now_s in (0, 10 * NO_NODE_S_MAX):
@@ -342,7 +342,7 @@ def fail_first_item(slots, failed=CRASH, **rules):
 
 @pytest.mark.parametrize("slots", [1, 3])
 @pytest.mark.parametrize("failed", [failed_at(0), CRASH, TIMEOUT], ids=["raises", "crash", "time"])
-def test_retry_preempts_most_recently_started_later_item(slots, failed):
+def test_retry_preempts_the_item_that_started_last(slots, failed):
     story = fail_first_item(slots, failed)
     assert story.tick(URGENT_WAIT_S / 2) == []
     assert stopped(story.tick(URGENT_WAIT_S)) == [(0, True)]

@@ -85,7 +85,7 @@ def test_more_streams_open_as_call_time_accumulates(concurrency, calls):
         assert [lane.allowance.calls for lane in lanes_of(story)] == [calls] * count
 
 
-def test_slow_calls_open_all_streams_even_if_all_items_are_assigned():
+def test_all_streams_are_opened_if_calls_are_slow():
     story, first, _ = begin({A: 8}, 4, 8)
     story.tick(SLOW_RESPONSE_S + 0.1)
     assert len(lanes_of(story)) == 8
@@ -94,7 +94,7 @@ def test_slow_calls_open_all_streams_even_if_all_items_are_assigned():
     assert first.feeds[-1].recalls
 
 
-def test_idle_streams_do_not_open_more_streams_or_take_reserved_quota():
+def test_no_more_streams_open_just_because_input_was_idle():
     story, first, _ = begin({A: 8}, 1, 8)
     first.say(answers=(ItemAnswer(0, DONE),), called_s=0.0)
     story.tick(SLOW_RESPONSE_S + 0.1)
@@ -108,7 +108,7 @@ def test_short_input_opens_all_streams_immediately():
     assert len(lanes) == 8
 
 
-def test_stream_gets_items_after_start_and_one_more_per_result():
+def test_started_stream_gets_one_new_item_for_each_result():
     story = LoopStory({A: 1}, CallLimits(2))
     story.add(*[1] * 9)
     [lane] = lanes_of(story)
@@ -119,7 +119,7 @@ def test_stream_gets_items_after_start_and_one_more_per_result():
     assert (lane.fed[4:], story.answered) == ([4], [1])
 
 
-def test_quota_is_reassigned_only_after_stream_confirms_reduction():
+def test_quota_is_reassigned_only_after_its_holder_releases_it():
     story, busy, quiet = begin({A: 2}, 10, 8)
     busy.report(admitted=4, wanted=8, started=4)
     quiet.report(admitted=1, wanted=1, started=1)
@@ -238,7 +238,7 @@ def test_call_limit_error_does_not_replace_item_error():
     assert story.ledger.failure.message == "at item 1"
 
 
-def test_result_recovered_from_dead_worker_journal_is_passed_to_next_stream():
+def test_result_recovered_from_dead_worker_is_sent_to_replacement_stream():
     story, lane = begin({A: 1}, 2, 2)
     lane.say(is_closing=True, rescued=(RescuedAnswer(1, b"row"),))
     lane.end(CRASH)
@@ -275,7 +275,7 @@ def stopped(story):
 
 
 @pytest.mark.parametrize("skips", [False, True])
-def test_retry_preempts_stream_with_later_calls_unless_loop_skips_bad_items(skips):
+def test_retry_preempts_later_calls_unless_bad_items_are_skipped(skips):
     story, lane = begin({A: 1}, 2, 2, skips=skips)
     lane.answer(0, failed_at(0, "MemoryError"))
     story.tick(0.1)
@@ -312,7 +312,7 @@ def test_retry_is_not_queued_behind_later_call():
     assert (second.fed, successor.fed, stopped(story)) == ([1], [0], [])
 
 
-def test_stream_waiting_for_slot_preempts_stream_with_later_calls():
+def test_stream_with_earlier_items_preempts_stream_with_later_items():
     story, first, second = begin({A: 2}, 1)
     story.add(1)
     first.end(CRASH)
@@ -338,7 +338,7 @@ def test_stream_is_notified_once_each_time_it_becomes_idle():
 
 
 @pytest.mark.parametrize(("started", "left"), [([1, 2], 5), ([1], 7), ([1, None], 3)])
-def test_unused_call_budget_is_released_when_node_clears_its_streams(started, left):
+def test_unused_call_budget_is_reassigned_after_node_drops_its_streams(started, left):
     story, *lanes = begin({A: 2}, 9, 2, calls_max=8)
     story.scheduler.settle_calls(A, dict(zip((lane.id for lane in lanes), started, strict=False)))
     story.lose(A)

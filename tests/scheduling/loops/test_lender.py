@@ -164,7 +164,7 @@ def test_duplicate_message_is_executed_once(node):
     assert (node.tasks, node.files) == ([0, 1], [b"codecode"])
 
 
-def test_claiming_upload_is_idempotent_and_file_is_deleted_with_loop(node):
+def test_uploaded_file_can_be_claimed_twice_and_is_deleted_when_loop_ends(node):
     take = TakeLoopData(JOB, 1, 0, CODE.name, "upload")
     assert isinstance(node.ask(take), No)
     (node.folder / "upload").write_bytes(b"code")
@@ -174,7 +174,7 @@ def test_claiming_upload_is_idempotent_and_file_is_deleted_with_loop(node):
     assert node.files == []
 
 
-def test_message_after_sequence_gap_gets_no_job_response(node):
+def test_out_of_sequence_message_is_rejected(node):
     assert node.order(1, PUT_CODE) == node.events() == NoJob(JOB)
     node.order(0)
     assert node.order(2, PUT_CODE) == NoJob(JOB)
@@ -211,7 +211,7 @@ def test_only_queued_attempt_can_be_withdrawn(node):
     assert (node.tasks, node.events().events) == ([0], (BatchWithdrawn(id_of(2)),))
 
 
-def test_call_stream_gets_items_and_large_results_are_deleted_once_acknowledged(node):
+def test_large_stream_results_are_deleted_after_acknowledgement(node):
     feed = FeedLane(id_of(0), (LaneItem(ITEMS.in_block(CODE.refer(JOB))),))
     node.order(0, PUT_CODE, start(0, LANE), AllowCalls(id_of(0), 1, Allowance(5)), feed)
     [task] = node.pool.tasks
@@ -237,7 +237,7 @@ def test_new_link_discards_all_state_of_previous_link(node):
     assert (node.tasks, node.files, node.events(link=2).events) == ([1], [b"code"], ())
 
 
-def test_in_flight_orders_of_old_link_do_not_affect_new_link(node):
+def test_late_orders_from_old_connection_do_not_affect_new_connection(node):
     newer = threading.Thread(target=lambda: node.order(0, PUT_CODE, start(1), link=2))
 
     def overtake():
@@ -301,7 +301,7 @@ def test_idle_script_keeps_its_attempts_while_connection_is_open(node, leave):
     assert (node.tasks, node.files, node.lender.board.lines()) == ([], [], ())
 
 
-def test_loop_of_absent_script_gets_provisional_history_entry_and_can_resume(node, leave):
+def test_loop_can_resume_after_script_reconnects(node, leave):
     node.order(0, PUT_CODE, start(0), show("map"))
     node.pool.tasks[0].ended(LARGE, node.write_results())
     leave()
@@ -332,7 +332,7 @@ def test_loop_of_absent_script_can_be_cancelled(node, leave):
     assert node.lender.has_events(AttendLoop(JOB, 1))
 
 
-def test_call_results_and_counts_are_retained_for_absent_script(node, leave):
+def test_call_results_are_retained_while_script_is_disconnected(node, leave):
     allowance = Allowance(lease_s=-60.0)  # it has run out
     lane = LaneWork(CallWork(CallLimits(2), allowance))
     node.order(0, PUT_CODE, start(0, lane), start(1, lane), start(2, LANE))
@@ -451,7 +451,7 @@ def test_loop_completion_waits_until_all_call_results_are_stored(node, monkeypat
     assert node.writer.stored == [7, 0, 1]
 
 
-def test_unsent_results_of_dead_worker_are_stored_only_if_delivered_to_script(node):
+def test_results_recovered_from_dead_worker_are_stored_only_if_delivered(node):
     node.order(0, PUT_CODE, start(0, CACHED_LANE))
     [task] = node.pool.tasks
     with task.supervised():

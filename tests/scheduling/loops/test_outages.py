@@ -32,7 +32,7 @@ def is_stopped(items, *, seed=None, call_s=0.0):
 
 @pytest.mark.parametrize("seed", [None, 1])
 @pytest.mark.parametrize("call_s", [0.0, LASTING_S])
-def test_failures_between_cached_items_do_not_stop_the_loop(seed, call_s):
+def test_failures_separated_by_cache_hits_do_not_stop_the_loop(seed, call_s):
     assert not is_stopped("xxc" * 500, seed=seed, call_s=call_s)
 
 
@@ -42,17 +42,17 @@ def test_failures_between_cached_items_do_not_stop_the_loop(seed, call_s):
     ["xc" * 200 + "x" * OUTAGE_RECORDS, ("x" * 2 * OUTAGE_RECORDS + "c") * 3],
     ids=["at the end", "between cached items"],
 )
-def test_outage_stops_a_rerun_in_any_completion_order(items, seed):
+def test_outage_is_detected_regardless_of_completion_order(items, seed):
     assert is_stopped(items, seed=seed)
 
 
-def test_last_items_before_a_cached_item_do_not_stop_the_loop():
+def test_failure_streak_followed_by_cache_hit_does_not_stop_the_loop():
     failures = "x" * (OUTAGE_RECORDS + CONCURRENCY)
     assert is_stopped(failures)
     assert not is_stopped(failures + "c")
 
 
-def test_success_resets_the_count_and_the_duration_of_a_streak():
+def test_successful_call_resets_outage_detection():
     assert not is_stopped(("x" * (OUTAGE_RECORDS - 1) + "o") * 3)
     assert not is_stopped(("x" * 20 + "o") * 5, call_s=LASTING_S / 30)
     assert is_stopped("x" * 40, call_s=LASTING_S / 30)

@@ -22,7 +22,7 @@ def test_consecutive_takeovers_double_lease_up_to_limit() -> None:
     assert lengths_s[-1] == STRETCHED_LEASE_TIMES_MAX * LEASE_S
 
 
-def test_lease_shrinks_to_fit_write_latency_if_previous_master_died() -> None:
+def test_extended_lease_is_reset_according_to_write_latency() -> None:
     quick, slow = taken_over(20 * LEASE_S), taken_over(20 * LEASE_S, write_s=0.5)
     quick.reset_stretch()
     slow.reset_stretch()

@@ -120,7 +120,7 @@ def test_takeover_is_immediate_if_master_resigned():
     assert run(watch, 10, version=6, lease=Lease(1, None), start_s=1.1) < 1.5
 
 
-def test_new_master_does_not_inherit_suspicion_of_old_master():
+def test_failure_detection_is_reset_when_master_changes():
     watch = watching()
     watch.record_no_response(denied=True)
     watch.update_from_record(Lease(2, B), 9, 1.0)
@@ -149,7 +149,7 @@ def test_job_started_by_its_owner_is_not_taken_over():
 
 
 @given(st.lists(st.tuples(st.sampled_from(["heard", "silent", "denied"]), st.floats(0, 2))))
-def test_unresponsive_master_without_lease_renewal_is_eventually_replaced(story):
+def test_master_is_replaced_if_it_stops_responding_and_renewing_its_lease(story):
     watch, now_s = watching(), 0.0
     for what, seconds in story:
         now_s += seconds

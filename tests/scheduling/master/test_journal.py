@@ -204,7 +204,7 @@ def test_resigning_clears_master_and_lease_in_record(ring):
     assert (lease.epoch, lease.master, lease.lease_s) == (1, None, 0.0)
 
 
-def test_shards_survive_loss_of_initial_members_after_early_resignation():
+def test_shards_survive_if_master_resigns_and_original_members_leave():
     with RecordRing(3) as ring:
         birth, spec = spec_of(ring)
         master_of(ring, birth, spec, ring.nodes[0])[0].resign()
@@ -218,7 +218,7 @@ def test_shards_survive_loss_of_initial_members_after_early_resignation():
         last.write(of_shards(1, "finals/0"))
 
 
-def test_initial_members_are_reported_until_all_shards_are_written(ring):
+def test_journal_reports_unwritten_shards_until_all_are_written(ring):
     birth, spec = spec_of(ring, splits=20 * 252)
     journal, clock = master_of(ring, birth, spec, ring.nodes[0])
     clock.now += CREATE_SHARDS_AFTER_S
@@ -228,7 +228,7 @@ def test_initial_members_are_reported_until_all_shards_are_written(ring):
     assert journal.journal.unwritten_on == ()
 
 
-def test_next_stage_creates_shards_on_current_members_of_job_record(ring):
+def test_shards_for_next_stage_are_created_on_current_replicas(ring):
     birth, spec = spec_of(ring)
     journal, clock = master_of(ring, birth, spec, ring.nodes[0])
     journal.journal.start_stage(1, len(spec.splits), spec.partitions)

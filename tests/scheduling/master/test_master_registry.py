@@ -156,7 +156,7 @@ def test_replaced_master_steps_down() -> None:
     assert second.masters.lines()[0].progress.elapsed_s > 91, "since the job was submitted"
 
 
-def test_closing_job_resigns_lease_but_dropping_job_does_not() -> None:
+def test_master_releases_lease_on_close_but_not_on_drop() -> None:
     run = run_of(60)
     after(run, 1)
     first, second = run.nodes[:2]

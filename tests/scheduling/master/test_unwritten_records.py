@@ -33,7 +33,7 @@ def test_job_waiting_for_slots_still_writes_its_records():
 
 
 @pytest.mark.long
-def test_ring_is_incomplete_until_unwritten_records_move_off_removed_node(tmp_path, monkeypatch):
+def test_ring_is_incomplete_while_removed_node_has_unwritten_records(tmp_path, monkeypatch):
     def map_when_open(_, number):
         eventually((tmp_path / "open").exists)
         yield "sum", number

@@ -274,7 +274,7 @@ def test_results_expire_one_hour_after_fetch_despite_restart(fetch_age_s, is_del
     assert bool(world.ended) == is_deleted
 
 
-def test_watcher_expires_results_marked_fetched_by_another_watcher():
+def test_results_expire_even_if_another_watcher_recorded_the_fetch():
     notified, other = finished_world("done", 10 * TTL_S), finished_world("done", 10 * TTL_S)
     assert notified.watcher.mark_fetched(MarkFetched(JOB)) == Done()
     notified.rounds(1)
@@ -307,7 +307,7 @@ def test_released_job_is_deleted_as_soon_as_it_finishes(world):
     assert world.ended == [(member.address, True) for member in NODES]
 
 
-def test_released_job_is_deleted_if_its_record_has_no_quorum(world):
+def test_released_job_is_deleted_even_without_quorum(world):
     world.rounds(1)
     world.readable = False
     world.watcher.cancel(JOB, "released", release=True)

@@ -34,7 +34,7 @@ def over_a_link(pace, bytes_per_s, nodes, answers, latency_s=0.0):
 
 
 @given(st.integers(1, 1_000_000_000), st.integers(1, 64))
-def test_slow_link_does_not_time_out_if_minimum_request_size_fits(bytes_per_s, nodes):
+def test_fetch_window_avoids_timeouts_on_slow_link(bytes_per_s, nodes):
     if nodes * BYTES_MIN / bytes_per_s <= TIMEOUT_S:
         over_a_link(FetchWindow(), bytes_per_s, nodes, 30)
 

@@ -30,7 +30,7 @@ def verify_and_prune(jobs, known=None, is_over=False, is_served=False):
     assert [*jobs.verify_and_prune(masters, lambda job_id: is_served)] == []
 
 
-def test_restored_outputs_are_offered_only_after_verification(tmp_path):
+def test_outputs_found_after_restart_are_verified_before_reuse(tmp_path):
     store, jobs = restart(tmp_path, lambda: 0.0)
     begun = (AttemptsBegun("map", 3, 40, 2, 2),)
     assert jobs.describe(JOB, 0) == RestoredWork((), begun, is_complete=False)

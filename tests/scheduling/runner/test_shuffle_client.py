@@ -391,7 +391,7 @@ def test_timed_out_request_is_retried_smaller_and_then_abandoned(world):
     assert silent.asked == [(LARGE, TIMEOUT_LARGE_S), (BYTES_MIN, TIMEOUT_S)]
 
 
-def test_single_timeout_fails_all_fetches_waiting_for_that_node(world):
+def test_one_timeout_fails_all_queued_fetches_from_same_node(world):
     silence = Silence()
     world.shuffling = world.shuffling_over(silence)
     gone, other = Address("gone", 1), Address("other", 1)

@@ -246,7 +246,7 @@ def test_attempt_beyond_capacity_is_rejected_as_busy(attempts):
     assert attempts.start(order(2)) == Busy()
 
 
-def test_full_node_accepts_attempt_of_job_below_fair_share(attempts):
+def test_full_node_still_accepts_job_that_has_less_than_its_fair_share(attempts):
     for task in (0, 1):
         attempts.start(order(task))
     other = msgspec.structs.replace(order(), attempt=AttemptId("other", "map", 0, 0))
@@ -256,7 +256,7 @@ def test_full_node_accepts_attempt_of_job_below_fair_share(attempts):
     assert attempts.start(again) == Busy()
 
 
-def test_rejected_job_is_notified_of_capacity_when_another_job_finishes(attempts, world):
+def test_rejected_job_is_notified_when_capacity_becomes_available(attempts, world):
     for task in (0, 1):
         attempts.start(order(task))
     for task, answer in enumerate([Queued(), Busy()]):
@@ -458,7 +458,7 @@ def test_released_records_are_reported_until_acknowledged(attempts, pool, world)
     assert [type(message) for message in world.received] == [AttemptsRunning]
 
 
-def test_new_master_learns_end_positions_of_shortened_attempts(attempts, pool, world):
+def test_new_master_learns_where_divided_attempts_end(attempts, pool, world):
     for task in (0, 1):
         attempts.start(order(task))
         assert pool.arrived.acquire(timeout=WAIT_S)
@@ -516,7 +516,7 @@ def test_job_known_to_another_node_is_not_abandoned(attempts, pool, world, answe
     assert ("job",) in pool.stopped
 
 
-def test_node_that_missed_takeover_finds_and_reports_to_new_master(attempts, pool, world):
+def test_node_finds_new_master_after_missing_takeover(attempts, pool, world):
     attempts.start(order())
     assert pool.arrived.acquire(timeout=WAIT_S)
     world.answer = None

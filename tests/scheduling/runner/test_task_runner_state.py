@@ -136,7 +136,7 @@ def test_rejected_jobs_are_notified_of_capacity_by_priority_then_arrival():
     assert invited(again=True) == ["later"], "nothing came of the others"
 
 
-def test_heartbeats_to_many_masters_are_throttled_but_stay_within_timeout():
+def test_heartbeats_are_throttled_if_node_has_many_jobs():
     now = [0.0]
     few, many = services(lambda: now[0]), services(lambda: now[0])
     for number in range(UNTHROTTLED_JOBS_MAX):
@@ -151,7 +151,7 @@ def test_heartbeats_to_many_masters_are_throttled_but_stay_within_timeout():
     assert many.heartbeats_due() == many.masters()
 
 
-def test_attempt_counts_as_behind_other_jobs_only_if_those_fill_all_slots():
+def test_attempt_waits_behind_other_jobs_only_if_they_fill_all_slots():
     node = services()
     for task in range(3):
         node.orders[order(task).attempt] = order(task)
@@ -160,7 +160,7 @@ def test_attempt_counts_as_behind_other_jobs_only_if_those_fill_all_slots():
     assert not node.is_behind_others(order(job="another"), slots=3)
 
 
-def test_job_with_slow_master_is_abandoned_only_after_longer_timeout():
+def test_slow_master_gets_longer_timeout_before_job_is_abandoned():
     now = [0.0]
     here = services(lambda: now[0])
     here.take(order())
