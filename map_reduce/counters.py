@@ -195,7 +195,7 @@ def origin() -> Origin:
     return record_origin
 
 
-def providing_origins(source: OriginSource) -> AbstractContextManager[OriginSource]:
+def use_origin_source(source: OriginSource) -> AbstractContextManager[OriginSource]:
     """Make :func:`origin` use ``source``, in this thread and the threads that it starts."""
     return _origin_sources.bind(source)
 

@@ -371,7 +371,7 @@ def with_type_of(kind: type[Culprit], message: str, original: BaseException | No
     """
     if original is None:
         return kind(message)
-    error = _with_both_types(kind, message, original) or kind(message)
+    error = _create_combined_error(kind, message, original) or kind(message)
     for name in ("original", "__cause__"):
         # Unlike setattr(), this also works if the exception is a frozen dataclass.
         object.__setattr__(error, name, original)
@@ -388,7 +388,9 @@ def without_stop_iteration(error: UserCodeError) -> UserCodeError:
     return plain
 
 
-def _with_both_types(kind: type[Culprit], message: str, original: BaseException) -> Culprit | None:
+def _create_combined_error(
+    kind: type[Culprit], message: str, original: BaseException
+) -> Culprit | None:
     def text(self: BaseException) -> str:
         return message
 

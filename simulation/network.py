@@ -58,9 +58,9 @@ class StormyNetwork(Network):
             return super().draw_delays(sender, receiver)
         if draws.chance(STORM_LOSS):
             return ()
-        delay_us = draws.heavy_tailed(*STORM_DELAY_US)
+        delay_us = draws.heavy_tailed_int(*STORM_DELAY_US)
         if draws.chance(STORM_DOUBLE):
-            return delay_us, draws.heavy_tailed(*STORM_DELAY_US)
+            return delay_us, draws.heavy_tailed_int(*STORM_DELAY_US)
         return (delay_us,)
 
 

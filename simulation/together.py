@@ -104,7 +104,7 @@ def draw_plan(seed: int) -> BlockPlan:
     for _ in range(draws.within(0, 3)):
         kind = draws.one_of(WEIGHTED_FAULTS)
         node = draws.below(nodes)
-        duration_us = draws.heavy_tailed(SECOND_US // 5, 12 * SECOND_US)
+        duration_us = draws.heavy_tailed_int(SECOND_US // 5, 12 * SECOND_US)
         parties = {RingActKind.DEAFEN: (node, (node + 1) % nodes), RingActKind.STORM: ()}
         node_ends = kind in (RingActKind.CRASH, RingActKind.LEAVE, BlockKind.LOSE)
         acts.append(
@@ -174,7 +174,7 @@ class WholeNode(BlockProcess):
 
     def remains_of_job(self, job_id: str) -> list[str]:
         """Describe the job's blocks, records and other state that this node still has."""
-        remains = [name for name in self.disk.files if names.job_of(name) == job_id]
+        remains = [name for name in self.disk.files if names.get_job_id(name) == job_id]
         records = self._acceptor.all_entries()
         remains += [
             record.name for record in records if record.state is not None and not record.buried_s

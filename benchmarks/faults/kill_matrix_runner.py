@@ -422,7 +422,7 @@ class KillRunner:
             everything = Arc(member.identifier, member.identifier)
             listed = perform(compare_arc(member, everything, Inventory()), access.peers.ask)
             for ref in listed.only_there:
-                return names.job_of(ref.name)
+                return names.get_job_id(ref.name)
         raise MomentMissed("no block of the job is on the ring yet")
 
     def _master(self, access: Session, job_id: str) -> ChaosNode:

@@ -80,10 +80,10 @@ def stored_keys(keys: Path) -> Iterator[StoredKey]:
 
 def _disk_bytes(status: os.stat_result) -> int:
     # Some file systems report the allocated blocks of a new file with a delay.
-    return max(allocated_bytes(status), _units(status.st_size) * UNIT_BYTES)
+    return max(allocated_bytes(status), _round_up_to_units(status.st_size) * UNIT_BYTES)
 
 
-def _units(size_bytes: int) -> int:
+def _round_up_to_units(size_bytes: int) -> int:
     return -(-size_bytes // UNIT_BYTES)
 
 
@@ -113,7 +113,7 @@ class FolderSpace:
 
     def reserve(self, size_bytes: int, is_new_key: bool) -> None:
         """Reserve space for a file, evicting entries if needed. Raises OSError on failure."""
-        units = _units(size_bytes) + is_new_key
+        units = _round_up_to_units(size_bytes) + is_new_key
         needed = units * UNIT_BYTES
         if needed > self._limit_bytes:
             raise OSError(errno.EFBIG, "an entry is larger than the limit, MR_CACHE_MB_MAX")
@@ -141,7 +141,7 @@ class FolderSpace:
 
     def record_merge(self, part_sizes: Iterable[int], size_bytes: int) -> None:
         """Update the size estimate after several files were merged into one. Raises OSError."""
-        change = _units(size_bytes) - sum(map(_units, part_sizes))
+        change = _round_up_to_units(size_bytes) - sum(map(_round_up_to_units, part_sizes))
         with self._lock, open(self._usage, "ab", opener=open_descriptor) as usage:
             os.truncate(self._usage, max(0, os.fstat(usage.fileno()).st_size + change))
 
@@ -185,7 +185,7 @@ class FolderSpace:
             if target_bytes is not None and used > target_bytes:
                 used -= self._delete(keys, used - target_bytes, used)
             added_meanwhile = max(0, os.fstat(usage).st_size - units_before)
-            os.truncate(self._usage, _units(used) + added_meanwhile)
+            os.truncate(self._usage, _round_up_to_units(used) + added_meanwhile)
             os.utime(self._measured)
         return True
 

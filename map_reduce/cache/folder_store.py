@@ -56,7 +56,7 @@ from map_reduce.system.files import (
     sync_path,
     user_id,
 )
-from map_reduce.system.paths import long_folder
+from map_reduce.system.paths import to_extended_folder_path
 
 log = logging.getLogger(__name__)
 
@@ -89,7 +89,7 @@ class FolderStore:
         self, folder: Path, limit_mb: int, measure: Callable[[Path], DiskSpace] = measure
     ) -> None:
         self._root = folder
-        self._folder = Path(long_folder(folder), f"entries-{FORMAT_VERSION}")
+        self._folder = Path(to_extended_folder_path(folder), f"entries-{FORMAT_VERSION}")
         self._keys = self._folder / "keys"
         self._new = self._folder / "new"
         self._limit_bytes = limit_mb << 20
@@ -108,7 +108,7 @@ class FolderStore:
             self._check_private()
             for key in filter(is_key, keys):
                 with suppress_missing():
-                    if entries := self._entries_of(key):
+                    if entries := self._list_key_entries(key):
                         found[key] = entries
         except FileNotFoundError:
             # Nothing has been stored yet.
@@ -117,7 +117,7 @@ class FolderStore:
             self._warn("read", error)
         return found
 
-    def _entries_of(self, key: str, listings_left: int = 8) -> list[CacheEntry]:
+    def _list_key_entries(self, key: str, listings_left: int = 8) -> list[CacheEntry]:
         folder = os.path.join(self._keys, key)
         names = sorted(filter(is_entry_name, os.listdir(folder)))
         # Record the use of the key. A read-only cache is still usable, so errors are ignored.
@@ -130,7 +130,7 @@ class FolderStore:
                 sizes[name] = os.stat(os.path.join(folder, name)).st_size - HEADER_BYTES
         if len(sizes) < len(names) and listings_left:
             # A merged file has replaced some of the listed entries, so list the folder again.
-            return self._entries_of(key, listings_left - 1)
+            return self._list_key_entries(key, listings_left - 1)
         return [CacheEntry(key, name, size) for name, size in sizes.items() if size >= 0]
 
     def fetch(self, entry: CacheEntry, path: Path) -> Path | None:
@@ -403,6 +403,6 @@ def _delete_folder(folder: Path) -> None:
         except PermissionError:
             # Windows cannot rename a folder that contains an open file.
             doomed = folder
-        remove_tree(long_folder(doomed))
+        remove_tree(to_extended_folder_path(doomed))
         # If anything remains, this call raises an error that says why.
         shutil.rmtree(doomed)

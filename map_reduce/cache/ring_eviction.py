@@ -32,11 +32,13 @@ def list_units(
             with_answers.add(group.id)
     key_used_at_s: defaultdict[str, float] = defaultdict(float)
     for ref, entry in entries:
-        key_used_at_s[entry.key] = max(key_used_at_s[entry.key], used_at_s[names.job_of(ref.name)])
+        key_used_at_s[entry.key] = max(
+            key_used_at_s[entry.key], used_at_s[names.get_job_id(ref.name)]
+        )
     order = EvictionOrder[str]()
     kinds: defaultdict[str, set[EntryKind]] = defaultdict(set)
     for ref, entry in entries:
-        id = names.job_of(ref.name)
+        id = names.get_job_id(ref.name)
         kind = entry_kind(entry.name)
         kinds[id].add(kind)
         if kind == "answers":

@@ -64,17 +64,17 @@ class CacheIndex:
 
     def find(self, message: FindCached, now_s: float) -> CachedBlocks:
         """Return the latest block of each entry under the requested keys, and record their use."""
-        with self._up_to_date():
-            latest = (ref for key in message.keys for ref in self._latest(key))
+        with self._lock_and_refresh():
+            latest = (ref for key in message.keys for ref in self._list_latest_blocks(key))
             refs = tuple(islice(latest, message.skip, message.skip + CACHE_ROWS_MAX + 1))
             for ref in refs:
-                self._groups[names.job_of(ref.name)].used_at_s = now_s
+                self._groups[names.get_job_id(ref.name)].used_at_s = now_s
             self.uses += bool(refs)
         return CachedBlocks(refs[:CACHE_ROWS_MAX], more=len(refs) > CACHE_ROWS_MAX)
 
     def groups(self) -> list[CacheGroup]:
         """Return a summary of this node's part of each group."""
-        with self._up_to_date():
+        with self._lock_and_refresh():
             return [
                 CacheGroup(
                     id,
@@ -89,22 +89,26 @@ class CacheIndex:
 
     def entries(self) -> list[tuple[BlockRef, names.CacheEntryName]]:
         """Return the block and the parsed name of each entry that this node stores."""
-        with self._up_to_date():
-            blocks = (pair for of_key in self._keys.values() for pair in of_key.items())
+        with self._lock_and_refresh():
+            blocks = (
+                pair
+                for format_key_suffix in self._keys.values()
+                for pair in format_key_suffix.items()
+            )
             return [(self._refs[block], entry) for block, entry in blocks]
 
     def size_bytes(self) -> int:
         """Return the disk space that the cache blocks occupy on this node."""
-        with self._up_to_date():
+        with self._lock_and_refresh():
             return self._size_bytes
 
-    def _latest(self, key: str) -> Iterator[BlockRef]:
+    def _list_latest_blocks(self, key: str) -> Iterator[BlockRef]:
         entries = sorted((entry, block) for block, entry in self._keys.get(key, {}).items())
         latest = {entry.name: block for entry, block in entries}
         return (self._refs[block] for block in latest.values())
 
     @contextmanager
-    def _up_to_date(self) -> Iterator[None]:
+    def _lock_and_refresh(self) -> Iterator[None]:
         with self._lock:
             while self._changed:
                 name = self._changed.popleft()
@@ -117,7 +121,7 @@ class CacheIndex:
             yield
 
     def _add(self, ref: BlockRef) -> None:
-        id = names.job_of(ref.name)
+        id = names.get_job_id(ref.name)
         group = self._groups.setdefault(id, _Group(used_at_s=self._used_before.get(id, 0.0)))
         self._refs[ref.name] = ref
         self._count(group, ref, +1)
@@ -130,7 +134,7 @@ class CacheIndex:
             group.label = self._read_label(ref.name)
 
     def _remove(self, ref: BlockRef) -> None:
-        id = names.job_of(ref.name)
+        id = names.get_job_id(ref.name)
         group = self._groups[id]
         del self._refs[ref.name]
         self._count(group, ref, -1)

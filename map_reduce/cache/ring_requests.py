@@ -52,18 +52,18 @@ class CacheRequests:
         members = list(self._members())
         for start in range(0, len(keys), CACHE_KEYS_MAX):
             request = partial(FindCached, tuple(keys[start : start + CACHE_KEYS_MAX]))
-            replies = self._pages(members, request, CachedBlocks)
+            replies = self._fetch_pages(members, request, CachedBlocks)
             members = list(replies)
             yield from (ref for pages in replies.values() for page in pages for ref in page.rows)
 
     def find_journals(self, prefix: str) -> Iterator[BlockRef]:
         """Yield the call journal blocks whose names start with ``prefix``, once per copy."""
-        replies = self._pages(self._members(), partial(FindJournals, prefix), CachedBlocks)
+        replies = self._fetch_pages(self._members(), partial(FindJournals, prefix), CachedBlocks)
         return (ref for pages in replies.values() for page in pages for ref in page.rows)
 
     def groups(self) -> dict[Member, list[CacheGroups]]:
         """Return the cache groups of each member that responds."""
-        return self._pages(self._members(), ListCacheGroups, CacheGroups)
+        return self._fetch_pages(self._members(), ListCacheGroups, CacheGroups)
 
     def delete(self, ids: Sequence[str]) -> list[Member]:
         """Delete cache groups, and return the members that did not confirm the deletion.
@@ -104,7 +104,7 @@ class CacheRequests:
     def close(self) -> None:
         self._parallel.close()
 
-    def _pages(
+    def _fetch_pages(
         self, members: Sequence[Member], request: Callable[[int], Message], kind: type[Page]
     ) -> dict[Member, list[Page]]:
         pages: dict[Member, list[Page]] = {}

@@ -143,7 +143,9 @@ class RingStore:
         return results | {rest[block]: parts for block, parts in read.items()}
 
     def read_labels(self, entries: Sequence[CacheEntry]) -> dict[CacheEntry, str]:
-        blocks = {one: names.cache_label(names.job_of(one.ref.name)) for one in entries if one.ref}
+        blocks = {
+            one: names.cache_label(names.get_job_id(one.ref.name)) for one in entries if one.ref
+        }
         read = self._read_blocks({block: [(0, LABEL_BYTES_MAX)] for block in blocks.values()})
         return {
             entry: read[block][0].decode(errors="replace")
@@ -167,7 +169,7 @@ class RingStore:
             # Derive the timestamp from the input files, so that two processes that merge the same
             # files store the same block.
             times_us = (one.stored_at_us for one in map(names.parse_cache_entry, blocks) if one)
-            block = names.cache_entry(names.job_of(blocks[0]), key, name, max(times_us))
+            block = names.cache_entry(names.get_job_id(blocks[0]), key, name, max(times_us))
             self._writer.put_copy(BlockRef(block, path.stat().st_size, digest_of_file(path)), path)
             self._requests.delete_entries(blocks)
         except (MapReduceError, OSError) as error:

@@ -42,7 +42,7 @@ def issue_certs(options: argparse.Namespace) -> int:
     hosts = [*options.host, *_expand_networks(options.network)]
     if role is Role.CLIENT and hosts:
         raise ConfigError("--host and --network are for nodes; a client has no address")
-    target = authority.issue_to(
+    target = authority.issue_certificate(
         _certs_folder(options),
         options.client or options.name,
         role,

@@ -46,7 +46,7 @@ from map_reduce.system.machine import memory_bytes
 from map_reduce.system.processes import open_files_limits
 from map_reduce.util import native
 from map_reduce.util.data_folder import choose_data_folder, make_private
-from map_reduce.util.hints import ClusterOrigin, upgrade_nodes
+from map_reduce.util.hints import ClusterOrigin, upgrade_nodes_hint
 
 OPEN_FILES_MIN = 1024
 
@@ -228,7 +228,7 @@ def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:
     pythons = {node.python for node in report.nodes.values()}
     if pythons - {PYTHON}:
         text = f"the nodes run Python {', '.join(sorted(pythons))}, but this is Python {PYTHON}"
-        restart = upgrade_nodes(origin, at_once=True)
+        restart = upgrade_nodes_hint(origin, at_once=True)
         advice = f"use the nodes' Python here; or, to give them Python {PYTHON}, {restart}"
         yield CheckResult(text, 1, advice)
     yield from _check_builds(report.nodes.values(), origin)
@@ -246,7 +246,7 @@ def _check_builds(nodes: Iterable[NodeStatus], origin: ClusterOrigin) -> Iterato
         build = describe_build(node.version, node.code_digest)
         by_build.setdefault(build, []).append(node.member)
     own = describe_this_build()
-    advice = f"to give the nodes this machine's version, {upgrade_nodes(origin)}"
+    advice = f"to give the nodes this machine's version, {upgrade_nodes_hint(origin)}"
     if len(by_build) > 1:
         lines = [f"{build} on {list_nodes(by_build[build])}" for build in sorted(by_build)]
         text = "\n           ".join(["the nodes run different versions:", *lines])

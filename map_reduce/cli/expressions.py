@@ -110,16 +110,18 @@ class Inline:
             self.tree = whole.body
             given = ()
             self.parameters = tuple(argument.arg for argument in whole.args.args)
-            source = ast.unparse(_with_checks(whole, flag))
+            source = ast.unparse(_add_text_checks(whole, flag))
         elif parameters:
-            source = f"lambda {', '.join(parameters)}: ({ast.unparse(_with_checks(whole, flag))})"
+            source = (
+                f"lambda {', '.join(parameters)}: ({ast.unparse(_add_text_checks(whole, flag))})"
+            )
         else:
             given = tuple(sorted(self.names & RECORD_NAMES.keys()))
-            numbers = _FieldsAsNumbers()
+            numbers = _NumericFieldConverter()
             self._converted = numbers.visit(_parse(text, flag))
             if numbers.converts_indirect_fields:
                 self.corrected_in = "0.4.0"
-            body = ast.unparse(_MatchColumnNames().visit(_with_checks(self._converted, flag)))
+            body = ast.unparse(_MatchColumnNames().visit(_add_text_checks(self._converted, flag)))
             containers = {"f", "row"}.difference(_names_used_as_cells(whole))
             values = ", ".join(RECORD_NAMES[name] for name in given)
             checks = "".join(f"_warn_of_column(_record, {n!r}) or " for n in {*given} - containers)
@@ -288,7 +290,7 @@ _HELPERS = {
 }
 
 
-class _FieldsAsNumbers(ast.NodeTransformer):
+class _NumericFieldConverter(ast.NodeTransformer):
     """Converts a field to a number if it is compared with a number or used in arithmetic.
 
     Otherwise ``f[9] == 500`` would be false for every line, and ``f[9] * 2`` would repeat the
@@ -327,7 +329,7 @@ class _FieldsAsNumbers(ast.NodeTransformer):
         return ast.Call(ast.Name(function, ast.Load()), [node], [])
 
 
-class _WithTextChecks(ast.NodeTransformer):
+class _TextCheckInserter(ast.NodeTransformer):
     """Rewrites operations into :class:`TextChecks` calls, unless the operand types are evident."""
 
     def __init__(self, flag: str) -> None:
@@ -378,8 +380,8 @@ class _WithTextChecks(ast.NodeTransformer):
         return _check("order", node.func, *node.args, keywords=node.keywords)
 
 
-def _with_checks(tree: ast.expr, flag: str) -> ast.expr:
-    checked: ast.expr = _WithTextChecks(flag).visit(copy.deepcopy(tree))
+def _add_text_checks(tree: ast.expr, flag: str) -> ast.expr:
+    checked: ast.expr = _TextCheckInserter(flag).visit(copy.deepcopy(tree))
     return checked
 
 
@@ -393,23 +395,23 @@ class _MatchColumnNames(ast.NodeTransformer):
 
     def visit_Subscript(self, node: ast.Subscript) -> ast.AST:
         self.generic_visit(node)
-        node.slice = _with_name_matching(node.value, node.slice)
+        node.slice = _add_name_matching(node.value, node.slice)
         return node
 
     def visit_Call(self, node: ast.Call) -> ast.AST:
         self.generic_visit(node)
         if isinstance(node.func, ast.Attribute) and node.func.attr == "get" and node.args:
-            node.args[0] = _with_name_matching(node.func.value, node.args[0])
+            node.args[0] = _add_name_matching(node.func.value, node.args[0])
         return node
 
     def visit_Compare(self, node: ast.Compare) -> ast.AST:
         self.generic_visit(node)
         if isinstance(node.ops[0], ast.In | ast.NotIn):
-            node.left = _with_name_matching(node.comparators[0], node.left)
+            node.left = _add_name_matching(node.comparators[0], node.left)
         return node
 
 
-def _with_name_matching(row: ast.expr, name: ast.expr) -> ast.expr:
+def _add_name_matching(row: ast.expr, name: ast.expr) -> ast.expr:
     is_name = isinstance(name, ast.Constant) and isinstance(name.value, str)
     if is_name and ast.unparse(row) == "row":
         return ast.Call(ast.Name("_spelled", ast.Load()), [row, name], [])
@@ -546,10 +548,10 @@ def _parse(text: str, flag: str) -> ast.expr:
         ast.parse(corrected := "".join(parts), mode="eval")
     except (SyntaxError, ValueError):
         raise FunctionError(problem) from None
-    raise FunctionError(f"{problem}; write {_for_shell(flag, corrected)}")
+    raise FunctionError(f"{problem}; write {_format_shell_flag(flag, corrected)}")
 
 
-def _for_shell(flag: str, text: str) -> str:
+def _format_shell_flag(flag: str, text: str) -> str:
     # This is imported lazily, because only an error message needs it.
     import shlex
 

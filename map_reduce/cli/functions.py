@@ -67,7 +67,7 @@ def load_functions(
     name = texts.get("map", "")
     references = (part for text in texts.values() for part in split_reducers(text))
     for source in (text.rpartition(":")[0] for text in references if REFERENCE.fullmatch(text)):
-        if name.isidentifier() and hasattr(_module(source), name):
+        if name.isidentifier() and hasattr(_load_module(source), name):
             raise FunctionError(
                 f"--map {name!r}: write FILE.py:NAME or MODULE:NAME: {source}:{name} for the one "
                 f"in {source}, map_reduce.maps:{name} for the ready-made one"
@@ -148,7 +148,7 @@ def _load_inline(text: str, role: str, notation: Notation) -> Inline:
 def _load_reference(text: str, role: str) -> Callable[..., Any]:
     source, _, name = text.rpartition(":")
     try:
-        module = _module(source)
+        module = _load_module(source)
     except FunctionError:
         raise
     except Exception as error:
@@ -221,7 +221,7 @@ def _load_built_in(text: str, role: str, notation: Notation) -> Callable[..., An
         raise FunctionError(f"--{role} {text!r}: {error}") from None
 
 
-def _module(source: str) -> ModuleType:
+def _load_module(source: str) -> ModuleType:
     return _load_file(Path(source)) if source.endswith(".py") else _import(source)
 
 

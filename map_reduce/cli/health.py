@@ -16,8 +16,8 @@ from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.client.cluster.findings import (
     Finding,
     format_findings,
+    sort_by_severity,
     without_new_blocks,
-    worst_first,
 )
 from map_reduce.client.cluster.health import ClusterHealth
 from map_reduce.client.cluster.ring_formatting import format_ring_report, ring_report_fields
@@ -148,7 +148,7 @@ def _query_node(address: str, certs: Path | None, *, alive: bool) -> tuple[str, 
             return f"{address} answers", []
         node = Address.parse(address)
         node_status = session.peers.request(node, GetNode(), NodeStatus)
-        findings = worst_first(
+        findings = sort_by_severity(
             Finding.of_problem(problem, address) for problem in node_status.problems
         )
         if findings and findings[0].word == "ring":

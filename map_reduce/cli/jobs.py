@@ -17,9 +17,9 @@ from map_reduce.cli.output import (
     Printer,
     check_bad_records_file,
     choose_style,
-    plain_warnings,
     prepare_output,
     save_output,
+    use_plain_warnings,
     write_summary,
 )
 from map_reduce.cli.tables import Layout
@@ -61,7 +61,10 @@ def fetch_results(options: argparse.Namespace) -> int:
     check_bad_records_file(options.bad_records)
     by = load_function(options.by, "by") if options.by is not None else None
     style = choose_style(options)
-    with plain_warnings(), _open_results(options.address, options.certs_folder, options.job) as job:
+    with (
+        use_plain_warnings(),
+        _open_results(options.address, options.certs_folder, options.job) as job,
+    ):
         # Save the bad records first, because `| head` can terminate the command while it prints.
         if options.bad_records is not None:
             job.save_bad_records(options.bad_records)

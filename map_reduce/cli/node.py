@@ -23,7 +23,7 @@ def run_node(options: argparse.Namespace) -> int:
     )
     overrides = {name: value for name in names if (value := getattr(options, name)) is not None}
     with contextlib.ExitStack() as undo:
-        if hints.own_origin() == "embedded":
+        if hints.current_cluster_origin() == "embedded":
             # Neither `up` nor `cluster` started this node.
             os.environ[hints.ORIGIN_VARIABLE] = "manual"
             # Restore the environment afterwards, because the calling process might continue.

@@ -211,7 +211,7 @@ def _as_pair(item: Any) -> tuple[Any, Any]:
 
 
 @contextlib.contextmanager
-def plain_warnings() -> Iterator[None]:
+def use_plain_warnings() -> Iterator[None]:
     """Print warnings as plain messages of the command, without a source location."""
 
     def write(message: Warning | str, *_: Any, **__: Any) -> None:

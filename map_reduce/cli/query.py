@@ -231,7 +231,9 @@ class Query:
     def _text_reducer(self) -> str:
         """Name of the first reducer that depends on the values' original text, such as ``last``."""
         for name, part in self._reducers.items():
-            if part not in (None, *_COUNTING) and not (_is_arithmetic(part) or _compares(part)):
+            if part not in (None, *_COUNTING) and not (
+                _is_arithmetic(part) or _is_comparing_reducer(part)
+            ):
                 return name or self._options.reduce
         return ""
 
@@ -296,7 +298,9 @@ class Query:
         wrapped = {
             name: steps.RankingOfTexts(part, checks)
             for name, part in self._reducers.items()
-            if isinstance(part, reducers.Reducer) and _compares(part) and not _is_arithmetic(part)
+            if isinstance(part, reducers.Reducer)
+            and _is_comparing_reducer(part)
+            and not _is_arithmetic(part)
         }
         if wrapped:
             checked: Any = wrapped.get("") or reducers.as_reducer({**self._reducers, **wrapped})
@@ -322,7 +326,7 @@ class Query:
             return records.flat_map(key)
         if isinstance(key, maps.Fields) and isinstance(value, maps.Fields):
             columns = key.fields[0] if key.is_single else key.fields
-            return records.flat_map(self._pick(columns, value.fields[0]))
+            return records.flat_map(self._build_field_selector(columns, value.fields[0]))
         return records.flat_map(
             steps.KeyAndValue(
                 _pair_element_getter(key, 0), value and _pair_element_getter(value, 1)
@@ -365,9 +369,9 @@ class Query:
             )
         if len(columns) > 1:
             raise ConfigError(f"--value takes one column, got {text!r}; run one command per column")
-        return self._pick(columns[0], columns[0])
+        return self._build_field_selector(columns[0], columns[0])
 
-    def _pick(self, key: Any, value: int | str) -> maps.Fields:
+    def _build_field_selector(self, key: Any, value: int | str) -> maps.Fields:
         needs_text = self._text_reducer or reducers.count_distinct in self._reducers.values()
         if self._convert and not needs_text:
             numbers = maps.fields(key, self._notation.separator, number=value)
@@ -381,7 +385,11 @@ class Query:
             return self._notation.to_number
         gives_a_value = parts[0] in (None, reducers.first, reducers.last)
         is_ranked = self._options.top is not None and gives_a_value
-        return self._notation.to_number_or_text if is_ranked or any(map(_compares, parts)) else None
+        return (
+            self._notation.to_number_or_text
+            if is_ranked or any(map(_is_comparing_reducer, parts))
+            else None
+        )
 
     def _choose_layout(self) -> Layout:
         function = self._map or self._key
@@ -430,7 +438,7 @@ def _is_arithmetic(reducer: Any) -> bool:
     return reducer in _ARITHMETIC_REDUCERS or isinstance(reducer, Quantile)
 
 
-def _compares(reducer: Any) -> bool:
+def _is_comparing_reducer(reducer: Any) -> bool:
     if isinstance(reducer, reducers.Reducer):
         return reducer.name.partition("(")[0] in _COMPARING
     return isinstance(reducer, Inline) and not reducer.names.isdisjoint(_COMPARING)

@@ -17,16 +17,16 @@ from map_reduce.cli.output import (
     check_bad_records_file,
     choose_save_options,
     choose_style,
-    plain_warnings,
     prepare_output,
     save_output,
+    use_plain_warnings,
     warn_about_numeric_strings,
     write_job_started,
     write_next_steps,
     write_summary,
 )
 from map_reduce.cli.query import Query
-from map_reduce.cli.run_input import choose_input, load_query, with_decimal_mark
+from map_reduce.cli.run_input import apply_detected_decimal_mark, choose_input, load_query
 from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, MapError, ReduceError
@@ -66,7 +66,7 @@ def run_job(options: argparse.Namespace) -> int:
             )
         if options.seed is not None:
             raise ConfigError("--seed has no effect on shell commands; remove it, or use --map")
-        if _limits_calls(options):
+        if _has_call_limits(options):
             raise ConfigError(
                 "a shell command gets all records of a task, so --concurrency, --rate, "
                 "--calls-max, --retry and --retry-on do not work with it; remove them, or use --map"
@@ -106,7 +106,7 @@ def run_job(options: argparse.Namespace) -> int:
         **(limits if query.is_plain_job else {}),
     )
     with (
-        plain_warnings(),
+        use_plain_warnings(),
         ServerInterface(options.address, certs=options.certs_folder) as server,
     ):
         server._session.can_pass_options = False
@@ -117,7 +117,7 @@ def run_job(options: argparse.Namespace) -> int:
         # This is imported lazily, because plain jobs do not need pipelines.
         from map_reduce.client.pipeline.sources import ReadOnce
 
-        query = with_decimal_mark(server._session, options, query, files)
+        query = apply_detected_decimal_mark(server._session, options, query, files)
         source: Any = ReadOnce(files)
         results = query.apply(server.read(source, options=job_options), limits)
         if _is_preview(options, query):
@@ -145,7 +145,7 @@ def _check_query_flags(options: argparse.Namespace, query: Query) -> None:
         raise ConfigError(
             "--rows-per-file and --bytes-per-file need named columns; use --key instead of --map"
         )
-    if _limits_calls(options) and not (options.map or options.where):
+    if _has_call_limits(options) and not (options.map or options.where):
         raise ConfigError(
             "--concurrency, --rate, --calls-max, --retry and --retry-on apply only to calls of "
             "--map or --where; remove them"
@@ -159,7 +159,7 @@ def _check_query_flags(options: argparse.Namespace, query: Query) -> None:
             )
 
 
-def _limits_calls(options: argparse.Namespace) -> bool:
+def _has_call_limits(options: argparse.Namespace) -> bool:
     limits = options.concurrency, options.rate, options.calls_max, options.retry, options.retry_on
     return any(limit is not None for limit in limits)
 

@@ -27,20 +27,20 @@ def load_query(options: argparse.Namespace, recognised: str = UNKNOWN) -> Query:
     return Query(options, Notation(separator, options.decimal, recognised))
 
 
-def with_decimal_mark(
+def apply_detected_decimal_mark(
     session: Session, options: argparse.Namespace, query: Query, files: Any
 ) -> Query:
     """Detect the decimal mark in a sample of the input, and return a query that uses it."""
     if options.decimal or not (columns := query.number_fields):
         return query
     # This is imported lazily, because few jobs need it.
-    from map_reduce.client.inputs.inference.samples import recognise_mark
+    from map_reduce.client.inputs.inference.samples import detect_decimal_mark
 
     # The job lists the files again, and would repeat any warnings.
     with no_warnings():
         described = describe_input(files, skip_unreadable=options.on_bad_record != "fail")
     assert isinstance(described, FileInput)
-    mark = recognise_mark(session, described, columns)
+    mark = detect_decimal_mark(session, described, columns)
     return load_query(options, mark) if mark else query
 
 

@@ -10,7 +10,7 @@ import msgspec
 
 from map_reduce._version import describe_build
 from map_reduce.client.cluster.connect import open_cluster
-from map_reduce.client.cluster.health import ClusterHealth, check_health, explaining_outage
+from map_reduce.client.cluster.health import ClusterHealth, check_health, explain_outage_errors
 from map_reduce.client.cluster.status import ClusterStatus, collect_status, usage_fields
 from map_reduce.client.progress import (
     WORKING,
@@ -53,8 +53,8 @@ def status_json(status: ClusterStatus, health: ClusterHealth | None = None) -> s
     return json.dumps(
         {
             "cluster_id": status.cluster_id,
-            "nodes": [_node(node) for node in status.nodes],
-            "jobs": [_job(node, job) for node in status.nodes for job in node.jobs],
+            "nodes": [_node_to_dict(node) for node in status.nodes],
+            "jobs": [_job_to_dict(node, job) for node in status.nodes for job in node.jobs],
             "silent": [str(member) for member in status.silent],
             **({} if health is None else {"health": health.as_dict()}),
         },
@@ -62,7 +62,7 @@ def status_json(status: ClusterStatus, health: ClusterHealth | None = None) -> s
     )
 
 
-def _node(node: NodeStatus) -> dict[str, Any]:
+def _node_to_dict(node: NodeStatus) -> dict[str, Any]:
     return {
         "address": str(node.member.address),
         "pid": node.pid,
@@ -85,7 +85,7 @@ def _node(node: NodeStatus) -> dict[str, Any]:
     }
 
 
-def _job(node: NodeStatus, job: JobLine) -> dict[str, Any]:
+def _job_to_dict(node: NodeStatus, job: JobLine) -> dict[str, Any]:
     progress = job.progress
     return {
         "id": job.job_id,
@@ -136,7 +136,7 @@ def status_text(status: ClusterStatus, health: ClusterHealth | None = None) -> s
     if jobs:
         lines += ["", f"{'job':<10}{'name':<20}{'phase':<11}{'tasks':>10}{'records':>12}"]
     for node, job in jobs:
-        line = _job(node, job)
+        line = _job_to_dict(node, job)
         tasks = f"{line['tasks_done']}/{line['tasks_total']}"
         lines.append(
             f"{short_id(job.job_id):<10}{printable(job.name[:19]):<20}{format_phase(line['phase']):<11}{tasks:>10}"
@@ -180,7 +180,10 @@ def _format_uptime(seconds: float) -> str:
 
 def show_status(options: argparse.Namespace) -> int:
     """Print the nodes of a cluster and their jobs."""
-    with open_cluster(options.address, options.certs_folder) as session, explaining_outage(session):
+    with (
+        open_cluster(options.address, options.certs_folder) as session,
+        explain_outage_errors(session),
+    ):
         status = collect_status(session)
         health = check_health(session)
     print(status_json(status, health) if options.json else status_text(status, health))

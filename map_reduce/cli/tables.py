@@ -50,11 +50,11 @@ class Layout:
     def to_row(self, item: Any) -> dict[str, Any]:
         """Convert a result to a dict that maps column names to cells."""
         if self.value_names is None:
-            columns, cells = _split_named(item, "column", "column", self.names)
+            columns, cells = _split_into_named_cells(item, "column", "column", self.names)
         else:
             key, value = item
-            columns, cells = _split_named(key, "key", "key", self.names)
-            more = _split_named(value, "value", self.value_names[0], self.value_names)
+            columns, cells = _split_into_named_cells(key, "key", "key", self.names)
+            more = _split_into_named_cells(value, "value", self.value_names[0], self.value_names)
             columns, cells = columns + more[0], cells + more[1]
         return dict(zip(_names(columns), cells, strict=True))
 
@@ -84,7 +84,7 @@ class Layout:
         return _names(columns)
 
 
-def _split_named(value: Any, side: str, name: str, names: tuple[str, ...]) -> ResultRow:
+def _split_into_named_cells(value: Any, side: str, name: str, names: tuple[str, ...]) -> ResultRow:
     """Split a value into columns and cells.
 
     A value without named fields uses ``names`` if there is exactly one name per cell.

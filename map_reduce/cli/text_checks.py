@@ -50,13 +50,15 @@ class TextChecks:
     advice: str = "Wrap each field in num(…) to use its number, or in str(…) if you mean the text"
 
     def add(self, left: Any, right: Any) -> Any:
-        if type(left) is type(right) is str and any(self._readings((left, right))):
+        if type(left) is type(right) is str and any(
+            self._parse_with_each_decimal_mark((left, right))
+        ):
             self._warn(f"+ joins the strings {shown(left)} and {shown(right)}")
         return left + right
 
     def multiply(self, left: Any, right: Any) -> Any:
         result = left * right
-        if type(result) is str and any(self._readings((left, right))):
+        if type(result) is str and any(self._parse_with_each_decimal_mark((left, right))):
             self._warn(f"{shown(left)} * {shown(right)} repeats the text")
         return result
 
@@ -78,7 +80,7 @@ class TextChecks:
         equates_texts = (is_in or name in ("Eq", "NotEq")) and len(texts) == len(values)
         if not texts or (equates_texts and (is_quoted or any(map(ZERO_PADDED.match, texts)))):
             return result
-        for first, *others in self._readings(values):
+        for first, *others in self._parse_with_each_decimal_mark(values):
             if _OPERATORS[name](first, others if is_in else others[0]) != result:
                 self._warn(f"{shown(left)} and {shown(right)} are compared as text")
         return result
@@ -91,14 +93,14 @@ class TextChecks:
         values = arguments[0] if len(arguments) == 1 else arguments
         if values and type(values[0]) is str:
             texts = sorted(value for value in values if value.strip() not in MISSING)
-            for numbers in self._readings(texts) if texts else ():
+            for numbers in self._parse_with_each_decimal_mark(texts) if texts else ():
                 index = -1 if function is max else 0
                 as_text = numbers if function is sorted else numbers[index]
                 if function(numbers) != as_text:
                     self._warn(f"{function.__name__}() compares {shown(texts)} as text")
         return result
 
-    def _readings(self, values: Sequence[Any]) -> Iterator[list[Any]]:
+    def _parse_with_each_decimal_mark(self, values: Sequence[Any]) -> Iterator[list[Any]]:
         """Yield the values as numbers, once for each decimal mark under which they all parse."""
         readings: list[Any] = []
         for value in values:

@@ -108,13 +108,13 @@ def can_open_later(address: Any) -> bool:
 
 def _describe_python_mismatch(found: ClusterLocation, python: str) -> str:
     from map_reduce.server.discovery import find_origin
-    from map_reduce.util.hints import upgrade_nodes
+    from map_reduce.util.hints import upgrade_nodes_hint
 
     return (
         f"the cluster at {found.addresses[0]} ({found.source}) runs Python {python}, and this is "
         f"Python {PYTHON}; functions can be sent only within the same minor version. Run this "
         f"program with Python {python}. Or, to give the nodes Python {PYTHON}, "
-        f"{upgrade_nodes(find_origin(found.addresses), at_once=True)}"
+        f"{upgrade_nodes_hint(find_origin(found.addresses), at_once=True)}"
     )
 
 
@@ -155,7 +155,7 @@ def _start_embedded(slots: int | None) -> tuple[Session, int]:
             if slots is not None:
                 config = replace(config, slots=slots)
             # Use a single worker, so that nested jobs do not multiply the number of processes.
-            if _repeats_import():
+            if _is_recursive_import():
                 config = replace(config, slots=1)
             session = embedded.embed(ClusterConfig.from_environment(), config, interpreter)
     except BaseException:
@@ -166,7 +166,7 @@ def _start_embedded(slots: int | None) -> tuple[Session, int]:
     return session, config.slots
 
 
-def _repeats_import() -> bool:
+def _is_recursive_import() -> bool:
     """Return whether this worker is importing a module whose import started the worker's job."""
     if not is_import_in_worker():
         return False

@@ -26,7 +26,7 @@ from map_reduce.client.reporting.step_table import (
 )
 from map_reduce.messages import Figures, JobLine, JobStatus, PastJob, Progress, Spread, Tally
 from map_reduce.scheduling.jobs.partitioning import reduce_tasks_max
-from map_reduce.scheduling.jobs.stats import count_copied
+from map_reduce.scheduling.jobs.stats import count_replica_bytes
 from map_reduce.scheduling.jobs.tally import NO_TALLY
 from map_reduce.util.plurals import format_count
 
@@ -133,7 +133,7 @@ class JobReport(msgspec.Struct, frozen=True):
             shuffled_bytes=figures.shuffled_bytes,
             spilled_bytes=figures.spilled_bytes,
             stored_bytes=figures.stored_bytes,
-            replicated_bytes=count_copied(
+            replicated_bytes=count_replica_bytes(
                 figures.stored_bytes, figures.intermediate_bytes, figures.nodes, replicas
             ),
             tasks=progress.map_tasks_total + progress.reduce_tasks_total,

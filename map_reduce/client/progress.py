@@ -152,10 +152,10 @@ def format_time(time_s: float) -> str:
     for unit, length_s in (("h", 3600), ("min", 60)):
         if time_s >= 2 * length_s:
             return f"{time_s / length_s:.0f} {unit}"
-    return f"{format_roughly(time_s)} s"
+    return f"{format_approximate_number(time_s)} s"
 
 
-def format_roughly(number: float) -> str:
+def format_approximate_number(number: float) -> str:
     """Format a number with two significant digits if it is below 10, or else with no decimals."""
     return f"{number:.2g}" if number < 10 else f"{number:,.0f}"
 

@@ -18,7 +18,7 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.worker_pool import NodeWorkers, RemoteWorkers
 from map_reduce.session.cluster import Session
-from map_reduce.session.embedded import embed_with
+from map_reduce.session.embedded import embed_with_workers
 from map_reduce.util.scratch import ScratchFolder
 
 VERSION_CHECK_S_MAX = 120.0
@@ -50,8 +50,8 @@ def resolve_engine(target: Any) -> Engine:
             # Parse the address only to get a clear error if it is invalid.
             Address.parse(address)
         if kind in DASK_SCHEMES:
-            return _opener("dask")(f"{DASK_SCHEMES[kind]}://{address}")
-        return _opener(kind)(address)
+            return _get_engine_factory("dask")(f"{DASK_SCHEMES[kind]}://{address}")
+        return _get_engine_factory(kind)(address)
     if type(target).__module__.startswith("pyspark.sql.connect"):
         raise ConfigError(SPARK_CONNECT)
     if hasattr(target, "submit") and hasattr(target, "slots") and hasattr(target, "close"):
@@ -62,7 +62,7 @@ def resolve_engine(target: Any) -> Engine:
     family = type(target).__module__.partition(".")[0]
     # This matches LocalCluster and every other Dask cluster class.
     if hasattr(type(target), "scheduler_address"):
-        return _opener("dask")(target)
+        return _get_engine_factory("dask")(target)
     if family == "distributed" and hasattr(target, "submit"):
         from map_reduce.engines.on_dask import DaskEngine
 
@@ -72,7 +72,7 @@ def resolve_engine(target: Any) -> Engine:
 
         return SparkEngine(getattr(target, "sparkContext", target))
     if getattr(target, "__name__", "") == "ray":
-        return _opener("ray")("")
+        return _get_engine_factory("ray")("")
     if type(target) is int:
         raise ConfigError(
             f"{target} is not the address of a cluster; for that many worker processes, write "
@@ -84,7 +84,7 @@ def resolve_engine(target: Any) -> Engine:
     )
 
 
-def _opener(kind: str) -> Callable[[Any], Engine]:
+def _get_engine_factory(kind: str) -> Callable[[Any], Engine]:
     try:
         if kind == "dask":
             from map_reduce.engines.on_dask import DaskEngine
@@ -129,7 +129,7 @@ def open_engine(target: Any) -> tuple[Session, str]:
     workers = NodeWorkers(scratch, pool, remote)
     where = target if isinstance(target, str) else type(engine).__name__
     config = dataclasses.replace(config, slots=min(pool.slots, host.SLOTS_MAX))
-    session = embed_with(workers, cluster, config)
+    session = embed_with_workers(workers, cluster, config)
     slots = f"{pool.size.slots} slot{'' if pool.size.slots == 1 else 's'}"
     if 0 < worker.slots_max < pool.size.slots_per_process:
         slots += f", of which MR_SLOTS lets each process use {worker.slots_max}"

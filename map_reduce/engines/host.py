@@ -31,7 +31,7 @@ import msgspec
 from msgspec.structs import replace
 
 from map_reduce._version import PYTHON, VERSION
-from map_reduce.engines.stage_parts import part_lost
+from map_reduce.engines.stage_parts import make_lost_part_failure
 from map_reduce.engines.stored_objects import is_intact, running_checksums
 from map_reduce.errors import ClusterError
 from map_reduce.messages import (
@@ -202,7 +202,7 @@ class AttemptHost:
 
     def folder(self, hosted: HostedAttempt) -> Path:
         with self._changed:
-            scratch = self._workers_for(hosted).scratch.folder("fetched")
+            scratch = self._get_worker_pool(hosted).scratch.folder("fetched")
         return Path(tempfile.mkdtemp(dir=scratch))
 
     def leave(self) -> None:
@@ -215,7 +215,7 @@ class AttemptHost:
     def _register(self, hosted: HostedAttempt) -> Iterator[tuple[NodeWorkers, EngineFuture]]:
         future: EngineFuture = Future()
         with self._changed:
-            workers = self._workers_for(hosted)
+            workers = self._get_worker_pool(hosted)
             self._attempts[future] = hosted.order.attempt
         try:
             yield workers, future
@@ -224,7 +224,7 @@ class AttemptHost:
                 del self._attempts[future]
                 self._idle_since_s = time.monotonic()
 
-    def _workers_for(self, hosted: HostedAttempt) -> NodeWorkers:
+    def _get_worker_pool(self, hosted: HostedAttempt) -> NodeWorkers:
         """Return the worker pool for an attempt, starting it if needed. Call with the lock held."""
         key = hosted.hash_seed, hosted.slots
         if key not in self._workers:
@@ -314,9 +314,9 @@ def attempt(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
 def _check_inputs(hosted: HostedAttempt, inputs: Sequence[bytes]) -> Failed | None:
     """Return a failure if the engine recomputed lost input and got different data, else None."""
     if not all(map(is_intact, inputs, (gap.checksums for gap in hosted.gaps))):
-        return part_lost(hosted.order)
+        return make_lost_part_failure(hosted.order)
     changed = _changed_sources(hosted, inputs)
-    return sources_lost(changed) if changed else None
+    return make_lost_sources_failure(changed) if changed else None
 
 
 def _changed_sources(hosted: HostedAttempt, inputs: Sequence[bytes]) -> list[Source]:
@@ -330,7 +330,7 @@ def _changed_sources(hosted: HostedAttempt, inputs: Sequence[bytes]) -> list[Sou
     return [source for source, data, checksums in read if not is_intact(data, checksums)]
 
 
-def sources_lost(sources: Sequence[Source]) -> Failed:
+def make_lost_sources_failure(sources: Sequence[Source]) -> Failed:
     """Return the failure that makes the scheduler rerun the map tasks of these sources."""
     failure = Failure(ClusterError.__name__, "the engine lost the output of a map")
     return Failed(failure, retry=True, lost_sources=tuple(sources))
@@ -402,7 +402,7 @@ def identify(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
 def check_files(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
     """Return ``b"1"`` if this worker sees the same files as the client, and ``b""`` otherwise."""
     # Imported lazily because it is rarely needed.
-    from map_reduce.server.shared_files import sees_file
+    from map_reduce.server.shared_files import is_same_file_visible
 
     stamps = msgpack_decoder(tuple[FileStamp, ...]).decode(argument)
-    return b"1" if all(map(sees_file, stamps)) else b"", b""
+    return b"1" if all(map(is_same_file_visible, stamps)) else b"", b""

@@ -39,7 +39,7 @@ ResultRange = tuple[tuple[str, ...], int, int]
 _log = logging.getLogger(__name__)
 
 
-class DaskKept(NamedTuple):
+class DaskOutputRef(NamedTuple):
     """A reference to a call's output that is stored in Dask.
 
     Attributes:
@@ -137,7 +137,7 @@ class DaskEngine:
                 _log.info("no worker took an argument, so it goes to the scheduler: %s", error)
         return argument
 
-    def replicate(self, kept: DaskKept) -> DaskKept:
+    def replicate(self, kept: DaskOutputRef) -> DaskOutputRef:
         """Copy the data to a second worker, preferably on another machine. See ``Engine``."""
         holders = self._client.sync(self._client.scheduler.who_has, keys=kept.keys)
         copies = {holders[each.key][0]: each for each in kept.futures if holders.get(each.key)}
@@ -149,10 +149,10 @@ class DaskEngine:
         if len(copies) == 1 and (others := [*self.workers - {holder}]):
             apart = [each for each in others if get_address_host(each) != get_address_host(holder)]
             other = random.choice(apart or others)
-            copies[other] = self._copy(DaskKept((copies[holder],), kept.size_bytes), other)
-        return DaskKept((*copies.values(),), kept.size_bytes, True)
+            copies[other] = self._copy(DaskOutputRef((copies[holder],), kept.size_bytes), other)
+        return DaskOutputRef((*copies.values(),), kept.size_bytes, True)
 
-    def _copy(self, kept: DaskKept, worker: str) -> Any:
+    def _copy(self, kept: DaskOutputRef, worker: str) -> Any:
         """Copy data to a worker. Dask deletes the copy once the returned future is released."""
         future: Any = distributed.Future(f"map-reduce-part-{uuid.uuid4().hex}", self._client)
         whole = kept.keys, 0, kept.size_bytes
@@ -191,7 +191,9 @@ class DaskFuture(Future[Returned]):
         try:
             data, size_bytes = reply.result()
             checksum = zlib.crc32(data) if self._call.is_replicated else None
-            self.set_result(Returned(data, DaskKept((results,), size_bytes, checksum=checksum)))
+            self.set_result(
+                Returned(data, DaskOutputRef((results,), size_bytes, checksum=checksum))
+            )
         except BaseException as error:  # noqa: BLE001  result() re-raises it
             # Drop the traceback: its frames refer to the Dask future, and Dask keeps the error
             # alive for as long as that future exists.

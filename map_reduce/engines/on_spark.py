@@ -150,7 +150,7 @@ class SparkEngine:
         threading.Thread(target=batch.run, name=batch.name, daemon=True).start()
         return futures
 
-    def replicate(self, kept: SparkKept) -> SparkKept:
+    def replicate(self, kept: SparkOutputRef) -> SparkOutputRef:
         """Return ``kept`` unchanged: Spark replicated it during the call and cannot add copies."""
         return kept
 
@@ -173,7 +173,7 @@ class CachedRows:
         weakref.finalize(self, engine.forget, rows).atexit = False
 
 
-class SparkKept(NamedTuple):
+class SparkOutputRef(NamedTuple):
     """A reference to one call's output in a cached RDD."""
 
     cached: CachedRows
@@ -212,7 +212,7 @@ class SparkBatch:
                     self.futures[number].end(ClusterError(problem))
                 elif not self.futures[number].done():
                     data = self._fetch(rows, number, reply)
-                    self.futures[number].end(Returned(data, SparkKept(cached, number)))
+                    self.futures[number].end(Returned(data, SparkOutputRef(cached, number)))
         except BaseException as error:  # noqa: BLE001  the futures re-raise it
             for future in self.futures:
                 future.end(error)
@@ -235,7 +235,7 @@ class SparkBatch:
         step = self._engine.result_bytes_max
         parts = []
         for first in range(0, size_bytes, step):
-            part = partial(_part_of_reply, first, first + step)
+            part = partial(_slice_reply, first, first + step)
             parts += self._engine.context.runJob(rows, part, [number])
         data = b"".join(parts)
         if zlib.crc32(data) != checksum:
@@ -313,7 +313,7 @@ def _reply(bytes_max: int, row: Row) -> tuple[int, str, SparkReply]:
     return number, problem, reply if len(reply) <= bytes_max else (len(reply), zlib.crc32(reply))
 
 
-def _part_of_reply(first: int, last: int, rows: Iterable[Row]) -> list[bytes]:
+def _slice_reply(first: int, last: int, rows: Iterable[Row]) -> list[bytes]:
     return [row[2][first:last] for row in rows]
 
 

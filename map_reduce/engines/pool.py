@@ -38,11 +38,11 @@ from map_reduce.engines.stage_parts import (
     PartCopier,
     StagePart,
     drop_traceback,
-    part_lost,
+    make_lost_part_failure,
     with_part_name,
 )
-from map_reduce.engines.stored_objects import KeptBytes, probe
-from map_reduce.engines.worker_retries import Sites, SiteSearch
+from map_reduce.engines.stored_objects import StoredBytes, probe
+from map_reduce.engines.worker_retries import SiteRegistry, SiteSearch
 from map_reduce.errors import BlockMissingError, ClusterError, Refused
 from map_reduce.messages import (
     AttemptId,
@@ -99,7 +99,7 @@ class EnginePool:
         self.size = EngineSize(engine)
         self.slots = self.size.at_once
         self._engine = engine
-        self._sites = Sites(engine)
+        self._sites = SiteRegistry(engine)
         self._copier = PartCopier(engine)
         self._hash_seed = hash_seed
         self._scratch = scratch
@@ -112,7 +112,7 @@ class EnginePool:
         self._events: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         # Only the pool's own thread modifies the attributes below.
         self._batch: list[Assignment] = []
-        self._kept: dict[str, KeptBytes] = {}
+        self._kept: dict[str, StoredBytes] = {}
         self._resends: dict[str, Counter[int]] = {}  # job -> attempt number -> resubmissions
         # The attempts that are waiting for each upload in progress.
         self._awaiting_upload: dict[str, list[Assignment]] = {}
@@ -160,7 +160,7 @@ class EnginePool:
                 if future is not None:
                     self._events.put(partial(_cancel, task, future))
         if not further:
-            self._events.put(partial(self._forget, names.of_job(job_id)))
+            self._events.put(partial(self._forget, names.job_prefix(job_id)))
 
     def withdraw(self, attempt: AttemptId) -> bool:
         """Return False, because the engine may start a queued attempt at any time."""
@@ -258,7 +258,7 @@ class EnginePool:
             work = task.order.work
             sources = work.sources if isinstance(work, ReduceWork) else ()
             if lost := [source for source in sources if source.name not in self._kept]:
-                self._report(task, host.sources_lost(lost), None)
+                self._report(task, host.make_lost_sources_failure(lost), None)
                 continue
             try:
                 calls.append(self._build_call(task))
@@ -379,7 +379,7 @@ class EnginePool:
 
     def _upload_done(self, name: str, size_bytes: int, future: Future[Returned]) -> None:
         try:
-            self._kept[name] = KeptBytes(future.result().kept, [size_bytes])
+            self._kept[name] = StoredBytes(future.result().kept, [size_bytes])
         except (Exception, CancelledError) as error:  # noqa: BLE001  an engine can raise anything
             self._upload_failed(name, error)
         else:
@@ -395,12 +395,12 @@ class EnginePool:
         error.__traceback__ = None
         if task.stopped:
             return
-        resends = self._resends.setdefault(names.of_job(task.order.attempt.job_id), Counter())
+        resends = self._resends.setdefault(names.job_prefix(task.order.attempt.job_id), Counter())
         resends[task.number] += 1
         if resends[task.number] > RESENDS_MAX:
             # Assume that a stage part is lost, since not every engine can report that explicitly.
             if task.local.gaps:
-                self._report(task, part_lost(task.order), None)
+                self._report(task, make_lost_part_failure(task.order), None)
             else:
                 self._report_engine_error(task, error)
             return
@@ -429,7 +429,7 @@ class EnginePool:
             if isinstance(each, StagePart):
                 self._copier.replicate(each)
 
-    def _await_probes(self, task: Assignment, suspects: list[tuple[str, KeptBytes]]) -> None:
+    def _await_probes(self, task: Assignment, suspects: list[tuple[str, StoredBytes]]) -> None:
         """Wait for the probes of a task's inputs, drop the lost inputs, and requeue the task.
 
         If a stage part is lost, the task fails instead.
@@ -446,7 +446,7 @@ class EnginePool:
                 if isinstance(error, BlockMissingError):
                     # The probes' callbacks refer to this list, and would keep its data alive.
                     suspects.clear()
-                    self._report(task, part_lost(task.order), None)
+                    self._report(task, make_lost_part_failure(task.order), None)
                     return
             elif error is not None and self._kept.get(name) is each:
                 del self._kept[name]
@@ -484,7 +484,7 @@ class EnginePool:
             return
         if isinstance(outcome, MapOutput) and outcome.kept is None:
             name = names.map_output(task.order.attempt)
-            self._kept[name] = KeptBytes(returned.kept, outcome.sizes, hosted.checksums)
+            self._kept[name] = StoredBytes(returned.kept, outcome.sizes, hosted.checksums)
             hosted = replace(hosted, outcome=replace(outcome, name=name))
         self._deliver(task, hosted)
 

@@ -20,7 +20,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.engines import Engine
-from map_reduce.engines.stored_objects import KeptBytes
+from map_reduce.engines.stored_objects import StoredBytes
 from map_reduce.errors import BlockMissingError
 from map_reduce.messages import (
     Failed,
@@ -40,7 +40,7 @@ REPLICATIONS_MAX = 3
 _log = logging.getLogger(__name__)
 
 
-class StagePart(KeptBytes):
+class StagePart(StoredBytes):
     """One attempt's part of a stage's output, stored in the engine."""
 
     def __init__(self, kept: Any, size_bytes: int, checksums: Sequence[int]) -> None:
@@ -98,17 +98,19 @@ def drop_traceback(future: Future[Any]) -> None:
 def with_part_name(outcome: Outcome, name: str) -> Outcome:
     """Return a copy of an attempt's outcome that refers to its output part by this name."""
     if isinstance(outcome, MapOutput) and outcome.kept is not None:
-        return replace(outcome, kept=replace(outcome.kept, part=_named(outcome.kept.part, name)))
+        return replace(
+            outcome, kept=replace(outcome.kept, part=_rename_part(outcome.kept.part, name))
+        )
     assert isinstance(outcome, ReduceOutput)
-    return replace(outcome, part=_named(outcome.part, name))
+    return replace(outcome, part=_rename_part(outcome.part, name))
 
 
-def _named(part: OutputPart, name: str) -> OutputPart:
+def _rename_part(part: OutputPart, name: str) -> OutputPart:
     assert part.ref is not None
     return replace(part, ref=replace(part.ref, name=name))
 
 
-def part_lost(order: StartAttempt) -> Failed:
+def make_lost_part_failure(order: StartAttempt) -> Failed:
     """Return the failure that restarts a job because all copies of a required part are lost."""
     message = (
         f"{order.shown_attempt} needs output of an earlier stage that the engine has lost. A job "

@@ -31,12 +31,12 @@ def running_checksums(output: bytes, sizes: Sequence[int]) -> tuple[int, ...]:
 
 
 def is_intact(data: bytes, checksums: tuple[int, int]) -> bool:
-    """Return whether ``data`` matches a pair of checksums from :meth:`KeptBytes.checksums`."""
+    """Return whether ``data`` matches a pair of checksums from :meth:`StoredBytes.checksums`."""
     before, after = checksums
     return zlib.crc32(data, before) == after
 
 
-class KeptBytes:
+class StoredBytes:
     """Data that is stored in the engine, in parts of the given sizes.
 
     ``kept`` is the engine's reference to the data.
@@ -58,7 +58,7 @@ class KeptBytes:
         return self._checksums[first], self._checksums[last]
 
 
-def probe(engine: Engine, stored: Iterable[KeptBytes]) -> None:
+def probe(engine: Engine, stored: Iterable[StoredBytes]) -> None:
     """Start a probe for each stored object: a call that fails if the object's data is lost.
 
     Its future is stored as the object's ``probe``. A probe that is still running is reused.

@@ -31,7 +31,7 @@ SURVEY_VALID_S = 60.0
 SURVEY_TIMEOUT_S = 600.0
 
 
-class Sites:
+class SiteRegistry:
     """A thread-safe registry of an engine's sites: groups of workers with one environment."""
 
     def __init__(self, engine: Engine) -> None:
@@ -55,12 +55,12 @@ class Sites:
             now_s = time.monotonic()
             changed_s = self._changed_s
             if self._surveyed_s < max(now_s - SURVEY_VALID_S, changed_s):
-                self._survey()
+                self._poll_sites()
                 self._surveyed_s = now_s
             since_s = max(self._surveyed_s - SURVEY_VALID_S, changed_s)
             return {site for site, seen_s in self._seen_s.copy().items() if seen_s >= since_s}
 
-    def _survey(self) -> None:
+    def _poll_sites(self) -> None:
         slots: set[bytes] = set()
         for _ in range(SURVEY_WAVES_MAX):
             calls = [EngineCall(host.identify, b"")] * max(1, self._engine.slots)
@@ -81,7 +81,7 @@ class SiteSearch:
     """
 
     def __init__(
-        self, engine: Engine, sites: Sites, call: EngineCall, first: host.HostedOutcome
+        self, engine: Engine, sites: SiteRegistry, call: EngineCall, first: host.HostedOutcome
     ) -> None:
         self.future: Future[Returned] = Future()
         self._engine = engine

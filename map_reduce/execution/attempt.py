@@ -36,7 +36,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from map_reduce.counters import counting, providing_origins
+from map_reduce.counters import counting, use_origin_source
 from map_reduce.errors import (
     BadKeyError,
     BadPairError,
@@ -50,7 +50,7 @@ from map_reduce.errors import (
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import Batch, record_origin
 from map_reduce.execution.error_causes import Fault, SetUpAborted
-from map_reduce.execution.error_text import format_attempt, memory_hint_for
+from map_reduce.execution.error_text import format_attempt, get_memory_hint
 from map_reduce.execution.failures import (
     ItemsAlreadyEmitted,
     UserCodeFailure,
@@ -75,7 +75,7 @@ from map_reduce.execution.shuffle.ranges import RangePartitioner, UnsortableKeys
 from map_reduce.execution.shuffle.runs import RunFile, decode_own_segment
 from map_reduce.execution.shuffle.sources import ShuffleReader, UnusableSources, source_names
 from map_reduce.execution.shuffle.spill import Spiller
-from map_reduce.execution.skipping.policy import BadRecordFilter, Caution
+from map_reduce.execution.skipping.policy import BadRecordFilter, CheckLevel
 from map_reduce.execution.skipping.record_file import BadRecordFile
 from map_reduce.execution.skipping.unconfirmed_failures import (
     UnconfirmedFailureTracker,
@@ -161,11 +161,11 @@ def run_attempt(
     """
     attempt = order.shown_attempt
     if isinstance(order.work, MapWork | WholeWork) and order.work.checks_files:
-        from map_reduce.readers.storage.local import has_files_of
+        from map_reduce.readers.storage.local import has_split_files
 
         # Check all files up front, so that no function is called for records that another node will
         # then map again.
-        if not has_files_of(order.work.split):
+        if not has_split_files(order.work.split):
             missing = Failure(ClusterError.__name__, f"node {node} does not see the input")
             return Failed(missing, retry=True, lacks_files=True), None
     tracker.window = create_window(order.work)
@@ -173,7 +173,7 @@ def run_attempt(
         tracker.has_idle_slots = True
     if order.search is not None:
         tracker.window.rest = order.search.rest
-    memory_hint = memory_hint_for(order.rules.memory_mb_max)
+    memory_hint = get_memory_hint(order.rules.memory_mb_max)
     run_next = partial(run_attempt, tracker=tracker, functions=functions, node=node)
     try:
         if isinstance(order.work, CountWork):
@@ -184,7 +184,7 @@ def run_attempt(
         with (
             _reduced_garbage_collection(),
             counting() as counters,
-            providing_origins(tracker.query_origin),
+            use_origin_source(tracker.query_origin),
             using_clock_pause(lambda: tracker.window.paused()),
             running(TaskView(order, local, tracker)),
             _providing_converters(functions),
@@ -274,7 +274,7 @@ class _Attempt:
         is_traced = order.careful or bool(order.skipping and order.skipping.known)
         self._singly_from = math.inf if order.search is None else order.search.first
         keeps_batches = functions.has_batches and self._singly_from > 0
-        self._caution = Caution.ALL if is_traced and not keeps_batches else Caution.NONE
+        self._caution = CheckLevel.ALL if is_traced and not keeps_batches else CheckLevel.NONE
         self._bad_records: BadRecordFilter | None = None
         self._bad_file = BadRecordFile(output)
         self._unconfirmed_failures = (
@@ -315,7 +315,7 @@ class _Attempt:
                 if self._unconfirmed_failures is None
                 else self._unconfirmed_failures.conclude(attempt, node)
             )
-            self._bad_file.hand_over(self._tracker.on_entry)
+            self._bad_file.schedule_in_map_thread(self._tracker.on_entry)
         outcome, path = result
         if isinstance(outcome, MapOutput):
             return self._finish(replace(outcome, unconfirmed=unconfirmed), path, small), path
@@ -327,16 +327,16 @@ class _Attempt:
                 self._tracker.start_partial_output(self._tracker.records, self._tracker.bytes_in)
                 saving = self._saving_input, self._order, self._local, run_next
                 outcome, path = save_part(outcome, path, *saving)
-            return self._compressed(outcome, path), path
+            return self._compress_output(outcome, path), path
         return result
 
     def _finish(
         self, output: OutputT, path: Path | None, small: bytearray | None = None
     ) -> OutputT:
         """Prepare an output for the node: compress it, and add the statistics of the steps."""
-        return self._with_step_counts(self._compressed(output, path, small))
+        return self._with_step_counts(self._compress_output(output, path, small))
 
-    def _compressed(
+    def _compress_output(
         self, output: OutputT, path: Path | None, small: bytearray | None = None
     ) -> OutputT:
         if self._local.compresses:
@@ -363,7 +363,7 @@ class _Attempt:
 
     def _map_once(self) -> tuple[MapOutput, Path | None]:
         skipping = self._skipping
-        self._caution = Caution.ALL
+        self._caution = CheckLevel.ALL
         output, path = self._run_filtered(skipping, pickling=True) if skipping else self._run()
         assert isinstance(output, MapOutput)
         return output, path
@@ -398,7 +398,7 @@ class _Attempt:
             # Only the last output reports time and memory, and it does so for the whole attempt.
             counts = replace(output.counts, user_s=0.0, memory_bytes_max=0)
             partial_output = self._finish(calls.add_to(replace(output, counts=counts)), path)
-            self._bad_file.hand_over(tracker.on_entry, f"-{first}")
+            self._bad_file.schedule_in_map_thread(tracker.on_entry, f"-{first}")
             submit_partial_output(partial_output, self._output, path is not None, tracker.on_entry)
             first = end
             bytes_in = bytes_in + counts.bytes_in
@@ -456,7 +456,7 @@ class _Attempt:
         if skipping is None:
             return self._run()
         while True:
-            is_last = self._caution is Caution.ALL
+            is_last = self._caution is CheckLevel.ALL
             try:
                 return self._run_filtered(skipping, pickling=pickling)
             except ItemsAlreadyEmitted as escaped:
@@ -464,17 +464,17 @@ class _Attempt:
                 # caution can isolate it.
                 if is_last:
                     raise escaped.failure from escaped.failure.__cause__
-                self._caution = Caution(self._caution + 1)
+                self._caution = CheckLevel(self._caution + 1)
             except UserCodeFailure as failure:
                 needs_pickling = failure.unpicklable and not pickling
                 if (is_last and not needs_pickling) or _is_unrecoverable(failure):
                     raise
-                self._caution, pickling = Caution.ALL, failure.unpicklable
+                self._caution, pickling = CheckLevel.ALL, failure.unpicklable
             except InputError as error:
                 # The fast path for counting words cannot skip bad lines, so rerun without it.
                 if is_last or classify_library_error(error) is Fault.NODE:
                     raise
-                self._caution = Caution.ALL
+                self._caution = CheckLevel.ALL
             self._restart()
 
     def _run_filtered(self, skipping: Skipping, *, pickling: bool) -> tuple[Outcome, Path | None]:

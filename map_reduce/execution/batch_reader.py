@@ -105,7 +105,7 @@ def _read_result_parts(split: PartItems, block: Path | None) -> Iterator[Batch]:
             if split.first_index is None:
                 yield Batch(positions, keys, values, file.tell())
             elif split.has_origins:
-                yield from _with_origins(positions, keys, values, file.tell())
+                yield from _batch_with_origins(positions, keys, values, file.tell())
             else:
                 numbers = range(split.first_index + position, split.first_index + positions.stop)
                 items = list(zip(keys, values, strict=True)) if keys else values
@@ -113,7 +113,7 @@ def _read_result_parts(split: PartItems, block: Path | None) -> Iterator[Batch]:
             position = positions.stop
 
 
-def _with_origins(
+def _batch_with_origins(
     positions: range, origins: list[tuple[str, str, int]], items: list[Any], bytes_in: int
 ) -> Iterator[Batch]:
     """Yield stored items in batches that carry their original files and record numbers."""

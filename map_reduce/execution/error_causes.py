@@ -131,7 +131,10 @@ def is_rejection(error: BaseException | None) -> bool:
 
     if not isinstance(error, _REJECTION_CLASSES) or user_frames(error.__traceback__):
         return False
-    if getattr(error, "_allows_retry", False) or (last := _innermost(error.__traceback__)) is None:
+    if (
+        getattr(error, "_allows_retry", False)
+        or (last := _get_innermost_traceback(error.__traceback__)) is None
+    ):
         return False
     code = last.tb_frame.f_code
     return code.co_filename.startswith(PACKAGE_FOLDER) and is_raise(code, last.tb_lasti)
@@ -206,7 +209,7 @@ def _is_incomplete_module(error: BaseException) -> bool:
 
 def _is_missing_variable(error: BaseException) -> bool:
     """Return whether the error is a KeyError for a missing environment variable."""
-    last = _innermost(error.__traceback__)
+    last = _get_innermost_traceback(error.__traceback__)
     is_from_os = last is not None and last.tb_frame.f_globals is vars(os)
     return isinstance(error, KeyError) and is_from_os
 
@@ -256,14 +259,14 @@ def _is_reraised_as(error: BaseException, handled: BaseException) -> bool:
     # Imported lazily, because few errors have a context.
     from map_reduce.util.bytecode import is_raise
 
-    last = _innermost(error.__traceback__)
+    last = _get_innermost_traceback(error.__traceback__)
     caught = handled.__traceback__
     if isinstance(error, SystemExit) or last is None or caught is None:
         return True
     return last.tb_frame is caught.tb_frame and is_raise(last.tb_frame.f_code, last.tb_lasti)
 
 
-def _innermost(traceback: TracebackType | None) -> TracebackType | None:
+def _get_innermost_traceback(traceback: TracebackType | None) -> TracebackType | None:
     while traceback is not None and traceback.tb_next is not None:
         traceback = traceback.tb_next
     return traceback

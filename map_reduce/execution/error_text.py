@@ -100,14 +100,14 @@ def exception_chain(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__ or (None if error.__suppress_context__ else error.__context__)
 
 
-def memory_hint_for(memory_mb_max: int) -> str:
+def get_memory_hint(memory_mb_max: int) -> str:
     """Return a hint about what to do after a worker has run out of memory."""
     if memory_mb_max:
         return (
             f"the worker process can use {memory_mb_max} MiB; the limit is "
             "Options(memory_mb_max=…) or the node's MR_WORKER_MEMORY_MB_MAX, whichever is lower"
         )
-    remedy = hints.raise_memory() or "use a machine with more memory"
+    remedy = hints.more_memory_hint() or "use a machine with more memory"
     return f"{remedy}, or give the node fewer slots (MR_SLOTS)"
 
 
@@ -115,7 +115,7 @@ def explain_limit(error: BaseException | None) -> str:
     """Describe the worker's resource limit that may have caused the error, or return ""."""
     for cause in exception_chain(error):
         if isinstance(cause, MemoryError):
-            return memory_hint_for(PROCESS.memory_mb_max)
+            return get_memory_hint(PROCESS.memory_mb_max)
         if isinstance(cause, OSError) and type(number := getattr(cause, "errno", None)) is int:
             return PROCESS.file_limits.get(number, "")
     return ""

@@ -15,7 +15,7 @@ from map_reduce import reducers
 from map_reduce.counters import PlainSum
 from map_reduce.errors import FunctionError
 from map_reduce.execution import script_imports
-from map_reduce.execution.error_text import memory_hint_for
+from map_reduce.execution.error_text import get_memory_hint
 from map_reduce.execution.failures import release_frames
 from map_reduce.execution.map.counting import CountingMap
 from map_reduce.execution.reduce.formatting import FormattingReduce, unwrap_reduce
@@ -141,7 +141,7 @@ def load_functions(
         release_frames(error)
         raise FunctionError(
             "the functions of the job, the modules that they import and the objects that they use "
-            f"do not fit in memory: {memory_hint_for(memory_mb_max)}"
+            f"do not fit in memory: {get_memory_hint(memory_mb_max)}"
         ) from None
     if not isinstance(loaded, tuple) or not 3 <= len(loaded) <= len(JobFunctions._fields):
         raise FunctionError("the functions of the job are not (map, reduce, combine, …)")

@@ -30,7 +30,7 @@ _jobs: dict[str, ScriptJob] = {}
 def in_script(job_id: str = "") -> Iterator[None]:
     """Mark the ``with`` block as an inline attempt or call stream of the given job."""
     job = _jobs.setdefault(job_id, ScriptJob())
-    with _entered(job), job.after_attempt:
+    with _enter_inline_job(job), job.after_attempt:
         yield
 
 
@@ -40,12 +40,12 @@ def end_job(job_id: str = "") -> None:
     If possible, call this in the thread that ran the job's attempts. Unknown jobs are ignored.
     """
     if (job := _jobs.pop(job_id, None)) is not None:
-        with _entered(job), job.after_attempt:
+        with _enter_inline_job(job), job.after_attempt:
             job.after_job.close()
 
 
 @contextmanager
-def _entered(job: ScriptJob) -> Iterator[None]:
+def _enter_inline_job(job: ScriptJob) -> Iterator[None]:
     token = SCRIPT_JOB.set(job)
     try:
         yield

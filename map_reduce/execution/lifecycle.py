@@ -8,7 +8,7 @@ from typing import Any
 
 from map_reduce.counters import PerTask, TaskFunction, no_final_pairs
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.map.counting import CountingMap, with_ones
+from map_reduce.execution.map.counting import CountingMap, replace_values_with_one
 from map_reduce.execution.reduce.formatting import FormattingReduce
 from map_reduce.execution.reduce.secondary_sort import SortingReduce
 from map_reduce.maps import Fields
@@ -30,7 +30,9 @@ def start_task(function: Any) -> TaskFunction:
     if isinstance(function, CountingMap):
         counted = start_task(function.map)
         stream = counted.stream and CountingMap(counted.stream)
-        return TaskFunction(CountingMap(counted.call), lambda: with_ones(counted.end()), stream)
+        return TaskFunction(
+            CountingMap(counted.call), lambda: replace_values_with_one(counted.end()), stream
+        )
     if isinstance(function, SortingReduce):
         inner = start_task(function.reduce)
         return TaskFunction(SortingReduce(inner.call, function.key), inner.end)

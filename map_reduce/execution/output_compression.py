@@ -19,7 +19,7 @@ from map_reduce.messages.identifiers import new_digest
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.work import MapOutput, OutputPart, OutputT, ReduceOutput
 from map_reduce.system.files import discard_file, open_for_writing, replace_file
-from map_reduce.util.compression import compress_file, may_shrink
+from map_reduce.util.compression import compress_file, is_compressible
 
 
 def compress_output(
@@ -44,7 +44,7 @@ def _compress_part(part: OutputPart, path: Path | None, tracker: ProgressTracker
         return chunk
 
     with open(path, "rb") as file:
-        if not may_shrink(file):
+        if not is_compressible(file):
             return part
         compressed = _write_sibling_file(path, map(digested, compress_file(file)), tracker)
     replace_file(compressed, path)
@@ -65,7 +65,7 @@ def _compress_segments(
 
     if path is not None:
         with open(path, "rb") as file:
-            if not may_shrink(file):
+            if not is_compressible(file):
                 return output
             compressed = _write_sibling_file(path, segments(file), tracker)
         replace_file(compressed, path)

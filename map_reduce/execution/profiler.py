@@ -31,21 +31,23 @@ DEPTH_MAX = 50
 NAME_CHARACTERS_MAX = 100
 
 
-def _in_package(*names: str) -> tuple[str, ...]:
+def _get_package_paths(*names: str) -> tuple[str, ...]:
     return tuple(os.path.join(PACKAGE_FOLDER, *name.split("/")) for name in names)
 
 
-_WORKER_FILES = _in_package("execution/", "workers/", "readers/")
-_READER_FILES = _in_package("readers/", "execution/batch_reader.py", "execution/text_batches.py")
-_WRITER_FILES = _in_package(
+_WORKER_FILES = _get_package_paths("execution/", "workers/", "readers/")
+_READER_FILES = _get_package_paths(
+    "readers/", "execution/batch_reader.py", "execution/text_batches.py"
+)
+_WRITER_FILES = _get_package_paths(
     "writers/",
     "execution/reduce/output_writer.py",
     "execution/reduce/file_writers.py",
     "execution/pipeline/partitions.py",
     "execution/pipeline/staging.py",
 )
-_AWAITING_CALLS_FILES = _in_package("execution/calls/reorder_buffer.py")
-_HELPER_FILES = _in_package("messages/", "pickling/", "util/", "writers")
+_AWAITING_CALLS_FILES = _get_package_paths("execution/calls/reorder_buffer.py")
+_HELPER_FILES = _get_package_paths("messages/", "pickling/", "util/", "writers")
 _STANDARD_LIBRARY = os.path.join(os.path.dirname(os.__file__), "")
 _SITE_PACKAGES = tuple(
     os.path.join(_STANDARD_LIBRARY, f"{prefix}-packages", "") for prefix in ("site", "dist")

@@ -1,8 +1,8 @@
 """Warns if functions draw random numbers that are duplicated or not reproducible.
 
-At the end of each attempt, a :class:`DrawWatch` compares the states of some generators with their
-states when the watch was created. So there is no per-item cost, and an unused generator causes no
-warning.
+At the end of each attempt, a :class:`RandomUseMonitor` compares the states of some generators with
+their states when the watch was created. So there is no per-item cost, and an unused generator
+causes no warning.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _HINT = (
 )
 
 
-class DrawWatch:
+class RandomUseMonitor:
     """Issues the warning ``text`` if numbers were drawn from any of the watched generators.
 
     Args:
@@ -54,7 +54,7 @@ class DrawWatch:
 
 def _watch(watched: Iterable[Any], problem: str) -> None:
     text = f"a function draws from {problem}. {_HINT}"
-    PROCESS.rng_checks.append(DrawWatch(watched, text, allows_seeding=True))
+    PROCESS.rng_checks.append(RandomUseMonitor(watched, text, allows_seeding=True))
 
 
 def watch_unseeded_job(functions: Any, notes: Collection[str]) -> None:

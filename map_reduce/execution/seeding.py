@@ -24,7 +24,7 @@ import msgspec
 
 from map_reduce.counters import origin
 from map_reduce.execution.places import InputPlaces, digest_string, seed_path_of_key
-from map_reduce.execution.random_warnings import DrawWatch
+from map_reduce.execution.random_warnings import RandomUseMonitor
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.pickling import generators
 from map_reduce.pickling.import_hooks import when_imported
@@ -49,16 +49,16 @@ class _JobGenerators:
         # The generators that the function of the current call references.
         self.carried: NamedGenerators = {}
         # This watch is set only while calls run concurrently.
-        self.concurrent_watch: DrawWatch | None = None
+        self.concurrent_watch: RandomUseMonitor | None = None
         self._of_functions: dict[int, tuple[Any, NamedGenerators]] = {}
         self._called_once: set[int] = set()
         self._script_job = SCRIPT_JOB.get()
         # In inline mode, the original states of the script's generators, to be restored later.
         self._borrowed: dict[Any, bytes] = {}
 
-    def find_carried(self, function: Any) -> NamedGenerators:
+    def find_function_generators(self, function: Any) -> NamedGenerators:
         if id(function) not in self._of_functions:
-            self._of_functions[id(function)] = function, _find_named("", function)
+            self._of_functions[id(function)] = function, _find_named_generators("", function)
             self._called_once.add(id(function))
         elif id(function) in self._called_once:
             self._called_once.remove(id(function))
@@ -68,13 +68,13 @@ class _JobGenerators:
     def _watch_stored_generators(self, function: Any) -> None:
         """Watch the unseeded generators that a function created and stored in its first call."""
         known = [*self._of_functions[id(function)][1].values(), *self.common.values()]
-        kept = {*_find_named("", function).values()}.difference(known)
+        kept = {*_find_named_generators("", function).values()}.difference(known)
         text = (
             "a function creates a random generator in one call, and draws from it in later ones. "
             "Options(seed=) does not reach it, so workers can draw the same numbers. Create it in "
             "the script, or in a function with @per_worker"
         )
-        PROCESS.rng_checks.append(DrawWatch(kept, text, allows_seeding=True))
+        PROCESS.rng_checks.append(RandomUseMonitor(kept, text, allows_seeding=True))
 
     def start_call(self, seed: int, call: str, carried: NamedGenerators) -> None:
         is_first = self.seed is None
@@ -114,7 +114,7 @@ class _JobGenerators:
 _job_generators = JobLocal(_JobGenerators)
 
 
-def _find_named(name: str, root: Any) -> NamedGenerators:
+def _find_named_generators(name: str, root: Any) -> NamedGenerators:
     found = generators.find_generators(root)
     return {f"{name}#{number}": carried.generator for number, carried in enumerate(found)}
 
@@ -125,14 +125,16 @@ class Seeder(msgspec.Struct, frozen=True):
     seed: int
     step: str
 
-    def name_call(self, place: str) -> str:
+    def make_call_seed(self, place: str) -> str:
         """Return the string that seeds the call for the item at seed path ``place``."""
         return f"{self.seed} {self.step} {place}"
 
     def prepare(self, function: Any, place: str) -> None:
         """Seed all generators for calling ``function`` with the item at seed path ``place``."""
         own = _job_generators.get()
-        own.start_call(self.seed, self.name_call(place), own.find_carried(function))
+        own.start_call(
+            self.seed, self.make_call_seed(place), own.find_function_generators(function)
+        )
 
 
 class HarmlessSeeder(Seeder, frozen=True):
@@ -154,7 +156,7 @@ def watching_concurrent_calls(seeder: Seeder, function: Any) -> Iterator[None]:
         importlib.import_module("numpy.random")
     seeder.prepare(function, os.urandom(16).hex())
     own = _job_generators.get()
-    own.concurrent_watch = watch = DrawWatch(
+    own.concurrent_watch = watch = RandomUseMonitor(
         (own.carried | own.common).values(),
         "a function whose calls run concurrently draws random numbers. These calls share their "
         "generators, so Options(seed=) cannot make the numbers reproducible. Draw them in an "
@@ -183,15 +185,15 @@ def seeded_set_up(name: str) -> Iterator[list[Any]]:
         return
     # Reseeding would disturb the generator states of calls that are running concurrently.
     is_serial = own.concurrent_watch is None
-    with _separately_seeded(f"the set-up {name}") if is_serial else nullcontext():
+    with _separate_seed_scope(f"the set-up {name}") if is_serial else nullcontext():
         yield values
     used = (own.carried | own.common).values()
-    created = _find_named(name, values).items()
+    created = _find_named_generators(name, values).items()
     own.add({key: generator for key, generator in created if generator not in used})
 
 
 @contextmanager
-def _separately_seeded(other_call: str) -> Iterator[None]:
+def _separate_seed_scope(other_call: str) -> Iterator[None]:
     own = _job_generators.get()
     call = own.call
     used = own.carried | own.common
@@ -249,8 +251,8 @@ class WatchedFunction:
         self._calls += 1
         if self._calls > CHECKED_CALLS and self._calls % CHECKED_CALLS:
             return self.function(*arguments)
-        carried = _job_generators.get().find_carried(self.function)
-        watch = DrawWatch(
+        carried = _job_generators.get().find_function_generators(self.function)
+        watch = RandomUseMonitor(
             [*generators.list_global_generators().values(), *carried.values()],
             f"{self.role} draws random numbers, and Options(seed=) cannot make them reproducible. "
             "Draw them in map or in reduce",

@@ -135,7 +135,7 @@ def select_functions(
     if not order.attempt.stage:
         raise ProtocolError(
             f"the node {order.master} runs a version that has no pipelines; "
-            + hints.upgrade_nodes(hints.own_origin())
+            + hints.upgrade_nodes_hint(hints.current_cluster_origin())
         )
     sides = list(zip(order.side_inputs, local.side_inputs, strict=True))
     task = StageTask(

@@ -256,7 +256,7 @@ class RecordWindow:
         self.close()
         self.has_ended_early = self._is_truncated = False
         number = bytes_in = buffered = 0
-        for batch in self._timed(batches):
+        for batch in self._iter_timed_batches(batches):
             if self._last is not None and number >= self._last:
                 # We stop one batch late, so that the reader also gets to see the end of its input.
                 return
@@ -280,7 +280,7 @@ class RecordWindow:
                 if self._last is not None:
                     end = min(end, self._last - read.number)
 
-    def _timed(self, batches: Iterator[Batch]) -> Iterator[Batch]:
+    def _iter_timed_batches(self, batches: Iterator[Batch]) -> Iterator[Batch]:
         self._reading_s = 0.0
         since_s = time.monotonic()
         for batch in batches:
@@ -364,7 +364,7 @@ class RecordWindow:
                     self._since_s = time.monotonic()
                     self._last_check = -1, 0.0
 
-    def keep_before(self, number: float) -> bool:
+    def reserve_records_before(self, number: float) -> bool:
         """Prevent the records before ``number`` from being released.
 
         Their calls can start before the mapping thread takes them (``calls/dispatcher.py``).

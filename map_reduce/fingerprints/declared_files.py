@@ -10,7 +10,7 @@ from typing import Any
 
 from map_reduce.errors import ConfigError
 from map_reduce.fingerprints.plain import digest_chunks, digest_literal
-from map_reduce.system.paths import relative_path, with_slashes
+from map_reduce.system.paths import relative_path, to_forward_slashes
 
 _CHUNK_BYTES = 1 << 20
 
@@ -25,7 +25,7 @@ def digest_files(declared: Any) -> dict[str, bytes]:
     """
     parts: dict[str, bytes] = {}
     for given in declared:
-        path = with_slashes(os.path.expanduser(given))
+        path = to_forward_slashes(os.path.expanduser(given))
         matches = [path] if os.path.exists(path) else sorted(glob.glob(path, recursive=True))
         if not matches:
             raise ConfigError(

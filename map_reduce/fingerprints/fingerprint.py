@@ -155,7 +155,7 @@ def describe_change(before: Mapping[str, bytes], now: Mapping[str, bytes]) -> st
     """Describe how two fingerprints differ, as in "`rules.name` has changed", or return ""."""
     edited = [name for name in now if name in before and before[name] != now[name]]
     if unknown := [name for name in now if UNKNOWN_PART in name and before.get(name) != now[name]]:
-        return _enumerate(unknown)
+        return _join_names(unknown)
     # Parts are usually added or removed as a side effect of editing the code that uses them.
     others = [name for name in {**now, **before} if (name in now) != (name in before)]
     specific = [name for name in edited if not name.startswith(_GENERAL_PARTS)]
@@ -163,16 +163,16 @@ def describe_change(before: Mapping[str, bytes], now: Mapping[str, bytes]) -> st
         specific = ["the version"]
     names = specific or edited or others
     verb = "have" if len(names) > 1 or names == [_VALUES_PART] else "has"
-    return f"{_enumerate(names)} {verb} changed" if names else ""
+    return f"{_join_names(names)} {verb} changed" if names else ""
 
 
 def describe_unknown(parts: Mapping[str, bytes]) -> str:
     """Describe the fingerprint parts that differ in every run, and why. Return "" if none do."""
     unknown = [name for name in parts if UNKNOWN_PART in name]
-    return _enumerate(unknown) if unknown else ""
+    return _join_names(unknown) if unknown else ""
 
 
-def _enumerate(names: Sequence[str]) -> str:
+def _join_names(names: Sequence[str]) -> str:
     shown = [*names[:NAMED_PARTS_MAX]]
     if len(names) > NAMED_PARTS_MAX:
         shown.append(f"{len(names) - NAMED_PARTS_MAX} more")

@@ -103,7 +103,9 @@ class ItemDigester:
             walk.reuse_lookups(self._lookups)
             parts = walk.digest_first_part(ITEMS_PART, values)
             for remembered in self._recall(walk.summarize()):
-                others = remembered and remembered.variants.get(walk.list_known(remembered.reached))
+                others = remembered and remembered.variants.get(
+                    walk.list_digested_objects(remembered.reached)
+                )
                 if others and parts.keys() == {ITEMS_PART}:
                     self.tokens.update(walk.list_tokens())
                     return others.digest(parts[ITEMS_PART])
@@ -143,7 +145,7 @@ class ItemDigester:
         walk.digest_first_part(ITEMS_PART, values)
         summary = walk.summarize()
         definitions = [*walk.definitions]
-        known = walk.list_known()
+        known = walk.list_digested_objects()
         with walk.watch_lookups() as reached:
             parts = complete_parts(walk) if self.with_code else walk.finish()
         self._has_unnamed_markers |= bool(walk.unnamed_markers)

@@ -28,7 +28,7 @@ _PROTOCOL_WITHOUT_SETS = 3
 """A pickle protocol that has no set opcodes, so that sets reach ``reducer_override``."""
 
 
-class _NotPlain(Exception):
+class _NotPlainDataError(Exception):
     """Raised if data contains objects of non-built-in types, or is too large."""
 
 
@@ -36,14 +36,14 @@ class _PlainPickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         kind = value if type(value) is type else type(value)
         if (kind.__module__, kind.__name__) not in _VALUE_TYPES:
-            raise _NotPlain
+            raise _NotPlainDataError
         return NotImplemented
 
 
 class _PlainPickleFile(io.BytesIO):
     def write(self, data: Any) -> int:
         if self.tell() + memoryview(data).nbytes > PICKLE_BYTES_MAX:
-            raise _NotPlain
+            raise _NotPlainDataError
         return super().write(data)
 
 
@@ -79,10 +79,10 @@ def digest_plain(value: Any, refuses: Callable[[bytes], object] | None = None) -
     try:
         data = _dump(value, _PlainPickleFile(), 4)
         # The set opcodes can also occur as bytes inside other values. To be sure, pickle again with
-        # a protocol in which a set raises _NotPlain.
+        # a protocol in which a set raises _NotPlainDataError.
         if pickle.EMPTY_SET in data or pickle.FROZENSET in data:
             _dump(value, io.BytesIO(), _PROTOCOL_WITHOUT_SETS)
-    except (_NotPlain, ValueError, RecursionError):
+    except (_NotPlainDataError, ValueError, RecursionError):
         # Cycles cause ValueError or RecursionError.
         return None
     return None if refuses is not None and refuses(data) else digest_bytes(data)

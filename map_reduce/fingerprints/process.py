@@ -59,7 +59,7 @@ def add_patches(walk: Walk, *, is_inline: bool = False) -> None:
         is_inline: whether the functions run in the script, where they also see the changes that are
             not sent to workers.
     """
-    patches = dict(monkeypatches.changed_by_script())
+    patches = dict(monkeypatches.find_script_changes())
     patches.update(monkeypatches.added_frame_methods(walk.words))
     for command in script.running_commands():
         names = walk.words | walk.installed_words
@@ -88,7 +88,7 @@ def _find_django_changes(walk: Walk) -> dict[tuple[str, ...], Any]:
         return {name: settings[name] for name in named if not _is_read_from_copy(name, walk)}
 
     changes, containers = map(
-        select, (django_settings.find_assigned(), django_settings.find_containers())
+        select, (django_settings.find_assigned_settings(), django_settings.find_containers())
     )
     module = django_settings.get_module_name()
     # Ignore DATABASES: Django itself fills it with defaults, and database contents are never part
@@ -102,7 +102,7 @@ def _find_django_changes(walk: Walk) -> dict[tuple[str, ...], Any]:
             if repr(containers[name]) != repr(imported.get(name))
         }
     if any(name.startswith(_LOCALIZED_MODULES) for name in walk.packages):
-        changes |= django_settings.find_active()
+        changes |= django_settings.find_active_locale()
     return {("django", name): value for name, value in changes.items()}
 
 

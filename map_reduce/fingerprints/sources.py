@@ -56,7 +56,9 @@ def digest_modules(walk: Walk) -> dict[str, bytes]:
         for name in sorted(walk.modules):
             sources.require(name)
         found = {source.name: source for source in sources.collect({})}
-        used = {name: found[name] for name in sorted(_with_packages(walk.modules) & found.keys())}
+        used = {
+            name: found[name] for name in sorted(_add_parent_packages(walk.modules) & found.keys())
+        }
         kept = _select_statements(used, walk)
         for name, statements in kept.items():
             _add_uses(used[name], statements, walk)
@@ -70,7 +72,7 @@ def digest_modules(walk: Walk) -> dict[str, bytes]:
     }
 
 
-def _with_packages(names: Iterable[str]) -> set[str]:
+def _add_parent_packages(names: Iterable[str]) -> set[str]:
     return {above for name in names for above in ImportStatement(0, name, ()).modules("")}
 
 

@@ -113,7 +113,7 @@ class ValueDigester:
     def _process_reducers(self) -> Mapping[type, Callable[[Any], Any]]:
         return process_object_reducers()
 
-    def list_known(self, among: Container[int] | None = None) -> tuple[KnownObject, ...]:
+    def list_digested_objects(self, among: Container[int] | None = None) -> tuple[KnownObject, ...]:
         """Return the objects digested so far, optionally only those whose ids are in ``among``."""
         known = self._known.items()
         return tuple([(key, *entry[1:]) for key, entry in known if among is None or key in among])

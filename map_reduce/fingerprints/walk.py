@@ -33,9 +33,9 @@ from map_reduce.pickling.introspection import (
 from map_reduce.pickling.lazy_imports import read_global, run_lazy_imports
 from map_reduce.pickling.ownership import (
     MAIN_NAMES,
+    find_customizing_packages,
     is_user_class,
     is_user_module,
-    managing_packages,
 )
 from map_reduce.shipping import monkeypatches
 from map_reduce.shipping.process_objects import reseed_generator
@@ -280,11 +280,11 @@ class Walk(ValueDigester):
         # Include the virtual subclasses that are registered with the ABC.
         if "_abc_impl" in vars(kind):
             yield {reference() for reference in abc._get_dump(kind)[0]}  # type: ignore[attr-defined]
-        yield from self._describe_annotations(kind, _namespace_of(kind.__module__))
+        yield from self._describe_annotations(kind, _get_module_namespace(kind.__module__))
         for attribute in self._read_attributes(kind).items():
             yield from attribute
         # Packages such as pydantic can copy the docstring into a schema.
-        if managing_packages(kind):
+        if find_customizing_packages(kind):
             yield kind.__doc__
         if any(base.__module__ == "msgspec" for base in kind.__mro__):
             yield from _describe_struct(kind)
@@ -325,7 +325,7 @@ class Walk(ValueDigester):
         self._docstrings += [text for text in code.co_consts[:1] if type(text) is str]
         for path in facts.paths:
             if path[0] in namespace:
-                yield self._follow(namespace, path, code)
+                yield self._resolve_dotted_name(namespace, path, code)
             elif path[0] in ANY_GLOBAL:
                 self._add_all_globals(namespace)
             elif path[0] in (added := monkeypatches.added_builtins()):
@@ -342,7 +342,7 @@ class Walk(ValueDigester):
                     self.add_import(name)
         if not _NAMESPACE_ATTRIBUTES.isdisjoint(code.co_names):
             self._add_all_globals(namespace)
-            self._add_all_globals(_namespace_of("__main__"))
+            self._add_all_globals(_get_module_namespace("__main__"))
         if {"sys", "modules"} <= {*code.co_names}:
             self._add_all_globals(namespace)
             if ("__name__",) not in facts.paths:
@@ -350,7 +350,7 @@ class Walk(ValueDigester):
                     if is_user_module(sys.modules.get(name)):
                         self.add_import(name)
 
-    def _follow(
+    def _resolve_dotted_name(
         self, namespace: dict[str, Any], path: tuple[str, ...], code: types.CodeType
     ) -> Any:
         """Return the reference for a dotted name. In a user module, only that attribute is used."""
@@ -359,7 +359,7 @@ class Walk(ValueDigester):
         if type(value) is types.ModuleType and len(path) > 1 and path[1] in vars(value):
             if is_user_module(value):
                 self._record_module(value.__name__)
-                return self._follow(vars(value), path[1:], code)
+                return self._resolve_dotted_name(vars(value), path[1:], code)
             inner = value
             # The submodules of an installed package can be monkeypatched too.
             for name in path[1:]:
@@ -451,9 +451,9 @@ class NameWalk(Walk):
             self._todo.append((part, lambda: self._describe_function(value)))
             name = part
         if self._with_paths and is_user_module(sys.modules.get(module)):
-            file = _namespace_of(module).get("__file__")
+            file = _get_module_namespace(module).get("__file__")
             return name, file and os.path.realpath(file)
-        script = _namespace_of(module).get("__file__") if module in MAIN_NAMES else None
+        script = _get_module_namespace(module).get("__file__") if module in MAIN_NAMES else None
         return name, os.path.basename(script or "")
 
     def _describe_function(self, function: types.FunctionType) -> Iterator[Any]:
@@ -526,5 +526,5 @@ def _qualify(module: str, name: str) -> str:
     return name if module in MAIN_NAMES else f"{module}.{name}"
 
 
-def _namespace_of(module: str) -> dict[str, Any]:
+def _get_module_namespace(module: str) -> dict[str, Any]:
     return getattr(sys.modules.get(module), "__dict__", {})

@@ -51,12 +51,12 @@ def check(job_id: str, number: int) -> str:
     return f"check-{job_id}-{number}"
 
 
-def checked_job(check_id: str) -> str:
+def get_checked_job_id(check_id: str) -> str:
     """Return the id of the job that a check belongs to. Other names are returned unchanged."""
     return check_id.removeprefix("check-").partition("-")[0]
 
 
-def of_job(job_id: str) -> str:
+def job_prefix(job_id: str) -> str:
     """Return the prefix of all of a job's blocks. It is unambiguous, as ids have one length."""
     return job_id
 
@@ -66,29 +66,29 @@ def temporary_prefixes(job_id: str) -> tuple[str, ...]:
     return (f"{job_id}/input/", map_outputs(job_id), f"{job_id}/functions", f"{job_id}/calls/")
 
 
-def job_of(name: str) -> str:
+def get_job_id(name: str) -> str:
     """Return the id of the job that a block belongs to."""
     return name.partition("/")[0]
 
 
 def is_replicated(name: str) -> bool:
     """Return whether a block is replicated. Map outputs are not, as they can be recomputed."""
-    return not name.startswith(f"{job_of(name)}/map/")
+    return not name.startswith(f"{get_job_id(name)}/map/")
 
 
 def is_intermediate(name: str) -> bool:
     """Return whether only later stages of its job read a block, which then has fewer copies."""
-    return _INTERMEDIATE in name and name.startswith(f"{job_of(name)}/result/")
+    return _INTERMEDIATE in name and name.startswith(f"{get_job_id(name)}/result/")
 
 
 def is_temporary(name: str) -> bool:
     """Return whether a block is deleted as soon as its job has finished."""
-    return name.startswith(temporary_prefixes(job_of(name)))
+    return name.startswith(temporary_prefixes(get_job_id(name)))
 
 
 def is_task_output(name: str) -> bool:
     """Return whether a block is of a kind that only nodes store, and never clients."""
-    job_id = job_of(name)
+    job_id = get_job_id(name)
     return name.startswith(
         tuple(f"{job_id}/{kind}/" for kind in ("map", "result", "parts", "calls"))
     )
@@ -111,7 +111,7 @@ def input_block(job_id: str, number: int, choice: int = 0) -> str:
 
     ``choice`` selects one of several candidate names (``dht/ring/placement.py``).
     """
-    return _with_choice(f"{job_id}/input/{number}", choice)
+    return _add_choice_suffix(f"{job_id}/input/{number}", choice)
 
 
 def loop_data(job_id: str, name: str) -> str:
@@ -128,7 +128,7 @@ def kept(script_id: str, digest: bytes) -> str:
 
 
 def is_kept(name: str) -> bool:
-    return name.startswith(f"{job_of(name)}/kept/")
+    return name.startswith(f"{get_job_id(name)}/kept/")
 
 
 def last_part(name: str) -> str:
@@ -137,7 +137,7 @@ def last_part(name: str) -> str:
 
 def dataset_block(job_id: str, number: int, choice: int = 0) -> str:
     """Return the name of a dataset block, which outlives its job so that others can read it."""
-    return _with_choice(f"{job_id}/data/{number}", choice)
+    return _add_choice_suffix(f"{job_id}/data/{number}", choice)
 
 
 def map_outputs(job_id: str) -> str:
@@ -164,12 +164,12 @@ def result(
         piece: for a partial output, the exclusive end of its records.
     """
     mark = _partial_output_suffix(piece) + (_INTERMEDIATE if intermediate else "")
-    return _with_choice(f"{attempt.job_id}/result/{attempt_suffix(attempt)}{mark}", choice)
+    return _add_choice_suffix(f"{attempt.job_id}/result/{attempt_suffix(attempt)}{mark}", choice)
 
 
 def saved_result(attempt: AttemptId, choice: int = 0) -> str:
     """Return the block name for files written before the last stage, which outlive their stage."""
-    return _with_choice(f"{attempt.job_id}/result/saved.{attempt_suffix(attempt)}", choice)
+    return _add_choice_suffix(f"{attempt.job_id}/result/saved.{attempt_suffix(attempt)}", choice)
 
 
 def result_parts(job_id: str, epoch: int) -> str:
@@ -213,7 +213,7 @@ def stage_prefixes(job_id: str, shuffles: Iterable[int], outputs: Iterable[int])
     ]
 
 
-def _with_choice(name: str, choice: int) -> str:
+def _add_choice_suffix(name: str, choice: int) -> str:
     return f"{name}~{choice}" if choice else name
 
 
@@ -258,7 +258,7 @@ def parse_cache_entry(block: str) -> CacheEntryName | None:
 
 def is_cache_block(name: str) -> bool:
     """Return whether a block is a cache entry or the label of a cache group."""
-    group = job_of(name)
+    group = get_job_id(name)
     return is_cache_group(group) and (name == cache_label(group) or bool(parse_cache_entry(name)))
 
 
@@ -273,22 +273,22 @@ class NamesByJob:
 
     def add(self, name: str) -> None:
         """Add a name if it is not already present."""
-        self._jobs.setdefault(job_of(name), {})[name] = None
+        self._jobs.setdefault(get_job_id(name), {})[name] = None
 
     def discard(self, name: str) -> None:
         """Remove a name if it is present."""
-        job_id = job_of(name)
-        of_job = self._jobs.get(job_id, {})
-        of_job.pop(name, None)
-        if not of_job:
+        job_id = get_job_id(name)
+        job_prefix = self._jobs.get(job_id, {})
+        job_prefix.pop(name, None)
+        if not job_prefix:
             self._jobs.pop(job_id, None)
 
-    def of_job(self, job_id: str) -> list[str]:
+    def job_prefix(self, job_id: str) -> list[str]:
         return list(self._jobs.get(job_id, ()))
 
     def starting_with(self, prefix: str) -> list[str]:
         """Return the names with this prefix. This is fast if the prefix has a complete job id."""
-        job_id = job_of(prefix)
+        job_id = get_job_id(prefix)
         if job_id != prefix or is_job_id(prefix):
             return [name for name in self._jobs.get(job_id, ()) if name.startswith(prefix)]
         return [name for names in self._jobs.values() for name in names if name.startswith(prefix)]

@@ -32,9 +32,11 @@ class Filesystem:
     def ls(self, path_glob: str) -> Iterator[str]:
         """Yield the matching files, recursively and sorted by name."""
         for match in _matches(path_glob):
-            if store := _store_of(match):
+            if store := _open_remote_store(match):
                 keys = store.files.find(store.path)
-                yield from (_with_key(match, store.path, key) for key in keys if key[-1] != "/")
+                yield from (
+                    _replace_url_key(match, store.path, key) for key in keys if key[-1] != "/"
+                )
             elif os.path.isdir(match):
                 prefix = "file://" if is_address(path_glob) else ""
                 tree = os.walk(match, followlinks=True)
@@ -69,14 +71,14 @@ class Filesystem:
 
     def mkdir(self, path: str) -> None:
         """Create a folder and any missing parents. An existing folder is not an error."""
-        if store := _store_of(path):
+        if store := _open_remote_store(path):
             store.files.makedirs(store.path, exist_ok=True)
         else:
             os.makedirs(local_path(path), exist_ok=True)
 
     def put(self, src: str, path: str) -> None:
         """Copy a local file to ``path``, which must include the new file name."""
-        if store := _store_of(path):
+        if store := _open_remote_store(path):
             store.files.put_file(local_path(src), store.path)
         else:
             shutil.copyfile(local_path(src), local_path(path))
@@ -90,7 +92,7 @@ class Filesystem:
     def rm(self, path_glob: str) -> None:
         """Delete the matching files and folders, recursively."""
         for match in _matches(path_glob):
-            if store := _store_of(match):
+            if store := _open_remote_store(match):
                 store.files.rm(store.path, recursive=True)
             elif os.path.isdir(match) and not os.path.islink(match):
                 shutil.rmtree(match)
@@ -98,7 +100,7 @@ class Filesystem:
                 os.remove(match)
 
 
-def _store_of(path: str) -> Any:
+def _open_remote_store(path: str) -> Any:
     """Open the remote store for a URL. Return None for a local path."""
     if not is_address(local_path(path)):
         return None
@@ -110,26 +112,26 @@ def _store_of(path: str) -> Any:
     return store
 
 
-def _with_key(address: str, own_key: str, key: str) -> str:
+def _replace_url_key(address: str, own_key: str, key: str) -> str:
     """Return the URL of ``key`` in the same store as ``address``, whose own key is ``own_key``."""
     return address.rstrip("/").removesuffix(own_key.rstrip("/")) + key
 
 
 def _matches(pattern: str) -> list[str]:
-    if store := _store_of(pattern):
+    if store := _open_remote_store(pattern):
         if not store.is_pattern():
             return [pattern] if store.files.exists(store.path) else []
-        return [_with_key(pattern, store.path, key) for key in store.files.glob(store.path)]
+        return [_replace_url_key(pattern, store.path, key) for key in store.files.glob(store.path)]
     path = local_path(pattern)
     return [path] if os.path.lexists(path) else sorted(glob.glob(path))
 
 
 def _size(path: str) -> int:
-    store = _store_of(path)
+    store = _open_remote_store(path)
     return int(store.files.size(store.path) if store else os.path.getsize(local_path(path)))
 
 
 def _open(path: str, mode: str) -> IO[bytes]:
-    if store := _store_of(path):
+    if store := _open_remote_store(path):
         return store.files.open(store.path, mode)  # type: ignore[no-any-return]
     return open(local_path(path), mode)

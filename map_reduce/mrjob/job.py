@@ -19,7 +19,7 @@ from map_reduce.errors import ConfigError, MapReduceError
 from map_reduce.mrjob.cat import decompress
 from map_reduce.mrjob.commands import ShellCommand
 from map_reduce.mrjob.instance import CURRENT_TASK, InstanceState
-from map_reduce.mrjob.options import TAKES_VALUE, add_options, split_foreign
+from map_reduce.mrjob.options import TAKES_VALUE, add_options, split_foreign_options
 from map_reduce.mrjob.protocol import JSONProtocol, LineProtocol, RawValueProtocol
 from map_reduce.mrjob.stages import PAIR_METHODS, Read, Write, run_stage
 from map_reduce.mrjob.step import FUNCTIONS, MRStep, SparkStep
@@ -93,7 +93,7 @@ class MRJob:
     def load_args(self, args: Sequence[str]) -> None:
         """Parse the command line into ``self.options``."""
         known = self.arg_parser._option_string_actions
-        own, self._mrjob.foreign_options = split_foreign(args, known)
+        own, self._mrjob.foreign_options = split_foreign_options(args, known)
         self.options = self.arg_parser.parse_intermixed_args(own)
         # Also make these options available under the names of their flags.
         for name in ("files", "dirs", "archives"):

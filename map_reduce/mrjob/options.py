@@ -131,7 +131,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     add("--step-num", type=int, default=0, help=argparse.SUPPRESS)
 
 
-def split_foreign(
+def split_foreign_options(
     arguments: Iterable[str], known: Mapping[str, Any]
 ) -> tuple[list[str], list[str]]:
     """Separate the options for Hadoop and other systems from a command line.
@@ -148,7 +148,7 @@ def split_foreign(
         name, equals, _ = word.partition("=")
         if word == "--":
             return [*kept, word, *rest], foreign
-        name = _complete_foreign(name, known)
+        name = _expand_foreign_option(name, known)
         if name in known or name not in TAKES_VALUE:
             kept.append(word)
             continue
@@ -158,7 +158,7 @@ def split_foreign(
     return kept, foreign
 
 
-def _complete_foreign(name: str, known: Iterable[str]) -> str:
+def _expand_foreign_option(name: str, known: Iterable[str]) -> str:
     """Expand an abbreviated option to its full name if the prefix is unambiguous."""
     if name in TAKES_VALUE or not name.startswith("--"):
         return name
@@ -166,7 +166,7 @@ def _complete_foreign(name: str, known: Iterable[str]) -> str:
     return matches[0] if len(matches) == 1 else name
 
 
-def check_foreign(names: Sequence[str]) -> str:
+def check_foreign_options(names: Sequence[str]) -> str:
     """Return a warning about ignored options for other systems, or "" if there are none.
 
     Raises:

@@ -71,7 +71,7 @@ class Program:
             return
         os.chdir(working_folder)
         try:
-            self._files.put_into(working_folder)
+            self._files.write_to_folder(working_folder)
             packed = [
                 path for path in sorted(working_folder.iterdir()) if path.suffix in (".zip", ".egg")
             ]

@@ -46,12 +46,12 @@ class _KeyAndValue:
         return last[1], self._loaded(value)
 
     def write(self, key: Any, value: Any) -> bytes:
-        return self._dumped(key) + TAB + self._dumped(value)
+        return self._serialize(key) + TAB + self._serialize(value)
 
     def _loaded(self, data: bytes) -> Any:
         raise NotImplementedError
 
-    def _dumped(self, value: Any) -> bytes:
+    def _serialize(self, value: Any) -> bytes:
         raise NotImplementedError
 
 
@@ -65,7 +65,7 @@ class _Json:
             # msgspec rejects NaN and lone surrogates. Invalid JSON gets the standard error.
             return json.loads(data)
 
-    def _dumped(self, value: Any) -> bytes:
+    def _serialize(self, value: Any) -> bytes:
         kind = type(value)
         if kind is str:
             return encode_basestring_ascii(value).encode("ascii")
@@ -74,23 +74,23 @@ class _Json:
         return json.dumps(value).encode("ascii")
 
 
-class _Pickled:
+class _PickleMixin:
     """Mixin for pickle encoding, with all bytes other than printable ASCII escaped."""
 
     def _loaded(self, data: bytes) -> Any:
         return pickle.loads(data.decode("unicode_escape").encode("latin-1"))
 
-    def _dumped(self, value: Any) -> bytes:
+    def _serialize(self, value: Any) -> bytes:
         return pickle.dumps(value).decode("latin-1").encode("unicode_escape")
 
 
-class _Written:
+class _ReprMixin:
     """Mixin that encodes with ``repr`` and decodes with ``ast.literal_eval``."""
 
     def _loaded(self, data: bytes) -> Any:
         return ast.literal_eval(data.decode("utf-8"))
 
-    def _dumped(self, value: Any) -> bytes:
+    def _serialize(self, value: Any) -> bytes:
         return repr(value).encode("utf-8")
 
 
@@ -101,12 +101,12 @@ class _ValueOnly:
         return None, self._loaded(line)
 
     def write(self, key: Any, value: Any) -> bytes:
-        return self._dumped(value)
+        return self._serialize(value)
 
     def _loaded(self, data: bytes) -> Any:
         raise NotImplementedError
 
-    def _dumped(self, value: Any) -> bytes:
+    def _serialize(self, value: Any) -> bytes:
         raise NotImplementedError
 
 
@@ -121,19 +121,19 @@ class JSONValueProtocol(_Json, _ValueOnly):
     """Encodes only the value, as JSON."""
 
 
-class PickleProtocol(_Pickled, _KeyAndValue):
+class PickleProtocol(_PickleMixin, _KeyAndValue):
     """Encodes the key and value as escaped pickles."""
 
 
-class PickleValueProtocol(_Pickled, _ValueOnly):
+class PickleValueProtocol(_PickleMixin, _ValueOnly):
     """Encodes only the value, as an escaped pickle."""
 
 
-class ReprProtocol(_Written, _KeyAndValue):
+class ReprProtocol(_ReprMixin, _KeyAndValue):
     """Encodes the key and value with ``repr``."""
 
 
-class ReprValueProtocol(_Written, _ValueOnly):
+class ReprValueProtocol(_ReprMixin, _ValueOnly):
     """Encodes only the value, with ``repr``."""
 
 

@@ -31,7 +31,7 @@ from map_reduce.mrjob.conf import combine_jobconfs, combine_lists, merge_variabl
 from map_reduce.mrjob.filesystem import Filesystem
 from map_reduce.mrjob.input_files import NamedFile, find_input_files
 from map_reduce.mrjob.instance import InstanceState
-from map_reduce.mrjob.options import CLUSTERS, EMBEDDED, check_foreign, split_paths
+from map_reduce.mrjob.options import CLUSTERS, EMBEDDED, check_foreign_options, split_paths
 from map_reduce.mrjob.program import Program
 from map_reduce.mrjob.protocol import has_keys
 from map_reduce.mrjob.setup_commands import SetupCommands
@@ -150,7 +150,7 @@ class MRJobRunner:
     def _run(self, steps: Sequence[MRStep]) -> None:
         job = self._job
         options = self._options
-        if warning := check_foreign([*job._mrjob.foreign_options, *_foreign_settings(job)]):
+        if warning := check_foreign_options([*job._mrjob.foreign_options, *_foreign_settings(job)]):
             log.warning("%s", warning)
         if self._conf.ignored:
             log.warning("options without effect: %s", self._conf.ignored)

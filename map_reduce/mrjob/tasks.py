@@ -157,7 +157,7 @@ class StepMapper:
 
     def _begin(self, task_number: int) -> Iterable[Any]:
         """Create and start a mapper, and return the pairs that it emits on start-up."""
-        _announce_task("mapper", self._plan.number, task_number)
+        _export_task_settings("mapper", self._plan.number, task_number)
         with task_setup():
             self._stage = self._new_stage()
             lines = iter(self._stage.start())
@@ -206,7 +206,7 @@ class FileLineMapper(StepMapper):
     def _take_first(self, path: str, number: int, line: str) -> Iterator[Any]:
         yield from self._end()
         uri = to_uri(path)
-        if self._empty and number == 0 and self._file_number(uri) == self._first_filled():
+        if self._empty and number == 0 and self._file_number(uri) == self._first_nonempty_file():
             yield from self._map_empty_files()
         yield from self._begin_file(uri, number, *running_task().byte_range(path, number))
         yield from self._map_line(number, line)
@@ -224,7 +224,7 @@ class FileLineMapper(StepMapper):
         """Return an input file's index. Standard input has a different name in a task."""
         return self._order.get(uri, self._order.get(to_uri(STANDARD_INPUT), len(self._order)))
 
-    def _first_filled(self) -> int:
+    def _first_nonempty_file(self) -> int:
         empty = set(self._empty)
         return next((number for uri, number in self._order.items() if uri not in empty), -1)
 
@@ -234,7 +234,7 @@ class FileLineMapper(StepMapper):
             yield from self._end()
 
     def _begin_file(self, uri: str, line: int, start: int, length: int) -> Iterable[Any]:
-        _announce_input(uri, start, length)
+        _export_input_settings(uri, start, length)
         self._file = self._file_number(uri), uri
         self._position = *self._file, line
         initial = self._begin(self._file[0] + line * len(self._order))
@@ -250,7 +250,7 @@ class EmptyFileMapper(FileLineMapper):
         return self._map_empty_files()
 
 
-def _announce_task(role: str, step: int, number: int) -> None:
+def _export_task_settings(role: str, step: int, number: int) -> None:
     """Export the job settings that identify the current task, such as ``mapreduce.task.id``."""
     name = f"{jobconf_from_env('mapreduce.job.id')}_{step}_{role[0]}_{number:06d}"
     settings = {
@@ -262,7 +262,7 @@ def _announce_task(role: str, step: int, number: int) -> None:
     os.environ.update(jobconf_to_env(settings))
 
 
-def _announce_input(uri: str, start: int, length: int) -> None:
+def _export_input_settings(uri: str, start: int, length: int) -> None:
     settings = {"file": uri, "start": start, "length": length}
     os.environ.update(jobconf_to_env({f"mapreduce.map.input.{k}": v for k, v in settings.items()}))
 
@@ -302,7 +302,7 @@ class WholeFileMapper(StepMapper):
             path = str(self._folder / os.path.basename(name))
             Path(path).write_bytes(file)
         uri = to_uri(name)
-        _announce_input(uri, 0, os.path.getsize(path))
+        _export_input_settings(uri, 0, os.path.getsize(path))
         yield from self._begin(self._order.get(uri, len(self._order)))
         number = self._plan.number
         job = self._program.instance("mapper", number)
@@ -347,7 +347,7 @@ class StepReducer:
 
     def _begin(self) -> Iterable[bytes]:
         number = self._plan.number
-        _announce_task("reducer", number, running_task().number)
+        _export_task_settings("reducer", number, running_task().number)
         self._stage = key_stage("reducer", self._program.instance("reducer", number), number)
         return self._stage.start()
 

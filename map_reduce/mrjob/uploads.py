@@ -155,7 +155,7 @@ class UploadedFiles:
             settings[f"mapreduce.job.cache.local.{kind}"] = ",".join(places)
         return settings
 
-    def put_into(self, folder: Path) -> None:
+    def write_to_folder(self, folder: Path) -> None:
         for file in self._files.values():
             target = folder / file.name
             target.parent.mkdir(parents=True, exist_ok=True)

@@ -171,7 +171,7 @@ def _load_bundle(bundle: CodeBundle) -> None:
     if bundle.sources:
         # Patch builtins first, because the modules can use the added names at import time.
         if (added := bundle.installed.get("builtins")) is not None:
-            changes.change_installed({"builtins": added})
+            changes.patch_installed_modules({"builtins": added})
         names = [source.name for source in bundle.sources if source.is_loaded]
         PROCESS.is_importing = True
         with (
@@ -189,11 +189,11 @@ def _load_bundle(bundle: CodeBundle) -> None:
         process_settings.apply_remaining_settings(bundle.settings)
     PROCESS.installed_changes += bundle.installed.items()
     if (digests := bundle.settings.get("command")) is None:
-        changes.change_installed(bundle.installed)
+        changes.patch_installed_modules(bundle.installed)
     else:
         from map_reduce.pickling import comparison
 
-        comparison.change_and_compare(bundle.installed, digests)
+        comparison.patch_and_compare_modules(bundle.installed, digests)
     for name, changed in bundle.changes.items():
         changes.apply(sys.modules[name], changed)
     if bundle.state is not None:

@@ -27,7 +27,7 @@ class CallResultPickler(DataPickler):
                 # Let the reducer registered for the metaclass handle it, as the standard Pool does.
                 return NotImplemented
             return super().class_by_value(value)
-        identifier = cloudpickle_internals.identifier_for(value)
+        identifier = cloudpickle_internals.get_tracking_id(value)
         return rebuild.find_declared_class, (identifier, value.__name__)
 
     def reduce_own_object(self, value: Any, module: types.ModuleType, name: str) -> Any:

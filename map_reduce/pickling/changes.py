@@ -118,7 +118,7 @@ def _apply_to_value(current: Any, change: Any) -> Any:
     if not isinstance(change, bytes):
         same = type(current) is type(change) and current == change
         return current if same else change
-    if current is not NotImplemented and _pickles_to(current, change):
+    if current is not NotImplemented and _matches_pickle(current, change):
         return current
     return _update_in_place(current, pickle.loads(change))
 
@@ -169,7 +169,7 @@ class _ComparingFile(io.RawIOBase):
         return not self._remaining
 
 
-def _pickles_to(value: Any, expected: bytes) -> bool:
+def _matches_pickle(value: Any, expected: bytes) -> bool:
     from map_reduce.pickling import pickler
 
     file = _ComparingFile(expected)
@@ -182,7 +182,7 @@ def _pickles_to(value: Any, expected: bytes) -> bool:
     return file.is_complete()
 
 
-def change_installed(changed: Mapping[str, Mapping[str, Any]]) -> None:
+def patch_installed_modules(changed: Mapping[str, Mapping[str, Any]]) -> None:
     """Apply the changes for each installed module as soon as that module is imported."""
     # Import cloudpickle first. Unpickling a change can require it, and it imports some of the
     # modules that are being changed.

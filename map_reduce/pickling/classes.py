@@ -241,7 +241,7 @@ def _reduce_enum(
         member._name_: {k: v for k, v in vars(member).items() if k not in _MEMBER_INTERNALS}
         for member in value.__members__.values()
     }
-    identifier = cloudpickle_internals.identifier_for(value)
+    identifier = cloudpickle_internals.get_tracking_id(value)
     arguments = tuple(origin), value.__name__, value.__bases__, members, identifier, None
     return make_enum, arguments, attributes, extra
 

@@ -25,7 +25,7 @@ def load_cloudpickle() -> Any:
     return cloudpickle
 
 
-def identifier_for(value: Any) -> str:
+def get_tracking_id(value: Any) -> str:
     """Return the tracking identifier of a class or type variable, assigning one if necessary."""
     return str(load_cloudpickle()._get_or_create_tracker_id(value))
 

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from map_reduce.pickling import objects
-from map_reduce.pickling.changes import change_installed
+from map_reduce.pickling.changes import patch_installed_modules
 from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.util.user_warnings import warn
 
@@ -90,7 +90,7 @@ def _describe(value: Any, package: str, levels: int) -> Iterator[str]:
         yield from _describe(part, package, levels - 1)
 
 
-def change_and_compare(changes: Mapping[str, Mapping[str, Any]], digests: Digests) -> None:
+def patch_and_compare_modules(changes: Mapping[str, Mapping[str, Any]], digests: Digests) -> None:
     """Patch installed modules, and after each import warn about variables that still differ."""
     changed = {name.partition(".")[0] for name in changes}
     for name in digests:
@@ -100,7 +100,7 @@ def change_and_compare(changes: Mapping[str, Mapping[str, Any]], digests: Digest
             # If the import fails, any function that needs the module reports the error.
             with contextlib.suppress(ImportError):
                 importlib.import_module(name)
-    change_installed(changes)
+    patch_installed_modules(changes)
     when_imported({name: partial(_compare, variables) for name, variables in digests.items()})
 
 

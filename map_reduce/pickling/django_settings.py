@@ -40,7 +40,7 @@ class Changes(NamedTuple):
 
     settings: Mapping[str, Any]
     active: Mapping[str, Any]
-    """The active language and time zone (:func:`find_active`), encoded for sending."""
+    """The active language and time zone (:func:`find_active_locale`), encoded for sending."""
     test_databases: Mapping[str, Mapping[str, str]]
     """The connection parameters of each test database, by alias."""
     unreachable: Mapping[str, str]
@@ -72,7 +72,7 @@ def capture_changes(dumps: Dumps, *, private: bool) -> Changes:
         private: whether the result is sent only to the user's own workers on this machine.
     """
     settings = _get_settings()
-    values = find_assigned()
+    values = find_assigned_settings()
     if private:
         # In-place changes to lists and dicts cannot be detected, so send all of them.
         values |= find_containers()
@@ -86,13 +86,13 @@ def capture_changes(dumps: Dumps, *, private: bool) -> Changes:
     reasons = {alias: _explain_unreachable(alias, address) for alias, address in addresses.items()}
     return Changes(
         encode_options(values, dumps),
-        encode_options(find_active(), dumps),
+        encode_options(find_active_locale(), dumps),
         addresses,
         {alias: reason for alias, reason in reasons.items() if reason},
     )
 
 
-def find_assigned() -> dict[str, Any]:
+def find_assigned_settings() -> dict[str, Any]:
     """Return the Django settings that were assigned after the settings module was loaded."""
     holder, overrides = _split_overrides(_get_settings())
     module = sys.modules.get(get_module_name())
@@ -125,7 +125,7 @@ def read_containers(module: str) -> dict[str, Any]:
     return find_containers()
 
 
-def find_active() -> dict[str, Any]:
+def find_active_locale() -> dict[str, Any]:
     """Return the current thread's Django language and time zone, omitting default values."""
     settings = _get_settings()
     active = {}

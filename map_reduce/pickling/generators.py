@@ -214,7 +214,7 @@ def _has_short_seed(words: Sequence[int]) -> bool:
         if (known := _seed_check_cache.get(tuple(state[1:4]))) is not None:
             verdict = known
             break
-        if verdict := _repeats(_recover_seed(state)):
+        if verdict := _has_repeated_words(_recover_seed(state)):
             break
         # Seeding sets the first word to this value, so there are no more rounds to undo.
         if state[0] == 1 << 31:
@@ -252,5 +252,5 @@ def _recover_seed(state: Sequence[int]) -> list[int]:
     return words[3:]
 
 
-def _repeats(words: list[int]) -> bool:
+def _has_repeated_words(words: list[int]) -> bool:
     return any(words[:2] == words[at : at + 2] for at in range(1, len(words) - 1))

@@ -87,7 +87,7 @@ def get_logging(dumps: Callable[[Any], bytes], *, forwards: bool = False) -> dic
             isinstance(logger, logging.Logger)
             and (description := _describe_logger(logger, dumps, forwards)) != _DEFAULT_LOGGER
         ):
-            loggers[name] = (*description, _creating_package(logger))
+            loggers[name] = (*description, _find_owning_package(logger))
     return {"disabled": manager.disable, "loggers": loggers, "forwards": forwards}
 
 
@@ -112,19 +112,19 @@ def _describe_logger(
     return logger.level, logger.propagate, logger.disabled, handlers, filters
 
 
-def _creating_package(logger: logging.Logger) -> str:
+def _find_owning_package(logger: logging.Logger) -> str:
     """Return the installed package that customizes this logger on import, or "".
 
     For example, astropy has its own logger class, and openai adds a filter to its logger. A worker
     could not unpickle that filter without importing the package.
     """
-    if package := _installed_package_of(type(logger)):
+    if package := _find_installed_package(type(logger)):
         return package
     package = logger.name.partition(".")[0]
-    return package if {*map(_installed_package_of, logger.filters)} == {package} else ""
+    return package if {*map(_find_installed_package, logger.filters)} == {package} else ""
 
 
-def _installed_package_of(value: object) -> str:
+def _find_installed_package(value: object) -> str:
     """Return the installed package that defines a class, a function or an object's class.
 
     Returns "" for ``logging`` itself and for user code.
@@ -151,7 +151,7 @@ def _describe_handler(
         from map_reduce.pickling.log_state import FormatterState
 
         described = described._replace(format_state=FormatterState(formatter).digest())
-    is_sent = format_kind and not _installed_package_of(formatter)
+    is_sent = format_kind and not _find_installed_package(formatter)
     return described._replace(
         id=id(handler) if len(filters) == len(handler.filters) else None,
         has_file=bool(find_log_file(handler)),

@@ -44,12 +44,14 @@ class FormatterState:
         """Return a digest of the formatter's current state that is comparable across processes."""
         values = [(name, namespace.get(name)) for (_, name), namespace in self._variables.items()]
         return sum(
-            digest_state((name, repr(value) if type(value) is count else value), _package_of(value))
+            digest_state(
+                (name, repr(value) if type(value) is count else value), _find_user_package(value)
+            )
             for name, value in [*values, *vars(self._formatter).items()]
         )
 
 
-def _package_of(value: object) -> str:
+def _find_user_package(value: object) -> str:
     """Return the user package that defines an object's class, or "" if it is not user code."""
     module = type(value).__module__
     return module.partition(".")[0] if is_user_module(sys.modules.get(module)) else ""

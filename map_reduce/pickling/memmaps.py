@@ -82,7 +82,9 @@ class _WatchedCopy:
         data = self._as_rows(self._data)
         unchanged = self._as_rows(self._unchanged)
         changed = [
-            block for block in self._list_written() if not _are_equal(data[block], unchanged[block])
+            block
+            for block in self._list_modified_blocks()
+            if not _are_equal(data[block], unchanged[block])
         ]
         if not changed:
             return
@@ -130,7 +132,7 @@ class _WatchedCopy:
         self._refreshed_s = start_s
         self._expires_s = start_s + (time.time() - start_s) / REFRESH_TIME_FRACTION
 
-    def _list_written(self) -> list[slice]:
+    def _list_modified_blocks(self) -> list[slice]:
         """Return the row blocks that might have been modified."""
         offsets = find_written_pages(self._data) if self._is_mapped else None
         if offsets is None:
@@ -231,7 +233,7 @@ def load_copy(kind: Any, data: Any, place: tuple[Any, ...]) -> Any:
         with _lock:
             _watched.append(_WatchedCopy(owner))
         PROCESS.write_memmaps = write_changes
-        PROCESS.with_current_memmaps = current_copies
+        PROCESS.with_current_memmaps = refreshing_copies
     return numpy.ndarray(data.shape, data.dtype, numpy.asarray(owner), 0, data.strides).view(kind)
 
 
@@ -245,7 +247,7 @@ def write_changes() -> None:
 
 
 @contextlib.contextmanager
-def current_copies(submitted_s: float) -> Iterator[None]:
+def refreshing_copies(submitted_s: float) -> Iterator[None]:
     """Wrap an executor call, first refreshing the memmap copies that persist between calls.
 
     The call then sees what the script wrote to the files before submitting it, and what workers

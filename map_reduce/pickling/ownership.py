@@ -170,7 +170,7 @@ def _standard_library() -> tuple[str, ...]:
     return tuple(os.path.join(folder, "") for folder in both)
 
 
-def managing_packages(value: type) -> set[str]:
+def find_customizing_packages(value: type) -> set[str]:
     """Return the installed packages that customize a class via a metaclass or subclass hook.
 
     Importing the class's module recreates the data that such a package stores in the class, such as

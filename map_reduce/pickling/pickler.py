@@ -270,7 +270,7 @@ class Pickler(pickle.Pickler):
         if reduction is not None:
             return reduction
         if classes.is_sqlalchemy_model(value):
-            identifier = cloudpickle_internals.identifier_for(value)
+            identifier = cloudpickle_internals.get_tracking_id(value)
             return rebuild.find_declared_class, (identifier, value.__name__)
         make, arguments, attributes, extra = classes.reduce_class(value)
         module = sys.modules.get(value.__module__)
@@ -549,7 +549,7 @@ def get_class_token(value: type) -> str:
     """Return the tracking identifier under which a user's class is pickled."""
     if locate(value) is not None:
         _assign_stable_identifier(value)
-    return cloudpickle_internals.identifier_for(value)
+    return cloudpickle_internals.get_tracking_id(value)
 
 
 def _assign_stable_identifier(value: Any) -> None:

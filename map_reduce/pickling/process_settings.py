@@ -295,7 +295,7 @@ def _set_locale(setting: str) -> None:
     except locale.Error:
         warn(
             f"a node does not have the script's locale, {setting}. Install it "
-            + hints.on_machines(),
+            + hints.describe_target_machines(),
             of_process=True,
         )
 

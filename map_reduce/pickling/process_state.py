@@ -170,7 +170,7 @@ class ProcessState:
         self.provisional_globals = set()
         self.loading_earlier = set()
 
-    def same_module(self, name: str, file: str | None) -> types.ModuleType | None:
+    def find_matching_module(self, name: str, file: str | None) -> types.ModuleType | None:
         """Return the module ``name`` if it comes from ``file``, importing it if needed, or None."""
         module = sys.modules.get(name)
         if module is None:
@@ -186,7 +186,7 @@ class ProcessState:
             return (
                 f"the workers of this node have no environment variable {error.args[0]}. They get "
                 "the node's environment, without variables whose names look secret: "
-                f"{hints.set_variable(error.args[0])}; or read it in the script, and use its "
+                f"{hints.set_variable_hint(error.args[0])}; or read it in the script, and use its "
                 "value in the function"
             )
         if self.problems and isinstance(error, NameError | AttributeError | ImportError):
@@ -195,8 +195,8 @@ class ProcessState:
                 "some modules of the script could not be imported completely on this node: "
                 f"{failures}"
             )
-        if isinstance(error, ModuleNotFoundError) and hints.own_origin() != "embedded":
-            return f"if your script has this package, {hints.match_packages(hints.own_origin())}"
+        if isinstance(error, ModuleNotFoundError) and hints.current_cluster_origin() != "embedded":
+            return f"if your script has this package, {hints.package_versions_hint(hints.current_cluster_origin())}"
         return self.explain_folder(error)
 
     def describe(self, error: BaseException) -> str:

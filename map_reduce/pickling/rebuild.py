@@ -376,7 +376,7 @@ def find_or_define(
     Raises:
         ImportError, AttributeError: the object is not importable, and there is no definition.
     """
-    module = PROCESS.same_module(module_name, file and aliases.resolve(file))
+    module = PROCESS.find_matching_module(module_name, file and aliases.resolve(file))
     if module is not None or definition is None:
         value: Any = module or importlib.import_module(module_name)
         try:
@@ -406,7 +406,7 @@ def _is_missing_state(module_name: str, value: Any) -> bool:
     """
     if not PROCESS.is_worker or module_name in PROCESS.files or id(value) in PROCESS.from_items:
         return False
-    return not (isinstance(value, type) and ownership.managing_packages(value))
+    return not (isinstance(value, type) and ownership.find_customizing_packages(value))
 
 
 def make_struct(

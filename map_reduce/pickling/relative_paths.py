@@ -126,7 +126,7 @@ class _Watched:
         return _is_user_query(caller) if name in _QUERY_FUNCTIONS else not _reads_source(caller)
 
 
-def _module_of(frame: FrameType | None) -> str:
+def _get_frame_module(frame: FrameType | None) -> str:
     return "" if frame is None else str(frame.f_globals.get("__name__", ""))
 
 
@@ -136,18 +136,18 @@ def _is_user_code(module: str) -> bool:
 
 def _is_user_query(frame: FrameType | None) -> bool:
     """Return whether a path query is from user code, or from a job function like ``os.stat``."""
-    while frame is not None and _module_of(frame).partition(".")[0] in _PATH_MODULES:
+    while frame is not None and _get_frame_module(frame).partition(".")[0] in _PATH_MODULES:
         # In relpath, the working folder cancels out of the result.
         if frame.f_code.co_name == "relpath":
             return False
         frame = frame.f_back
-    module = _module_of(frame)
+    module = _get_frame_module(frame)
     return _is_user_code(module) or module.startswith(_CALLERS_OF_FUNCTIONS)
 
 
 def _reads_source(frame: FrameType | None) -> bool:
     """Return whether a file access is part of importing an installed package, or of a traceback."""
-    while frame is not None and not _is_user_code(module := _module_of(frame)):
+    while frame is not None and not _is_user_code(module := _get_frame_module(frame)):
         if module.startswith(_SOURCE_READERS):
             return True
         frame = frame.f_back

@@ -103,7 +103,9 @@ class Restorer:
             for number, node in enumerate(self._nodes)
             if node.form == state.MODULE and node.detail in names
         ]
-        self._pair(((number,), sys.modules[self._nodes[number].detail]) for number in numbers)
+        self._match_objects(
+            ((number,), sys.modules[self._nodes[number].detail]) for number in numbers
+        )
         return numbers
 
     def _keep_modules(self, names: Collection[str]) -> None:
@@ -130,7 +132,7 @@ class Restorer:
         while self._unfilled:
             self._fill(next(reversed(self._unfilled)))
 
-    def _pair(self, roots: Iterable[tuple[Any, Any]]) -> None:
+    def _match_objects(self, roots: Iterable[tuple[Any, Any]]) -> None:
         todo = deque(roots)
         while todo:
             part, current = todo.popleft()
@@ -144,7 +146,11 @@ class Restorer:
                 except ImportError:
                     # The script has bound the name to something else.
                     continue
-            if number in self._paired or number in self._objects or not self._fits(node, current):
+            if (
+                number in self._paired
+                or number in self._objects
+                or not self._can_reuse(node, current)
+            ):
                 continue
             self._paired[number] = current
             if node.form <= state.COLLECTION or node.form == state.MARKER:
@@ -171,7 +177,7 @@ class Restorer:
             for key, part in node.parts
         ]
 
-    def _fits(self, node: ObjectNode, current: Any) -> bool:
+    def _can_reuse(self, node: ObjectNode, current: Any) -> bool:
         """Return whether an existing object can be reused for a node of the state graph."""
         form = node.form
         kind = type(current)
@@ -245,7 +251,7 @@ class Restorer:
             except MemoryError:
                 raise
             except Exception as error:  # noqa: BLE001  a user's __setstate__ can raise anything
-                value = _placeholder_for(node, error)
+                value = _make_placeholder(node, error)
             self._adopt(number, value)
         return self._objects[number]
 
@@ -282,10 +288,10 @@ class Restorer:
         if form == state.DISPATCHER:
             return functools.singledispatch(self._get_value(dict(node.parts)["__wrapped__"]))
         if form == state.COMPOSED:
-            return self._make_composed(node, current)
+            return self._make_composite(node, current)
         return self._make_empty(node)
 
-    def _make_composed(self, node: ObjectNode, current: Any) -> Any:
+    def _make_composite(self, node: ObjectNode, current: Any) -> Any:
         parts = [self._filled_value(part) for _, part in node.parts]
         if current is not _ABSENT:
             present = [value for _, value in state.get_entries(node.form, current)]
@@ -360,7 +366,7 @@ class Restorer:
         file.add_buffers(out_of_band)
         if file.hash.digest() != piece.digest:
             return False
-        self._keep(number, dict(enumerate(references.contained.values())))
+        self._register_loaded_objects(number, dict(enumerate(references.contained.values())))
         return True
 
     def _load(self, number: int) -> Any:
@@ -373,10 +379,10 @@ class Restorer:
         numbers = piece.buffers if isinstance(piece, ArrayPiece) else ()
         reader = _ChunkUnpickler(piece.data, buffers.get_buffers(numbers), self)
         value = reader.load()
-        self._keep(number, reader.load())
+        self._register_loaded_objects(number, reader.load())
         return value
 
-    def _keep(self, number: int, contained: dict[int, Any]) -> None:
+    def _register_loaded_objects(self, number: int, contained: dict[int, Any]) -> None:
         self._loaded[number] = contained
         self._known.update((id(value), (number, index)) for index, value in contained.items())
 
@@ -413,7 +419,7 @@ class Restorer:
         except MemoryError:
             raise
         except Exception as error:  # noqa: BLE001  a user's __hash__ can raise anything
-            self._replace(number, _placeholder_for(node, error))
+            self._replace(number, _make_placeholder(node, error))
 
     def _entries(self, node: ObjectNode, target: Any, levels: int) -> Iterable[tuple[Any, Any]]:
         """Return the (key, value) entries that ``target`` should have after it is restored."""
@@ -496,7 +502,7 @@ def _delete(form: int, target: Any, key: Any, value: Any) -> None:
         del target.cell_contents
     elif form == state.CLASS:
         is_implicit = key.startswith("__") and type(value) is not types.FunctionType
-        if not is_implicit and not ownership.managing_packages(target):
+        if not is_implicit and not ownership.find_customizing_packages(target):
             type.__delattr__(target, key)
     elif form == state.MODULE:
         # Keep the attributes that the import system has added for submodules.
@@ -537,5 +543,5 @@ def _find(module: str, name: str) -> Any:
     return functools.reduce(getattr, filter(None, name.split(".")), importlib.import_module(module))
 
 
-def _placeholder_for(node: ObjectNode, error: Exception) -> Any:
+def _make_placeholder(node: ObjectNode, error: Exception) -> Any:
     return unsent.UnsentValue(node.name, f"{type(error).__name__}: {error}")

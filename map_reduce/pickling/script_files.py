@@ -77,11 +77,11 @@ def share_files(handlers: list[logging.Handler]) -> dict[str, str]:
             files[os.path.realpath(path)] = "log"
             # Skip files that are closed or cannot be opened.
             with contextlib.suppress(OSError, ValueError):
-                _make_appending(handler)
+                _switch_to_append_mode(handler)
     return files
 
 
-def _make_appending(handler: Any) -> None:
+def _switch_to_append_mode(handler: Any) -> None:
     with handler.lock or contextlib.nullcontext():
         if "w" in getattr(handler, "mode", "") and not getattr(handler, "_closed", False):
             # With ``delay=True``, the file is not open yet. Open it now, because the first record
@@ -104,7 +104,7 @@ def prevent_truncation(files: Mapping[str, str]) -> Iterator[None]:
     _outer_logs.update({path: use for path, use in files.items() if use == "log"})
     plain_open = builtins.open
 
-    def open_without_emptying(file: Any, mode: str = "r", *rest: Any, **options: Any) -> Any:
+    def open_without_truncating(file: Any, mode: str = "r", *rest: Any, **options: Any) -> Any:
         if "w" in mode and not isinstance(file, int):
             use = files.get(os.path.realpath(os.fsdecode(file)))
             if use == "memmap":
@@ -115,9 +115,9 @@ def prevent_truncation(files: Mapping[str, str]) -> Iterator[None]:
                 mode = mode.replace("w", "a")
         return plain_open(file, mode, *rest, **options)
 
-    builtins.open = open_without_emptying
+    builtins.open = open_without_truncating
     try:
         yield
     finally:
-        if builtins.open is open_without_emptying:
+        if builtins.open is open_without_truncating:
             builtins.open = plain_open

@@ -196,7 +196,7 @@ def reduce_typing_by_value(value: Any) -> Any:
     if getattr(value, "has_default", bool)():
         settings["default"] = value.__default__
     constraints = getattr(value, "__constraints__", ())
-    identifier = cloudpickle_internals.identifier_for(value)
+    identifier = cloudpickle_internals.get_tracking_id(value)
     return rebuild.make_type_parameter, (
         kind,
         value.__name__,
@@ -238,7 +238,7 @@ def struct_arguments(
         fields,
         settings,
         None if after_init is None else [after_init],
-        cloudpickle_internals.identifier_for(value),
+        cloudpickle_internals.get_tracking_id(value),
         None,
     )
 

@@ -175,7 +175,7 @@ def installed_globals() -> dict[int, tuple[str, str]]:
     }
 
 
-class TooLarge(Exception):
+class PickleTooLargeError(Exception):
     """Raised when a pickle exceeds its size limit."""
 
 
@@ -194,7 +194,7 @@ class ChunkDigestFile:
         data = data.raw() if hasattr(data, "raw") else data
         self.size += len(data)
         if self._size_max is not None and self.size > self._size_max:
-            raise TooLarge
+            raise PickleTooLargeError
         self.hash.update(data)
         if self.chunks is not None and self.size <= self._kept_max:
             self.chunks.append(bytes(data))

@@ -42,7 +42,7 @@ def open_if_stream(data: Any) -> Any:
         return data
     has_items = hasattr(kind, "__iter__") or hasattr(kind, "__getitem__") or is_frame(data)
     # The items of arro3 and nanoarrow objects cannot be pickled.
-    if not has_items or _library(data) in ("arro3", "nanoarrow"):
+    if not has_items or _get_library_name(data) in ("arro3", "nanoarrow"):
         return _warn_if_empty(_read_stream(data))
     return _warn_if_empty(data) if isinstance(data, Iterator) else data
 
@@ -151,7 +151,7 @@ class DataFrameRows(Sequence[Any]):
 
         _check_columns(frame)
         if is_pandas(frame):
-            named = _with_index(frame)
+            named = _get_columns_and_index(frame)
             columns = [_pandas_column(pa, frame, name, column) for name, column in named.items()]
             fields = [pa.field("", c.type) if hasattr(c, "type") else None for c in columns]
             return cls([*named], fields, columns, range(len(frame)))
@@ -189,7 +189,7 @@ class DataFrameRows(Sequence[Any]):
         rows = self._rows(to_pickle=True)
         return type(rows), ([*rows],)
 
-    def extended_by(self, more: Sized) -> DataFrameRows:
+    def concatenate_rows(self, more: Sized) -> DataFrameRows:
         """Return these rows plus the next ``len(more)`` rows of the frame."""
         numbers = range(self._numbers.start, self._numbers.stop + len(more))
         return DataFrameRows(self._names, self._fields, self._columns, numbers)
@@ -245,7 +245,7 @@ def _check_columns(frame: Any) -> None:
     Raises:
         InputTypeError: a column name is duplicated, or Polars would export pointers to objects.
     """
-    names = frame.schema.names if _library(frame) == "pyarrow" else frame.columns
+    names = frame.schema.names if _get_library_name(frame) == "pyarrow" else frame.columns
     if duplicates := [name for name, count in Counter(names).items() if count > 1]:
         raise InputTypeError(
             f"the data frame has several columns named {duplicates[0]!r}; rename them"
@@ -261,7 +261,7 @@ def _arrow_table(pa: Any, frame: Any) -> Any:
     except Exception as error:
         # pyarrow and the frame libraries raise many exception types. For Polars, convert each
         # column separately to find the one that fails.
-        for name in frame.columns if _library(frame) == "polars" else ():
+        for name in frame.columns if _get_library_name(frame) == "polars" else ():
             try:
                 pa.table(frame[[name]])
             except pa.ArrowException as column_error:
@@ -279,7 +279,7 @@ def _unsupported_error(frame: Any, name: Any, reason: str) -> InputTypeError:
     )
 
 
-def _library(frame: object) -> str:
+def _get_library_name(frame: object) -> str:
     return type(frame).__module__.partition(".")[0]
 
 
@@ -287,7 +287,7 @@ def _rows_hint(frame: object) -> str:
     """Return a hint on how to convert the frame to rows with its own library."""
     if is_pandas(frame):
         return 'frame.to_dict("records")'
-    return "frame.to_dicts()" if _library(frame) == "polars" else "a list of its rows"
+    return "frame.to_dicts()" if _get_library_name(frame) == "polars" else "a list of its rows"
 
 
 def is_pandas(frame: object) -> bool:
@@ -295,7 +295,7 @@ def is_pandas(frame: object) -> bool:
     return any(kind.__module__.partition(".")[0] == "pandas" for kind in type(frame).__mro__)
 
 
-def _with_index(frame: Any) -> dict[Any, Any]:
+def _get_columns_and_index(frame: Any) -> dict[Any, Any]:
     """Return a pandas frame's columns and index levels, keyed by name.
 
     A level that is unnamed, or whose name is taken, gets the name that ``reset_index`` would give

@@ -92,49 +92,49 @@ class MemberBytes(WholeBytes):
     is_in_archive = True
 
 
-def _csv(rows: Rows) -> RecordKind:
+def _create_csv_reader(rows: Rows) -> RecordKind:
     from map_reduce.readers.csv.rows import CsvRows
 
     return CsvRows(rows)
 
 
-def _grouped(rows: Rows) -> RecordKind:
+def _create_multiline_reader(rows: Rows) -> RecordKind:
     from map_reduce.readers.text.multiline import MultilineRecords
 
     return MultilineRecords(rows)
 
 
-def _separated(rows: Rows) -> RecordKind:
+def _create_separated_reader(rows: Rows) -> RecordKind:
     from map_reduce.readers.text.multiline import SeparatedRecords
 
     return SeparatedRecords(rows)
 
 
-def _table(rows: Rows) -> RecordKind:
+def _create_table_reader(rows: Rows) -> RecordKind:
     from map_reduce.readers.tables.rows import TableRows
 
     return TableRows(rows)
 
 
-def _table_batches(rows: Rows) -> RecordKind:
+def _create_table_batch_reader(rows: Rows) -> RecordKind:
     from map_reduce.readers.tables.rows import TableBatches
 
     return TableBatches(rows)
 
 
-def _workbook(rows: Rows) -> RecordKind:
+def _create_workbook_reader(rows: Rows) -> RecordKind:
     from map_reduce.readers.excel.sheet_rows import Workbook
 
     return Workbook(rows)
 
 
-def _sheet(rows: Rows) -> RecordKind:
+def _create_sheet_reader(rows: Rows) -> RecordKind:
     from map_reduce.readers.excel.sheet_rows import SheetRows
 
     return SheetRows(rows)
 
 
-def _detected(rows: Rows) -> RecordKind:
+def _create_detecting_reader(rows: Rows) -> RecordKind:
     from map_reduce.readers.detection.contents import DetectedRows
 
     return DetectedRows(rows, _create_kind)
@@ -142,21 +142,21 @@ def _detected(rows: Rows) -> RecordKind:
 
 _KINDS: dict[str, Callable[[Rows], RecordKind]] = {
     "": RecordKind,
-    "csv": _csv,
+    "csv": _create_csv_reader,
     "json": JsonLine,
     "items": JsonItem,
     "array": ArrayItems,
     "values": ArrayItems,
-    "grouped": _grouped,
-    "separated": _separated,
+    "grouped": _create_multiline_reader,
+    "separated": _create_separated_reader,
     "whole": WholeText,
     "bytes": WholeBytes,
     "members": MemberBytes,
-    "table": _table,
-    "batches": _table_batches,
-    "workbook": _workbook,
-    "sheet": _sheet,
-    "detected": _detected,
+    "table": _create_table_reader,
+    "batches": _create_table_batch_reader,
+    "workbook": _create_workbook_reader,
+    "sheet": _create_sheet_reader,
+    "detected": _create_detecting_reader,
 }
 
 
@@ -166,6 +166,6 @@ def _create_kind(rows: Rows) -> RecordKind:
         raise ClusterError(
             f"this version of map-reduce cannot read records of the kind {rows.kind!r}; a newer "
             "client requested them. Update the nodes to the client's version: "
-            + hints.upgrade_nodes(hints.own_origin())
+            + hints.upgrade_nodes_hint(hints.current_cluster_origin())
         )
     return _KINDS[rows.kind](rows)

@@ -12,7 +12,7 @@ from map_reduce.errors import InputUnreadableError, did_you_mean, shown
 from map_reduce.messages.splits import ColumnType, Rows
 from map_reduce.readers.csv.cell_types import CellReader, TypeMismatch
 from map_reduce.readers.record_kind import NumberedRecords
-from map_reduce.readers.tables.partition_columns import find_partition_texts
+from map_reduce.readers.tables.partition_columns import find_raw_partition_values
 from map_reduce.readers.tables.pyarrow_import import import_pyarrow
 from map_reduce.readers.text.lines import Lines
 
@@ -32,7 +32,7 @@ def read_partitions(path: str, rows: Rows) -> dict[str, Any]:
     Raises:
         InputUnreadableError: a column is missing from the path, or its value has the wrong type.
     """
-    texts = find_partition_texts(path)
+    texts = find_raw_partition_values(path)
     values = {}
     for name, kind in rows.partitions or ():
         if name not in texts:

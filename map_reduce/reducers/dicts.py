@@ -59,10 +59,12 @@ class _DictReducer(Reducer):
         results = {}
         # The values are sorted only once, and shared by all quantiles.
         ordered = None
-        for (name, part), own in zip(self.parts.items(), self._values_of_each(values), strict=True):
+        for (name, part), own in zip(
+            self.parts.items(), self._values_per_reducer(values), strict=True
+        ):
             if isinstance(part, Quantile):
                 ordered = part.sort(key, own) if ordered is None else ordered
-                results[name] = part.of_sorted(key, ordered)
+                results[name] = part.compute_from_sorted(key, ordered)
             else:
                 is_builtin = type(part).__module__.startswith(f"{__package__}.")
                 # A user function gets a copy, because it might modify the list.
@@ -70,10 +72,10 @@ class _DictReducer(Reducer):
         return results
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
-        pairs = zip(self.parts.values(), self._values_of_each(values), strict=True)
+        pairs = zip(self.parts.values(), self._values_per_reducer(values), strict=True)
         return _DictPart(tuple(part.combine(key, as_list(own)) for part, own in pairs))
 
-    def _values_of_each(self, values: Sequence[Any]) -> list[Any]:
+    def _values_per_reducer(self, values: Sequence[Any]) -> list[Any]:
         """Return each reducer's values, replacing a ``_DictPart`` with that reducer's entry."""
         if not self.combines or _DictPart not in map(type, values):
             return [values] * len(self.parts)

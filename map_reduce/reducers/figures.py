@@ -206,7 +206,7 @@ class FiguresReducer(Reducer):
             return on_disk
         _, _, position, skips_none, _ = self.figures[number]
         own: list[Any] = []
-        for kind, run in _by_kind(values):
+        for kind, run in _split_by_type(values):
             if kind is _FiguresPart:
                 for part in run:
                     own += part.content[number]
@@ -287,7 +287,7 @@ def _compute(
         return None
 
 
-def _by_kind(values: list[Any]) -> list[tuple[type, list[Any]]]:
+def _split_by_type(values: list[Any]) -> list[tuple[type, list[Any]]]:
     """Split values into runs of the same type, and return each run with its type."""
     if kinds_of(values) == _ROWS:
         return [(tuple, values)]

@@ -18,7 +18,7 @@ from typing import Any
 from map_reduce.errors import FunctionError, shown
 from map_reduce.reducers.batching import as_list
 from map_reduce.reducers.number_types import NOT_ADDABLE, is_narrow_float, python_number
-from map_reduce.reducers.ready_made import Reducer, of_key
+from map_reduce.reducers.ready_made import Reducer, format_key_suffix
 from map_reduce.util.ordering import is_missing, is_nan, less
 
 _NUMBERS = frozenset((int, bool, float))
@@ -45,7 +45,7 @@ class Quantile(Reducer):
         return quantile, (self.q,)
 
     def __call__(self, key: object, values: Iterable[Any]) -> Any:
-        return self.of_sorted(key, self.sort(key, as_list(values)))
+        return self.compute_from_sorted(key, self.sort(key, as_list(values)))
 
     def sort(self, key: Any, values: list[Any]) -> list[Any]:
         """Return a sorted copy of the values, or a list of just the first NaN if there is one.
@@ -74,12 +74,12 @@ class Quantile(Reducer):
         # Comparing arrays raises ValueError instead of TypeError.
         except (TypeError, ValueError) as error:
             raise TypeError(
-                f"{self!r}: the values{of_key(key)}, such as {shown(values[0])}, cannot be "
+                f"{self!r}: the values{format_key_suffix(key)}, such as {shown(values[0])}, cannot be "
                 f"sorted: {error}"
             ) from error
         return ordered
 
-    def of_sorted(self, key: Any, ordered: list[Any]) -> Any:
+    def compute_from_sorted(self, key: Any, ordered: list[Any]) -> Any:
         """Return the quantile of a list that :meth:`sort` has returned.
 
         Raises:

@@ -149,12 +149,12 @@ class Reducer:
     def wrong(self, key: Any, value: Any, what: str) -> TypeError:
         """Return the TypeError for a value that the reducer cannot use. ``what`` says why."""
         return TypeError(
-            f"{self!r}: the value {shown(value)}{of_key(key)}, of type "
+            f"{self!r}: the value {shown(value)}{format_key_suffix(key)}, of type "
             f"{type(value).__name__}, {what}"
         )
 
 
-def of_key(key: Any) -> str:
+def format_key_suffix(key: Any) -> str:
     """Return " of key …" for a message, or "" for the empty key of ``aggregate`` without ``by``."""
     return "" if type(key) is tuple and not key else f" of key {shown(key)}"
 
@@ -286,7 +286,7 @@ def _add_up_for_combiner(values: Sequence[Any]) -> _Total:
     return total._replace(others=tuple(others))
 
 
-def _add_up_all(values: Iterable[Any]) -> _Total:
+def _sum_in_batches(values: Iterable[Any]) -> _Total:
     """Like :func:`_add_up`, but for values that might not fit in memory.
 
     For such values, those that cannot be summed exactly are not stored, but are read again on
@@ -319,7 +319,7 @@ def _widen_floats(total: _Total) -> _Total:
     def widened() -> Iterator[Any]:
         return chain([rest], map(python_number, total.others))
 
-    return _add_up_all(LazyValues(widened, 1 + len(total.others)))
+    return _sum_in_batches(LazyValues(widened, 1 + len(total.others)))
 
 
 def _exact_decimal_context(total: _Total) -> AbstractContextManager[object]:
@@ -347,13 +347,13 @@ def _exact_decimal_context(total: _Total) -> AbstractContextManager[object]:
     return decimal.localcontext(context)
 
 
-class _Adding(Reducer):
+class _SummingReducer(Reducer):
     """The base class of the ``sum`` and ``mean`` reducers."""
 
     def __call__(self, key: object, values: Iterable[Any]) -> Any:
         if type(values) is list and (added := _simple_sum(values)) is not None:
             return self._simple_result(added, len(values))
-        total = _add_up_all(values)
+        total = _sum_in_batches(values)
         if not RUNS.isdisjoint(map(type, total.others)):
             start = total.exact if total.floats is None else round_sum(total.exact, total.floats)
             total = total._replace(others=unpack_runs(total.others, start))
@@ -390,7 +390,7 @@ class _Adding(Reducer):
         return _TotalPart(tuple(_add_up_for_combiner(values)))
 
 
-class _Sum(_Adding):
+class _Sum(_SummingReducer):
     """The sum of a key's values.
 
     Ints, including NumPy ints, are added exactly. If there are floats, the result is the float
@@ -420,7 +420,7 @@ class _Sum(_Adding):
         return _TotalPart(tuple(total))
 
 
-class _Mean(_Adding):
+class _Mean(_SummingReducer):
     """The arithmetic mean of a key's values: their :data:`sum` divided by their count.
 
     If all values have the same non-standard real type, such as NumPy's ``float16``, the result is
@@ -494,7 +494,9 @@ class _Extreme(Reducer):
                 values = list(map(self._choose, in_batches(values)))
             return self._choose(values)
         except IncomparableError as error:
-            raise TypeError(f"{self!r}: among the values{of_key(key)}, {error}") from error
+            raise TypeError(
+                f"{self!r}: among the values{format_key_suffix(key)}, {error}"
+            ) from error
 
     def _choose(self, values: list[Any]) -> Any:
         return call_with_sort_key(lambda ranked: self._extreme(values, key=ranked), values)
@@ -555,10 +557,10 @@ class _Top(Reducer):
             return sorted(values, reverse=self.name == "top")[: self.k]
         best: list[Any] = []
         for batch in in_batches(values, max(BATCH_SIZE, 4 * self.k)):
-            best = self._best(key, best + batch)
+            best = self._select_top_values(key, best + batch)
         return best
 
-    def _best(self, key: Any, values: list[Any]) -> list[Any]:
+    def _select_top_values(self, key: Any, values: list[Any]) -> list[Any]:
         flat: list[Any] = []
         for value in _flatten(values):
             if type(value) is _TopPart:
@@ -574,7 +576,9 @@ class _Top(Reducer):
         try:
             return in_order(flat, self.key, descending=self.name == "top")[: self.k]
         except IncomparableError as error:
-            raise TypeError(f"{self!r}: among the values{of_key(key)}, {error}") from error
+            raise TypeError(
+                f"{self!r}: among the values{format_key_suffix(key)}, {error}"
+            ) from error
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
         return _TopPart(self(key, values))
@@ -664,14 +668,14 @@ class _Distinct(Reducer):
     def _unique_values(self, key: Any, values: Iterable[Any]) -> list[Any]:
         if (plain := _plain_items(values)) is not None:
             return list(dict.fromkeys(plain))
-        return list(self._by_identity(key, values).values())
+        return list(self._index_by_dedup_key(key, values).values())
 
-    def _by_identity(self, key: Any, values: Iterable[Any]) -> dict[Any, Any]:
+    def _index_by_dedup_key(self, key: Any, values: Iterable[Any]) -> dict[Any, Any]:
         distinct: dict[Any, Any] = {}
         for value in chain.from_iterable(map(_flatten, in_batches(values))):
             for item in value.content if type(value) is _DistinctPart else (value,):
                 try:
-                    distinct.setdefault(_identity(item), item)
+                    distinct.setdefault(_dedup_key(item), item)
                 except TypeError as error:
                     raise self.wrong(
                         key, item, f"cannot be compared with other values: {error}"
@@ -691,7 +695,7 @@ class _CountDistinct(_Distinct):
     def __call__(self, key: object, values: Iterable[Any]) -> int:
         if (plain := _plain_items(values)) is not None:
             return len(set(plain))
-        return len(self._by_identity(key, values))
+        return len(self._index_by_dedup_key(key, values))
 
 
 class _DistinctPart(Part):
@@ -713,13 +717,13 @@ def _plain_items(values: Iterable[Any]) -> list[Any] | None:
     return items if kinds_of(items) <= PLAIN else None
 
 
-def _identity(value: Any) -> Any:
+def _dedup_key(value: Any) -> Any:
     """Return a deduplication key for a value. All NaNs get the same key, even inside tuples."""
     kind = type(value)
     if kind in PLAIN:
         return value
     if kind is tuple:
-        return tuple(map(_identity, value))
+        return tuple(map(_dedup_key, value))
     hash_function: Any = kind.__hash__
     if hash_function is object.__hash__ and value is not None:
         raise TypeError(f"an instance of {kind.__qualname__} is equal only to itself")

@@ -109,38 +109,38 @@ class LazyCache:
         self._lock = threading.Lock()
 
     def find(self, keys: Iterable[str]) -> dict[str, list[CacheEntry]]:
-        return self._opened().find(keys)
+        return self._get_store().find(keys)
 
     def fetch(self, entry: CacheEntry, path: Path) -> Path | None:
-        return self._opened().fetch(entry, path)
+        return self._get_store().fetch(entry, path)
 
     def read(self, entry: CacheEntry) -> bytes | None:
-        return self._opened().read(entry)
+        return self._get_store().read(entry)
 
     def put(self, key: str, name: str, path: Path, owner: EntryOwner) -> bool:
-        return self._opened().put(key, name, path, owner)
+        return self._get_store().put(key, name, path, owner)
 
     def read_ranges(
         self, ranges: EntryRanges, *, best_copy: bool = False
     ) -> dict[CacheEntry, list[bytes]]:
-        return self._opened().read_ranges(ranges, best_copy=best_copy)
+        return self._get_store().read_ranges(ranges, best_copy=best_copy)
 
     def read_labels(self, entries: Sequence[CacheEntry]) -> dict[CacheEntry, str]:
-        return self._opened().read_labels(entries)
+        return self._get_store().read_labels(entries)
 
     def replace(self, parts: Sequence[CacheEntry], name: str, path: Path) -> bool:
-        return self._opened().replace(parts, name, path)
+        return self._get_store().replace(parts, name, path)
 
     def limit_bytes(self) -> int:
-        return self._opened().limit_bytes()
+        return self._get_store().limit_bytes()
 
     def count_result_evictions(self) -> int:
-        return self._opened().count_result_evictions()
+        return self._get_store().count_result_evictions()
 
     def list_full_disks(self) -> list[str]:
-        return self._opened().list_full_disks()
+        return self._get_store().list_full_disks()
 
-    def _opened(self) -> CacheStore:
+    def _get_store(self) -> CacheStore:
         with self._lock:
             if self._store is None:
                 self._store = self._open_store()

@@ -74,16 +74,16 @@ def workers() -> int:
     This is one per processor, or fewer if memory is short, as in a container with many processors
     and little memory.
     """
-    return max(1, min(processors(), _workers_in_memory()))
+    return max(1, min(processors(), _max_workers_for_memory()))
 
 
-def _workers_in_memory() -> int:
+def _max_workers_for_memory() -> int:
     return machine.memory_bytes() // (WORKER_MEMORY_MB_MIN << 20)
 
 
 def crowding(slots: int) -> str:
     """Return a hint if there is too little memory for ``slots`` worker processes, or else ""."""
-    fitting = _workers_in_memory()
+    fitting = _max_workers_for_memory()
     if slots <= fitting:
         return ""
     fewer = f", or use fewer workers: MR_SLOTS={max(1, fitting)}" if slots > 1 else ""

@@ -93,7 +93,7 @@ def write_cluster_file(content: ClusterFile, path: Path) -> None:
             file.write(msgspec.json.format(msgspec.json.encode(content), indent=1) + b"\n")
         replace_file(name, path)
     except OSError as error:
-        raise _not_writable(path, error) from error
+        raise _make_unwritable_error(path, error) from error
 
 
 def make_cluster_folder(path: Path) -> None:
@@ -101,10 +101,10 @@ def make_cluster_folder(path: Path) -> None:
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     except OSError as error:
-        raise _not_writable(path, error) from error
+        raise _make_unwritable_error(path, error) from error
 
 
-def _not_writable(path: Path, error: OSError) -> ConfigError:
+def _make_unwritable_error(path: Path, error: OSError) -> ConfigError:
     return ConfigError(
         f"cluster file {path} cannot be written ({error.strerror}); choose another path with the "
         f"environment variable {FILE_VARIABLE}"
@@ -169,7 +169,7 @@ def find_cluster(
         ConfigError: an address is invalid, or the cluster file cannot be read.
     """
     if address is not None:
-        return _with_credentials(
+        return _add_credentials(
             ClusterLocation((Address.parse(address),), "the address given", True), environ
         )
     if environ.get(ADDRESS_VARIABLE) in (EMBEDDED, INLINE):
@@ -177,11 +177,11 @@ def find_cluster(
     if configured := environ.get(ADDRESS_VARIABLE):
         addresses = tuple(Address.parse(part.strip()) for part in configured.split(","))
         where = f"the environment variable {ADDRESS_VARIABLE}"
-        return _with_credentials(ClusterLocation(addresses, where, True), environ)
+        return _add_credentials(ClusterLocation(addresses, where, True), environ)
     return _from_cluster_file(environ)
 
 
-def _with_credentials(location: ClusterLocation, environ: Mapping[str, str]) -> ClusterLocation:
+def _add_credentials(location: ClusterLocation, environ: Mapping[str, str]) -> ClusterLocation:
     """Add the cluster file's ssh route and credentials, if it lists one of the addresses."""
     # The address is already known, so an invalid cluster file is not an error here.
     with contextlib.suppress(ConfigError):

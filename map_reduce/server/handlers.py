@@ -68,7 +68,7 @@ def block_handlers(
         except Refused as error:
             return No(str(error))
         if is_complete and message.begins and repair.deletions.of(message.ref.name) is None:
-            submit(names.job_of(message.ref.name), message.ref)
+            submit(names.get_job_id(message.ref.name), message.ref)
         return PieceStored(is_complete)
 
     def get_piece(message: GetPiece) -> DiskSteps:
@@ -98,7 +98,7 @@ def record_handlers(keep: Callable[[Any], Any], deletions: DeletedJobs) -> Reque
     """Return the handlers for record requests. ``keep`` is the local replica's request handler."""
 
     def handle_job_record(message: GetRecord | PrepareRecord | AcceptRecord) -> Any:
-        if deletions.is_forgotten(names.job_of(message.name)):
+        if deletions.is_forgotten(names.get_job_id(message.name)):
             return No(f"the job of record {message.name} has ended, and its record was deleted")
         return keep(message)
 

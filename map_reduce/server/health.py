@@ -20,7 +20,7 @@ from map_reduce.dht.transport.threads import PeriodicThread
 from map_reduce.messages import HealthProblem, MissingNode
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.node_count import NodeCount, NodeCounter
-from map_reduce.util.hints import own_origin
+from map_reduce.util.hints import current_cluster_origin
 
 log = logging.getLogger(__name__)
 INTERVAL_S = 2.0
@@ -60,7 +60,9 @@ SLURM_HINT = (
 def hint_for_problem(word: str) -> str:
     """Return the suggested fix for a problem category, which must be a key of :data:`HINTS`."""
     is_about_lost_hosts = word in ("nodes", "records", "copies")
-    return SLURM_HINT if is_about_lost_hosts and own_origin() == "slurm" else HINTS[word]
+    return (
+        SLURM_HINT if is_about_lost_hosts and current_cluster_origin() == "slurm" else HINTS[word]
+    )
 
 
 class Probe(NamedTuple):
@@ -138,7 +140,9 @@ class NodeHealth:
         self._probe_missing_nodes()
         now_s = self._now_s()
         problems = self.problems()
-        if (expired := have_expired(self._expires_at_s())) and not self._certificates_expired:
+        if (
+            expired := have_certificates_expired(self._expires_at_s())
+        ) and not self._certificates_expired:
             # So far, only the upcoming expiry was logged. Treat the expiry as a new problem.
             self._next_s.pop("certificates", None)
         self._certificates_expired = expired
@@ -206,7 +210,7 @@ def _describe_count(count: NodeCount, missing: Sequence[MissingNode]) -> str:
     return "; ".join([text, *named])
 
 
-def have_expired(expires_at_s: float | None) -> bool:
+def have_certificates_expired(expires_at_s: float | None) -> bool:
     """Return whether the node's certificates have expired, so that nobody can connect to it."""
     return expires_at_s is not None and expires_at_s <= time.time()
 

@@ -82,7 +82,7 @@ def own_host(host: str, resolve: Resolve = resolve_host) -> str:
     return resolved[0]
 
 
-def await_name(
+def wait_until_resolvable(
     hosts: Iterable[str],
     resolve: Resolve = resolve_host,
     *,

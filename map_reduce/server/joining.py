@@ -109,7 +109,7 @@ class RingJoiner:
             seed, remote = contact_cluster(self._peers, seeds, start_s_max=start_s_max)
         except NoNodeError as error:
             if error.other_protocol:
-                hint = hints.upgrade_nodes(hints.own_origin(), at_once=True)
+                hint = hints.upgrade_nodes_hint(hints.current_cluster_origin(), at_once=True)
                 raise Refused(
                     f"cannot join {error}. To run the same version everywhere, {hint}"
                 ) from None

@@ -45,7 +45,7 @@ class _NodeCollector(Collector):
             "Versions that this node runs",
             {"version": VERSION, "python": PYTHON},
         )
-        yield _with_labels(
+        yield _build_labelled_metric(
             GaugeMetricFamily(
                 "map_reduce_problem",
                 "1 if the node has this problem, named as in map-reduce ping",
@@ -54,7 +54,7 @@ class _NodeCollector(Collector):
             {(word,): word in vitals.problems for word in PROBLEMS},
         )
         yield from _gauges(vitals)
-        yield _with_labels(
+        yield _build_labelled_metric(
             GaugeMetricFamily(
                 "map_reduce_jobs", "Jobs whose master is on this node, by state", labels=["state"]
             ),
@@ -88,7 +88,7 @@ def _gauges(vitals: Vitals) -> Iterator[Metric]:
 
 def _counters(vitals: Vitals) -> Iterator[Metric]:
     done = vitals.done
-    yield _with_labels(
+    yield _build_labelled_metric(
         CounterMetricFamily(
             "map_reduce_attempts",
             "Attempts that ended on this node",
@@ -100,7 +100,7 @@ def _counters(vitals: Vitals) -> Iterator[Metric]:
             for failed in (False, True)
         },
     )
-    yield _with_labels(
+    yield _build_labelled_metric(
         CounterMetricFamily(
             "map_reduce_jobs_ended", "Ended jobs whose master was on this node", labels=["state"]
         ),
@@ -117,7 +117,7 @@ def _counters(vitals: Vitals) -> Iterator[Metric]:
         yield CounterMetricFamily(f"map_reduce_{name}", text, value)
 
 
-def _with_labels(
+def _build_labelled_metric(
     family: GaugeMetricFamily | CounterMetricFamily, values: Mapping[tuple[str, ...], float]
 ) -> Metric:
     for labels, value in values.items():

@@ -229,7 +229,7 @@ class Node:
         }
         holds = self._holds = LongPolls(
             self.changes,
-            self._parts.masters.has_news,
+            self._parts.masters.has_updates,
             self._parts.executor.attempts.has_verdict,
             self._lender.has_events,
             builder.is_building,
@@ -277,8 +277,14 @@ class Node:
                 "map-reduce-health",
                 (services.health.step, lambda: HEALTH_INTERVAL_S),
                 (self._load.measure, lambda: LOAD_INTERVAL_S),
-                (partial(self._lender.clear_absent, holds.is_held), lambda: HEALTH_INTERVAL_S),
-                (partial(kept.clear_absent, holds.is_held), lambda: HEALTH_INTERVAL_S),
+                (
+                    partial(self._lender.evict_disconnected_scripts, holds.is_held),
+                    lambda: HEALTH_INTERVAL_S,
+                ),
+                (
+                    partial(kept.evict_disconnected_scripts, holds.is_held),
+                    lambda: HEALTH_INTERVAL_S,
+                ),
             )
         )
         if self.history.jobs_max:
@@ -453,7 +459,7 @@ class Node:
             ClusterError: the node does not respond, although its certificates are valid.
         """
         # Import these here, because embedded nodes are not monitored.
-        from map_reduce.server.health import have_expired
+        from map_reduce.server.health import have_certificates_expired
         from map_reduce.server.snapshot import Vitals
 
         me = identifier_bytes(self.peers.member.identifier)
@@ -462,7 +468,7 @@ class Node:
             route = self._transport.call(self.address, request, SELF_REQUEST_TIMEOUT_S)
             owns_position = isinstance(route, Route) and route.owns
         except ClusterError:
-            if not have_expired(self._expires_at_s()):
+            if not have_certificates_expired(self._expires_at_s()):
                 raise
             # A restart cannot fix expired certificates, so do not report the node as frozen.
             owns_position = True

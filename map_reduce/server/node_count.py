@@ -112,14 +112,14 @@ class NodeCounter:
             addresses = frozenset(member.address for member in self._seen)
             here = len(self._seen)
             wanted = self.last.wanted
-            missing = self._missing() if here < wanted else ()
-            return NodeCount(here, wanted, missing, addresses, self._since_s(missing))
+            missing = self._list_missing_addresses() if here < wanted else ()
+            return NodeCount(here, wanted, missing, addresses, self._missing_since_s(missing))
 
-    def _since_s(self, missing: Iterable[Address]) -> tuple[float, ...]:
+    def _missing_since_s(self, missing: Iterable[Address]) -> tuple[float, ...]:
         now_s = time.time()
         return tuple(self.last.missing_since_s.get(str(address), now_s) for address in missing)
 
-    def _missing(self) -> tuple[Address, ...]:
+    def _list_missing_addresses(self) -> tuple[Address, ...]:
         """Return the last known addresses of the missing nodes, or () if they cannot be determined.
 
         Present nodes are matched by identity first, because nodes may have swapped addresses, and
@@ -169,8 +169,8 @@ class NodeCounter:
             self._seen = known
             if self.last.wanted <= len(known) or self._accepted:
                 self._mark_complete()
-            elif missing := self._missing():
-                since_s = dict(zip(map(str, missing), self._since_s(missing), strict=True))
+            elif missing := self._list_missing_addresses():
+                since_s = dict(zip(map(str, missing), self._missing_since_s(missing), strict=True))
                 self.last = msgspec.structs.replace(self.last, missing_since_s=since_s)
             self._accepted = False
             self._write()

@@ -9,9 +9,9 @@ from importlib.machinery import PathFinder
 
 from map_reduce.fingerprints.packages import find_paths, find_versions, list_distributions
 from map_reduce.messages import GetPackages, NodePackages
-from map_reduce.server.shared_files import sees_file
+from map_reduce.server.shared_files import is_same_file_visible
 from map_reduce.util.environment import import_path
-from map_reduce.util.hints import own_origin
+from map_reduce.util.hints import current_cluster_origin
 
 
 def describe_packages(request: GetPackages, has_slots: bool) -> NodePackages:
@@ -21,14 +21,16 @@ def describe_packages(request: GetPackages, has_slots: bool) -> NodePackages:
     """
     found = find_versions(request.modules)
     borrowed = tuple(
-        module for module, stamp in request.files if module not in found and sees_file(stamp)
+        module
+        for module, stamp in request.files
+        if module not in found and is_same_file_visible(stamp)
     )
     distributions = list_distributions() if request.lists_all else {}
     if request.needed:
         # The user may just have installed a package that was reported as missing.
         importlib.invalidate_caches()
     absent = tuple(name for name in request.needed if not _can_find(name, request.script_path))
-    return NodePackages(has_slots, found, borrowed, distributions, absent, own_origin())
+    return NodePackages(has_slots, found, borrowed, distributions, absent, current_cluster_origin())
 
 
 def _can_find(module: str, script_path: Sequence[str]) -> bool:

@@ -21,7 +21,13 @@ from map_reduce.messages import WrittenLine
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.allocator import Allocator
 from map_reduce.server.configs import ClusterConfig, NodeConfig, crowding, parse_metrics_address
-from map_reduce.server.hostnames import AUTO, await_name, expand_seeds, own_host, resolve_own_host
+from map_reduce.server.hostnames import (
+    AUTO,
+    expand_seeds,
+    own_host,
+    resolve_own_host,
+    wait_until_resolvable,
+)
 from map_reduce.server.log_tail import WarningBuffer
 from map_reduce.server.node import Node
 from map_reduce.server.tokens import credentials
@@ -31,7 +37,7 @@ from map_reduce.system.processes.posix import (
     raise_open_files_limit,
     signal_on_close,
 )
-from map_reduce.util.hints import own_origin
+from map_reduce.util.hints import current_cluster_origin
 
 if TYPE_CHECKING:
     from map_reduce.server.monitoring import MonitoringServer
@@ -90,10 +96,10 @@ def serve(
     # Each waiting client holds a connection, and therefore a file descriptor.
     raise_open_files_limit(OPEN_FILES_MAX)
     if config.host != AUTO:
-        await_name([config.host], resolve_own_host)
+        wait_until_resolvable([config.host], resolve_own_host)
     # A node that can create the ring does not wait, because the other nodes may not exist yet.
     if join and not found:
-        await_name(seed.host for seed in join)
+        wait_until_resolvable(seed.host for seed in join)
     stop = threading.Event()
     # Keep ignoring SIGHUP if the node was started with nohup.
     hangup = [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN else []
@@ -154,7 +160,7 @@ def serve(
         allocator = Allocator()
         while not stop.wait(SIGNAL_CHECK_S):
             allocator.trim_if_due(time.monotonic())
-        if own_origin() == "slurm":
+        if current_cluster_origin() == "slurm":
             for name in LOSS_LOGGERS:
                 logging.getLogger(f"map_reduce.{name}").setLevel(logging.ERROR)
         exit_within(stop_s_max(config))

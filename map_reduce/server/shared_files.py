@@ -8,21 +8,23 @@ from collections.abc import Sequence
 from map_reduce.messages import FilesSeen, FileStamp
 from map_reduce.readers.storage.local import has_file
 from map_reduce.system.files import file_identity
-from map_reduce.system.paths import long_form
+from map_reduce.system.paths import to_extended_path
 
 
 def check_files(stamps: Sequence[FileStamp], *, on_any_device: bool) -> FilesSeen:
     """Report whether this node sees a client's files.
 
-    See :func:`sees_file` for ``on_any_device``.
+    See :func:`is_same_file_visible` for ``on_any_device``.
     """
-    unseen = [stamp for stamp in stamps if not sees_file(stamp, on_any_device=on_any_device)]
+    unseen = [
+        stamp for stamp in stamps if not is_same_file_visible(stamp, on_any_device=on_any_device)
+    ]
     if not unseen:
         return FilesSeen(True)
     return FilesSeen(False, all(has_file(stamp.path, stamp.fingerprint) for stamp in unseen))
 
 
-def sees_file(stamp: FileStamp, *, on_any_device: bool = False) -> bool:
+def is_same_file_visible(stamp: FileStamp, *, on_any_device: bool = False) -> bool:
     """Return whether the path refers to the same file on this node. The file may have grown.
 
     Args:
@@ -30,7 +32,7 @@ def sees_file(stamp: FileStamp, *, on_any_device: bool = False) -> bool:
             device number. If the device number differs, the file must not have grown.
     """
     try:
-        status = os.stat(path := long_form(stamp.path))
+        status = os.stat(path := to_extended_path(stamp.path))
     except OSError:
         return False
     device, inode = file_identity(status)

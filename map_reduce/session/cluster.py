@@ -499,7 +499,7 @@ class Session:
             self.query_capacities(renew())
             return
         # Reading the outstanding responses frees their connections for reuse.
-        self._read_posted()
+        self._read_pending_responses()
         calls: list[Callable[[], object]] = [renew, partial(self.query_capacities, known)]
         try:
             map_concurrently(lambda call: call(), calls)
@@ -544,19 +544,19 @@ class Session:
         except ClusterError as error:
             return error
 
-    def read_later(self, posted: Posted, retry: Callable[[], object]) -> None:
+    def defer_response(self, posted: Posted, retry: Callable[[], object]) -> None:
         """Register a posted request whose response will be read later.
 
         If the response is not ``Done``, ``retry`` is called to repeat the request.
         """
-        self._read_posted()
+        self._read_pending_responses()
         with self._lock:
             self._unread.append((posted, retry))
 
     def flush(self) -> None:
         """Wait until the nodes have executed all posted requests. Call this before listing jobs."""
         self._await_closing_loops()
-        self._read_posted()
+        self._read_pending_responses()
 
     def _await_closing_loops(self) -> None:
         for loop in [*self.loops]:
@@ -567,7 +567,7 @@ class Session:
         for loop in [*self.loops]:
             loop.close()
 
-    def _read_posted(self) -> None:
+    def _read_pending_responses(self) -> None:
         with self._lock:
             unread = self._unread
             self._unread = []
@@ -665,7 +665,7 @@ class Session:
         if (claim := self.claims.pop(job_id, None)) is not None:
             claim.drop()
 
-    def close_first(self, closer: Callable[[], None]) -> None:
+    def add_close_callback(self, closer: Callable[[], None]) -> None:
         """Register a function to call on close, before any previously registered cleanup."""
         self._closers.callback(closer)
 
@@ -758,11 +758,11 @@ def _upgrade_hint(protocol: int, addresses: Sequence[Address]) -> str:
     """Return a hint on upgrading the client or the nodes, whichever has the older protocol."""
     from map_reduce.dht.transport.protocol_version import PROTOCOL_NUMBER
     from map_reduce.server.discovery import find_origin
-    from map_reduce.util.hints import UPGRADE_CLIENT, upgrade_nodes
+    from map_reduce.util.hints import UPGRADE_CLIENT, upgrade_nodes_hint
 
     if protocol > PROTOCOL_NUMBER:
         return f"To upgrade this machine, {UPGRADE_CLIENT}"
-    return f"To upgrade the nodes, {upgrade_nodes(find_origin(addresses), at_once=True)}"
+    return f"To upgrade the nodes, {upgrade_nodes_hint(find_origin(addresses), at_once=True)}"
 
 
 def connect(

@@ -78,12 +78,12 @@ def embed_inline(cluster: ClusterConfig, config: NodeConfig) -> Session:
     scratch = ScratchFolder()
     pool = InlinePool(f"{HOST}:{PORT}", scratch.path)
     config = replace(config, slots=pool.slots, worker_user="")
-    session = embed_with(NodeWorkers(scratch, pool), cluster, config)
+    session = embed_with_workers(NodeWorkers(scratch, pool), cluster, config)
     session.inline = pool
     return session
 
 
-def embed_with(workers: NodeWorkers, cluster: ClusterConfig, config: NodeConfig) -> Session:
+def embed_with_workers(workers: NodeWorkers, cluster: ClusterConfig, config: NodeConfig) -> Session:
     """Start an embedded node that uses the given workers, and closes them when it is closed."""
     from dataclasses import replace
 

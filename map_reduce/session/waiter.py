@@ -41,7 +41,7 @@ class ChangeWaiter:
         return hold_s
 
     @property
-    def was_held(self) -> bool:
+    def did_poll_time_out(self) -> bool:
         """Whether the long poll ran for its full timeout, so the next one can start immediately."""
         return time.monotonic() >= self._held_by_s
 
@@ -51,5 +51,5 @@ class ChangeWaiter:
         Without notifications, wait for ``pause_s``. With them, wait for the next change, but at
         most for ``pause_s_max``.
         """
-        if not (self.was_held or (works and self._work())):
+        if not (self.did_poll_time_out or (works and self._work())):
             self._event.wait(pause_s_max if self._is_notified else pause_s)

@@ -203,7 +203,7 @@ def _encode_reference(reference: int | tuple[int, int]) -> bytes:
     return b"".join(map(_encode_reference, reference)) + pickle.TUPLE2
 
 
-def _too_large(bytes_max: int) -> FunctionError:
+def _make_size_error(bytes_max: int) -> FunctionError:
     return FunctionError(
         f"the functions and the data that they use take more than {bytes_max >> 20} MiB. Pass "
         "that data as input, or read it inside the function"
@@ -222,7 +222,7 @@ class _FunctionsFile(io.BytesIO):
         # Large arrays are written as pickle buffers, which do not support len().
         size = memoryview(data).nbytes
         if self._taken_bytes + self.tell() + size > self._bytes_max:
-            raise _too_large(self._bytes_max)
+            raise _make_size_error(self._bytes_max)
         return super().write(data)
 
 
@@ -302,7 +302,7 @@ class BundleBuilder:
             pickler.dump(value)
             data = file.getvalue()
         if self._taken_bytes + len(data) + pickler.buffer_bytes > self._bytes_max:
-            raise _too_large(self._bytes_max)
+            raise _make_size_error(self._bytes_max)
         self._taken_bytes += len(data) + pickler.buffer_bytes
         if not pickler.buffers:
             return data
@@ -318,7 +318,7 @@ class BundleBuilder:
         """Join the functions' final pickle with all buffers, unless those are sent separately."""
         sent = [*self._nested_buffers, *self._buffers]
         if sent and len(pickled) + sum(buffer.nbytes for buffer in sent) > self._bytes_max:
-            raise _too_large(self._bytes_max)
+            raise _make_size_error(self._bytes_max)
         if self._separate is None:
             return buffers.pack(pickled, sent, first=len(self._nested_buffers))
         self._separate.buffers = sent
@@ -427,14 +427,14 @@ class BundleBuilder:
     def build(self, private: bool) -> arrival.CodeBundle:
         """Return the code bundle with all dependencies of the values pickled so far."""
         main = vars(sys.modules["__main__"])
-        rest = self._earlier_classes(main) if self._chained else []
+        rest = self._add_earlier_classes(main) if self._chained else []
         self._walk_all()
         rest += self._pickle_main_globals(get_sent_globals(main)) if self._main_by_name else ()
         # Determine the required packages now, because the settings and monkeypatches below can
         # involve packages that only the script uses.
         named = {name for name in self.named_modules if name in sys.modules}
         self.packages = select_packages(named | self._sources.others, self._sources.has)
-        for (module, *path), value in monkeypatches.changed_by_script():
+        for (module, *path), value in monkeypatches.find_script_changes():
             self._add_change(module, path, value)
         settings = process_settings.capture_settings(self.pickle_value, private=private)
         settings["folder"] = stamp_folder()
@@ -491,7 +491,7 @@ class BundleBuilder:
                     digests.setdefault(variable[0], {})[variable[1:]] = digest
         return digests
 
-    def _earlier_classes(self, main: Mapping[str, Any]) -> list[bytes]:
+    def _add_earlier_classes(self, main: Mapping[str, Any]) -> list[bytes]:
         """Add the current definitions of classes whose instances the cluster may already store.
 
         The stored data contains only their earlier definitions. Classes from the user's modules are
@@ -541,16 +541,16 @@ class BundleBuilder:
 
                     free_bytes = self._bytes_max - self._taken_bytes
                     self._snapshot = module_state.Snapshot(
-                        self, free_bytes, script.assigned_by_script()
+                        self, free_bytes, script.find_script_assignments()
                     )
-                with self._in_snapshot():
+                with self._snapshot_context():
                     self._snapshot.add(new)
             for module in self._dynamically_used_modules():
                 if self._is_new(("looked up", module.__name__)):
                     self.add_module(module)
 
     @contextlib.contextmanager
-    def _in_snapshot(self) -> Iterator[None]:
+    def _snapshot_context(self) -> Iterator[None]:
         """Mark the objects pickled in this context as module state that the job may never use."""
         self._is_in_snapshot = True
         try:
@@ -579,7 +579,7 @@ class BundleBuilder:
             references = zip(pickled, map(self._snapshot.reference_to, pickled), strict=True)
             self.sharing = [pair for pair in references if pair[1] is not None]
             names, reached = self._snapshot.reached(self._names)
-            with self._in_snapshot():
+            with self._snapshot_context():
                 if not self._snapshot.add_tables(reached):
                     break
             self._walk_all()
@@ -597,8 +597,8 @@ class BundleBuilder:
             return self._snapshot.finish(
                 reached, self._bytes_max if is_any else module_state.LARGE_BYTES
             )
-        except state.TooLarge:
-            raise _too_large(self._bytes_max) from None
+        except state.PickleTooLargeError:
+            raise _make_size_error(self._bytes_max) from None
 
     def _pickle_main_globals(self, main: Mapping[str, Any]) -> list[bytes]:
         """Return all picklable globals of the script as a list of pickled dicts.
@@ -907,10 +907,10 @@ class _TrackingPickler(ArrayPickler):
         if issubclass(kind, tuple) and hasattr(kind, "_make"):
             owners = [type(part) is dict and owning_module(part) for part in value]
             if any(owners):
-                return kind, tuple(map(self._without_globals, value, owners))
+                return kind, tuple(map(self._replace_module_globals, value, owners))
         return super().reducer_override(value)
 
-    def _without_globals(self, value: Any, owner: types.ModuleType | bool | None) -> Any:
+    def _replace_module_globals(self, value: Any, owner: types.ModuleType | bool | None) -> Any:
         """Replace a module's globals dict by a reference to the module's namespace on the node.
 
         Other values are returned unchanged. pydantic stores such dicts to resolve annotations.
@@ -938,7 +938,7 @@ class _TrackingPickler(ArrayPickler):
             if statement is not None and main.get(value.__name__) is value:
                 names = statement.names & main.keys() - {value.__name__}
                 later = {name for name in names if _is_declared_after(main[name], statement)}
-                identifier = cloudpickle_internals.identifier_for(value)
+                identifier = cloudpickle_internals.get_tracking_id(value)
                 self._builder.add_code_by_value(marshal.loads(statement.code), main)
                 arguments = (
                     *(statement.code, value.__name__, identifier),

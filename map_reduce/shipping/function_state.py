@@ -44,7 +44,7 @@ def keeps_state(work: object, *, counts_per_worker: bool = False) -> bool:
         seen[key] = value
         if counts_per_worker and _can_call_per_worker(function):
             return True
-        if type(function) is FunctionType and _is_own(function):
+        if type(function) is FunctionType and _is_user_defined(function):
             variables = _list_variables(function, owner)
             if _changes_variable(function.__code__, function.__globals__, variables, waiting):
                 return True
@@ -62,14 +62,14 @@ def _can_call_per_worker(value: Any) -> bool:
     return any(type(candidate).__module__ == PER_WORKER_MODULE for candidate in candidates)
 
 
-def _is_own(definition: FunctionType | type) -> bool:
+def _is_user_defined(definition: FunctionType | type) -> bool:
     return is_user_module(sys.modules.get(str(definition.__module__)))
 
 
 def _list_wrapped(value: Any) -> list[Any]:
     """Return the objects inside a wrapper that might be functions to which it delegates."""
     kind = type(value)
-    if _is_own(kind):
+    if _is_user_defined(kind):
         return [_look_up(value, "__call__")]
     if kind is partial:
         return [value.func, *filter(callable, value.args)]

@@ -174,7 +174,7 @@ class Snapshot:
         pickler = state.TreePickler(file)
         try:
             pickler.dump(state.get_contents(node.form, self._values[number]))
-        except (pickle.PicklingError, ValueError, RecursionError, state.TooLarge):
+        except (pickle.PicklingError, ValueError, RecursionError, state.PickleTooLargeError):
             return False
         self._nodes[number] = node._replace(piece=len(self._writers))
         digest = file.hash.digest()
@@ -257,12 +257,12 @@ class Snapshot:
             spare_bytes: the maximum pickle size at which any other node's data is sent.
 
         Raises:
-            TooLarge: the reachable nodes exceed the size limit.
+            PickleTooLargeError: the reachable nodes exceed the size limit.
         """
         needed = {piece for at in reached if (piece := self._nodes[at].piece) is not None}
         free_bytes = self._bytes_max - sum(self._writers[number].size for number in needed)
         if free_bytes < 0:
-            raise state.TooLarge
+            raise state.PickleTooLargeError
         used = self._shared.union(*(writer.references.used for writer in self._writers))
         exported = defaultdict(list)
         for reference in used:
@@ -299,7 +299,9 @@ class Snapshot:
         """
         pairs = [*zip(self._nodes, self._values, strict=True)]
         classes = (value for node, value in pairs if node.form == state.CLASS)
-        packages = {package for kind in classes for package in ownership.managing_packages(kind)}
+        packages = {
+            package for kind in classes for package in ownership.find_customizing_packages(kind)
+        }
         for number, (node, value) in enumerate(pairs):
             is_linked = str(type(value).__module__).partition(".")[0] in packages
             if is_linked and number not in reached and node.form in (state.PICKLED, state.INSTANCE):
@@ -333,7 +335,7 @@ class Snapshot:
             self._known[id(value)] = number
         token = markers.register(value) if markers.is_marker(value) else None
         node = ObjectNode(
-            form, location.name, self._make_detail(form, value, location), token=token
+            form, location.name, self._build_node_detail(form, value, location), token=token
         )
         if form == state.MARKER:
             return node
@@ -408,7 +410,7 @@ class Snapshot:
                 sys.modules.get(kind.__module__)
             )
             return state.INSTANCE if is_member else state.PICKLED
-        is_plain = markers.is_marker_class(kind) and not ownership.managing_packages(kind)
+        is_plain = markers.is_marker_class(kind) and not ownership.find_customizing_packages(kind)
         return state.INSTANCE if is_plain or kind in _PLAIN_CLASSES else state.PICKLED
 
     def _choose_function_form(self, function: types.FunctionType) -> int:
@@ -430,14 +432,16 @@ class Snapshot:
             return False
         return self._collector.add_source(module.__name__)
 
-    def _make_detail(self, form: int, value: Any, location: _Location, refusal: str = "") -> Any:
+    def _build_node_detail(
+        self, form: int, value: Any, location: _Location, refusal: str = ""
+    ) -> Any:
         kind = type(value)
         if form == state.MODULE:
             return value.__name__
         if form == state.CLASS:
             for base in value.__bases__:
                 self._part(base, _Location(base.__qualname__, ""))
-            identifier = None if locate(value) else cloudpickle_internals.identifier_for(value)
+            identifier = None if locate(value) else cloudpickle_internals.get_tracking_id(value)
             return (value.__module__, value.__qualname__), identifier
         if form == state.FUNCTION:
             return value.__globals__["__name__"], marshal.dumps(value.__code__)
@@ -499,7 +503,7 @@ class Snapshot:
         if location.installed_level < DEPTH_MAX and _is_attributes_only(value):
             self._known[id(value)] = number
             inner = location._replace(installed_level=location.installed_level + (not is_users))
-            detail = self._make_detail(state.INSTANCE, value, location, reason)
+            detail = self._build_node_detail(state.INSTANCE, value, location, reason)
             return ObjectNode(
                 state.INSTANCE, location.name, detail, self._parts(state.INSTANCE, value, inner)
             )
@@ -591,7 +595,7 @@ def _make_import_predicate(form: int, owner: Any) -> Callable[[Any, Any], bool]:
         return lambda name, value: name in excluded
     if form != state.CLASS:
         return lambda key, value: False
-    packages = ownership.managing_packages(owner)
+    packages = ownership.find_customizing_packages(owner)
 
     def is_kept(name: str, value: Any) -> bool:
         kind = type(value)

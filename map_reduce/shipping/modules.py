@@ -167,7 +167,7 @@ class ModuleSources:
                     self.sourceless[name] = module
                 return
             self._codes.append(module_text.code)
-            self._follow(module_text, name if folders else name.rpartition(".")[0])
+            self._follow_imports(module_text, name if folders else name.rpartition(".")[0])
             compressed = module_text.compressed_code, module_text.compressed_source
         elif not folders:
             # A module with neither a file nor folders was created at run time.
@@ -176,7 +176,7 @@ class ModuleSources:
         listed = None if folders is None else [os.path.abspath(folder) for folder in folders]
         self._found[name] = ModuleSource(name, file, listed, *compressed, {}, module is not None)
 
-    def _follow(self, module_text: _ModuleText, package: str) -> None:
+    def _follow_imports(self, module_text: _ModuleText, package: str) -> None:
         names = [name for statement in module_text.imports for name in statement.modules(package)]
         self._needed.extend(names)
         self.imported.update(names)

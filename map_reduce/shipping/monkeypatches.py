@@ -125,7 +125,7 @@ _FRAME_CLASSES = {
 }
 
 
-def changed_by_script() -> Iterator[tuple[AttributePath, Any]]:
+def find_script_changes() -> Iterator[tuple[AttributePath, Any]]:
     """Yield (path, value) for each attribute of an installed package that the script changes."""
     main = sys.modules["__main__"]
     used = [(vars(main), code) for code in script_code(main)]
@@ -149,7 +149,7 @@ def changed_by_script() -> Iterator[tuple[AttributePath, Any]]:
         if use is NameUse.ALIASES:
             continue
         if use is NameUse.SETS_BY_NAME:
-            yield from _set_by_name(globals_, path, string_constants(codes))
+            yield from _iter_named_attributes(globals_, path, string_constants(codes))
             continue
         changes = use is not NameUse.READS
         if changes and path == ("sys", "modules"):
@@ -160,7 +160,7 @@ def changed_by_script() -> Iterator[tuple[AttributePath, Any]]:
                 ),
             )
         if not changes and SETUP_FUNCTION_NAME.match(path[-1]):
-            yield from _changed_by_setup_call(globals_, path)
+            yield from _find_setup_call_changes(globals_, path)
         # If the code only reads the path, its last name can be a method of the changed object.
         owner = path if changes else path[:-1]
         resolved = _resolve_path(globals_, owner, use, imported) if owner else None
@@ -209,7 +209,7 @@ def _imported_containers(codes: Iterable[types.CodeType]) -> dict[int, Attribute
     }
 
 
-def _changed_by_setup_call(
+def _find_setup_call_changes(
     names: Mapping[str, Any], path: AttributePath
 ) -> Iterator[tuple[AttributePath, Any]]:
     """Yield the values that calling an installed module's setup function might have changed."""
@@ -221,7 +221,7 @@ def _changed_by_setup_call(
     names = vars(sys.modules[module]) if module in sys.modules else {}
     getter = re.sub("^set", "get", inner[-1]) if inner else ""
     get = names.get(getter) if len(inner) == 1 else None
-    if callable(get) and getter != inner[-1] and _only_reads(get):
+    if callable(get) and getter != inner[-1] and _makes_no_calls(get):
         try:
             value = get()
         except Exception:  # noqa: BLE001  the getter may require arguments
@@ -234,7 +234,7 @@ def _changed_by_setup_call(
         yield from _containers_used_by(function)
 
 
-def _set_by_name(
+def _iter_named_attributes(
     names: Mapping[str, Any], path: AttributePath, strings: set[str]
 ) -> Iterator[tuple[AttributePath, Any]]:
     """Yield the attributes of the module or class at ``path`` whose names are in ``strings``."""
@@ -254,7 +254,7 @@ def _module_aliases(strings: set[str]) -> dict[str, types.ModuleType | None]:
     return {name: item for name, item in modules.items() if getattr(item, "__name__", "") != name}
 
 
-def _only_reads(function: Any) -> bool:
+def _makes_no_calls(function: Any) -> bool:
     """Return whether a function makes no calls, and so cannot connect or prompt for a password."""
     if type(function) is types.FunctionType:
         return not has_calls(function.__code__)

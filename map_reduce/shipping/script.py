@@ -200,7 +200,7 @@ def _compile_cell(cell: str) -> types.CodeType | None:
         return None
 
 
-def assigned_by_script() -> set[str]:
+def find_script_assignments() -> set[str]:
     """Return the module attributes that the script's code assigns to, such as "db.engine"."""
     main = sys.modules["__main__"]
     return {

@@ -71,7 +71,7 @@ def find_unpicklable(value: Any, dumps: Callable[[Any], bytes]) -> str | None:
                 break
         else:
             break
-    reached = ", which ".join(path) if path else f"is {_with_article(culprit)}"
+    reached = ", which ".join(path) if path else f"is {_add_article(culprit)}"
     if _is_too_deep(error):
         return f"it {reached}, which is nested too deeply to be pickled."
     return f"it {reached}, which cannot be pickled{_format_reason(error)}."
@@ -246,6 +246,6 @@ def _type_name(value: Any) -> str:
     return f"{kind.__module__}.{kind.__qualname__}"
 
 
-def _with_article(value: Any) -> str:
+def _add_article(value: Any) -> str:
     name = _type_name(value)
     return name if name.startswith("a ") else with_article(name)

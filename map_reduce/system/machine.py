@@ -173,11 +173,11 @@ def read_process_memory(pid: int) -> int:
 def _read_memory_with_psutil(pid: int) -> int:
     if (psutil := load_psutil()) is not None:
         with suppress(psutil.Error):
-            return _own_bytes(psutil.Process(pid))
+            return _private_memory_bytes(psutil.Process(pid))
     return 0
 
 
-def _own_bytes(process: Any) -> int:
+def _private_memory_bytes(process: Any) -> int:
     """Return the private memory that a ``psutil.Process`` uses, in bytes.
 
     On Windows, ``vms`` is the private memory, whether or not it is in use. On macOS, the result
@@ -195,7 +195,7 @@ def find_memory_probe() -> Callable[[], int] | None:
     if (psutil := load_psutil()) is None:
         return None
     process = functools.cache(psutil.Process)
-    return lambda: _own_bytes(process(os.getpid()))
+    return lambda: _private_memory_bytes(process(os.getpid()))
 
 
 def _read_private_pages() -> int:

@@ -41,7 +41,7 @@ def lower_limit(first_mb: int, other_mb: int) -> int:
     return min(filter(None, (first_mb, other_mb)), default=0)
 
 
-class _KernelBound:
+class _KernelMemoryLimit:
     """A context manager that limits memory usage with RLIMIT_DATA. Enter it in the main thread.
 
     Args:
@@ -57,7 +57,7 @@ class _KernelBound:
         self._stop_bytes = 0  # the kernel's limit while usage is too high, otherwise 0
         self._is_close = False
 
-    def __enter__(self) -> _KernelBound:
+    def __enter__(self) -> _KernelMemoryLimit:
         if self._bytes_max:
             self._before = resource.getrlimit(resource.RLIMIT_DATA)
             if not self.check():
@@ -88,7 +88,7 @@ class _KernelBound:
             if self._before is None:
                 return False
             try:
-                used, reserved = _in_use_and_reserved()
+                used, reserved = _read_used_and_reserved_bytes()
             except (OSError, MemoryError):
                 # The process is out of file descriptors or memory. Keep the current limit.
                 return False
@@ -115,13 +115,13 @@ class _KernelBound:
         resource.setrlimit(resource.RLIMIT_DATA, (wanted, hard))
 
 
-class _MeasuredBound(_KernelBound):
+class _PolledMemoryLimit(_KernelMemoryLimit):
     """Limits memory usage by polling and interrupting the main thread, without kernel support."""
 
     _main: int | None = None  # the main thread's id, set only inside the with block
     _is_exceeded = False
 
-    def __enter__(self) -> _MeasuredBound:
+    def __enter__(self) -> _PolledMemoryLimit:
         self._main = threading.get_ident()
         return self
 
@@ -147,10 +147,10 @@ class _MeasuredBound(_KernelBound):
             raise MemoryError
 
 
-MemoryBound = _KernelBound if IS_LINUX else _MeasuredBound
+MemoryBound = _KernelMemoryLimit if IS_LINUX else _PolledMemoryLimit
 
 
-def _in_use_and_reserved() -> tuple[int, int]:
+def _read_used_and_reserved_bytes() -> tuple[int, int]:
     """Return this process's used and reserved private memory in bytes. Can raise OSError."""
     file = os.open(STATM, os.O_RDONLY)
     try:

@@ -26,7 +26,7 @@ _DEVICES = {"con", "prn", "aux", "nul", "conin$", "conout$"}
 _DEVICES |= {port + digit for port in ("com", "lpt") for digit in "0123456789¹²³"}
 
 
-def with_slashes(path: str) -> str:
+def to_forward_slashes(path: str) -> str:
     """Convert a Windows path to forward slashes.
 
     On other systems the path is unchanged, because a backslash can be part of a file name.
@@ -38,13 +38,13 @@ def with_slashes(path: str) -> str:
 
 def absolute_path(path: AnyPath) -> str:
     """Return ``os.path.abspath`` with forward slashes."""
-    return with_slashes(os.path.abspath(path))
+    return to_forward_slashes(os.path.abspath(path))
 
 
 def real_path(path: AnyPath) -> str:
     """Return ``os.path.realpath`` with forward slashes."""
     try:
-        return with_slashes(os.path.realpath(long_form(path)))
+        return to_forward_slashes(os.path.realpath(to_extended_path(path)))
     except OSError:
         # Some Windows drives do not support resolving links.
         return absolute_path(path)
@@ -53,14 +53,14 @@ def real_path(path: AnyPath) -> str:
 def relative_path(path: str, folder: str) -> str:
     """Return ``os.path.relpath`` with forward slashes, or an absolute path across drives."""
     try:
-        return with_slashes(os.path.relpath(path, folder))
+        return to_forward_slashes(os.path.relpath(path, folder))
     except ValueError:
         return absolute_path(path)
 
 
 def join_path(folder: str, *names: str) -> str:
     """Return ``os.path.join`` with forward slashes."""
-    return with_slashes(os.path.join(folder, *names))
+    return to_forward_slashes(os.path.join(folder, *names))
 
 
 def split_root(path: str) -> tuple[str, str]:
@@ -75,21 +75,21 @@ def path_from_file_url(path: str) -> str:
     Returns "" if the path is not absolute.
     """
     if IS_WINDOWS and os.path.splitdrive(rest := path.removeprefix("/"))[0]:
-        return with_slashes(rest)
+        return to_forward_slashes(rest)
     return path if path.startswith("/") else ""
 
 
-def long_form(path: AnyPath) -> str:
+def to_extended_path(path: AnyPath) -> str:
     """Return a form of ``path`` that the operating system accepts regardless of its length.
 
     Do not show the result to users, and do not append anything to it.
     """
     if IS_WINDOWS and len(os.path.abspath(path)) > SHORT_PATH_MAX:
-        return long_folder(path)
+        return to_extended_folder_path(path)
     return os.fspath(path)
 
 
-def long_folder(folder: AnyPath) -> str:
+def to_extended_folder_path(folder: AnyPath) -> str:
     """Return a form of a folder's path under which paths of any length are accepted.
 
     Append names to the result only with ``Path`` or ``os.path.join``.
@@ -109,7 +109,7 @@ def is_reserved_name(name: str) -> bool:
     )
 
 
-def _compose(name: str) -> str:
+def _normalize_nfc(name: str) -> str:
     # Imported lazily, because only glob patterns need it.
     import unicodedata
 
@@ -119,7 +119,7 @@ def _compose(name: str) -> str:
 def _choose_name_folding() -> Callable[[str], str]:
     if IS_WINDOWS:
         return str.lower
-    return _compose if IS_MACOS else str
+    return _normalize_nfc if IS_MACOS else str
 
 
 FOLD_NAME = _choose_name_folding()

@@ -7,9 +7,9 @@ import sys
 from collections.abc import Sequence
 
 from map_reduce.errors import MapReduceError
-from map_reduce.testing.chaos import ring_under_chaos
-from map_reduce.testing.chaos_bootstrap import start_while_the_seed_dies
-from map_reduce.testing.chaos_records import SETTINGS, records_under_chaos
+from map_reduce.testing.chaos import run_ring_chaos_test
+from map_reduce.testing.chaos_bootstrap import run_seed_failure_test
+from map_reduce.testing.chaos_records import SETTINGS, run_record_chaos_test
 from map_reduce.testing.cluster import ChaosCluster
 from map_reduce.util.arguments import StoreOnce
 
@@ -63,19 +63,19 @@ def _check_ring(nodes: int, seed: int | None, seconds: float, number: int) -> st
     # Every other round gives the nodes data folders that survive restarts.
     with ChaosCluster(nodes, seed=seed, keep_data=number % 2 == 0) as cluster:
         print(f"seed {cluster.seed}", flush=True)
-        return str(ring_under_chaos(cluster, seconds))
+        return str(run_ring_chaos_test(cluster, seconds))
 
 
 def _check_records(seed: int | None, seconds: float, number: int) -> str:
     with ChaosCluster(5, seed=seed, keep_data=number % 2 == 0, settings=SETTINGS) as cluster:
         print(f"seed {cluster.seed}", flush=True)
-        return str(records_under_chaos(cluster, seconds))
+        return str(run_record_chaos_test(cluster, seconds))
 
 
 def _check_bootstrap(nodes: int, seed: int | None) -> str:
     with ChaosCluster(1, seed=seed) as cluster:
         known = cluster.draw.randint(1, nodes - 1)
-        result = start_while_the_seed_dies(cluster, nodes - 1, known)
+        result = run_seed_failure_test(cluster, nodes - 1, known)
         return f"seed {cluster.seed}: it died when it knew {known} of {nodes - 1}; {result}"
 
 

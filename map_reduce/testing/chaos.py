@@ -105,7 +105,7 @@ class _BlockWriter:
         self._thread.join()
 
 
-def ring_under_chaos(cluster: ChaosCluster, seconds: float) -> ChaosResult:
+def run_ring_chaos_test(cluster: ChaosCluster, seconds: float) -> ChaosResult:
     """Inject faults for ``seconds``, let the ring recover, and check the ring and its blocks.
 
     Raises:

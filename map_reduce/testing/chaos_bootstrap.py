@@ -39,7 +39,7 @@ class BootstrapResult(NamedTuple):
         return f"{self.joined} joined: {state}; {len(self.refusals)} were refused"
 
 
-def start_while_the_seed_dies(
+def run_seed_failure_test(
     cluster: ChaosCluster, nodes: int, known: int, timeout_s: float = 60.0
 ) -> BootstrapResult:
     """Start ``nodes`` nodes, and kill their seed node once it knows ``known`` of them.
@@ -73,7 +73,7 @@ def start_while_the_seed_dies(
         return BootstrapResult(0, refusals, False)
     report = cluster.await_report(
         lambda report: (
-            cluster.is_whole(report) or is_validly_cut_off(report.census, successors_max)
+            cluster.is_whole(report) or is_expected_partition(report.census, successors_max)
         ),
         "one ideal ring of all nodes that can find each other",
         timeout_s,
@@ -86,7 +86,7 @@ def start_while_the_seed_dies(
     return BootstrapResult(len(added), refusals, cluster.is_whole(report), cut_off)
 
 
-def is_validly_cut_off(census: Census, successors_max: int) -> bool:
+def is_expected_partition(census: Census, successors_max: int) -> bool:
     """Return whether some nodes are cut off for a valid reason.
 
     The remaining nodes must form one ideal ring, and no node may have a contact in the other group.

@@ -74,7 +74,7 @@ class RecordChaosResult:
         )
 
 
-def records_under_chaos(
+def run_record_chaos_test(
     cluster: ChaosCluster, seconds: float, clients: int = 4
 ) -> RecordChaosResult:
     """Operate on records while injecting faults for ``seconds``, then check their histories.
@@ -150,11 +150,11 @@ class _RecordClient:
             if kind == "read":
                 self._read(record)
             elif kind == "write":
-                self._change(record, kind, (new,), _always(new))
+                self._change(record, kind, (new,), _make_unconditional_write(new))
             elif kind == "add":
                 self._change(record, kind, (1,), lambda value: value + 1)
             else:
-                self._change(record, kind, (old, new), _if_equal(old, new))
+                self._change(record, kind, (old, new), _make_compare_and_set(old, new))
 
     def _read(self, record: Record) -> None:
         called = time.monotonic_ns()
@@ -163,7 +163,7 @@ class _RecordClient:
         except Unreachable:
             self.outcomes["not done"] += 1
             return
-        value = self._seen[record.name] = _number(state.value)
+        value = self._seen[record.name] = _decode_int(state.value)
         position = 2 * state.version + 1
         self._record_operation(
             record, Operation("read", (), called, time.monotonic_ns(), value, position)
@@ -177,7 +177,7 @@ class _RecordClient:
         change: Callable[[int], int | None],
     ) -> None:
         def of_bytes(value: bytes | None) -> bytes | None:
-            new = change(_number(value))
+            new = change(_decode_int(value))
             return None if new is None else b"%d" % new
 
         called = time.monotonic_ns()
@@ -190,7 +190,7 @@ class _RecordClient:
         except Unreachable:
             self.outcomes["not done"] += 1
             return
-        self._seen[record.name] = _number(outcome.state.value)
+        self._seen[record.name] = _decode_int(outcome.state.value)
         self._record_operation(record, _completed_operation(kind, arguments, called, outcome))
 
     def _record_operation(self, record: Record, operation: Operation) -> None:
@@ -198,23 +198,23 @@ class _RecordClient:
         self.history.append((record, operation))
 
 
-def _always(new: int) -> Callable[[int], int]:
+def _make_unconditional_write(new: int) -> Callable[[int], int]:
     return lambda value: new
 
 
-def _if_equal(old: int, new: int) -> Callable[[int], int | None]:
+def _make_compare_and_set(old: int, new: int) -> Callable[[int], int | None]:
     return lambda value: new if value == old else None
 
 
 def _completed_operation(
     kind: str, arguments: tuple[int, ...], called: int, outcome: ChangeOutcome
 ) -> Operation:
-    result: int | bool = outcome.changed if kind == "cas" else _number(outcome.state.value)
+    result: int | bool = outcome.changed if kind == "cas" else _decode_int(outcome.state.value)
     position = 2 * outcome.state.version + int(not outcome.changed)
     return Operation(kind, arguments, called, time.monotonic_ns(), result, position)
 
 
-def _number(value: bytes | None) -> int:
+def _decode_int(value: bytes | None) -> int:
     return int(value) if value else 0
 
 
@@ -307,7 +307,7 @@ def _check_history(
             called = time.monotonic_ns()
             state = session.records.read(record)
             now = time.monotonic_ns()
-            value = _number(state.value)
+            value = _decode_int(state.value)
             operations.append(Operation("read", (), called, now, value, 2 * state.version + 1))
     if (problem := find_violation(operations)) is not None:
         raise ClusterError(f"record {record.name}: {problem}")

@@ -142,22 +142,22 @@ class ChaosCluster:
             self.close()
             raise
 
-    def _nodes_in(self, *states: str) -> list[ChaosNode]:
+    def _nodes_in_state(self, *states: str) -> list[ChaosNode]:
         return [node for node in self.nodes if node.state in states]
 
     @property
     def running(self) -> list[ChaosNode]:
         """The nodes that are neither paused nor down."""
-        return self._nodes_in("running")
+        return self._nodes_in_state("running")
 
     @property
     def paused(self) -> list[ChaosNode]:
-        return self._nodes_in("paused")
+        return self._nodes_in_state("paused")
 
     @property
     def down(self) -> list[ChaosNode]:
         """The nodes that were killed or stopped, and have not been restarted."""
-        return self._nodes_in("down")
+        return self._nodes_in_state("down")
 
     def node_at(self, address: Address | str) -> ChaosNode:
         """Return the node at this address. Raises KeyError if there is none."""
@@ -333,7 +333,7 @@ class ChaosCluster:
 
     def kill_random(self, count: int = 1) -> list[ChaosNode]:
         """Kill ``count`` randomly chosen running or paused nodes, and return them."""
-        victims = self.draw.sample(self._nodes_in("running", "paused"), count)
+        victims = self.draw.sample(self._nodes_in_state("running", "paused"), count)
         self.kill(*victims)
         return victims
 
@@ -424,10 +424,12 @@ class ChaosCluster:
             offset = self.log_path.stat().st_size
             until_s = time.monotonic() + DUMP_S_MAX
             os.kill(node.pid, signal.SIGUSR1)
-            while LAST_FRAME not in self._log_from(offset) and time.monotonic() < until_s:
+            while (
+                LAST_FRAME not in self._read_log_from_offset(offset) and time.monotonic() < until_s
+            ):
                 time.sleep(POLL_S)
 
-    def _log_from(self, offset: int) -> bytes:
+    def _read_log_from_offset(self, offset: int) -> bytes:
         with self.log_path.open("rb") as log:
             log.seek(offset)
             return log.read()

@@ -97,7 +97,9 @@ def find_violation(history: Sequence[Operation]) -> str | None:
                 tried.add(state)
                 if _is_feasible(operations, *state):
                     todo.append(state)
-    stuck = "; ".join(str(operations[index]) for index in _eligible(operations, best[0]))
+    stuck = "; ".join(
+        str(operations[index]) for index in _list_eligible_operations(operations, best[0])
+    )
     return f"not linearizable: with the value {best[1]} none of these can come next: {stuck}"
 
 
@@ -105,7 +107,7 @@ def _successors(operations: Sequence[Operation], done: int, value: int) -> list[
     """Return the successor states as (applied operations, value), with the most likely last."""
     alike: set[tuple[str, tuple[int, ...]]] = set()
     steps = []
-    for index in _eligible(operations, done):
+    for index in _list_eligible_operations(operations, done):
         operation = operations[index]
         following = apply_operation(value, operation)
         if operation.returned == NEVER:
@@ -168,7 +170,7 @@ def _first_remaining(done: int) -> int:
     return (~done & (done + 1)).bit_length() - 1
 
 
-def _eligible(operations: Sequence[Operation], done: int) -> list[int]:
+def _list_eligible_operations(operations: Sequence[Operation], done: int) -> list[int]:
     """Return the indices of the operations that are eligible to take effect next.
 
     An operation is eligible if it was called before any remaining operation returned. The indices

@@ -33,7 +33,7 @@ from map_reduce.shipping.functions import pickle_functions_by_value
 from map_reduce.shipping.items import pickle_items, unpickle
 from map_reduce.testing.input_records import copy_records, read_records, recognise_map
 from map_reduce.testing.sequential_run import describe_difference, run_loop
-from map_reduce.testing.virtual_cluster.plan import JobPlan, draw_plan, shrink
+from map_reduce.testing.virtual_cluster.plan import JobPlan, generate_plan, shrink
 from map_reduce.testing.virtual_cluster.run import JobRun, JobVerdict
 from map_reduce.testing.virtual_cluster.work import UserWork
 from map_reduce.testing.virtual_cluster.world import silenced_log
@@ -97,7 +97,7 @@ def simulate(
     job = _SimulatedJob(data, Job(map, reduce, combine, sort=sort, sort_values=sort_values))
     runs = faults = takeovers = attempts = 0
     for seed in seeds:
-        plan = draw_plan(seed)
+        plan = generate_plan(seed)
         outcome = job.run(plan)
         if outcome.violation is not None:
             raise AssertionError(job.describe_failure(plan, outcome.violation))
@@ -171,7 +171,7 @@ class _SimulatedJob:
                 f"it also fails without any node fault: {_without_rule_number(without_faults)}"
             )
         else:
-            kept = plan.keeping(shrink(len(plan.acts), partial(self._fails, plan)))
+            kept = plan.keeping(shrink(len(plan.acts), partial(self._reproduces_failure, plan)))
             lines += [f"it also fails with only these faults, on {kept.nodes} nodes:"]
             lines += [f"  {act}" for act in kept.acts] + ["  messages lost"] * bool(kept.loss)
         lines.append(f"again: simulate(..., seeds=[{plan.seed}])")
@@ -182,7 +182,7 @@ class _SimulatedJob:
             )
         return "\n".join(lines)
 
-    def _fails(self, plan: JobPlan, numbers: list[int]) -> bool:
+    def _reproduces_failure(self, plan: JobPlan, numbers: list[int]) -> bool:
         return self.run(plan.keeping(numbers)).violation is not None
 
 

@@ -94,7 +94,7 @@ class ColumnUsageAnalysis:
         if id(namespace) not in self._codes:
             self._codes[id(namespace)] = _list_codes(self._sent, namespace)
         codes = self._codes[id(namespace)]
-        return codes is None or any(_rebinds(one, name) for one in codes)
+        return codes is None or any(_can_rebind_names(one, name) for one in codes)
 
 
 def find_union(function: Any) -> RowUnion | None:
@@ -146,7 +146,7 @@ def read_cells(function: FunctionType) -> dict[str, Any]:
     return {name: value for name, cell in cells for value in gc.get_referents(cell)}
 
 
-def _rebinds(code: CodeType, name: str) -> bool:
+def _can_rebind_names(code: CodeType, name: str) -> bool:
     names = _list_names(code)
     if (name in names or name in code.co_freevars) and name in bytecode.find_rebound_names(code):
         return True
@@ -181,7 +181,7 @@ def _list_codes(sent: list[object], namespace: dict[str, Any]) -> list[CodeType]
         if len(seen) > OBJECTS_MAX:
             return None
         if type(value) is FunctionType:
-            unseen += _list_used(value, namespace)
+            unseen += _list_used_values(value, namespace)
             codes.append(value.__code__)
         elif not issubclass(kind, type) or _is_defined_in(value, namespace):
             unseen += filter(gc.is_tracked, gc.get_referents(value))
@@ -194,7 +194,7 @@ def _is_defined_in(value: object, namespace: dict[str, Any]) -> bool:
     return is_plain or getattr(value, "__module__", "") == namespace.get("__name__")
 
 
-def _list_used(function: FunctionType, namespace: dict[str, Any]) -> list[object]:
+def _list_used_values(function: FunctionType, namespace: dict[str, Any]) -> list[object]:
     used = [function.__closure__, function.__defaults__, function.__kwdefaults__, vars(function)]
     own = function.__globals__
     is_followed = own is namespace or own.get("__name__") == "__main__"

@@ -43,7 +43,7 @@ def is_wanted(setting: int, *, is_local: bool) -> bool:
     return setting >= (2 if is_local else 1)
 
 
-def may_shrink(file: BinaryIO) -> bool:
+def is_compressible(file: BinaryIO) -> bool:
     """Return whether a file is worth trying to compress, and rewind it.
 
     For a large file, the decision is made by compressing a few samples.
@@ -60,7 +60,7 @@ def may_shrink(file: BinaryIO) -> bool:
 
 def compress(data: bytes) -> bytes | None:
     """Return the compressed data, or None if compression saves too little."""
-    if not may_shrink(io.BytesIO(data)):
+    if not is_compressible(io.BytesIO(data)):
         return None
     compressed: bytes = import_zlib().compress(data, LEVEL)
     return compressed if len(compressed) <= RATIO_MAX * len(data) else None

@@ -65,7 +65,7 @@ _INTROSPECTION_PREFIXES = ("__", "gi_", "cr_", "ag_")
 _UNKNOWN = object()
 
 
-class Reach(NamedTuple):
+class ReachableDefinitions(NamedTuple):
     """The classes and code objects that are reachable from a harmless value."""
 
     classes: set[type]
@@ -100,9 +100,9 @@ class HarmlessValues:
     ) -> None:
         self._open_value = open_value
         self._others = others
-        self._library = {*map(id, _list_library())}
+        self._library = {*map(id, _list_library_functions())}
 
-    def find_reachable(self, root: Any) -> Reach | None:
+    def find_reachable(self, root: Any) -> ReachableDefinitions | None:
         """Return the classes and code reachable from ``root``, or None if it is not harmless."""
         classes: set[type] = set()
         seen: dict[int, Any] = {}
@@ -118,7 +118,9 @@ class HarmlessValues:
             classes |= {value if type(value) is type else type(value), *kinds}
             if not kinds <= _ATOMS:
                 unseen += (part for part in parts if type(part) not in _ATOMS)
-        return Reach(classes, [value for value in seen.values() if type(value) is CodeType])
+        return ReachableDefinitions(
+            classes, [value for value in seen.values() if type(value) is CodeType]
+        )
 
     def _list_parts(self, value: Any) -> Iterable[Any] | None:
         kind = type(value)
@@ -170,7 +172,7 @@ def list_referenced_values(
     ]
 
 
-def _list_library() -> Iterable[Any]:
+def _list_library_functions() -> Iterable[Any]:
     """Yield the ``_LIBRARY`` functions that are already imported and not monkeypatched."""
     for module, names in _LIBRARY.items():
         namespace = getattr(sys.modules.get(module), "__dict__", {})

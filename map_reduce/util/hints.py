@@ -5,9 +5,9 @@ example, the environments that ``up`` creates have no pip, and "on every node" m
 embedded node. All such hints are therefore built in this module. Most functions return a clause
 that can follow "To fix this, ".
 
-A node and its workers read the origin from their environment (:func:`own_origin`). A client gets it
-from the nodes (``NodePackages``), or from the cluster file if the nodes are unreachable
-(``discovery.find_origin``).
+A node and its workers read the origin from their environment (:func:`current_cluster_origin`). A
+client gets it from the nodes (``NodePackages``), or from the cluster file if the nodes are
+unreachable (``discovery.find_origin``).
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ _UPGRADE_WITH_DOWNTIME: dict[ClusterOrigin, str] = {
 _FULL_DISK_MARK = " more must be free"
 
 
-def own_origin() -> ClusterOrigin:
+def current_cluster_origin() -> ClusterOrigin:
     """Return how this process's cluster was created. In a script, the result is "embedded"."""
     default: ClusterOrigin = "up" if UP_VARIABLE in os.environ else "embedded"
     return parse_origin(os.environ.get(ORIGIN_VARIABLE, ""), default)
@@ -107,17 +107,17 @@ def parse_origin(text: str, default: ClusterOrigin) -> ClusterOrigin:
 
 def install(*packages: str, origin: ClusterOrigin | None = None) -> str:
     """Return a hint for installing packages. ``origin`` defaults to this process's cluster."""
-    return _INSTALL[origin or own_origin()].format(" ".join(packages))
+    return _INSTALL[origin or current_cluster_origin()].format(" ".join(packages))
 
 
-def match_packages(origin: ClusterOrigin) -> str:
+def package_versions_hint(origin: ClusterOrigin) -> str:
     """Return a hint for installing the script's package versions on the nodes."""
     return _MATCH_PACKAGES[origin]
 
 
-def set_variable(*names: str) -> str:
+def set_variable_hint(*names: str) -> str:
     """Return a hint for setting environment variables for this process."""
-    origin = own_origin()
+    origin = current_cluster_origin()
     flags = " ".join(f"--env {name}" for name in names)
     hint = _SET_VARIABLE[origin].format(" and ".join(names), flags=flags)
     if origin not in ("up", "embedded", "slurm") and any(map(looks_secret, names)):
@@ -126,21 +126,21 @@ def set_variable(*names: str) -> str:
     return hint
 
 
-def raise_memory() -> str:
+def more_memory_hint() -> str:
     """Return a hint for giving this process's node more memory, or "" if there is none."""
-    if own_origin() == "slurm":
+    if current_cluster_origin() == "slurm":
         return "ask Slurm for more memory with --mem or --mem-per-cpu"
     if NODE_MEMORY_VARIABLE in os.environ:
         return "start the node with a higher --memory"
     return ""
 
 
-def on_machines() -> str:
+def describe_target_machines() -> str:
     """Return a phrase such as "on every node", for hints about a missing file or locale."""
-    return _MACHINES[own_origin()]
+    return _MACHINES[current_cluster_origin()]
 
 
-def upgrade_nodes(origin: ClusterOrigin, *, at_once: bool = False) -> str:
+def upgrade_nodes_hint(origin: ClusterOrigin, *, at_once: bool = False) -> str:
     """Return a hint for upgrading the nodes to this process's version.
 
     Args:

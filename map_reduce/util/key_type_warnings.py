@@ -250,7 +250,7 @@ def check_ranking(values: Iterable[Any], key: Any, where: str) -> Warnings:
     if key is str or key is repr:
         return ()
     for at, cells in enumerate(_as_columns(map(unmirror_key, values))):
-        numbers = _read_numerals(cells)
+        numbers = _parse_numeric_strings(cells)
         if not isinstance(key, str | tuple) and all(re.fullmatch(_ID_PAIR, one) for one in numbers):
             continue
         for lower, higher in pairwise(sorted(numbers)):
@@ -270,7 +270,7 @@ def check_top_keys(pairs: Sequence[tuple[Any, Any]], key: Any, where: str) -> No
     issue_warnings(check_ranking([pair[0] for pair in spread(pairs)], key, where))
 
 
-def _read_numerals(cells: Iterable[Any]) -> dict[str, float]:
+def _parse_numeric_strings(cells: Iterable[Any]) -> dict[str, float]:
     """Map each numeric string to its value. Return {} if any non-missing cell is not numeric."""
     readings: dict[str, dict[str, float]] = {}
     for cell in cells:

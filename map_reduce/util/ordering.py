@@ -121,7 +121,7 @@ def less(one: Any, other: Any) -> bool:
             for left, right in pairs:
                 if _are_same_sequence_type(left, right):
                     if len(levels) > DEPTH_MAX:
-                        raise _too_deep()
+                        raise _make_nesting_error()
                     levels.append((zip(left, right, strict=False), len(left) - len(right)))
                     break
                 try:
@@ -157,7 +157,7 @@ def _is_less(one: Any, other: Any) -> bool:
     if is_missing(one):
         return True
     if isinstance(one, frozenset | set) or isinstance(other, frozenset | set):
-        raise _incomparable(one, other)
+        raise _make_incomparable_error(one, other)
     if _is_number(one) and _is_number(other) and (is_nan(one) or is_nan(other)):
         return not is_nan(one) and is_nan(other)
     try:
@@ -166,11 +166,11 @@ def _is_less(one: Any, other: Any) -> bool:
         # One operand is a wrapper, and its error already refers to the unwrapped values.
         raise
     except TypeError as error:
-        raise _incomparable(one, other) from error
+        raise _make_incomparable_error(one, other) from error
     except ValueError as error:
         # Comparing arrays gives an array, whose truth value is ambiguous.
         if _is_numpy_or_pandas(type(one)):  # type: ignore[arg-type]
-            raise _incomparable(one, other) from error
+            raise _make_incomparable_error(one, other) from error
         raise
 
 
@@ -213,11 +213,11 @@ def rank(value: Any) -> Any:
             kind = type(part)
             if kind in PLAIN:
                 ranks += (_VALUE, part)
-            elif kind is tuple or _compares_as(tuple, part):
+            elif kind is tuple or _uses_comparison_of_type(tuple, part):
                 ranks += (_VALUE, ())
                 levels.append(iter(part))
                 break
-            elif kind is list or _compares_as(list, part):
+            elif kind is list or _uses_comparison_of_type(list, part):
                 ranks += (_VALUE, [])
                 levels.append(iter(part))
                 break
@@ -229,7 +229,7 @@ def rank(value: Any) -> Any:
                 return tuple(ranks)
             ranks.append(_END)
         if len(levels) > DEPTH_MAX:
-            raise _too_deep()
+            raise _make_nesting_error()
 
 
 def _rank_scalar(value: Any) -> tuple[Any, ...]:
@@ -243,7 +243,7 @@ def _rank_scalar(value: Any) -> tuple[Any, ...]:
     return _VALUE, value
 
 
-def _too_deep() -> RecursionError:
+def _make_nesting_error() -> RecursionError:
     return RecursionError(f"a tuple or list is nested more than {DEPTH_MAX:,} deep")
 
 
@@ -302,7 +302,7 @@ def in_order(
     """
     values = list(values)
     if key is None:
-        return _in_order(values, descending)
+        return _sort_values(values, descending)
     # Avoid map(), which would mistake a StopIteration raised by `key` for the end of the values.
     ranks = [key(value) for value in values]
 
@@ -313,7 +313,7 @@ def in_order(
     return [values[at] for at in call_with_sort_key(order, ranks)]
 
 
-def _in_order(values: list[Any], descending: bool) -> list[Any]:
+def _sort_values(values: list[Any], descending: bool) -> list[Any]:
     nones: list[None] = []
     # Sorting is faster without the None values, so set them aside.
     if type(None) in kinds_of(values):
@@ -343,19 +343,19 @@ def call_with_sort_key(compare: Callable[[Key | None], Result], values: Sequence
     return compare(Ranked)
 
 
-def _incomparable(one: Any, other: Any) -> IncomparableError:
+def _make_incomparable_error(one: Any, other: Any) -> IncomparableError:
     both = (one, other)
     return IncomparableError(both, both)
 
 
 def _are_same_sequence_type(one: Any, other: Any) -> bool:
     """Return whether both values are tuples or both are lists, which compare element-wise."""
-    return (_compares_as(tuple, one) and _compares_as(tuple, other)) or (
-        _compares_as(list, one) and _compares_as(list, other)
+    return (_uses_comparison_of_type(tuple, one) and _uses_comparison_of_type(tuple, other)) or (
+        _uses_comparison_of_type(list, one) and _uses_comparison_of_type(list, other)
     )
 
 
-def _compares_as(kind: type, value: Any) -> bool:
+def _uses_comparison_of_type(kind: type, value: Any) -> bool:
     return isinstance(value, kind) and type(value).__lt__ is kind.__lt__  # type: ignore[operator]
 
 

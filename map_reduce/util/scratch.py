@@ -85,7 +85,7 @@ def temporary_path() -> Iterator[str]:
         discard_file(path)
 
 
-def make_room(folder: Path, size_bytes: int) -> bool:
+def evict_downloads(folder: Path, size_bytes: int) -> bool:
     """Evict a folder's oldest downloads as needed, and return whether ``size_bytes`` fit."""
     capacity_bytes = FREE_DISK_FRACTION * (disk_bytes(folder)[1] - RESERVED_BYTES) - size_bytes
     kept_bytes = 0

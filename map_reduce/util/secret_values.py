@@ -60,7 +60,7 @@ class _Gap(NamedTuple):
 
 def hide(text: str, secrets: Secrets) -> str:
     """Replace secrets in a string with ``…``, and remove their fragments next to an ellipsis."""
-    for _, _, form in _list_forms(secrets):
+    for _, _, form in _list_encoded_secrets(secrets):
         value = form.decode("utf-8", "surrogatepass")
         text = text.replace(value, "…")
         if value[:SECRET_LENGTH_MIN] in text or value[-SECRET_LENGTH_MIN:] in text:
@@ -80,20 +80,22 @@ def _strip_overlap(text: str, value: str) -> str:
 
 def mask(data: bytes, filler: bytes = b"*") -> bytes:
     """Return ``data`` with every known secret overwritten by filler bytes."""
-    for _, _, form in _list_forms(known_secrets()):
+    for _, _, form in _list_encoded_secrets(known_secrets()):
         data = data.replace(form, filler * len(form))
     return data
 
 
 def find_secrets(data: bytes, secrets: Secrets) -> Secrets:
     """Return the secrets that occur in ``data``, in any supported encoding."""
-    return tuple(one for one in secrets if any(form in data for *_, form in _list_forms((one,))))
+    return tuple(
+        one for one in secrets if any(form in data for *_, form in _list_encoded_secrets((one,)))
+    )
 
 
 def conceal(data: bytes, secrets: Secrets) -> bytes:
     """Remove secrets from ``data`` in such a way that :func:`reveal` can restore them."""
     gaps = []
-    for name, number, form in _list_forms(secrets):
+    for name, number, form in _list_encoded_secrets(secrets):
         if form in data:
             offsets = [match.start() for match in re.finditer(re.escape(form), data)]
             gaps.append(_Gap(name, number, len(form), _digest(form), offsets))
@@ -111,7 +113,7 @@ def conceal_file(path: Path, secrets: Secrets) -> None:
     """
     if not secrets:
         return
-    overlap = len(_list_forms(secrets)[0][2])
+    overlap = len(_list_encoded_secrets(secrets)[0][2])
     with open(path, "rb") as file:
         chunk = b""
         while more := file.read(CHUNK_BYTES):
@@ -142,15 +144,17 @@ def reveal(data: bytes, *, accepts_others: bool = False) -> bytes:
         end = start + int.from_bytes(data[len(MARK) : start], "big")
         whole = bytearray(memoryview(data)[end:])
         for gap in map(_Gap._make, reversed(msgspec.msgpack.decode(data[start:end]))):
-            form = _find_gap_value(gap, accepts_others)
+            form = _find_concealed_value(gap, accepts_others)
             for offset in gap.offsets:
                 whole[offset : offset + len(form)] = form
         data = bytes(whole)
     return data
 
 
-def _find_gap_value(gap: _Gap, accepts_others: bool) -> bytes:
-    forms = [_forms(value)[gap.form] for name, value in known_secrets() if name == gap.name]
+def _find_concealed_value(gap: _Gap, accepts_others: bool) -> bytes:
+    forms = [
+        _list_encodings(value)[gap.form] for name, value in known_secrets() if name == gap.name
+    ]
     for form in forms:
         fits = accepts_others and gap.form < _TEXT_FORMS and len(form) == gap.size_bytes
         if fits or _digest(form) == gap.digest:
@@ -170,16 +174,16 @@ def _digest(form: bytes) -> bytes:
 
 
 @functools.lru_cache(maxsize=256)
-def _list_forms(secrets: Secrets) -> list[tuple[str, int, bytes]]:
+def _list_encoded_secrets(secrets: Secrets) -> list[tuple[str, int, bytes]]:
     """Return (variable name, encoding index, bytes) for each encoded secret, longest first."""
     found: dict[bytes, tuple[str, int, bytes]] = {}
     for name, value in secrets:
-        for number, form in enumerate(_forms(value)):
+        for number, form in enumerate(_list_encodings(value)):
             found.setdefault(form, (name, number, form))
     return sorted(found.values(), key=lambda each: -len(each[2]))
 
 
-def _forms(value: bytes) -> list[bytes]:
+def _list_encodings(value: bytes) -> list[bytes]:
     """Return the encodings in which a secret can appear: raw, URL-quoted, as a repr, and in Base64.
 
     Stored data refers to the encodings by index, so their order must not change.

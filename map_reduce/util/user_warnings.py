@@ -156,13 +156,13 @@ def prepare_warning() -> Callable[..., None]:
     module = frame.f_globals.get("__name__", "<string>")
     location = frame.f_code.co_filename, frame.f_lineno, module
 
-    def warn_there(text: str, **_: object) -> None:
+    def warn_at_call_site(text: str, **_: object) -> None:
         # Use the module's own registry, so that a loop warns only once but every run of a notebook
         # cell warns again.
         registry = vars(sys.modules.get(module, sys)).setdefault("__warningregistry__", {})
         warnings.warn_explicit(text, MapReduceWarning, *location, registry)
 
-    return warn_there
+    return warn_at_call_site
 
 
 def _find_user_frame() -> tuple[int, FrameType]:

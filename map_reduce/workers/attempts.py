@@ -15,7 +15,7 @@ from map_reduce.execution.shuffle.memory import MemoryGauge
 from map_reduce.messages.call_streams import LaneAnswers
 from map_reduce.messages.calls import CallStatus
 from map_reduce.messages.local_files import LocalInput
-from map_reduce.messages.names import checked_job
+from map_reduce.messages.names import get_checked_job_id
 from map_reduce.messages.work import Failed, LaneWork, MapOutput, MapWork, Outcome, StartAttempt
 from map_reduce.util.running_task import DOWNLOADS
 from map_reduce.workers.interface import OutputData, downloads_folder
@@ -40,7 +40,7 @@ def run_order(
 
         return run_call_stream(*arguments, answer), None
     small = bytearray()
-    folder = downloads_folder(output.parents[1], checked_job(order.attempt.job_id))
+    folder = downloads_folder(output.parents[1], get_checked_job_id(order.attempt.job_id))
     # With the worker_user setting, a worker can write only to its own folder.
     token = DOWNLOADS.set(folder if os.access(folder.parent, os.W_OK) else None)
     try:
@@ -58,7 +58,9 @@ def find_call_status(tracker: ProgressTracker) -> CallStatus | None:
     return CallStatus(latest[0]) if status is None and latest is not None else status
 
 
-def with_calls_started(outcome: Outcome, order: StartAttempt, tracker: ProgressTracker) -> Outcome:
+def add_started_call_count(
+    outcome: Outcome, order: StartAttempt, tracker: ProgressTracker
+) -> Outcome:
     """Add the number of started calls to the outcome of a failed attempt that has call limits."""
     has_calls = isinstance(order.work, MapWork | LaneWork) and order.work.calls is not None
     if not (has_calls and isinstance(outcome, Failed)):

@@ -19,7 +19,7 @@ from map_reduce.execution.error_text import (
     explain_limit,
     format_attempt,
     format_error,
-    memory_hint_for,
+    get_memory_hint,
     sanitize_text,
 )
 from map_reduce.execution.failures import release_frames, to_failed_outcome
@@ -74,7 +74,7 @@ def describe_timeout(
     suspect = None
     if trace_entry is not None and now_s - trace_entry.begun_s >= order.rules.timeout_s / 2:
         suspect = position.suspect(summary, TaskTimeoutError.__name__, sure=True)
-    return _failed(
+    return _make_failed_outcome(
         TaskTimeoutError,
         summary,
         position.describe(),
@@ -102,12 +102,12 @@ def describe_crash(
     where = (position.describe(), format_attempt(node, order.shown_attempt))
     # SIGILL means that this node's processor does not support an instruction.
     if "SIGILL" in cause_of_exit:
-        return _failed(WorkerDiedError, summary, *where, retry=True, is_local=True)
+        return _make_failed_outcome(WorkerDiedError, summary, *where, retry=True, is_local=True)
     suspect = position.suspect(summary, WorkerDiedError.__name__, sure=not killed)
     # Try a suspected record on another node before it is skipped.
     is_local = suspect is not None and order.skipping is not None
     record = _number_in_split(order, suspect)
-    return _failed(
+    return _make_failed_outcome(
         WorkerDiedError,
         summary,
         *where,
@@ -118,7 +118,7 @@ def describe_crash(
     )
 
 
-def plan_search(
+def plan_bad_record_search(
     order: StartAttempt, position: AttemptPosition, rest: Rest | None
 ) -> StartAttempt | None:
     """Return a follow-up attempt that finds the bad record, if the worker died within a batch.
@@ -154,7 +154,7 @@ def _number_in_split(order: StartAttempt, suspect: Suspect | None) -> int:
 def describe_start_failure(order: StartAttempt, node: str, tries: int, reason: str) -> Failed:
     """Return the outcome of an attempt for which no worker process could be started."""
     summary = f"no worker process could be started in {tries} tries: {reason}"
-    return _failed(
+    return _make_failed_outcome(
         JobError, summary, format_attempt(node, order.shown_attempt), retry=True, is_local=True
     )
 
@@ -171,22 +171,26 @@ def describe_exception(
             f"user code raised {type(error).__name__}({error}), which is meant to end a program, "
             "not a task"
         )
-        return _failed(UserCodeError, summary, where)
+        return _make_failed_outcome(UserCodeError, summary, where)
     if isinstance(error, MemoryError):
         release_frames(error)
         summary = "MemoryError: the task does not fit in memory"
-        return _failed(UserCodeError, summary, where, memory_hint_for(memory_mb_max), retry=True)
+        return _make_failed_outcome(
+            UserCodeError, summary, where, get_memory_hint(memory_mb_max), retry=True
+        )
     if isinstance(error, RecursionError):
         summary = f"RecursionError: {error}: a key, a value or a result is nested too deeply"
-        return _failed(UserCodeError, summary, where)
+        return _make_failed_outcome(UserCodeError, summary, where)
     trace = "".join(traceback.format_exception(type(error), error, error.__traceback__))
     if classify(error) is Fault.NODE:
         limit = explain_limit(error)
-        return _failed(JobError, format_error(error), where, limit, retry=True, is_local=True)
-    return _failed(JobError, "an error in map-reduce itself", where, trace, retry=True)
+        return _make_failed_outcome(
+            JobError, format_error(error), where, limit, retry=True, is_local=True
+        )
+    return _make_failed_outcome(JobError, "an error in map-reduce itself", where, trace, retry=True)
 
 
-def _failed(
+def _make_failed_outcome(
     kind: type[Exception],
     summary: str,
     *where: str,

@@ -17,7 +17,7 @@ EXIT_START_FAILED = 115
 
 def describe_oom_kill(used_mb: int, limit_mb: int) -> str:
     """Explain why the OOM guard killed a worker, and how to prevent that."""
-    if hint := hints.raise_memory():
+    if hint := hints.more_memory_hint():
         return (
             f"it used {used_mb} MiB, more than the others, when the {limit_mb} MiB that this node "
             f"and its workers share were nearly full; {hint}, or run fewer workers at once with "

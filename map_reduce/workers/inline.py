@@ -39,7 +39,7 @@ from map_reduce.messages.work import (
 from map_reduce.pickling.job_functions import JobFunctions
 from map_reduce.pickling.own_objects import TOKEN_BYTES, using_own_objects
 from map_reduce.system.files import remove_tree, replace_file
-from map_reduce.workers.attempts import find_call_status, run_order, with_calls_started
+from map_reduce.workers.attempts import add_started_call_count, find_call_status, run_order
 from map_reduce.workers.call_channel import CallLink, CallStreamLink
 from map_reduce.workers.crashes import describe_exception
 from map_reduce.workers.frames import REPORT_INTERVAL_S
@@ -228,7 +228,7 @@ class InlinePool:
         try:
             folder.mkdir()
             with inline.in_script(task.job.job_id):
-                outcome, output = self._run_in(folder, task, tracker)
+                outcome, output = self._run_in_folder(folder, task, tracker)
         except BaseException as error:  # noqa: BLE001  every attempt must report an outcome
             raised.append(error)
             outcome = describe_exception(error, task.order.shown_attempt, self._node)
@@ -240,9 +240,9 @@ class InlinePool:
             outcome = replace(outcome, counts=counts)
         elif isinstance(outcome, Failed) and not (outcome.lost_sources or outcome.doubtful):
             outcome = replace(outcome, retry=False, is_local=False)
-        return with_calls_started(outcome, task.order, tracker), output
+        return add_started_call_count(outcome, task.order, tracker), output
 
-    def _run_in(
+    def _run_in_folder(
         self, folder: Path, task: Assignment, tracker: ProgressTracker
     ) -> tuple[Outcome, OutputData]:
         rules = replace(task.order.rules, timeout_s=math.inf, memory_mb_max=0)
@@ -258,7 +258,7 @@ class InlinePool:
         if lent.guard is not None:
             self._guards[order.attempt.job_id] = lent.guard
             lent.guard.check()
-        with _watching(task, tracker):
+        with _run_watcher_thread(task, tracker):
             outcome, data = run_order(*arguments, inline.create_gauge(), answer)
         if isinstance(data, Path):
             replace_file(output, data := task.delivery(self._scratch))
@@ -284,7 +284,7 @@ def _filter_by_job(tasks: Sequence[Assignment], job_id: str) -> Iterator[Assignm
 
 
 @contextmanager
-def _watching(task: Assignment, tracker: ProgressTracker) -> Iterator[None]:
+def _run_watcher_thread(task: Assignment, tracker: ProgressTracker) -> Iterator[None]:
     """Emulate a worker's watcher thread, if the attempt has call limits or a cache."""
     link, work = task.calls, task.order.work
     if link is None and not (isinstance(work, MapWork) and work.cache is not None):

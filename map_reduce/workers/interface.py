@@ -168,7 +168,7 @@ class Assignment(msgspec.Struct, eq=False):
     def __post_init__(self) -> None:
         job_id = self.order.attempt.job_id
         if isinstance(self.order.work, CheckWork | SampleWork | CountWork):
-            self.is_check, job_id = True, names.checked_job(job_id)
+            self.is_check, job_id = True, names.get_checked_job_id(job_id)
         functions = self.order.functions
         limits = self.order.rules.workers_per_node, self.order.rules.gpus_per_worker
         self.job = JobKey(job_id, functions.digest, functions.imports, *limits)

@@ -20,7 +20,7 @@ from typing import Any
 from map_reduce.system import processes
 from map_reduce.system.names import HOST_VARIABLE, host_name
 from map_reduce.util.environment import import_path, looks_secret
-from map_reduce.workers.process import until_hangup
+from map_reduce.workers.process import read_until_eof
 
 END_WAIT_S = 5.0
 
@@ -204,7 +204,7 @@ class PrestartedInterpreter:
         # Popen.wait with a timeout would poll with increasing delays. Wait for the socket to close
         # instead, which the kernel does at the very end of a process's exit.
         with contextlib.suppress(TimeoutError):
-            for message in until_hangup(self.requests, END_WAIT_S):
+            for message in read_until_eof(self.requests, END_WAIT_S):
                 self.last_message = message
             self.process.wait()
         return self.process.poll() is not None

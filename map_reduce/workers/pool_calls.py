@@ -90,13 +90,13 @@ class _AddedBundle:
 
     @contextlib.contextmanager
     def using_later_globals(self) -> Iterator[None]:
-        hidden = self._exchange(self._later)
+        hidden = self._swap_globals(self._later)
         try:
             yield
         finally:
-            self._later = self._exchange(hidden)
+            self._later = self._swap_globals(hidden)
 
-    def _exchange(self, values: dict[str, object]) -> dict[str, object]:
+    def _swap_globals(self, values: dict[str, object]) -> dict[str, object]:
         main = vars(PROCESS.main)
         former = {name: main.pop(name) for name in self._names if name in main}
         main.update(values)

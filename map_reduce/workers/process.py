@@ -12,7 +12,7 @@ from map_reduce.system import processes
 _READ_BYTES = 1 << 16
 
 
-def until_hangup(sock: socket.socket, within_s: float) -> Iterator[bytes]:
+def read_until_eof(sock: socket.socket, within_s: float) -> Iterator[bytes]:
     """Yield data from a non-blocking socket until the peer closes it.
 
     Polling only for POLLHUP would not work, because gevent's ``poll`` does not report that event.

@@ -20,7 +20,7 @@ from map_reduce.system import IS_LINUX
 CHUNK_BYTES = 1 << 20
 
 
-def are_needed(functions: bytes | Path) -> bool:
+def needs_stream_pipes(functions: bytes | Path) -> bool:
     """Return whether a job's pickled functions mention a path such as ``/dev/stdout``.
 
     ``functions`` is either the pickle or a file that contains it.
@@ -35,7 +35,7 @@ def are_needed(functions: bytes | Path) -> bool:
     with contextlib.suppress(OSError), functions.open("rb") as file:
         end = buffers.find_buffers_in_file(file) or sys.maxsize
         while chunk := file.read(min(CHUNK_BYTES, end - file.tell())):
-            if are_needed(data := data[-overlap:] + chunk):
+            if needs_stream_pipes(data := data[-overlap:] + chunk):
                 return True
     return False
 

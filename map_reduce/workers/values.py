@@ -218,7 +218,9 @@ def _set_up(value: _Value) -> None:
     with value.setting_up(lambda: traceback.extract_stack(sys._current_frames().get(thread))):
         with _seeded_set_up(value.name) as results:
             made = value.maker.__wrapped__()
-            results.append(_yielded(next(made, _NONE)) if inspect.isgenerator(made) else made)
+            results.append(
+                _check_yielded_value(next(made, _NONE)) if inspect.isgenerator(made) else made
+            )
         value.keep(results[0], partial(_finish, value, made) if inspect.isgenerator(made) else None)
 
 
@@ -241,7 +243,7 @@ async def _get_async(maker: PerWorkerFunction) -> Any:
     while result is _NONE:
         value, is_new = _claim(maker, loop)
         if is_new:
-            value.task = loop.create_task(_hold(value))
+            value.task = loop.create_task(_hold_async_value(value))
         if not value.future.done():
             with task_setup():
                 await asyncio.wrap_future(value.future)
@@ -249,7 +251,7 @@ async def _get_async(maker: PerWorkerFunction) -> Any:
     return result
 
 
-async def _hold(value: _Value) -> None:
+async def _hold_async_value(value: _Value) -> None:
     """Set up an async value, then wait, and clean it up when this task is cancelled.
 
     A dedicated task lets the set-up survive the cancellation of a caller. It also runs both halves
@@ -264,7 +266,9 @@ async def _hold(value: _Value) -> None:
         try:
             yields = inspect.isasyncgen(made)
             with _seeded_set_up(value.name) as results:
-                results.append(_yielded(await anext(made, _NONE)) if yields else await made)
+                results.append(
+                    _check_yielded_value(await anext(made, _NONE)) if yields else await made
+                )
             value.keep(results[0], partial(_cancel, value, ended) if yields else None)
         except asyncio.CancelledError as error:
             # Treat cancellation as a failure. Otherwise the callers would retry forever.
@@ -310,7 +314,7 @@ def _awaited_stack(awaitable: Any) -> traceback.StackSummary:
     return traceback.StackSummary.extract(iter(frames))
 
 
-def _yielded(result: Any) -> Any:
+def _check_yielded_value(result: Any) -> Any:
     if result is _NONE:
         raise RuntimeError("the generator ended before it yielded a value")
     return result

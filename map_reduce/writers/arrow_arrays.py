@@ -62,15 +62,15 @@ def exact_array(values: Sequence[Any]) -> Any:
     if _are_safe(values):
         return array
     if _has_nanoseconds(values):
-        array = pa.array(values, _in_nanoseconds(array.type))
-    _check(values, array)
+        array = pa.array(values, _to_nanosecond_type(array.type))
+    _check_lossless(values, array)
     return array
 
 
 def array_of_type(values: Sequence[Any], kind: Any) -> Any:
     """Convert values losslessly to the Arrow type ``kind``, or raise :data:`CONVERSION_ERRORS`."""
     array = pa.array(values, kind)
-    _check(values, array)
+    _check_lossless(values, array)
     return array
 
 
@@ -93,7 +93,7 @@ def exact_cast(column: Any, kind: Any) -> Any:
         or (types.is_decimal(column.type) and types.is_decimal(kind))
     )
     if not is_checked_by_pyarrow:
-        _check(column.to_pylist(), cast)
+        _check_lossless(column.to_pylist(), cast)
     return cast
 
 
@@ -146,19 +146,19 @@ def _has_nanoseconds(value: Any) -> bool:
     return isinstance(value, list | tuple | set) and any(map(_has_nanoseconds, value))
 
 
-def _in_nanoseconds(kind: Any) -> Any:
+def _to_nanosecond_type(kind: Any) -> Any:
     if types.is_timestamp(kind):
         return pa.timestamp("ns", kind.tz)
     if types.is_duration(kind):
         return pa.duration("ns")
     if types.is_list(kind):
-        return pa.list_(_in_nanoseconds(kind.value_type))
+        return pa.list_(_to_nanosecond_type(kind.value_type))
     if types.is_struct(kind):
-        return pa.struct([field.with_type(_in_nanoseconds(field.type)) for field in kind])
+        return pa.struct([field.with_type(_to_nanosecond_type(field.type)) for field in kind])
     return kind
 
 
-def _check(values: Sequence[Any], array: Any) -> None:
+def _check_lossless(values: Sequence[Any], array: Any) -> None:
     for value, stored in zip(values, array.to_pylist(), strict=True):
         if not _is_same(value, stored):
             raise ValueError(f"{shown(value)} would become {shown(stored)}")

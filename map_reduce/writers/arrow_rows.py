@@ -62,7 +62,7 @@ def add_to_union(union: ColumnUnion, rows: ResultRow | ArrowRows) -> list[Any] |
     return rows
 
 
-def with_all_columns(table: Any, union: ColumnUnion, types: TableTypes) -> Any:
+def add_missing_columns(table: Any, union: ColumnUnion, types: TableTypes) -> Any:
     """Return a table with all columns of ``union``, using nulls for those that ``table`` omits."""
     pa = require_pyarrow()
     known = types.schema.by_name
@@ -90,7 +90,7 @@ def _prepare_for_saving(
     field: Any, array: Any, known: Column | None, *, is_from_values: bool
 ) -> tuple[Any, Any]:
     """Return the field and array to save for a frame's column, recording its original type."""
-    from map_reduce.writers.column_types import EMPTY_DECIMALS, widen_decimals, with_saved_type
+    from map_reduce.writers.column_types import EMPTY_DECIMALS, cast_to_saved_type, widen_decimals
     from map_reduce.writers.type_metadata import restored_type, with_original_type
 
     own = array.type
@@ -103,5 +103,5 @@ def _prepare_for_saving(
     elif saved is not None and restored_type(saved) == restored_type(
         with_original_type(saved, own)
     ):
-        array = with_saved_type(array, saved.type)
+        array = cast_to_saved_type(array, saved.type)
     return with_original_type(field.with_type(array.type), own), array

@@ -92,7 +92,7 @@ def table_of_columns(
     """
     pa = require_pyarrow()
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
-    from map_reduce.writers.column_types import with_known_type
+    from map_reduce.writers.column_types import cast_to_known_type
     from map_reduce.writers.type_metadata import with_original_type
 
     known = [*map(types.schema.by_name.get, columns)]
@@ -114,7 +114,7 @@ def table_of_columns(
             raise row_error(*_find_incompatible_row(name, cells, error)) from error
         own = array.type
         if types != BY_VALUES:
-            array = with_known_type(array, cells, column, types.use)
+            array = cast_to_known_type(array, cells, column, types.use)
         field = pa.field(name, array.type)
         fields.append(with_original_type(field, own) if types.use == "file" else field)
         arrays.append(array)

@@ -21,7 +21,7 @@ from pyarrow import types
 from map_reduce.util.schema import Column
 from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS, array_of_type, exact_cast
 from map_reduce.writers.columns import TableUse
-from map_reduce.writers.empty_dicts import without_placeholders
+from map_reduce.writers.empty_dicts import remove_placeholders
 
 DECIMAL_DIGITS = 38
 """Maximum decimal precision that DuckDB, Polars and Spark read as exact numbers."""
@@ -69,7 +69,9 @@ _FAMILIES = (
 )
 
 
-def with_known_type(array: Any, cells: Sequence[Any], known: Column | None, use: TableUse) -> Any:
+def cast_to_known_type(
+    array: Any, cells: Sequence[Any], known: Column | None, use: TableUse
+) -> Any:
     """Convert a column to its final type, using the schema's type if the values fit.
 
     Args:
@@ -96,7 +98,7 @@ def with_known_type(array: Any, cells: Sequence[Any], known: Column | None, use:
     return widen_decimals(array) if use == "file" else array
 
 
-def with_saved_type(array: Any, kind: Any) -> Any:
+def cast_to_saved_type(array: Any, kind: Any) -> Any:
     """Cast a data frame's column back to its type in the source file, if its values fit."""
     # Polars supports only large lists.
     if types.is_large_list(array.type) and types.is_list(kind):
@@ -212,7 +214,7 @@ def _plain_storage_type(kind: Any) -> Any:
     """
     if types.is_dictionary(kind):
         return _plain_storage_type(kind.value_type)
-    kind = without_placeholders(_WITHOUT_VIEWS.get(str(kind), kind))
+    kind = remove_placeholders(_WITHOUT_VIEWS.get(str(kind), kind))
     return _map_child_types(kind, _plain_storage_type)
 
 

@@ -280,12 +280,12 @@ def warn_of_spellings(layouts: Iterable[tuple[ResultColumn, ...]]) -> None:
         return
     spellings: dict[ResultColumn, ResultColumn] = {}
     for column in dict.fromkeys(chain.from_iterable(layouts)):
-        first = spellings.setdefault(_folded(column), column)
+        first = spellings.setdefault(_fold_column_name(column), column)
         if first != column and not any(first in one and column in one for one in layouts):
             _warn_of_spelling(first[1], column[1])
 
 
-def _folded(column: ResultColumn) -> ResultColumn:
+def _fold_column_name(column: ResultColumn) -> ResultColumn:
     # Imported lazily, because the rows usually all have the same columns.
     from map_reduce.util.column_names import fold_name
 
@@ -336,7 +336,7 @@ class ColumnUnion:
     def _check_spellings(self, own: tuple[ResultColumn, ...]) -> None:
         """Warn if a row's new columns are only different spellings of existing columns."""
         for column in self.columns[self._checked_count :]:
-            first = self._spellings.setdefault(_folded(column), column)
+            first = self._spellings.setdefault(_fold_column_name(column), column)
             if first != column and column in own and first not in own:
                 _warn_of_spelling(first[1], column[1])
         self._checked_count = len(self.columns)

@@ -58,7 +58,7 @@ def _cell_encoder(*, raw: bool) -> Callable[[list[Any]], list[str]]:
     """
     to_json = json_encoder()
 
-    def to_texts(cells: list[Any]) -> list[str]:
+    def to_strings(cells: list[Any]) -> list[str]:
         for at, cell in enumerate(cells):
             if type(cell) in _NUMBERS:
                 cells[at] = f"{cell}"
@@ -74,7 +74,7 @@ def _cell_encoder(*, raw: bool) -> Callable[[list[Any]], list[str]]:
             _reject_nul(cells)
         return cells
 
-    return to_texts
+    return to_strings
 
 
 def _reject_nul(texts: list[str]) -> None:
@@ -87,14 +87,14 @@ def csv_result_encoder(*, raw: bool) -> Callable[[Any, Any], str]:
 
     For ``raw``, see :func:`_cell_encoder`.
     """
-    format_row, to_texts = csv_row_formatter(), _cell_encoder(raw=raw)
+    format_row, to_strings = csv_row_formatter(), _cell_encoder(raw=raw)
 
     def encode(key: Any, value: Any) -> str:
         try:
             if type(key) in SCALARS and type(value) in SCALARS and value is not None:
-                return format_row(to_texts([key, value]))
+                return format_row(to_strings([key, value]))
             columns, cells = split_pair(key, value, JOB)
-            line = _ShapedLine(format_row(to_texts(cells)))
+            line = _ShapedLine(format_row(to_strings(cells)))
         except ENCODING_ERRORS as error:
             raise unwritable_error("a CSV row", key, value, str(error)) from error
         # A None value is compatible with any value columns, so it claims none of its own.
@@ -121,14 +121,14 @@ def csv_item_encoder(*, raw: bool) -> Callable[[Any], ResultRow]:
 
     For ``raw``, see :func:`_cell_encoder`.
     """
-    to_texts = _cell_encoder(raw=raw)
+    to_strings = _cell_encoder(raw=raw)
 
     def encode(item: Any) -> ResultRow:
         columns, cells = split_item(item)
         try:
             if not _READS_NUL:
                 _reject_nul([name for _, name in columns])
-            return columns, to_texts(cells)
+            return columns, to_strings(cells)
         except ENCODING_ERRORS as error:
             raise unwritable_item_error("a CSV row", item, str(error), CONVERT_HINT) from error
 

@@ -20,12 +20,12 @@ PLACEHOLDER_STRUCT = pa.struct([(PLACEHOLDER, pa.null())])
 EMPTY_STRUCT = pa.struct([])
 
 
-def with_placeholders(kind: Any) -> Any:
+def insert_placeholders(kind: Any) -> Any:
     """Replace the empty structs in an Arrow type with placeholders that Parquet can store."""
     return _replace(kind, EMPTY_STRUCT, PLACEHOLDER_STRUCT)
 
 
-def without_placeholders(kind: Any) -> Any:
+def remove_placeholders(kind: Any) -> Any:
     """Replace the placeholder structs in a file's Arrow type with the original empty structs."""
     return _replace(kind, PLACEHOLDER_STRUCT, EMPTY_STRUCT)
 

@@ -12,7 +12,7 @@ from typing import Any
 from map_reduce.errors import OutputError
 from map_reduce.util.library_values import tensor_to_array
 from map_reduce.util.native import compiled
-from map_reduce.writers.arrow_rows import ArrowRows, add_to_union, with_all_columns
+from map_reduce.writers.arrow_rows import ArrowRows, add_missing_columns, add_to_union
 from map_reduce.writers.arrow_table import BY_VALUES, TableTypes, is_converted, table_of_columns
 from map_reduce.writers.columns import (
     PIPELINE,
@@ -188,7 +188,7 @@ def to_tables(added: Iterable[Any], union: ColumnUnion, types: TableTypes) -> It
     """Yield the rows added to ``union``, in order, as tables with all of the union's columns."""
     for kind, run in groupby(added, type):
         if kind is ArrowRows:
-            yield from (with_all_columns(rows.table, union, types) for rows in run)
+            yield from (add_missing_columns(rows.table, union, types) for rows in run)
         else:
             yield rows_to_table([*run], union, None, types)
 

@@ -195,9 +195,9 @@ def read_schema(path: Path) -> Any:
 
 
 def _without_placeholders(schema: Any) -> Any:
-    from map_reduce.writers.empty_dicts import without_placeholders
+    from map_reduce.writers.empty_dicts import remove_placeholders
 
-    fields = [field.with_type(without_placeholders(field.type)) for field in schema]
+    fields = [field.with_type(remove_placeholders(field.type)) for field in schema]
     return require_pyarrow().schema(fields, schema.metadata)
 
 

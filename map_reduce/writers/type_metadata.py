@@ -27,7 +27,7 @@ from map_reduce.writers.arrow_arrays import (
     prefer_decimals,
 )
 from map_reduce.writers.column_types import is_convertible, is_list, type_for_null_column
-from map_reduce.writers.empty_dicts import with_placeholders, without_placeholders
+from map_reduce.writers.empty_dicts import insert_placeholders, remove_placeholders
 
 ORIGINAL_TYPE_KEY = b"map_reduce.own_type"
 """The field metadata key under which a column's original type is stored.
@@ -59,12 +59,12 @@ def has_original_type(field: Any) -> bool:
 def restored_type(field: Any) -> Any:
     """Return the type in which this library reads a saved column, based on the field's metadata."""
     own = _read_original_type(field)
-    return field.type if own is None else _combine(without_placeholders(field.type), own)
+    return field.type if own is None else _combine(remove_placeholders(field.type), own)
 
 
 def to_stored_field(field: Any) -> Any:
     """Return a version of a field that Parquet can store (see ``empty_dicts.py``)."""
-    kind = with_placeholders(field.type)
+    kind = insert_placeholders(field.type)
     own = _read_original_type(field)
     if kind == field.type:
         return field

@@ -206,7 +206,7 @@ import shutil, sys
 from pathlib import Path
 
 from map_reduce.dht.transport.certificates import AUTHORITY_DAYS
-from map_reduce.dht.transport.authority import create_authority, issue_to
+from map_reduce.dht.transport.authority import create_authority, issue_certificate
 from map_reduce.dht.transport.roles import Role
 
 folder, name, *wanted = sys.argv[1:]
@@ -216,7 +216,7 @@ if not (folder / "authorities.pem").exists():
 
 def issue(target, role, hosts):
     shutil.rmtree(folder / target, ignore_errors=True)
-    issue_to(folder, target, role, hosts, AUTHORITY_DAYS)  # they stay on this machine
+    issue_certificate(folder, target, role, hosts, AUTHORITY_DAYS)  # they stay on this machine
 
 if wanted[:1] == ["client"]:
     issue(wanted.pop(0), Role.CLIENT, [])

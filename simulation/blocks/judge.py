@@ -141,7 +141,7 @@ class BlockJudge:
 
     def over(self, name: str) -> bool:
         """Return whether the block is due for deletion because its job has finished."""
-        blocks = self._ended_jobs.get(names.job_of(name))
+        blocks = self._ended_jobs.get(names.get_job_id(name))
         return blocks is not None and (blocks or names.is_temporary(name))
 
     def changed(self, number: int, name: str) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 from map_reduce.dht.blocks.anti_entropy import ArcPlan
 from map_reduce.dht.blocks.effects import BlockProcedure, StorePiece
-from map_reduce.dht.blocks.handoff import HandoffPlan, plan_strays
+from map_reduce.dht.blocks.handoff import HandoffPlan, plan_misplaced_blocks
 from map_reduce.dht.blocks.repair_plan import RepairPlanner, RepairReport
 from map_reduce.dht.blocks.transfer import StoreResult, read, request, send, store
 from map_reduce.dht.ring.lookup import lookup
@@ -116,7 +116,7 @@ class DeletesEarly(RepairPlanner):
 
     def _plan_strays(self) -> BlockProcedure[HandoffPlan]:
         plan = yield from super()._plan_strays()
-        few = yield from plan_strays(
+        few = yield from plan_misplaced_blocks(
             self.me, self._inventory, self.deletions, set(), replicas=majority(self._replicas)
         )
         early = []

@@ -178,11 +178,11 @@ def _draw_faults(draws: RandomStream, nodes: int, faults: int) -> list[PlanEvent
         at_us = draws.within(3 * SECOND_US, FAULTS_S * SECOND_US)
         kind = draws.one_of(WEIGHTED_FAULTS)
         node = draws.below(nodes)
-        duration_us = draws.heavy_tailed(SECOND_US // 5, 20 * SECOND_US)
+        duration_us = draws.heavy_tailed_int(SECOND_US // 5, 20 * SECOND_US)
         if kind in (RingActKind.CRASH, RingActKind.LEAVE, BlockKind.LOSE):
             acts.append(PlanEvent(at_us, kind, (node,), 0))
             if draws.chance(0.7):
-                back_us = at_us + draws.heavy_tailed(SECOND_US // 10, 30 * SECOND_US)
+                back_us = at_us + draws.heavy_tailed_int(SECOND_US // 10, 30 * SECOND_US)
                 seeds = _seeds(draws, nodes, 0, 1)
                 others = tuple(seed for seed in seeds if seed != node)
                 acts.append(PlanEvent(back_us, RingActKind.JOIN, (node, *others)))

@@ -168,13 +168,13 @@ class BlockProcess(MemberProcess):
         """Hook that is called after a block is written or removed."""
 
     def _delete_job(self, job_id: str, blocks: bool) -> None:
-        prefixes = [names.of_job(job_id)] if blocks else names.temporary_prefixes(job_id)
+        prefixes = [names.job_prefix(job_id)] if blocks else names.temporary_prefixes(job_id)
         for prefix in prefixes:
             self.store.delete_prefix(prefix)
 
     def knows_job_finished(self, name: str) -> bool:
         """Return whether the node knows that it must delete this block of a finished job."""
-        blocks = self.disk.ends.get(names.job_of(name))
+        blocks = self.disk.ends.get(names.get_job_id(name))
         return blocks is not None and (blocks or names.is_temporary(name))
 
     def _run_repair(self) -> VirtualProcess[None]:
@@ -219,7 +219,7 @@ class BlockProcess(MemberProcess):
         """Wait for the simulated disk latency, then run ``call`` and return its result."""
         disk = self.disk
         world = self.world
-        delay_us = world.disk_draws.heavy_tailed(*(SLOW_DISK_US if disk.slow else DISK_US))
+        delay_us = world.disk_draws.heavy_tailed_int(*(SLOW_DISK_US if disk.slow else DISK_US))
         disk.busy_until_us = max(world.now_us, disk.busy_until_us) + delay_us
         yield Sleep((disk.busy_until_us - world.now_us) / SECOND_US)
         try:

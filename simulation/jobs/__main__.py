@@ -7,7 +7,7 @@ import sys
 from collections import Counter
 from collections.abc import Sequence
 
-from map_reduce.testing.virtual_cluster.plan import JobPlan, draw_plan
+from map_reduce.testing.virtual_cluster.plan import JobPlan, generate_plan
 from simulation import command
 from simulation.command import Case
 from simulation.jobs.mutants import MUTANTS, mutated
@@ -39,7 +39,7 @@ def _case(seed: int, flags: argparse.Namespace) -> Case[JobPlan]:
 
     mutant = f" --mutant {flags.mutant}" if flags.mutant else ""
     replay = f"{COMMAND} --seed {seed}{mutant}"
-    plan = with_cancels(draw_plan(seed))
+    plan = with_cancels(generate_plan(seed))
     if flags.restarts:
         return Case(f"{replay} --restarts", with_restarts(plan), run)
     if flags.overload:

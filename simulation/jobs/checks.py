@@ -201,7 +201,7 @@ def _check_slots_used(scheduler: JobScheduler) -> None:
         if node.queued < 0:
             for task in queue:
                 needs = NodeConstraints.of(task)
-                assert not needs.met_by(node, scheduler.nodes), (
+                assert not needs.is_satisfied_by(node, scheduler.nodes), (
                     f"{node.member} has a free slot and {task.phase} task {task.index} waits"
                 )
 
@@ -376,7 +376,7 @@ class SchedulerCheck:
         scheduler = self._scheduler
         assert scheduler.backups.on, "backups are switched off"
         queue = scheduler.map_queue if scheduler.ledger.maps_missing else scheduler.final_queue
-        waits = queue.has_for(backup.node, scheduler.nodes)
+        waits = queue.has_task_for_node(backup.node, scheduler.nodes)
         assert not waits, "a backup is started where a task waits"
         assert not backup.waits, "a backup waits behind the slots"
         backups = sum(attempt.backup for attempt in scheduler.attempts.values())

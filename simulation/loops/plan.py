@@ -131,7 +131,7 @@ def _draw_node_faults(draw: RandomStream, nodes: int) -> list[PlanEvent]:
         kinds.append(KILLS)
     return [
         PlanEvent(
-            draw.heavy_tailed(0, 15 * SECOND_US),
+            draw.heavy_tailed_int(0, 15 * SECOND_US),
             kind,
             (nodes + number if kind == JOINS else draw.below(nodes),),
             draw.within(SECOND_US, 12 * SECOND_US) if kind in (DIES, CUT_OFF, PREEMPTS) else 0,

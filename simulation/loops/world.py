@@ -28,7 +28,7 @@ class LoopWorld:
         self.calm_s = 0.0
 
     def draw_delay_us(self) -> int:
-        return self.draw.heavy_tailed(1, self.plan.delay_us_max)
+        return self.draw.heavy_tailed_int(1, self.plan.delay_us_max)
 
     def log(self, *parts: object) -> None:
         if self.trace.lines is not None:

@@ -82,7 +82,7 @@ def draw_faults(
     end_us = seconds * SECOND_US
     for _ in range(members * seconds // 200):
         at_us = draws.within(WARM_UP_S * SECOND_US, end_us)
-        lasting_us = draws.heavy_tailed(low_us, high_us)
+        lasting_us = draws.heavy_tailed_int(low_us, high_us)
         acts.append(PlanEvent(at_us, RingActKind.PAUSE, (draws.below(members),), lasting_us))
         at_us = draws.within(WARM_UP_S * SECOND_US, end_us)
         ends = (draws.below(members), draws.below(members))

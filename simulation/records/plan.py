@@ -100,7 +100,7 @@ def _draw_operations(
         burst_us = draws.below(SPAN_US)
         for _ in range(draws.within(2, 8)):
             kind = draws.one_of(LEASE_OPERATIONS if leases else OPERATIONS)
-            at_us = burst_us + draws.heavy_tailed(0, 100_000)
+            at_us = burst_us + draws.heavy_tailed_int(0, 100_000)
             node = draws.below(nodes)
             number = len(acts) + 1
             acts.append(
@@ -134,7 +134,7 @@ def _draw_changes(
             size = draws.one_of(sizes)
             first = _draw_lookup(draws, nodes, lookups)
             acts.append(RecordAct(at_us, "change", (draws.below(nodes), *order), 0, size, first))
-            at_us += draws.heavy_tailed(0, 50_000)
+            at_us += draws.heavy_tailed_int(0, 50_000)
     return acts
 
 
@@ -143,10 +143,10 @@ def _draw_end(draws: RandomStream, nodes: int) -> list[RecordAct]:
     at_us = SPAN_US // 2 + draws.below(SPAN_US // 3)
     acts = [RecordAct(at_us, "delete", (draws.below(nodes),))]
     for _ in range(draws.within(0, 2)):
-        at_us += draws.heavy_tailed(0, 50_000)
+        at_us += draws.heavy_tailed_int(0, 50_000)
         acts.append(RecordAct(at_us, "delete", (draws.below(nodes),)))
     for _ in range(draws.within(0, 12)):
-        bury_us = at_us + draws.heavy_tailed(0, SPAN_US // 2)
+        bury_us = at_us + draws.heavy_tailed_int(0, SPAN_US // 2)
         acts.append(RecordAct(bury_us, "bury", (draws.below(nodes),)))
     return acts
 
@@ -158,7 +158,7 @@ def _draw_faults(draws: RandomStream, nodes: int) -> list[RecordAct]:
     for _ in range(draws.within(0, 10)):
         at_us = draws.below(SPAN_US)
         kind = draws.one_of(FAULTS)
-        lasting_us = draws.heavy_tailed(5_000, SPAN_US // 2)
+        lasting_us = draws.heavy_tailed_int(5_000, SPAN_US // 2)
         node = draws.below(nodes)
         if kind in ("crash", "lose"):
             # A forced loss destroys the disk even if that could cost the record its majority.

@@ -109,7 +109,7 @@ class ReplicaProcess(Host):
                 continue
             slowness = SLOWNESS if self.slow_until_us > world.now_us else 1
             busy_us = max(self.disk_busy_until_us - world.now_us, 0)
-            busy_us += world.draws.heavy_tailed(*DISK_US) * slowness
+            busy_us += world.draws.heavy_tailed_int(*DISK_US) * slowness
             self.disk_busy_until_us = world.now_us + busy_us
             world.at(busy_us, self, self._write, effect.held)
 
@@ -160,7 +160,7 @@ class CrashingDriver(VirtualDriver):
         if not world.draws.chance(world.crash_chance):
             return wanted
         world.at(0, process, world.end, process.number)
-        world.at(world.draws.heavy_tailed(*DOWN_US), None, world.start, process.number)
+        world.at(world.draws.heavy_tailed_int(*DOWN_US), None, world.start, process.number)
         return wanted._replace(messages=dict([world.draws.one_of(messages)]))
 
 

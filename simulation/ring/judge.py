@@ -19,8 +19,8 @@ from typing import NamedTuple, Protocol
 from map_reduce.dht.ring.fingers import FingerTable
 from map_reduce.dht.ring.invariants import (
     RingStates,
+    check_successor_order,
     compare_with_ideal,
-    disordered_lists,
     find_cycles,
     find_violations,
     index_by_member,
@@ -122,7 +122,7 @@ class RingJudge:
             return
         after = neighbours_snapshot(ring)
         self._states[after.member] = after
-        wrong = disordered_lists({after.member: after})
+        wrong = check_successor_order({after.member: after})
         wrong += unverified_pointers(
             before or _newcomer(after.member), after, _sources(message, before)
         )
@@ -224,7 +224,7 @@ class RingJudge:
         for process in processes:
             ring = process.ring
             for member in (ring.predecessor, *ring.successors):
-                if member and ring.believed_dead(member) and self._world.is_up(member):
+                if member and ring.is_believed_dead(member) and self._world.is_up(member):
                     yield f"{ring.me} believes {member} dead, which lives"
             yield from _view_problems(ring, circle)
 

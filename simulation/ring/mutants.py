@@ -47,8 +47,8 @@ class KeepsDeadPredecessor(RingMember):
 class DeadAfterOneFailure(RingMember):
     """A mutant that considers a peer dead after a single failed request."""
 
-    def believed_dead(self, member: Member) -> bool:
-        return member in self._failed or super().believed_dead(member)
+    def is_believed_dead(self, member: Member) -> bool:
+        return member in self._failed or super().is_believed_dead(member)
 
     @property
     def _failed(self) -> set[Member]:
@@ -58,7 +58,7 @@ class DeadAfterOneFailure(RingMember):
     def failed(self, member: Member, error: Exception | None = None) -> None:
         self._failed.add(member)
 
-    def heard_from(self, member: Member) -> None:
+    def record_contact(self, member: Member) -> None:
         self._failed.discard(member)
 
 
@@ -103,7 +103,7 @@ class NoGraceAfterPause(RingMember):
 class NeverRefutes(RingMember):
     """A mutant that never refutes a false report of a death."""
 
-    def heard_from(self, member: Member) -> None:
+    def record_contact(self, member: Member) -> None:
         self.detector.record_alive(member)
 
     def _merge(self, sightings: Iterable[Sighting], *, news: bool) -> None:

@@ -152,11 +152,11 @@ def _draw_faults(settings: RingRunSettings) -> list[PlanEvent]:
         at_us = draws.within(SECOND_US, settings.seconds * SECOND_US)
         kind = draws.one_of(WEIGHTED_FAULTS)
         node = draws.below(nodes)
-        duration_us = draws.heavy_tailed(SECOND_US // 5, 30 * SECOND_US)
+        duration_us = draws.heavy_tailed_int(SECOND_US // 5, 30 * SECOND_US)
         if kind in (RingActKind.CRASH, RingActKind.LEAVE):
             acts.append(PlanEvent(at_us, kind, (node,)))
             if draws.chance(0.5):
-                back_us = at_us + draws.heavy_tailed(SECOND_US // 10, 40 * SECOND_US)
+                back_us = at_us + draws.heavy_tailed_int(SECOND_US // 10, 40 * SECOND_US)
                 seeds = [draws.below(nodes) for _ in range(SEED_ADDRESSES)]
                 others = tuple(seed for seed in dict.fromkeys([*seeds, 0, 1]) if seed != node)
                 acts.append(PlanEvent(back_us, RingActKind.JOIN, (node, *others)))

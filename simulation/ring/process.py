@@ -87,7 +87,7 @@ class MemberProcess(Host):
         self, message: Message, sender: Member | None
     ) -> Message | VirtualProcess[Any] | None:
         if sender is not None:
-            self.ring.heard_from(sender)
+            self.ring.record_contact(sender)
         return self.ring.handle(message, sender)
 
     def _clock(self, number: int) -> Callable[[], float]:

@@ -70,7 +70,7 @@ def settle(rings: Sequence[RingMember], successors_max: int) -> Circle:
         view.learn(
             circle.clockwise_from((index + 1) % len(rings), min(view.members_max, len(rings) - 1))
         )
-        view.clear_news()
+        view.clear_updates()
         if has_fingers(ring, successors_max):
             fill_fingers(ring.fingers, ring.successors[-1], circle)
     for _ in range(ROUNDS):
@@ -106,7 +106,7 @@ def direct_transport(
         if ring is None:
             raise NotListening(f"{request.address} refuses connections")
         if sender is not None:
-            ring.heard_from(sender)
+            ring.record_contact(sender)
         reply = ring.handle(request.message, sender)
         assert reply is not None, f"{request.message} is no message of the ring"
         return reply

@@ -134,9 +134,7 @@ class TestSelection:
 
     @pytest.mark.parametrize("count", [3, 40])
     @pytest.mark.parametrize("is_merged", [False, True])
-    def test_equal_items_get_separate_results(
-        self, store, add, tmp_path, count, is_merged
-    ):
+    def test_equal_items_get_separate_results(self, store, add, tmp_path, count, is_merged):
         rows = [row(number, "a", "here") for number in range(count)]
         add(store, rows[:0:-1], rows[:2], [row(99, "a", "there", needs_origin=True)])
         assert not is_merged or merge_all(store, tmp_path)

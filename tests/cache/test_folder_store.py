@@ -23,7 +23,7 @@ from map_reduce.errors import ConfigError
 from map_reduce.job import Cache
 from map_reduce.messages.cache import derive_key
 from map_reduce.system.files import allocated_bytes
-from map_reduce.system.paths import long_folder
+from map_reduce.system.paths import to_extended_folder_path
 
 A, B = map(derive_key, "ab")
 
@@ -103,7 +103,7 @@ def test_entries_and_folders_are_synced_even_after_sync_error(folder, monkeypatc
         raise FileNotFoundError
 
     monkeypatch.setattr(delayed_sync, "sync_path", sync_path)
-    store, keys = FolderStore(folder, 1), Path(long_folder(folder), "entries-1/keys")
+    store, keys = FolderStore(folder, 1), Path(to_extended_folder_path(folder), "entries-1/keys")
     for key in (A, B):
         put(store, folder, key)
         missing = {keys / key / "n", keys / key, keys}

@@ -13,7 +13,7 @@ from certificate_folders import write_folder
 from cryptography.x509 import load_pem_x509_certificate
 
 from map_reduce.cli.entry_point import main
-from map_reduce.dht.transport.authority import issue_to
+from map_reduce.dht.transport.authority import issue_certificate
 from map_reduce.dht.transport.certificates import CertificateAndKey, issue, now
 from map_reduce.dht.transport.credentials import Certificates
 from map_reduce.dht.transport.roles import Role
@@ -191,7 +191,7 @@ def test_world_readable_authority_key_is_rejected(run: Run, folder: Path) -> Non
     run("init")
     (folder / "authority-key.pem").chmod(0o644)
     with pytest.raises(ConfigError, match="chmod 600"):
-        issue_to(folder, "n1", Role.NODE, ["::1"], 1)
+        issue_certificate(folder, "n1", Role.NODE, ["::1"], 1)
 
 
 def test_missing_cryptography_package_gives_install_hint(

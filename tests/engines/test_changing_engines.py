@@ -48,9 +48,7 @@ EXPECTED = {key: [*range(key, RECORDS, 7)] for key in range(7)}
 @pytest.mark.engines
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", CHANGING)
-def test_job_succeeds_while_engine_adds_and_loses_workers(
-    kind, tmp_path, monkeypatch
-):
+def test_job_succeeds_while_engine_adds_and_loses_workers(kind, tmp_path, monkeypatch):
     reducing, killed = tmp_path / "reducing", tmp_path / "killed"
 
     def wait_for_the_kill():

@@ -4,7 +4,7 @@ from decimal import Decimal
 
 import pytest
 
-from map_reduce.execution.calls.alternate_keys import FORMS_MAX, list_other_forms
+from map_reduce.execution.calls.alternate_keys import FORMS_MAX, iter_decimal_variants
 
 PRICE, IN_FILE = Decimal("12.90"), Decimal("12.900000000")
 
@@ -20,13 +20,13 @@ PRICE, IN_FILE = Decimal("12.90"), Decimal("12.900000000")
     ],
 )
 def test_alternate_decimal_forms_are_symmetric(one, other):
-    assert repr(other) in map(repr, list_other_forms(one))
-    assert repr(one) in map(repr, list_other_forms(other))
-    assert all(form == one for form in list_other_forms(other))
+    assert repr(other) in map(repr, iter_decimal_variants(one))
+    assert repr(one) in map(repr, iter_decimal_variants(other))
+    assert all(form == one for form in iter_decimal_variants(other))
 
 
 def test_wide_row_has_limited_number_of_alternate_forms():
-    forms = [*list_other_forms(dict.fromkeys(range(40), PRICE))]
+    forms = [*iter_decimal_variants(dict.fromkeys(range(40), PRICE))]
     assert repr(forms[0]) == repr(dict.fromkeys(range(40), IN_FILE))
     assert len(forms) <= FORMS_MAX
 
@@ -35,4 +35,4 @@ def test_items_without_ordinary_decimals_have_no_alternate_forms():
     circle = []
     circle += [circle] * 100
     for item in ({"a": 1.5}, Decimal("NaN"), Decimal("1E+999999"), circle):
-        assert not [*list_other_forms(item)]
+        assert not [*iter_decimal_variants(item)]

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from map_reduce import counter, maps, origin, reducers
-from map_reduce.client.cache.combiners import Combining
+from map_reduce.client.cache.combiners import CombinerSettings
 from map_reduce.client.cache.feeds import choose_ranges
 from map_reduce.execution import batch_reader
 from map_reduce.execution.cache import attempt as cached_attempt
@@ -54,7 +54,7 @@ class Runs:
 
     def ranges(self, place="", combining=None, skips=True):
         entries = [CacheEntry(KEY, name, 0) for name in self.entries]
-        return choose_ranges(entries, place, combining or Combining(), skips=skips)
+        return choose_ranges(entries, place, combining or CombinerSettings(), skips=skips)
 
     def fetch(self, cached, in_memory):
         path = self.entries[cached.entry.name]
@@ -164,7 +164,7 @@ def test_builtin_count_of_compressed_file_is_cached_in_partial_outputs(tmp_path,
     functions, expected = assemble(maps.words, reducers.sum, None), Counter(text.split())
     assert cache.run(functions) == expected
     assert cache.outputs[0].counts.records_in == 101
-    combining = Combining(tuple({OutputName.parse(name).combiner for name in cache.entries}))
+    combining = CombinerSettings(tuple({OutputName.parse(name).combiner for name in cache.entries}))
     ranges = cache.ranges(combining=combining)
     assert len(ranges) > 2
     monkeypatch.setattr(cached_attempt, "PARTIAL_OUTPUT_S", 60.0)

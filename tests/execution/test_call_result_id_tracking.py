@@ -17,7 +17,7 @@ def test_only_smallest_result_ids_are_tracked_above_the_limit(monkeypatch):
     monkeypatch.setattr(shared_results, "IDS_MAX", 10)
     used = shared_results.UsedResultIds()
     assert not used.add("map(ask)", range(1000, 0, -1))
-    assert len(used.of_attempt().ids) <= 10
+    assert len(used.get_attempt_ids().ids) <= 10
     assert used.add("map(ask)", [1])
 
 

@@ -128,7 +128,9 @@ def half_ordered(number: int, bad: str) -> list[tuple[Any, int]]:
 
 
 @pytest.mark.parametrize("partitions", [0, 3])
-def test_unsortable_keys_are_ignored_if_their_record_is_skipped(partitions: int, tmp_path: Path) -> None:
+def test_unsortable_keys_are_ignored_if_their_record_is_skipped(
+    partitions: int, tmp_path: Path
+) -> None:
     functions = LoadedFunctions(half_ordered, listed, None, sorts=True)
     outcome, path = run(tmp_path, "lt", functions, ANY, partitions)
     assert isinstance(outcome, MapOutput | ReduceOutput), outcome

@@ -8,7 +8,7 @@ from test_spilling import Tight
 
 from map_reduce import reducers
 from map_reduce.execution.functions import LoadedFunctions
-from map_reduce.execution.shuffle.values_in_use import objects_in_use, positions_with
+from map_reduce.execution.shuffle.values_in_use import find_indices_containing, objects_in_use
 from map_reduce.messages import Failed, MapWork
 
 SESSIONS = 3000
@@ -97,4 +97,4 @@ def test_only_externally_referenced_values_count_as_in_use():
     wrapper = ("held, too", [])
     values = [1, [shared], {"deep": (held,)}, shared, cycle, wrapper, (1, 2), [wrapper[1]]]
     del shared, cycle
-    assert positions_with(objects_in_use(values), values) == [2, 5, 7]
+    assert find_indices_containing(objects_in_use(values), values) == [2, 5, 7]

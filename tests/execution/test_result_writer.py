@@ -22,7 +22,7 @@ from map_reduce.execution.reduce.output_writer import (
     ResultWriter,
 )
 from map_reduce.execution.shuffle import segments
-from map_reduce.execution.shuffle.serialization import PIECE_BYTES, count_that_fits
+from map_reduce.execution.shuffle.serialization import PIECE_BYTES, estimate_fitting_count
 from map_reduce.messages import WholeWork
 from map_reduce.messages.identifiers import UNCHECKED, digest_of
 from map_reduce.messages.local_files import LocalInput
@@ -76,7 +76,7 @@ def test_output_part_size_is_limited_in_bytes():
     values = ["x" * 300_000] * 40 + ["y"] * 40
     lengths, first = [], 0
     while first < len(values):
-        count = count_that_fits(values, first, PART_RECORDS_MAX)
+        count = estimate_fitting_count(values, first, PART_RECORDS_MAX)
         assert count >= 1
         lengths.append(sum(map(len, values[first : first + count])))
         first += count

@@ -35,12 +35,14 @@ class Steps(DivisibleMap):
         for number, (function, size) in reversed([*enumerate(self.steps)]):
             label = StepLabel(number, f"step {number}")
             if size:
-                chain = fusion.in_batches(function, size if has_batches else 1, label, chain)
+                chain = fusion.prepend_fixed_batch_step(
+                    function, size if has_batches else 1, label, chain
+                )
                 batchers.insert(0, chain.batcher)
             else:
                 chain = fusion.expand(function, label, chain)
             if number == first:
-                batched, chain = chain.many, fusion.terminal_chain_for(chain)
+                batched, chain = chain.many, fusion.make_terminal_chain(chain)
         return DividedMap(chain.many, False, tuple, batched, tuple(batchers), None, chain.counts)
 
 

@@ -26,7 +26,7 @@ from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.memory import (
     BatchSizer,
     MemoryGauge,
-    memory_of_machine,
+    get_machine_memory,
     spill_threshold,
 )
 from map_reduce.execution.shuffle.runs import RunFile
@@ -481,7 +481,7 @@ def test_batch_size_adapts_to_memory_growth():
 def test_default_spill_threshold_is_a_fraction_of_machine_memory():
     assert spill_threshold(256, slots=7) == 128 << 20
     assert 4 * spill_threshold(0, slots=4) == pytest.approx(spill_threshold(0, slots=1), rel=1e-6)
-    assert spill_threshold(0, slots=1) <= memory_of_machine() / 2
+    assert spill_threshold(0, slots=1) <= get_machine_memory() / 2
 
 
 def test_memory_gauge_measures_current_process():

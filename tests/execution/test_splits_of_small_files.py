@@ -243,7 +243,9 @@ def test_progress_tracker_reports_current_file_and_line(three: list[Path], tmp_p
     ]
 
 
-def test_skipping_suspect_line_does_not_affect_other_files(three: list[Path], tmp_path: Path) -> None:
+def test_skipping_suspect_line_does_not_affect_other_files(
+    three: list[Path], tmp_path: Path
+) -> None:
     """Line 2 is in each of them; that of the second file is left out, by its position."""
     functions = LoadedFunctions(lambda n, line: [(line, n)], lambda key, values: values[0], None)
     bad = BadRecord(f"line 2 of {three[1]}", "", "died", kind="died")

@@ -359,9 +359,7 @@ def test_records_remapped_after_float_value_are_counted_once() -> None:
 
 
 @pytest.mark.parametrize(("seconds", "is_given_back"), [(0.05, False), (5.0, True)])
-def test_arrow_batch_is_released_later_than_single_row(
-    seconds, is_given_back, monkeypatch
-) -> None:
+def test_arrow_batch_is_released_later_than_single_row(seconds, is_given_back, monkeypatch) -> None:
     rows = pytest.importorskip("pyarrow").record_batch({"n": [1, 2]})
     monkeypatch.setattr(work_stealing, "time", SimpleNamespace(monotonic=lambda: 0.0))
     window = RecordWindow(patience_s=0.001, size_bytes=100)
@@ -436,11 +434,11 @@ def test_records_of_later_batches_are_also_released() -> None:
 def test_records_with_started_calls_are_not_released() -> None:
     window = RecordWindow(patience_s=0.0, size_bytes=100)
     values = at_first_record(window, batch_of(5))
-    assert window.keep_before(2)
+    assert window.reserve_records_before(2)
     assert window.release(time.monotonic() + LATER_S, is_preempted=True) is None
     next(values)
     assert window.release(time.monotonic() + LATER_S, is_preempted=True).first == 2
-    assert not window.keep_before(math.inf)
+    assert not window.reserve_records_before(math.inf)
 
 
 def test_preempted_attempt_keeps_records_if_rereading_them_is_too_slow(monkeypatch) -> None:

@@ -198,7 +198,7 @@ def certificate_names(data: bytes) -> None:
     if caller is not None:
         assert sum(name.startswith("urn:map-reduce:role:") for _, name in names) == 1
         assert caller.hosts is not None
-        caller.may_be_at(parts[0])
+        caller.is_authorized_for_host(parts[0])
         str(caller)
 
 

@@ -9,7 +9,7 @@ import pytest
 from map_reduce.errors import ConfigError
 from map_reduce.mrjob import MRJob, MRStep
 from map_reduce.mrjob.compat import jobconf_from_dict, jobconf_from_env, jobconf_to_env
-from map_reduce.mrjob.options import check_foreign, parse_settings, split_paths
+from map_reduce.mrjob.options import check_foreign_options, parse_settings, split_paths
 from map_reduce.mrjob.parse import parse_mr_job_stderr
 from map_reduce.mrjob.step import JarStep
 from map_reduce.mrjob.util import cmd_line, file_ext, to_lines
@@ -80,13 +80,13 @@ def test_hadoop_options_are_reported_as_ignored_or_rejected():
     line = ["--region", "eu", "a.txt", "--pool-clusters", "--owner=me", "--zone", "1", "--region=x"]
     job = Region(line)
     assert (job.options.args, job.options.zone) == (["a.txt"], "1")
-    told = check_foreign(job._mrjob.foreign_options)
+    told = check_foreign_options(job._mrjob.foreign_options)
     assert told.endswith(
         "ignored options of Hadoop, EMR or Dataproc: --region, --pool-clusters, --owner"
     )
-    assert check_foreign([]) == ""
+    assert check_foreign_options([]) == ""
     with pytest.raises(ConfigError, match="--libjars is not supported"):
-        check_foreign(Region(["--libjars", "a.jar"])._mrjob.foreign_options)
+        check_foreign_options(Region(["--libjars", "a.jar"])._mrjob.foreign_options)
     with pytest.raises(ConfigError, match="write NAME=VALUE"):
         parse_settings(["a"], "--jobconf")
     assert split_paths(["a,b", "c"]) == ["a", "b", "c"]

@@ -100,7 +100,7 @@ def test_uploaded_files_appear_in_working_folder(given, tmp_path, in_place):
         shutil.rmtree(given)
     there = tmp_path / "there"
     there.mkdir()
-    files.put_into(there)
+    files.write_to_folder(there)
     assert files.places(there) == {f"{given}/words.txt#other.txt": str(there / "other.txt")}
     names = {"words.txt": "a", "data/deep/b.txt": "b", "packed/c.txt": "a", "other.txt": "a"}
     assert {name: (there / name).read_text() for name in names} == names

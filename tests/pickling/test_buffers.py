@@ -57,4 +57,4 @@ def test_dev_stderr_string_inside_array_is_not_treated_as_a_path(tmp_path):
     array, path = np.array([b"/dev/stderr"] * 9000), tmp_path / "functions"
     assert b"/dev/stderr" not in buffers.without_buffers(pickle_with(array))
     path.write_bytes(pickle_with(array))
-    assert not stream_pipes.are_needed(path)
+    assert not stream_pipes.needs_stream_pipes(path)

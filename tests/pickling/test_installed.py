@@ -13,7 +13,7 @@ from map_reduce.pickling import changes, dumps, import_hooks, log_settings, proc
 from map_reduce.pickling.changes import encode_change
 from map_reduce.shipping import monkeypatches
 from map_reduce.shipping.bundle import BundleBuilder
-from map_reduce.shipping.monkeypatches import changed_by_script
+from map_reduce.shipping.monkeypatches import find_script_changes
 from map_reduce.shipping.used_names import MISSING, attribute_paths
 from map_reduce.util.bytecode import NameUse
 
@@ -25,7 +25,7 @@ def test_package_is_patched_after_its_import_completes(tmp_path, monkeypatch):
     (tmp_path / "shop/stock.py").write_text("COUNT = 1\n")
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "meta_path", [*sys.meta_path])
-    changes.change_installed({"shop.prices": {"TAX": 2}, "shop.stock": {"COUNT": 2}})
+    changes.patch_installed_modules({"shop.prices": {"TAX": 2}, "shop.stock": {"COUNT": 2}})
     assert "shop" not in sys.modules
     prices, stock = (importlib.import_module(f"shop.{name}") for name in ("prices", "stock"))
     try:
@@ -42,7 +42,7 @@ def test_package_is_patched_on_import_even_after_find_spec(tmp_path, monkeypatch
     (tmp_path / "rates.py").write_text("TAX = 1\n")
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "meta_path", [*sys.meta_path])
-    changes.change_installed({"rates": {"TAX": 2}, "depot.north": {"COUNT": 2}})
+    changes.patch_installed_modules({"rates": {"TAX": 2}, "depot.north": {"COUNT": 2}})
     import_hooks.when_imported({"rates": lambda module: setattr(module, "IS_SEEN", True)})
     assert importlib.util.find_spec("rates") is not None
     assert importlib.util.find_spec("rates").loader.get_source("rates") == "TAX = 1\n"
@@ -99,7 +99,7 @@ def test_patch_that_needs_missing_package_is_skipped_with_warning(monkeypatch):
     shop = types.ModuleType("shop")
     monkeypatch.setitem(sys.modules, "shop", shop)
     with pytest.warns(UserWarning, match="shop.pay does not have .* No module named 'only_there'"):
-        changes.change_installed({"shop": {"pay": b"conly_there\npay\n.", "TAX": 2}})
+        changes.patch_installed_modules({"shop": {"pay": b"conly_there\npay\n.", "TAX": 2}})
     assert vars(shop)["TAX"] == 2
     assert "pay" not in vars(shop)
 
@@ -111,7 +111,7 @@ def test_patch_detection_does_not_evaluate_lazy_objects(monkeypatch):
             raise AssertionError("it was made")
 
     monkeypatch.setattr(sys.modules["__main__"], "lazy", Lazy(), raising=False)
-    assert isinstance([*changed_by_script()], list)
+    assert isinstance([*find_script_changes()], list)
 
 
 def test_self_referential_object_is_encoded_once():
@@ -157,7 +157,7 @@ def test_attributes_set_by_script_are_detected_with_their_values(monkeypatch):
     monkeypatch.setattr(sys.modules["__main__"], "wave", wave, raising=False)
     monkeypatch.setattr(monkeypatches, "script_code", lambda main: [code])
     monkeypatch.setattr(monkeypatches, "imported_functions", lambda main: [])
-    assert dict(changed_by_script()) == {
+    assert dict(find_script_changes()) == {
         ("wave", "EMPTY"): b"",
         ("wave", "slots", "level"): 5,
         ("wave", "names", "a"): 6,
@@ -170,7 +170,7 @@ def test_attributes_of_objects_with_slots_are_patched(monkeypatch):
         __slots__ = ("level",)
 
     monkeypatch.setattr(wave, "slots", Slots(), raising=False)
-    changes.change_installed({"wave": {"slots": {"level": 5}}})
+    changes.patch_installed_modules({"wave": {"slots": {"level": 5}}})
     assert wave.slots.level == 5
 
 
@@ -276,6 +276,6 @@ def test_capturing_settings_does_not_call_getters_with_side_effects(monkeypatch)
     monkeypatch.setattr(sys.modules["__main__"], "wave", wave, raising=False)
     monkeypatch.setattr(monkeypatches, "script_code", lambda main: [code])
     monkeypatch.setattr(monkeypatches, "imported_functions", lambda main: [])
-    [(place, value)] = changed_by_script()
+    [(place, value)] = find_script_changes()
     assert (place, value.__reduce__()[1][-1]) == (("wave", "set_level"), 3)
     assert not asked

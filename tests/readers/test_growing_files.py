@@ -17,7 +17,7 @@ from map_reduce.client.inputs.files import growing_files
 from map_reduce.client.inputs.files.text_splits import FilePlan, plan_file_splits, read_file_blocks
 from map_reduce.errors import InputChangedError
 from map_reduce.files import Files
-from map_reduce.server.shared_files import sees_file
+from map_reduce.server.shared_files import is_same_file_visible
 
 
 @pytest.fixture
@@ -41,7 +41,7 @@ def test_lines_appended_later_are_read_by_the_next_job(log: Path) -> None:
     assert len(plan.splits) > 3
     with log.open("a") as file:
         file.write("GET /new 200\n" * 9)
-    assert all(map(sees_file, plan.stamps)), "nodes still see the file that was cut"
+    assert all(map(is_same_file_visible, plan.stamps)), "nodes still see the file that was cut"
     assert lines_of(plan) == ["GET /page 200"] * 10
     assert len(lines_of(plan_of(log))) == 19
 

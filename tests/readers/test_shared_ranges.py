@@ -109,9 +109,7 @@ def read(splits) -> list[dict]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("where", [(), ("inline",)])
-def test_divided_row_group_is_read_with_few_requests(
-    source, sizes, where, tmp_path, monkeypatch
-):
+def test_divided_row_group_is_read_with_few_requests(source, sizes, where, tmp_path, monkeypatch):
     endpoint = source.storage_options["endpoint_url"]
     files = fs.S3FileSystem(
         access_key=KEY,

@@ -15,10 +15,10 @@ from map_reduce.server.hostnames import (
     NAME_WAIT_S_MAX,
     SEEDS_AT_A_TIME,
     SeedResolver,
-    await_name,
     expand_seeds,
     own_host,
     resolve_own_host,
+    wait_until_resolvable,
 )
 
 A, B, C = (Address(f"10.0.0.{number}", 9000) for number in (2, 9, 10))
@@ -129,12 +129,12 @@ def test_node_waits_for_unresolved_name_until_timeout(caplog: pytest.LogCaptureF
         return ["10.0.0.2"]
 
     clock = {"now_s": lambda: story.now, "wait_s": story.wait}
-    await_name(["never", "late"], resolve, **clock)
+    wait_until_resolvable(["never", "late"], resolve, **clock)
     assert story.now == pytest.approx(20, abs=2)
     assert [line.levelname for line in caplog.records] == ["WARNING"]
     assert "the name 'late' has no address" in caplog.text
     with pytest.raises(ConfigError, match="'never' has no address"):
-        await_name(["never"], resolve, **clock)
+        wait_until_resolvable(["never"], resolve, **clock)
     assert story.now == pytest.approx(20 + NAME_WAIT_S_MAX, abs=2)
 
 
@@ -146,7 +146,7 @@ def test_node_waits_while_own_name_resolves_to_another_machine() -> None:
         return resolve_own_host(host, lambda host: ["127.0.0.1" if story.now > 20 else elsewhere])
 
     clock = {"now_s": lambda: story.now, "wait_s": story.wait}
-    await_name(["pod-0"], resolve, **clock)
+    wait_until_resolvable(["pod-0"], resolve, **clock)
     assert story.now == pytest.approx(20, abs=2)
     with pytest.raises(OSError, match=f"none on this machine: it resolves to {elsewhere}"):
         resolve_own_host("pod-0", lambda host: [elsewhere])

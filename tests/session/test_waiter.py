@@ -61,7 +61,7 @@ def test_expired_long_poll_is_repeated_immediately() -> None:
     event = Event()
     hearing = ChangeWaiter(event, is_notified=False)
     hearing.listen(1e-9)
-    eventually(lambda: hearing.was_held)
+    eventually(lambda: hearing.did_poll_time_out)
     hearing.pause(1.0, 2.0)
     assert event.waited_s == []
     hearing.listen(LONG_S)  # and is answered earlier: the node has no room

@@ -513,7 +513,7 @@ def test_oversized_module_data_is_rejected(monkeypatch):
 def test_oversized_monkeypatch_is_omitted_with_warning(monkeypatch):
     monkeypatch.setattr(shipping, "FUNCTIONS_BYTES_MAX", 1 << 19)
     place = ("string", "digits"), much
-    monkeypatch.setattr("map_reduce.shipping.monkeypatches.changed_by_script", lambda: [place])
+    monkeypatch.setattr("map_reduce.shipping.monkeypatches.find_script_changes", lambda: [place])
     with pytest.warns(MapReduceWarning, match=r"string\.digits is too large to be sent"):
         pickle_functions(Job(fine, fine))
     warnings.simplefilter("error")  # pytest restores the filters

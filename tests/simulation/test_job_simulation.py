@@ -2,7 +2,7 @@
 
 import pytest
 
-from map_reduce.testing.virtual_cluster.plan import JobFault, JobPlan, draw_plan
+from map_reduce.testing.virtual_cluster.plan import JobFault, JobPlan, generate_plan
 from simulation.jobs.__main__ import main
 from simulation.jobs.mutants import MUTANTS, mutated
 from simulation.jobs.plan import with_cancels, with_overload, with_restarts
@@ -32,19 +32,19 @@ RARE = {"any-master-may-take-a-report"}
 
 
 def test_jobs_are_correct_despite_node_deaths_and_cancellations():
-    outcomes = [carry_out(with_cancels(draw_plan(seed))) for seed in range(16)]
+    outcomes = [carry_out(with_cancels(generate_plan(seed))) for seed in range(16)]
     assert [outcome.violation for outcome in outcomes] == [None] * 16
     assert sum(outcome.takeovers for outcome in outcomes) >= 3
 
 
 def test_jobs_are_correct_when_nodes_restart_with_their_disks():
-    outcomes = [carry_out(with_restarts(draw_plan(seed))) for seed in range(8)]
+    outcomes = [carry_out(with_restarts(generate_plan(seed))) for seed in range(8)]
     assert [outcome.violation for outcome in outcomes] == [None] * 8
 
 
 @pytest.mark.parametrize("seed", [0, 1, 3])
 def test_job_finishes_on_overloaded_nodes(seed):
-    assert carry_out(with_overload(draw_plan(seed))).violation is None
+    assert carry_out(with_overload(generate_plan(seed))).violation is None
 
 
 def test_consecutive_master_failures_do_not_slow_down_takeover():
@@ -75,21 +75,21 @@ def test_restarted_nodes_reuse_their_map_outputs(down_s, heavy):
 
 
 def test_repeating_map_task_after_takeover_is_not_a_violation():
-    run = CheckedRun(with_cancels(draw_plan(1798319814)), SyntheticWork())
+    run = CheckedRun(with_cancels(generate_plan(1798319814)), SyntheticWork())
     assert run.run().violation is None
     run.cluster.schedulers[-1].reported.clear()
     assert "mapped again" in run._check_repeated_work()
 
 
 def test_same_seed_gives_same_run():
-    assert carry_out(draw_plan(7)) == carry_out(draw_plan(7))
-    assert draw_plan(7) != draw_plan(8)
+    assert carry_out(generate_plan(7)) == carry_out(generate_plan(7))
+    assert generate_plan(7) != generate_plan(8)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(MUTANTS.keys() - RARE))
 def test_simulator_detects_mutants(name):
-    plan = draw_plan(FOUND_BY[name])
+    plan = generate_plan(FOUND_BY[name])
     if "cancel" in name:
         plan = with_cancels(plan)
     with mutated(name):

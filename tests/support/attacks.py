@@ -99,7 +99,7 @@ class Attacker(threading.Thread):
             self.open.pop().close()
 
 
-def hang_up(hand: Hand) -> None:
+def disconnect(hand: Hand) -> None:
     with contextlib.suppress(TimeoutError):
         hand.receive()
     hand.close()
@@ -130,44 +130,44 @@ def garbage_and_reset(attacker: Attacker, hand: Hand) -> None:
 
 def another_protocol(attacker: Attacker, hand: Hand) -> None:
     hand.send(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
-    hang_up(hand)
+    disconnect(hand)
 
 
 def pickled(attacker: Attacker, hand: Hand) -> None:
     kind = attacker.draw.choice((CONNECT, INVOKE))
     hand.send(Hand.frame(kind, attacker.evil, serializer=attacker.draw.choice((4, 5, 7, 8, 77))))
-    hang_up(hand)
+    disconnect(hand)
 
 
 def marshalled(attacker: Attacker, hand: Hand) -> None:
     tuple_bomb = b"(" + struct.pack("<i", 50_000_000)
     body = attacker.draw.choice((tuple_bomb, b"[" * 1000, marshal.dumps({"handshake": "x"})))
     hand.send(Hand.frame(CONNECT, body, serializer=attacker.draw.choice((3, 77))))
-    hang_up(hand)
+    disconnect(hand)
 
 
 def a_proxy_to_call_back(attacker: Attacker, hand: Hand) -> None:
     body = json.dumps({"handshake": PROXY, "object": "Pyro.Daemon"}).encode()
     hand.send(Hand.frame(CONNECT, body, serializer=attacker.draw.choice((1, 2, 6, 77))))
-    hang_up(hand)
+    disconnect(hand)
 
 
 def inflating(attacker: Attacker, hand: Hand) -> None:
     bomb = zlib.compress(bytes(1 << 24), 9)
     hand.send(Hand.frame(attacker.draw.choice((CONNECT, INVOKE)), bomb, flags=COMPRESSED))
-    hang_up(hand)
+    disconnect(hand)
 
 
 def other_flags(attacker: Attacker, hand: Hand) -> None:
     flags = attacker.draw.choice((BATCH, ONEWAY, ITEMSTREAM, KEEPSERIALIZED))
     annotation = struct.pack("!4sH", b"BLBI", 5) + b"(\xff\xff\xff\x7f"
     hand.send(Hand.frame(INVOKE, CALL, flags=flags, annotations=annotation))
-    hang_up(hand)
+    disconnect(hand)
 
 
 def what_is_registered(attacker: Attacker, hand: Hand) -> None:
     hand.send(Hand.frame(INVOKE, b"cPyro.Daemon\nregistered\n"))
-    hang_up(hand)
+    disconnect(hand)
 
 
 def too_long(attacker: Attacker, hand: Hand) -> None:
@@ -181,7 +181,7 @@ def too_long(attacker: Attacker, hand: Hand) -> None:
 def a_wrong_proof(attacker: Attacker, hand: Hand) -> None:
     hand.greet(secret=attacker.draw.randbytes(32))
     hand.send(Hand.frame(INVOKE, CALL + attacker.evil))
-    hang_up(hand)
+    disconnect(hand)
 
 
 def a_handshake_that_stops(attacker: Attacker, hand: Hand) -> None:
@@ -201,7 +201,7 @@ def foreign_certificates(attacker: Attacker, hand: Hand) -> None:
     hand.sock.settimeout(2)
     hand.sock = context.wrap_socket(hand.sock)
     hand.send(Hand.frame(CONNECT, b"hmap-reduce/9 control") + Hand.frame(INVOKE, attacker.evil))
-    hang_up(hand)
+    disconnect(hand)
 
 
 def many_at_once(attacker: Attacker, hand: Hand) -> None:

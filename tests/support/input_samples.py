@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from map_reduce import Csv, Excel, Files, JsonArray, JsonLines, Parquet, TextRecords, WholeFiles
-from map_reduce.files import TableOfAnyKind
+from map_reduce.files import AutoDetectedTable
 
 
 class Sample(NamedTuple):
@@ -58,7 +58,7 @@ SAMPLES = {
         "json", lambda names: json.dumps(names).encode(), JsonArray, is_splittable=False
     ),
     "excel": Sample("excel", workbook, Excel, is_splittable=False),
-    "detected": Sample("jsonl", lines('{"name": "%"}\n'), TableOfAnyKind),
+    "detected": Sample("jsonl", lines('{"name": "%"}\n'), AutoDetectedTable),
     "parquet": Sample("parquet", table, Parquet),
     "batches": Sample(
         "parquet", table, lambda *paths: Parquet(*paths, batches=True), is_whole=True

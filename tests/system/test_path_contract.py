@@ -27,11 +27,11 @@ def windows(monkeypatch):
     ],
 )
 def test_windows_drive_and_unc_paths_are_normalized(native, long, root):
-    path = paths.with_slashes(native)
+    path = paths.to_forward_slashes(native)
     assert paths.split_root(path) == (root, "data/a")
-    assert paths.long_folder(path) == paths.long_folder(long) == long
-    assert paths.with_slashes(long) == path == paths.long_form(path)
-    assert paths.long_form(f"{path}/{'x' * 250}") == f"{long}\\{'x' * 250}"
+    assert paths.to_extended_folder_path(path) == paths.to_extended_folder_path(long) == long
+    assert paths.to_forward_slashes(long) == path == paths.to_extended_path(path)
+    assert paths.to_extended_path(f"{path}/{'x' * 250}") == f"{long}\\{'x' * 250}"
     assert paths.join_path(path, "b") == f"{path}/b"
 
 
@@ -55,7 +55,7 @@ def test_reserved_windows_file_names_are_escaped():
 
 @pytest.mark.posix
 def test_names_are_not_escaped_outside_windows():
-    assert paths.with_slashes("a\\b") == paths.long_folder("a\\b") == "a\\b"
+    assert paths.to_forward_slashes("a\\b") == paths.to_extended_folder_path("a\\b") == "a\\b"
     assert file_name("NUL") == "NUL"
     assert name_partition_folder("firm", "Inc.") == "firm=Inc./"
 
@@ -68,7 +68,8 @@ def test_native_glob_returns_paths_with_forward_slashes(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("fold", "name", "pattern"), [(str.lower, "A.CSV", "a*.csv"), (paths._compose, "a\u0308", "ä*")]
+    ("fold", "name", "pattern"),
+    [(str.lower, "A.CSV", "a*.csv"), (paths._normalize_nfc, "a\u0308", "ä*")],
 )
 def test_glob_uses_platform_rules_to_compare_names(tmp_path, monkeypatch, fold, name, pattern):
     monkeypatch.setattr(local_search, "FOLD_NAME", fold)

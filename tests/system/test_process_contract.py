@@ -140,7 +140,7 @@ def test_load_meter_reports_plausible_memory_and_cpu_load():
 
 
 def test_memory_limit_is_enforced_without_kernel_support():
-    bound = memory_limits._MeasuredBound(16, machine.read_process_memory(os.getpid()))
+    bound = memory_limits._PolledMemoryLimit(16, machine.read_process_memory(os.getpid()))
 
     def exceed():
         value = make_large_value()

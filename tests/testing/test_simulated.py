@@ -13,7 +13,7 @@ from map_reduce.errors import FunctionError
 from map_reduce.execution.reduce import grouping
 from map_reduce.execution.shuffle.tables import PackedPairs
 from map_reduce.testing import sequential, simulate
-from map_reduce.testing.virtual_cluster.plan import draw_plan
+from map_reduce.testing.virtual_cluster.plan import generate_plan
 from simulation.jobs.mutants import mutated
 
 LINES = [f"a b{number % 3} c{number}" for number in range(40)]
@@ -126,7 +126,7 @@ def test_counters_that_differ_are_reported():
 
 
 def test_the_smallest_failing_set_of_faults_is_reported():
-    plans = [plan for plan in map(draw_plan, range(0, 60, 3)) if plan.submitted and plan.acts]
+    plans = [plan for plan in map(generate_plan, range(0, 60, 3)) if plan.submitted and plan.acts]
     with mutated("nobody-takes-over"), pytest.raises(AssertionError) as raised:
         simulate(LINES, words, total, seeds=[plan.seed for plan in plans])
     reported = str(raised.value)

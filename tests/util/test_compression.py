@@ -33,7 +33,7 @@ def test_each_library_reads_what_the_other_writes(data, other):
 
 
 def test_incompressible_data_is_not_compressed():
-    assert not compression.may_shrink(io.BytesIO(NOISE))
+    assert not compression.is_compressible(io.BytesIO(NOISE))
     assert compress(NOISE[:5000]) is None
     assert compress(b"") is None
 

@@ -20,13 +20,13 @@ def test_hints_suggest_up_command_if_it_started_the_node(monkeypatch):
     monkeypatch.setenv(OWNER_VARIABLE, "/srv/node")
     assert "list lz4 in a file for `map-reduce up --requirements FILE`" in hints.install("lz4")
     assert "pip" not in hints.install("lz4")
-    assert hints.set_variable("HF_TOKEN") == "run `map-reduce up --env HF_TOKEN`"
+    assert hints.set_variable_hint("HF_TOKEN") == "run `map-reduce up --env HF_TOKEN`"
 
 
 def test_hint_mentions_mr_worker_variables_only_for_secrets(monkeypatch):
     monkeypatch.setenv(hints.ORIGIN_VARIABLE, "manual")
-    assert hints.set_variable("MODE") == "set MODE for every node"
-    assert "MR_WORKER_VARIABLES" in hints.set_variable("HF_TOKEN")
+    assert hints.set_variable_hint("MODE") == "set MODE for every node"
+    assert "MR_WORKER_VARIABLES" in hints.set_variable_hint("HF_TOKEN")
 
 
 @pytest.mark.parametrize(
@@ -54,10 +54,10 @@ def test_hints_mention_up_command_only_for_clusters_started_by_up(origin, monkey
     monkeypatch.setenv(hints.ORIGIN_VARIABLE, origin)
     texts = (
         hints.install("lz4"),
-        hints.match_packages(origin),
-        hints.set_variable("MODE"),
-        hints.on_machines(),
-        hints.upgrade_nodes(origin),
-        hints.upgrade_nodes(origin, at_once=True),
+        hints.package_versions_hint(origin),
+        hints.set_variable_hint("MODE"),
+        hints.describe_target_machines(),
+        hints.upgrade_nodes_hint(origin),
+        hints.upgrade_nodes_hint(origin, at_once=True),
     )
     assert {"map-reduce up" in text for text in texts} == {origin == "up"}

@@ -132,7 +132,7 @@ def test_prefetched_task_is_next_in_order_and_not_counted_as_running():
     slots.add("a", 3)
     queue = slots.queue
     first = queue.take()
-    ahead = queue.take_ahead(job("a"))
+    ahead = queue.reserve_next_task(job("a"))
     assert (first.number, ahead.number) == (0, 1)
     slots.add("b", 1)
     queue.end(first)
@@ -148,32 +148,32 @@ def test_tasks_are_prefetched_from_one_job_until_its_time_slice_ends():
     task = queue.take()
     for _ in range(3):
         slots.now_s += 0.4 * TIME_SLICE_S
-        ahead = queue.take_ahead(job("a"))
+        ahead = queue.reserve_next_task(job("a"))
         queue.end(task)
         task = ahead or queue.take()
         if ahead:
             queue.mark_running(ahead)
     assert task.job == job("b")
-    assert queue.take_ahead(job("b")) is None
+    assert queue.reserve_next_task(job("b")) is None
 
 
 def test_requeued_task_runs_next_in_its_job():
     slots = Slots(1)
     slots.add("a", 3)
     queue = slots.queue
-    first, ahead = queue.take(), queue.take_ahead(job("a"))
+    first, ahead = queue.take(), queue.reserve_next_task(job("a"))
     queue.put_back(ahead)
     assert len(queue) == 2
     queue.end(first)
     assert [queue.take().number, queue.take().number] == [1, 2]
-    assert queue.take() is queue.take_ahead(job("a")) is None
+    assert queue.take() is queue.reserve_next_task(job("a")) is None
 
 
 def test_slot_usage_is_not_reset_while_job_has_prefetched_task():
     slots = Slots(1)
     slots.add("a", 2)
     queue = slots.queue
-    first, ahead = queue.take(), queue.take_ahead(job("a"))
+    first, ahead = queue.take(), queue.reserve_next_task(job("a"))
     slots.now_s = 10.0
     queue.end(first)
     slots.add("b", 1)
@@ -187,7 +187,7 @@ def test_slot_usage_is_not_reset_while_job_has_prefetched_task():
 def test_job_state_is_removed_when_last_prefetched_task_is_discarded():
     slots = Slots(1)
     slots.add("a", 1)
-    ahead = slots.queue.take_ahead(job("a"))
+    ahead = slots.queue.reserve_next_task(job("a"))
     slots.queue.forget(ahead)
     assert len(slots.queue) == 0
     assert slots.queue._shares == {}

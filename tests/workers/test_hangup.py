@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from map_reduce.workers.process import until_hangup
+from map_reduce.workers.process import read_until_eof
 
 KINDS = [socket.SOCK_STREAM, *([socket.SOCK_SEQPACKET] if sys.platform == "linux" else [])]
 
@@ -36,12 +36,12 @@ def test_last_messages_come_before_the_hangup(kind, unread, poll, monkeypatch):
             theirs.send(b"last")
             if unread:
                 ours.send(b"never read")
-        assert [*until_hangup(ours, 5)] == [b"last"]
+        assert [*read_until_eof(ours, 5)] == [b"last"]
 
 
 def test_waiting_for_hangup_times_out_if_peer_keeps_sending():
     def answer_each():
-        for data in until_hangup(ours, 0.05):
+        for data in read_until_eof(ours, 0.05):
             theirs.send(data)
 
     ours, theirs = socket.socketpair()

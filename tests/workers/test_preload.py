@@ -144,7 +144,9 @@ def test_cluster_jobs_share_preloaded_packages_only_if_imports_match(
         monkeypatch.setattr(spawner, "PRELOADED_SERVERS_MAX", 1)
         eventually(lambda: is_ahead(b"two", "2"))
         assert not is_ahead(b"one", "1")
-        monkeypatch.setattr(forkserver_client, "installed_at", lambda: "a package was updated")
+        monkeypatch.setattr(
+            forkserver_client, "read_package_folder_mtimes", lambda: "a package was updated"
+        )
         assert not is_ahead(b"two", "2")
 
 

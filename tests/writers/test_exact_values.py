@@ -371,9 +371,7 @@ print([[*batch.values] for batch in batches_of(split, None, keep_bad=True)])
     ("pandas", "expected"),
     [("with", "[[{'x': Period('2024-03', 'M')}]]"), ("without", "unreadable value of column 'x'")],
 )
-def test_reading_period_columns_requires_pandas(
-    tmp_path: Path, pandas: str, expected: str
-) -> None:
+def test_reading_period_columns_requires_pandas(tmp_path: Path, pandas: str, expected: str) -> None:
     pd.DataFrame({"x": [MONTH]}).to_parquet(tmp_path / "rows")
     command = [sys.executable, "-c", IN_A_NEW_PROCESS, str(tmp_path / "rows"), pandas]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)

@@ -49,7 +49,7 @@ def read_types(folder="out"):
 
 
 @pytest.mark.parametrize(
-    ("values", "known", "in_file", "in_frames"),
+    ("values", "known", "in_file", "prepend_frame_step"),
     [
         ([Decimal("12.99"), Decimal("0.00")], None, MONEY, pa.decimal128(4, 2)),
         (
@@ -75,13 +75,16 @@ def read_types(folder="out"):
         ([None], Column("x", "str", is_unseen=True), pa.null(), pa.null()),
     ],
 )
-def test_saved_values_round_trip_with_their_types(values, known, in_file, in_frames):
+def test_saved_values_round_trip_with_their_types(values, known, in_file, prepend_frame_step):
     save_values(values, known)
     [column] = read_schema(Parquet("out"), with_types=True).columns
     save_values(read_values(), column, "again")
     for folder in ("out", "again"):
         assert parquet.read_table(folder).schema.types == [in_file]
-        assert (repr(read_values(folder)), read_types(folder)) == (repr(values), [in_frames])
+        assert (repr(read_values(folder)), read_types(folder)) == (
+            repr(values),
+            [prepend_frame_step],
+        )
 
 
 @pytest.mark.parametrize("single_file", [False, True])
@@ -155,8 +158,8 @@ def test_stale_type_metadata_does_not_round_floats(value, is_restored, in_list):
     ],
 )
 def test_numeric_column_is_cast_to_saved_type_if_values_fit(value, saved, fits):
-    from map_reduce.writers.column_types import with_saved_type
+    from map_reduce.writers.column_types import cast_to_saved_type
 
     array = pa.array([value, None])
-    column = with_saved_type(array, saved)
+    column = cast_to_saved_type(array, saved)
     assert (column.type, column.to_pylist()) == (saved if fits else array.type, [value, None])

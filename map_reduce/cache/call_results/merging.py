@@ -51,7 +51,7 @@ class Merger:
             if len(tier) >= FAN_IN
             for own in self._group_by_label(tier)
             if len(own) >= FAN_IN
-            for batch in _pack(own, bytes_max)
+            for batch in _group_into_batches(own, bytes_max)
             if len(batch) > 1
         ]
         merges = 0
@@ -133,7 +133,9 @@ def _find_tier(entry: CacheEntry, bytes_max: int) -> int | None:
     return tier
 
 
-def _pack(entries: Iterable[CacheEntry], bytes_max: int) -> Iterator[list[CacheEntry]]:
+def _group_into_batches(
+    entries: Iterable[CacheEntry], bytes_max: int
+) -> Iterator[list[CacheEntry]]:
     """Group files, from oldest to newest, into batches that each fit in one merged file."""
     batch: list[CacheEntry] = []
     size_bytes = 0

@@ -24,10 +24,10 @@ def issue_certificates(hosts: Iterable[SshHost], show: Callable[[str], None]) ->
         authority.create_authority(folder)
     client = folder / _user_name()
     if not client.exists():
-        authority.issue_to(folder, client.name, Role.CLIENT, (), VALID_DAYS)
+        authority.issue_certificate(folder, client.name, Role.CLIENT, (), VALID_DAYS)
     for host in hosts:
         if not (node := node_certs_folder(host)).exists():
-            authority.issue_to(folder, node.name, Role.NODE, [host.address], VALID_DAYS)
+            authority.issue_certificate(folder, node.name, Role.NODE, [host.address], VALID_DAYS)
     for renewed in authority.renew_expiring(folder, RENEW_WITHIN_DAYS, VALID_DAYS):
         if renewed != client and not renewed.name.startswith(NODE_PREFIX):
             show(f"the certificate of {renewed.name} was renewed; give {renewed} to its holder")

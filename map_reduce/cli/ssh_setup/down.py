@@ -12,7 +12,7 @@ import msgspec
 from map_reduce.cli.ssh_setup.fleet import Fleet
 from map_reduce.cli.ssh_setup.membership import accept_nodes, await_health, use_cluster
 from map_reduce.cli.ssh_setup.planning import describe_other_protocol
-from map_reduce.cli.ssh_setup.route import find_listening
+from map_reduce.cli.ssh_setup.route import find_listening_hosts
 from map_reduce.cli.ssh_setup.state import (
     STATE_NAME,
     Deployment,
@@ -49,7 +49,7 @@ def take_down(
         raise ConfigError(f"{unknown[0]!r} is not a host of the cluster: {', '.join(known)}")
     hosts = [host for host in deployment.hosts if not names or host.name in names]
     others = [host for host in deployment.hosts if host not in hosts]
-    if deployment.protocol != PROTOCOL_NUMBER and find_listening(deployment, others):
+    if deployment.protocol != PROTOCOL_NUMBER and find_listening_hosts(deployment, others):
         # The remaining nodes could not be asked whether they have taken over the data.
         raise ConfigError(describe_other_protocol(deployment.protocol))
     with contextlib.closing(Fleet(deployment, hosts, show)) as fleet:
@@ -94,7 +94,7 @@ def _remove_hosts(
         if name in fleet.failures:
             break
         rest = tuple(host for host in deployment.hosts if host.name != name)
-        listening = find_listening(deployment, rest, [name])
+        listening = find_listening_hosts(deployment, rest, [name])
         deployment = msgspec.structs.replace(deployment, hosts=rest, is_up=bool(listening))
         save_deployment(deployment)
         in_use = read_cluster_file(cluster_file_path())

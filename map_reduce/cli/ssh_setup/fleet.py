@@ -12,7 +12,7 @@ import msgspec
 
 from map_reduce.cli.ssh_setup.hosts import HostError, SshHost
 from map_reduce.cli.ssh_setup.planning import HostFacts
-from map_reduce.cli.ssh_setup.route import find_listening
+from map_reduce.cli.ssh_setup.route import find_listening_hosts
 from map_reduce.cli.ssh_setup.ssh import HostUnreachableError, SshConnection
 from map_reduce.cli.ssh_setup.state import Deployment
 from map_reduce.util.ssh import make_printable
@@ -56,7 +56,7 @@ class Fleet:
         self.for_each(self.usable, self._connect, CONCURRENT_LOGINS_MAX)
         self.running = {name for name, facts in self.facts.items() if facts.running}
         failed = [host for host in self._deployment.hosts if host.name in self.failures]
-        listening = find_listening(self._deployment, failed, self.failures)
+        listening = find_listening_hosts(self._deployment, failed, self.failures)
         self.running |= {host.name for host in listening}
 
     def _connect(self, name: str) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from map_reduce.cli.ssh_setup.hosts import SshHost
-from map_reduce.cli.ssh_setup.route import route_through
+from map_reduce.cli.ssh_setup.route import build_ssh_route
 from map_reduce.cli.ssh_setup.state import Deployment, node_certs_folder
 from map_reduce.client.cluster.findings import Finding, diagnose_ring, without_new_blocks
 from map_reduce.client.cluster.ring_report import collect_ring_report
@@ -81,7 +81,7 @@ def await_health(
 def _open_session(deployment: Deployment, hosts: Sequence[SshHost]) -> Session:
     """Connect to the first host's node, tunnelling through any of the hosts if necessary."""
     address = Address(hosts[0].address, deployment.port)
-    route = route_through(deployment, hosts)
+    route = build_ssh_route(deployment, hosts)
     location = ClusterLocation((address,), "the hosts of map-reduce up", True, route=route)
     return connect_to_location(location, str(address), node_certs_folder(hosts[0]))
 
@@ -105,6 +105,6 @@ def _send_accept(session: Session) -> None:
 def use_cluster(deployment: Deployment, certs: Path) -> None:
     """Write the cluster file, through which scripts and commands find the nodes."""
     addresses = tuple(map(deployment.node_address, deployment.hosts))
-    route = route_through(deployment, deployment.hosts)
+    route = build_ssh_route(deployment, deployment.hosts)
     content = ClusterFile(deployment.cluster_id, addresses, 0, "", str(certs), "up", route)
     write_cluster_file(content, cluster_file_path())

@@ -25,7 +25,7 @@ from map_reduce.cli.ssh_setup.requirements import (
     fetch_one_wheel,
     fetch_wheels,
     installed_packages,
-    is_like_this_machine,
+    is_compatible_with_local_platform,
     normalize_name,
 )
 from map_reduce.errors import ConfigError
@@ -62,7 +62,7 @@ def find_dependencies(platform: HostPlatform) -> dict[str, Distribution]:
 def can_copy(package: Distribution, platform: HostPlatform) -> bool:
     """Return whether an installed package lists its files, and can run on the platform."""
     return bool(package.read_text("RECORD")) and (
-        is_like_this_machine(platform)
+        is_compatible_with_local_platform(platform)
         or bool(_read_tags(package) & {"any", *platform.wheel_tags()})
     )
 

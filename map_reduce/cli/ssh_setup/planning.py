@@ -40,7 +40,7 @@ class HostPlatform(NamedTuple):
     machine: str
     glibc: tuple[int, ...]
 
-    def runs_programs_of(self, other: HostPlatform) -> bool:
+    def is_binary_compatible_with(self, other: HostPlatform) -> bool:
         same_kind = self[:2] == other[:2] and bool(self.glibc) == bool(other.glibc)
         return same_kind and self.glibc >= other.glibc
 
@@ -157,8 +157,8 @@ def apply_flags(
         raise ConfigError(f"--port must be between 1024 and 65534, got {changed.port}")
     if deployment.is_up and changed.protocol != deployment.protocol:
         raise ConfigError(describe_other_protocol(deployment.protocol))
-    before = _fixed_while_up(deployment)
-    after = _fixed_while_up(changed)
+    before = _get_immutable_settings(deployment)
+    after = _get_immutable_settings(changed)
     for title in before:
         if deployment.is_up and before[title] != after[title]:
             raise ConfigError(
@@ -208,11 +208,11 @@ def describe_other_protocol(protocol: int) -> str:
     text = f"the nodes run {describe_mismatch(protocol)}. No host was changed"
     if protocol > PROTOCOL_NUMBER:
         return f"{text}. To upgrade this machine, {hints.UPGRADE_CLIENT}"
-    upgrade = hints.upgrade_nodes("up", at_once=True)
+    upgrade = hints.upgrade_nodes_hint("up", at_once=True)
     return f"{text}. To upgrade the nodes, {upgrade}; their data is kept"
 
 
-def _fixed_while_up(deployment: Deployment) -> dict[str, object]:
+def _get_immutable_settings(deployment: Deployment) -> dict[str, object]:
     """Return the settings that must be the same on all nodes, and so cannot change while they run.
 
     Raises ConfigError if a setting is invalid.
@@ -235,7 +235,9 @@ class ClosedPort(NamedTuple):
     reason: str
 
 
-def blame_closed_ports(closed: Iterable[ClosedPort], running: Collection[str]) -> dict[str, str]:
+def choose_hosts_to_exclude(
+    closed: Iterable[ClosedPort], running: Collection[str]
+) -> dict[str, str]:
     """Choose a small set of hosts to exclude, so that all other hosts can reach each other.
 
     Return an error message for each excluded host. A host with a running node is chosen only if the
@@ -255,7 +257,7 @@ def blame_closed_ports(closed: Iterable[ClosedPort], running: Collection[str]) -
     return blamed
 
 
-def choose_replaced(lost: Iterable[str], named: Collection[str], added: int) -> list[str]:
+def choose_replaced_hosts(lost: Iterable[str], named: Collection[str], added: int) -> list[str]:
     """Return the lost hosts to forget: one per new host, but none that the user has named."""
     return [name for name in lost if name not in named][:added]
 

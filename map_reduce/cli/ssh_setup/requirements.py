@@ -134,7 +134,11 @@ def fetch_one_wheel(platform: HostPlatform, name: str, version: str, downloads: 
             wheels = Path(scratch, "wheels")
             arguments = ["--no-deps", "--retries=1", f"{name}=={version}"]
             try:
-                _run_pip(platform, [*_download_to(wheels, platform), *arguments], Path(scratch))
+                _run_pip(
+                    platform,
+                    [*_build_download_arguments(wheels, platform), *arguments],
+                    Path(scratch),
+                )
             except PipError as error:
                 raise HostError(
                     f"pip found no wheel of it for {platform.machine}; check the package index, or "
@@ -167,7 +171,7 @@ def fetch_wheels(
         with tempfile.TemporaryDirectory(dir=downloads) as scratch:
             start = requirements.parent if requirements else Path(scratch)
             wheels = _resolve(platform, arguments, installed, Path(scratch), start)
-            if not is_like_this_machine(platform):
+            if not is_compatible_with_local_platform(platform):
                 _build_projects(platform, text, wheels, start)
             _replace_cached_wheels(wheels, kept)
     found = {normalize_name(path.name.partition("-")[0]): path for path in kept.glob("*.whl")}
@@ -205,8 +209,12 @@ def _resolve(
         wheels = Path(tempfile.mkdtemp(dir=scratch))
         constraints = wheels.with_suffix(".txt")
         constraints.write_text("\n".join([own, *pins]), encoding="utf-8")
-        can_build = is_like_this_machine(platform)
-        action = ["wheel", f"--wheel-dir={wheels}"] if can_build else _download_to(wheels, platform)
+        can_build = is_compatible_with_local_platform(platform)
+        action = (
+            ["wheel", f"--wheel-dir={wheels}"]
+            if can_build
+            else _build_download_arguments(wheels, platform)
+        )
         try:
             _run_pip(platform, [*action, f"--constraint={constraints}", *arguments], start)
         except PipError as error:
@@ -261,11 +269,11 @@ def _write_placeholder(folder: Path) -> None:
         archive.writestr(f"{stem}.dist-info/WHEEL", "Wheel-Version: 1.0\nTag: py3-none-any\n")
 
 
-def is_like_this_machine(platform: HostPlatform) -> bool:
-    return platform.runs_programs_of(HostPlatform(*describe_platform()))
+def is_compatible_with_local_platform(platform: HostPlatform) -> bool:
+    return platform.is_binary_compatible_with(HostPlatform(*describe_platform()))
 
 
-def _download_to(wheels: Path, platform: HostPlatform) -> list[str]:
+def _build_download_arguments(wheels: Path, platform: HostPlatform) -> list[str]:
     tags = [f"--platform={tag}" for tag in platform.wheel_tags()]
     return ["download", f"--dest={wheels}", "--only-binary=:all:", *tags]
 
@@ -273,7 +281,7 @@ def _download_to(wheels: Path, platform: HostPlatform) -> list[str]:
 def _run_pip(platform: HostPlatform, arguments: Sequence[str], start: Path) -> None:
     if find_spec("pip") is None:
         raise HostError("the packages need pip on this machine; run python -m ensurepip here")
-    is_alike = is_like_this_machine(platform)
+    is_alike = is_compatible_with_local_platform(platform)
     pip = ["-m", "pip"] if is_alike else ["-c", _PIP_WITH_MARKERS % platform.markers()]
     try:
         done = subprocess.run(

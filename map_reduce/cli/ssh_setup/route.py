@@ -14,19 +14,19 @@ from map_reduce.server.discovery import SshRoute
 from map_reduce.session.tunnel import Tunnel
 
 
-def route_through(deployment: Deployment, hosts: Sequence[SshHost]) -> SshRoute:
+def build_ssh_route(deployment: Deployment, hosts: Sequence[SshHost]) -> SshRoute:
     """Return an ssh route through any of the given hosts, with the deployment's ssh settings."""
     names = tuple(host.name for host in hosts)
     return SshRoute(names, deployment.ssh, deployment.ssh_config, deployment.needs_tunnel)
 
 
-def find_listening(
+def find_listening_hosts(
     deployment: Deployment, hosts: Sequence[SshHost], failed: Collection[str] = ()
 ) -> list[SshHost]:
     """Return the hosts whose nodes accept connections, without logging in to ``failed`` hosts."""
     if not hosts:
         return []
-    route = route_through(deployment, [h for h in deployment.hosts if h.name not in failed])
+    route = build_ssh_route(deployment, [h for h in deployment.hosts if h.name not in failed])
     nodes = [Address(host.address, deployment.port) for host in deployment.hosts]
     with contextlib.closing(Tunnel(route, nodes)) as tunnel:
         try:

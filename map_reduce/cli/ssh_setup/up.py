@@ -125,14 +125,14 @@ class Rollout:
         closed: list[ClosedPort] = []
         closed_here: dict[str, list[tuple[str, int, str]]] = {}
 
-        def try_from_here(name: str) -> None:
+        def probe_ports_locally(name: str) -> None:
             if name not in fleet.running:
                 fleet.request(name, "listen", ports=ports)
             closed_here[name] = find_closed_ports(
                 (fleet.hosts[name].address, port) for port in ports
             )
 
-        def try_from_host(name: str) -> None:
+        def probe_ports_from_host(name: str) -> None:
             others = {
                 fleet.hosts[other].address: other
                 for other in listening
@@ -142,10 +142,10 @@ class Rollout:
             for address, port, why in fleet.request(name, "try_ports", targets=targets):
                 closed.append(ClosedPort(name, others[address], port, why))
 
-        fleet.for_each(fleet.usable, try_from_here)
+        fleet.for_each(fleet.usable, probe_ports_locally)
         listening = fleet.usable
-        fleet.for_each(listening, try_from_host)
-        for name, text in planning.blame_closed_ports(sorted(closed), fleet.running).items():
+        fleet.for_each(listening, probe_ports_from_host)
+        for name, text in planning.choose_hosts_to_exclude(sorted(closed), fleet.running).items():
             fleet.fail(name, HostError(text))
         self._choose_route({name: closed_here[name] for name in fleet.usable})
 
@@ -258,7 +258,7 @@ class Rollout:
 
     def _forget_replaced(self, named: Sequence[str], added: int) -> None:
         fleet = self._fleet
-        replaced = planning.choose_replaced(filter(fleet.is_lost, fleet.hosts), named, added)
+        replaced = planning.choose_replaced_hosts(filter(fleet.is_lost, fleet.hosts), named, added)
         for name in replaced:
             fleet.say(name, "is lost, and a new host has replaced it")
             del fleet.failures[name], fleet.hosts[name]
@@ -267,10 +267,10 @@ class Rollout:
 
     def _start(self, name: str) -> None:
         self._fleet.say(name, "starting its node")
-        self._start_with(name, setup := self._setup(name))
+        self._start_node(name, setup := self._setup(name))
         self._fleet.request(name, "remove_other_releases", release=setup.release)
 
-    def _start_with(self, name: str, setup: NodeSetup) -> None:
+    def _start_node(self, name: str, setup: NodeSetup) -> None:
         fleet = self._fleet
         deployment = self._deployment
         own = {
@@ -313,7 +313,7 @@ class Rollout:
                 try:
                     if earlier.init != self._setup(name).init:
                         self._fleet.log_in(self._fleet.hosts[name].with_flags(init=earlier.init))
-                    self._start_with(name, earlier)
+                    self._start_node(name, earlier)
                 except HostError as second:
                     raise HostError(f"{error}; the rollback also failed: {second}") from second
             raise

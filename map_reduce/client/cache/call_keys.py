@@ -16,7 +16,7 @@ from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.client.cache.code_warnings import (
     CachedCode,
     list_changed_parts,
-    warn_of_starting_over,
+    warn_about_invalidated_results,
 )
 from map_reduce.client.cache.feeds import ENTRY_FORMAT, CachedFeed
 from map_reduce.client.cache.last_run import FeedRun, load_last_run, load_note, save_note, save_run
@@ -92,7 +92,7 @@ class CachedCalls(NamedTuple):
         change = last and describe_change(last.parts, FeedRun.of(self.feed).parts)
         return f"{self.name} differs from its last run: {change}" if change else ""
 
-    def warn_if_starting_over(self, store: CacheStore, job_name: str) -> None:
+    def warn_if_results_not_reused(self, store: CacheStore, job_name: str) -> None:
         """Warn if these calls have no cached results, but the last run's are still cached.
 
         This warns even about a code edit, because programs can turn the warning into an error to
@@ -112,7 +112,7 @@ class CachedCalls(NamedTuple):
         if (changed := _list_unexpected_changes(before, now, is_sweep=is_sweep)) and store.find(
             last_keys
         ):
-            warn_of_starting_over(job_name, before, now, changed)
+            warn_about_invalidated_results(job_name, before, now, changed)
 
     def _derive_key(self, last: FeedRun) -> str:
         """Reconstruct the last run's key, assuming that the declared dependencies were the same."""
@@ -195,7 +195,7 @@ def describe_calls(stage: int, function: Any, lookup: CacheLookup) -> CachedCall
     """Return the cache key of a job's map calls. Raises ConfigError for a missing dependency."""
 
     def describe() -> dict[int, CachedCalls]:
-        fingerprint = Fingerprinter(lookup).take_functions([function])
+        fingerprint = Fingerprinter(lookup).fingerprint_functions([function])
         return {stage: CachedCalls(stage, "map", fingerprint, _key(fingerprint))}
 
     return _choose_names(describe, lookup)[stage]
@@ -238,7 +238,7 @@ def _describe_steps(steps: Sequence[_CallStep], lookup: CacheLookup) -> dict[int
     described: dict[int, CachedCalls] = {}
     first_by_digest: dict[bytes, Fingerprint] = {}
     for number, name, function, version, label in steps:
-        fingerprint = fingerprinter.take_functions([function], version)
+        fingerprint = fingerprinter.fingerprint_functions([function], version)
         first = first_by_digest.setdefault(fingerprint.digest, fingerprint)
         has_namesake = first.ignored != fingerprint.ignored
         has_own_name = isinstance(function, FunctionType) and "<" not in function.__qualname__

@@ -46,13 +46,15 @@ class _Note(msgspec.Struct, frozen=True, array_like=True):
     keys: list[str]
 
 
-def warn_of_code(store: CacheStore, owner: EntryOwner, codes: Iterable[CachedCode]) -> None:
+def warn_about_uncacheable_code(
+    store: CacheStore, owner: EntryOwner, codes: Iterable[CachedCode]
+) -> None:
     """Warn once about all code that prevents reuse, and once per version that hides a change."""
     parts: dict[str, bytes] = {}
     changes: defaultdict[str, list[str]] = defaultdict(list)
     for code in codes:
         parts.update(code.fingerprint.parts)
-        change = _compare_with_note(store, owner, code)
+        change = _describe_code_change(store, owner, code)
         if change and change not in changes[code.step]:
             changes[code.step].append(change)
     if unknown := describe_unknown(parts):
@@ -74,7 +76,7 @@ def list_changed_parts(before: Mapping[str, bytes], now: Mapping[str, bytes]) ->
     return [name for name in {**now, **before} if before.get(name) != now.get(name)]
 
 
-def warn_of_starting_over(
+def warn_about_invalidated_results(
     job_name: str,
     before: Mapping[str, bytes],
     now: Mapping[str, bytes],
@@ -99,7 +101,7 @@ def sample_keys(keys: Sequence[str]) -> list[str]:
     return sorted({*keys[:KEYS_AT_EACH_END], *keys[-KEYS_AT_EACH_END:]})
 
 
-def _compare_with_note(store: CacheStore, owner: EntryOwner, code: CachedCode) -> str:
+def _describe_code_change(store: CacheStore, owner: EntryOwner, code: CachedCode) -> str:
     """Describe how the code has changed since the cached results were stored, or return ""."""
     exact = code.fingerprint.ignored
     name = code.fingerprint.name

@@ -16,7 +16,7 @@ from map_reduce.shipping.functions import recognise_sum
 TAG_BYTES = 8
 
 
-class Combining(NamedTuple):
+class CombinerSettings(NamedTuple):
     """How a job's map tasks combine values, and which combiners' cached output they accept.
 
     Attributes:
@@ -40,15 +40,15 @@ class Combining(NamedTuple):
 
 def describe_combining(
     reduce: Any, combine: Any, cache: Cache, sort_values: Any, *, is_inline: bool
-) -> Combining:
-    """Return the ``Combining`` for a job with the given reduce and combine functions."""
+) -> CombinerSettings:
+    """Return the ``CombinerSettings`` for a job with the given reduce and combine functions."""
     functions = assemble_functions(
         JobFunctions(None, recognise_sum(reduce), recognise_sum(combine), sort_values=sort_values)
     )
     counts = isinstance(functions.map, CountingMap)
     sums = (SUMMED,) if sums_values(functions) and not counts else ()
     if functions.combine is None:
-        return Combining(("", *sums))
+        return CombinerSettings(("", *sums))
     is_builtin = has_optional_combiner(functions)
     if counts:
         combiner = reducers.count
@@ -65,4 +65,4 @@ def describe_combining(
     # Drop the name, because a combiner's fingerprint only tags entries and has no keys of its own.
     fingerprint = fingerprint._replace(name=None)
     tag = fingerprint.digest[:TAG_BYTES].hex()
-    return Combining((tag, "", *sums) if is_builtin else (tag,), fingerprint)
+    return CombinerSettings((tag, "", *sums) if is_builtin else (tag,), fingerprint)

@@ -8,7 +8,7 @@ from itertools import product
 from typing import NamedTuple
 
 from map_reduce._version import PYTHON
-from map_reduce.client.cache.combiners import Combining
+from map_reduce.client.cache.combiners import CombinerSettings
 from map_reduce.client.inputs.stable.contents import SplitContent
 from map_reduce.fingerprints import Fingerprint
 from map_reduce.messages import CachedRange, CacheEntry, Split, derive_key
@@ -42,7 +42,7 @@ class CachedFeed(NamedTuple):
     fingerprint: Fingerprint
     splits: Sequence[Split]
     contents: Sequence[SplitContent | None]
-    combining: Combining = Combining()
+    combining: CombinerSettings = CombinerSettings()
     name: str = ""
     reading: bytes = b""
     salt: str = ""
@@ -63,7 +63,7 @@ class CachedFeed(NamedTuple):
         return keys
 
 
-def with_part(fingerprint: Fingerprint, name: str, value: str) -> Fingerprint:
+def add_fingerprint_part(fingerprint: Fingerprint, name: str, value: str) -> Fingerprint:
     """Return a fingerprint that also depends on ``value``, as a part with this display name."""
     digest, *released = (
         bytes.fromhex(derive_key(own, value)) for own in (fingerprint.digest, *fingerprint.released)
@@ -73,7 +73,7 @@ def with_part(fingerprint: Fingerprint, name: str, value: str) -> Fingerprint:
 
 
 def choose_ranges(
-    entries: Iterable[CacheEntry], place: str, combining: Combining, *, skips: bool
+    entries: Iterable[CacheEntry], place: str, combining: CombinerSettings, *, skips: bool
 ) -> tuple[CachedRange, ...]:
     """Select the cache entries that a job uses for a split, in order and without overlaps.
 
@@ -84,7 +84,7 @@ def choose_ranges(
         (name, entry)
         for entry in entries
         if (name := OutputName.parse(entry.name)) is not None
-        and not _find_obstacle(name, place, combining, skips)
+        and not _find_unusable_reason(name, place, combining, skips)
     ]
 
     def preference(candidate: tuple[OutputName, CacheEntry]) -> tuple[float, ...]:
@@ -98,16 +98,18 @@ def choose_ranges(
     return tuple(ranges)
 
 
-def explain_unsuitable(
-    entries: Iterable[CacheEntry], place: str, combining: Combining, *, skips: bool
+def explain_unusable_entries(
+    entries: Iterable[CacheEntry], place: str, combining: CombinerSettings, *, skips: bool
 ) -> str:
     """Return why a job cannot use some of a split's cache entries, or "" if it can use them all."""
     names = filter(None, (OutputName.parse(entry.name) for entry in entries))
-    obstacles = {_find_obstacle(name, place, combining, skips) for name in names}
+    obstacles = {_find_unusable_reason(name, place, combining, skips) for name in names}
     return next((text for text in (_HAS_SKIPPED, _MOVED, _COMBINED) if text in obstacles), "")
 
 
-def _find_obstacle(name: OutputName, place: str, combining: Combining, skips: bool) -> str:
+def _find_unusable_reason(
+    name: OutputName, place: str, combining: CombinerSettings, skips: bool
+) -> str:
     if name.combiner not in combining.accepted:
         return _COMBINED
     if name.place not in (None, place):

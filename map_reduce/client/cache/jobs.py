@@ -9,7 +9,7 @@ import msgspec
 
 from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.combiners import describe_combining
-from map_reduce.client.cache.feeds import CachedFeed, with_part
+from map_reduce.client.cache.feeds import CachedFeed, add_fingerprint_part
 from map_reduce.client.cache.lookup import CacheLookup, CacheUse
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.inputs.seeding import describe_job_seed_paths
@@ -65,10 +65,10 @@ def _with_seed(
     inputs = describe_job_seed_paths(sources)
     numbers = (bisect_right(ends, index) for index in range(len(feed.contents)))
     contents = [
-        content and content.depending_on(number, inputs[number])
+        content and content.with_dependencies(number, inputs[number])
         for content, number in zip(feed.contents, numbers, strict=True)
     ]
-    fingerprint = with_part(feed.fingerprint, "the seed", str(job.options.seed))
+    fingerprint = add_fingerprint_part(feed.fingerprint, "the seed", str(job.options.seed))
     return feed._replace(fingerprint=fingerprint, contents=contents)
 
 

@@ -93,7 +93,7 @@ class Lineage:
         shown = self._pipeline.label_stages(large).keys() - empty
         return 1 + sum(earlier < number for earlier in shown)
 
-    def list_recognisable(self) -> list[CachedStage]:
+    def list_reusable_stages(self) -> list[CachedStage]:
         """Return the stages that are reused, or that a later run can reuse."""
         return [stage for stage in self.stages.values() if stage.key != _UNKNOWN]
 
@@ -111,7 +111,7 @@ class Lineage:
             return False
         return all(is_broadcast.get(number, True) for number in read.broadcasts)
 
-    def list_needed(self) -> dict[int, StoredStage]:
+    def list_needed_stages(self) -> dict[int, StoredStage]:
         """Return the reused stages whose output may be read by a stage that runs."""
         reused = self.reused
         needed: set[int] = set()

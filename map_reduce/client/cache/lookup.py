@@ -11,13 +11,13 @@ from map_reduce.client.cache.code_warnings import (
     CachedCode,
     list_changed_parts,
     sample_keys,
-    warn_of_code,
-    warn_of_starting_over,
+    warn_about_invalidated_results,
+    warn_about_uncacheable_code,
 )
 from map_reduce.client.cache.feeds import (
     CachedFeed,
     choose_ranges,
-    explain_unsuitable,
+    explain_unusable_entries,
     is_complete,
     measure_ranges,
 )
@@ -134,7 +134,7 @@ class CacheLookup:
         owner = EntryOwner(job_id, self.job_name)
         codes = [*(code for found in use.feeds for code in found.list_code()), *others]
         self.names.record_run(owner, codes)
-        warn_of_code(self.store, owner, codes)
+        warn_about_uncacheable_code(self.store, owner, codes)
         for found in use.feeds:
             if found.run != found.last_run:
                 self._warn_of_variables(found)
@@ -154,7 +154,7 @@ class CacheLookup:
         is_unnoticed = changed and all(name.startswith(VARIABLE_PART) for name in changed)
         if is_unnoticed and self.store.find(last.keys):
             hint = 'To keep results across such changes, pass Options(cache=Cache(version="1"))'
-            warn_of_starting_over(self.job_name, last.parts, run.parts, changed, hint)
+            warn_about_invalidated_results(self.job_name, last.parts, run.parts, changed, hint)
 
     def _look_up_feed(self, feed: CachedFeed) -> FoundFeed:
         keys = feed.list_keys()
@@ -186,7 +186,7 @@ class CacheLookup:
             own = entries.get(key, ())
             splits.append(CachedSplit(key, content.place, ranges, content.stamps))
             if len(own) > len(ranges) and not is_complete(ranges, None):
-                obstacles[key] = explain_unsuitable(
+                obstacles[key] = explain_unusable_entries(
                     own, content.place, feed.combining, skips=self._skips
                 )
         cached = CachedInput(feed.stage, feed.input, tuple(splits), combiner=feed.combining.tag)

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 from msgspec.structs import asdict, astuple, replace
 
 from map_reduce import reducers
-from map_reduce.client.cache.combiners import Combining, describe_combining
-from map_reduce.client.cache.feeds import with_part
+from map_reduce.client.cache.combiners import CombinerSettings, describe_combining
+from map_reduce.client.cache.feeds import add_fingerprint_part
 from map_reduce.client.cache.key_forms import PlanPart, describe_form
 from map_reduce.client.cache.last_run import STEPS_PART
 from map_reduce.client.cache.lookup import CacheLookup
@@ -34,7 +34,7 @@ class FeedCode(NamedTuple):
     """
 
     fingerprint: Fingerprint
-    combining: Combining
+    combining: CombinerSettings
     is_cached: bool
     numbers: tuple[int, ...]
 
@@ -59,9 +59,11 @@ def describe_stages(
     fingerprint = Fingerprinter(lookup).take
 
     def describe_feed(feed: plan.Feed, output: plan.StageOutput) -> Fingerprint:
-        code = fingerprint(feed.operations, _describe_end(output))
+        code = fingerprint(feed.operations, _describe_output_kind(output))
         columns = () if feed.input.stage else unread.get(feed.input.source)
-        return with_part(code, "the choice of columns", ascii(columns)) if columns else code
+        return (
+            add_fingerprint_part(code, "the choice of columns", ascii(columns)) if columns else code
+        )
 
     codes = []
     for stage in pipeline.stages:
@@ -114,7 +116,7 @@ class Fingerprinter:
                 function = _without_types(part.function)
                 version = part.policy.version
                 if version is not None:
-                    function = self.take_functions([function], version).digest
+                    function = self.fingerprint_functions([function], version).digest
                 part = replace(part, function=function)
             name, values = describe_form(part)
             # With a version, two lambdas can be distinguished only by their step numbers.
@@ -125,13 +127,16 @@ class Fingerprinter:
             functions += filter(callable, fields)
         identities = tuple(map(id, functions))
         if identities not in self._known:
-            self._known[identities] = self.take_functions(functions)
+            self._known[identities] = self.fingerprint_functions(functions)
         code, old = (
-            with_part(self._known[identities], STEPS_PART, ascii(form)) for form in (typed, untyped)
+            add_fingerprint_part(self._known[identities], STEPS_PART, ascii(form))
+            for form in (typed, untyped)
         )
         return code if code == old else code._replace(released=(code.digest, old.digest))
 
-    def take_functions(self, functions: list[Any], version: str | None = None) -> Fingerprint:
+    def fingerprint_functions(
+        self, functions: list[Any], version: str | None = None
+    ) -> Fingerprint:
         """Return the fingerprint of the functions and of the user's declared dependencies.
 
         Args:
@@ -180,7 +185,7 @@ def _unwrap(value: Any, has_types: bool) -> tuple[Any, ...]:
     return (value,)
 
 
-def _describe_end(output: plan.StageOutput) -> str:
+def _describe_output_kind(output: plan.StageOutput) -> str:
     """Return a name for the kind of pairs that map tasks produce for this stage output."""
     match output:
         case plan.CountGroups():
@@ -202,7 +207,7 @@ def _describe_end(output: plan.StageOutput) -> str:
     return "items"
 
 
-def _describe_combining(output: plan.StageOutput, lookup: CacheLookup) -> Combining:
+def _describe_combining(output: plan.StageOutput, lookup: CacheLookup) -> CombinerSettings:
     describe = partial(
         describe_combining, cache=lookup.cache, sort_values=False, is_inline=lookup.is_inline
     )
@@ -213,7 +218,7 @@ def _describe_combining(output: plan.StageOutput, lookup: CacheLookup) -> Combin
             return describe(reducers.sum, None)
         case plan.FirstOfGroups():
             return describe(reducers.first, None)
-    return Combining()
+    return CombinerSettings()
 
 
 def _is_worth_caching(feed: plan.Feed, output: plan.StageOutput) -> bool:

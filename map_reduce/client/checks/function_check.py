@@ -168,14 +168,14 @@ class FunctionCheck:
 
     def start_count(self, member: Member, work: CountWork) -> str:
         """Start counting lines on a node, and return the id of the check. Raises ClusterError."""
-        return self._start(member, self._stand_ins, count=work)
+        return self._start(member, self._placeholder_functions, count=work)
 
     def await_count(self, member: Member, check_id: str, wait_s: float) -> tuple[LineCount, ...]:
         """Wait for a node's line counts. Raises ClusterError, or the node's own error."""
         return self._await_success(member, check_id, time.monotonic() + wait_s).counted
 
     @cached_property
-    def _stand_ins(self) -> Functions:
+    def _placeholder_functions(self) -> Functions:
         """Placeholder functions to send with a line count, which does not call any.
 
         The job's own functions can be large, need GPUs, or fail to load, which the job itself

@@ -57,19 +57,19 @@ def check_packages(session: Session, modules: Collection[str], policy: str) -> f
     responses = query_packages(session, members, GetPackages(tuple(sorted(modules)), stamps))
     nodes = {member: response for member, response in responses.items() if response.has_slots}
     missing = _find_missing(modules, own, nodes)
-    avoided = _choose_avoided(missing, nodes)
+    avoided = _choose_nodes_to_avoid(missing, nodes)
 
     versions = {member: _merge(response.modules) for member, response in nodes.items()}
     differences = [*describe_versions(_merge(own), versions, "your script")]
     for module, without in missing.items():
         differences.append(f"{module} is missing on {list_nodes(without)}")
-    fix = hints.match_packages(read_origin(responses))
+    fix = hints.package_versions_hint(read_origin(responses))
     if differences and is_strict:
         raise ConfigError(
             f"the job was not started, because its packages differ: {'; '.join(differences)}. "
             f"To fix this, {fix}"
         )
-    borrowed = _describe_borrowed(nodes)
+    borrowed = _describe_missing_modules(nodes)
     if policy != "ignore":
         effect = "Tasks avoid the nodes that lack a package. " if avoided else ""
         _warn_once(session, "the job's packages differ", differences, f"{effect}To fix this, {fix}")
@@ -109,7 +109,7 @@ def require_modules(session: Session, needs: Iterable[NeededModule]) -> frozense
         _found[session] = {key: end_s for key, end_s in found.items() if end_s > now_s} | {
             (members, name): until_s for name in wanted if not missing[name]
         }
-    return _choose_avoided(missing, nodes)
+    return _choose_nodes_to_avoid(missing, nodes)
 
 
 def _missing_modules_error(absent: list[NeededModule], origin: hints.ClusterOrigin) -> ConfigError:
@@ -117,7 +117,7 @@ def _missing_modules_error(absent: list[NeededModule], origin: hints.ClusterOrig
     if "" in packages:
         here = "" if all(_has_module(need.module) for need in absent) else "install it here, and "
         fix = (
-            f"{here}{hints.match_packages(origin)}. If the job itself makes the module "
+            f"{here}{hints.package_versions_hint(origin)}. If the job itself makes the module "
             'importable, e.g. via sys.path, pass Options(on_package_mismatch="ignore")'
         )
     else:
@@ -174,7 +174,7 @@ def _find_missing(
     return missing
 
 
-def _choose_avoided(
+def _choose_nodes_to_avoid(
     missing: Mapping[str, set[Member]], nodes: Collection[Member]
 ) -> frozenset[Member]:
     """Return the nodes that are missing a module that others have, unless no node would remain.
@@ -187,7 +187,7 @@ def _choose_avoided(
     return avoided if len(avoided) < len(nodes) else frozenset()
 
 
-def _describe_borrowed(nodes: Mapping[Member, NodePackages]) -> list[str]:
+def _describe_missing_modules(nodes: Mapping[Member, NodePackages]) -> list[str]:
     return [
         f"{module} is not installed for "
         + list_nodes([member for member, packages in nodes.items() if module in packages.borrowed])

@@ -81,11 +81,15 @@ def _follow_globals(
         value = namespace.get(first)
         for attribute in attributes:
             value = vars(value).get(attribute) if type(value) is types.ModuleType else None
-        if is_called and type(value) is types.FunctionType and not _runs_later(value):
+        if (
+            is_called
+            and type(value) is types.FunctionType
+            and not _is_generator_or_coroutine(value)
+        ):
             yield from _follow_globals(value, own, seen)
 
 
-def _runs_later(function: types.FunctionType) -> bool:
+def _is_generator_or_coroutine(function: types.FunctionType) -> bool:
     flags = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
     return bool(function.__code__.co_flags & flags)
 
@@ -113,12 +117,12 @@ def _find_package(value: Any) -> str:
 
 def _runs_code(own: set[str]) -> bool:
     return not all(
-        _only_defines(read_own_source(name) or "") for name in own if name in sys.modules
+        _has_only_definitions(read_own_source(name) or "") for name in own if name in sys.modules
     )
 
 
 @lru_cache(maxsize=256)
-def _only_defines(source: str) -> bool:
+def _has_only_definitions(source: str) -> bool:
     """Return whether a module contains only imports, functions, classes and plain constants."""
     try:
         return all(map(_is_definition, ast.parse(source).body))

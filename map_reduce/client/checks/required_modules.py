@@ -44,19 +44,19 @@ _KINDS = {"table": "pyarrow", "batches": "pyarrow", "workbook": "openpyxl"}
 """The module that is needed to read each record kind, for the kinds that need a package."""
 
 
-def list_for_work(work: Job | PipelinePlan, used: UsedModules) -> Iterator[NeededModule]:
+def list_job_modules(work: Job | PipelinePlan, used: UsedModules) -> Iterator[NeededModule]:
     """Yield the modules that the functions and the output format of a job or pipeline need."""
     if isinstance(work, Job):
-        yield from _list_for_format(work.save_as)
+        yield from _list_format_modules(work.save_as)
         for own in (work.map, work.reduce):
-            yield from list_for_function(own, used)
+            yield from list_function_modules(own, used)
         return
     # Imported lazily, because only pipelines need it.
     from map_reduce.execution.pipeline import plan
 
     for stage in work.stages:
         if isinstance(stage.output, plan.WriteFiles):
-            yield from _list_for_format(stage.output.format)
+            yield from _list_format_modules(stage.output.format)
         later = stage.later.operations if stage.later else ()
         functions = [getattr(step, "function", None) for step in (*stage.operations, *later)]
         for function in (*functions, getattr(stage.output, "reduce", None)):
@@ -64,12 +64,12 @@ def list_for_work(work: Job | PipelinePlan, used: UsedModules) -> Iterator[Neede
                 purpose = f"for map_batches(format={function.format!r})"
                 yield from (NeededModule(name, name, purpose) for name in function.modules)
                 function = function.function
-            yield from list_for_function(function, used)
+            yield from list_function_modules(function, used)
 
 
 def list_table_packages(work: Job | PipelinePlan) -> set[str]:
     """Return the packages that tasks import, if installed, to build data frames and tables."""
-    packages = {need.module for need in list_for_work(work, UsedModules())} - {_ZSTD}
+    packages = {need.module for need in list_job_modules(work, UsedModules())} - {_ZSTD}
     if packages and keeps_state(work):
         # A function could set ``os.environ`` or ``sys.path`` before its own imports.
         return set()
@@ -79,7 +79,7 @@ def list_table_packages(work: Job | PipelinePlan) -> set[str]:
     return packages
 
 
-def list_for_function(function: object, used: UsedModules) -> Iterator[NeededModule]:
+def list_function_modules(function: object, used: UsedModules) -> Iterator[NeededModule]:
     """Yield the modules that every call of a user's function needs."""
     if used.installed:
         # Imported lazily, because many scripts use no installed packages.
@@ -89,7 +89,7 @@ def list_for_function(function: object, used: UsedModules) -> Iterator[NeededMod
             yield NeededModule(module, "", f"for the import in {location}")
 
 
-def list_for_input(splits: Iterable[Split]) -> Iterator[NeededModule]:
+def list_input_modules(splits: Iterable[Split]) -> Iterator[NeededModule]:
     """Yield the modules that the nodes need to read these splits.
 
     Uploaded files need no decompression module, because the script decompresses them.
@@ -138,7 +138,7 @@ def _detect_compression(file: FileText) -> str:
         return ""
 
 
-def _list_for_format(format: str) -> Iterator[NeededModule]:
+def _list_format_modules(format: str) -> Iterator[NeededModule]:
     if format:
         from map_reduce.writers.formats import look_up_format, split_format
 

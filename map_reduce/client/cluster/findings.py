@@ -107,7 +107,7 @@ def exit_status(findings: Iterable[Finding]) -> int:
     return min((EXIT_STATUSES[finding.word] for finding in findings), default=0)
 
 
-def worst_first(findings: Iterable[Finding]) -> list[Finding]:
+def sort_by_severity(findings: Iterable[Finding]) -> list[Finding]:
     """Sort findings by severity, dropping duplicates and categories from newer versions."""
     known = [finding for finding in dict.fromkeys(findings) if finding.word in EXIT_STATUSES]
     return sorted(known, key=lambda finding: WORST_FIRST.index(finding.word))
@@ -142,7 +142,7 @@ def diagnose_ring(
         findings.append(Finding("records", "", text))
     findings += [
         finding
-        for finding in _reported_by(report.nodes)
+        for finding in _list_reported_problems(report.nodes)
         if finding.word != "nodes" or nodes is None
     ]
     if not report.whole and all(finding.word != "ring" for finding in findings):
@@ -156,7 +156,7 @@ def diagnose_ring(
     if complete and (incomplete := set(records.short) - set(records.blocked)):
         job_records = format_count(len(incomplete), "job record")
         findings.append(Finding("records", "", f"there are too few copies of {job_records}"))
-    return worst_first(findings)
+    return sort_by_severity(findings)
 
 
 def without_new_blocks(
@@ -182,19 +182,21 @@ def diagnose_nodes(
     nodes: Mapping[Member, NodeStatus], silent: Sequence[SilentMember]
 ) -> list[Finding]:
     """Return findings for the problems that nodes report, and for unresponsive nodes."""
-    return worst_first([*_reported_by(nodes), *_diagnose_silence(silent)])
+    return sort_by_severity(
+        [*_list_reported_problems(nodes), *_diagnose_unresponsive_nodes(silent)]
+    )
 
 
 def _diagnose_broken_ring(report: RingReport) -> list[Finding]:
     """Return why a ring is broken. Unresponsive nodes explain all other flaws, and hide them."""
     if report.census.silent:
-        return [*_diagnose_silence(report.census.silent)]
+        return [*_diagnose_unresponsive_nodes(report.census.silent)]
     first, *others = *report.flaws, *map(strip_rule_number, report.wrong)
     more = f"; map-reduce ring lists {len(others)} more" if others else ""
     return [Finding("ring", "", f"{first}{more}")]
 
 
-def _diagnose_silence(silent: Sequence[SilentMember]) -> Iterator[Finding]:
+def _diagnose_unresponsive_nodes(silent: Sequence[SilentMember]) -> Iterator[Finding]:
     """Yield findings for unresponsive nodes.
 
     Untrusted nodes are reported separately, because waiting will not fix them.
@@ -216,7 +218,7 @@ def _reason(node: SilentMember) -> str:
     return node.why.removeprefix(f"{node.member}: ")
 
 
-def _reported_by(nodes: Mapping[Member, NodeStatus]) -> Iterator[Finding]:
+def _list_reported_problems(nodes: Mapping[Member, NodeStatus]) -> Iterator[Finding]:
     """Yield the problems that the nodes report.
 
     Every node reports the missing nodes. The report from the node with the longest uptime is used,
@@ -249,7 +251,7 @@ def waiting_jobs(nodes: Mapping[Member, NodeStatus], records: RecordsHealth) -> 
     If no responding node stores a job's record, only the job's watchers know about the job. A
     finished job needs no majority, because a single member knows its result.
     """
-    blocked = set(map(names.job_of, records.blocked))
+    blocked = set(map(names.get_job_id, records.blocked))
     return [
         line.job_id
         for line, master in latest_job_lines(iter_job_lines(nodes))

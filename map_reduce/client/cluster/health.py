@@ -90,7 +90,7 @@ def check_health(session: Session) -> ClusterHealth:
 
 
 @contextmanager
-def explaining_outage(session: Session) -> Iterator[None]:
+def explain_outage_errors(session: Session) -> Iterator[None]:
     """Re-raise Unreachable with the ring's problems as its message, if any nodes respond."""
     try:
         yield

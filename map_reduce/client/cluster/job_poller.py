@@ -160,7 +160,7 @@ class JobPoller:
         if self._preferred is not None and self._preferred_is_master:
             posted = peers.post(self._preferred, message, peers.timeout_s)
             if posted is not None:
-                self._session.read_later(posted, partial(self.send, message))
+                self._session.defer_response(posted, partial(self.send, message))
                 return
         self.send(message)
 

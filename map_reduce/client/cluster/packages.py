@@ -86,7 +86,7 @@ def compare_environments(session: Session, members: Sequence[Member]) -> Environ
     ]
     versions = [*describe_versions(own, nodes, "this environment")]
     silent = [member for member in members if member not in responses]
-    hint = hints.match_packages(read_origin(responses))
+    hint = hints.package_versions_hint(read_origin(responses))
     return EnvironmentDifferences(len(nodes), versions, missing, silent, hint)
 
 

@@ -11,7 +11,7 @@ from map_reduce.client.dashboard.cache import DataSource
 from map_reduce.client.dashboard.sources import (
     ON_TERMINAL,
     PastJobsCache,
-    merge_with_past,
+    merge_with_history,
     sort_jobs,
 )
 from map_reduce.client.dashboard.views import job_entry, job_page_view
@@ -73,7 +73,7 @@ class ScriptSource:
             for script in scripts
             for line in script.node.jobs
         ]
-        jobs = [{**job, "is_local": True} for job in merge_with_past(jobs, self._past.lines())]
+        jobs = [{**job, "is_local": True} for job in merge_with_history(jobs, self._past.lines())]
         jobs = sort_jobs([*jobs, *view["jobs"]])
         return {**view, "jobs": jobs, "scripts": len(scripts)}
 

@@ -45,7 +45,7 @@ def start_dashboard(
 
     where = "inside this program" if session.is_embedded else format_cluster(session.cluster_id)
     server = DashboardServer(ClusterSource(session, where, command_of), port=port)
-    session.close_first(partial(server.close, DRAIN_S_MAX))
+    session.add_close_callback(partial(server.close, DRAIN_S_MAX))
     return server
 
 

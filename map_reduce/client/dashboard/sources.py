@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.client.cluster.health import ClusterHealth, explaining_outage
+from map_reduce.client.cluster.health import ClusterHealth, explain_outage_errors
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import iter_job_lines, latest_job_lines
 from map_reduce.client.cluster.ring_report import RingReport, survey_ring
@@ -226,14 +226,14 @@ class ClusterSource:
         """Return the data for the query ``jobs``, ``ring``, ``job/ID`` or ``prints/ID``."""
         kind, _, job_id = question.partition("/")
         if question == "jobs":
-            with explaining_outage(self._session):
+            with explain_outage_errors(self._session):
                 values = self._all_jobs()
         elif question == "ring":
             values = self._ring()
         elif kind == "prints" and names.is_job_id(job_id):
-            values = self._watch_prints(job_id).view()
+            values = self._get_log_tail(job_id).view()
         elif kind == "job" and names.is_job_id(job_id):
-            with explaining_outage(self._session):
+            with explain_outage_errors(self._session):
                 values = self._watch_job(job_id).view()
             values = {**values, "runs": self._past.other_runs(values), "can_cancel": True}
         else:
@@ -275,7 +275,7 @@ class ClusterSource:
             or line.progress.phase != "cancelled"
             or not can_resume(self._past.source, line.job_id)
         ]
-        jobs = merge_with_past(jobs, past)
+        jobs = merge_with_history(jobs, past)
         return {
             "nodes": len(survey.members),
             "silent": len(survey.silent),
@@ -322,7 +322,7 @@ class ClusterSource:
                     self._jobs.popitem(last=False)
             return self._jobs[job_id]
 
-    def _watch_prints(self, job_id: str) -> LogTail:
+    def _get_log_tail(self, job_id: str) -> LogTail:
         with self._lock:
             if job_id not in self._prints:
                 self._prints[job_id] = LogTail(self._session, job_id)
@@ -354,7 +354,7 @@ class LogTail:
         }
 
 
-def merge_with_past(jobs: list[dict[str, Any]], past: list[PastJobLine]) -> list[dict[str, Any]]:
+def merge_with_history(jobs: list[dict[str, Any]], past: list[PastJobLine]) -> list[dict[str, Any]]:
     """Merge the cluster's current jobs with those in its history, running jobs first."""
     ended = {line.job_id: line for line in past}
     merged = []

@@ -288,7 +288,7 @@ class CallPickler(ArrayPickler):
         if value is find_definition:
             return NotImplemented
         if callable(value) and _is_defined_by_script(value):
-            return self._refer(value)
+            return self._reduce_to_reference(value)
         reduced = super().reducer_override(value)
         if reduced is NotImplemented and isinstance(value, type | types.FunctionType):
             self._record_package(value.__module__ or "")
@@ -299,18 +299,18 @@ class CallPickler(ArrayPickler):
         for package in select_packages(sys.modules.keys() & {module}, is_sent=lambda _: False):
             self.definitions.setdefault(package, {})[module] = sys.modules[module]
 
-    def _refer(self, value: Any) -> Any:
+    def _reduce_to_reference(self, value: Any) -> Any:
         self.definitions[id(value)] = value
         return find_definition, (id(value),)
 
     def reduce_own_object(self, value: Any, module: types.ModuleType, name: str) -> Any:
-        return self._refer(value)
+        return self._reduce_to_reference(value)
 
     def reduce_own_module(self, module: types.ModuleType) -> Any:
-        return self._refer(module)
+        return self._reduce_to_reference(module)
 
     def class_by_value(self, value: type) -> Any:
-        return self._refer(value)
+        return self._reduce_to_reference(value)
 
     def function_by_value(self, function: types.FunctionType) -> Any:
         """Pickle a lambda or inner function. Only its code and globals go into the bundle."""
@@ -350,7 +350,7 @@ class _InlinePickler(CallPickler):
         is_batch = type(value).__module__ == "joblib.parallel"
         is_function = callable(value) and value is not find_definition and not is_batch
         if is_function or isinstance(value, getattr(sys.modules.get("numpy"), "memmap", ())):
-            return self._refer(value)
+            return self._reduce_to_reference(value)
         return super().reducer_override(value)
 
 

@@ -132,7 +132,9 @@ class ClusterExecutor(concurrent.futures.Executor):
         except MapReduceError as error:
             FutureRecipient(future).take(0, [error])
         else:
-            self._dispatcher.add(CallRange(FutureRecipient(future), 0, [call]), needs, kind_of(fn))
+            self._dispatcher.add(
+                CallRange(FutureRecipient(future), 0, [call]), needs, get_call_kind(fn)
+            )
         return future
 
     def map(
@@ -182,7 +184,7 @@ class ClusterExecutor(concurrent.futures.Executor):
         self, function: SharedFunction, rows: Sequence[tuple[Any, ...]], results: MapRecipient
     ) -> None:
         first = results.count
-        kind = kind_of(function.function)
+        kind = get_call_kind(function.function)
         results.count += len(rows)
         is_plain = PLAIN_TYPES.issuperset(map(type, chain.from_iterable(rows)))
         for number, row in enumerate(rows[:1] if is_plain else rows, first):
@@ -210,7 +212,7 @@ class ClusterExecutor(concurrent.futures.Executor):
             cancel_futures: whether to cancel the calls that have not started.
         """
         dispatcher = self._dispatcher
-        follows_ctrl_c = interrupts.is_being_handled() or (
+        follows_ctrl_c = interrupts.is_handling_interrupt() or (
             cancel_futures and dispatcher.has_seen_ctrl_c
         )
         if follows_ctrl_c and not self._pool.handles_ctrl_c:
@@ -239,7 +241,7 @@ class ClusterExecutor(concurrent.futures.Executor):
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         is_exit = isinstance(error, SystemExit) and not self._pool.handles_ctrl_c
-        if isinstance(error, KeyboardInterrupt) or (is_exit and interrupts.is_being_handled()):
+        if isinstance(error, KeyboardInterrupt) or (is_exit and interrupts.is_handling_interrupt()):
             self._dispatcher.abort()
         self.shutdown()
 
@@ -331,7 +333,7 @@ def pickle_definitions(
     return code
 
 
-def kind_of(function: Any) -> str:
+def get_call_kind(function: Any) -> str:
     """Return the function's name, which is used to group calls of similar duration."""
     function = function.func if isinstance(function, partial) else function
     return str(getattr(function, "__qualname__", type(function)))

@@ -75,7 +75,7 @@ def has_default_handler() -> bool:
     return signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
-def is_being_handled() -> bool:
+def is_handling_interrupt() -> bool:
     """Return whether this thread is handling a KeyboardInterrupt, or an error chained to one."""
     error = sys.exc_info()[1]
     seen = set[int]()

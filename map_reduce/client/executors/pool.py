@@ -75,7 +75,7 @@ def check_standard_arguments(
     return check_pool_arguments(processes, context, initializer, initargs, maxtasksperchild)
 
 
-def _blocking(method: Callable[P, T]) -> Callable[P, T]:
+def _wrap_blocking_method(method: Callable[P, T]) -> Callable[P, T]:
     """Wrap a blocking pool method, which raises errors instead of warning about them."""
 
     @functools.wraps(method)
@@ -89,7 +89,7 @@ def _blocking(method: Callable[P, T]) -> Callable[P, T]:
     return with_short_traceback(call_public)
 
 
-def _lazy(method: Callable[P, T]) -> Callable[P, T]:
+def _wrap_lazy_method(method: Callable[P, T]) -> Callable[P, T]:
     """Wrap a lazy pool method, such as ``imap``, whose calls are submitted by another thread."""
 
     @functools.wraps(method)
@@ -108,11 +108,11 @@ class ServerPool(multiprocessing.pool.Pool):
     _state = INIT
     _is_standard = False
 
-    apply = _blocking(multiprocessing.pool.Pool.apply)
-    map = _blocking(multiprocessing.pool.Pool.map)
-    starmap = _blocking(multiprocessing.pool.Pool.starmap)
-    imap = _lazy(multiprocessing.pool.Pool.imap)
-    imap_unordered = _lazy(multiprocessing.pool.Pool.imap_unordered)
+    apply = _wrap_blocking_method(multiprocessing.pool.Pool.apply)
+    map = _wrap_blocking_method(multiprocessing.pool.Pool.map)
+    starmap = _wrap_blocking_method(multiprocessing.pool.Pool.starmap)
+    imap = _wrap_lazy_method(multiprocessing.pool.Pool.imap)
+    imap_unordered = _wrap_lazy_method(multiprocessing.pool.Pool.imap_unordered)
 
     def __init__(
         self,
@@ -138,7 +138,7 @@ class ServerPool(multiprocessing.pool.Pool):
             processes = arguments.workers_max or context.session.count_slots()
             # Stop the server's threads before the standard class forks.
             owned.close()
-            self._start_standard(processes, arguments, mp_context)
+            self._init_standard_pool(processes, arguments, mp_context)
             return
         tasks.owned.push(owned.pop_all())
         self._taskqueue = tasks
@@ -153,7 +153,7 @@ class ServerPool(multiprocessing.pool.Pool):
         finalizer.atexit = False
         tasks.owned.callback(finalizer.detach)
 
-    def _start_standard(
+    def _init_standard_pool(
         self, processes: int, arguments: PoolArguments, mp_context: BaseContext | None
     ) -> None:
         assert arguments.preparation is not None

@@ -130,7 +130,11 @@ class PoolCallSerializer(CallSerializer):
 class _PoolPickler(CallPickler):
     def class_by_value(self, value: type) -> Any:
         """Let a metaclass such as DEAP's pickle its own classes, as in the standard pool."""
-        return NotImplemented if type(value) in copyreg.dispatch_table else self._refer(value)
+        return (
+            NotImplemented
+            if type(value) in copyreg.dispatch_table
+            else self._reduce_to_reference(value)
+        )
 
 
 class _WatchedNamespace(dict[str, Any]):

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeVar
 
 from map_reduce.client.executors.dispatch import CallDispatcher
-from map_reduce.client.executors.executor import ClusterExecutor, check_call_options, kind_of
+from map_reduce.client.executors.executor import ClusterExecutor, check_call_options, get_call_kind
 from map_reduce.client.executors.pool_arguments import CALLER_WAITS, PoolArguments
 from map_reduce.client.executors.pool_pickling import PoolCallSerializer
 from map_reduce.client.executors.pool_warnings import PoolWarnings
@@ -201,7 +201,7 @@ class PoolTasks:
                 function(*arguments)
             unpacked = function, tuple(arguments), dict(keywords)
             call, needs = self._pickle(self._packer.pack, unpacked)
-            kind = kind_of(arguments[0] if function is run_chunk else function)
+            kind = get_call_kind(arguments[0] if function is run_chunk else function)
             self._dispatcher.add(CallRange(recipient, number, [call]), needs, kind)
         except Exception as error:  # noqa: BLE001  the error becomes the task's result
             recipient.submit_error = error

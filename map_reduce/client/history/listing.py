@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from map_reduce.client.cluster.connect import no_cluster_is_named, open_cluster
-from map_reduce.client.cluster.health import ClusterHealth, check_health, explaining_outage
+from map_reduce.client.cluster.health import ClusterHealth, check_health, explain_outage_errors
 from map_reduce.client.cluster.jobs import JobInfo, list_cluster_jobs
 from map_reduce.client.history.sources import (
     ClusterHistory,
@@ -89,7 +89,7 @@ def all_jobs(session: Session, past_max: float = math.inf) -> list[JobInfo]:
     return sorted(jobs, key=lambda job: (job.phase in ENDED, -(job.ended_at_s or math.inf)))
 
 
-def _kept_jobs(session: Session) -> list[JobInfo]:
+def _list_stored_jobs(session: Session) -> list[JobInfo]:
     """Return the jobs that the cluster still stores. Raises ClusterError."""
     jobs = list_cluster_jobs(session)
     # Right after a restart, only the history knows which jobs have finished.
@@ -148,8 +148,8 @@ def format_job_list(
                 raise
             note = f"{error}\n\nthese jobs ran inside scripts:\n\n"
         else:
-            with session, explaining_outage(session):
-                jobs = all_jobs(session, past_max) if past_max else _kept_jobs(session)
+            with session, explain_outage_errors(session):
+                jobs = all_jobs(session, past_max) if past_max else _list_stored_jobs(session)
                 health = health if as_json else check_health(session)
     if as_json:
         return msgspec.json.format(msgspec.json.encode(jobs), indent=1).decode()

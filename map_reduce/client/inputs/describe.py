@@ -71,7 +71,7 @@ def pin_inputs(data: Any) -> list[StoredInput]:
 
 
 @contextlib.contextmanager
-def explaining_local_search(*, has_cluster: bool) -> Iterator[None]:
+def explain_missing_local_files(*, has_cluster: bool) -> Iterator[None]:
     """Extend the error for a missing local file to say that the nodes were not searched."""
     try:
         yield

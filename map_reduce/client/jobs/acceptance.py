@@ -62,7 +62,7 @@ def _poll_until_accepted(
         hold_s = waiter.listen(POLL_S_MAX)
         if _has_master(poller, hold_s):
             return True
-        if waiter.was_held:
+        if waiter.did_poll_time_out:
             wait_s = POLL_S_MAX
         if wait_s >= POLL_S_MAX:
             if _is_written(session, birth.record()):

@@ -52,7 +52,7 @@ class AttachedDataset(JobHandle[Any, Any]):
             # Imported lazily, because an embedded node does not need discovery.
             from map_reduce.server.discovery import find_origin
 
-            upgrade = hints.upgrade_nodes(find_origin(self._session.entries))
+            upgrade = hints.upgrade_nodes_hint(find_origin(self._session.entries))
             raise JobError(
                 f"{short_id(self.id)} is a dataset of an earlier version of map-reduce, which only "
                 "the program that stored it can read. Store the dataset again with this version. "

@@ -15,7 +15,9 @@ from map_reduce.scheduling.jobs.partitioning import partitions_for
 from map_reduce.scheduling.jobs.stats import spread
 
 
-def explain_estimated(figures: Figures, sample: SampleInput, *, combines: bool) -> Explanation:
+def extrapolate_job_metrics(
+    figures: Figures, sample: SampleInput, *, combines: bool
+) -> Explanation:
     """Extrapolate the metrics of a job that ran on a sample to the whole input."""
     splits = spread(sample.split_bytes)
     total = int(splits.total)
@@ -31,7 +33,7 @@ def explain_estimated(figures: Figures, sample: SampleInput, *, combines: bool) 
     )
 
 
-def explain_estimated_calls(
+def extrapolate_call_metrics(
     figures: Figures, sample: SampleInput, job: Job, records: int, called: int
 ) -> Explanation:
     """Extrapolate the metrics of a job with managed calls.
@@ -42,7 +44,7 @@ def explain_estimated_calls(
     calls = round(records * sample.scale)
     assert policy is not None
     shuffled_bytes = figures.shuffled_bytes * records // max(1, called)
-    explanation = explain_estimated(
+    explanation = extrapolate_job_metrics(
         msgspec.structs.replace(figures, shuffled_bytes=shuffled_bytes),
         msgspec.structs.replace(sample, text=f"{sample.text}; map was called for {called} of them"),
         combines=job.combine is not None,

@@ -20,7 +20,7 @@ from map_reduce.client.inputs.dataset import Dataset, no_map, no_reduce
 from map_reduce.client.inputs.describe import (
     describe_input,
     describe_inputs,
-    explaining_local_search,
+    explain_missing_local_files,
     pin_inputs,
 )
 from map_reduce.client.inputs.inference import (
@@ -96,7 +96,7 @@ def start_job(
 
 def _describe(session: Session, job: Job, data: Any) -> tuple[Job, list[AnyInput]]:
     """Describe the inputs and detect their file formats. Return the adapted job and the inputs."""
-    with explaining_local_search(has_cluster=not session.is_embedded):
+    with explain_missing_local_files(has_cluster=not session.is_embedded):
         sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
     for source in sources:
         warn_of_named_partitions(source, (job.map, job.combine, job.reduce))
@@ -130,7 +130,7 @@ def dataset_job(name: str, ttl_s: float, *, for_cache: bool = False) -> Job:
 def store_dataset(session: Session, job: Job, data: Any, *, keeper: object) -> Dataset:
     """Store ``data`` in blocks that belong to a :func:`dataset_job`."""
     slots, loads = session.capacity()
-    with explaining_local_search(has_cluster=not session.is_embedded):
+    with explain_missing_local_files(has_cluster=not session.is_embedded):
         source = with_types(session, describe_input(data))
     submitted, stored = submit_dataset(session, job, source, slots, loads)
     handle = JobHandle(session, submitted, job.name, show_progress=False, keeper=keeper)
@@ -175,9 +175,9 @@ def estimate_job(
     if job.call_policy is not None:
         records = status.progress.records
         called = min(records, calls_per_split * len(sample.pieces))
-        estimate = cost_estimate.explain_estimated_calls(figures, sample, job, records, called)
+        estimate = cost_estimate.extrapolate_call_metrics(figures, sample, job, records, called)
     else:
-        estimate = cost_estimate.explain_estimated(
+        estimate = cost_estimate.extrapolate_job_metrics(
             figures, sample, combines=job.combine is not None
         )
     return estimate._with_types(list_inferred_types(sources))

@@ -230,7 +230,7 @@ class JobMonitor:
                     if status.progress.phase in ENDED:
                         return status
                     self._warn_of_idle_slots(status, bar)
-                    if position is not None and _is_beyond(status, position):
+                    if position is not None and _has_output_after(status, position):
                         bar.show(status.progress)
                         return status
                     if status.awaits_gpus and not self._awaits_gpus:
@@ -308,5 +308,5 @@ def _warn(bar: ProgressBar, text: str) -> None:
         log.warning("%s", text)
 
 
-def _is_beyond(status: JobStatus, position: StreamPosition) -> bool:
+def _has_output_after(status: JobStatus, position: StreamPosition) -> bool:
     return status.epoch > position.epoch or (status.epoch == position.epoch and bool(status.ready))

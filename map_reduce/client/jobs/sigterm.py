@@ -28,7 +28,7 @@ def save_call_results_on_sigterm(session: Session) -> None:
     """Install the SIGTERM handler until the session closes. Works only in the main thread."""
     if session not in _sessions:
         _sessions.add(session)
-        session.close_first(partial(_forget, session))
+        session.add_close_callback(partial(_forget, session))
     if _can_replace(signal.SIG_DFL):
         signal.signal(signal.SIGTERM, _terminate)
 

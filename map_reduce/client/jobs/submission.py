@@ -401,10 +401,12 @@ class _Submission:
         )
         if self._session.is_embedded:
             return self._avoided
-        from map_reduce.client.checks.required_modules import list_for_work
+        from map_reduce.client.checks.required_modules import list_job_modules
 
         policy = self._job.options.on_package_mismatch
-        self._require([*list_for_work(work, UsedModules() if policy == "ignore" else self._used)])
+        self._require(
+            [*list_job_modules(work, UsedModules() if policy == "ignore" else self._used)]
+        )
         if packages := self._used.installed:
             from map_reduce.client.checks import package_check
 
@@ -414,9 +416,9 @@ class _Submission:
     def check_readers(self, split_input: SplitInput) -> frozenset[Member]:
         """Check for the packages needed to read the input, and return the nodes to avoid."""
         if not self._session.is_embedded:
-            from map_reduce.client.checks.required_modules import list_for_input
+            from map_reduce.client.checks.required_modules import list_input_modules
 
-            self._require([*list_for_input(split_input.splits)])
+            self._require([*list_input_modules(split_input.splits)])
         return self._avoided
 
     def _require(self, needs: Sequence[NeededModule]) -> None:
@@ -564,7 +566,7 @@ class _Submission:
         copies = []
         for split in splits:
             block = get_split_block(split)
-            if block is not None and names.job_of(block.name) == old_id:
+            if block is not None and names.get_job_id(block.name) == old_id:
                 split = msgspec.structs.replace(split, ref=put(self._session.blocks.get(block)))
             copies.append(split)
         return tuple(copies)

@@ -28,7 +28,7 @@ from map_reduce.client.loops.job_status import LoopIdentity, describe_loop, desc
 from map_reduce.client.loops.node_links import (
     LinkClearedError,
     LocalLink,
-    LoopOverError,
+    LoopCancelledError,
     NodeLink,
     RemoteLink,
 )
@@ -329,17 +329,17 @@ class LoopDriver:
 
     def _on_end(self, link: NodeLink, error: Exception) -> None:
         """Handle a link's error. A loop survives the loss of any node except an embedded one."""
-        if isinstance(error, LoopOverError):
+        if isinstance(error, LoopCancelledError):
             self._abort(JobCancelledError(str(error)))
         elif self._session.is_embedded or not isinstance(error, ClusterError):
             self._abort(error)
         elif self._links.get(link.member) is link:
             if isinstance(error, LinkClearedError):
-                self._relink(link, error)
+                self._reconnect_link(link, error)
             else:
                 self._drop_link(link, str(error))
 
-    def _relink(self, link: NodeLink, cleared: LinkClearedError) -> None:
+    def _reconnect_link(self, link: NodeLink, cleared: LinkClearedError) -> None:
         """Reconnect immediately to a node that cleared its link after losing the connection."""
         if cleared.calls_started is not None:
             self._scheduler.settle_calls(link.member, dict(cleared.calls_started))
@@ -408,12 +408,12 @@ class LoopDriver:
         for link in self._links.values():
             link.join(deadline_s)
         if self._scheduler.has_cache:
-            self._await_storing()
+            self._await_cache_writes()
             self.last_state.put(job)
 
-    def _await_storing(self) -> None:
+    def _await_cache_writes(self) -> None:
         deadline_s = time.monotonic() + STORE_S_MAX
         for member, link in self._links.items():
-            if not link.await_storing(deadline_s):
+            if not link.await_cache_writes(deadline_s):
                 text = "node %s may not have stored the last answers of %s; calls may be repeated"
                 log.warning(text, member, self._identity.name)

@@ -54,7 +54,7 @@ def pickle_code(
             session.recent_members()
         policy = job.options.on_package_mismatch
         if policy != "ignore":
-            needs = required_modules.list_for_function(function, used)
+            needs = required_modules.list_function_modules(function, used)
             avoided |= package_check.require_modules(session, needs)
         others = package_check.check_packages(session, used.installed, policy)
         # Avoid nodes with different package versions only if at least one other node remains.

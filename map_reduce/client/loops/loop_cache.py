@@ -58,7 +58,7 @@ class LoopCache:
         calls = describe_loop(loop, policy.version, lookup)
         self.evictions = EvictionWatch(store)
         lookup.record_run(lookup.look_up([]), run_id, [calls.code])
-        calls.warn_if_starting_over(store, job.name)
+        calls.warn_if_results_not_reused(store, job.name)
         calls.record_run(store, job.name, run_id)
         self.evictions.check()
         self.key = calls.key

@@ -74,7 +74,7 @@ _Reply = TypeVar("_Reply", bound=Message)
 _Outcome = TypeVar("_Outcome")
 
 
-class LoopOverError(Refused):
+class LoopCancelledError(Refused):
     """A node reported that the loop was cancelled."""
 
 
@@ -184,7 +184,7 @@ class NodeLink:
     def join(self, deadline_s: float) -> None:
         """After :meth:`close`, wait until the node receives the orders or the deadline passes."""
 
-    def await_storing(self, deadline_s: float) -> bool:
+    def await_cache_writes(self, deadline_s: float) -> bool:
         """After :meth:`close`, wait until the node has cached the loop's call results.
 
         Return whether the node confirmed this. The wait stops at the deadline.
@@ -203,7 +203,7 @@ class NodeLink:
         if isinstance(reply, kind):
             return reply
         if isinstance(reply, LoopOver):
-            raise LoopOverError(reply.reason)
+            raise LoopCancelledError(reply.reason)
         if isinstance(reply, LinkCleared):
             raise LinkClearedError(reply)
         raise Refused("it was restarted" if isinstance(reply, NoJob) else str(reply))
@@ -265,12 +265,12 @@ class NodeLink:
         events = [*reply.events]
         for index, event in enumerate(events):
             if isinstance(event, BatchEnded):
-                events[index] = BatchEnded(event.attempt, self._with_results(event.outcome))
+                events[index] = BatchEnded(event.attempt, self._download_results(event.outcome))
             elif isinstance(event, BatchProgressed):
                 part = OutputPart(event.part.records, self._fetch(event.part), None)
                 events[index] = replace(event, part=part)
             elif isinstance(event, LaneAnswers):
-                results = map(self._with_result, event.answers)
+                results = map(self._download_result, event.answers)
                 events[index] = replace(event, answers=tuple(results))
             elif isinstance(event, LinesPrinted):
                 lines = msgpack_decoder(list[WrittenLine]).decode(self._fetch(event.part))
@@ -278,12 +278,12 @@ class NodeLink:
         self._received += len(events)
         return events
 
-    def _with_result(self, answer: ItemAnswer) -> ItemAnswer:
+    def _download_result(self, answer: ItemAnswer) -> ItemAnswer:
         if isinstance(answer.outcome, MapOutput):
-            return ItemAnswer(answer.number, self._with_results(answer.outcome))
+            return ItemAnswer(answer.number, self._download_results(answer.outcome))
         return answer
 
-    def _with_results(self, outcome: _Outcome) -> _Outcome:
+    def _download_results(self, outcome: _Outcome) -> _Outcome:
         if not isinstance(outcome, MapOutput) or get_results_block(outcome) is None:
             return outcome
         assert outcome.kept is not None
@@ -307,12 +307,14 @@ class LocalLink(NodeLink):
     _chunk_bytes = AMOUNT_MAX
 
     def open(self) -> None:
-        self._wake = partial(self._listener.call_soon, partial(self._try, self._receive))
+        self._wake = partial(
+            self._listener.call_soon, partial(self._run_and_report_errors, self._receive)
+        )
         self._session.changes.listen(self._job_id, self._wake)
 
     def flush(self) -> None:
         if self._queue or self._states or not self._ordered:
-            self._try(lambda: self._order([*self._take_orders()]))
+            self._run_and_report_errors(lambda: self._order([*self._take_orders()]))
 
     def close(self, *, ends_loop: bool) -> None:
         self._session.changes.unlisten(self._job_id, self._wake)
@@ -326,7 +328,7 @@ class LocalLink(NodeLink):
             # ones.
             self._wake()
 
-    def _try(self, action: Callable[[], None]) -> None:
+    def _run_and_report_errors(self, action: Callable[[], None]) -> None:
         try:
             action()
         except ClusterError as error:
@@ -419,7 +421,7 @@ class RemoteLink(NodeLink):
                     # Avoid spinning, because a node with too many held requests responds
                     # immediately.
                     self._closed.wait(RETRY_S / 10)
-        except LoopOverError:
+        except LoopCancelledError:
             attendance.await_response()
             raise
         finally:

@@ -265,7 +265,7 @@ class LoopRun:
         batches = []
         for shared in common:
             if shared.give is None and not self._session.is_embedded:
-                self._offer(shared, is_code=shared is needs.code)
+                self._share_large_data(shared, is_code=shared is needs.code)
             self._data.setdefault(shared.name, shared)
         for chunk, digest in zip(chunks, digests, strict=True):
             split: InlineItems | BlockItems = chunk
@@ -283,7 +283,7 @@ class LoopRun:
         self._batches_added += len(batches)
         self._driver.call_soon(partial(self._scheduler.add, *batches))
 
-    def _offer(self, shared: SharedBytes, *, is_code: bool) -> None:
+    def _share_large_data(self, shared: SharedBytes, *, is_code: bool) -> None:
         """If the data is large, let the nodes cache it and forward it to each other."""
         is_new_argument = self._batches_added and not is_code and shared.name not in self._data
         kept_bytes_min = NEW_ARGUMENT_BYTES_MIN if is_new_argument else LARGE_BYTES_MIN

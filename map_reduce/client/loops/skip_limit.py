@@ -6,7 +6,7 @@ from map_reduce.client.loops.feeder import Outcomes
 from map_reduce.job import Skip
 from map_reduce.messages.tally import BAD_RECORDS_SHOWN_MAX, EQUAL_ITEM_ERROR, BadRecord
 from map_reduce.messages.work import Failure
-from map_reduce.scheduling.jobs.job_failures import too_many_bad
+from map_reduce.scheduling.jobs.job_failures import make_skip_limit_failure
 from map_reduce.util.plurals import format_count
 
 ASSUMED_ITEMS_MIN = 4096
@@ -65,12 +65,14 @@ class SkipLimit:
         """Return the failure to report when the skip limit is exceeded."""
         if self._skip.share is None:
             many = f"{format_count(self._skipped, 'record')} cannot be processed"
-            return too_many_bad(f"{many}, and at most {self._skip.up_to} may be", self._examples)
+            return make_skip_limit_failure(
+                f"{many}, and at most {self._skip.up_to} may be", self._examples
+            )
         skipped = self._skipped + self._equal_skipped
         total = self.length or self._items
         part = f"{skipped} of {total} records ({100 * skipped / total:.3g} %)"
         allowed = f"at most {100 * self._skip.share:g} % may be"
-        return too_many_bad(f"{part} cannot be processed, and {allowed}", self._examples)
+        return make_skip_limit_failure(f"{part} cannot be processed, and {allowed}", self._examples)
 
     def _count_allowed(self) -> int:
         if self._skip.share is None:

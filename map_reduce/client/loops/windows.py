@@ -196,14 +196,16 @@ class WindowLoop:
         self, iterables: Sequence[Iterable[Any]], items_per_chunk: int
     ) -> Iterator[InlineItems]:
         sources = (
-            iterable if type(iterable) in (list, tuple, range) else self._until_error(iterable)
+            iterable
+            if type(iterable) in (list, tuple, range)
+            else self._iterate_until_error(iterable)
             for iterable in iterables
         )
         items = stable_items(*sources)
         data = ItemInput(items, keyed=False, length=self._length, is_stable=True)
-        return self._until_error(stable_chunks(data, items_per_chunk))
+        return self._iterate_until_error(stable_chunks(data, items_per_chunk))
 
-    def _until_error(self, items: Iterable[Any]) -> Iterator[Any]:
+    def _iterate_until_error(self, items: Iterable[Any]) -> Iterator[Any]:
         try:
             for item in items:  # noqa: UP028  `yield from` would close the user's file or generator
                 yield item

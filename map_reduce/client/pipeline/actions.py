@@ -21,7 +21,7 @@ from map_reduce.client.pipeline.arguments import (
     check_count,
     check_key,
     find_user_line,
-    name_call,
+    make_call_seed,
 )
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.named_columns import (
@@ -30,7 +30,7 @@ from map_reduce.client.pipeline.named_columns import (
     with_table_inputs,
 )
 from map_reduce.client.pipeline.planning.compiler import compile_plan, has_limit_or_persist
-from map_reduce.client.pipeline.planning.planner import BEST_ITEMS_MAX, Planned, SaveTarget
+from map_reduce.client.pipeline.planning.planner import BEST_ITEMS_MAX, PlanWithSources, SaveTarget
 from map_reduce.client.pipeline.planning.task_division import decide_division
 from map_reduce.client.pipeline.runner import PipelineRunner
 from map_reduce.client.reporting.iteration_errors import iterate_while_open
@@ -38,7 +38,7 @@ from map_reduce.client.reporting.tracebacks import with_short_tracebacks
 from map_reduce.errors import BadKeyError, ConfigError
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.keys import unwrap_key
-from map_reduce.execution.pipeline.outputs import choose_best
+from map_reduce.execution.pipeline.outputs import select_top_k
 from map_reduce.job import Options
 from map_reduce.readers.storage.local import is_address
 from map_reduce.util import key_type_warnings
@@ -158,11 +158,11 @@ class Actions(Generic[T_co]):
             and count <= BEST_ITEMS_MAX
             and self._options.seed is None
         ):
-            return self._take_best(step.inputs[0], step, count, step.key, step.reverse, finished)
+            return self._take_top_k(step.inputs[0], step, count, step.key, step.reverse, finished)
         from map_reduce.client.pipeline import preview
 
         with warning_scope():
-            planned = self._plan(name_call("take", count), plan.StoreItems(limit=count))
+            planned = self._plan(make_call_seed("take", count), plan.StoreItems(limit=count))
             return preview.take_first(
                 self._runner, planned, self._options, count, self._start, finished
             )
@@ -179,12 +179,12 @@ class Actions(Generic[T_co]):
             # Use a real sort step, so that the key function is seeded and ties have a deterministic
             # order.
             sort = steps.SortStep(
-                name_call("top", count, by), find_user_line(), (self._step,), by, True
+                make_call_seed("top", count, by), find_user_line(), (self._step,), by, True
             )
             step = with_table_inputs(sort, self._runner.open_source)
             return Actions(self._runner, step, self._options).take(count)
-        action = steps.Step(name_call("top", count, by), find_user_line(), ())
-        return self._take_best(self._step, action, count, by, reverse=True) if count else []
+        action = steps.Step(make_call_seed("top", count, by), find_user_line(), ())
+        return self._take_top_k(self._step, action, count, by, reverse=True) if count else []
 
     def count(self) -> int:
         """Run the pipeline, and return the number of its items.
@@ -485,7 +485,7 @@ class Actions(Generic[T_co]):
         with warning_scope():
             if not format.startswith(("lines", "text")):
                 warn_if_table_is_read_as_lines(self._step)
-            planned = self._plan(name_call("save", format), output)
+            planned = self._plan(make_call_seed("save", format), output)
             planned = planned._replace(save=save, is_awaited=is_awaited)
             handle = self._start(planned, name, staging)
         handle._save_arguments = {}
@@ -521,7 +521,7 @@ class Actions(Generic[T_co]):
     def _start_as_job(self, save_as: str) -> PipelineHandle[T_co]:
         """Start a pipeline of pairs whose tasks write files in the same layout as a job."""
         check_format(save_as, TASK_FORMATS)
-        handle = self._run(name_call("save", save_as), plan.WriteResults(save_as))
+        handle = self._run(make_call_seed("save", save_as), plan.WriteResults(save_as))
         handle._is_as_job = True
         handle._save_arguments = {}
         return handle
@@ -533,7 +533,7 @@ class Actions(Generic[T_co]):
         *operations: plan.ItemOperation,
         runs: bool = True,
         persists: bool = False,
-    ) -> Planned:
+    ) -> PlanWithSources:
         """Plan the job for an action.
 
         If ``runs`` is true, first run the parts of the pipeline that need separate jobs.
@@ -578,7 +578,7 @@ class Actions(Generic[T_co]):
             return self._start(self._plan(action, output)._replace(is_for_script=True))
 
     def _start(
-        self, planned: Planned, name: str = "", staging: Staging | None = None
+        self, planned: PlanWithSources, name: str = "", staging: Staging | None = None
     ) -> PipelineHandle[Any]:
         handle = self._runner.start(planned, self._options, name, staging)
         handle._earlier_jobs = planned.earlier_jobs
@@ -603,7 +603,7 @@ class Actions(Generic[T_co]):
             handle = self._with_schema(self._start(planned))
         return handle.to_arrow(names) if has_frames else handle._take_table(names)
 
-    def _take_best(
+    def _take_top_k(
         self,
         last: steps.Step,
         action: steps.Step,
@@ -631,10 +631,10 @@ class Actions(Generic[T_co]):
             for pair in pairs:
                 best.append(pair)
                 if len(best) > 2 * count:
-                    best = choose_best(best, count, reverse)
+                    best = select_top_k(best, count, reverse)
             if finished is not None:
                 finished.append(handle._as_earlier_job())
-            return [item for _, item in choose_best(best, count, reverse)]
+            return [item for _, item in select_top_k(best, count, reverse)]
         except IncomparableError as error:
             handle.release()
             raise BadKeyError(f"the keys {error}\n  in {where}") from None

@@ -12,7 +12,7 @@ from map_reduce.cache.stages import StageStore
 from map_reduce.cache.store import EntryOwner
 from map_reduce.client.cache.call_keys import CachedCalls, describe_steps
 from map_reduce.client.cache.code_warnings import CachedCode
-from map_reduce.client.cache.feeds import CachedFeed, with_part
+from map_reduce.client.cache.feeds import CachedFeed, add_fingerprint_part
 from map_reduce.client.cache.jobs import digest_formats, split_without_storing
 from map_reduce.client.cache.key_forms import PlanPart
 from map_reduce.client.cache.last_run import warn_of_changed_limits
@@ -113,7 +113,7 @@ class PipelineCache:
         A run with the same calls does the same work, regardless of its limits and later steps. The
         digest is "" for a run that only counts calls or looks up cached results.
         """
-        self._choose_names(_by_source(split_input))
+        self._choose_names(_group_splits_by_source(split_input))
         parts: list[str | bytes] = []
         for number, (stage, code) in enumerate(zip(self._plan.stages, self._codes, strict=True), 1):
             if stage.call is not None:
@@ -130,7 +130,7 @@ class PipelineCache:
         put_lasting: Callable[[bytes], BlockRef],
     ) -> CachePlan:
         """Return a job's cache plan, and store the blocks that it reuses. Raises ClusterError."""
-        sources = _by_source(split_input)
+        sources = _group_splits_by_source(split_input)
         tokens = self._tokens(split_input)
         restored: dict[str, CachedStage] = {}  # edition -> stage
         with_output: set[str] = set()
@@ -157,13 +157,13 @@ class PipelineCache:
         sentences = _summarize(lineage, feeds, is_forecast=False)
         sentences += filter(None, map(self._describe_change, self._calls.values()))
         for calls in self._calls.values():
-            calls.warn_if_starting_over(self._session.cache, self._job_name)
+            calls.warn_if_results_not_reused(self._session.cache, self._job_name)
             calls.record_run(self._session.cache, self._job_name, job_id)
             call = self._plan.stages[calls.stage - 1].call
             for function, columns in self._call_columns:
                 if call is not None and call.function is function:
                     calls.record_columns(self._session.cache, owner, columns)
-        stages = (restored.get(stage.edition, stage) for stage in lineage.list_recognisable())
+        stages = (restored.get(stage.edition, stage) for stage in lineage.list_reusable_stages())
         return CachePlan(
             tuple(feed.cached for feed in feeds),
             tokens,
@@ -223,7 +223,7 @@ class PipelineCache:
                 yield calls.feed
 
     def _split_sources(self, slots: int) -> list[SourceSplits]:
-        return _by_source(split_without_storing(self._session, self._inputs, slots))
+        return _group_splits_by_source(split_without_storing(self._session, self._inputs, slots))
 
     def _look_ahead(self, sources: Sequence[SourceSplits]) -> tuple[Lineage, list[_FeedLookup]]:
         self._choose_names(sources)
@@ -246,7 +246,7 @@ class PipelineCache:
     def _list_code(self, lineage: Lineage) -> Iterator[CachedCode]:
         """Yield the cached code of all calls, and of the stages that are cached as a whole."""
         yield from (calls.code for calls in self._calls.values())
-        for stage in lineage.list_recognisable():
+        for stage in lineage.list_reusable_stages():
             code = self._codes[stage.number - 1]
             for fingerprint in (*(feed.fingerprint for feed in code.feeds), code.output):
                 yield CachedCode(fingerprint, [stage.key], "stage")
@@ -274,7 +274,7 @@ class PipelineCache:
         lost: frozenset[int] = frozenset()
         while True:
             lineage = Lineage(self._plan, self._codes, sources, self._store, self._skip, lost)
-            needed = lineage.list_needed()
+            needed = lineage.list_needed_stages()
             gone = {n for n, stored in needed.items() if self._store.find_output(stored) is None}
             gone = gone or {
                 n for n in lineage.reused if not restore(lineage.stages[n], n in needed)
@@ -291,7 +291,7 @@ class PipelineCache:
         """
         found = []
         reused = lineage.reused
-        recognisable = {stage.number for stage in lineage.list_recognisable()}
+        recognisable = {stage.number for stage in lineage.list_reusable_stages()}
         for number, (stage, codes) in enumerate(
             zip(self._plan.stages, self._codes, strict=True), 1
         ):
@@ -317,7 +317,7 @@ class PipelineCache:
         fingerprint = code.fingerprint
         if read.broadcasts:
             editions = " ".join(lineage.stages[number].edition for number in read.broadcasts)
-            fingerprint = with_part(fingerprint, "the other side of the join", editions)
+            fingerprint = add_fingerprint_part(fingerprint, "the other side of the join", editions)
         feed = CachedFeed(stage, index, fingerprint, (), (), code.combining)
         if not read.stage:
             splits, contents = sources[read.source]
@@ -342,7 +342,7 @@ def _with_numbers(content: SplitContent, code: FeedCode) -> SplitContent:
     return content._replace(place=derive_key(content.place, *code.numbers)[:SEED_PATH_DIGITS])
 
 
-def _by_source(split_input: SplitInput) -> list[SourceSplits]:
+def _group_splits_by_source(split_input: SplitInput) -> list[SourceSplits]:
     return [
         SourceSplits(split_input.splits[start:end], split_input.contents[start:end])
         for start, end in pairwise((0, *split_input.ends))

@@ -21,7 +21,7 @@ from map_reduce.execution.pipeline.plan import (
 from map_reduce.session.cluster import Session
 
 
-def recognise_feed(session: Session, feed: Feed, data: AnyInput) -> tuple[Feed, AnyInput]:
+def detect_feed_format(session: Session, feed: Feed, data: AnyInput) -> tuple[Feed, AnyInput]:
     """Detect the format of a feed's source, and return the updated feed and source.
 
     A built-in map is adapted only if at most filters precede it, because a sample of the source
@@ -50,10 +50,10 @@ def _can_change_items(step: ItemOperation) -> bool:
     return not isinstance(step, FilterItems) and not step.label.text.startswith(HELPER)
 
 
-def recognise_plan(
+def detect_plan_formats(
     session: Session, plan: PipelinePlan, sources: Sequence[AnyInput]
 ) -> tuple[PipelinePlan, list[AnyInput]]:
-    """Return the plan and sources after applying :func:`recognise_feed` to each source feed."""
+    """Return the plan and sources after applying :func:`detect_feed_format` to each source feed."""
     inputs = [*sources]
     stages = []
     for stage in plan.stages:
@@ -61,7 +61,7 @@ def recognise_plan(
         for feed in stage.feeds:
             if not feed.input.stage:
                 number = feed.input.source
-                feed, inputs[number] = recognise_feed(session, feed, inputs[number])
+                feed, inputs[number] = detect_feed_format(session, feed, inputs[number])
             feeds.append(feed)
         stages.append(replace(stage, feeds=tuple(feeds)))
     return with_batch_sources(replace(plan, stages=tuple(stages)), inputs)

@@ -13,7 +13,7 @@ from typing import NamedTuple, cast
 from msgspec.structs import replace
 
 from map_reduce.client.pipeline import steps
-from map_reduce.client.pipeline.planning.planner import Planned
+from map_reduce.client.pipeline.planning.planner import PlanWithSources
 from map_reduce.client.pipeline.runner import PipelineRunner, name_plan
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.execution.calls.function import ITEMS, MISSING_ITEMS
@@ -80,7 +80,7 @@ class Estimate(tuple[StepEstimate, ...]):
         )
 
 
-def estimate_calls(runner: PipelineRunner, planned: Planned, options: Options) -> Estimate:
+def estimate_calls(runner: PipelineRunner, planned: PlanWithSources, options: Options) -> Estimate:
     """Estimate the calls of each stage, by running the preceding steps if they need no new calls.
 
     Raises the same exceptions as a real run.
@@ -127,7 +127,9 @@ def estimate_calls(runner: PipelineRunner, planned: Planned, options: Options) -
     return estimate
 
 
-def _offer_cached_results(runner: PipelineRunner, planned: Planned, options: Options) -> list[str]:
+def _offer_cached_results(
+    runner: PipelineRunner, planned: PlanWithSources, options: Options
+) -> list[str]:
     """Return the warnings about adoptable call results that the real run would issue.
 
     The dry runs cannot produce them, because they have other job names and only some of the steps.
@@ -161,8 +163,8 @@ def _list_inputs(stage: plan.PlannedStage) -> Iterator[int]:
 
 
 def _plan_dry_run(
-    runner: PipelineRunner, planned: Planned, needed: set[int], output: plan.CountCalls
-) -> Planned:
+    runner: PipelineRunner, planned: PlanWithSources, needed: set[int], output: plan.CountCalls
+) -> PlanWithSources:
     """Return a dry-run plan for the ``needed`` stages.
 
     The other stages are replaced by empty ones, so that the stage numbers stay the same.
@@ -175,7 +177,9 @@ def _plan_dry_run(
         for number, stage in enumerate(planned.plan.stages[: max(needed)], 1)
     ]
     stages[-1] = replace(stages[-1], output=output)
-    return Planned(plan.PipelinePlan(tuple(stages)), (*planned.sources, runner.open_source([])))
+    return PlanWithSources(
+        plan.PipelinePlan(tuple(stages)), (*planned.sources, runner.open_source([]))
+    )
 
 
 def _without_calls(stage: plan.PlannedStage) -> plan.PlannedStage:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 
 from map_reduce.client.pipeline import steps
-from map_reduce.client.pipeline.planning.planner import Planned
+from map_reduce.client.pipeline.planning.planner import PlanWithSources
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.reporting.formatting import format_duration
 from map_reduce.client.reporting.idle_slots import Reason
@@ -53,7 +53,7 @@ def describe_steps(last: steps.Step) -> str:
 
 
 def describe_plan(
-    planned: Planned, reuse: Sequence[str] = (), reason: Reason | None = None
+    planned: PlanWithSources, reuse: Sequence[str] = (), reason: Reason | None = None
 ) -> PlanText:
     """Describe the stages that run if all broadcast sides of joins fit in memory.
 
@@ -72,7 +72,7 @@ def describe_plan(
         is_broadcast = any(number in feed.input.broadcasts for s in stages for feed in s.feeds)
         broadcast = _BROADCAST if is_broadcast else ""
         lines.append(f"  {_describe_output(stage.output, label == len(labels))}{broadcast}")
-        if stage.later is not None and (shown := _list_shown(stage.later.operations)):
+        if stage.later is not None and (shown := _list_visible_operations(stage.later.operations)):
             lines.append(f"    in its reduce tasks, unless slow: {', '.join(map(_name, shown))}")
     if reason is not None:
         lines += ["tasks are divided only for slow records", f"  because {reason.cause}"]
@@ -94,7 +94,9 @@ def with_last_run(planned: PlanText, status: JobStatus | None) -> PlanText:
     return PlanText("\n".join([planned, heading, *str(run).splitlines()[1:]]))
 
 
-def _describe_feed(feed: plan.Feed, planned: Planned, labels: dict[int, int]) -> Iterator[str]:
+def _describe_feed(
+    feed: plan.Feed, planned: PlanWithSources, labels: dict[int, int]
+) -> Iterator[str]:
     read = feed.input
     name = f"stage {labels[read.stage]}" if read.stage else planned.sources[read.source].name
     broadcasts = " and ".join(str(labels[number]) for number in read.broadcasts)
@@ -103,7 +105,7 @@ def _describe_feed(feed: plan.Feed, planned: Planned, labels: dict[int, int]) ->
         yield from (f"  inferred: {types}" for types in source.inferred_types())
         yield from (f"  {line}" for line in source.describe_columns(feed))
     later = planned.plan.stages[read.stage - 1].later if read.stage else None
-    if shown := _list_shown(feed.operations[len(later.operations) if later else 0 :]):
+    if shown := _list_visible_operations(feed.operations[len(later.operations) if later else 0 :]):
         yield f"  {_describe_operations(shown)}"
 
 
@@ -111,7 +113,7 @@ _PREPARATIONS = (plan.KeyItems, plan.KeyForJoin, plan.RouteForJoin, plan.NumberT
 """Operations that only prepare a stage's output, and are therefore not shown as steps."""
 
 
-def _list_shown(operations: Sequence[plan.ItemOperation]) -> list[plan.ItemOperation]:
+def _list_visible_operations(operations: Sequence[plan.ItemOperation]) -> list[plan.ItemOperation]:
     own = (op for op in operations if not isinstance(op, _PREPARATIONS))
     own = (op for op in own if steps.get_function(op) is not plan.drop_key)
     return [op for op in own if _name(op) not in (steps.HELPER, steps.DEDUPE)]
@@ -158,27 +160,31 @@ def _describe_output(output: plan.StageOutput, is_last: bool) -> str:
     if not isinstance(output, plan.Shuffle):
         return "return the items" if is_last else "store the items"
     text = f"shuffle for {_name(output)}"
-    if isinstance(output, plan.CollectGroups) and (shown := _list_shown(output.operations)):
+    if isinstance(output, plan.CollectGroups) and (
+        shown := _list_visible_operations(output.operations)
+    ):
         return f"{text}, then {_describe_operations(shown)}"
-    if not _combines(output):
+    if not _has_combiner(output):
         return text
-    adds = isinstance(output, plan.ReduceGroups) and _adds(output.combine or output.reduce)
+    adds = isinstance(output, plan.ReduceGroups) and _is_sum_or_mean(
+        output.combine or output.reduce
+    )
     return f"{text}, combined in each map task{' (except sums of arrays)' if adds else ''}"
 
 
-def _adds(reducer: object) -> bool:
+def _is_sum_or_mean(reducer: object) -> bool:
     """Return whether the reducer computes a built-in sum or mean.
 
     These reducers add arrays only after the shuffle, to preserve the order of the additions.
     """
     if isinstance(reducer, _DictReducer):
-        return any(map(_adds, reducer.parts.values()))
+        return any(map(_is_sum_or_mean, reducer.parts.values()))
     if isinstance(reducer, FiguresReducer):
-        return any(_adds(figure.reducer) for figure in reducer.figures)
+        return any(_is_sum_or_mean(figure.reducer) for figure in reducer.figures)
     return reducer is SUM or reducer is MEAN
 
 
-def _combines(output: plan.Shuffle) -> bool:
+def _has_combiner(output: plan.Shuffle) -> bool:
     if isinstance(output, plan.ReduceGroups):
         return output.combine is not None or getattr(output.reduce, "combines", False) is True
     return isinstance(output, plan.CountGroups | plan.FirstOfGroups)

@@ -154,7 +154,7 @@ class PipelineHandle(JobControl, Generic[T]):
         """
         from map_reduce.client.pipeline import saving
         from map_reduce.client.results import destinations, save, save_options
-        from map_reduce.execution.pipeline.partitions import partition_names, written_limits
+        from map_reduce.execution.pipeline.partitions import get_file_size_limits, partition_names
 
         if format:
             check_format(format, TASK_FORMATS)
@@ -177,7 +177,7 @@ class PipelineHandle(JobControl, Generic[T]):
                     f"the tasks of job {self.id} wrote their files with partition_by="
                     f"{[*written]}; to change that, pass partition_by to start() as well"
                 )
-            if not written_limits(status.parts).is_within(options.limits):
+            if not get_file_size_limits(status.parts).is_within(options.limits):
                 raise ConfigError(
                     f"the tasks of job {self.id} already wrote their files, so the files cannot "
                     "be limited in rows or bytes; start the pipeline without save_as, or pass the "

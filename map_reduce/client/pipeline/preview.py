@@ -33,11 +33,11 @@ from map_reduce.client.inputs.kinds import (
 )
 from map_reduce.client.inputs.sampling.costs import SampleInput
 from map_reduce.client.jobs.job_control import EarlierJob, JobControl
-from map_reduce.client.pipeline.detected_formats import recognise_feed
+from map_reduce.client.pipeline.detected_formats import detect_feed_format
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.planning.flows import find_head
 from map_reduce.client.pipeline.planning.frames import with_record_batches
-from map_reduce.client.pipeline.planning.planner import Planned
+from map_reduce.client.pipeline.planning.planner import PlanWithSources
 from map_reduce.client.pipeline.runner import PipelineRunner, name_plan
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.reporting.job_warnings import list_warnings
@@ -68,10 +68,10 @@ ROUND_GROWTH = 4
 
 def take_first(
     runner: PipelineRunner,
-    planned: Planned,
+    planned: PlanWithSources,
     options: Options,
     count: int,
-    start: Callable[[Planned], PipelineHandle[Any]],
+    start: Callable[[PlanWithSources], PipelineHandle[Any]],
     finished: list[EarlierJob] | None = None,
 ) -> list[Any]:
     """Run a plan whose output is limited to ``count`` items, and return those items.
@@ -120,7 +120,12 @@ class _Preview:
     """
 
     def __init__(
-        self, runner: PipelineRunner, planned: Planned, options: Options, *, keeps_jobs: bool
+        self,
+        runner: PipelineRunner,
+        planned: PlanWithSources,
+        options: Options,
+        *,
+        keeps_jobs: bool,
     ) -> None:
         if options.skip is not None and options.skip.share is not None:
             # A limit on the fraction of bad records cannot be enforced, because a preview does not
@@ -265,7 +270,7 @@ class _Preview:
                 self._finish_round(number, 2 * taken + 1, handle)
                 self._options = _with_remaining_skips(self._options, handle.skipped_total)
                 handle.release()
-            keeps_origins = stage.for_nodes().keeps_origins
+            keeps_origins = stage.describe_for_master().keeps_origins
             for digest, origin, item in zip(digests, origins, items, strict=True):
                 if (result := call_results[digest]) is not None or stage.has_default:
                     outputs = take(
@@ -283,7 +288,9 @@ class _Preview:
                 source = self._sources[feed.input.source]
                 data = source.describe_beginning(self._options.skip is not None)
                 warn_of_named_partitions(data, feed, partial(self._is_copied, source))
-                feed, data = with_record_batches(*recognise_feed(self._runner.session, feed, data))
+                feed, data = with_record_batches(
+                    *detect_feed_format(self._runner.session, feed, data)
+                )
                 for pieces in _rounds(_read_chunks(data, stage.batch_size)):
                     if isinstance(data, FileInput) and data.pipes:
                         # Pipes were not sampled in advance, so report their detected format now.
@@ -304,7 +311,7 @@ class _Preview:
         unless the earlier stage keeps them.
         """
         stage = self._stages[number]
-        has_origins = self._stages[earlier].for_nodes().keeps_origins
+        has_origins = self._stages[earlier].describe_for_master().keeps_origins
         taken = 0
         while True:
             wanted = max(_guess_needed(stage, self._count_missing(number)), taken // 2)

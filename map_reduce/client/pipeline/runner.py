@@ -19,10 +19,10 @@ from map_reduce.client.inputs.kinds import FileInput, ItemInput
 from map_reduce.client.jobs.job_control import JobControl
 from map_reduce.client.jobs.submission import PipelineStages, SubmittedJob, submit
 from map_reduce.client.pipeline.arguments import warn_of_unused_version
-from map_reduce.client.pipeline.detected_formats import recognise_plan
+from map_reduce.client.pipeline.detected_formats import detect_plan_formats
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.planning.flows import NAME_CHARACTERS_MAX
-from map_reduce.client.pipeline.planning.planner import CallColumns, Planned
+from map_reduce.client.pipeline.planning.planner import CallColumns, PlanWithSources
 from map_reduce.client.pipeline.planning.small_start import with_few_chunks
 from map_reduce.client.pipeline.planning.task_division import Division, decide_division
 from map_reduce.client.pipeline.sources import PipelineSource
@@ -96,7 +96,11 @@ class PipelineRunner:
         return source
 
     def start(
-        self, planned: Planned, options: Options, name: str = "", staging: Staging | None = None
+        self,
+        planned: PlanWithSources,
+        options: Options,
+        name: str = "",
+        staging: Staging | None = None,
     ) -> PipelineHandle[Any]:
         """Submit a plan. Raises the same exceptions as ``ServerInterface.startup``."""
         self.session.check_usable()
@@ -114,7 +118,7 @@ class PipelineRunner:
             source_names = [source.name for source in sources]
             for data, source in zip(inputs, sources, strict=True):
                 warn_of_named_partitions(data, planned.plan, partial(planned.is_copied, source))
-            plan, inputs = recognise_plan(self.session, planned.plan, inputs)
+            plan, inputs = detect_plan_formats(self.session, planned.plan, inputs)
             planned = planned._replace(plan=plan)
             division = decide_division(planned, options, uses_engine=self.session.uses_engine)
             return self.submit(
@@ -134,7 +138,7 @@ class PipelineRunner:
                 call_columns=planned.call_columns,
             )
 
-    def start_persisted(self, planned: Planned, options: Options) -> PipelineHandle[Any]:
+    def start_persisted(self, planned: PlanWithSources, options: Options) -> PipelineHandle[Any]:
         """Submit a plan whose items are private to this script, and are kept until it exits."""
         if options.cache:
             # Later steps are cached per part. Dividing tasks by time would change the parts, so
@@ -152,13 +156,13 @@ class PipelineRunner:
         handle._outlives = False
         self._release_at_end(handle)
 
-    def forecast_reuse(self, planned: Planned, options: Options) -> list[str]:
+    def forecast_reuse(self, planned: PlanWithSources, options: Options) -> list[str]:
         """Describe what a run would reuse from the cache. Can raise like :meth:`start`."""
         if (source := find_unknown_source(planned)) is not None:
             return [f"only a run can tell what is reused, because it reads {source.name}"]
         return self.open_cache(planned, options).forecast(self.session.capacity()[0])
 
-    def open_cache(self, planned: Planned, options: Options) -> PipelineCache:
+    def open_cache(self, planned: PlanWithSources, options: Options) -> PipelineCache:
         """Return the cache as a run would see it. Raises the same exceptions as :meth:`start`."""
         self.session.check_usable()
         plan = planned.plan
@@ -170,7 +174,7 @@ class PipelineRunner:
             _align_to_batches(plan, number, source.describe(options.skip is not None, names))
             for number, source in enumerate(sources)
         ]
-        plan, inputs = recognise_plan(self.session, plan, inputs)
+        plan, inputs = detect_plan_formats(self.session, plan, inputs)
         name = name_plan(plan, sources[0].name)
         source_names = [source.name for source in sources]
         return cache_plan.PipelineCache(self.session, plan, inputs, source_names, options, name)
@@ -210,7 +214,7 @@ class PipelineRunner:
             options = replace(options, backups=False)
         job = Job(program, program, None, name, options)
         stages = PipelineStages(
-            tuple(stage.for_nodes() for stage in plan.stages),
+            tuple(stage.describe_for_master() for stage in plan.stages),
             plan.needs_line_numbers,
             plan,
             source_names=tuple(map(_format_source_name, source_names[:STEPS_MAX])),
@@ -275,7 +279,7 @@ class PipelineRunner:
         )
 
 
-def find_unknown_source(planned: Planned) -> SourceFacts | None:
+def find_unknown_source(planned: PlanWithSources) -> SourceFacts | None:
     """Return the first source of unknown size, or None.
 
     Only a real run may read such a source, because reading can consume it or wait for a job.

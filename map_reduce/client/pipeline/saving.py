@@ -139,7 +139,7 @@ def _open_files(
     # Imported lazily, because it imports csv.
     from map_reduce.client.results.file_layout import ArrangingDestination
 
-    limits = partitions.written_limits(parts)
+    limits = partitions.get_file_size_limits(parts)
     joining = ArrangingDestination.for_divided_tasks(destination, format, limits)
     files = NewFiles(joining, format, header, rule)
     files.on_add = joining.record_part

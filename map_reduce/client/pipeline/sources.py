@@ -13,7 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
-from map_reduce.client.inputs.describe import describe_input, explaining_local_search
+from map_reduce.client.inputs.describe import describe_input, explain_missing_local_files
 from map_reduce.client.inputs.inference import list_inferred_types, with_columns, with_types
 from map_reduce.client.inputs.items.chunking import find_length, stable_items
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, ItemInput, RingInput
@@ -72,7 +72,7 @@ class PipelineSource:
     def _find(
         self, skip_unreadable: bool, names: dict[str, str] | None = None
     ) -> ItemInput | FileInput:
-        with explaining_local_search(has_cluster=self._has_cluster):
+        with explain_missing_local_files(has_cluster=self._has_cluster):
             return describe_input(self._data, skip_unreadable, names)
 
     def size_bytes(self) -> float:

@@ -108,6 +108,6 @@ def _plan_cache(
     lookup.record_run(lookup.look_up([]), job_id, [calls.code])
     tokens = {token for content in filter(None, split_input.contents) for token in content.tokens}
     change = calls.describe_change(lookup.store, lookup.job_name)
-    calls.warn_if_starting_over(lookup.store, lookup.job_name)
+    calls.warn_if_results_not_reused(lookup.store, lookup.job_name)
     calls.record_run(lookup.store, lookup.job_name, job_id)
     return CachePlan((), tuple(sorted({*tokens, *calls.fingerprint.tokens})), change)

@@ -56,7 +56,7 @@ class StepItems:
     describe_beginning = describe
 
 
-class Persisted:
+class PersistedJob:
     """Holds the job that stores a ``persist`` step's items, and releases it when garbage-collected.
 
     Attributes:
@@ -120,7 +120,7 @@ def with_earlier_runs(
     for step in reversed(ordered):
         if step not in needed:
             continue
-        if runs_earlier(step, consumers) and (items := get_items(step)) is not None:
+        if needs_upstream_job(step, consumers) and (items := get_items(step)) is not None:
             found[step] = StepItems(step, items)
         else:
             needed.update(step.inputs)
@@ -139,7 +139,7 @@ def with_earlier_runs(
     return new[last]
 
 
-def runs_earlier(step: steps.Step, consumers: Counter[steps.Step]) -> bool:
+def needs_upstream_job(step: steps.Step, consumers: Counter[steps.Step]) -> bool:
     """Return whether the steps before ``step`` run as a separate job."""
     if not isinstance(step, steps.LimitStep):
         return isinstance(step, steps.PersistStep)

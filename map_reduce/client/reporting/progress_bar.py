@@ -10,7 +10,12 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, TextIO
 
-from map_reduce.client.progress import current_stage, format_roughly, format_time, list_stages
+from map_reduce.client.progress import (
+    current_stage,
+    format_approximate_number,
+    format_time,
+    list_stages,
+)
 from map_reduce.client.reporting.formatting import printable
 from map_reduce.messages.history import PastJob
 from map_reduce.messages.jobs import ItemProgress, JobStatus, Progress
@@ -166,7 +171,7 @@ def print_line(text: str) -> None:
         display({"text/plain": text}, raw=True)
     elif sys.stderr is not None:
         # A closed stream or an encoding error must not abort the run.
-        with suppress(OSError, ValueError), above_bars(sys.stderr):
+        with suppress(OSError, ValueError), hide_progress_bars(sys.stderr):
             print(text, file=sys.stderr, flush=True)
 
 
@@ -175,7 +180,7 @@ def print_notice(text: str) -> None:
     print_line(f"map-reduce: {text}")
 
 
-def above_bars(stream: TextIO) -> AbstractContextManager[object]:
+def hide_progress_bars(stream: TextIO) -> AbstractContextManager[object]:
     """Hide all tqdm bars during the block, including the user's, and redraw them afterwards."""
     bars: Any = getattr(sys.modules.get("tqdm"), "tqdm", None)
     # Do not create tqdm's lock unless a bar exists, because multiprocessing.set_start_method()
@@ -244,7 +249,7 @@ def _describe(name: str, progress: Progress) -> tuple[str, float, str]:
         # it.
         if left_s and items.done < items.total:
             per_s = (items.total - items.done) / left_s
-        parts.append(f"{format_roughly(per_s)}/s")
+        parts.append(f"{format_approximate_number(per_s)}/s")
     if left_s is None:
         parts.append(f"{format_time(round(progress.elapsed_s))} so far")
     else:

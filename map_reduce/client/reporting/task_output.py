@@ -24,7 +24,11 @@ from contextlib import suppress
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, TextIO
 
-from map_reduce.client.reporting.progress_bar import above_bars, get_notebook_display, print_notice
+from map_reduce.client.reporting.progress_bar import (
+    get_notebook_display,
+    hide_progress_bars,
+    print_notice,
+)
 from map_reduce.messages import WrittenLine
 
 if TYPE_CHECKING:
@@ -187,6 +191,6 @@ class LiveOutput:
         # A line that ends with "cursor up" is a frame of the task's own progress bar, which the
         # next frame would overwrite.
         new = [one for one in self._labelled.of(job_id, lines) if not one.text.endswith(_CURSOR_UP)]
-        with above_bars(stream):
+        with hide_progress_bars(stream):
             stream.write("".join(f"[{task_label(line)}] {line.text}\n" for line in new))
             stream.flush()

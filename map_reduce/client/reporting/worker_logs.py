@@ -15,7 +15,7 @@ from collections import OrderedDict
 from contextlib import ExitStack
 from operator import itemgetter
 
-from map_reduce.client.reporting.progress_bar import above_bars
+from map_reduce.client.reporting.progress_bar import hide_progress_bars
 from map_reduce.client.reporting.tracebacks import WorkerTraceback
 from map_reduce.messages import WrittenLine
 from map_reduce.pickling.log_records import SerializedLogRecord
@@ -80,7 +80,7 @@ class RecordEmitter:
             if handler.lock is not None:
                 stack.enter_context(handler.lock)
             if stream:
-                stack.enter_context(above_bars(getattr(sys, stream)))
+                stack.enter_context(hide_progress_bars(getattr(sys, stream)))
             if text is not None:
                 # The handler's formatter is bypassed here, so set the attribute that it would have
                 # set.

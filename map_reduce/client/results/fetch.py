@@ -88,7 +88,7 @@ def fetch_result(ref: BlockRef, path: Path, session: Session) -> Path:
     except BlockMissingError:
         # If the whole job is gone, the status request raises the more helpful JobLostError.
         with contextlib.suppress(ClusterError):
-            JobPoller(session, names.job_of(ref.name), None).status()
+            JobPoller(session, names.get_job_id(ref.name), None).status()
         raise
 
 

@@ -230,7 +230,7 @@ class ArrangingDestination:
         files are being replaced and enough lower numbers are free, they start at 0 instead.
         """
         taken: defaultdict[str, list[int]] = defaultdict(list)
-        for match in filter(None, map(PART.fullmatch, self._location.list_taken())):
+        for match in filter(None, map(PART.fullmatch, self._location.list_reserved_names())):
             taken[match["folder"]].append(int(match["number"]))
         numbers = {}
         for folder, count in Counter(folder for folder, _ in files).items():

@@ -16,7 +16,7 @@ from typing import Any
 
 from map_reduce.errors import OutputError, shortened
 from map_reduce.execution.reduce.csv_files import read_raw_row, read_rows, rewrite_csv, unpack
-from map_reduce.readers.csv.dialect import long_fields
+from map_reduce.readers.csv.dialect import unlimited_field_size
 from map_reduce.readers.tables.partition_columns import TYPES_KEY
 from map_reduce.system.files import open_for_writing
 from map_reduce.util.plurals import format_count
@@ -124,7 +124,7 @@ def has_compatible_header(path: Path, other: Path, format: str) -> bool:
 
 
 def _first_row(path: Path, packing: str) -> list[str]:
-    with long_fields(), closing(read_rows(path, packing)) as rows:
+    with unlimited_field_size(), closing(read_rows(path, packing)) as rows:
         return next(rows)
 
 

@@ -30,7 +30,7 @@ from map_reduce.system.files import (
     replace_file,
     sync_path,
 )
-from map_reduce.system.paths import long_folder
+from map_reduce.system.paths import to_extended_folder_path
 from map_reduce.util.fs import list_missing_folders
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ class FolderDestination(SaveLocation):
 
     def __init__(self, path: Path, mode: str = "error") -> None:
         self._shown = path
-        self._path = Path(long_folder(path))
+        self._path = Path(to_extended_folder_path(path))
         super().__init__(DiskManifest(self._path / MANIFEST), mode)
         # For each file name, the owner and permissions that a newly created file gets there.
         self._access: dict[str, object] = {}
@@ -130,7 +130,7 @@ class FolderDestination(SaveLocation):
 
     def new(self, name: str) -> Path:
         """Create a hidden file that will be published as ``name``, and return its path."""
-        path = self._unfinished(name)
+        path = self._get_temporary_path(name)
         with self._translating_errors():
             path.parent.mkdir(parents=True, exist_ok=True)
             try:
@@ -153,7 +153,7 @@ class FolderDestination(SaveLocation):
 
         A file that was created in a folder with different permissions is replaced with a copy.
         """
-        path = self._unfinished(name)
+        path = self._get_temporary_path(name)
         if staged is not None:
             staged.fetch(path)
         if _describe_access(path) != self._access.pop(name):
@@ -199,7 +199,7 @@ class FolderDestination(SaveLocation):
             counts[folder] += 1
         return paths
 
-    def _unfinished(self, name: str) -> Path:
+    def _get_temporary_path(self, name: str) -> Path:
         path = self._path / name
         return path.with_name(f".{path.name}.unfinished")
 

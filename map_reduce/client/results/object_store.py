@@ -68,12 +68,12 @@ class StoreDestination(SaveLocation):
         with self._cleanup:
             self._stopped.set()
             self._threads.shutdown(cancel_futures=True)
-            with self._cleaning_up():
+            with self._guard_cleanup():
                 for upload in self._uploads.values():
                     if not upload.cancelled() and upload.exception() is None:
                         upload.result().discard()
 
-    def list_taken(self) -> list[str]:
+    def list_reserved_names(self) -> list[str]:
         """Return the existing file names, plus any that a save presumed dead might still modify.
 
         The files of a first save are always numbered from 0, so an empty folder has no taken names.
@@ -206,7 +206,7 @@ class StoreDestination(SaveLocation):
             )
             # If the file exists, the manifest still determines whether this save succeeds.
             with contextlib.suppress(FileExistsError):
-                conditional_writes.send_if(create, IfNoneMatch="*")
+                conditional_writes.send_conditional_request(create, IfNoneMatch="*")
         else:
             self._store.call_with_retries(file.commit)
         del self._uploads[name]
@@ -317,7 +317,7 @@ class StoreFile(StoreDestination):
             file: Any = upload.result()
             self.check()
             if self._is_s3 and not self._overwrites:
-                conditional_writes.send_if(commit, mode="xb")
+                conditional_writes.send_conditional_request(commit, mode="xb")
             else:
                 commit()
             self._uploads.clear()

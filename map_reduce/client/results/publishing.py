@@ -123,7 +123,7 @@ class SaveLocation(Destination):
             if MANIFEST in (names := self._list()):
                 self.lock()
             else:
-                self._find_earlier(names)
+                self._find_existing_files(names)
 
     def __enter__(self) -> SaveLocation:
         self.check()
@@ -161,9 +161,9 @@ class SaveLocation(Destination):
                 time.sleep(0.2)
             self._is_locked = True
             self._cleanup.callback(self._unlock)
-            self._find_earlier(self._repair())
+            self._find_existing_files(self._repair())
 
-    def list_taken(self) -> list[str]:
+    def list_reserved_names(self) -> list[str]:
         """Return the names that new files must avoid."""
         return self.earlier
 
@@ -199,11 +199,11 @@ class SaveLocation(Destination):
 
     def _unlock(self) -> None:
         self._is_locked = False
-        with self._cleaning_up(), contextlib.closing(self._manifest):
+        with self._guard_cleanup(), contextlib.closing(self._manifest):
             self._repair()
             self._manifest.delete()
 
-    def _find_earlier(self, names: Iterable[str]) -> None:
+    def _find_existing_files(self, names: Iterable[str]) -> None:
         """Record the existing files. Raises OutputError if the save mode does not allow them."""
         found = sorted(names)
         others = [name for name in found if not PART.fullmatch(name)]
@@ -243,7 +243,7 @@ class SaveLocation(Destination):
             raise OutputError(f"{outcome.format(self)}: {self._describe(error)}") from cause
 
     @contextlib.contextmanager
-    def _cleaning_up(self) -> Iterator[None]:
+    def _guard_cleanup(self) -> Iterator[None]:
         try:
             yield
         except Exception as error:  # noqa: BLE001

@@ -82,7 +82,7 @@ def save(
     with files.saving():
         if by is None:
             # Even without results, readers need one file from which to get the columns.
-            for part in _at_least_one(parts, ()) if header or kind == "parquet" else parts:
+            for part in _ensure_one_part(parts, ()) if header or kind == "parquet" else parts:
                 write(files.new_part(), part)
         else:
             for name, path in _divide_by_key(parts, files, by).items():
@@ -251,7 +251,7 @@ def _pair_adder(format: str) -> Callable[[Any, ResultPairs], None]:
     return add
 
 
-def _at_least_one(items: Iterable[T], default: T) -> Iterator[T]:
+def _ensure_one_part(items: Iterable[T], default: T) -> Iterator[T]:
     remaining = iter(items)
     yield next(remaining, default)
     yield from remaining

@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from map_reduce.system.files import read_attribute, replace_file, write_attribute, write_file
-from map_reduce.system.paths import long_folder, real_path
+from map_reduce.system.paths import real_path, to_extended_folder_path
 
 log = logging.getLogger("map_reduce.client.results.marks")
 
@@ -62,7 +62,7 @@ def find_unmarked(target: Path, paths: Iterable[Path]) -> Path | None:
 
 
 def _marker_file(target: Path) -> Path:
-    return Path(long_folder(marker_path_of(real_path(target))))
+    return Path(to_extended_folder_path(marker_path_of(real_path(target))))
 
 
 def _read_marker_file(target: Path) -> set[bytes]:

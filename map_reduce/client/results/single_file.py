@@ -11,14 +11,14 @@ from map_reduce.client.results.folder import FolderDestination
 from map_reduce.client.results.publishing import UNMARKED, Destination
 from map_reduce.errors import OutputError
 from map_reduce.system.files import replace_file
-from map_reduce.system.paths import long_folder, real_path
+from map_reduce.system.paths import real_path, to_extended_folder_path
 
 
 class LocalFile(FolderDestination):
     """A single local output file, which is written in a hidden sibling folder and then renamed."""
 
     def __init__(self, path: Path, *, overwrites: bool) -> None:
-        self._target = Path(long_folder(real_path(path)))
+        self._target = Path(to_extended_folder_path(real_path(path)))
         super().__init__(self._target.parent / f".{self._target.name}.saving")
         self._shown = path
         self._overwrites = overwrites

@@ -31,7 +31,7 @@ from map_reduce.system.files import (
     replace_file,
 )
 from map_reduce.system.machine import may_be_shared
-from map_reduce.system.paths import long_folder, with_slashes
+from map_reduce.system.paths import to_extended_folder_path, to_forward_slashes
 from map_reduce.util.fs import list_missing_folders
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ class ReachableFile(NamedTuple):
             if is_address(file.folder):
                 _open_store(f"{file.folder}/{file.name}", self.storage).download(str(path))
             else:
-                _link_or_move(Path(long_folder(file.folder), file.name), path)
+                _link_or_move(Path(to_extended_folder_path(file.folder), file.name), path)
         except (FileNotFoundError, InputError) as error:
             raise self.lost_error(getattr(error, "strerror", None) or str(error)) from None
         if (size_bytes := path.stat().st_size) != file.size_bytes:
@@ -109,7 +109,11 @@ def open_staging(destination: str, storage: Storage, mode: str) -> Iterator[str]
     After an error, any local parent folders that were created for it are removed if they are empty.
     """
     folder = f"{destination}/.staging-{int(time.time())}-{os.urandom(12).hex()}"
-    missing = [] if is_address(folder) else list_missing_folders(Path(long_folder(destination)))
+    missing = (
+        []
+        if is_address(folder)
+        else list_missing_folders(Path(to_extended_folder_path(destination)))
+    )
     with contextlib.ExitStack() as undo, contextlib.ExitStack() as locks:
         undo.callback(_remove_if_empty, missing)
         try:
@@ -134,11 +138,11 @@ def _remove_if_empty(folders: list[Path]) -> None:
 
 
 def _create_on_disk(path: str, mode: str, locks: contextlib.ExitStack) -> None:
-    folder = Path(long_folder(path))
+    folder = Path(to_extended_folder_path(path))
     folder.parent.mkdir(parents=True, exist_ok=True)
     for other in folder.parent.iterdir():
         if STAGING.fullmatch(other.name) and _is_abandoned_on_disk(other, mode):
-            remove_staging(with_slashes(str(other)), Storage())
+            remove_staging(to_forward_slashes(str(other)), Storage())
     folder.mkdir(INHERITING_FOLDER_MODE)
     token = _tokens[path] = open(folder / TOKEN, "xb")  # noqa: SIM115
     locks.callback(_close_token, path)
@@ -193,7 +197,7 @@ def remove_staging(folder: str, storage: Storage) -> None:
     try:
         if is_address(folder):
             _remove_from_store(_open_store(folder, storage))
-        elif os.path.isdir(path := long_folder(folder)):
+        elif os.path.isdir(path := to_extended_folder_path(folder)):
             _close_token(folder)
             delete_file(Path(path, TOKEN))
             # A task might still be adding a file, so the removal can need a second attempt.

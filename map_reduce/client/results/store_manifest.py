@@ -90,7 +90,7 @@ class StoreManifest:
         keys = [f"{self._folder}/{name}" for name in unfinished]
         conditional_writes.delete(self._store, keys, self.check_held)
         self.check_held()
-        conditional_writes.delete_if(self._store, self._key, self._version)
+        conditional_writes.delete_if_version(self._store, self._key, self._version)
 
     def close(self) -> None:
         self._closed.set()
@@ -118,7 +118,9 @@ class StoreManifest:
     def _put(self, names: Collection[str], version: str | None) -> None:
         text = f"save {os.urandom(16).hex()}\n{json.dumps([*names])}\n".encode()
         try:
-            self._version = conditional_writes.write_if(self._store, self._key, text, version)
+            self._version = conditional_writes.write_if_version(
+                self._store, self._key, text, version
+            )
         except FileExistsError:
             version = self._fetch_version()
             if not self._is_stored(text):

@@ -169,7 +169,7 @@ def _limit_intermediate(plan: ArcPlan, peers: int, wanted: int) -> ArcPlan:
     withheld: dict[Member, dict[str, BlockRef]] = {}
     for ref, peer, _ in plan.sends:
         if (ref, peer) not in offered:
-            withheld.setdefault(peer, {})[names.job_of(ref.name)] = ref
+            withheld.setdefault(peer, {})[names.get_job_id(ref.name)] = ref
     inquiries = tuple((peer, tuple(by_job.values())) for peer, by_job in withheld.items())
     return plan._replace(fetches=fetches, sends=tuple(sends), inquiries=inquiries)
 
@@ -220,9 +220,9 @@ def compare_arc(peer: Member, arc: Arc, inventory: Inventory) -> Procedure[ArcDi
         reply = yield Ask(peer, CompareArc(*ends, digest))
         if isinstance(reply, ArcBlocks):
             local += inventory.refs(part)
-            remote += [ref for ref in reply.refs if _is_block_of(part, ref)]
+            remote += [ref for ref in reply.refs if _is_valid_block_ref(part, ref)]
         elif isinstance(reply, ArcParts):
-            todo += _differing(peer, part, reply, inventory)
+            todo += _find_differing_arcs(peer, part, reply, inventory)
         elif not isinstance(reply, ArcEqual):
             raise Refused(f"{peer} did not compare its blocks: {reply}")
     if todo:
@@ -234,7 +234,9 @@ def compare_arc(peer: Member, arc: Arc, inventory: Inventory) -> Procedure[ArcDi
     )
 
 
-def _differing(peer: Member, arc: Arc, reply: ArcParts, inventory: Inventory) -> list[Arc]:
+def _find_differing_arcs(
+    peer: Member, arc: Arc, reply: ArcParts, inventory: Inventory
+) -> list[Arc]:
     parts = arc.parts(len(reply.digests)) if 1 < len(reply.digests) <= PARTS_MAX else ()
     if len(parts) != len(reply.digests) or not parts:
         raise ProtocolError(f"{peer} cut an arc of the ring into {len(reply.digests)} parts")
@@ -245,7 +247,7 @@ def _differing(peer: Member, arc: Arc, reply: ArcParts, inventory: Inventory) ->
     ]
 
 
-def _is_block_of(arc: Arc, ref: BlockRef) -> bool:
+def _is_valid_block_ref(arc: Arc, ref: BlockRef) -> bool:
     return (
         ref.size_bytes >= 0
         and len(ref.digest) == DIGEST_BYTES

@@ -49,12 +49,12 @@ class DeletedJobs:
 
     def of(self, name: str) -> EndedJob | None:
         """Return the job deletion that covers the named block, or None."""
-        noted_s, all_blocks = self._jobs.get(names.job_of(name), (0.0, None))
+        noted_s, all_blocks = self._jobs.get(names.get_job_id(name), (0.0, None))
         if all_blocks is None or self._now_s() - noted_s > DELETION_KEPT_S:
             return None
         if not (all_blocks or names.is_temporary(name)):
             return None
-        return EndedJob(names.job_of(name), all_blocks)
+        return EndedJob(names.get_job_id(name), all_blocks)
 
     def is_over(self, job_id: str) -> bool:
         """Return whether this node knows that the job has finished."""

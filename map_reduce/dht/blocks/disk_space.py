@@ -111,14 +111,14 @@ class DiskSpaceMonitor:
             return refusal
         for folder in self._folders:
             disk = self._disk(folder)
-            if self._spare(disk) < 0:
+            if self._compute_spare_bytes(disk) < 0:
                 free = format_mib(disk.free_bytes)
                 return f"the disk of {folder} is nearly full: {free} are free"
         return ""
 
     def spare_bytes(self) -> int:
         """Return how many bytes can be written before any of the disks is nearly full."""
-        return min(self._spare(self._disk(folder)) for folder in self._folders)
+        return min(self._compute_spare_bytes(self._disk(folder)) for folder in self._folders)
 
     def free_bytes(self) -> int:
         """Return the number of free bytes on the fullest disk."""
@@ -141,7 +141,7 @@ class DiskSpaceMonitor:
             # Treat the disk as full. The error itself is reported by ``refusal()``.
             return DiskSpace(0, 0)
 
-    def _spare(self, disk: DiskSpace) -> int:
+    def _compute_spare_bytes(self, disk: DiskSpace) -> int:
         warn_bytes = min(int(WARN_FRACTION * disk.total_bytes), WARN_BYTES_MAX)
         return disk.free_bytes - max(warn_bytes, 2 * self._reserved_bytes(disk))
 

@@ -115,7 +115,7 @@ class DiskBlockStore(BlockStoreBase):
                     self._refs[ref.name] = ref
                     self._names.add(ref.name)
                 elif ref.digest:
-                    self._set_aside(ref, f"it has {size_bytes} bytes, not {ref.size_bytes}")
+                    self._quarantine(ref, f"it has {size_bytes} bytes, not {ref.size_bytes}")
                 else:
                     # This is a map output that a power cut left incomplete.
                     discard_file(path)
@@ -168,7 +168,7 @@ class DiskBlockStore(BlockStoreBase):
         except OSError:
             # The file is on a different file system, so it has to be copied.
             part = target.with_name(_part_name(ref))
-            with _deleted_on_failure(part):
+            with _delete_on_failure(part):
                 with self._lock:
                     self._reserve(part, path.stat().st_size)
                 copy_file(path, part)
@@ -188,7 +188,7 @@ class DiskBlockStore(BlockStoreBase):
             with self._lock:
                 self._reserve(part, len(data))
         # Use buffered I/O, because an unbuffered write can be short without raising an error.
-        with _deleted_on_failure(part), open(part, "wb") as file:
+        with _delete_on_failure(part), open(part, "wb") as file:
             file.write(data)
         self.adopt_file(ref, part)
 
@@ -257,7 +257,7 @@ class DiskBlockStore(BlockStoreBase):
             if name not in self._partial:
                 self._names.discard(name)
             self._changed(name)
-            self._set_aside(ref, damage)
+            self._quarantine(ref, damage)
         return ref
 
     def usage(self) -> tuple[int, int]:
@@ -285,7 +285,7 @@ class DiskBlockStore(BlockStoreBase):
         if partial is not None:
             discard_file(self._path(partial.ref).with_name(_part_name(partial.ref)))
 
-    def _set_aside(self, ref: BlockRef, damage: str) -> None:
+    def _quarantine(self, ref: BlockRef, damage: str) -> None:
         path = self._path(ref)
         folder = self._folder / SET_ASIDE
         try:
@@ -308,7 +308,7 @@ class DiskBlockStore(BlockStoreBase):
 
 
 @contextmanager
-def _deleted_on_failure(part: Path) -> Iterator[None]:
+def _delete_on_failure(part: Path) -> Iterator[None]:
     """Delete a partially written file if the body raises OSError, for example on a full disk."""
     try:
         yield

@@ -100,7 +100,7 @@ class HandoffPlan(NamedTuple):
     should_retry: bool = False
 
 
-class _Holding(NamedTuple):
+class _ArcBlocks(NamedTuple):
     """This member's blocks in one arc (``refs``), and the arc's owner and successors (``line``)."""
 
     refs: tuple[BlockRef, ...]
@@ -157,7 +157,7 @@ def query_missing(
     return MissingReport(frozenset(missing), frozenset(different), frozenset(surplus), tuple(ended))
 
 
-def plan_strays(
+def plan_misplaced_blocks(
     me: Member,
     inventory: Inventory,
     deletions: DeletedJobs,
@@ -178,7 +178,7 @@ def plan_strays(
     discards: list[BlockRef] = []
     sends: list[PlannedSend] = []
     problems: list[str] = []
-    for refs, route in (yield from _holdings(me, inventory, problems)):
+    for refs, route in (yield from _group_blocks_by_arc(me, inventory, problems)):
         group = replica_group(route, replicas)
         if me in group:
             continue
@@ -213,7 +213,7 @@ def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[
     should_retry = False
     ranked: list[tuple[int, PlannedSend]] = []
     problems: list[str] = []
-    for refs, route in (yield from _holdings(me, inventory, problems)):
+    for refs, route in (yield from _group_blocks_by_arc(me, inventory, problems)):
         holders = dict.fromkeys(refs, 0)
         lacking: dict[BlockRef, list[Member]] = {ref: [] for ref in refs}
         answered = 0
@@ -245,7 +245,9 @@ def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[
     return HandoffPlan(tuple(ended), sends, tuple(problems), should_retry=should_retry)
 
 
-def _holdings(me: Member, inventory: Inventory, problems: list[str]) -> Procedure[list[_Holding]]:
+def _group_blocks_by_arc(
+    me: Member, inventory: Inventory, problems: list[str]
+) -> Procedure[list[_ArcBlocks]]:
     """Group the local blocks by arc, in clockwise order. Errors are appended to ``problems``."""
     holdings = []
     waiting = deque(inventory.clockwise(me.identifier))
@@ -271,5 +273,5 @@ def _holdings(me: Member, inventory: Inventory, problems: list[str]) -> Procedur
         while waiting and in_arc(position, waiting[0][0], owner.identifier):
             refs.append(waiting.popleft()[1])
         if line:
-            holdings.append(_Holding(tuple(refs), line))
+            holdings.append(_ArcBlocks(tuple(refs), line))
     return holdings

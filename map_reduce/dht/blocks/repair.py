@@ -200,7 +200,7 @@ class BlockRepair:
         """Ask the running repair step to stop as soon as possible."""
         self._stop.set()
 
-    def hand_over(self) -> None:
+    def schedule_in_map_thread(self) -> None:
         """Hand over this node's blocks before it leaves. Call this after the last repair step."""
         perform(self.leaving_steps(), self._execute)
 
@@ -215,7 +215,7 @@ class BlockRepair:
                 return self._stop.wait(seconds)
 
     def steps(self) -> RepairSteps[RepairReport]:
-        report = yield from self._translated(self._planner.step())
+        report = yield from self._translate_procedure(self._planner.step())
         # Do not log problems during shutdown, because the shutdown itself causes them.
         if not self._stop.is_set():
             for text in report.replaced:
@@ -235,8 +235,8 @@ class BlockRepair:
         Stop after ``handover_s_max``, and return the reasons why any blocks were not handed over.
         """
         self._stop.clear()
-        problems = yield from self._translated(
-            self._planner.hand_over(self._settings.handover_s_max)
+        problems = yield from self._translate_procedure(
+            self._planner.schedule_in_map_thread(self._settings.handover_s_max)
         )
         if problems:
             texts = "; ".join(problems[:5])
@@ -245,7 +245,7 @@ class BlockRepair:
             )
         return problems
 
-    def _translated(self, procedure: BlockProcedure[T]) -> RepairSteps[T]:
+    def _translate_procedure(self, procedure: BlockProcedure[T]) -> RepairSteps[T]:
         return translated(procedure, self._translate, self._inventory)
 
     def _translate(self, effect: TransferEffect) -> RepairSteps[object]:

@@ -164,7 +164,7 @@ class RingBlocks:
         deadline_s = time.monotonic() + self._store_s_max
         while True:
             try:
-                route = self._line(ref)
+                route = self._locate_block_nodes(ref)
                 silent = [peer for peer in route if self._peers.is_silent(peer.address)]
                 storing = store(ref, route, replicas=self._replicas, me=me, silent=silent)
                 self._run_procedure(storing, buffer, on_first_copy)
@@ -208,7 +208,7 @@ class RingBlocks:
         Use :meth:`get` for the others. It tries more nodes, and reports what went wrong.
         """
         try:
-            routes = [*map(self._line, refs)]
+            routes = [*map(self._locate_block_nodes, refs)]
         except Unreachable:
             return {}
         sources = (min(route, key=lambda at: self._peers.is_silent(at.address)) for route in routes)
@@ -251,15 +251,17 @@ class RingBlocks:
             read_local_copy(ref, self._peers.member), buffer
         ):
             return
-        route = sorted(self._line(ref), key=lambda member: self._peers.is_silent(member.address))
+        route = sorted(
+            self._locate_block_nodes(ref), key=lambda member: self._peers.is_silent(member.address)
+        )
         self._run_procedure(read(ref, route), buffer)
 
-    def _line(self, ref: BlockRef) -> tuple[Member, ...]:
+    def _locate_block_nodes(self, ref: BlockRef) -> tuple[Member, ...]:
         return self._locate(identifier_of(ref.name))
 
     def group(self, ref: BlockRef) -> tuple[Member, ...]:
         """Return a block's replica group. Raises Unreachable if the lookup fails."""
-        return replica_group(self._line(ref), self._replicas)
+        return replica_group(self._locate_block_nodes(ref), self._replicas)
 
     def _run_procedure(
         self,

@@ -16,7 +16,7 @@ from map_reduce.messages.identifiers import (
     UNCHECKED,
     digest_of,
 )
-from map_reduce.messages.names import NamesByJob, job_of
+from map_reduce.messages.names import NamesByJob, get_job_id
 from map_reduce.system.files import discard_file
 
 log = logging.getLogger("map_reduce.blocks.store")
@@ -127,7 +127,7 @@ class BlockStoreBase:
             refs = list(self._refs.values())
         sizes: Counter[str] = Counter()
         for ref in refs:
-            sizes[job_of(ref.name)] += ref.size_bytes
+            sizes[get_job_id(ref.name)] += ref.size_bytes
         return sizes
 
     def watch(self, changed: Callable[[str], None]) -> None:

@@ -55,7 +55,7 @@ class UploadCache:
         if self._spare_bytes() < needed_bytes:
             raise Refused("the disk has no room to spare")
         with self._lock:
-            self._seen_s[names.job_of(ref.name)] = self._now_s()
+            self._seen_s[names.get_job_id(ref.name)] = self._now_s()
 
     def make_room(self, more_bytes: int = 0) -> None:
         """Evict the oldest parts until the cache is within its limits with ``more_bytes`` added."""
@@ -67,7 +67,7 @@ class UploadCache:
             count -= 1
             kept_bytes -= ref.size_bytes
 
-    def clear_absent(self, is_attending: Callable[[str], bool]) -> None:
+    def evict_disconnected_scripts(self, is_attending: Callable[[str], bool]) -> None:
         """Evict the parts of scripts that have been disconnected for ``SCRIPT_ABSENT_S``."""
         with self._lock:
             for script_id, seen_s in [*self._seen_s.items()]:

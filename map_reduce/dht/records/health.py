@@ -91,7 +91,7 @@ def records_health(
             short.append(name)
         if any(count < majority(size) for count, size in zip(live_counts, sizes, strict=True)):
             blocked.append(name)
-    jobs = frozenset(map(names.job_of, latest))
+    jobs = frozenset(map(names.get_job_id, latest))
     short_unwritten = {
         f"{job_id}/unwritten"
         for job_id, first in unwritten

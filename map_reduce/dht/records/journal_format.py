@@ -68,13 +68,13 @@ def encode_start(header: JournalHeader) -> bytes:
     """Encode the part of a journal that precedes the entries, leaving the mark blank."""
     start = bytearray(ENTRIES_AT)
     start[: len(MAGIC + VERSION)] = MAGIC + VERSION
-    framed = _framed(_encoder.encode(header))
+    framed = _encode_frame(_encoder.encode(header))
     start[HEADER_AT : HEADER_AT + len(framed)] = framed
     return bytes(start)
 
 
 def encode_entry(held: Held) -> bytes:
-    return _framed(_encoder.encode(held))
+    return _encode_frame(_encoder.encode(held))
 
 
 def encode_mark(size_bytes: int) -> bytes:
@@ -94,7 +94,7 @@ def decode(data: bytes) -> JournalContents:
         raise DamagedJournal("it does not begin like a journal")
     if not data.startswith(MAGIC + VERSION):
         raise ConfigError("it was written by another version of map-reduce")
-    framed = _unframed(data, HEADER_AT, MARK_AT)
+    framed = _decode_frame(data, HEADER_AT, MARK_AT)
     if framed is None:
         raise DamagedJournal("its header is damaged")
     size_bytes, _ = _MARK.unpack_from(data, MARK_AT)
@@ -115,7 +115,7 @@ def _decode_entries(data: bytes) -> tuple[dict[str, Held], int]:
     """Return the journal's records by name, and the end offset of the last complete entry."""
     held: dict[str, Held] = {}
     offset = ENTRIES_AT
-    while (entry := _unframed(data, offset, len(data))) is not None:
+    while (entry := _decode_frame(data, offset, len(data))) is not None:
         record_entry = msgpack_decoder(Held).decode(entry)
         held.pop(record_entry.name, None)
         if not record_entry.is_empty:
@@ -124,12 +124,12 @@ def _decode_entries(data: bytes) -> tuple[dict[str, Held], int]:
     return held, offset
 
 
-def _framed(data: bytes) -> bytes:
+def _encode_frame(data: bytes) -> bytes:
     length = _LENGTH.pack(len(data))
     return _FRAME.pack(len(data), zlib.crc32(length + data)) + data
 
 
-def _unframed(data: bytes, offset: int, end: int) -> bytes | None:
+def _decode_frame(data: bytes, offset: int, end: int) -> bytes | None:
     """Return the payload of the frame at ``offset``, or None if it is incomplete or corrupt."""
     if offset + _FRAME.size > end:
         return None

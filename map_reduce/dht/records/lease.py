@@ -61,7 +61,7 @@ class Lease(msgspec.Struct, frozen=True, array_like=True):
             raise ProtocolError(f"a lease cannot be read from a record: {error}") from error
 
 
-def _changing(change: Callable[[Lease], Lease | None]) -> ValueChange:
+def _wrap_lease_update(change: Callable[[Lease], Lease | None]) -> ValueChange:
     """Wrap a lease update as an update of the record's bytes. Returning None means no change."""
 
     def change_value(value: bytes | None) -> bytes | None:
@@ -83,7 +83,7 @@ def take_over_lease(seen_epoch: int, me: Member, lease_s: Callable[[float], floa
             return None
         return Lease(seen_epoch + 1, me, lease_s(lease.lease_s), lease.payload)
 
-    return _changing(change)
+    return _wrap_lease_update(change)
 
 
 def fenced(
@@ -97,12 +97,12 @@ def fenced(
         duration_s = lease.lease_s if lease_s is None else lease_s
         return Lease(epoch, lease.master, duration_s, payload(lease.payload))
 
-    return _changing(change)
+    return _wrap_lease_update(change)
 
 
 def seal_record(epoch: int, me: Member) -> ValueChange:
     """Return a change that stops masters older than ``epoch`` from writing to a job's record."""
-    return _changing(
+    return _wrap_lease_update(
         lambda lease: Lease(epoch, me, 0.0, lease.payload) if lease.epoch < epoch else None
     )
 
@@ -113,12 +113,14 @@ def write_as_owner(epoch: int, me: Member, payload: bytes) -> ValueChange:
     The caller must be a master that knows the old payload, because it either sealed the record or
     is the job's first master.
     """
-    return _changing(lambda lease: Lease(epoch, me, 0.0, payload) if lease.epoch <= epoch else None)
+    return _wrap_lease_update(
+        lambda lease: Lease(epoch, me, 0.0, payload) if lease.epoch <= epoch else None
+    )
 
 
 def resign_lease(epoch: int, me: Member) -> ValueChange:
     """Return a change that releases the lease, so that other nodes need not wait for its expiry."""
-    return _changing(
+    return _wrap_lease_update(
         lambda lease: (
             Lease(epoch, None, 0.0, lease.payload)
             if (lease.epoch, lease.master) == (epoch, me)
@@ -139,4 +141,4 @@ def change_payload(payload: Callable[[bytes], bytes | None]) -> ValueChange:
         new = payload(lease.payload)
         return None if new is None else Lease(lease.epoch, lease.master, lease.lease_s, new)
 
-    return _changing(change)
+    return _wrap_lease_update(change)

@@ -191,10 +191,10 @@ class ParallelRequester:
         for peer, (address, call) in remote.items():
             request = posted.pop(peer, None)
             if request is not None:
-                call = partial(self._take_or_ask, collector, peer, request, call)
+                call = partial(self._read_reply_or_resend, collector, peer, request, call)
             self._peer_queues.run(address, call)
 
-    def _take_or_ask(
+    def _read_reply_or_resend(
         self, collector: _Replies[P], peer: P, request: Posted, call: PeerCall
     ) -> bool:
         return not self._take(collector, peer, request) and call()

@@ -202,9 +202,9 @@ class Acceptor:
             return (Reply(RecordConflict(held.promised)),)
         if isinstance(message, PrepareRecord):
             new = Held(held.name, message.ballot, held.accepted, held.state)
-            return (*self._replaced(held, new), Reply(RecordHeld(held.accepted, held.state)))
+            return (*self._replace_entry(held, new), Reply(RecordHeld(held.accepted, held.state)))
         new = Held(held.name, message.ballot, message.ballot, message.state)
-        return (*self._replaced(held, new), Reply(RecordAccepted()))
+        return (*self._replace_entry(held, new), Reply(RecordAccepted()))
 
     def all_entries(self) -> tuple[Held, ...]:
         """Return the acceptor's current entries for all records."""
@@ -237,7 +237,7 @@ class Acceptor:
             self._unburied.add(new.name)
         return (Persist(new),)
 
-    def _replaced(self, old: Held, new: Held) -> tuple[Persist, ...]:
+    def _replace_entry(self, old: Held, new: Held) -> tuple[Persist, ...]:
         if (old.promised, old.accepted) == (new.promised, new.accepted):
             # This is a duplicate request, so there is nothing new to persist.
             return ()
@@ -342,7 +342,7 @@ class Proposer:
     def _read(self, record: Record) -> RecordProcedure[RecordState]:
         answers: HeldReplies = {}
         if (yield from self._collect(record, None, answers, ())):
-            accepted, state = self._latest(record, answers)
+            accepted, state = self._find_latest_accepted(record, answers)
             agreeing = [replica for replica, reply in answers.items() if reply.accepted == accepted]
             if self._is_quorum(agreeing, self._quorum_configs(state)):
                 return state
@@ -369,13 +369,13 @@ class Proposer:
             outcome = yield from self._change(record, replaced)
         except RecordWasBuried as end:
             if not end.wrote:
-                raise _deleted(record) from None
+                raise _make_deleted_error(record) from None
             raise Undecided(
                 f"record {record.name} was deleted; it is unknown whether it had been changed "
                 "before"
             ) from None
         if outcome.state.deleted:
-            raise _deleted(record)
+            raise _make_deleted_error(record)
         return outcome
 
     def delete(self, record: Record) -> RecordProcedure[None]:
@@ -408,10 +408,10 @@ class Proposer:
         try:
             return (yield from self._replace_members(record, members))
         except RecordWasBuried:
-            raise _deleted(record) from None
+            raise _make_deleted_error(record) from None
 
     def _replace_members(self, record: Record, members: Config) -> RecordProcedure[RecordState]:
-        state = yield from self._committed(record)
+        state = yield from self._commit_current_state(record)
         if len(state.configs) == 2:
             state = yield from self._move(record, state, self._configs_after_joint(state))
         if state.configs != (members,):
@@ -448,7 +448,7 @@ class Proposer:
             self._own.pop(name, None)
             del self._known[name]
 
-    def _committed(self, record: Record) -> RecordProcedure[RecordState]:
+    def _commit_current_state(self, record: Record) -> RecordProcedure[RecordState]:
         """Commit and return the current state, as the basis of a reconfiguration (rule 2)."""
         return (yield from self._change(record, lambda state: None)).state
 
@@ -558,7 +558,7 @@ class Proposer:
         for _ in range(ROUNDS_MAX):
             if not (yield from self._collect(record, ballot, answers, extra_configs)):
                 return None
-            _, read = self._latest(record, answers)
+            _, read = self._find_latest_accepted(record, answers)
             own = self._find_own_write(record, sent_writes, read)
             new = change(read) if own is None else None
             if new is None:
@@ -635,12 +635,14 @@ class Proposer:
         """
 
         def deciding(known: HeldReplies) -> tuple[Config, ...]:
-            return self._quorum_configs(self._latest(record, known)[1]) + extra_configs
+            return (
+                self._quorum_configs(self._find_latest_accepted(record, known)[1]) + extra_configs
+            )
 
         def enough(replies: Replies) -> bool:
             if _any_buried(replies):
                 return True
-            known = answers | _only_held(replies)
+            known = answers | _filter_held_replies(replies)
             configs = deciding(known)
             if self._is_quorum(known, configs) or self._is_stale(record, ballot, known):
                 return True
@@ -659,11 +661,11 @@ class Proposer:
                 {r: _request(record, r, ballot) for r in unanswered}, enough=enough
             )
             _check_buried(replies)
-            answers |= _only_held(replies)
+            answers |= _filter_held_replies(replies)
             self._learn_conflicts(record, replies)
             configs = deciding(answers)
             if self._is_stale(record, ballot, answers):
-                self._learn(record, self._latest(record, answers)[1])
+                self._learn(record, self._find_latest_accepted(record, answers)[1])
                 return False
             if self._is_quorum(answers, configs):
                 return True
@@ -677,7 +679,9 @@ class Proposer:
                 return False
             replicas_to_ask |= dict.fromkeys(unasked)
 
-    def _latest(self, record: Record, answers: HeldReplies) -> tuple[Ballot, RecordState]:
+    def _find_latest_accepted(
+        self, record: Record, answers: HeldReplies
+    ) -> tuple[Ballot, RecordState]:
         """Return the highest accepted ballot and its state, defaulting to the initial state."""
         accepted = NO_BALLOT
         state = record.initial_state
@@ -689,7 +693,10 @@ class Proposer:
 
     def _is_stale(self, record: Record, ballot: Ballot | None, answers: HeldReplies) -> bool:
         """Return whether the ballot's epoch is older than the latest state's epoch (rule 4)."""
-        return ballot is not None and self._latest(record, answers)[1].epoch > ballot.epoch
+        return (
+            ballot is not None
+            and self._find_latest_accepted(record, answers)[1].epoch > ballot.epoch
+        )
 
     def _next_ballot(self, epoch: int) -> Ballot:
         self._number += 1
@@ -740,7 +747,7 @@ def _request(record: Record, replica: Replica, ballot: Ballot | None) -> Message
     return PrepareRecord(record.name, replica.identity, ballot)
 
 
-def _only_held(replies: Replies) -> HeldReplies:
+def _filter_held_replies(replies: Replies) -> HeldReplies:
     return {r: reply for r, reply in replies.items() if isinstance(reply, RecordHeld)}
 
 
@@ -753,7 +760,7 @@ def _check_buried(replies: Replies) -> None:
         raise RecordWasBuried
 
 
-def _deleted(record: Record) -> Refused:
+def _make_deleted_error(record: Record) -> Refused:
     return Refused(f"record {record.name} was deleted")
 
 

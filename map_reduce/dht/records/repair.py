@@ -236,7 +236,7 @@ class RecordRepair:
     def _candidates(self, held: Held, ring: dict[Address, Member]) -> RecordSteps[Config]:
         """Return live replicas that could become members, clockwise from the record's position."""
         assert held.state is not None
-        route = yield FindOwners(identifier_of(names.job_of(held.name)))
+        route = yield FindOwners(identifier_of(names.get_job_id(held.name)))
         count = self._members_max + len(distinct_members(held.state.configs))
         own_address = self._resolve_address(self._own.me)
         members = tuple(

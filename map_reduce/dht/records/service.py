@@ -327,7 +327,7 @@ class Records:
         """Add the replicas at the record's ring position as hints, in case the record moved."""
         try:
             self.discover_replicas()
-            nearby = self.choose_members(identifier_of(names.job_of(record.name)))
+            nearby = self.choose_members(identifier_of(names.get_job_id(record.name)))
         except ClusterError as error:
             log.info("record %s could not be searched for on the ring: %s", record.name, error)
             return

@@ -41,7 +41,7 @@ def index_by_member(states: Collection[Neighbours]) -> RingStates:
     return {state.member: state for state in states}
 
 
-def without_live_successor(ring: RingStates) -> list[str]:
+def check_live_successors(ring: RingStates) -> list[str]:
     """Check R1: every member has a live successor."""
     return [
         f"R1: no successor of {state.member} is live: {_format_members(state.successors)}"
@@ -50,7 +50,7 @@ def without_live_successor(ring: RingStates) -> list[str]:
     ]
 
 
-def disordered_lists(ring: RingStates) -> list[str]:
+def check_successor_order(ring: RingStates) -> list[str]:
     """Check R2: every successor list runs strictly clockwise."""
     violations = []
     for state in ring.values():
@@ -82,7 +82,7 @@ def find_cycles(ring: RingStates) -> list[list[Member]]:
     return cycles
 
 
-def not_one_ring(ring: RingStates) -> list[str]:
+def check_single_ring(ring: RingStates) -> list[str]:
     """Check R3 and R4. Given R1 and a single cycle, every chain of successors leads into it."""
     if not ring:
         return []
@@ -91,12 +91,12 @@ def not_one_ring(ring: RingStates) -> list[str]:
         return [
             f"R3: {len(cycles)} rings instead of one: " + " and ".join(map(_format_members, cycles))
         ]
-    if (windings := _windings(cycles[0])) != 1:
+    if (windings := _count_windings(cycles[0])) != 1:
         return [f"R3: the ring goes round {windings} times: {_format_members(cycles[0])}"]
     return []
 
 
-def _windings(cycle: Sequence[Member]) -> int:
+def _count_windings(cycle: Sequence[Member]) -> int:
     """Return how many times a cycle of members winds around the identifier circle."""
     if len(cycle) == 1:
         return 1
@@ -148,7 +148,7 @@ def principals(
 
 def find_violations(ring: RingStates) -> list[str]:
     """Return all violations of the ring invariants R1 to R4."""
-    return without_live_successor(ring) + disordered_lists(ring) + not_one_ring(ring)
+    return check_live_successors(ring) + check_successor_order(ring) + check_single_ring(ring)
 
 
 def compare_with_ideal(ring: RingStates, successors_max: int) -> list[str]:

@@ -72,7 +72,7 @@ class KnownPeers:
         """
         return set(self.remembered()) <= {member.address for member in self.view()}
 
-    def next_remembered(self) -> Address | None:
+    def next_remembered_address(self) -> Address | None:
         if not (remembered := self.remembered()):
             return None
         self._remembered_index += 1

@@ -120,7 +120,10 @@ class _Search:
         nearest_first = (address for _, address in self._alive)
         if not self._answers:
             nearest_first = (address for address in self._start if address not in self._failures)
-        elif self._is_target_spanned() and (after := self._after()) not in self._answers:
+        elif (
+            self._is_target_spanned()
+            and (after := self._find_address_after_target()) not in self._answers
+        ):
             return self._candidates[after] or after
         for address in nearest_first:
             if address not in self._answers:
@@ -140,8 +143,8 @@ class _Search:
         """Return the target's owner if the responses so far rule out all others, or else None."""
         if not self._answers:
             return None
-        after = self._after()
-        if after not in self._answers or self._before() not in self._answers:
+        after = self._find_address_after_target()
+        if after not in self._answers or self._find_address_before_target() not in self._answers:
             return None
         if not self._is_target_spanned() and not self._has_queried_whole_small_ring():
             return None
@@ -163,7 +166,7 @@ class _Search:
 
     def successors_of(self, owner: Member) -> tuple[Member, ...]:
         """Return the owner's successors, as reported by the member that precedes the owner."""
-        before = self._before()
+        before = self._find_address_before_target()
         others = self._candidates.keys() - self._failures.keys() - {owner.address, before}
         named = [member for member in self._answers.get(before, ()) if member.address in others]
         return tuple(sorted(named, key=lambda m: distance(self._target, m.identifier)))
@@ -176,11 +179,11 @@ class _Search:
         """
         return (self._end - address.identifier) % RING_SIZE
 
-    def _after(self) -> Address:
+    def _find_address_after_target(self) -> Address:
         """Return the first live address at or after the target."""
         return self._alive[-1][1]
 
-    def _before(self) -> Address:
+    def _find_address_before_target(self) -> Address:
         return self._alive[0][1]
 
     def format_error(self) -> str:

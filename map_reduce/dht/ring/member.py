@@ -268,7 +268,7 @@ class RingState:
         reach = distance(self.me.identifier, near[-1].identifier)
         return DENSITY_ERROR_MAX * reach * len(living) >= len(near) * RING_SIZE
 
-    def believed_dead(self, member: Member) -> bool:
+    def is_believed_dead(self, member: Member) -> bool:
         return self.detector.dead(member)
 
     def suspects(self, member: Member) -> bool:
@@ -282,7 +282,7 @@ class RingState:
         if not self.serves or self.acquaintances.members.is_full:
             return None
         others = {*self.acquaintances.view(), *self.successors} - {self.me}
-        others = {member for member in others if not self.believed_dead(member)}
+        others = {member for member in others if not self.is_believed_dead(member)}
         here = self.me.identifier
         return (self.me, *sorted(others, key=lambda m: distance(here, m.identifier)))
 
@@ -291,7 +291,7 @@ class RingState:
         known = [member.address for member in (*self.successors, *self.acquaintances.view())]
         return tuple(dict.fromkeys([*known, *self.acquaintances.remembered()]))
 
-    def heard_from(self, member: Member) -> None:
+    def record_contact(self, member: Member) -> None:
         """Record that a request or reply of any kind was received from this incarnation."""
         if member == self.me:
             # A member's replies to itself do not show that it can reach anyone else.
@@ -303,7 +303,7 @@ class RingState:
     def failed(self, member: Member, error: Exception | None = None) -> None:
         self._failed_this_round.add(member)
         self.detector.failed(member, refused=isinstance(error, NotListening))
-        if self.believed_dead(member):
+        if self.is_believed_dead(member):
             self._mark_gone(member)
 
     def _mark_gone(self, member: Member) -> None:
@@ -377,7 +377,7 @@ class RingState:
             self.predecessor,
             self.successors,
             suspects=tuple(m for m in others if self.suspects(m)),
-            dead=tuple(m for m in others if self.believed_dead(m)),
+            dead=tuple(m for m in others if self.is_believed_dead(m)),
             contacts=self.contacts(),
         )
 
@@ -404,8 +404,8 @@ class RingState:
         """Handle a notification (Zave's ``Rectify``). The ping is left to :meth:`probe`."""
         if not self.joined:
             return self._rejection() or Done()
-        self.heard_from(notifier)
-        if self.believed_dead(notifier):
+        self.record_contact(notifier)
+        if self.is_believed_dead(notifier):
             return No(f"{notifier} has left the ring, or has since restarted")
         if notifier.address == self.me.address:
             return No(f"{self.me} is another incarnation of the notifier")
@@ -413,7 +413,7 @@ class RingState:
         if (
             self.predecessor is None
             or between(self.predecessor.identifier, notifier.identifier, self.me.identifier)
-            or self.believed_dead(self.predecessor)
+            or self.is_believed_dead(self.predecessor)
         ):
             self.predecessor = notifier
         return Done()
@@ -486,7 +486,7 @@ class RingState:
             next_hops = next_hops or set(listed)
             nearest = sorted(((target - m.identifier) % RING_SIZE, m) for m in next_hops)
             members = [member for _, member in nearest[:NEXT_HOPS_MAX]]
-            if before is not None and before != self.me and not self.believed_dead(before):
+            if before is not None and before != self.me and not self.is_believed_dead(before):
                 members.append(before)
         return Route(False, tuple(dict.fromkeys(members)))
 
@@ -506,7 +506,7 @@ class PeerMaintenance(RingState):
     def _is_quiet(self) -> bool:
         return not (
             self._views_differ
-            or self.acquaintances.members.has_news
+            or self.acquaintances.members.has_updates
             or self.detector.list_suspects()
         )
 
@@ -552,7 +552,7 @@ class PeerMaintenance(RingState):
             return
         for index in range(PARTNERS_MAX):
             partner = self.acquaintances.next_partner()
-            if partner is None or (index and not self.acquaintances.members.has_fresh_news):
+            if partner is None or (index and not self.acquaintances.members.has_recent_updates):
                 return
             if partner not in self._failed_this_round:
                 yield from self._exchange(partner)
@@ -569,7 +569,7 @@ class PeerMaintenance(RingState):
     def _inquire(self) -> Procedure[None]:
         """Query the witnesses of each suspect, sending a single request to each witness."""
         suspects = [
-            member for member in self.detector.list_suspects() if not self.believed_dead(member)
+            member for member in self.detector.list_suspects() if not self.is_believed_dead(member)
         ]
         if not suspects:
             return
@@ -617,7 +617,7 @@ class PeerMaintenance(RingState):
                 self.failed(ask.peer, error)
             raise
         if isinstance(ask.peer, Member):
-            self.heard_from(ask.peer)
+            self.record_contact(ask.peer)
         return reply
 
     def _ask(self, peer: Member, message: Message) -> Procedure[Message | None]:
@@ -634,7 +634,7 @@ class PeerMaintenance(RingState):
                 self.detector.record_local_problem()
             return None
         answered = reply.member if isinstance(reply, _SELF_IDENTIFYING_REPLIES) else peer
-        self.heard_from(answered)
+        self.record_contact(answered)
         if answered != peer:
             # Another incarnation responded, so the detector already knows that ``peer`` is gone.
             self._mark_gone(peer)
@@ -711,7 +711,7 @@ class RingMember(PeerMaintenance):
         self.acquaintances.remember_seeds(seeds)
         position = yield from find_join_position(self.me, seeds)
         head, *rest = position.successors
-        self.heard_from(position.predecessor)
+        self.record_contact(position.predecessor)
         self._enter(position.predecessor, self._list_from(head, rest))
         self._learn([position.predecessor, *position.successors])
 
@@ -761,14 +761,14 @@ class RingMember(PeerMaintenance):
             self._stabilizing = False
         if not self.alone and self.detector.isolated():
             self.cut_off = True
-        elif self.cut_off and not self.believed_dead(self.successor):
+        elif self.cut_off and not self.is_believed_dead(self.successor):
             self.cut_off = False
         position = (self.predecessor, self.successors)
         self.settled = position == self._stabilized_position
         self._stabilized_position = position
 
     def _stabilize(self) -> Procedure[None]:
-        if not self.alone and self.believed_dead(self.successor):
+        if not self.alone and self.is_believed_dead(self.successor):
             yield from self._drop_successor()
             return
         candidate = self._candidate()
@@ -778,7 +778,7 @@ class RingMember(PeerMaintenance):
             self._neighbours() if self.alone else (yield from self._ask_neighbours(self.successor))
         )
         if view is None:
-            if self.believed_dead(self.successor):
+            if self.is_believed_dead(self.successor):
                 yield from self._drop_successor()
             return
         if not self.alone:
@@ -852,7 +852,7 @@ class RingMember(PeerMaintenance):
         others = self._whole_ring or self.successors
         self._reconnect_rotation = (self._reconnect_rotation + 1) % len(others)
         yield from self._ping_candidate(others[self._reconnect_rotation])
-        yield from self._ask_remembered()
+        yield from self._query_remembered_address()
 
     def _fallback_members(self) -> list[Member]:
         """Return the members to try if all successors are dead, in clockwise order."""
@@ -872,7 +872,7 @@ class RingMember(PeerMaintenance):
     def _notify_successor(self) -> Procedure[None]:
         if not self.alone:
             yield from self._send(self.successor, Notify(self.me))
-        elif self.predecessor is not None and self.believed_dead(self.predecessor):
+        elif self.predecessor is not None and self.is_believed_dead(self.predecessor):
             # The predecessor was a joining node that died before it became the successor.
             self.predecessor = self.me
 
@@ -900,10 +900,10 @@ class RingMember(PeerMaintenance):
         two rings merge.
         """
         if self.joined:
-            yield from self._ask_remembered()
+            yield from self._query_remembered_address()
 
-    def _ask_remembered(self) -> Procedure[None]:
-        address = self.acquaintances.next_remembered()
+    def _query_remembered_address(self) -> Procedure[None]:
+        address = self.acquaintances.next_remembered_address()
         if address is None:
             return
         try:
@@ -913,7 +913,7 @@ class RingMember(PeerMaintenance):
             return
         # Add the responder to the view, because it might have been dropped by mistake.
         if isinstance(pong, Pong):
-            self.heard_from(pong.member)
+            self.record_contact(pong.member)
             self._learn([pong.member])
         yield from self._ping_candidate(members[0])
 

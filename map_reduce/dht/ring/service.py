@@ -54,7 +54,7 @@ class RingService:
         """Return the response to a ring protocol message, or None for any other message."""
         with self._lock:
             if sender is not None:
-                self._member.heard_from(sender)
+                self._member.record_contact(sender)
             return self._member.handle(message, sender)
 
     def view(self) -> tuple[Member | None, tuple[Member, ...]]:

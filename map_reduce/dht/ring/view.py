@@ -122,11 +122,11 @@ class MembershipView:
         return len(self._living) >= self.members_max
 
     @property
-    def has_news(self) -> bool:
+    def has_updates(self) -> bool:
         return bool(self._news)
 
     @property
-    def has_fresh_news(self) -> bool:
+    def has_recent_updates(self) -> bool:
         return any(
             transmissions < FRESH_TRANSMISSIONS for transmissions in reversed(self._news.values())
         )
@@ -183,7 +183,7 @@ class MembershipView:
         if known is not None and known.member == member:
             version = known.version
         if self._add_tombstone(_Tombstone(member, version, since_s, left)):
-            self._add_news(member.address)
+            self._queue_update(member.address)
 
     def _forgotten_version(self, member: Member) -> int:
         """Return the version that the member had when it was removed by :meth:`forget`, or 0."""
@@ -202,7 +202,7 @@ class MembershipView:
         tombstone = self._tombstones.get(member.address)
         if tombstone is not None and tombstone.member == member and tombstone.since_s < now_s:
             self._add_living(member, tombstone.version + 1)
-            self._add_news(member.address)
+            self._queue_update(member.address)
 
     def merge(
         self,
@@ -229,14 +229,14 @@ class MembershipView:
             if known is not None and _rank(known) >= _rank(received):
                 if known.gone and not received.gone:
                     # The sender has not learned that this member is gone, so spread that again.
-                    self._add_news(address)
+                    self._queue_update(address)
                 continue
             if address == self._me.address:
                 # If this member has been declared gone, refute the report with a higher version.
                 if received.member == self._me:
                     self.version = received.version + 1
                     refuted.append(self._me)
-                    self._add_news(address)
+                    self._queue_update(address)
                 continue
             version = received.version
             since_s = now_s - received.silent_s * (1 - CLOCK_ERROR)
@@ -250,10 +250,10 @@ class MembershipView:
                 if version + received.gone:
                     refuted.append(received.member)
             if changed and (news or received.gone):
-                self._add_news(address)
+                self._queue_update(address)
         return refuted
 
-    def clear_news(self) -> None:
+    def clear_updates(self) -> None:
         """Discard all pending updates, for use when the other members already know them."""
         self._news.clear()
 
@@ -326,7 +326,7 @@ class MembershipView:
             sightings += (_make_gone_sighting(tombstone, now_s) for tombstone in gone)
         return sightings
 
-    def _add_news(self, address: Address) -> None:
+    def _queue_update(self, address: Address) -> None:
         self._news.pop(address, None)
         self._news[address] = 0
 

@@ -58,7 +58,7 @@ def create_authority(folder: Path) -> None:
     _write(folder / AUTHORITIES_NAME, authority.certificate)
 
 
-def issue_to(
+def issue_certificate(
     folder: Path, name: str, role: Role, hosts: Sequence[str], days: int, *, renew: bool = False
 ) -> Path:
     """Issue a certificate to a node or a client, and return the folder that contains its files.
@@ -104,7 +104,7 @@ def renew_expiring(folder: Path, within_days: float, days: int) -> list[Path]:
     due = now() + datetime.timedelta(days=within_days)
     renewed = [member for member in members(folder) if _read_holder(member).end < due]
     for member in renewed:
-        issue_to(folder, member.name, Role.NODE, (), days, renew=True)
+        issue_certificate(folder, member.name, Role.NODE, (), days, renew=True)
     return renewed
 
 

@@ -41,7 +41,7 @@ from Pyro4 import message
 from map_reduce.dht.transport import wire
 from map_reduce.dht.transport.channel import Channel, ConnectionLost, Frame
 from map_reduce.dht.transport.credentials import Credentials
-from map_reduce.dht.transport.frame_body import METHOD, OBJECT_ID, call_head, read_result
+from map_reduce.dht.transport.frame_body import METHOD, OBJECT_ID, encode_call_prefix, read_result
 from map_reduce.dht.transport.handshake import CONTROL, BulkPlane, handshake_with_daemon
 from map_reduce.dht.transport.resolver import Resolver
 from map_reduce.errors import MapReduceError, ProtocolError, Unreachable
@@ -53,7 +53,7 @@ from map_reduce.system.processes import at_fork
 log = logging.getLogger("map_reduce.transport")
 
 _REPLY_OR_PING = (message.MSG_RESULT, message.MSG_PING)
-_CALL_HEAD = call_head(OBJECT_ID, METHOD)
+_CALL_HEAD = encode_call_prefix(OBJECT_ID, METHOD)
 PEERS_REMEMBERED_MAX = 4096
 # Older connections are replaced, so that renewed certificates take effect.
 CONNECTION_S_MAX = 3600.0

@@ -168,7 +168,7 @@ class Certificates:
                 f"cannot listen on {address}: other nodes know a node by the address that it "
                 "listens on, so use the address or host name at which they reach it"
             )
-        if not own.may_be_at(address.host):
+        if not own.is_authorized_for_host(address.host):
             raise ConfigError(
                 f"cannot listen on {address}: {self.folder / CERTIFICATE_NAME} is for "
                 f"{', '.join(sorted(own.hosts or ()))}; create one with map-reduce certs issue "

@@ -26,7 +26,7 @@ RESULT_HEAD = b"b"
 HANDSHAKE_HEAD = b"h"
 
 
-def call_head(obj: str, method: str) -> bytes:
+def encode_call_prefix(obj: str, method: str) -> bytes:
     """Return the bytes that precede the argument in a call frame."""
     return f"c{obj}\n{method}\n".encode()
 
@@ -37,7 +37,7 @@ def read_call(body: bytes | bytearray) -> tuple[str, str, memoryview]:
     if len(names) != 3 or names[0][:1] != b"c":
         raise ProtocolError("the frame holds no call")
     length = len(names[0]) + len(names[1]) + 2
-    return _ascii(names[0][1:]), _ascii(names[1]), memoryview(body)[length:]
+    return _decode_ascii(names[0][1:]), _decode_ascii(names[1]), memoryview(body)[length:]
 
 
 def read_result(body: bytes | bytearray) -> memoryview:
@@ -51,10 +51,10 @@ def read_handshake(body: bytes | bytearray) -> str:
     """Return the text of a handshake frame. Raises ProtocolError for any other frame."""
     if body[:1] != HANDSHAKE_HEAD:
         raise ProtocolError("the frame holds no greeting")
-    return _ascii(bytes(body[1:]))
+    return _decode_ascii(bytes(body[1:]))
 
 
-def _ascii(text: bytes) -> str:
+def _decode_ascii(text: bytes) -> str:
     try:
         return text.decode("ascii")
     except UnicodeDecodeError:

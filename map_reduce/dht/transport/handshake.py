@@ -196,9 +196,9 @@ def handshake_with_daemon(
     """
     try:
         if isinstance(credentials, Certificates):
-            _introduce_by_certificate(channel, credentials, address, plane, deadline)
+            _log_in_with_certificate(channel, credentials, address, plane, deadline)
         else:
-            _introduce_by_token(channel, credentials, address, plane, deadline)
+            _log_in_with_token(channel, credentials, address, plane, deadline)
         return _receive_welcome(channel, deadline)
     except ConnectionLost as error:
         if isinstance(error.__cause__, ssl.SSLError):
@@ -206,7 +206,7 @@ def handshake_with_daemon(
         raise
 
 
-def _introduce_by_certificate(
+def _log_in_with_certificate(
     channel: Channel, certificates: Certificates, address: Address, plane: str, deadline: float
 ) -> None:
     try:
@@ -221,7 +221,7 @@ def _introduce_by_certificate(
         send_text(channel, message.MSG_CONNECT, f"{PROTOCOL} {plane}", deadline)
 
 
-def _introduce_by_token(
+def _log_in_with_token(
     channel: Channel, token: Token, address: Address, plane: str, deadline: float
 ) -> None:
     hello = f"{PROTOCOL} {plane} {secrets.token_hex(NONCE_CHARACTERS // 2)}"

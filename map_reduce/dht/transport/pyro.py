@@ -349,14 +349,16 @@ class PyroTransport:
         pooled = self._pool.take(address)
         if pooled is not None:
             try:
-                return self._exchange_on(pooled, exchange)
+                return self._exchange_on_connection(pooled, exchange)
             except ConnectionLost as error:
                 if error.midway or self._closed or time.monotonic() >= deadline:
                     raise
                 self._pool.drop_idle(address)
-        return self._exchange_on(self._open(address, plane, deadline), exchange)
+        return self._exchange_on_connection(self._open(address, plane, deadline), exchange)
 
-    def _exchange_on(self, connection: Connection, exchange: Callable[[Connection], T]) -> T:
+    def _exchange_on_connection(
+        self, connection: Connection, exchange: Callable[[Connection], T]
+    ) -> T:
         try:
             reply = exchange(connection)
         except BaseException:

@@ -69,7 +69,7 @@ class Caller(NamedTuple):
     def __str__(self) -> str:
         return f"{self.role.value} {self.name}"
 
-    def may_be_at(self, host: str) -> bool:
+    def is_authorized_for_host(self, host: str) -> bool:
         """Return whether this caller is allowed to act as a node at ``host``."""
         return self.hosts is None or normalize_host(host) in self.hosts
 
@@ -87,7 +87,7 @@ def explain_denial(caller: Caller, request: Request) -> str | None:
     body = request.body
     sender = request.sender
     if caller.role is Role.NODE:
-        if sender is not None and not caller.may_be_at(sender.address.host):
+        if sender is not None and not caller.is_authorized_for_host(sender.address.host):
             return f"the certificate of {caller} is not for {sender.address.host}"
         return None
     if sender is not None:

@@ -28,7 +28,7 @@ from map_reduce.execution.cache.output_file import (
     OutputSummary,
     append_summary,
     read_summary,
-    reveal_entry,
+    restore_entry_secrets,
 )
 from map_reduce.execution.cache.outputs import (
     OutputJoiner,
@@ -182,7 +182,7 @@ class CachedAttempt:
         """Add a cache entry to the output, or map the entry's records if it is unusable."""
         name = OutputName.parse(cached.entry.name)
         assert name is not None
-        entry = None if entry is None else reveal_entry(entry)
+        entry = None if entry is None else restore_entry_secrets(entry)
         summary = None if entry is None else read_summary(entry)
         if entry is None or summary is None or not self._is_reusable(name, summary):
             self._count(entries_unusable=int(summary is None))

@@ -60,7 +60,7 @@ def append_summary(path: Path, summary: OutputSummary) -> None:
     conceal_file(path, known_secrets())
 
 
-def reveal_entry(entry: LocalEntry) -> LocalEntry | None:
+def restore_entry_secrets(entry: LocalEntry) -> LocalEntry | None:
     """Return an entry with its secrets restored, or None if it is unreadable or one is unknown."""
     try:
         with entry.open() as file:

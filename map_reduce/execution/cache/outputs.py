@@ -78,13 +78,13 @@ class SegmentJoiner:
             has_sums = has_sums or header.added
             self._values += header.values
             if piece.is_current and not piece.as_ones:
-                self._hold(header.partition, data)
+                self._buffer_segment(header.partition, data)
             else:
                 for partition, part in _repartition(data, len(self._held), piece.as_ones):
-                    self._hold(partition, part)
+                    self._buffer_segment(partition, part)
         return has_sums
 
-    def _hold(self, partition: int, data: bytes) -> None:
+    def _buffer_segment(self, partition: int, data: bytes) -> None:
         self._held[partition].append(data)
         self._sizes[partition] += len(data)
         self._held_bytes += len(data)

@@ -30,7 +30,7 @@ ColumnPath = tuple[Any, ...]
 """The sequence of keys that leads to a nested value. All elements of a list share one path."""
 
 
-def list_other_forms(item: Any) -> Iterator[Any]:
+def iter_decimal_variants(item: Any) -> Iterator[Any]:
     """Yield equal items whose Decimals have other numbers of decimal places, most likely first."""
     if not _can_have_decimals(item):
         return
@@ -44,7 +44,7 @@ def list_other_forms(item: Any) -> Iterator[Any]:
     tried = chain(islice(all_changed, FORMS_MAX // 2), islice(some_changed, FORMS_MAX // 2))
     for form in dict.fromkeys(tried):
         if any(places is not None for places in form):
-            yield _with_scales(item, dict(zip(choices, form, strict=True)))
+            yield _rescale_decimals(item, dict(zip(choices, form, strict=True)))
 
 
 def _can_have_decimals(item: Any) -> bool:
@@ -77,7 +77,7 @@ def _get_scale(value: Decimal) -> int:
     return max(0, -int(value.as_tuple().exponent))
 
 
-def _with_scales(item: Any, by_column: dict[ColumnPath, int | None]) -> Any:
+def _rescale_decimals(item: Any, by_column: dict[ColumnPath, int | None]) -> Any:
     def change(column: ColumnPath, value: Decimal) -> Decimal | int:
         if (places := by_column[column]) is None:
             return value

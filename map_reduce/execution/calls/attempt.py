@@ -17,7 +17,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.calls import Retry
-from map_reduce.counters import Origin, counter, providing_origins
+from map_reduce.counters import Origin, counter, use_origin_source
 from map_reduce.errors import (
     BadRecordsError,
     FunctionError,
@@ -164,7 +164,7 @@ class AttemptCalls:
         )
         divert_streams()
         if not self._is_serial:
-            self._tracker.window.keep_before(math.inf)
+            self._tracker.window.reserve_records_before(math.inf)
         with ExitStack() as stack:
             if self._managed.seeder is not None and self._calls.limits.concurrency > 1:
                 # Imported lazily, because few jobs have a seed.
@@ -197,7 +197,7 @@ class AttemptCalls:
             self._tracker.call_status = lambda: replace(dispatcher.status(), streak=self._streak)
             self._buffer.on_capacity = partial(loop.call_soon_threadsafe, dispatcher.wake)
             self._managed.take_result = self._take_result
-            stack.enter_context(providing_origins(self._query_origin))
+            stack.enter_context(use_origin_source(self._query_origin))
             run = dispatcher.run(self._restore_groups(earlier), thread, self._needs_call)
             # Use a fresh context, because pausing the clock in this thread's context would pause
             # the map loop's clock.
@@ -220,7 +220,9 @@ class AttemptCalls:
             journal_s=JOURNAL_S_AFTER_FAILURE if order.careful else JOURNAL_S,
             stops_at_error=order.skipping is None,
         )
-        invoker = ScriptInvoker(self._buffer.hand_over) if is_in_script() else _state.invoker
+        invoker = (
+            ScriptInvoker(self._buffer.schedule_in_map_thread) if is_in_script() else _state.invoker
+        )
         parts = invoker, _state.pacer, self._journal, self._buffer, _state.search
         return Dispatcher(self._managed, rules, self._tracker, *parts)
 
@@ -291,7 +293,7 @@ class AttemptCalls:
         if self._calls.limits.has_batches:
             call.length = len(call.item)
         if (seeder := self._managed.seeder) is not None:
-            call.seed = seeder.name_call(record.place)
+            call.seed = seeder.make_call_seed(record.place)
             if self._calls.limits.concurrency <= 1:
                 call.set_seeds = partial(seeder.prepare, self._managed.function, record.place)
         return call
@@ -426,7 +428,7 @@ class AttemptCalls:
         tally = replace(
             output.tally,
             warnings=warnings,
-            answers=self._answers.of_attempt(),
+            answers=self._answers.get_attempt_ids(),
             records_kept=self._records_kept,
             extra_failed=self._extra_failed,
         )

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from map_reduce.execution.calls.alternate_keys import list_other_forms
+from map_reduce.execution.calls.alternate_keys import iter_decimal_variants
 from map_reduce.fingerprints.generated_classes import GeneratedClassDigester
 from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.fingerprints.legacy_items import LegacyItemDigester
@@ -118,7 +118,7 @@ class CallResultLookup:
 
     def _list_other_digests(self, question: CacheQuery) -> Iterator[bytes]:
         """Yield the alternative digests under which an item's result may have been cached."""
-        yield from map(self._digester.digest, list_other_forms(question.values))
+        yield from map(self._digester.digest, iter_decimal_variants(question.values))
         if not (self._digester.with_code and question.values):
             return
         digesters = [self._fallback] if self._fallback else []

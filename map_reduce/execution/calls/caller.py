@@ -175,7 +175,7 @@ class CallRunner:
         collect_printed(call.printed)
         CALL_NUMBER.set(call.number)
         for number in itertools.count(1):
-            await self._await_turn(call, number - 1)
+            await self._await_rate_limit(call, number - 1)
             if self._is_ending or self._tracker.is_stopped:
                 return False
             call.counters = {}
@@ -202,7 +202,7 @@ class CallRunner:
             await asyncio.sleep(wait_s)
         return True
 
-    async def _await_turn(self, call: RecordCall, failures: int) -> None:
+    async def _await_rate_limit(self, call: RecordCall, failures: int) -> None:
         self._waiting += 1
         try:
             if math.isfinite(self._allowance[0].pace_per_s) and self._calls_max > 1:

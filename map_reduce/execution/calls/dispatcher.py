@@ -104,7 +104,7 @@ class Dispatcher(CallRunner):
                     # itself.
                     raise JobCancelledError("the attempt was stopped")
                 self._allowance = self._tracker.allowance or self._allowance
-                self._follow_preemption(records.peek())
+                self._apply_preemption(records.peek())
                 for _ in range(RECORDS_PER_ROUND):
                     if (upcoming := records.peek()) is None or not self._can_admit(upcoming):
                         break
@@ -126,7 +126,7 @@ class Dispatcher(CallRunner):
             self._cancel_calls()
             self._journal.flush()
 
-    def _follow_preemption(self, upcoming: RecordCall | None) -> None:
+    def _apply_preemption(self, upcoming: RecordCall | None) -> None:
         """Pause or resume admitting records ahead of the map loop, depending on preemption."""
         if upcoming is None:
             return
@@ -134,9 +134,9 @@ class Dispatcher(CallRunner):
         window = self._tracker.window
         if self._tracker.is_preempted:
             buffer.is_draining = True
-            window.keep_before(upcoming.number)
+            window.reserve_records_before(upcoming.number)
         elif buffer.is_draining:
-            buffer.is_draining = not window.keep_before(math.inf)
+            buffer.is_draining = not window.reserve_records_before(math.inf)
 
     def _can_admit(self, call: RecordCall) -> bool:
         if not self._is_admitting:
@@ -167,11 +167,11 @@ class Dispatcher(CallRunner):
                     # Do not retry a bad item, because the whole batch has already been retried.
                     if not await self._call(subset, self._search.can_blame_item):
                         return False
-                    self._keep(subset, call)
+                    self._journal_partial_results(subset, call)
             call.keep_good_parts()
         return True
 
-    def _keep(self, subset: BatchCall, batch: BatchCall) -> None:
+    def _journal_partial_results(self, subset: BatchCall, batch: BatchCall) -> None:
         """Journal the results for a subset of a batch immediately, so that they survive a stop."""
         if subset.error is None and subset.digest:
             for row in subset.to_rows():

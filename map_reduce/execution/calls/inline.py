@@ -59,11 +59,11 @@ class ScriptInvoker:
     """Replaces the ``Invoker`` in inline mode. Its calls have no timeout.
 
     Args:
-        hand_over: schedules a function to run in the attempt's thread.
+        schedule_in_map_thread: schedules a function to run in the attempt's thread.
     """
 
-    def __init__(self, hand_over: Callable[[Callable[[], None]], object]) -> None:
-        self._hand_over = hand_over
+    def __init__(self, schedule_in_map_thread: Callable[[Callable[[], None]], object]) -> None:
+        self._hand_over = schedule_in_map_thread
         self._caller = _caller.get()
 
     async def call(
@@ -74,7 +74,7 @@ class ScriptInvoker:
         self._hand_over(partial(_make_call, call, contextvars.copy_context(), outcome))
         return await asyncio.wrap_future(outcome)
 
-    def take_called_s(self) -> float:
+    def take_call_duration_s(self) -> float:
         """Return zero, because call durations are irrelevant with a single call stream."""
         return 0.0
 

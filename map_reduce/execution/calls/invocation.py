@@ -92,7 +92,7 @@ class _RunningCalls:
     def begin(self, clock: _CallClock) -> _Outcome:
         outcome: _Outcome = asyncio.get_running_loop().create_future()
         self._clocks[outcome] = clock
-        self._check_within(outcome.get_loop(), clock.left_s)
+        self._schedule_timeout_check(outcome.get_loop(), clock.left_s)
         return outcome
 
     def conclude(self, outcome: _Outcome, returned: ResultOrError) -> None:
@@ -101,7 +101,7 @@ class _RunningCalls:
         if not outcome.done():
             outcome.set_result(returned)
 
-    def _check_within(self, loop: asyncio.AbstractEventLoop, left_s: float) -> None:
+    def _schedule_timeout_check(self, loop: asyncio.AbstractEventLoop, left_s: float) -> None:
         due_s = loop.time() + min(max(left_s, CHECK_S_MIN), CHECK_S_MAX)
         if self._timer is None or due_s < self._timer.when():
             if self._timer is not None:
@@ -112,7 +112,7 @@ class _RunningCalls:
         self._timer = None
         for outcome, clock in [*self._clocks.items()]:
             if (left_s := clock.left_s) > 0 and not outcome.done():
-                self._check_within(outcome.get_loop(), left_s)
+                self._schedule_timeout_check(outcome.get_loop(), left_s)
                 continue
             clock.is_over = True
             text = (
@@ -184,19 +184,19 @@ class Invoker:
         # Calls that finish at about the same time share one wake-up of the event loop.
         if not self._has_woken_loop:
             self._has_woken_loop = True
-            outcome.get_loop().call_soon_threadsafe(self._take_returned)
+            outcome.get_loop().call_soon_threadsafe(self._drain_finished_calls)
 
     def _count_time(self, began_s: float) -> None:
         took_s = time.perf_counter() - began_s
         self._called_s += took_s
 
-    def take_called_s(self) -> float:
+    def take_call_duration_s(self) -> float:
         """Return the approximate total duration of the calls that finished since the last query."""
         called_s = self._called_s
         self._called_s -= called_s
         return called_s
 
-    def _take_returned(self) -> None:
+    def _drain_finished_calls(self) -> None:
         self._has_woken_loop = False
         while self._returned:
             self._running.conclude(*self._returned.popleft())
@@ -204,13 +204,13 @@ class Invoker:
     async def _await_in_task(self, begin: Callable[[], Any], clock: _CallClock) -> ResultOrError:
         """Await the result of ``begin`` in a separate task, because it can ignore cancellation."""
         outcome = self._running.begin(clock)
-        task = asyncio.ensure_future(self._conclude_awaited(begin, outcome))
+        task = asyncio.ensure_future(self._finish_async_call(begin, outcome))
         try:
             return await outcome
         finally:
             task.cancel()
 
-    async def _conclude_awaited(self, begin: Callable[[], Any], outcome: _Outcome) -> None:
+    async def _finish_async_call(self, begin: Callable[[], Any], outcome: _Outcome) -> None:
         began_s = time.perf_counter()
         try:
             result = begin()

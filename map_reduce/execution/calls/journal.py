@@ -67,21 +67,21 @@ class JournalWriter:
     and then one frame per row.
 
     Args:
-        hand_over: receives the name and the path of each finished journal.
+        schedule_in_map_thread: receives the name and the path of each finished journal.
     """
 
     def __init__(
         self,
         path: Path,
         tokens: ObjectTokens,
-        hand_over: Callable[[str, Path], None],
+        schedule_in_map_thread: Callable[[str, Path], None],
         open_path: Path | None = None,
     ) -> None:
         self.size_bytes = 0
         self._lock = threading.Lock()
         self._path = path
         self._tokens = tokens
-        self._hand_over = hand_over
+        self._hand_over = schedule_in_map_thread
         self._open_path = open_path
         self._open: BinaryIO | None = None
         self._rows: list[JournalRow] = []
@@ -93,9 +93,9 @@ class JournalWriter:
             self.size_bytes += len(row.pickled)
             if self._open is None and self._open_path is not None:
                 self._open = open(self._open_path, "wb", opener=DELETABLE)  # noqa: SIM115
-                self._open.write(_frame(self._tokens))
+                self._open.write(_add_length_prefix(self._tokens))
             if self._open is not None:
-                self._open.write(_frame(row))
+                self._open.write(_add_length_prefix(row))
                 self._open.flush()
 
     def flush(self) -> None:
@@ -148,7 +148,7 @@ def read_open_journal(path: Path) -> tuple[ObjectTokens, list[JournalRow]]:
     return tokens, [*map(msgpack_decoder(JournalRow).decode, frames[1:])]
 
 
-def _frame(value: object) -> bytes:
+def _add_length_prefix(value: object) -> bytes:
     data = msgspec.msgpack.encode(value)
     return len(data).to_bytes(_LENGTH_BYTES, "big") + data
 

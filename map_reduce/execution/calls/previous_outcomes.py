@@ -113,7 +113,7 @@ class EarlierCalls:
         if self._has_cache and isinstance(call, BatchCall) and not (row and row.has_failed):
             missing = self._search_journals_by_item(call, questions)
             return _RecordSearch(call, values, self._occurrences, missing, True)
-        occurrence = _count(self._occurrences, call.digest)
+        occurrence = _count_occurrence(self._occurrences, call.digest)
         if (row and call.restore(row)) or self._lookup is None:
             return _RecordSearch(call, values, self._occurrences, [], False)
         questions.append(CacheQuery(AnswerKey(call.digest, call.origin_digest, occurrence), values))
@@ -128,7 +128,7 @@ class EarlierCalls:
         for part in call.parts:
             values = ["item of a batch", part.item, self._job_seed]
             part.digest = self._digester.digest(values)
-            key = AnswerKey(part.digest, origin, _count(self._occurrences, part.digest))
+            key = AnswerKey(part.digest, origin, _count_occurrence(self._occurrences, part.digest))
             row = self._journals and self._journals.find_item(key)
             if row and part.restore(row):
                 call.printed += part.printed
@@ -146,7 +146,7 @@ class EarlierCalls:
         assert isinstance(call, BatchCall)
         missing = [part for part in search.missing if not part.is_restored]
         if missing:
-            occurrence = _count(search.occurrences, call.digest)
+            occurrence = _count_occurrence(search.occurrences, call.digest)
             key = AnswerKey(call.digest, call.origin_digest, occurrence)
             if (found := next(self._look_up([CacheQuery(key, search.values)]), None)) is not None:
                 whole = RecordCall(call.number, call.origin, call.item, call.digest)
@@ -165,7 +165,7 @@ class EarlierCalls:
             yield from results
 
 
-def _count(occurrences: dict[bytes, int], digest: bytes) -> int:
+def _count_occurrence(occurrences: dict[bytes, int], digest: bytes) -> int:
     """Count an occurrence of ``digest``, and return the number of its earlier occurrences."""
     before = occurrences.get(digest, 0)
     occurrences[digest] = before + 1

@@ -54,13 +54,13 @@ class ReorderBuffer:
             if call.number <= self._needed + 1:
                 self._changed.notify()
 
-    def hand_over(self, work: Callable[[], None]) -> None:
+    def schedule_in_map_thread(self, work: Callable[[], None]) -> None:
         """Schedule a function to run in the map loop's thread while it waits in :meth:`take`."""
         with self._changed:
             self._work.append(work)
             self._changed.notify()
 
-    def _do_work(self) -> None:
+    def _run_scheduled_work(self) -> None:
         work = self._work.pop()
         self._changed.release()
         try:
@@ -98,7 +98,7 @@ class ReorderBuffer:
                     raise self._error
                 self.is_awaited = True
                 if self._work:
-                    self._do_work()
+                    self._run_scheduled_work()
                 else:
                     self._changed.wait()
             self.is_awaited = False

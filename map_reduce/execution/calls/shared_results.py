@@ -47,7 +47,7 @@ class UsedResultIds:
                 self._id_max = max(self._ids)
         return ((f"shared answers of {step}", _describe_sharing(step)),) if is_shared else ()
 
-    def of_attempt(self) -> AnswerIds | None:
+    def get_attempt_ids(self) -> AnswerIds | None:
         """Return the ids for an attempt's tally, or None if there are no ids."""
         return AnswerIds(self._step, tuple(self._ids)) if self._ids else None
 

@@ -92,7 +92,7 @@ class ResponseBuilder:
             return self._fail(fed, failure)
 
     def describe_unreadable(self, fed: ReceivedItem, error: MapReduceError) -> Failed:
-        return to_failed_outcome(error, self._name_attempt(fed), self._node)
+        return to_failed_outcome(error, self._make_attempt_id(fed), self._node)
 
     def _store(self, fed: ReceivedItem, result: object) -> bytes | MapOutput:
         data = self._writer.encode_part([None], [result])
@@ -110,7 +110,7 @@ class ResponseBuilder:
 
     def _fail(self, fed: ReceivedItem, failure: UserCodeFailure) -> MapOutput | Failed:
         if self._order.skipping is None or not failure.is_final:
-            return failure.failed(self._name_attempt(fed), self._node)
+            return failure.failed(self._make_attempt_id(fed), self._node)
         error = failure.original
         kind = (failure.kind if error is None else type(error)).__name__
         bad = replace(failure.bad_record(), kind=kind)
@@ -121,5 +121,5 @@ class ResponseBuilder:
             streak = FailureStreak(failures=1, outages=int(is_outage), error=bad.error)
         return MapOutput("", (), _NO_RESULT, tally, streak=streak)
 
-    def _name_attempt(self, fed: ReceivedItem) -> AttemptId:
+    def _make_attempt_id(self, fed: ReceivedItem) -> AttemptId:
         return AttemptId(self._order.attempt.job_id, "map", fed.number, fed.item.failures)

@@ -34,7 +34,7 @@ from map_reduce.pickling.exceptions import pickle_exception
 from map_reduce.pickling.own_objects import link_error
 from map_reduce.pickling.pickler import dump_bytes
 from map_reduce.pickling.shared_objects import MANAGER_OBJECT, is_from_manager
-from map_reduce.util.hints import own_origin
+from map_reduce.util.hints import current_cluster_origin
 from map_reduce.util.running_task import running_task
 
 PLAIN_TYPES = frozenset((str, bytes, int, float, bool, type(None)))
@@ -122,20 +122,22 @@ def _make_call(definitions: Mapping[Hashable, Any], call: SerializedCall) -> Cal
             function, arguments, keywords = _load_call(definitions, call, function)
         except Exception as error:  # noqa: BLE001  a user's __setstate__ can raise anything
             problem = f"has {MANAGER_OBJECT}" if is_from_manager(error) else "cannot be unpickled"
-            return _failed(error, f"in the worker, an argument of the call {problem}")
+            return _make_failed_outcome(error, f"in the worker, an argument of the call {problem}")
     try:
         result = function(*arguments, **keywords)
     except BaseException as error:
         # Any error except an interruption of the script is delivered through the call's future.
         if interrupts_script(error):
             raise
-        return _failed(error, arguments=arguments[1] if function is run_chunk else arguments)
+        return _make_failed_outcome(
+            error, arguments=arguments[1] if function is run_chunk else arguments
+        )
     if type(result) in PLAIN_TYPES:
         return result
     try:
         return dump_bytes(result, CallResultPickler, links_memmaps=False), ""
     except Exception as error:  # noqa: BLE001  a user's __reduce__ can raise anything
-        return _failed(error, UNPICKLABLE_RESULT)
+        return _make_failed_outcome(error, UNPICKLABLE_RESULT)
 
 
 def _load_call(
@@ -186,7 +188,9 @@ def _open_buffer(buffer: bytes | str) -> Any:
     return map_file(running_task().shared_files[buffer])
 
 
-def _failed(error: BaseException, problem: str = "", arguments: Iterable[Any] = ()) -> CallOutcome:
+def _make_failed_outcome(
+    error: BaseException, problem: str = "", arguments: Iterable[Any] = ()
+) -> CallOutcome:
     """Return the outcome of a failed call.
 
     ``problem`` describes what went wrong. It is empty if the function itself raised the error.
@@ -212,4 +216,8 @@ def _failed(error: BaseException, problem: str = "", arguments: Iterable[Any] = 
 
 def with_node_name(text: str) -> str:
     """Prefix a traceback with its cluster node, which may be missing the script's files."""
-    return text if own_origin() == "embedded" else f"on node {pickling.PROCESS.node}, {text}"
+    return (
+        text
+        if current_cluster_origin() == "embedded"
+        else f"on node {pickling.PROCESS.node}, {text}"
+    )

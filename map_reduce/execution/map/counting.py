@@ -13,18 +13,18 @@ class CountingMap:
         self.map = map
 
     def __call__(self, key: Any, value: Any) -> Any:
-        return with_ones(self.map(key, value))
+        return replace_values_with_one(self.map(key, value))
 
 
-def with_ones(pairs: Any) -> Any:
+def replace_values_with_one(pairs: Any) -> Any:
     """Return the pairs with 1 in place of each value."""
     try:
-        return map(_with_one, pairs)
+        return map(_replace_value_with_one, pairs)
     except TypeError:
         # The result is not iterable. The caller reports that error.
         return pairs
 
 
-def _with_one(pair: Any) -> Any:
+def _replace_value_with_one(pair: Any) -> Any:
     is_pair = isinstance(pair, tuple | list) and len(pair) == 2
     return (pair[0], 1) if is_pair else pair

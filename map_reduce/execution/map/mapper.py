@@ -121,13 +121,13 @@ class Mapper:
                     self._group(cursor.batch.values)
                 else:
                     # Flush the earlier rows first, to preserve the order of values.
-                    self._add_grouped()
+                    self._flush_grouped_rows()
                     self._map_batch(keys, records)
                 self._checkpoint(self._batch_sizer, len(cursor.batch.values), new_pairs=0)
         except BatchEndedEarly:
             # An iterator mistook a StopIteration from user code for the end of the batch.
             raise self._failure(StopIteration()) from None
-        self._add_grouped()
+        self._flush_grouped_rows()
         try:
             last_pairs = iter(self._end())
         except BaseException as error:
@@ -140,9 +140,9 @@ class Mapper:
     def _group(self, rows: ScannedRows) -> None:
         assert self._grouper is not None
         if self._grouper.add(rows):
-            self._add_grouped()
+            self._flush_grouped_rows()
 
-    def _add_grouped(self) -> None:
+    def _flush_grouped_rows(self) -> None:
         if self._grouper:
             # Pause the timing, or the current record would appear to be slow.
             with self._tracker.window.paused():

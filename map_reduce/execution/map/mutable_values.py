@@ -23,12 +23,12 @@ from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.keys import canonical_form
 from map_reduce.execution.shuffle.pairs import Pairs
-from map_reduce.execution.shuffle.serialization import dumps_unread
+from map_reduce.execution.shuffle.serialization import dumps_without_consuming
 from map_reduce.execution.shuffle.values_in_use import (
-    can_change,
-    externally_referenced,
+    find_externally_referenced,
+    find_indices_containing,
+    has_mutable_values,
     objects_in_use,
-    positions_with,
 )
 
 PAIRS_PER_OBJECT_MAX = 4
@@ -53,7 +53,7 @@ def take_from_groups(groups: Groups) -> UnfinishedPairs:
     """Remove and return each key's values, starting at its first unfinished value."""
     taken = Pairs()
     values = list(chain.from_iterable(groups.values()))
-    if not can_change(values):
+    if not has_mutable_values(values):
         return UnfinishedPairs(taken, True)
     total = len(values)
     # Delete the list, or its references would be mistaken for references from user code.
@@ -61,7 +61,7 @@ def take_from_groups(groups: Groups) -> UnfinishedPairs:
     in_use = objects_in_use(chain.from_iterable(groups.values()))
     if not in_use:
         return UnfinishedPairs(taken, True)
-    positions = positions_with(in_use, list(chain.from_iterable(groups.values())))
+    positions = find_indices_containing(in_use, list(chain.from_iterable(groups.values())))
     emptied = []
     end = 0
     for key, values in groups.items():
@@ -77,15 +77,15 @@ def take_from_groups(groups: Groups) -> UnfinishedPairs:
     for key in emptied:
         del groups[key]
         groups.irregular.pop(canonical_form(key), None)
-    return UnfinishedPairs(taken, _can_stay(len(taken), total, len(in_use)))
+    return UnfinishedPairs(taken, _can_keep_in_memory(len(taken), total, len(in_use)))
 
 
 def take_from_pairs(pairs: Pairs) -> UnfinishedPairs:
     """Remove and return the pairs with unfinished values, and later pairs with their keys."""
     taken = Pairs()
     total = len(pairs)
-    in_use = objects_in_use(pairs.values) if can_change(pairs.values) else {}
-    positions = positions_with(in_use, pairs.values)
+    in_use = objects_in_use(pairs.values) if has_mutable_values(pairs.values) else {}
+    positions = find_indices_containing(in_use, pairs.values)
     if positions:
         first = positions[0]
         unfinished = set(positions)
@@ -98,10 +98,10 @@ def take_from_pairs(pairs: Pairs) -> UnfinishedPairs:
             target = taken if key in keys_taken else pairs
             target.keys.append(key)
             target.values.append(value)
-    return UnfinishedPairs(taken, _can_stay(len(taken), total, len(in_use)))
+    return UnfinishedPairs(taken, _can_keep_in_memory(len(taken), total, len(in_use)))
 
 
-def _can_stay(pairs: int, total: int, objects: int) -> bool:
+def _can_keep_in_memory(pairs: int, total: int, objects: int) -> bool:
     return pairs <= max(total // 2, PAIRS_PER_OBJECT_MAX * objects)
 
 
@@ -119,7 +119,7 @@ class ChangeDetector:
             UserCodeFailure: see :meth:`check`.
         """
         self.check()
-        self._objects = externally_referenced(chain(self._objects, values))
+        self._objects = find_externally_referenced(chain(self._objects, values))
         self._checksums = list(map(_checksum, self._objects))
 
     def check(self) -> None:
@@ -139,7 +139,7 @@ class ChangeDetector:
 def _checksum(value: Any) -> int | None:
     """Return the checksum of the pickled value, or None if the value cannot be pickled."""
     try:
-        return zlib.crc32(dumps_unread(value))
+        return zlib.crc32(dumps_without_consuming(value))
     except MemoryError:
         raise
     except Exception:  # noqa: BLE001

@@ -26,7 +26,7 @@ from map_reduce.execution.batches import Batch
 from map_reduce.execution.functions import LoadedFunctions, has_optional_combiner
 from map_reduce.execution.lifecycle import start_task
 from map_reduce.execution.map.builtin_maps import TextCounter, has_text_fast_path, unwrap_map
-from map_reduce.execution.map.collectors import choose_collector, may_add_up
+from map_reduce.execution.map.collectors import can_sum_early, choose_collector
 from map_reduce.execution.map.collectors.contract import (
     Collector,
     CollectorContext,
@@ -43,7 +43,7 @@ from map_reduce.execution.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.spill import Spiller
-from map_reduce.execution.skipping.policy import BadRecordFilter, Caution
+from map_reduce.execution.skipping.policy import BadRecordFilter, CheckLevel
 from map_reduce.maps import Fields
 from map_reduce.messages.splits import is_remote_file, without_columns
 from map_reduce.messages.work import MapWork, WholeWork
@@ -92,7 +92,7 @@ class MapPhase:
         self._spiller = spiller
         self._note = note
         self._bad_records = bad_records
-        self._checks_pairs = bad_records is not None and bad_records.caution is Caution.ALL
+        self._checks_pairs = bad_records is not None and bad_records.caution is CheckLevel.ALL
         # Omit unused columns, unless an error report may have to show a whole record.
         self._is_narrow = bool(functions.unread) and note is None and not self._checks_pairs
 
@@ -131,7 +131,7 @@ class MapPhase:
         needs_batches = is_part if self._reader is None else self._reader.has_read_batches
         if needs_batches or self._note is not None:
             return False
-        return may_add_up(functions, work) and has_text_fast_path(functions)
+        return can_sum_early(functions, work) and has_text_fast_path(functions)
 
     def _count_text(self) -> MappedSplit:
         from map_reduce.execution.text_batches import read_text_chunks

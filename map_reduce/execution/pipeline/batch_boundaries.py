@@ -30,7 +30,7 @@ def rebatch_by_content(size: int, label: StepLabel, rest: ItemChain) -> ItemChai
                 del held[: len(batch)]
                 yield batch
 
-    return fusion.over_batches(keep_batch, size, fill, lambda: held, label, rest)
+    return fusion.prepend_batch_step(keep_batch, size, fill, lambda: held, label, rest)
 
 
 def _choose_length(items: list[Any], size: int) -> int:

@@ -18,7 +18,7 @@ from map_reduce.util.bytecode import find_returned_calls
 from map_reduce.util.user_warnings import warn
 
 
-def allow_none(
+def treat_none_as_empty(
     call: Callable[[Any], Any], operation: Any, stages: Sequence[plan.PlannedStage]
 ) -> Callable[[Any], Any]:
     """Wrap ``call`` to return [] if the operation's function only ever returns None."""

@@ -18,13 +18,13 @@ def make_encoder(output: plan.WriteFiles) -> Callable[[Any], Any]:
     return lambda pair: (pair[0], encode(*pair))
 
 
-def takes_frames(output: plan.WriteFiles) -> bool:
+def accepts_frames(output: plan.WriteFiles) -> bool:
     """Whether the output's writer accepts whole frames as ``ArrowRows``."""
     is_parquet = look_up_format(output.format).kind == "parquet"
     return is_parquet and not isinstance(output, plan.WriteResults)
 
 
-def pairs_of_frame(rows: Any) -> Iterator[tuple[None, Any]]:
+def frame_to_pairs(rows: Any) -> Iterator[tuple[None, Any]]:
     """Return one pair per row of an ``ArrowRows``. The first pair holds all the rows.
 
     The other pairs are empty placeholders. They are needed because a task counts its items, and

@@ -97,7 +97,7 @@ def _to_rows(record_batch: Any) -> ArrowRows:
     return ArrowRows(simplify(pa.Table.from_batches([record_batch])))
 
 
-def in_frames(
+def prepend_frame_step(
     function: ItemFunction, size: int, label: StepLabel, rest: ItemChain, *, reads_batches: bool
 ) -> ItemChain:
     """Return a chain that calls the function for every ``size`` rows, and passes on its results.
@@ -135,6 +135,6 @@ def in_frames(
                     missing = size
                     yield batch
 
-    batched = fusion.over_batches(function, size, fill, lambda: held, label, rest)
+    batched = fusion.prepend_batch_step(function, size, fill, lambda: held, label, rest)
     counts = (rows_read, *batched.counts) if reads_batches else batched.counts
     return batched._replace(frame=batched.one, counts=counts)

@@ -20,13 +20,17 @@ from itertools import chain, islice, repeat
 from operator import itemgetter
 from typing import Any, NamedTuple
 
-from map_reduce.counters import no_final_pairs, providing_origins
+from map_reduce.counters import no_final_pairs, use_origin_source
 from map_reduce.errors import shown, with_article
 from map_reduce.execution.error_causes import allow_retry, may_signal_failure
 from map_reduce.execution.pipeline.current_step import with_step_label
 from map_reduce.execution.pipeline.lazy_rows import RowNarrower, skip_by_key
 from map_reduce.execution.shuffle.keys import PLAIN
-from map_reduce.execution.shuffle.values_in_use import can_change, objects_in_use, positions_with
+from map_reduce.execution.shuffle.values_in_use import (
+    find_indices_containing,
+    has_mutable_values,
+    objects_in_use,
+)
 from map_reduce.execution.skipping.record_steps import Batcher, ItemStream, StepCount
 from map_reduce.execution.step_failures import StepFailure, StepLabel
 
@@ -61,7 +65,7 @@ class ItemChain(NamedTuple):
         counts: the item counters of the chain's steps, in step order.
         lookup: the lookup of a join that receives all items before any user function sees them.
         join_at: the index of that join among the steps.
-        batcher: the batcher of the first step, if :func:`over_batches` created that step.
+        batcher: the batcher of the first step, if :func:`prepend_batch_step` created that step.
     """
 
     many: ItemStream
@@ -91,7 +95,7 @@ AS_PLACEHOLDERS = ItemChain(
 AS_KEYS = ItemChain(lambda keys: zip(keys, repeat(1)))
 
 
-def keyed_by(get_key: Callable[[], Any]) -> ItemChain:
+def make_keying_chain(get_key: Callable[[], Any]) -> ItemChain:
     """Return a terminal chain that pairs each item with a key derived from the current record."""
     return ItemChain(lambda items: ((get_key(), item) for item in items))
 
@@ -240,12 +244,12 @@ def _expand(
                 yield from results
             elif frames is None or (rows := _keep_in_arrow(results, label, item)) is None:
                 count.latest = 0
-                for some in _in_chunks(results, label, item, count):
+                for some in _iter_result_chunks(results, label, item, count):
                     count.latest += len(some)
                     passed += len(some)
                     yield from some
-                    # Drop this reference, or ``_in_chunks`` would assume that the user's generator
-                    # still holds the items.
+                    # Drop this reference, or ``_iter_result_chunks`` would assume that the user's
+                    # generator still holds the items.
                     del some
             elif rows:
                 frames.append(rows)
@@ -373,7 +377,9 @@ def _keep_in_arrow(results: Any, label: StepLabel, item: Any) -> Any:
         raise StepFailure(label, item, error) from error
 
 
-def _in_chunks(results: Any, label: StepLabel, item: Any, count: StepCount) -> Iterator[list[Any]]:
+def _iter_result_chunks(
+    results: Any, label: StepLabel, item: Any, count: StepCount
+) -> Iterator[list[Any]]:
     """Yield a function's results for one item in chunks of bounded size.
 
     A generator can mutate an item after yielding it, and because of the buffering, the next step
@@ -431,8 +437,8 @@ def estimate_bytes(item: Any) -> int:
 
 def _count_finished(items: list[Any]) -> int:
     """Return the number of items before the first item that other code can still mutate."""
-    in_use = objects_in_use(items) if can_change(items) else {}
-    return next(iter(positions_with(in_use, items)), len(items))
+    in_use = objects_in_use(items) if has_mutable_values(items) else {}
+    return next(iter(find_indices_containing(in_use, items)), len(items))
 
 
 def iterate_results(results: Any) -> Iterator[Any]:
@@ -470,7 +476,9 @@ def iterate_results(results: Any) -> Iterator[Any]:
     return iter(results)
 
 
-def in_batches(function: ItemFunction, size: int, label: StepLabel, rest: ItemChain) -> ItemChain:
+def prepend_fixed_batch_step(
+    function: ItemFunction, size: int, label: StepLabel, rest: ItemChain
+) -> ItemChain:
     """Prepend a step that passes lists of ``size`` items to the function, and emits results."""
     held: list[Any] = []
 
@@ -485,10 +493,10 @@ def in_batches(function: ItemFunction, size: int, label: StepLabel, rest: ItemCh
             held = []
             yield batch
 
-    return over_batches(function, size, fill, lambda: held, label, rest)
+    return prepend_batch_step(function, size, fill, lambda: held, label, rest)
 
 
-def over_batches(
+def prepend_batch_step(
     function: ItemFunction,
     size: int,
     fill: Callable[[Iterable[Any]], Iterable[list[Any]]],
@@ -499,7 +507,7 @@ def over_batches(
     """Prepend a step that calls the function for each batch from ``fill``, and a final one."""
     expanded = expand(function, label, rest)
     fill = with_step_label(label, fill)
-    batcher = Batcher(size, get_held, run := partial(_without_origin, expanded.one))
+    batcher = Batcher(size, get_held, run := partial(_run_batch_without_origin, expanded.one))
 
     def end() -> ItemPairs:
         yield from batcher.flush()
@@ -510,21 +518,21 @@ def over_batches(
     )
 
 
-def terminal_chain_for(rest: ItemChain) -> ItemChain:
+def make_terminal_chain(rest: ItemChain) -> ItemChain:
     """Return a terminal chain that emits items for ``rest``, or frames if it accepts them."""
     return ItemChain(iter, frame=None if rest.frame is None else lambda rows: (rows,))
 
 
-def _without_origin(run: Callable[[list[Any]], ItemPairs], batch: list[Any]) -> ItemPairs:
+def _run_batch_without_origin(run: Callable[[list[Any]], ItemPairs], batch: list[Any]) -> ItemPairs:
     """Return the pairs for a batch, with ``origin()`` disabled because a batch has many records."""
 
-    def in_lists() -> Iterator[list[Any]]:
+    def iter_item_lists() -> Iterator[list[Any]]:
         # Call ``run`` lazily, because it can itself call user functions.
         pairs = chain.from_iterable(map(run, [batch]))
         length = ITEMS_AT_FIRST
         while True:
             start_s = time.perf_counter()
-            with providing_origins(lambda: None):
+            with use_origin_source(lambda: None):
                 some = list(islice(pairs, length))
             if len(some) < length:
                 break
@@ -532,4 +540,4 @@ def _without_origin(run: Callable[[list[Any]], ItemPairs], batch: list[Any]) -> 
             yield some
         yield some
 
-    return chain.from_iterable(in_lists())
+    return chain.from_iterable(iter_item_lists())

@@ -57,7 +57,7 @@ class BroadcastJoin:
             get_key = self._watch_empty_keys(get_key, operation.label.text)
         probe = joins.make_probe(operation, self._table, get_key)
         if isinstance(operation, plan.ProbeStored):
-            probe = joins.probe_stored(operation, probe)
+            probe = joins.make_stored_pair_probe(operation, probe)
         if operation.known:
             blanks = side_columns.choose_blanks([self._blank] * 2, operation.known, operation.label)
             probe = side_columns.with_blanks(probe, blanks)

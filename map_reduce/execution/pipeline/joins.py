@@ -91,7 +91,7 @@ def join_key_function(key: ItemKey, seen: list[Any] | None = None) -> KeyFunctio
             seen = seen if len(seen) < KEYS_MAX else None
         if type(value) in PLAIN or (type(value) is tuple and PLAIN.issuperset(map(type, value))):
             return value
-        if any(map(_is_unknown, value)) if has_columns else _is_unknown(value):
+        if any(map(_is_missing_key, value)) if has_columns else _is_missing_key(value):
             return None
         try:
             hash(value)
@@ -107,7 +107,7 @@ def join_key_function(key: ItemKey, seen: list[Any] | None = None) -> KeyFunctio
     return join_key
 
 
-def _is_unknown(value: Any) -> bool:
+def _is_missing_key(value: Any) -> bool:
     return type(value) not in PLAIN and (is_missing(value) or is_nan(value))
 
 
@@ -153,7 +153,7 @@ def _pair_with_each(item: Any, others: list[Any], is_left: bool) -> list[Any]:
 
 def find_hot_keys(how: JoinKind, left: Path, right: Path, partitions: int) -> dict[Any, HotKey]:
     """Return the keys that would fill more than one partition, judging by both sides' samples."""
-    lefts, rights = _weights(left), _weights(right)
+    lefts, rights = _estimate_key_weights(left), _estimate_key_weights(right)
     partition_items = (lefts.total() + rights.total()) / partitions
     hot: dict[Any, HotKey] = {}
     for key, items in (lefts + rights).items():
@@ -165,7 +165,7 @@ def find_hot_keys(how: JoinKind, left: Path, right: Path, partitions: int) -> di
     return hot
 
 
-def _weights(sample: Path) -> Counter[Any]:
+def _estimate_key_weights(sample: Path) -> Counter[Any]:
     weights: Counter[Any] = Counter()
     for key, weight in read_sample(sample):
         weights[key] += weight
@@ -231,7 +231,7 @@ def join_group(
     return ((left, right) for left in left_items for right in right_items)
 
 
-def probe_stored(operation: ProbeStored, probe: ItemExpander) -> ItemExpander:
+def make_stored_pair_probe(operation: ProbeStored, probe: ItemExpander) -> ItemExpander:
     """Adapt a probe to stored (key, item) pairs. ``probe`` must join such pairs by their keys."""
     if operation.keeps_keys:
         return probe

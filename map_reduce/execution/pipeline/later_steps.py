@@ -124,7 +124,7 @@ class LaterStepsWriter(ResultWriter):
             try:
                 self._store(map(itemgetter(1), pairs), self._later.combiner)
             except StepFailure as failed:
-                raise _explain(failed) from failed.error
+                raise _annotate_failure(failed) from failed.error
         self._store(map(Deferred, items), None)
 
     def _yield_until_slow(self, items: Iterator[Any]) -> Iterator[Any]:
@@ -192,7 +192,7 @@ def _combine(pairs: list[Any], combiner: Reducer) -> Iterable[Any]:
     ]
 
 
-def _explain(failed: StepFailure) -> UserCodeFailure:
+def _annotate_failure(failed: StepFailure) -> UserCodeFailure:
     label = failed.label
     item = without_place(failed.item)
     location = RecordLocation("reduce", -1, label.text, "", (label.number, (failed.item,)))

@@ -38,7 +38,7 @@ class MergeRows(PlanFunction, frozen=True):
         try:
             row = {**left, **right}
         except TypeError:
-            raise _no_row_error(left, right) from None
+            raise _make_non_dict_error(left, right) from None
         if len(row) + len(self.shared) == len(left) + len(right):
             for name in self.shared:
                 if name not in left or name not in right:
@@ -56,7 +56,7 @@ class MergeRows(PlanFunction, frozen=True):
         filled_left = _fill_row(left, blanks[0])
         filled_right = _fill_row(right, blanks[1])
         if left is None and isinstance(right, Mapping):
-            keys = _find_shared(tuple(filled_left), tuple(filled_right), self.shared)
+            keys = _find_shared_key_columns(tuple(filled_left), tuple(filled_right), self.shared)
             filled_left = filled_left | {name: filled_right[name] for name in keys}
         return filled_left, filled_right
 
@@ -76,20 +76,22 @@ def name_right_columns(
     left: ColumnNames, right: ColumnNames, shared: ColumnNames
 ) -> list[tuple[Any, Any]]:
     """Return (original name, merged name) for each column that the right row adds to the left."""
-    keys = _find_shared(left, right, shared)
+    keys = _find_shared_key_columns(left, right, shared)
     added = [name for name in right if name not in keys]
     names = distinct_names([("", name) for name in (*left, *added)], PIPELINE)
     return list(zip(added, names[len(left) :], strict=True))
 
 
 @lru_cache(maxsize=256)
-def _find_shared(left: ColumnNames, right: ColumnNames, shared: ColumnNames) -> list[Any]:
+def _find_shared_key_columns(
+    left: ColumnNames, right: ColumnNames, shared: ColumnNames
+) -> list[Any]:
     """Return the key columns that have exactly the same spelling on both sides."""
     spellings = ((find_name(key, left) or key, find_name(key, right) or key) for key in shared)
     return [one for one, other in spellings if one == other and one in left and one in right]
 
 
-def _no_row_error(left: Any, right: Any) -> TypeError:
+def _make_non_dict_error(left: Any, right: Any) -> TypeError:
     side, item = ("right", right) if isinstance(left, Mapping) else ("left", left)
     return TypeError(
         f"merge=True needs dicts, but the {side} item is {shown(item)}, of type "

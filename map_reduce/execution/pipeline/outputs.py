@@ -186,7 +186,7 @@ class CountingWriter(ResultWriter):
         self.values.clear()
 
 
-class BestWriter(ItemWriter):
+class TopKWriter(ItemWriter):
     """Writes the first ``count`` values in stable sort order. Each value is a (key, item) pair.
 
     Args:
@@ -210,24 +210,24 @@ class BestWriter(ItemWriter):
 
     def flush(self) -> None:
         if len(self.values) >= 2 * self._count:
-            self._keep_best()
+            self._keep_top_k()
 
-    def _keep_best(self) -> None:
+    def _keep_top_k(self) -> None:
         if self._inspected < KEYS_MAX:
             self._inspected += len(self.values)
             self._inspect(self.values)
         try:
-            self.values[:] = choose_best(self.values, self._count, self._reverse)
+            self.values[:] = select_top_k(self.values, self._count, self._reverse)
         except IncomparableError as error:
             raise UserCodeFailure(BadKeyError, "", f"the keys {error}") from error
         del self.keys[len(self.values) :]
 
     def finish(self) -> OutputPart:
-        self._keep_best()
+        self._keep_top_k()
         super().flush()
         return super().finish()
 
 
-def choose_best(pairs: list[tuple[Any, Any]], count: int, reverse: bool) -> list[tuple[Any, Any]]:
+def select_top_k(pairs: list[tuple[Any, Any]], count: int, reverse: bool) -> list[tuple[Any, Any]]:
     """Return the first ``count`` (key, item) pairs of a stable sort. Raises IncomparableError."""
     return in_order(pairs, itemgetter(0), descending=reverse)[:count]

@@ -16,7 +16,7 @@ _DUMMY_CELL = "…"
 
 
 def pairs_by_partition(names: Sequence[str], end: ItemChain, rows: ArrowRows) -> ItemPairs:
-    """Like ``files.pairs_of_frame``, but group the rows by partition, and tag each value with it.
+    """Like ``files.frame_to_pairs``, but group the rows by partition, and tag each value with it.
 
     Args:
         end: the chain that encodes single items. It receives one dummy row per partition, to

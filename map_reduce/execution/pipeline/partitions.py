@@ -225,7 +225,7 @@ def partition_names(parts: Iterable[OutputPart]) -> tuple[str, ...]:
     return tuple(name for side, name in columns if side == _PARTITION_TAG)
 
 
-def written_limits(parts: Iterable[OutputPart]) -> FileLimits:
+def get_file_size_limits(parts: Iterable[OutputPart]) -> FileLimits:
     """Return the file size limits with which these parts were written."""
     text = dict(next((part.columns for part in parts), ())).get(_LIMITS_TAG)
     return NO_LIMITS if text is None else FileLimits(*msgspec.json.decode(text))

@@ -123,7 +123,7 @@ def _expand(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> It
     place = placed.place
     items = fusion.iterate_results(results)
     if seeder is not None:
-        items = _in_seeded_runs(items, function, seeder, place)
+        items = _iter_seeded_results(items, function, seeder, place)
     parts = with_child_seed_paths(place, items)
     is_short_list = type(results) is list and len(results) < RESULTS_PER_SEED
     # Prefer a list, because the next step need not scan a list for items that can still be mutated.
@@ -135,7 +135,7 @@ def with_child_seed_paths(place: str, items: Iterable[Any]) -> Iterator[Placed]:
     return (Placed(_child_seed_path(place, number), item) for number, item in enumerate(items, 1))
 
 
-def _in_seeded_runs(
+def _iter_seeded_results(
     results: Iterator[Any], function: ItemFunction, seeder: Seeder, place: str
 ) -> Iterator[Any]:
     count = 0

@@ -513,7 +513,7 @@ class ReduceGroups(Shuffle, frozen=True):
         return not isinstance(self.reduce, Reducer) or self.reduce.calls_functions
 
     @property
-    def gives_user_results(self) -> bool:
+    def can_return_user_objects(self) -> bool:
         """Whether the results can be objects that user code has created."""
         is_own = isinstance(self.reduce, Reducer) and not self.reduce.has_user_code
         return self.calls_functions and not is_own
@@ -616,7 +616,7 @@ class PlannedStage(msgspec.Struct, frozen=True):
     def rebatches(self) -> bool:
         return any(isinstance(operation, RecutBatches) for operation in self.operations)
 
-    def for_nodes(self) -> Stage:
+    def describe_for_master(self) -> Stage:
         """Return a description of the stage for the job's master, without any functions."""
         output = self.output
         samples: tuple[int, ...] = ()
@@ -638,7 +638,7 @@ class PlannedStage(msgspec.Struct, frozen=True):
             keeps_origins=stores.with_origins,
             reverses=isinstance(output, SortGroups) and output.reverse,
             records_at_a_time=self.batch_size if stores.limit is None else 0,
-            calls=None if call is None else limits_of(call),
+            calls=None if call is None else get_call_limits(call),
             joined_bytes=JOINED_BYTES if call is None and stores.limit is None else 0,
             has_default=self.has_default,
             # A join is not quick, because it can multiply the number of items.
@@ -646,7 +646,7 @@ class PlannedStage(msgspec.Struct, frozen=True):
         )
 
 
-def limits_of(call: CallItems) -> CallLimits:
+def get_call_limits(call: CallItems) -> CallLimits:
     """Return a step's call limits, in the form that the job's master needs."""
     policy = call.policy
     stage = call.stage if isinstance(call, CallOnce) and not call.has_batches else 0

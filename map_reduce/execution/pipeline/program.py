@@ -154,11 +154,11 @@ class _FusedMap(DivisibleMap):
         self, fuse: Callable[[], ItemChain], divide: Callable[[bool], DividedMap], is_keyed: bool
     ) -> None:
         self._fuse = fuse
-        self._divide = divide
+        self._split_into_sections = divide
         self._is_keyed = is_keyed
 
     def start_steps(self, has_batches: bool) -> DividedMap:
-        return self._divide(has_batches)
+        return self._split_into_sections(has_batches)
 
     def begin(self) -> TaskFunction:
         chain = self._fuse()
@@ -225,7 +225,7 @@ class _StageProgram:
             functions = functions._replace(growth_bytes_max=SHUFFLE_GROWTH_BYTES_MAX)
         if task.input is not None:
             feed = self._stage.feeds[task.input]
-            _, batched, _ = _divide(feed.operations, has_batches=True)
+            _, batched, _ = _split_into_sections(feed.operations, has_batches=True)
             functions = functions._replace(
                 unread=feed.unread,
                 batch_records=feed.batch_records,
@@ -278,11 +278,11 @@ class _StageProgram:
                 functions = self._sort_functions(mapper, output, task)
         if task.input is not None:
             return functions
-        open_writer = _choose_writer(self._stage, self._gets_packed_items, self._is_for_table)
+        open_writer = _choose_writer(self._stage, self._has_packed_results, self._is_for_table)
         return functions._replace(open_writer=open_writer, flattens=True)
 
     @property
-    def _gets_packed_items(self) -> bool:
+    def _has_packed_results(self) -> bool:
         """Whether the stage's reduce results are packed rows (``packing.py``)."""
         output = self._stage.output
         return isinstance(output, plan.SortGroups) and self._stages[output.sample - 1].packs
@@ -302,8 +302,8 @@ class _StageProgram:
         steps = None if task.trace_step else self._fuse(later.operations, end, task)
         form = later_steps.ReducedItems(
             has_keys=isinstance(output, plan.ReduceGroups | plan.CountGroups),
-            is_packed=self._gets_packed_items,
-            needs_copies=isinstance(output, plan.ReduceGroups) and output.gives_user_results,
+            is_packed=self._has_packed_results,
+            needs_copies=isinstance(output, plan.ReduceGroups) and output.can_return_user_objects,
         )
         writer = _choose_writer(self._stage)(path, digests)
         count = StepCount(output.label)
@@ -378,7 +378,9 @@ class _StageProgram:
         assert isinstance(saving, plan.WriteFiles)
         return ItemSkipper(border, partial(can_encode, _make_encoder(saving)))
 
-    def _can_multiply(self, operations: tuple[plan.ItemOperation, ...], task: StageTask) -> bool:
+    def _can_expand_record(
+        self, operations: tuple[plan.ItemOperation, ...], task: StageTask
+    ) -> bool:
         """Whether these operations can turn one record into several items.
 
         If not, skipping a bad item never discards other items, so separating them would only cost
@@ -387,12 +389,14 @@ class _StageProgram:
         last = operations[-1]
         if isinstance(last, plan.ProbeBroadcast) and self._load_side(last, task).has_repeated_keys:
             return True
-        return _expands(operations)
+        return _has_expanding_operation(operations)
 
     def _probe(self, operation: plan.ProbeBroadcast, task: StageTask, rest: ItemChain) -> ItemChain:
         probe, lookup, check = self._load_side(operation, task).start_task(operation)
         if lookup is None or task.trace_step:
-            chain = fusion.expand(_traced(probe, operation.label, task), operation.label, rest)
+            chain = fusion.expand(
+                _wrap_with_tracing(probe, operation.label, task), operation.label, rest
+            )
         else:
             chain = fusion.probe(probe, lookup, operation.label, rest)
 
@@ -402,14 +406,14 @@ class _StageProgram:
 
         return chain._replace(end=end)
 
-    def _end_of_feed(self, task: StageTask) -> ItemChain:
+    def _make_feed_terminal_chain(self, task: StageTask) -> ItemChain:
         """Return the terminal chain of a feed. For a grouping stage, it also checks the first keys.
 
         The check runs here because groups are spread so widely that a reduce task may see only one
         key.
         """
         output = self._stage.output
-        fused = _end_of_chain(output, task)
+        fused = _make_output_chain(output, task)
         keys = _watch_groups(self._stage) if isinstance(output, plan.CollectGroups) else None
         if keys is None:
             return fused
@@ -435,7 +439,7 @@ class _StageProgram:
     def _fuse_feed(self, task: StageTask) -> ItemChain:
         assert task.input is not None
         feed = self._stage.feeds[task.input]
-        end = self._end_of_feed(task)
+        end = self._make_feed_terminal_chain(task)
         if isinstance(output := self._stage.output, plan.CountCalls):
             assert self._managed is not None
             needs_call = partial(self._managed.needs_call, output.has_batches)
@@ -459,16 +463,18 @@ class _StageProgram:
         if resumes or isinstance(self._stage.output, plan.CountCalls):
             chain = self._fuse_feed(task)
             return DividedMap(chain.many, task.is_keyed, chain.end)
-        head, batched, rest = _divide(self._stage.feeds[task.input].operations, has_batches)
+        head, batched, rest = _split_into_sections(
+            self._stage.feeds[task.input].operations, has_batches
+        )
         batchers: list[Batcher] = []
         chains: dict[str, ItemChain] = {}
-        end = self._end_of_feed(task)
+        end = self._make_feed_terminal_chain(task)
         if rest:
             chains["rest"] = self._fuse(rest, end, task)
-            end = fusion.terminal_chain_for(chains["rest"])
+            end = fusion.make_terminal_chain(chains["rest"])
         if batched:
             chains["batched"] = self._fuse(batched, end, task, batchers=batchers)
-            end = fusion.terminal_chain_for(chains["batched"])
+            end = fusion.make_terminal_chain(chains["batched"])
         skipper = self._new_skipper(head)
         if self._managed is not None and self._managed.per_item:
             skipper = of_items = skipper or ItemSkipper()
@@ -515,14 +521,14 @@ class _StageProgram:
         for at, operation in reversed([*enumerate(operations, 1)]):
             label = operation.label
             is_border = isinstance(label, BorderLabel)
-            if skipper and is_border and self._can_multiply(operations[:at], task):
+            if skipper and is_border and self._can_expand_record(operations[:at], task):
                 from map_reduce.execution.pipeline.separate_items import separate
 
-                chain = separate(chain, skipper, _expands(operations[at:]))
+                chain = separate(chain, skipper, _has_expanding_operation(operations[at:]))
             if isinstance(operation, plan.MapBatches):
                 size = operation.size if has_batches else 1
-                function = _traced(operation.function, label, task, expands=True)
-                function = self._allow_none(function, operation)
+                function = _wrap_with_tracing(operation.function, label, task, expands=True)
+                function = self._treat_none_as_empty(function, operation)
                 chain = _choose_batching(operation)(function, size, label, chain)
                 if batchers is not None and chain.batcher is not None:
                     batchers.append(chain.batcher)
@@ -537,25 +543,27 @@ class _StageProgram:
             else:
                 put_before, function = self._item_function(operation, task, has_failed)
                 if put_before is fusion.expand:
-                    function = self._allow_none(function, operation)
+                    function = self._treat_none_as_empty(function, operation)
                 if isinstance(operation, plan.PlacedOperation):
                     from map_reduce.execution.pipeline import placed_items
 
                     function = placed_items.adapt(operation, function)
-                function = _traced(function, label, task, expands=put_before is fusion.expand)
+                function = _wrap_with_tracing(
+                    function, label, task, expands=put_before is fusion.expand
+                )
                 chain = put_before(function, label, chain)
         return _register_counts(chain, task)
 
-    def _allow_none(
+    def _treat_none_as_empty(
         self, function: fusion.ItemFunction, operation: plan.ItemOperation
     ) -> fusion.ItemFunction:
         # In a seeded plan, only the label distinguishes map_batches from flat_map.
         method = operation.label.text.partition("(")[0]
         if not (method.endswith("map_batches") or isinstance(operation, plan.TryBatches)):
             return function
-        from map_reduce.execution.pipeline.empty_results import allow_none
+        from map_reduce.execution.pipeline.empty_results import treat_none_as_empty
 
-        return allow_none(function, operation, self._stages)
+        return treat_none_as_empty(function, operation, self._stages)
 
     def _item_function(
         self, operation: plan.ItemOperation, task: StageTask, has_failed: bool
@@ -625,7 +633,7 @@ class _StageProgram:
         return value
 
 
-def _divide(
+def _split_into_sections(
     operations: tuple[plan.ItemOperation, ...], has_batches: bool
 ) -> tuple[tuple[plan.ItemOperation, ...], ...]:
     """Split operations into the sections "head", "batched" and "rest".
@@ -648,16 +656,16 @@ def _makes_batches(operation: plan.ItemOperation) -> bool:
     return packs or isinstance(operation, plan.RecutBatches)
 
 
-def _expands(operations: tuple[plan.ItemOperation, ...]) -> bool:
+def _has_expanding_operation(operations: tuple[plan.ItemOperation, ...]) -> bool:
     return any(isinstance(operation, _EXPANDING) for operation in operations)
 
 
 def _choose_batching(operation: plan.MapBatches) -> Callable[..., ItemChain]:
     if not isinstance(operation, plan.MapFrames):
-        return fusion.in_batches
+        return fusion.prepend_fixed_batch_step
     from map_reduce.execution.pipeline import frames
 
-    return partial(frames.in_frames, reads_batches=operation.reads_batches)
+    return partial(frames.prepend_frame_step, reads_batches=operation.reads_batches)
 
 
 def _find_builtin_map(
@@ -698,7 +706,7 @@ def _register_counts(chain: ItemChain, task: StageTask) -> ItemChain:
     return chain
 
 
-def _traced(
+def _wrap_with_tracing(
     function: fusion.ItemFunction, label: StepLabel, task: StageTask, *, expands: bool = False
 ) -> fusion.ItemFunction:
     """Return a step's function, wrapped to record the running step if the attempt traces crashes.
@@ -761,7 +769,7 @@ def _pair_function(operation: plan.KeyItems) -> fusion.ItemFunction:
     return lambda item: (convert(get_key(item)), item)
 
 
-def _end_of_chain(output: plan.StageOutput, task: StageTask) -> ItemChain:
+def _make_output_chain(output: plan.StageOutput, task: StageTask) -> ItemChain:
     """Return the chain that turns a stage's items into the pairs that its output needs."""
     if isinstance(output, plan.CountGroups):
         return fusion.AS_KEYS
@@ -770,15 +778,15 @@ def _end_of_chain(output: plan.StageOutput, task: StageTask) -> ItemChain:
     if isinstance(output, plan.Shuffle | plan.StorePairs | plan.StoreAtOrigins):
         return fusion.AS_PAIRS
     if isinstance(output, plan.StoreItems) and output.with_origins:
-        return fusion.keyed_by(task.locate)
+        return fusion.make_keying_chain(task.locate)
     if isinstance(output, plan.WriteFiles):
         end = fusion.AS_PAIRS if isinstance(output, plan.WriteResults) else fusion.AS_VALUES
         end = fusion.transform(_make_encoder(output), output.label, end)
-        if not files.takes_frames(output):
+        if not files.accepts_frames(output):
             return end
         if isinstance(output, plan.WritePartitions):
             return end._replace(frame=partial(_pairs_by_partition, output.columns, end))
-        return end._replace(frame=files.pairs_of_frame)
+        return end._replace(frame=files.frame_to_pairs)
     return fusion.AS_VALUES
 
 
@@ -818,7 +826,7 @@ def _choose_writer(
                 key_type_warnings.check_top_keys, key=_user_key(stage), where=output.label.text
             )
             writer = partial(
-                outputs.BestWriter, count=output.count, reverse=output.reverse, look=look
+                outputs.TopKWriter, count=output.count, reverse=output.reverse, look=look
             )
         case plan.StoreRows():
             from map_reduce.execution.pipeline.side_columns import RowSamplingWriter

@@ -33,7 +33,7 @@ class RowSpool:
         return self._first_rows[-1]
 
     def add(self, values: list[Any]) -> None:
-        """Append values, omitting the None placeholders from ``files.pairs_of_frame``."""
+        """Append values, omitting the None placeholders from ``files.frame_to_pairs``."""
         rows: list[Any] = []
         for value in values:
             if type(value) is ArrowRows:

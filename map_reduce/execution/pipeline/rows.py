@@ -47,7 +47,7 @@ class AssignColumns(NewColumns, frozen=True, dict=True):
 
     def __call__(self, row: Any) -> dict[str, Any]:
         if type(row) is not dict and not isinstance(row, Mapping):
-            raise _no_row_error("assign", row)
+            raise _make_non_dict_error("assign", row)
         # There is at least one column, so the loop always replaces the row with a dict.
         new: dict[str, Any] = row  # type: ignore[assignment]
         for name, get in self._getters:
@@ -150,7 +150,7 @@ class RenameColumns(PlanFunction, frozen=True, dict=True):
 
     def __call__(self, row: Any) -> dict[str, Any]:
         kind = _row_type("rename", row)
-        renamed = self._renamed
+        renamed = self._rename_map
         if not renamed.keys() <= row.keys():
             renamed = {_find_spelling("rename", old, row): new for old, new in renamed.items()}
         new = {renamed.get(name, name): value for name, value in row.items()}
@@ -163,18 +163,18 @@ class RenameColumns(PlanFunction, frozen=True, dict=True):
         return new if kind is dict else kind(new)
 
     @cached_property
-    def _renamed(self) -> dict[str, str]:
+    def _rename_map(self) -> dict[str, str]:
         return dict(zip(self.names, self.new_names, strict=True))
 
 
 def _row_type(method: str, row: Any) -> type[dict[str, Any]]:
     """Return the class for rows derived from ``row``. Raises TypeError if it is not a mapping."""
     if type(row) is not dict and not isinstance(row, Mapping):
-        raise _no_row_error(method, row)
+        raise _make_non_dict_error(method, row)
     return AnySpellingRow if type(row) is AnySpellingRow else dict
 
 
-def _no_row_error(method: str, item: Any) -> TypeError:
+def _make_non_dict_error(method: str, item: Any) -> TypeError:
     return TypeError(
         f"{method} needs rows that are dicts, not {shown(item)}, of type {type(item).__name__}. "
         "Read a table with Csv(…), JsonLines(…) or Parquet(…), join with merge=True, or make the "

@@ -29,7 +29,7 @@ def separate(rest: ItemChain, skipper: ItemSkipper, expands: bool) -> ItemChain:
 
     def many(items: Iterable[Any]) -> Iterator[Any]:
         must_wait = skipper.check or (expands and skipper.rule != "closed")
-        return border.hold_results(items) if must_wait else border.stream_results(items)
+        return border.buffer_results(items) if must_wait else border.stream_results(items)
 
     return rest._replace(many=many)
 
@@ -54,14 +54,16 @@ class _SkipBoundary:
                     raise
                 self._skip_or_raise(failed, count_other_items(failed, self._rest.counts))
 
-    def hold_results(self, items: Iterable[Any]) -> Iterator[Any]:
+    def buffer_results(self, items: Iterable[Any]) -> Iterator[Any]:
         many = self._rest.many
         length = min(ITEMS_AT_FIRST, self._skipper.limit or ITEMS_AT_FIRST)
         for item in self._snapshot_counters(items):
             try:
                 stream = many((item,))
                 held = [*islice(stream, length)]
-                results = held if len(held) < length else self._hold_more(held, stream)
+                results = (
+                    held if len(held) < length else self._buffer_remaining_results(held, stream)
+                )
                 if self._skipper.check:
                     self._skipper.check(held)
             except StepFailure as failed:
@@ -71,7 +73,7 @@ class _SkipBoundary:
             else:
                 yield from results
 
-    def _hold_more(self, held: list[Any], stream: Iterator[Any]) -> Iterable[Any]:
+    def _buffer_remaining_results(self, held: list[Any], stream: Iterator[Any]) -> Iterable[Any]:
         """Buffer the remaining results of an item, and return all of its results.
 
         Results beyond the buffer limit are streamed, so an error among them fails the whole record.

@@ -36,7 +36,7 @@ from map_reduce.messages.work import OutputPart
 from map_reduce.readers.storage.local import is_address
 from map_reduce.system.files import copy_owner, delete_file, read_access_list
 from map_reduce.system.names import host_name
-from map_reduce.system.paths import long_folder
+from map_reduce.system.paths import to_extended_folder_path
 from map_reduce.util.running_task import running_task
 from map_reduce.writers.columns import PIPELINE, columns_of_names, name_columns
 from map_reduce.writers.compressors import make_compressor
@@ -248,7 +248,7 @@ class _LocalStagingFolder:
     """
 
     def __init__(self, staging: Staging) -> None:
-        self._folder = Path(long_folder(staging.folder))
+        self._folder = Path(to_extended_folder_path(staging.folder))
         self._token = (self._folder / TOKEN).stat()
         self._access_list = read_access_list(self._folder / TOKEN)
         self._is_remote = staging.host != host_name()

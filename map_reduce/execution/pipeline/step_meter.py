@@ -60,10 +60,13 @@ class StepMap:
         ends: list[set[int]] = [set()]  # the last parts of each stage
         for stage in stages:
             last = set[int]().union(
-                *(self._follow(ends[feed.input.stage], feed.operations) for feed in stage.feeds)
+                *(
+                    self._link_step_parts(ends[feed.input.stage], feed.operations)
+                    for feed in stage.feeds
+                )
             )
             on_groups = getattr(stage.output, "operations", ())
-            ends.append(self._follow(last, (stage.output, *on_groups)))
+            ends.append(self._link_step_parts(last, (stage.output, *on_groups)))
         for stage in stages:
             self._connect(stage)
 
@@ -83,7 +86,7 @@ class StepMap:
                 step = numbered[number] = StepFigures("step", int(number[5:]), _display_name(name))
             self.steps[label.number] = step
 
-    def _follow(self, last: set[int], parts: Iterable[_Part]) -> set[int]:
+    def _link_step_parts(self, last: set[int], parts: Iterable[_Part]) -> set[int]:
         """Record which parts continue a step from ``last``, and return the new last parts."""
         for number in (part.label.number for part in parts):
             if (step := self.steps[number]).kind != "other":
@@ -98,18 +101,18 @@ class StepMap:
         chains = [_list_parts(feed.operations, stage.output) for feed in stage.feeds]
         for parts in [*chains, (stage.output, *after_shuffle)]:
             for part, following in pairwise(parts):
-                self.entries[part.label.number] |= self.steps_entered_at(following)
+                self.entries[part.label.number] |= self.get_entry_steps(following)
         for part in _list_parts(stage.operations, stage.output):
             step = self.steps[part.label.number]
             if step.kind == "step" and part.label.number not in self._continued:
                 self.exits[part.label.number].add(step)
 
-    def steps_entered_at(self, part: _Part) -> set[StepFigures]:
+    def get_entry_steps(self, part: _Part) -> set[StepFigures]:
         """Return ``{step}`` if items enter the part's step at this part, or an empty set."""
         step = self.steps[part.label.number]
         return set() if step.kind == "other" or part.label.number in self._continuing else {step}
 
-    def reader_of(self, stage: plan.PlannedStage, feed: plan.Feed) -> StepFigures:
+    def get_reading_step(self, stage: plan.PlannedStage, feed: plan.Feed) -> StepFigures:
         """Return the step to which the time for reading a feed is attributed."""
         if not feed.input.stage:
             return StepFigures("read", feed.input.source, "read")
@@ -147,7 +150,9 @@ class StepMeter:
         self._stage = stage
         self._feed = feed
         self._rest = steps.steps[(stage.call or stage.output).label.number]
-        self._reader = self._rest if feed is None or stage.call else steps.reader_of(stage, feed)
+        self._reader = (
+            self._rest if feed is None or stage.call else steps.get_reading_step(stage, feed)
+        )
         self._seconds: defaultdict[StepFigures, float] = defaultdict(float)
         self._running: set[StepCount] = set()
         self._kept: Counter[int] = Counter()  # label number -> committed number of results
@@ -205,10 +210,10 @@ class StepMeter:
             for operation in feed.operations if self.has_shortcut else ():
                 kept[operation.label.number] = max(kept[operation.label.number], records)
             if not feed.input.stage:
-                items_out[self._map.reader_of(self._stage, feed)] = records
+                items_out[self._map.get_reading_step(self._stage, feed)] = records
             if not (feed.input.stage and self._map.stages[feed.input.stage - 1].later):
                 first = _list_parts(feed.operations, output)[0]
-                items_in.update(dict.fromkeys(self._map.steps_entered_at(first), records))
+                items_in.update(dict.fromkeys(self._map.get_entry_steps(first), records))
         for number, count in kept.items():
             items_in.update(dict.fromkeys(self._map.entries.get(number, ()), count))
             items_out.update(dict.fromkeys(self._map.exits.get(number, ()), count))

@@ -19,7 +19,7 @@ def shows_borders(stages: Sequence[plan.PlannedStage]) -> bool:
     return (
         has_user_combiner(stages)
         or any(_has_batches(stage.operations) for stage in later)
-        or not all(_keeps_batches(feed, first.batch_size) for feed in first.feeds)
+        or not all(_preserves_batches(feed, first.batch_size) for feed in first.feeds)
     )
 
 
@@ -29,7 +29,7 @@ def has_user_combiner(stages: Sequence[plan.PlannedStage]) -> bool:
     return any(reducers_depend_on_boundaries(output.reduce, output.combine) for output in groups)
 
 
-def _keeps_batches(feed: plan.Feed, records_at_a_time: int) -> bool:
+def _preserves_batches(feed: plan.Feed, records_at_a_time: int) -> bool:
     """Whether splitting a feed at multiples of ``records_at_a_time`` preserves its batches."""
     if not _has_batches(feed.operations):
         return True

@@ -55,7 +55,7 @@ class MergeContext(NamedTuple):
     sums_are_results: bool
     count_spill: Callable[[int], None]
 
-    def is_memory_short(self, new_bytes: int) -> bool:
+    def is_memory_low(self, new_bytes: int) -> bool:
         """Whether memory is low after reading a segment, even after flushing the results."""
         if not self.gauge.should_spill_after(new_bytes):
             return False

@@ -16,7 +16,7 @@ from typing import Any
 
 from map_reduce.execution.reduce.output_writer import TextWriter
 from map_reduce.messages.work import OutputPart
-from map_reduce.readers.csv.dialect import BYTE_ORDER_MARK, long_fields
+from map_reduce.readers.csv.dialect import BYTE_ORDER_MARK, unlimited_field_size
 from map_reduce.readers.csv.separator import SEPARATORS
 from map_reduce.system.files import delete_file, replace_file, write_file
 from map_reduce.writers.columns import ColumnUnion, ResultColumn
@@ -82,7 +82,7 @@ def rewrite_csv(
     try:
         if names:
             writer.add(0, encode_lines([header]))
-        with long_fields(), closing(old_rows):
+        with unlimited_field_size(), closing(old_rows):
             while lines := [*map(format_row, islice(rows, BATCH_ROWS))]:
                 writer.add(len(lines), encode_lines(lines))
                 writer.flush()
@@ -98,7 +98,7 @@ def rewrite_csv(
 
 def read_csv_header(path: Path, packing: str) -> list[str]:
     """Return the column names of a CSV file that a task has written."""
-    with long_fields(), closing(read_rows(path, packing)) as rows:
+    with unlimited_field_size(), closing(read_rows(path, packing)) as rows:
         return next(rows)
 
 

@@ -152,7 +152,7 @@ class CsvWriter(TextWriter):
 class ParquetWriter(ResultWriter):
     """Buffers rows as pickles, and writes a Parquet file at the end, when the types are known.
 
-    If the rule has no keys, the values are rows of cells, or come from ``files.pairs_of_frame``.
+    If the rule has no keys, the values are rows of cells, or come from ``files.frame_to_pairs``.
     """
 
     def __init__(

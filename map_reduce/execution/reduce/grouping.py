@@ -107,7 +107,7 @@ class GeneralMerger:
             taken.append((size_bytes, segment))
             if not (_has_different_keys(segment) and pairs.take(segment)):
                 return None, chain(drain(taken), segments)
-            if self._context.is_memory_short(size_bytes):
+            if self._context.is_memory_low(size_bytes):
                 are_different = are_mostly_distinct(pairs.keys)
                 if not _try_to_sort(pairs):
                     return None, chain(drain(taken), segments)
@@ -134,7 +134,7 @@ class GeneralMerger:
                 raise (
                     failure or UserCodeFailure(ReduceError, "while grouping keys", original=error)
                 ) from error
-            if self._context.is_memory_short(size_bytes):
+            if self._context.is_memory_low(size_bytes):
                 self._overflow.make_room(groups)
         return groups
 
@@ -165,11 +165,11 @@ class GeneralMerger:
         carried = self._take_by_range(groups)
         yield self._take_all(groups, end=0.0 if runs.runs else 1.0)
         done_bytes = 0
-        samples = overflow.samples_of_parts()
+        samples = overflow.get_part_samples()
         for number in range(runs.partitions if runs.runs else 0):
             start = done_bytes / runs.bytes
-            fraction = runs.bytes_of(number) / runs.bytes
-            done_bytes += runs.bytes_of(number)
+            fraction = runs.get_partition_bytes(number) / runs.bytes
+            done_bytes += runs.get_partition_bytes(number)
             segments = ((header.body_bytes, segment) for header, segment, _ in runs.decoded(number))
             part = PartOfPartition(overflow.level + 1, carried.get(number, {}), samples[number])
             for batch in self._merge_part(segments, self._context, part):

@@ -87,7 +87,7 @@ def merge_packed(segments: Segments, context: MergeContext) -> Merging:
     taken: list[tuple[int, Segment]] = []
     for size_bytes, segment in segments:
         taken.append((size_bytes, segment))
-        if not pairs.take(segment) or context.is_memory_short(size_bytes):
+        if not pairs.take(segment) or context.is_memory_low(size_bytes):
             pairs.clear()
             return chain(drain(taken), segments)
     groups = pairs.grouped(in_order=context.sorts)

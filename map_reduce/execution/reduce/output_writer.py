@@ -24,8 +24,8 @@ from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.shuffle.serialization import (
     PIECE_BYTES,
-    count_that_fits,
     dump_lists,
+    estimate_fitting_count,
     pickling_error,
     read_iterator,
 )
@@ -97,7 +97,7 @@ class ResultWriter:
         keys, values = self.keys, self.values
         first = 0
         while first < len(keys):
-            last = first + count_that_fits(values, first, PART_RECORDS_MAX)
+            last = first + estimate_fitting_count(values, first, PART_RECORDS_MAX)
             self._write(keys[first:last], values[first:last])
             first = last
         self.records += len(keys)

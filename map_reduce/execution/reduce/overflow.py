@@ -155,7 +155,7 @@ class PartitionOverflow:
             self.ranges = RangePartitioner.from_sorted_keys(sorted_keys(self._sample), PARTS)
         return self.ranges
 
-    def samples_of_parts(self) -> list[list[Any]]:
+    def get_part_samples(self) -> list[list[Any]]:
         """Return each part's sampled keys. Raises UserCodeFailure for incomparable keys."""
         if self.ranges is None:
             return [[] for _ in range(PARTS)]

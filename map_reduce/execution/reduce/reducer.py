@@ -33,7 +33,7 @@ from map_reduce.execution.shuffle.memory import BatchSizer, SpillGauge
 from map_reduce.execution.shuffle.ranges import sorted_keys
 from map_reduce.execution.shuffle.segments import Segment, SegmentHeader
 from map_reduce.execution.shuffle.serialization import load, read_iterator
-from map_reduce.execution.skipping.policy import BadRecordFilter, Caution
+from map_reduce.execution.skipping.policy import BadRecordFilter, CheckLevel
 from map_reduce.execution.skipping.reduce_wrappers import (
     SKIPPED,
     FlatteningReduce,
@@ -61,9 +61,9 @@ _STOP_ITERATION = (
 )
 
 
-def _can_have_bad_keys(functions: LoadedFunctions, caution: Caution) -> bool:
+def _can_have_bad_keys(functions: LoadedFunctions, caution: CheckLevel) -> bool:
     """Whether to prepare for skipping bad keys. Built-in reducers are much faster without that."""
-    if caution is Caution.ALL or functions.has_steps:
+    if caution is CheckLevel.ALL or functions.has_steps:
         return True
     return not (
         functions.flattens or isinstance(unwrap_reduce(functions.reduce), Reducer | PlainSum)
@@ -144,7 +144,7 @@ class ReducePhase:
             folder,
             results,
             functions.sorts,
-            may_add=self._may_add if adds else None,
+            may_add=self._can_sum_values if adds else None,
             sums_are_results=reduce_adds and text_format is None,
             count_spill=self._count_spill,
         )
@@ -190,7 +190,7 @@ class ReducePhase:
             check_hashes(header, segment, source)
             yield header.body_bytes, segment
 
-    def _may_add(self) -> bool:
+    def _can_sum_values(self) -> bool:
         return self._has_combiner or self._has_only_ints
 
     def _count_spill(self, size_bytes: int) -> None:
@@ -256,7 +256,7 @@ class ReducePhase:
         if self._note is not None:
             self._note("", -1, "", "")
         if results and not self._flattens:
-            self._keep(keys, lists, results)
+            self._write_results(keys, lists, results)
 
     def _reduce_in_bulk(self, keys: list[Any], lists: list[list[Any]]) -> list[Any] | None:
         """Reduce all keys in one call if the reducer supports that. Otherwise return None."""
@@ -267,7 +267,7 @@ class ReducePhase:
         assert isinstance(self.results, TextWriter)
         return write_lines(keys, results, self.results)
 
-    def _keep(self, keys: list[Any], lists: list[list[Any]], results: list[Any]) -> None:
+    def _write_results(self, keys: list[Any], lists: list[list[Any]], results: list[Any]) -> None:
         """Pass results to the writer, after converting any iterators among them to lists."""
         # There are many results but few types, so each type is checked once.
         if any(map(is_pickled_as_list, set(map(type, results)))):

@@ -46,11 +46,11 @@ class SortingReduce:
             )
             return in_order(part, sort_key)
 
-        def merged_by() -> Key | None:
+        def choose_merge_key() -> Key | None:
             """Return the fastest sort key that is valid for all parts."""
             ranked = next((candidate for candidate in (Ranked, rank) if candidate in ranks), None)
             if sort_key is None or ranked is None:
                 return sort_key or ranked
             return lambda value: ranked(sort_key(value))
 
-        values.sort_with(sort, merged_by)
+        values.sort_with(sort, choose_merge_key)

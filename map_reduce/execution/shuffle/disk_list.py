@@ -37,7 +37,7 @@ from types import FrameType
 from typing import Any, NoReturn, SupportsIndex
 
 from map_reduce.execution.error_text import format_value
-from map_reduce.execution.shuffle.serialization import count_that_fits
+from map_reduce.execution.shuffle.serialization import estimate_fitting_count
 from map_reduce.execution.shuffle.value_file import ValueChunk, ValueFile, ValuesVersion
 
 VALUES_MAX = 1 << 13
@@ -90,7 +90,7 @@ class _ChunkList:
         new_chunks: list[tuple[ValueChunk, int]] = []
         first = count = 0
         while first < len(values):
-            count = count_that_fits(values, first, VALUES_MAX, VALUE_CHUNK_BYTES_MAX)
+            count = estimate_fitting_count(values, first, VALUES_MAX, VALUE_CHUNK_BYTES_MAX)
             new_chunks.append(
                 (self.file.write(values[first : first + count], self.version, pinned), count)
             )
@@ -393,7 +393,7 @@ class DiskValues:
     def __radd__(self, other: Any) -> Any:
         if not isinstance(other, list):
             return NotImplemented
-        if _is_in_place(sys._getframe(1)):
+        if _is_in_place_add(sys._getframe(1)):
             other.extend(self)
             return other
         return self._concatenate(other, self)
@@ -530,7 +530,7 @@ class DiskValues:
     def sort_with(
         self,
         sort: Callable[[list[Any]], list[Any]],
-        merged_by: Callable[[], Callable[[Any], Any] | None],
+        choose_merge_key: Callable[[], Callable[[Any], Any] | None],
         *,
         descending: bool = False,
     ) -> None:
@@ -538,8 +538,8 @@ class DiskValues:
 
         Args:
             sort: a function that returns a sorted batch.
-            merged_by: called after all batches are sorted. It returns the key function for merging
-                the batches, or None.
+            choose_merge_key: called after all batches are sorted. It returns the key function for
+                merging the batches, or None.
 
         Raises:
             Exception: any exception that the comparisons raise.
@@ -559,7 +559,7 @@ class DiskValues:
             if len(part) >= most or (chunk is None and part):
                 runs.append(_write_list(file, sort(part), pinned))
                 part = []
-        key = merged_by()
+        key = choose_merge_key()
         while len(runs) > 1:
             # Each merge pass writes a new file. The previous file is deleted with its last reader.
             file = file.sibling()
@@ -626,7 +626,7 @@ def _write_list(file: ValueFile, values: Iterable[Any], pinned: Container[int]) 
     return DiskValues(file, [stored.finish()])
 
 
-def _is_in_place(frame: FrameType) -> bool:
+def _is_in_place_add(frame: FrameType) -> bool:
     """Return whether the frame's current instruction is ``+=``.
 
     Python also calls ``__radd__`` for ``plain_list += values``. Without this check, the plain list

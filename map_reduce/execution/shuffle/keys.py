@@ -178,32 +178,32 @@ def _choose_rule(kind: type) -> _Rule:
         stand_in = _CONSTANTS[kind]
         return lambda key: stand_in
     if kind is type:
-        return lambda key: _DICT if key is dict else _form_of_class(key)
+        return lambda key: _DICT if key is dict else _canonicalize_class(key)
     if issubclass(kind, type):
-        return _form_of_class
+        return _canonicalize_class
     hash_method: Any = kind.__hash__
     if hash_method is tuple.__hash__:
-        return _form_of_tuple
+        return _canonicalize_tuple
     if hash_method is frozenset.__hash__:
-        return _form_of_frozenset
+        return _canonicalize_frozenset
     if hash_method is range.__hash__:
-        return _form_of_range
+        return _canonicalize_range
     if hash_method is object.__hash__:
-        return _form_of_singleton
+        return _canonicalize_singleton
     if hasattr(kind, "__dataclass_fields__"):
         return _dataclass_rule(kind)
-    return _form_of_other
+    return _canonicalize_other
 
 
-def _form_of_class(key: type) -> KeyStandIn:
+def _canonicalize_class(key: type) -> KeyStandIn:
     return KeyStandIn(key, hash((key.__module__, key.__qualname__)))
 
 
-_DICT = _form_of_class(dict)
+_DICT = _canonicalize_class(dict)
 """The precomputed stand-in for ``dict``, which occurs in every row's key for ``distinct``."""
 
 
-def _form_of_other(key: Any) -> Any:
+def _canonicalize_other(key: Any) -> Any:
     same = key == key
     if same is not key and same:
         return key
@@ -215,7 +215,7 @@ def _form_of_other(key: Any) -> Any:
     return KeyStandIn(kind, hash((kind.__module__, kind.__qualname__)))
 
 
-def _form_of_tuple(key: tuple[Any, ...]) -> Any:
+def _canonicalize_tuple(key: tuple[Any, ...]) -> Any:
     if PLAIN.issuperset(map(type, key)):
         return key
     if tuple not in map(type, key):
@@ -240,7 +240,7 @@ def _form_of_tuple(key: tuple[Any, ...]) -> Any:
             levels[-1][2].append(form)
 
 
-def _form_of_frozenset(key: frozenset[Any]) -> Any:
+def _canonicalize_frozenset(key: frozenset[Any]) -> Any:
     kinds = kinds_of(members := list(key))
     if kinds <= PLAIN:
         return key
@@ -253,11 +253,11 @@ def _form_of_frozenset(key: frozenset[Any]) -> Any:
     return key if all(map(is_, forms, members)) else frozenset(forms)
 
 
-def _form_of_range(key: range) -> Any:
+def _canonicalize_range(key: range) -> Any:
     return KeyStandIn(key, hash((len(key), key[:1].start if key else 0, key.step)[: 1 + len(key)]))
 
 
-def _form_of_singleton(key: Any) -> Any:
+def _canonicalize_singleton(key: Any) -> Any:
     """Return a stand-in for an object that is unique within each process, such as a ZoneInfo."""
     if (token := get_token(key)) is not None:
         return KeyStandIn(token, hash(token))
@@ -291,9 +291,9 @@ def _dataclass_rule(kind: type) -> _Rule:
     compared = [field.name for field in fields if field.compare]
     hashed = [f.name for f in fields if (f.compare if f.hash is None else f.hash)]
     if compared != hashed:
-        return _form_of_other
+        return _canonicalize_other
 
-    def form_of_dataclass(key: Any) -> Any:
+    def canonicalize_dataclass(key: Any) -> Any:
         values = tuple([getattr(key, name) for name in compared])
         try:
             generated = hash(values) == hash(key)
@@ -301,8 +301,8 @@ def _dataclass_rule(kind: type) -> _Rule:
             generated = False
         # If the class defines a custom hash, only the reduce side can check that it is consistent.
         if not generated:
-            return _form_of_other(key)
-        forms = _form_of_tuple(values)
+            return _canonicalize_other(key)
+        forms = _canonicalize_tuple(values)
         return key if forms is values else KeyStandIn((kind, forms), hash(forms))
 
-    return form_of_dataclass
+    return canonicalize_dataclass

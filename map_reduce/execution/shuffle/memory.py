@@ -123,7 +123,9 @@ class MemoryGauge:
         self._inverse_bound = 1.0 / max(1, bound_bytes)
 
     def limit_growth(self, growth_bytes_max: int) -> None:
-        self._set_bound(min(self.bound_bytes, _measure_once(self._measure) + growth_bytes_max))
+        self._set_bound(
+            min(self.bound_bytes, _get_baseline_memory(self._measure) + growth_bytes_max)
+        )
 
     def is_over(self) -> bool:
         self._latest_bytes = used_bytes = self._measure()
@@ -201,14 +203,14 @@ def spill_threshold(memory_mb_max: int, slots: int) -> int:
         memory_mb_max: the worker's memory limit in MiB, or 0 for no limit.
         slots: the number of workers that share the machine, or the node's part of it.
     """
-    slot_bytes = int(memory_of_machine() * MACHINE_MEMORY_FRACTION / max(1, slots))
+    slot_bytes = int(get_machine_memory() * MACHINE_MEMORY_FRACTION / max(1, slots))
     if not memory_mb_max:
         return slot_bytes
     return min(slot_bytes, int((memory_mb_max << 20) * WORKER_LIMIT_FRACTION))
 
 
 @functools.cache
-def memory_of_machine() -> int:
+def get_machine_memory() -> int:
     """Return the machine's memory in bytes, or the part of it that this process can use."""
     return memory_bytes()
 
@@ -222,7 +224,7 @@ def choose_memory_probe() -> Callable[[], int]:
 
 
 @functools.cache
-def _measure_once(measure: Callable[[], int]) -> int:
+def _get_baseline_memory(measure: Callable[[], int]) -> int:
     """Return the process's baseline memory usage, which is measured only on the first call.
 
     Later measurements would include the heap fragmentation from earlier tasks, so a limit derived

@@ -27,7 +27,7 @@ from itertools import chain, compress, count, islice, pairwise, repeat
 from operator import eq, itemgetter, ne
 from typing import Any
 
-from map_reduce.execution.shuffle.ranges import Indexed
+from map_reduce.execution.shuffle.ranges import IndexableSequence
 from map_reduce.execution.shuffle.segments import Segment
 from map_reduce.util.native import compiled, kinds_of
 from map_reduce.util.ordering import PLAIN, choose_sort_key
@@ -114,7 +114,7 @@ def are_totally_ordered(keys: list[Any]) -> bool:
     return kinds <= _KINDS and choose_sort_key(keys, _SCALARS) is None
 
 
-def are_mostly_distinct(keys: Indexed) -> bool:
+def are_mostly_distinct(keys: IndexableSequence) -> bool:
     """Estimate from a sample whether most keys are distinct, in which case a dict does not help.
 
     The chance that a repeated key meets its duplicate in the sample equals the sampling fraction.

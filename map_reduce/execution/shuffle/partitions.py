@@ -20,7 +20,7 @@ from map_reduce.execution.shuffle.pairs import Pairs, count_sorted_keys
 from map_reduce.execution.shuffle.ranges import RangePartitioner
 from map_reduce.execution.shuffle.segments import encode_segment
 from map_reduce.execution.shuffle.serialization import (
-    count_that_fits,
+    estimate_fitting_count,
     explain_unpicklable,
     pickling_error,
 )
@@ -146,7 +146,8 @@ def _chunk_pairs(keys: list[Any], values: list[Any]) -> Iterator[_Chunk]:
     first = 0
     while first < len(keys):
         values_max = min(
-            count_that_fits(values, first, VALUES_MAX), count_that_fits(keys, first, VALUES_MAX)
+            estimate_fitting_count(values, first, VALUES_MAX),
+            estimate_fitting_count(keys, first, VALUES_MAX),
         )
         is_whole = values_max == len(keys)
         span = slice(first, first + values_max)
@@ -167,8 +168,8 @@ def _chunk_groups(keys: list[Any], payloads: list[list[Any]]) -> Iterator[_Chunk
         last = max(first + 1, bisect_right(ends, before + VALUES_MAX, first))
         subset = payloads[first:last]
         values = subset[0] if len(subset) == 1 else _concatenate(subset)
-        values_max = count_that_fits(values, 0, VALUES_MAX)
-        keys_max = count_that_fits(keys, first, last - first)
+        values_max = estimate_fitting_count(values, 0, VALUES_MAX)
+        keys_max = estimate_fitting_count(keys, first, last - first)
         if keys_max < last - first:
             values_max = min(values_max, keys_max)
         if len(values) <= values_max:
@@ -186,8 +187,8 @@ def _chunk_groups(keys: list[Any], payloads: list[list[Any]]) -> Iterator[_Chunk
 
 def chunk_flat_groups(keys: list[Any], counts: list[int], values: list[Any]) -> Iterator[_Chunk]:
     """Split groups whose values are already in one flat list into segment-sized chunks."""
-    values_max = count_that_fits(values, 0, VALUES_MAX)
-    keys_max = count_that_fits(keys, 0, len(keys))
+    values_max = estimate_fitting_count(values, 0, VALUES_MAX)
+    keys_max = estimate_fitting_count(keys, 0, len(keys))
     if keys_max < len(keys):
         values_max = min(values_max, keys_max)
     if len(values) <= values_max:

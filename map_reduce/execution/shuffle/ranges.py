@@ -23,7 +23,7 @@ from map_reduce.util.ordering import (
 )
 
 
-class Indexed(Protocol):
+class IndexableSequence(Protocol):
     """A minimal sequence, which supports only ``len`` and indexing."""
 
     def __getitem__(self, index: int, /) -> Any: ...
@@ -89,7 +89,7 @@ class RangePartitioner:
         except IncomparableError as error:
             raise UnsortableKeys(error) from error
 
-    def boundaries_of_one_type(self, ordered: Indexed) -> list[int] | None:
+    def boundaries_of_one_type(self, ordered: IndexableSequence) -> list[int] | None:
         """Return the same indices as :meth:`cuts`, for keys that are all str or all int.
 
         Return None if a bound has a different type.

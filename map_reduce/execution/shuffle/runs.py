@@ -65,7 +65,7 @@ class RunFile:
         """Yield a partition's decoded segments, each with a source name for error messages."""
         return map(decode_own_segment, self.segments(partition))
 
-    def bytes_of(self, partition: int) -> int:
+    def get_partition_bytes(self, partition: int) -> int:
         return sum(length for _, length in self._locations[partition])
 
     def close(self) -> None:

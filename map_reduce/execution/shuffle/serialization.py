@@ -14,8 +14,8 @@ can be consumed only once. We therefore serialize iterators, and views such as `
 as lists. This applies to the results of reduce, and to anything nested in them or in the values
 from map. Infinite iterators (``itertools.count``) are left unchanged.
 
-Only :func:`dumps` consumes iterators, when the data is actually written. Use :func:`dumps_unread`
-to measure values, or to check whether they can be pickled.
+Only :func:`dumps` consumes iterators, when the data is actually written. Use
+:func:`dumps_without_consuming` to measure values, or to check whether they can be pickled.
 """
 
 from __future__ import annotations
@@ -56,10 +56,12 @@ def dump_lists(*lists: list[Any], apart: int = 0, unread: bool = False) -> bytes
         data = compiled.dump_lists(lists)
         if data is not None:
             return data
-    return dumps_unread(lists) if unread else dumps(lists)
+    return dumps_without_consuming(lists) if unread else dumps(lists)
 
 
-def count_that_fits(values: list[Any], first: int, most: int, bytes_max: int = PIECE_BYTES) -> int:
+def estimate_fitting_count(
+    values: list[Any], first: int, most: int, bytes_max: int = PIECE_BYTES
+) -> int:
     """Estimate how many values, starting at index ``first``, fit in a pickle of ``bytes_max``.
 
     The estimate is based on a small sample, and is between 1 and ``most``.
@@ -106,7 +108,7 @@ def load(
     except ModuleNotFoundError as error:
         raise kind(
             f"{description} cannot be unpickled: they need the module {error.name!r}, which is not "
-            f"installed on this node; {hints.match_packages(hints.own_origin())}. If it is your "
+            f"installed on this node; {hints.package_versions_hint(hints.current_cluster_origin())}. If it is your "
             "own module, import it at the top of the script, so that it is sent to the nodes"
         ) from error
     except (ImportError, AttributeError) as error:
@@ -136,7 +138,7 @@ def explain_unpicklable(value: Any, role: str, reason: str) -> str:
 def pickling_error(value: Any) -> str:
     """Return the reason why ``value`` cannot be pickled, or "" if it can."""
     try:
-        dumps_unread(value)
+        dumps_without_consuming(value)
     except Exception as error:  # noqa: BLE001  user classes can raise anything
         return f"{type(error).__name__}: {error}"
     return ""
@@ -172,7 +174,7 @@ def dumps(value: Any) -> bytes:
     return pickler.dump_bytes(value, pickler.IteratorReadingPickler)
 
 
-def dumps_unread(value: Any) -> bytes:
+def dumps_without_consuming(value: Any) -> bytes:
     """Pickle a value without consuming its iterators, whose items are omitted."""
     from map_reduce.pickling import pickler
 

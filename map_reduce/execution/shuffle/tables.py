@@ -81,13 +81,13 @@ class SumTable:
     def encode(self, partitions: int) -> Iterator[tuple[int, bytes, int]]:
         """Yield (partition, segment, number of values), like :func:`partitions.encode_groups`."""
         hashes = plain_fingerprint(only_ints=self.table.has_only_ints())
-        for partition, body, count in self._pickled(partitions, counts=True):
+        for partition, body, count in self._iter_pickled_chunks(partitions, counts=True):
             head = partition, count, count, hashes
             yield partition, with_header(*head, body), count
 
     def segments(self) -> Iterator[tuple[int, Segment]]:
         """Yield (size in bytes, segment) for the table's contents, as a single partition."""
-        for _, body, _ in self._pickled(1, counts=True):
+        for _, body, _ in self._iter_pickled_chunks(1, counts=True):
             yield len(body), Segment.packed(body)
 
     def results(self) -> Iterator[tuple[bytes, int]]:
@@ -95,10 +95,12 @@ class SumTable:
 
         ``reduce/output_writer.py`` defines the format of result parts.
         """
-        for _, body, count in self._pickled(1, counts=False):
+        for _, body, count in self._iter_pickled_chunks(1, counts=False):
             yield body, count
 
-    def _pickled(self, partitions: int, *, counts: bool) -> Iterator[tuple[int, bytes, int]]:
+    def _iter_pickled_chunks(
+        self, partitions: int, *, counts: bool
+    ) -> Iterator[tuple[int, bytes, int]]:
         first = 0
         for partition, left in enumerate(self.table.deal(partitions, PRIMES[0])):
             while left:
@@ -191,7 +193,7 @@ class PackedPairs:
         """Remove all pairs, and free their memory."""
         self._pairs.clear()
 
-    def are_better_grouped(self) -> bool:
+    def should_group(self) -> bool:
         """Return whether the pairs are small and keys repeat, so that grouping them is cheaper."""
         return (
             bool(self._pairs)
@@ -217,11 +219,11 @@ class PackedPairs:
             ends = boundaries
         hashes = plain_fingerprint(only_ints=type(pairs[0]) is int)
         for partition, (first, last) in enumerate(pairwise(ends)):
-            for body, count in self._pickled(first, last):
+            for body, count in self._iter_pickled_chunks(first, last):
                 head = partition, count, count, hashes
                 yield partition, with_header(*head, body), count
 
-    def _pickled(self, first: int, last: int) -> Iterator[tuple[bytes, int]]:
+    def _iter_pickled_chunks(self, first: int, last: int) -> Iterator[tuple[bytes, int]]:
         while first < last:
             most = min(last - first, VALUES_MAX)
             body, count = self._pairs.pickled(first, most, PIECE_BYTES)
@@ -233,7 +235,7 @@ class PackedPairs:
         if not self._pairs or are_mostly_distinct(self._pairs):
             return None
         table = GroupTable()
-        for body, _ in self._pickled(0, len(self)):
+        for body, _ in self._iter_pickled_chunks(0, len(self)):
             keys, _, values = Segment.packed(body).lists
             if table.add(list(zip(keys, values, strict=True))) is not None:
                 return None
@@ -241,7 +243,7 @@ class PackedPairs:
 
     def _as_lists(self) -> Pairs:
         pairs = Pairs()
-        for body, _ in self._pickled(0, len(self)):
+        for body, _ in self._iter_pickled_chunks(0, len(self)):
             pairs.take(Segment.packed(body))
         return pairs
 

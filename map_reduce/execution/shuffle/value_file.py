@@ -29,9 +29,9 @@ from typing import Any, BinaryIO
 from map_reduce.execution.shuffle.serialization import dump_lists, load
 from map_reduce.execution.shuffle.values_in_use import (
     Objects,
-    can_change,
+    find_indices_containing,
+    has_mutable_values,
     objects_in_use,
-    positions_with,
 )
 from map_reduce.system.files import read_at
 
@@ -201,7 +201,7 @@ class ValueChunkCache:
 
     def _evict_oldest(self) -> None:
         chunk, values = next(iter(self._loaded.items()))
-        if can_change(values):
+        if has_mutable_values(values):
             self._mark_copies_if_changed(chunk, values)
             self.pin(chunk, values, self._save(chunk, values))
         del self._loaded[chunk]
@@ -222,7 +222,7 @@ class ValueChunkCache:
             # pickled by name. It keeps its identity without a pin.
             self._singletons.update(objects_in_use(chunk.stored()))
         unique = {key: item for key, item in in_use.items() if key not in self._singletons}
-        return positions_with(unique, values)
+        return find_indices_containing(unique, values)
 
     def _set_pins(self, chunk: ValueChunk, values: list[Any], positions: list[int]) -> None:
         self._pins += len(positions) - len(chunk.pinned)
@@ -237,7 +237,7 @@ class ValueChunkCache:
         for chunk in list(self._with_pins):
             pinned = chunk.pinned
             in_use = objects_in_use(pinned if isinstance(pinned, list) else pinned.values())
-            if len(positions_with(in_use, chunk.pinned_values())) < len(pinned):
+            if len(find_indices_containing(in_use, chunk.pinned_values())) < len(pinned):
                 # Drop our own references, which would otherwise be mistaken for those of user code.
                 del pinned, in_use
                 values = chunk.current()
@@ -247,7 +247,7 @@ class ValueChunkCache:
 
     def _find_changes_of_copies(self, version: ValuesVersion) -> None:
         for chunk, values in self._loaded.items():
-            if chunk.version in version.copies and can_change(values):
+            if chunk.version in version.copies and has_mutable_values(values):
                 self._mark_copies_if_changed(chunk, values)
 
     def _mark_copies_if_changed(self, chunk: ValueChunk, values: list[Any]) -> None:
@@ -306,7 +306,7 @@ class ValueFile:
         data = dump_lists(values)
         with self.cache.lock:
             chunk = ValueChunk(self._storage, data, version)
-            if pinned and can_change(values):
+            if pinned and has_mutable_values(values):
                 positions = [at for at, value in enumerate(values) if id(value) in pinned]
                 self.cache.pin(chunk, values, positions)
         return chunk

@@ -47,7 +47,7 @@ Objects = dict[int, Any]
 """A mapping from ``id(obj)`` to the object."""
 
 
-def can_change(values: Collection[Any]) -> bool:
+def has_mutable_values(values: Collection[Any]) -> bool:
     """Return whether any of the values is mutable, or contains something mutable."""
     while kinds := {kind for kind in kinds_of(values) if not _is_constant(kind)}:
         if not all(map(_is_immutable_container, kinds)):
@@ -62,16 +62,16 @@ def objects_in_use(values: Iterable[Any]) -> Objects:
     Args:
         values: must yield each value once for every reference that the caller holds to it.
     """
-    roots = externally_referenced(values)
+    roots = find_externally_referenced(values)
     return {
         id(item): item
-        for level in _levels(roots)
+        for level in _iter_graph_levels(roots)
         for item in level
         if not _is_immutable_container(type(item))  # type: ignore[arg-type]  # it is hashable
     }
 
 
-def externally_referenced(values: Iterable[Any]) -> list[Any]:
+def find_externally_referenced(values: Iterable[Any]) -> list[Any]:
     """Return the objects within the values that are directly referenced from outside.
 
     Objects that are reachable only through these are omitted. See :func:`objects_in_use` for the
@@ -88,7 +88,7 @@ def externally_referenced(values: Iterable[Any]) -> list[Any]:
     ]
 
 
-def positions_with(objects: Objects, values: list[Any]) -> list[int]:
+def find_indices_containing(objects: Objects, values: list[Any]) -> list[int]:
     """Return the indices of the values that are, or contain, one of ``objects``."""
     positions: list[int] = []
     for first in range(0, len(values) if objects else 0, SEARCH_VALUES):
@@ -105,7 +105,7 @@ def positions_with(objects: Objects, values: list[Any]) -> list[int]:
 def has_repeated_objects(values: list[Any]) -> bool:
     """Return whether a mutable object occurs more than once in the values."""
     shared, references = _shared_objects(iter(values))
-    return can_change([item for key, item in shared.items() if references[key] > 1])
+    return has_mutable_values([item for key, item in shared.items() if references[key] > 1])
 
 
 def _shared_objects(values: Iterator[Any]) -> tuple[Objects, Counter[int]]:
@@ -116,12 +116,12 @@ def _shared_objects(values: Iterator[Any]) -> tuple[Objects, Counter[int]]:
         while level := _without_constants(level):
             counts = _reference_counts(level)
             if max(counts) > _OWN_REFERENCES + 1:
-                level = _first_visits(level, counts, shared, references)
+                level = _collect_unvisited(level, counts, shared, references)
             level = gc.get_referents(*level)
     return shared, references
 
 
-def _first_visits(
+def _collect_unvisited(
     level: list[Any], counts: list[int], shared: Objects, references: Counter[int]
 ) -> list[Any]:
     """Count the references to shared objects, and return the objects not visited before."""
@@ -137,10 +137,12 @@ def _first_visits(
 
 
 def _contains(values: list[Any], objects: Objects) -> bool:
-    return any(not objects.keys().isdisjoint(map(id, level)) for level in _levels(values))
+    return any(
+        not objects.keys().isdisjoint(map(id, level)) for level in _iter_graph_levels(values)
+    )
 
 
-def _levels(level: list[Any]) -> Iterator[list[Any]]:
+def _iter_graph_levels(level: list[Any]) -> Iterator[list[Any]]:
     """Traverse the object graph breadth first, and yield each level's unvisited objects."""
     seen: set[int] = set()
     while new := {id(item): item for item in _without_constants(level) if id(item) not in seen}:

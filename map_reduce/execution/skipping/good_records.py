@@ -5,7 +5,7 @@ discarded, the record's counter increments are rolled back, and a new stream res
 record. If an error needs confirmation, only that record is mapped again.
 
 Items that take too much memory are emitted without waiting (``buffer_limit.py``). If their record
-fails after that, the task has to restart with more :class:`Caution`.
+fails after that, the task has to restart with more :class:`CheckLevel`.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from map_reduce.execution.map.map_errors import map_failure
 from map_reduce.execution.pipeline.fusion import ITEMS_AT_FIRST, choose_length
 from map_reduce.execution.pipeline.lazy_rows import keep_lazy
 from map_reduce.execution.progress import ProgressTracker, TraceRecord
-from map_reduce.execution.shuffle.values_in_use import can_change
+from map_reduce.execution.shuffle.values_in_use import has_mutable_values
 from map_reduce.execution.skipping.buffer_limit import BufferLimit
 from map_reduce.execution.skipping.map_wrappers import trace_head
-from map_reduce.execution.skipping.policy import BadRecordFilter, Caution, add_bad_item
+from map_reduce.execution.skipping.policy import BadRecordFilter, CheckLevel, add_bad_item
 from map_reduce.execution.skipping.record_steps import DividedMap, ItemSkipper, count_other_items
 from map_reduce.execution.skipping.rereading import Rereader
 from map_reduce.execution.step_failures import StepFailure
@@ -173,11 +173,11 @@ class GoodRecords:
         """
         bad_records = self._bad_records
         self.is_exhausted = False
-        is_single = self._context.limit is not None or bad_records.caution is Caution.ALL
+        is_single = self._context.limit is not None or bad_records.caution is CheckLevel.ALL
         run = _Run(1 if is_single else min(self._length, enough or self._length))
         self._run = run
         start_s = time.perf_counter()
-        rehearses = bad_records.caution > Caution.NONE
+        rehearses = bad_records.caution > CheckLevel.NONE
         failure = yield from self._map(cursor, inputs, run, rehearses)
         self.is_exhausted = run.is_exhausted
         if run.items:
@@ -298,7 +298,7 @@ class GoodRecords:
         """Map the current record again, rereading it if it is incomplete or mutable."""
         inputs = iter([given])
         run = _Run(1, is_repeat=True)
-        if self._context.is_narrow or can_change([given]):
+        if self._context.is_narrow or has_mutable_values([given]):
             cursor, batches = self._rereader.read(cursor.number, cursor.number + 1)
             inputs = self.inputs(cursor, *next(batches))
         self._context.tracker.is_alive = True

@@ -9,7 +9,7 @@ from typing import Any
 from map_reduce.errors import BadKeyError, BadPairError
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.lifecycle import start_task
-from map_reduce.execution.map.counting import CountingMap, with_ones
+from map_reduce.execution.map.counting import CountingMap, replace_values_with_one
 from map_reduce.execution.map.cursor import SplitCursor
 from map_reduce.execution.map.map_errors import NO_PAIR, PAIR_TYPES, RejectedPair, map_failure
 from map_reduce.execution.progress import TraceRecord
@@ -32,7 +32,8 @@ def start_steps(function: MapCallable, has_batches: bool) -> DividedMap:
         steps = function.map.start_steps(has_batches)
         rest = steps.rest or iter
         return steps._replace(
-            rest=lambda items: with_ones(rest(items)), end=lambda: with_ones(steps.end())
+            rest=lambda items: replace_values_with_one(rest(items)),
+            end=lambda: replace_values_with_one(steps.end()),
         )
     call, end, _ = start_task(function)
 

@@ -3,7 +3,7 @@
 The user's functions run inside wrappers (``single_pass.py``, ``reduce_wrappers.py``), which catch
 the exception of a record or key, report it to a :class:`BadRecordFilter`, and continue. Some errors
 appear only after the record's results have been mixed with other results. The attempt then restarts
-with more :class:`Caution`.
+with more :class:`CheckLevel`.
 
 The following are skipped:
 
@@ -60,7 +60,7 @@ Bad items are kept in memory until their record or key has finished.
 """
 
 
-class Caution(IntEnum):
+class CheckLevel(IntEnum):
     """How thoroughly an attempt checks a record before it emits the record's results."""
 
     NONE = 0
@@ -114,7 +114,7 @@ class BadRecordFilter:
         counters: dict[str, int],
         file: BadRecordFile,
         *,
-        caution: Caution,
+        caution: CheckLevel,
         can_repeat: bool,
         pickling: bool,
         unbatched_from: float = math.inf,
@@ -158,7 +158,7 @@ class BadRecordFilter:
         self._file.restart_partial_output()
 
     @contextmanager
-    def looking_back(self) -> Iterator[None]:
+    def remapping_earlier_records(self) -> Iterator[None]:
         """Mark the ``with`` block as remapping records that precede the task's current record."""
         before = self.is_looking_back
         self.is_looking_back = True

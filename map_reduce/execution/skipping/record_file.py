@@ -51,7 +51,7 @@ class BadRecordFile:
     def _path(self) -> Path:
         return self._output.with_name(f"{self._output.name}.{BAD_RECORDS_FILE}")
 
-    def _opened(self) -> BinaryIO:
+    def _ensure_open(self) -> BinaryIO:
         if self._file is None:
             self._file = open(self._path, "w+b")  # noqa: SIM115  closed by close()
         return self._file
@@ -61,7 +61,7 @@ class BadRecordFile:
         from map_reduce.pickling import skipped_records
 
         skipped = _describe(phase, bad, given, reason)
-        skipped_records.write_record(self._opened(), skipped)
+        skipped_records.write_record(self._ensure_open(), skipped)
         return skipped.error_type
 
     def start_partial_output(self) -> None:
@@ -78,7 +78,7 @@ class BadRecordFile:
             return 0
         from map_reduce.pickling import skipped_records
 
-        file = self._opened()
+        file = self._ensure_open()
         end = file.tell()
         file.seek(self._piece_start)
         with open(entry, "ab") as target:
@@ -103,11 +103,11 @@ class BadRecordFile:
                 frame = skipped_records.read_frame(source)
                 if has_other_tokens:
                     skipped = skipped_records.decode_frame(frame, pickle.loads)
-                    skipped_records.write_record(self._opened(), skipped)
+                    skipped_records.write_record(self._ensure_open(), skipped)
                 else:
-                    self._opened().write(frame)
+                    self._ensure_open().write(frame)
 
-    def hand_over(self, take: Callable[[str, Path], None], suffix: str = "") -> None:
+    def schedule_in_map_thread(self, take: Callable[[str, Path], None], suffix: str = "") -> None:
         """Pass the file to the node unless it is empty. Later records are written to a new file."""
         if self._file is not None and self._file.tell():
             self._file.close()

@@ -20,8 +20,8 @@ from map_reduce.execution.progress import ProgressTracker, TraceRecord
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.shuffle.keys import PLAIN, are_plain, hash_keys
 from map_reduce.execution.shuffle.serialization import SCALARS, pickling_error, read_iterator
-from map_reduce.execution.shuffle.values_in_use import can_change
-from map_reduce.execution.skipping.policy import BadRecordFilter, Caution, add_bad_item
+from map_reduce.execution.shuffle.values_in_use import has_mutable_values
+from map_reduce.execution.skipping.policy import BadRecordFilter, CheckLevel, add_bad_item
 from map_reduce.execution.skipping.record_file import TaskInput
 from map_reduce.execution.skipping.record_steps import ItemSkipper
 from map_reduce.execution.step_failures import StepFailure, StepLabel
@@ -102,7 +102,7 @@ class SkippingReduce:
         self._bad_items: list[UserCodeFailure] = []
         # The number of the last key that needed a second try.
         self._repeated_key = 0
-        self._streams = flattens and bad_records.caution is not Caution.ALL
+        self._streams = flattens and bad_records.caution is not CheckLevel.ALL
         self._keys = 0
         self._step = step
         self._function = function
@@ -117,7 +117,7 @@ class SkippingReduce:
             bad_records.skip("reduce", known.bad, _task_input(key, values), known)
             return SKIPPED
         original = values[:] if type(values) is list else None
-        result, failure = self._try(key, values, original)
+        result, failure = self._try_reduce(key, values, original)
         if failure is None:
             bad_records.doubts.record_success("reduce")
             self._report_items(key, values)
@@ -126,7 +126,7 @@ class SkippingReduce:
         is_confirmed = False
         if self._needs_repeat(key, original, failure):
             assert original is not None
-            result, failure = self._try(key, original)
+            result, failure = self._try_reduce(key, original)
             if failure is None:
                 self._report_items(key, values)
                 return result
@@ -140,7 +140,7 @@ class SkippingReduce:
         needs_confirmation = self._bad_records.needs_second_try(record, failure)
         if original is None:
             return False
-        if needs_confirmation and not can_change(original):
+        if needs_confirmation and not has_mutable_values(original):
             self._repeated_key = self._keys
         return self._repeated_key == self._keys
 
@@ -175,7 +175,7 @@ class SkippingReduce:
             raise self._bad_items[0]
         return chain(first, rest)
 
-    def _try(
+    def _try_reduce(
         self, key: Any, values: list[Any], original: list[Any] | None = None
     ) -> tuple[Any, UserCodeFailure | None]:
         """Reduce a key, and return ``(result, failure)``. ``original`` is a copy for a retry."""

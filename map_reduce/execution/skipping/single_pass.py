@@ -35,7 +35,7 @@ from map_reduce.execution.skipping.good_records import (
     SkipContext,
     SkipReport,
 )
-from map_reduce.execution.skipping.policy import Caution
+from map_reduce.execution.skipping.policy import CheckLevel
 from map_reduce.execution.skipping.record_steps import DividedMap
 from map_reduce.execution.skipping.rereading import Rereader
 from map_reduce.execution.step_failures import StepFailure
@@ -46,7 +46,7 @@ WAITING_REPORTS_MAX = 100
 
 def skip_bad_records(steps: DividedMap, cursor: SplitCursor, context: SkipContext) -> TaskFunction:
     """Return the map function for a task that skips bad records. Only use its ``stream``."""
-    kind = _Unbatched if steps.batched is None else _Batched
+    kind = _UnbatchedMapper if steps.batched is None else _BatchedMapper
     source = kind(steps, context)
     rest = steps.rest or iter
 
@@ -60,7 +60,7 @@ def skip_bad_records(steps: DividedMap, cursor: SplitCursor, context: SkipContex
     return TaskFunction(lambda key, record: stream(iter([key]), iter([record])), end, stream)
 
 
-class _Unbatched:
+class _UnbatchedMapper:
     """Produces the results of the good records, for a map function that has no batched steps."""
 
     def __init__(self, steps: DividedMap, context: SkipContext) -> None:
@@ -90,7 +90,7 @@ class _Unbatched:
         report()
 
 
-class _Batched(_Unbatched):
+class _BatchedMapper(_UnbatchedMapper):
     """Produces the results of the good records group by group, for a function with batched steps.
 
     Args:
@@ -102,7 +102,7 @@ class _Batched(_Unbatched):
         super().__init__(steps, context)
         self._steps = steps
         self._bad_records = context.bad_records
-        self._ends_groups = ends_groups or context.bad_records.caution > Caution.NONE
+        self._ends_groups = ends_groups or context.bad_records.caution > CheckLevel.NONE
         self._reports: list[SkipReport] = []
         # The numbers of the records in the current group.
         self._group: range | None = None
@@ -112,8 +112,10 @@ class _Batched(_Unbatched):
         return self._context.new_rereader()
 
     @cached_property
-    def _one_by_one(self) -> _Unbatched:
-        return _Unbatched(self._context.begin_unbatched(), self._context._replace(is_narrow=False))
+    def _unbatched_mapper(self) -> _UnbatchedMapper:
+        return _UnbatchedMapper(
+            self._context.begin_unbatched(), self._context._replace(is_narrow=False)
+        )
 
     def map(self, cursor: SplitCursor, keys: Iterator[Any], records: Iterator[Any]) -> ItemLists:
         if self._group is None:
@@ -121,7 +123,7 @@ class _Batched(_Unbatched):
         yield from super().map(cursor, keys, records)
         if self._must_stop(cursor):
             yield from self.finish(cursor)
-            yield from self._one_by_one.map(cursor, keys, records)
+            yield from self._unbatched_mapper.map(cursor, keys, records)
 
     def _must_stop(self, cursor: SplitCursor) -> bool:
         first = self._bad_records.unbatched_from
@@ -238,9 +240,11 @@ class _Batched(_Unbatched):
         has_several = not self._ends_groups and self._items_in > self._steps.batchers[0].size
         context = self._context._replace(is_narrow=False)
         self._ends_groups = True
-        source = _Batched(self._steps, context, True) if has_several else self._one_by_one
+        source = (
+            _BatchedMapper(self._steps, context, True) if has_several else self._unbatched_mapper
+        )
         cursor, batches = self._rereader.read(group.start, group.stop)
-        with self._bad_records.looking_back():
+        with self._bad_records.remapping_earlier_records():
             for keys, records in batches:
                 yield from source.map(cursor, keys, records)
                 # Exhaust the keys, or the cursor would assume that mapping has stopped early.

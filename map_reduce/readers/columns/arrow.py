@@ -19,7 +19,7 @@ from map_reduce.readers.columns.cells import ColumnRecords, ScannedRows, WantedC
 from map_reduce.readers.tables.arrow_values import has_string_dictionary, simplify
 from map_reduce.readers.tables.plain_columns import has_valid_strings, is_extension
 from map_reduce.readers.tables.rows import ROWS_MAX, read_record_batches, to_dicts
-from map_reduce.readers.tables.unread_columns import drop_checked
+from map_reduce.readers.tables.unread_columns import drop_validated_columns
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 from map_reduce.util.native import compiled
 
@@ -36,7 +36,7 @@ def scan_table(
     for batch, bytes_in in read_record_batches(lines, chunks):
         has_all = {*wanted.names} <= {*batch.schema.names}
         rows = batch.select(wanted.exclusive_names) if has_all and wanted.exclusive_names else batch
-        scans = has_all and wanted.scans and _are_others_valid(rows, wanted.names)
+        scans = has_all and wanted.scans and _are_other_columns_valid(rows, wanted.names)
         columns = _describe_columns(rows, wanted) if scans else None
         start = 0
         unusual_rows = 1 if columns else ROWS_MAX
@@ -57,9 +57,11 @@ def scan_table(
         number += len(rows)
 
 
-def _are_others_valid(batch: Any, names: tuple[str, ...]) -> bool:
+def _are_other_columns_valid(batch: Any, names: tuple[str, ...]) -> bool:
     """Return whether the columns other than ``names`` are certain to cause no bad records."""
-    return len(drop_checked(batch, {*batch.schema.names} - {*names}).columns) == len(names)
+    return len(drop_validated_columns(batch, {*batch.schema.names} - {*names}).columns) == len(
+        names
+    )
 
 
 def _describe_columns(batch: Any, wanted: WantedCells) -> tuple[Any, ...] | None:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from map_reduce.readers.csv.dialect import BYTE_ORDER_MARK
-from map_reduce.readers.text.cp1252 import find_contradiction
+from map_reduce.readers.text.cp1252 import find_encoding_conflict
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 from map_reduce.util.native import CompiledCsvParser, compiled, count_line_ends
 
@@ -106,7 +106,7 @@ def _divide(
 
     Yields each run with its end offset in ``data`` and whether it is parsed.
     """
-    if parser is None or find_contradiction(data, lines.format):
+    if parser is None or find_encoding_conflict(data, lines.format):
         yield _strip_byte_order_marks(lines.decoded(data)), len(data), False
         return
     # All lines of the chunk, decoded only when the first irregular row is found.

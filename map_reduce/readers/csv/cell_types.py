@@ -113,7 +113,7 @@ class CellReader:
         if len(known) > CACHED_CELLS_MAX:
             known.clear()
         unknown = [*{*texts}.difference(known)]
-        converted = self._read_compiled(unknown) or map(self.read_cell, unknown)
+        converted = self._read_with_c_extension(unknown) or map(self.read_cell, unknown)
         new = dict(zip(unknown, converted, strict=True))
         known.update(new)
         values = list(map(known.__getitem__, texts))
@@ -159,7 +159,7 @@ class CellReader:
             problem = shortened(f"{type(error).__name__}: {error}", 200)
             return TypeMismatch(f"for which {_name_function(function)} raises {problem}")
 
-    def _read_compiled(self, texts: list[str]) -> list[Any] | None:
+    def _read_with_c_extension(self, texts: list[str]) -> list[Any] | None:
         """Return the values if the C extension can convert all cells; otherwise None."""
         if compiled is None or self._missing or self._column.form == ZONED:
             return None
@@ -173,7 +173,7 @@ class CellReader:
             return None
         # In a batch with missing values, equal timestamps share one object. That affects their
         # pickles, and therefore the cache keys of later stages.
-        if (values := self._read_compiled(texts)) and (kind != "datetime" or all(values)):
+        if (values := self._read_with_c_extension(texts)) and (kind != "datetime" or all(values)):
             return values
         joined = "\n".join(("", *texts, ""))
         if joined.count("\n") != len(texts) + 1:

@@ -22,7 +22,7 @@ END_SENTINEL = "\x1eend"
 
 
 @contextmanager
-def long_fields() -> Iterator[None]:
+def unlimited_field_size() -> Iterator[None]:
     """Temporarily lift the ``csv`` module's field size limit, then restore the user's setting."""
     before = csv.field_size_limit(FIELD_CHARACTERS_MAX)
     try:

@@ -18,10 +18,15 @@ from map_reduce.readers.csv.dialect import (
     END_SENTINEL,
     NO_QUOTES_HINT,
     csv_reader,
-    long_fields,
+    unlimited_field_size,
 )
-from map_reduce.readers.csv.quotes import swallows_rows, with_doubled_quotes
-from map_reduce.readers.csv.separator import QUOTED_TO_END, SEPARATORS, detect_separator, with_space
+from map_reduce.readers.csv.quotes import contains_embedded_rows, normalize_escaped_quotes
+from map_reduce.readers.csv.separator import (
+    QUOTED_TO_END,
+    SEPARATORS,
+    add_trailing_space,
+    detect_separator,
+)
 from map_reduce.readers.csv.title import Title, find_title
 from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.line_endings import has_unambiguous_line_end, line_ends
@@ -90,7 +95,7 @@ def detect_header(
             f"CSV{' with escape=' if rows.escape else ''} in {format.encoding} cannot be read; "
             f"save {path!r} in UTF-8, for example with iconv"
         )
-    format = _with_row_end(first[start:], format)
+    format = _detect_row_terminator(first[start:], format)
     ends = line_ends(format)
     line_sizes: list[int] = []
 
@@ -98,7 +103,7 @@ def detect_header(
         chunks = ((line, len(line)) for line in ends.lines(first[position:]))
         if not (rows.escape and rows.quoted):
             return chunks
-        return with_doubled_quotes(
+        return normalize_escaped_quotes(
             chunks, format, [rows.separator] if rows.separator else _SPACED_SEPARATORS
         )
 
@@ -138,7 +143,7 @@ def detect_header(
     sample = sample_lines()
     title_lines = 0
     if rows.guesses_title:
-        with long_fields():
+        with unlimited_field_size():
             title = find_title(sample, separator, rows.quoted)
         _warn_if_ambiguous(title, sample, path, len(line_sizes) - 1)
         if title.lines:
@@ -148,11 +153,11 @@ def detect_header(
     number = len(line_sizes) - 1
     where = f"line {number + 1} of {path!r}"
     if not separator:
-        with long_fields():
+        with unlimited_field_size():
             separator = detect_separator(sample, rows, path, number)
     header = rows.header or rows.columns
     if rows.named and not header:
-        separator = with_space(separator, line)
+        separator = add_trailing_space(separator, line)
         header = _read_header(
             chain((line.lstrip(BYTE_ORDER_MARK),), remaining), separator, rows.quoted, where
         )
@@ -211,7 +216,7 @@ def _is_findable_as_byte(sign: str, format: TextFormat) -> bool:
     )
 
 
-def _with_row_end(text: bytes, format: TextFormat) -> TextFormat:
+def _detect_row_terminator(text: bytes, format: TextFormat) -> TextFormat:
     r"""Switch the format to ``\r`` line endings if ``\n`` occurs only inside quoted cells.
 
     Excel writes such files when it saves as "CSV (Macintosh)".
@@ -276,7 +281,7 @@ def _read_header(lines: Iterable[str], separator: str, quoted: bool, where: str)
         raise InputUnreadableError(
             f"{where} has a quoted field that does not end. {NO_QUOTES_HINT}"
         )
-    if swallows_rows(cells, separator, 0):
+    if contains_embedded_rows(cells, separator, 0):
         raise InputUnreadableError(
             f"{where} has a quoted name that seems to contain rows. {NO_QUOTES_HINT}; "
             "if it is a name, pass skip_lines= and header=[…]"
@@ -316,7 +321,7 @@ def _count_columns(named: int, cells: int, below: Iterable[list[str]]) -> int:
     """
     width = named
     # A malformed row is reported later, when the job reads it.
-    with long_fields(), suppress(csv.Error):
+    with unlimited_field_size(), suppress(csv.Error):
         for row in below if cells > named else ():
             if len(row) == cells:
                 width = max([width, *(at + 1 for at in range(width, cells) if row[at])])

@@ -103,7 +103,7 @@ class QuotedFields:
         return 0, True
 
 
-def with_doubled_quotes(
+def normalize_escaped_quotes(
     chunks: Iterable[ChunkWithProgress], format: TextFormat, separators: Iterable[str]
 ) -> Iterator[ChunkWithProgress]:
     """Rewrite escaped quotes as ``""``, which the csv module expects, in chunks of whole lines.
@@ -134,7 +134,7 @@ def with_doubled_quotes(
         yield field.sub(convert, opening + data)[len(opening) :], bytes_in
 
 
-def swallows_rows(row: Sequence[str], separator: str, columns: int) -> bool:
+def contains_embedded_rows(row: Sequence[str], separator: str, columns: int) -> bool:
     """Return whether a cell seems to contain whole rows that lie between two stray quotes.
 
     That is the case if most of the cell's lines would be valid rows if quotes were ordinary

@@ -30,14 +30,14 @@ from map_reduce.readers.csv.dialect import (
     END_SENTINEL,
     NO_QUOTES_HINT,
     csv_reader,
-    long_fields,
+    unlimited_field_size,
 )
 from map_reduce.readers.csv.header import HEADER_LINES_MAX, detect_header
 from map_reduce.readers.csv.quotes import (
     QuotedFields,
+    contains_embedded_rows,
     has_separators,
-    swallows_rows,
-    with_doubled_quotes,
+    normalize_escaped_quotes,
 )
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 from map_reduce.readers.text.cp1252 import WINDOWS, guess_encoding
@@ -101,13 +101,19 @@ class CsvRows(RecordKind):
         if not (self.rows.escape and self.rows.quoted):
             return lines.format, chunks
         rows = msgspec.structs.replace(self.rows, escape="")
-        doubled = with_doubled_quotes(lines.whole(chunks), lines.format, [rows.separator or ","])
+        doubled = normalize_escaped_quotes(
+            lines.whole(chunks), lines.format, [rows.separator or ","]
+        )
         return msgspec.structs.replace(lines.format, rows=rows), doubled
 
     def whole(
         self, lines: Lines, chunks: Iterable[ChunkWithProgress]
     ) -> Iterator[ChunkWithProgress]:
-        return whole_rows(lines, chunks) if self.rows.quoted else super().whole(lines, chunks)
+        return (
+            align_chunks_to_rows(lines, chunks)
+            if self.rows.quoted
+            else super().whole(lines, chunks)
+        )
 
     def read(
         self, lines: Lines, chunks: Iterable[ChunkWithProgress], first_line: int
@@ -135,7 +141,9 @@ class CsvRows(RecordKind):
         return size_bytes, skipped
 
 
-def whole_rows(lines: Lines, chunks: Iterable[ChunkWithProgress]) -> Iterator[ChunkWithProgress]:
+def align_chunks_to_rows(
+    lines: Lines, chunks: Iterable[ChunkWithProgress]
+) -> Iterator[ChunkWithProgress]:
     """Yield the same bytes in chunks that end at row boundaries.
 
     Raises:
@@ -292,7 +300,7 @@ class CsvReader:
         numbers: Sequence[int] = range(first, first + used)
         if len(rows) < used:
             numbers = [first, *(first + end for end in ends[:-2])]
-        if not bad and (plain := self._finish_regular(rows)) is not None:
+        if not bad and (plain := self._convert_rows_in_bulk(rows)) is not None:
             return numbers, plain, used
         keys: list[int] = []
         values: list[Any] = []
@@ -308,7 +316,7 @@ class CsvReader:
     def _parse_rows(self, texts: list[str], first: int) -> tuple[list[Any], Sequence[int]]:
         """Return each row (or its parse error), and the line count at the end of each row."""
         has_errors = False
-        with long_fields():
+        with unlimited_field_size():
             reader = self._reader(chain(texts, (END_SENTINEL,)), strict=True)
             try:
                 parsed = list(reader)
@@ -322,13 +330,13 @@ class CsvReader:
         reader = self._reader(chain(terminated, (END_SENTINEL,)))
         rows: list[Any] = []
         ends: list[int] = []
-        with long_fields():
+        with unlimited_field_size():
             try:
                 for row in reader:
                     rows.append(row)
                     ends.append(reader.line_num)
             except csv.Error:
-                rows, ends = self._row_by_row(texts)
+                rows, ends = self._parse_each_row(texts)
         if has_errors:
             for at, (start, end) in enumerate(pairwise([0, *ends[:-1]])):
                 if type(rows[at]) is list:
@@ -336,7 +344,7 @@ class CsvReader:
         self._check_quotes(rows[:-1], ends, first)
         return rows, ends
 
-    def _row_by_row(self, texts: list[str]) -> tuple[list[Any], list[int]]:
+    def _parse_each_row(self, texts: list[str]) -> tuple[list[Any], list[int]]:
         """Parse each row separately.
 
         After an error, the csv module forgets that a quoted field is open. It would then disagree
@@ -370,7 +378,7 @@ class CsvReader:
         for row, start, end in zip(rows, chain((0,), ends), ends, strict=False):
             if end - start > 1 and (
                 row is _TEXT_AFTER_QUOTE
-                or (type(row) is list and swallows_rows(row, separator, columns))
+                or (type(row) is list and contains_embedded_rows(row, separator, columns))
             ):
                 self._has_warned = True
                 _warn_of_stray_quotes(self._lines.path, first + start, first + end - 1)
@@ -380,12 +388,12 @@ class CsvReader:
         """Return the error for a row's malformed quotes, which csv would silently drop, or None."""
         delimiter = re.escape(self._separator[0])
         for variant in (text, re.sub(rf'" +(?={delimiter}|$)', '"', text)):
-            with long_fields(), suppress(csv.Error):
+            with unlimited_field_size(), suppress(csv.Error):
                 list(self._reader([variant], strict=True))
                 return None
         return _ESCAPED_QUOTE if '\\"' in text else _TEXT_AFTER_QUOTE
 
-    def _finish_regular(self, rows: list[Any]) -> list[Any] | None:
+    def _convert_rows_in_bulk(self, rows: list[Any]) -> list[Any] | None:
         """Convert all rows in bulk. Return None if any is empty, malformed or a repeated header."""
         try:
             width = len(self._columns) or max(map(len, rows), default=0)
@@ -448,7 +456,7 @@ class CsvReader:
 
     def _column_count_hint(self, row: list[str], number: int) -> str:
         """Return a hint for the error about a row with the wrong number of columns."""
-        if swallows_rows(row, self._separator, len(self._columns)):
+        if contains_embedded_rows(row, self._separator, len(self._columns)):
             return f"Quotes join it with the next lines. {NO_QUOTES_HINT}"
         if self._has_rows or number > HEADER_LINES_MAX:
             cause = f"A column that contains {self._separator!r} needs quotes"

@@ -39,7 +39,7 @@ QUOTED_TO_END = re.compile(r'"[^"]*(?:"|\Z)')
 _DECIMAL_COMMA = re.compile(r"\W{0,3}\d[\d. ]*,\d+\W{0,3}")
 
 
-def with_space(separator: str, header: str) -> str:
+def add_trailing_space(separator: str, header: str) -> str:
     """Append a space to the separator if every separator in the header is followed by one."""
     _, *others = QUOTED_TO_END.sub("", header).split(separator)
     return f"{separator} " if others and all(name[:1] == " " for name in others) else separator
@@ -76,8 +76,8 @@ def detect_separator(sample: Sequence[str], rows: Rows, path: str, number: int) 
         InputUnreadableError: several separators fit, and the first line does not break the tie.
     """
     tried = {sign: _try_separator(sign, sample, rows) for sign in SEPARATORS}
-    best, rival = _best_fitting([*tried.values()])
-    usual = tried.get(_most_frequent(sample[0]))
+    best, rival = _choose_best_separator([*tried.values()])
+    usual = tried.get(_find_most_frequent_separator(sample[0]))
     if rival is None:
         if usual is None or usual is best or not _may_have_uneven_rows(usual, best):
             return best.sign
@@ -102,7 +102,7 @@ def detect_separator(sample: Sequence[str], rows: Rows, path: str, number: int) 
     return usual.sign
 
 
-def _best_fitting(tried: list[_Candidate]) -> tuple[_Candidate, _Candidate | None]:
+def _choose_best_separator(tried: list[_Candidate]) -> tuple[_Candidate, _Candidate | None]:
     """Return the best-fitting separator, and an equally likely rival if there is one."""
     candidates = [
         candidate
@@ -138,7 +138,7 @@ def _best_fitting(tried: list[_Candidate]) -> tuple[_Candidate, _Candidate | Non
     return best, None
 
 
-def _most_frequent(line: str) -> str:
+def _find_most_frequent_separator(line: str) -> str:
     """Return the most frequent separator outside quotes, "," if there is none, or "" for a tie."""
     unquoted = QUOTED_TO_END.sub("", line)
     counts = Counter({sign: unquoted.count(sign) for sign in SEPARATORS})
@@ -173,7 +173,7 @@ def _breaks_cells(sign: str, line: str) -> bool:
 
 def _try_separator(sign: str, sample: Sequence[str], rows: Rows) -> _Candidate:
     has_header = _has_header(rows)
-    spaced = with_space(sign, sample[0]) if has_header and '"' in sample[0] else sign
+    spaced = add_trailing_space(sign, sample[0]) if has_header and '"' in sample[0] else sign
     table: list[list[str]] = []
     # Use only the rows before a malformed row. The job reports that row later.
     with suppress(csv.Error):

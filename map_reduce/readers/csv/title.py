@@ -100,7 +100,7 @@ def find_title(sample: Sequence[str], separator: str, quoted: bool) -> Title:
     tables = [_parse(sample, sign, quoted) for sign in ([separator] if separator else SEPARATORS)]
     # If a separator gives all lines the same width, assume that it is correct, and ignore titles
     # that only other separators would find.
-    regular = [rows for rows in tables if _is_regular(rows[:ROWS_COMPARED])]
+    regular = [rows for rows in tables if _has_uniform_width(rows[:ROWS_COMPARED])]
     titles = [title for title in map(_find_header, regular or tables) if regular or title.lines]
     title = min(titles, key=lambda title: title.lines, default=Title())
     if title.lines:
@@ -111,7 +111,7 @@ def find_title(sample: Sequence[str], separator: str, quoted: bool) -> Title:
     return title if any(title) else min(found, default=title)
 
 
-def judge_sheet_title(sample: Sequence[tuple[int, list[str]]], index: int) -> Title:
+def detect_sheet_title(sample: Sequence[tuple[int, list[str]]], index: int) -> Title:
     """Decide whether a sheet's header is the row at ``index`` or its first row.
 
     ``sample`` contains the number and cells of each non-empty row. Unlike for CSV, the result
@@ -153,12 +153,12 @@ def _parse(sample: Sequence[str], separator: str, quoted: bool) -> list[_Row]:
     return rows
 
 
-def _majority(conditions: Iterable[bool]) -> bool:
+def _is_majority(conditions: Iterable[bool]) -> bool:
     listed = [*conditions]
     return 2 * sum(listed) > len(listed)
 
 
-def _is_regular(rows: list[_Row]) -> bool:
+def _has_uniform_width(rows: list[_Row]) -> bool:
     """Return whether the rows have the same width as the first row.
 
     A majority is enough, unless the first row is a remark, or another row looks like a header with
@@ -168,7 +168,7 @@ def _is_regular(rows: list[_Row]) -> bool:
         return False
     is_remark = rows[0].is_comment or (rows[0].is_prose and not rows[-1].is_prose)
     has_other_names = any(row.width == 1 and re.search("[;\t|]", row.cells[0]) for row in rows)
-    return (all if is_remark or has_other_names else _majority)(
+    return (all if is_remark or has_other_names else _is_majority)(
         row.width == rows[0].width for row in rows
     )
 
@@ -202,7 +202,7 @@ def _find_header_below_preamble(rows: list[_Row]) -> Title:
         if widest >= len(names.cells) and not names.follows_gap:
             # This cheap check rules out most rows.
             continue
-        if _can_be_header(names, below) and _fits_above(above, names, below):
+        if _can_be_header(names, below) and _has_no_header_above(above, names, below):
             if _is_preamble(above, names, below):
                 return Title(names.line, 0, is_preamble=True)
             # If the header is the first overlong row, the error for that row includes the hint.
@@ -211,22 +211,22 @@ def _find_header_below_preamble(rows: list[_Row]) -> Title:
     return Title()
 
 
-def _fits_above(above: list[_Row], names: _Row, below: list[_Row]) -> bool:
+def _has_no_header_above(above: list[_Row], names: _Row, below: list[_Row]) -> bool:
     """Return whether none of the rows above the candidate header could be the header instead."""
     rivals = [row for row in above if not _is_narrower(row, names, below)]
-    if len(names.cells) > 2 and _majority(row.figures == below[0].figures for row in rivals[1:]):
+    if len(names.cells) > 2 and _is_majority(row.figures == below[0].figures for row in rivals[1:]):
         # These rows are the start of the table, rather than settings.
         return False
     return not rivals or (
         names.follows_gap
-        and _stands_out(names, below)
+        and _has_word_above_numbers(names, below)
         and all(row.has_number or row.cells[0].endswith(":") for row in rivals)
     )
 
 
 def _is_narrower(row: _Row, names: _Row, below: list[_Row]) -> bool:
     cells = len(row.cells)
-    return cells < len(names.cells) and _majority(len(one.cells) > cells for one in below)
+    return cells < len(names.cells) and _is_majority(len(one.cells) > cells for one in below)
 
 
 def _is_preamble(above: list[_Row], names: _Row, below: list[_Row]) -> bool:
@@ -236,7 +236,7 @@ def _is_preamble(above: list[_Row], names: _Row, below: list[_Row]) -> bool:
     """
     if _is_repeated(names, below) or _has_later_header(below):
         return False
-    stands_out = _stands_out(names, below)
+    stands_out = _has_word_above_numbers(names, below)
     block = [row for row in above if len(row.cells) > 1]
     if len(block) <= HEADING_LINES_MAX:
         block = [row for row in block if not row.is_prose]
@@ -272,7 +272,7 @@ def _can_be_header(names: _Row, below: list[_Row]) -> bool:
 def _has_later_header(rows: list[_Row]) -> bool:
     """Return whether most of the rows belong to another table that starts after a blank line."""
     return any(
-        row.follows_gap and not row.has_number and _stands_out(row, rows[at + 1 :])
+        row.follows_gap and not row.has_number and _has_word_above_numbers(row, rows[at + 1 :])
         for at, row in enumerate(rows[: len(rows) // 2])
     )
 
@@ -310,12 +310,12 @@ def _are_settings(rows: list[_Row], names: _Row) -> bool:
 
 def _classify_title(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) -> Title:
     """Decide whether the rows above ``names`` are a title, and whether that is ambiguous."""
-    stands_out = _stands_out(names, below)
+    stands_out = _has_word_above_numbers(names, below)
     rivals = [
         row
         for row in above
         if len(row.cells) >= len(names.cells)
-        or (len(row.cells) > 1 and _majority(one.width <= len(row.cells) for one in below))
+        or (len(row.cells) > 1 and _is_majority(one.width <= len(row.cells) for one in below))
     ]
     unmarked = [row for row in above if not row.is_marked]
     is_heading = all(len(row.cells) == 1 or (is_apart and row.is_prose) for row in unmarked)
@@ -350,12 +350,12 @@ def _classify_title(above: list[_Row], names: _Row, below: list[_Row], is_apart:
     return Title(names.line, None if is_sure else 0)
 
 
-def _stands_out(names: _Row, below: list[_Row]) -> bool:
+def _has_word_above_numbers(names: _Row, below: list[_Row]) -> bool:
     """Return whether the row has a word (not a missing-value marker) above a numeric column."""
     for index, name in enumerate(names.cells):
         cells = [cell.strip() for row in below for cell in row.cells[index : index + 1]]
         is_word = not (re.fullmatch(UNKNOWN_VALUE, name.strip()) or _YEAR.fullmatch(name.strip()))
-        if is_word and _majority(
+        if is_word and _is_majority(
             bool(_NUMERIC.fullmatch(cell) or _YEAR.fullmatch(cell)) for cell in cells if cell
         ):
             return True

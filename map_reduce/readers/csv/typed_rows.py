@@ -134,7 +134,7 @@ class TypedRows:
         for name, reader in self._readers.items():
             texts = list(map(itemgetter(name), rows))
             if name in self._unseen and any(texts):
-                self._check_unseen(name, texts)
+                self._check_unsampled_columns(name, texts)
             values, can_have_misfits = reader.read(texts)
             if values is not texts and name not in self._dropped:
                 changed[name] = values
@@ -158,7 +158,7 @@ class TypedRows:
             rows[at] = record
         return rows
 
-    def _check_unseen(self, name: str, texts: list[str]) -> None:
+    def _check_unsampled_columns(self, name: str, texts: list[str]) -> None:
         """Warn if a column that was empty in the sample turns out to contain typed values."""
         absent = NULL_STRINGS.union(self._rules.missing)
         if not (cells := [text for text in texts if text.strip() not in absent]):

@@ -54,7 +54,7 @@ class FileChoice:
             self.record_read(name)
             return True
         own, foreign = _FORMATS[self._kind]
-        named = _format_of(name)
+        named = _infer_format(name)
         if named in own:
             self._has_table = True
         elif named in foreign or is_document(name) or is_hidden:
@@ -74,7 +74,7 @@ class FileChoice:
 
     def describe_skipped(self) -> str:
         """List the skipped files and the reasons, or return "" if there are none."""
-        return "; ".join(f"{_listed(names)} ({why})" for why, names in self._skipped.items())
+        return "; ".join(f"{_format_names(names)} ({why})" for why, names in self._skipped.items())
 
     def warn(self, where: str, hint: str) -> None:
         """Warn about skipped files, and about files that are read but might not contain records."""
@@ -86,20 +86,20 @@ class FileChoice:
             )
         # Spark gives JSON Lines files the extension .json, so such files count as the tables if
         # there are no others.
-        others = [name for name in self._unknown if self._has_table or not _format_of(name)]
+        others = [name for name in self._unknown if self._has_table or not _infer_format(name)]
         has_table = self._has_table or others != self._unknown
         if suspicious := self._readmes + (others if has_table else []):
             warn(
                 f"files of {where} are read as records, although their names suggest another "
-                f"kind: {_listed(suspicious)}. {hint}",
+                f"kind: {_format_names(suspicious)}. {hint}",
                 subject="files of another kind are read",
             )
 
 
-def _format_of(name: str) -> str:
+def _infer_format(name: str) -> str:
     return format_of_name(_NUMBER.sub("", name))
 
 
-def _listed(names: list[str]) -> str:
+def _format_names(names: list[str]) -> str:
     more = f" and {len(names) - NAMES_SHOWN:,} more" if len(names) > NAMES_SHOWN else ""
     return ", ".join(map(repr, names[:NAMES_SHOWN])) + more

@@ -76,6 +76,6 @@ def format_of_name(path: str) -> str:
     return _FORMATS.get(extension[1], "") if extension else ""
 
 
-def are_of_one_kind(paths: Iterable[str]) -> bool:
+def have_same_format(paths: Iterable[str]) -> bool:
     """Return whether all the file names indicate the same type of file."""
     return len({(format_of_name(path), is_document(path), is_readme(path)) for path in paths}) < 2

@@ -25,10 +25,10 @@ def read_iso_time(text: str, time_kind: str | None) -> date | time | timedelta:
     if duration := _DURATION.fullmatch(text):
         sign, *parts = duration.groups("0")
         days, hours, minutes, seconds = map(float, parts)
-        length = timedelta(days, hours=hours, minutes=minutes) + _rounded(seconds)
+        length = timedelta(days, hours=hours, minutes=minutes) + _round_to_milliseconds(seconds)
         return -length if sign else length
     value: date | time = from_ISO8601(_FRACTION.sub("", text))
-    fraction = _rounded(float(found[0]) if (found := _FRACTION.search(text)) else 0)
+    fraction = _round_to_milliseconds(float(found[0]) if (found := _FRACTION.search(text)) else 0)
     if isinstance(value, time):
         moment = datetime.combine(date.min, value) + fraction
         return moment - datetime.min if time_kind == "timedelta" else moment.time()
@@ -37,5 +37,5 @@ def read_iso_time(text: str, time_kind: str | None) -> date | time | timedelta:
     return datetime.combine(value, time()) if time_kind in ("datetime", "time") else value
 
 
-def _rounded(seconds: float) -> timedelta:
+def _round_to_milliseconds(seconds: float) -> timedelta:
     return timedelta(milliseconds=round(1000 * seconds))

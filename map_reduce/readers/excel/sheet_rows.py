@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from map_reduce.errors import InputUnreadableError
 from map_reduce.messages.splits import Rows, TextFormat
-from map_reduce.readers.csv.title import ROWS_COMPARED, judge_sheet_title
+from map_reduce.readers.csv.title import ROWS_COMPARED, detect_sheet_title
 from map_reduce.readers.excel.workbooks import Sheet
 from map_reduce.readers.record_kind import ConvertedText, NumberedRecords, RecordKind
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines
@@ -213,7 +213,7 @@ def _check_title(sample: list[NumberedRow], titles: int, where: str) -> None:
         (number, [str(row[at]) if _is_filled(row.get(at)) else "" for at in columns])
         for number, row in rows
     ]
-    title = judge_sheet_title(texts, titles)
+    title = detect_sheet_title(texts, titles)
     first, last = rows[0][0], rows[titles][0]
     if title.lines == first:
         raise InputUnreadableError(

@@ -44,10 +44,10 @@ NumberedRow = tuple[int, dict[int, Any]]
 
 def unescape(text: str) -> str:
     """Decode escape sequences such as ``_x000D_``. Lone surrogates stay escaped."""
-    return _ESCAPE.sub(_character, text) if "_x" in text else text
+    return _ESCAPE.sub(_decode_escape, text) if "_x" in text else text
 
 
-def _character(escape: re.Match[str]) -> str:
+def _decode_escape(escape: re.Match[str]) -> str:
     return bytes.fromhex("".join(escape.groups(""))).decode("utf-16-be")
 
 
@@ -91,7 +91,9 @@ class WorkbookCells:
                 saved = text
             elif tag == "c" and parent == "row":
                 address = attributes.get("r")
-                column = _column_of(address.rstrip("0123456789")) if address else column + 1
+                column = (
+                    _parse_column_index(address.rstrip("0123456789")) if address else column + 1
+                )
                 kind = attributes.get("t", "n")
                 if kind == "inlineStr":
                     value = "".join(runs)
@@ -206,7 +208,7 @@ class _Formulas:
 
 
 @lru_cache(maxsize=1024)
-def _column_of(letters: str) -> int:
+def _parse_column_index(letters: str) -> int:
     return int(column_index_from_string(letters.replace("$", ""))) - 1
 
 

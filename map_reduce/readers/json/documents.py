@@ -204,11 +204,11 @@ class _JsonText:
     def __init__(self, lines: Lines, chunks: Iterable[ChunkWithProgress]) -> None:
         self.bytes_in = 0
         self._path = lines.path
-        self._parts = self._decoded(lines, chunks)
+        self._parts = self._decode_chunks(lines, chunks)
         self._text = ""
         self._at = 0
 
-    def _decoded(self, lines: Lines, chunks: Iterable[ChunkWithProgress]) -> Iterator[str]:
+    def _decode_chunks(self, lines: Lines, chunks: Iterable[ChunkWithProgress]) -> Iterator[str]:
         decoder = codecs.getincrementaldecoder(lines.format.encoding)(lines.format.errors)
         for data, bytes_in in chain(chunks, ((b"", -1),)):
             try:

@@ -28,7 +28,7 @@ S3 also responds to ``If-Match`` with 403 if the user has no read permission.
 """
 
 
-def write_if(store: RemoteStore, key: str, data: bytes, version: str | None) -> str:
+def write_if_version(store: RemoteStore, key: str, data: bytes, version: str | None) -> str:
     """Write a file if its current version is ``version``, and return the new version.
 
     If ``version`` is None, the file must not exist yet.
@@ -47,8 +47,9 @@ def write_if(store: RemoteStore, key: str, data: bytes, version: str | None) -> 
     return ""
 
 
-def delete_if(store: RemoteStore, key: str, version: str | None) -> None:
-    """Delete a file; on S3, only if it has the given version. Raises like :func:`write_if`."""
+def delete_if_version(store: RemoteStore, key: str, version: str | None) -> None:
+    """Delete a file; on S3, only if it has the given version. Raises like
+    :func:`write_if_version`."""
     # An earlier try might have deleted the file, even though its response was lost.
     with contextlib.suppress(FileNotFoundError):
         if version and isinstance(store, S3Store):
@@ -67,18 +68,18 @@ def delete_if(store: RemoteStore, key: str, version: str | None) -> None:
 
 def _send_if_version(send: Callable[..., Any], version: str | None) -> Any:
     if version is None:
-        return send_if(send, IfNoneMatch="*")
+        return send_conditional_request(send, IfNoneMatch="*")
     try:
-        return send_if(send, IfMatch=f'"{version}"')
+        return send_conditional_request(send, IfMatch=f'"{version}"')
     except FileExistsError:
         # Some stores compare ETags without their quotes.
-        return send_if(send, IfMatch=version)
+        return send_conditional_request(send, IfMatch=version)
 
 
-def send_if(send: Callable[..., Any], **condition: Any) -> Any:
+def send_conditional_request(send: Callable[..., Any], **condition: Any) -> Any:
     """Send a conditional request, and resend it unconditionally if the store rejects the feature.
 
-    Returns the response. Raises the same errors as :func:`write_if`.
+    Returns the response. Raises the same errors as :func:`write_if_version`.
     """
     with suppress_unsupported():
         return send(**condition)
@@ -108,19 +109,20 @@ def delete(
     check: Callable[[], object] = bool,
     versions: Mapping[str, str] = {},
 ) -> None:
-    """Delete the files that exist and match their ``versions``. Raises like :func:`write_if`.
+    """Delete the files that exist and match their ``versions``. Raises like
+    :func:`write_if_version`.
 
     ``check`` is called before each batch, and can raise an exception to abort.
     """
     for start in range(0, len(keys), KEYS_MAX):
         check()
         batch = {key: versions.get(key) for key in keys[start : start + KEYS_MAX]}
-        if not (isinstance(store, S3Store) and _delete_together(store, batch)):
+        if not (isinstance(store, S3Store) and _delete_in_bulk(store, batch)):
             with ThreadPoolExecutor(THREADS, "map-reduce-save") as threads:
-                list(threads.map(partial(delete_if, store), batch, batch.values()))
+                list(threads.map(partial(delete_if_version, store), batch, batch.values()))
 
 
-def _delete_together(store: RemoteStore, versions: Mapping[str, str | None]) -> bool:
+def _delete_in_bulk(store: RemoteStore, versions: Mapping[str, str | None]) -> bool:
     """Delete files with a single request, and return whether all were deleted.
 
     The ``rm`` method of s3fs is not used, because it ignores failures.

@@ -93,7 +93,7 @@ class StoreConnections:
         return future
 
 
-def connections_for(scheme: str, address: str, storage: Storage) -> StoreConnections:
+def get_connections(scheme: str, address: str, storage: Storage) -> StoreConnections:
     """Return the connections to a URL's store. They are cached for later calls."""
     file_system_type = file_system_class(scheme)
     options = {**file_system_type._get_kwargs_from_urls(address), **decode_options(storage)}

@@ -95,7 +95,7 @@ def status_from_listing(address: str, info: Mapping[str, Any]) -> StoredFile:
     return status_from_info(address, info)._replace(is_listed=True)
 
 
-def storage_for(file: StoredFile, storage: Storage) -> Storage:
+def get_storage_options(file: StoredFile, storage: Storage) -> Storage:
     """Return the user's storage options, plus any options that this file needs."""
     is_s3 = file.address.partition("://")[0] in S3_SCHEMES
     if not (is_s3 and file.is_listed and s3.VERSION_MARK in file.address):

@@ -67,7 +67,7 @@ class NativeHdfsMixin(_HdfsMixin):
         if "user" in options:
             raise ValueError(
                 "the user cannot be given in the address or in storage_options; "
-                + hints.set_variable("HADOOP_USER_NAME")
+                + hints.set_variable_hint("HADOOP_USER_NAME")
             )
         settings = _FAST_FAILOVER | {name: str(value) for name, value in options.items()}
         try:

@@ -11,7 +11,7 @@ import zlib
 from map_reduce.errors import InputChangedError, InputError, InputMissingError, InputUnreadableError
 from map_reduce.messages.splits import FileText, FileTexts, Split, SplitGroup
 from map_reduce.system.files import DELETABLE, changed_at_ns, read_at
-from map_reduce.system.paths import long_form, with_slashes
+from map_reduce.system.paths import to_extended_path, to_forward_slashes
 from map_reduce.util.redaction import redact_argument
 
 TAIL_BYTES = 256
@@ -63,7 +63,7 @@ def is_address(path: str) -> bool:
 
 def explain_broken_url(path: str) -> str:
     """Return a hint if ``path`` is a URL whose double slash ``Path`` has collapsed, or else ""."""
-    path = with_slashes(path)
+    path = to_forward_slashes(path)
     if not _ONE_SLASH.match(path) or os.path.lexists(path.partition("/")[0]):
         return ""
     path = redact_argument(path)
@@ -79,7 +79,7 @@ def open_file(path: str) -> OpenFile:
         InputUnreadableError: the file is not a regular file, or cannot be opened.
     """
     try:
-        if not stat.S_ISREG(os.stat(long_form(path)).st_mode):
+        if not stat.S_ISREG(os.stat(to_extended_path(path)).st_mode):
             raise InputUnreadableError(f"{path} is not a regular file")
         return OpenFile(path)
     except FileNotFoundError as error:
@@ -134,12 +134,12 @@ def has_file(path: str, fingerprint: int) -> bool:
         return False
 
 
-def has_files_of(split: Split) -> bool:
+def has_split_files(split: Split) -> bool:
     """Return whether this machine can read exactly the files from which a split was created."""
     if isinstance(split, SplitGroup):
-        return all(map(has_files_of, split.splits))
+        return all(map(has_split_files, split.splits))
     if isinstance(split, FileTexts):
-        return all(map(has_files_of, split.texts()))
+        return all(map(has_split_files, split.texts()))
     if isinstance(split, FileText) and not is_address(split.path):
         return has_file(split.path, split.fingerprint)
     return True

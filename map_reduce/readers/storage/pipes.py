@@ -41,10 +41,10 @@ def open_pipe(path: str) -> Iterator[Stream]:
     peeked = _peeked_pipes.pop(_identify(path), None)
     first, file = _PeekedPipe(b"", _open(path)) if peeked is None else peeked
     with file:
-        yield file if peeked is None else _WholePipe(first, file)
+        yield file if peeked is None else _ReplayingPipe(first, file)
 
 
-class _WholePipe(PushbackStream):
+class _ReplayingPipe(PushbackStream):
     """Replays a pipe's peeked bytes. It avoids short reads, and never reads again after EOF."""
 
     def __init__(self, first: bytes, file: BinaryIO) -> None:

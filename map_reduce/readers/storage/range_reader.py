@@ -17,9 +17,9 @@ from map_reduce.errors import InputMissingError, InputUnreadableError
 from map_reduce.messages.splits import FileText
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.storage.connections import PendingRequest
-from map_reduce.readers.storage.remote import open_store_of
+from map_reduce.readers.storage.remote import open_store_for_file
 from map_reduce.readers.storage.shared_ranges import SharedRanges
-from map_reduce.readers.storage.store_errors import vanished_error
+from map_reduce.readers.storage.store_errors import file_deleted_error
 
 RANGE_BYTES_MIN = 256 << 10
 """Initial and minimum size of a range request."""
@@ -58,7 +58,7 @@ class RemoteFile:
     """
 
     def __init__(self, split: FileText) -> None:
-        self._store = open_store_of(split)
+        self._store = open_store_for_file(split)
         self._split = split
         self._is_table = get_record_kind(split.format).is_table
         self._position = split.start
@@ -122,7 +122,7 @@ class RemoteFile:
                 lambda: self._store.range(start, end, self._split), pending, check
             )
         except InputMissingError:
-            raise vanished_error(self._split.path) from None
+            raise file_deleted_error(self._split.path) from None
         except InputUnreadableError:
             # The range might no longer exist because the file has changed. If the check itself
             # fails, report the original error, which has the real cause.

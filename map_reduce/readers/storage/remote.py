@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from map_reduce.errors import InputUnreadableError
 from map_reduce.messages.splits import FileText, Rows, Storage, TextFormat
 from map_reduce.readers.kinds import get_record_kind
-from map_reduce.readers.storage.connections import connections_for
+from map_reduce.readers.storage.connections import get_connections
 from map_reduce.readers.storage.content_encoding import CHUNK_BYTES, decode_content, needs_decoding
 from map_reduce.readers.storage.hdfs import NATIVE_SCHEMES
 from map_reduce.readers.storage.local import OpenFile
@@ -47,7 +47,7 @@ def open_store(address: str, storage: Storage) -> RemoteStore:
     if credentials and scheme in S3_SCHEMES:
         raise InputUnreadableError(
             f"the address {name!r} cannot contain keys; pass them as storage_options="
-            f"{{'key': …, 'secret': …}}, or {hints.set_variable(*KEY_VARIABLES)}"
+            f"{{'key': …, 'secret': …}}, or {hints.set_variable_hint(*KEY_VARIABLES)}"
         )
     if re.search("[/?#]", credentials):
         raise InputUnreadableError(
@@ -59,7 +59,7 @@ def open_store(address: str, storage: Storage) -> RemoteStore:
             "content, such as a list of lines"
         )
     try:
-        connections = connections_for(scheme, address, storage)
+        connections = get_connections(scheme, address, storage)
     except ImportError as error:
         raise InputUnreadableError(_install_hint(scheme, address, error)) from None
     except Exception as error:  # noqa: BLE001  error types vary by store
@@ -73,7 +73,7 @@ def open_store(address: str, storage: Storage) -> RemoteStore:
     raise read_error(address, failure, storage, tries=1)
 
 
-def open_store_of(split: FileText) -> RemoteStore:
+def open_store_for_file(split: FileText) -> RemoteStore:
     """Connect to the store of a file that is known to exist. Raises like :func:`open_store`."""
     store = open_store(split.storage.address or split.path, split.storage)
     store.was_found = True
@@ -95,7 +95,7 @@ def download_file(split: FileText) -> OpenFile:
         InputMissingError: the file does not exist.
         InputUnreadableError: the file cannot be downloaded or decoded.
     """
-    store = open_store_of(split)
+    store = open_store_for_file(split)
     with temporary_path() as path:
         encodings = store.download(path)
         if not needs_decoding(

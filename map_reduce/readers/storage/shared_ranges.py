@@ -18,7 +18,7 @@ import msgspec
 from map_reduce.messages.splits import FileText
 from map_reduce.system.files import DELETABLE, lock_file, read_at
 from map_reduce.util.running_task import DOWNLOADS
-from map_reduce.util.scratch import make_room
+from map_reduce.util.scratch import evict_downloads
 
 log = logging.getLogger(__name__)
 
@@ -49,7 +49,7 @@ class SharedRanges:
             with open(path, mode, buffering=0, opener=DELETABLE) as file:
                 # Waiting is safe, because the lock holder's request has a timeout.
                 lock_file(file.fileno(), wait=True)
-                if not file.seek(0, os.SEEK_END) and make_room(folder, len(whole)):
+                if not file.seek(0, os.SEEK_END) and evict_downloads(folder, len(whole)):
                     file.write(b"\0")
                     file.write(download(whole))
                 return read_at(file.fileno(), size, 1 + offset - whole.start)

@@ -25,12 +25,12 @@ from map_reduce.readers.storage.local import changed_error
 from map_reduce.readers.storage.store_errors import (
     FolderError,
     describe_store_error,
+    file_deleted_error,
+    is_connection_refused,
     is_permanent,
-    is_refused,
     is_timeout,
     is_transient_error,
     read_error,
-    vanished_error,
 )
 from map_reduce.util.redaction import S3_SCHEMES, redact_url
 from map_reduce.util.retry_after import read_retry_after_s
@@ -139,7 +139,9 @@ class RemoteStore:
             pause_s = (
                 max(wanted_s, timeouts.RETRY_DELAYS_S[0]) if wanted_s else next(pauses_s, None)
             )
-            is_unreachable = is_timeout(last_error) or (tries > 1 and is_refused(last_error))
+            is_unreachable = is_timeout(last_error) or (
+                tries > 1 and is_connection_refused(last_error)
+            )
             if (
                 pause_s is None
                 or wanted_s > remaining_s
@@ -262,7 +264,7 @@ class RemoteStore:
         """Return the file's metadata. Raise InputChangedError if it changed after splitting."""
         status = self.stat()
         if status is None:
-            raise vanished_error(split.path)
+            raise file_deleted_error(split.path)
         if status.size != split.file_size:
             raise changed_error(
                 split.path, f"it had {split.file_size} bytes and now has {status.size}"

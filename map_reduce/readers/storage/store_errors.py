@@ -79,7 +79,7 @@ def is_timeout(error: BaseException) -> bool:
     )
 
 
-def is_refused(error: BaseException) -> bool:
+def is_connection_refused(error: BaseException) -> bool:
     """Return whether an error means that the connection was refused."""
     return getattr(error, "errno", 0) == errno.ECONNREFUSED or "Connection refused" in str(error)
 
@@ -97,26 +97,28 @@ def is_permanent(error: BaseException) -> bool:
     )
 
 
-def vanished_error(path: str) -> InputMissingError:
+def file_deleted_error(path: str) -> InputMissingError:
     """Return the error for a file that was deleted after the job was submitted."""
     return InputMissingError(f"there is no file {path}, but it existed when the job was submitted")
 
 
 def _access_hint(name: str) -> str:
     scheme = name.partition("://")[0].lower()
-    machines = hints.on_machines()
+    machines = hints.describe_target_machines()
     if scheme == "hdfs":
-        return f"Run kinit {machines}, or {hints.set_variable('HADOOP_USER_NAME')}"
+        return f"Run kinit {machines}, or {hints.set_variable_hint('HADOOP_USER_NAME')}"
     passing = f"Pass credentials, as in Files({name!r}, storage_options={{…}})"
     if scheme.startswith("http"):
         return f"{passing}, or put a user name and password in ~/.netrc {machines}"
     hint = f"{passing}, or put them in the store's configuration {machines}"
     if scheme.startswith("s3"):
         return (
-            f"{hint}, or {hints.set_variable(*s3.KEY_VARIABLES)}; for public data pass "
+            f"{hint}, or {hints.set_variable_hint(*s3.KEY_VARIABLES)}; for public data pass "
             "storage_options={'anon': True}, or set FSSPEC_S3_ANON=true"
         )
-    return f"{hint}; if the store reads them from a variable NAME, {hints.set_variable('NAME')}"
+    return (
+        f"{hint}; if the store reads them from a variable NAME, {hints.set_variable_hint('NAME')}"
+    )
 
 
 def read_error(

@@ -68,7 +68,7 @@ def column_values(
         try:
             return _to_list(column) if convert is None else [*map(convert, column)]
         except _VALUE_ERRORS:
-            return [*_one_by_one(name, column, convert or _as_py, problems)]
+            return [*_convert_one_by_one(name, column, convert or _as_py, problems)]
     except KeyError as error:
         # zoneinfo and pytz raise KeyError for an unknown time zone.
         raise ConfigError(
@@ -126,7 +126,7 @@ def _parse_as_text(column: Any, parse: Callable[[str], Any]) -> list[Any]:
     return [None if text is None else parse(text) for text in texts]
 
 
-def _one_by_one(
+def _convert_one_by_one(
     name: Any, column: Any, convert: Converter, problems: dict[int, str]
 ) -> Iterator[Any]:
     for row, scalar in enumerate(column):
@@ -208,7 +208,7 @@ def _converter(column: _Column, field: Any) -> Converter | None:
         )
         if convert_storage is None:
             return None
-        return _nullable(lambda scalar: convert_storage(scalar.value))
+        return _make_nullable_converter(lambda scalar: convert_storage(scalar.value))
     # An extension type that this process has not registered appears only in the metadata.
     if name := metadata.get(b"ARROW:extension:name"):
         parameters = metadata.get(b"ARROW:extension:metadata", b"")
@@ -216,7 +216,7 @@ def _converter(column: _Column, field: Any) -> Converter | None:
     return _type_converter(column, kind)
 
 
-def _nullable(convert: Converter) -> Converter:
+def _make_nullable_converter(convert: Converter) -> Converter:
     return lambda scalar: convert(scalar) if scalar.is_valid else None
 
 
@@ -227,31 +227,42 @@ def _extension_converter(
     if types.is_dictionary(storage):
         convert_value = _extension_converter(column, name, parameters, storage.value_type)
         return (
-            None if convert_value is None else _nullable(lambda scalar: convert_value(scalar.value))
+            None
+            if convert_value is None
+            else _make_nullable_converter(lambda scalar: convert_value(scalar.value))
         )
     convert_storage = _type_converter(column, storage)
     if name == "pandas.period":
-        return _nullable(partial(_period, column, json.loads(parameters)["freq"]))
+        return _make_nullable_converter(
+            partial(_convert_period, column, json.loads(parameters)["freq"])
+        )
     if name == "pandas.interval":
-        return _nullable(
-            partial(_interval, column, json.loads(parameters)["closed"], convert_storage or _as_py)
+        return _make_nullable_converter(
+            partial(
+                _convert_interval,
+                column,
+                json.loads(parameters)["closed"],
+                convert_storage or _as_py,
+            )
         )
     if name == "arrow.uuid":
-        return _nullable(lambda scalar: uuid.UUID(bytes=scalar.as_py()))
+        return _make_nullable_converter(lambda scalar: uuid.UUID(bytes=scalar.as_py()))
     if name == "arrow.bool8":
-        return _nullable(lambda scalar: bool(scalar.as_py()))
+        return _make_nullable_converter(lambda scalar: bool(scalar.as_py()))
     return convert_storage
 
 
 def _type_converter(column: _Column, kind: Any) -> Converter | None:
     if types.is_time(kind):
-        return _nullable(partial(_time, column, _NANOSECONDS[kind.unit]))
+        return _make_nullable_converter(partial(_convert_time, column, _NANOSECONDS[kind.unit]))
     if (types.is_timestamp(kind) or types.is_duration(kind)) and kind.unit == "ns":
-        return _nullable(partial(_with_nanoseconds, column, _simple_type(kind)))
+        return _make_nullable_converter(partial(_add_nanoseconds, column, _simple_type(kind)))
     if types.is_dictionary(kind) or types.is_run_end_encoded(kind):
         convert_value = _converter(column, pa.field("", kind.value_type))
         return (
-            None if convert_value is None else _nullable(lambda scalar: convert_value(scalar.value))
+            None
+            if convert_value is None
+            else _make_nullable_converter(lambda scalar: convert_value(scalar.value))
         )
     fields = [kind.field(at) for at in range(kind.num_fields)]
     converters = [_converter(column, field) for field in fields]
@@ -259,33 +270,35 @@ def _type_converter(column: _Column, kind: Any) -> Converter | None:
         return None
     inner = [convert or _as_py for convert in converters]
     if types.is_struct(kind):
-        return _nullable(partial(_struct, [field.name for field in fields], inner))
+        return _make_nullable_converter(
+            partial(_convert_struct, [field.name for field in fields], inner)
+        )
     if types.is_union(kind):
         by_code = dict(zip(kind.type_codes, inner, strict=True))
-        return _nullable(lambda scalar: by_code[scalar.type_code](scalar.value))
+        return _make_nullable_converter(lambda scalar: by_code[scalar.type_code](scalar.value))
     [convert_item] = inner
     if types.is_map(kind):
-        return _nullable(
+        return _make_nullable_converter(
             lambda scalar: [tuple(convert_item(pair).values()) for pair in scalar.values]
         )
-    return _nullable(lambda scalar: [*map(convert_item, scalar.values)])
+    return _make_nullable_converter(lambda scalar: [*map(convert_item, scalar.values)])
 
 
-def _struct(names: list[str], converters: list[Converter], scalar: Any) -> dict[str, Any]:
+def _convert_struct(names: list[str], converters: list[Converter], scalar: Any) -> dict[str, Any]:
     values = {name: converters[at](scalar[at]) for at, name in enumerate(names)}
     if len(values) < len(names):
         raise ValueError("several of its fields have the same name")
     return values
 
 
-def _time(column: _Column, unit_ns: int, scalar: Any) -> Any:
+def _convert_time(column: _Column, unit_ns: int, scalar: Any) -> Any:
     nanoseconds = scalar.value * unit_ns
     if nanoseconds % 1000 or not 0 <= nanoseconds < _DAY_NS:
         return InvalidTime(column.name, datetime.time, nanoseconds)
     return (datetime.datetime.min + datetime.timedelta(microseconds=nanoseconds // 1000)).time()
 
 
-def _with_nanoseconds(column: _Column, in_microseconds: Any, scalar: Any) -> Any:
+def _add_nanoseconds(column: _Column, in_microseconds: Any, scalar: Any) -> Any:
     """Return a datetime or timedelta, or the pandas subclass if the value has nanoseconds."""
     microseconds, remainder = divmod(scalar.value, 1000)
     coarse = pa.scalar(microseconds, in_microseconds).as_py()
@@ -295,11 +308,11 @@ def _with_nanoseconds(column: _Column, in_microseconds: Any, scalar: Any) -> Any
     return column.pandas_value(column.name, type(coarse), name, scalar.value, coarse)
 
 
-def _period(column: _Column, frequency: str, scalar: Any) -> Any:
+def _convert_period(column: _Column, frequency: str, scalar: Any) -> Any:
     return column.pandas_value(column.name, object, "Period", scalar.as_py(), frequency)
 
 
-def _interval(column: _Column, closed: str, convert_ends: Converter, scalar: Any) -> Any:
+def _convert_interval(column: _Column, closed: str, convert_ends: Converter, scalar: Any) -> Any:
     return column.pandas_value(
         column.name, object, "Interval", *convert_ends(scalar).values(), closed
     )

@@ -71,7 +71,7 @@ class ChunkReader:
     def read_at(self, offset: int, size: int) -> bytes:
         """Read up to ``size`` bytes at an offset, using buffered chunks where possible."""
         try:
-            data = self._read_shared(offset, size) or self._read_held(offset, size)
+            data = self._read_shared(offset, size) or self._read_buffered(offset, size)
         except InputUnreadableError:
             # On a slow link, only smaller requests finish in time, so stop coalescing. Any other
             # error recurs in the direct read below.
@@ -87,7 +87,7 @@ class ChunkReader:
                 data += self._file.read_shared(whole, offset + len(data), size - len(data))
         return data
 
-    def _read_held(self, offset: int, size: int) -> bytes:
+    def _read_buffered(self, offset: int, size: int) -> bytes:
         if offset in self._runs:
             self._fetch(self._runs[offset])
         data = self._fetched.pop(offset, b"")

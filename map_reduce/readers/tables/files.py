@@ -182,7 +182,7 @@ class TableFile:
                 self.names = [*self.names, name]
                 self._index = (name, values)
 
-    def _with_index(self, group: int, batches: Iterator[Any]) -> Iterator[Any]:
+    def _append_index_column(self, group: int, batches: Iterator[Any]) -> Iterator[Any]:
         """Yield a row group's batches, with the column from :meth:`add_range_index` appended."""
         if self._index is None:
             yield from batches
@@ -202,7 +202,7 @@ class TableFile:
         for group, (start, end) in enumerate(pairwise(self.places)):
             for part in range(group_parts):
                 offset = start + (end - start) * part // group_parts
-                row = number + self._row(group, offset)
+                row = number + self._row_at_offset(group, offset)
                 if not boundaries or row > boundaries[-1][1]:
                     boundaries.append((offset, row))
             number += self.row_count(group)
@@ -230,11 +230,11 @@ class TableFile:
         for group, group_start, group_end in self._list_groups(start, end):
             rows = self.row_count(group)
             row = 0
-            from_row = self._row(group, start) if group_start < start else 0
-            to_row = self._row(group, end) if end < group_end else rows
+            from_row = self._row_at_offset(group, start) if group_start < start else 0
+            to_row = self._row_at_offset(group, end) if end < group_end else rows
             if from_row >= to_row:
                 continue
-            for batch in self._with_index(group, self.read(group, chunk_bytes, rows_max)):
+            for batch in self._append_index_column(group, self.read(group, chunk_bytes, rows_max)):
                 skipped = max(0, from_row - row)
                 wanted = batch.slice(skipped, max(0, to_row - row - skipped))
                 row += batch.num_rows
@@ -244,7 +244,7 @@ class TableFile:
                 if row >= to_row:
                     break
 
-    def _row(self, group: int, offset: int) -> int:
+    def _row_at_offset(self, group: int, offset: int) -> int:
         """Return the index, within a row group, of the row that an offset represents."""
         start, end = self.places[group : group + 2]
         return (offset - start) * self.row_count(group) // max(1, end - start)

@@ -57,11 +57,13 @@ def repair_overflows(
         batches: the rows, with INT96 read as nanoseconds.
         in_microseconds: the same rows in microseconds, with only the columns that can overflow.
     """
-    for coarse, batch in _side_by_side(in_microseconds, iter(batches)):
+    for coarse, batch in _zip_aligned_batches(in_microseconds, iter(batches)):
         yield from _repair(batch, coarse, from_pyarrow)
 
 
-def _side_by_side(batches: Iterator[Any], others: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
+def _zip_aligned_batches(
+    batches: Iterator[Any], others: Iterator[Any]
+) -> Iterator[tuple[Any, Any]]:
     """Yield pairs of batches with the same rows, even if the readers' batch sizes differ."""
     other = None
     for batch in batches:
@@ -79,7 +81,10 @@ def _repair(batch: Any, coarse: Any, from_pyarrow: bool) -> Iterator[Any]:
     columns = batch.columns
     for field, column in zip(coarse.schema, coarse.columns, strict=True):
         at = batch.schema.get_field_index(field.name)
-        needs = [_needed_units(*pair, from_pyarrow) for pair in _timestamps(columns[at], column)]
+        needs = [
+            _find_required_time_units(*pair, from_pyarrow)
+            for pair in _timestamps(columns[at], column)
+        ]
         if not any(microseconds for microseconds, _ in needs):
             continue
         if batch.num_rows > 1 and any(nanoseconds for _, nanoseconds in needs):
@@ -116,7 +121,9 @@ def _children(array: Any) -> list[Any]:
     return [array.flatten()]
 
 
-def _needed_units(nanoseconds: Any, microseconds: Any, from_pyarrow: bool) -> tuple[bool, bool]:
+def _find_required_time_units(
+    nanoseconds: Any, microseconds: Any, from_pyarrow: bool
+) -> tuple[bool, bool]:
     """Return whether any value is correct only in microseconds, and any only in nanoseconds."""
     # Both sides of the comparison wrap around in the same way if they overflow.
     is_whole = compute.equal(nanoseconds, compute.multiply(microseconds, 1000))

@@ -68,13 +68,13 @@ def restore_types(
     return restored
 
 
-def find_partition_texts(path: str) -> dict[str, str | None]:
+def find_raw_partition_values(path: str) -> dict[str, str | None]:
     """Return the partition columns in a file's path, with their values as strings."""
     texts = {unquote(name): unquote(text) for name, text in _PARTITION_FOLDER.findall(path)}
     return {name: None if text == _HIVE_NULL else text for name, text in texts.items()}
 
 
-def find_text_partitions(paths: Iterable[str]) -> tuple[str, ...]:
+def find_mixed_type_partitions(paths: Iterable[str]) -> tuple[str, ...]:
     """Return the partition columns that are integers in some paths and strings in others."""
     kinds: dict[str, set[type]] = {}
     for folder in {path.rpartition("/")[0] for path in paths}:
@@ -93,7 +93,7 @@ def parse_partition_columns(
     Args:
         wanted: the names of the columns to return, or None for all.
         known: the columns in the file itself, which are not returned.
-        texts: the columns to keep as strings (see :func:`find_text_partitions`).
+        texts: the columns to keep as strings (see :func:`find_mixed_type_partitions`).
     """
     columns: dict[str, int | str | None] = {}
     for name, text in _PARTITION_FOLDER.findall(path):

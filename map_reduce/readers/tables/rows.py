@@ -112,7 +112,7 @@ class TableRows(RecordKind):
         from map_reduce.readers.tables import arrow_values, unread_columns
 
         if self.rows.unread and not (is_narrow or self.batches):
-            checked = unread_columns.record_skipped(table, columns, self.rows)
+            checked = unread_columns.prune_unused_columns(table, columns, self.rows)
         if is_scanned and not self.batches:
             unread_columns.keep_string_dictionaries(table, columns or names)
         partition_values = parse_partition_columns(
@@ -147,7 +147,7 @@ class TableRows(RecordKind):
                 table.plan_requests(file, split.start, split.end, run_bytes)
             for batch, offset in table.batches(split.start, split.end, chunk_bytes, rows_max):
                 if checked:
-                    batch = unread_columns.drop_checked(batch, checked)
+                    batch = unread_columns.drop_validated_columns(batch, checked)
                 for name, value in partition_values.items():
                     column = import_pyarrow().repeat(value, batch.num_rows)
                     batch = batch.append_column(name, column)

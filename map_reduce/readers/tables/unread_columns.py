@@ -29,7 +29,7 @@ _ALWAYS_VALID = (
 )
 
 
-def record_skipped(table: TableFile, columns: tuple[str, ...], rows: Rows) -> set[str]:
+def prune_unused_columns(table: TableFile, columns: tuple[str, ...], rows: Rows) -> set[str]:
     """Prune a table's unused columns, and return those that are still read only for validation.
 
     Args:
@@ -55,7 +55,7 @@ def keep_string_dictionaries(table: TableFile, names: Collection[str]) -> None:
     table.keep_dictionaries([field.name for field in fields if _is_text(field.type)])
 
 
-def drop_checked(batch: Any, unseen: Collection[str]) -> Any:
+def drop_validated_columns(batch: Any, unseen: Collection[str]) -> Any:
     """Drop each of the ``unseen`` columns from a batch if all of its values are valid."""
     kept = [
         at
@@ -96,7 +96,7 @@ def _are_valid(field: Any, column: Any) -> bool:
         from pyarrow import compute
 
         numbers = column.view(pa.int32() if types.is_date32(kind) else pa.int64())
-        return _are_in_calendar(compute.min_max(numbers).as_py().values(), units)
+        return _are_in_date_range(compute.min_max(numbers).as_py().values(), units)
     return False
 
 
@@ -113,5 +113,5 @@ def _count_units_in_day(kind: Any) -> int:
     return _UNITS_IN_DAY[kind.unit] if types.is_timestamp(kind) else int(types.is_date32(kind))
 
 
-def _are_in_calendar(values: Collection[int], units_in_day: int) -> bool:
+def _are_in_date_range(values: Collection[int], units_in_day: int) -> bool:
     return all(_FIRST_DAY <= value // units_in_day <= _LAST_DAY for value in values)

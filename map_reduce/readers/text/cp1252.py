@@ -59,7 +59,7 @@ def is_windows_file(read_at: Callable[[int, int], bytes], size: int, first: byte
     return _is_windows_text(b"\n".join(whole))
 
 
-def find_contradiction(data: bytes, format: TextFormat) -> UnicodeDecodeError | None:
+def find_encoding_conflict(data: bytes, format: TextFormat) -> UnicodeDecodeError | None:
     """Return an error if cp1252 was only guessed and ``data`` contains UTF-8, or else None."""
     if not (format.rows.guesses_encoding and format.encoding == WINDOWS) or data.isascii():
         return None

@@ -63,13 +63,13 @@ def detect_encoding(first: bytes, format: TextFormat, path: str) -> tuple[TextFo
         for mark, encoding in _BYTE_ORDER_MARKS:
             if first.startswith(mark):
                 marked = msgspec.structs.replace(format, encoding=encoding)
-                return _with_line_end(first[len(mark) :], marked), len(mark)
+                return _detect_line_ending(first[len(mark) :], marked), len(mark)
     if format.encoding == "utf-8" and b"\0" not in first[:_NULL_SCAN_BYTES]:
-        return _with_line_end(first, format), 0
-    return _with_line_end(first, _detect_without_bom(first, format, path)), 0
+        return _detect_line_ending(first, format), 0
+    return _detect_line_ending(first, _detect_without_bom(first, format, path)), 0
 
 
-def _with_line_end(first: bytes, format: TextFormat) -> TextFormat:
+def _detect_line_ending(first: bytes, format: TextFormat) -> TextFormat:
     """Use carriage returns as line endings if ``first`` contains them but no line feeds."""
     if format.line_end != "\n" or b"\r" not in first:
         return format
@@ -84,7 +84,7 @@ def _detect_without_bom(first: bytes, format: TextFormat, path: str) -> TextForm
     name = line_ends(format).encoding
     if name == "utf-8-sig":
         return msgspec.structs.replace(format, encoding="utf-8")
-    evident = _wide_encoding(first[:_NULL_SCAN_BYTES])
+    evident = _detect_wide_encoding(first[:_NULL_SCAN_BYTES])
     if name in ("utf-16", "utf-32"):
         if not evident.startswith(name) and first:
             raise InputEncodingError(
@@ -100,7 +100,7 @@ def _detect_without_bom(first: bytes, format: TextFormat, path: str) -> TextForm
     return format
 
 
-def _wide_encoding(first: bytes) -> str:
+def _detect_wide_encoding(first: bytes) -> str:
     """Detect UTF-16 or UTF-32 without a byte-order mark. Return "" for other encodings.
 
     In these encodings, the upper bytes are zero for most characters, including all spaces and line

@@ -98,7 +98,7 @@ class Lines:
         """Yield the same bytes in chunks that end at line boundaries."""
         rest: list[bytes] = []
         bytes_in = 0
-        for data, bytes_in in self._aligned(chunks):
+        for data, bytes_in in self._align_chunks(chunks):
             cut = self.ends.last(data)
             if not cut:
                 rest.append(data)
@@ -108,7 +108,7 @@ class Lines:
         if tail := b"".join(rest):
             yield tail, bytes_in
 
-    def _aligned(self, chunks: Iterable[ChunkWithProgress]) -> Iterable[ChunkWithProgress]:
+    def _align_chunks(self, chunks: Iterable[ChunkWithProgress]) -> Iterable[ChunkWithProgress]:
         """Align the chunks to code units, for encodings such as UTF-16 and UTF-32."""
         width = len(self.ends.mark)
         return chunks if width == 1 else _align_to_code_units(chunks, width)
@@ -124,7 +124,7 @@ class Lines:
                 raise self.undecodable(error) from error
             if self._decoder and before:
                 self._decoder.setstate(before)
-            lines = [self._line(line) for line in self.ends.lines(data)]
+            lines = [self._decode_line(line) for line in self.ends.lines(data)]
         self._offset += len(data)
         return lines
 
@@ -136,9 +136,9 @@ class Lines:
             return split_lines(self._decoder.decode(data, final=not is_terminated))
         if self.format.rows.guesses_encoding:
             # Imported lazily, because only CSV files need it.
-            from map_reduce.readers.text.cp1252 import find_contradiction
+            from map_reduce.readers.text.cp1252 import find_encoding_conflict
 
-            if error := find_contradiction(data, self.format):
+            if error := find_encoding_conflict(data, self.format):
                 raise error
         text = data.decode(self.format.encoding, self.format.errors)
         if self.format.line_end == "\n":
@@ -148,7 +148,7 @@ class Lines:
         lines = text.split(self.format.line_end)
         return lines if lines[-1] else lines[:-1]
 
-    def _line(self, line: bytes) -> str | Undecodable:
+    def _decode_line(self, line: bytes) -> str | Undecodable:
         try:
             return "\n".join(self._split(line))
         except UnicodeError as error:

@@ -116,7 +116,7 @@ class MultilineRecords(RecordKind):
     def skip(self, lines: Iterator[bytes], format: TextFormat, is_open: bool) -> tuple[int, int]:
         size_bytes = skipped = 0
         for line in lines:
-            is_mark = self._is_mark(line, format)
+            is_mark = self._is_delimiter_line(line, format)
             if is_mark and not self._separates:
                 break
             size_bytes += len(line)
@@ -135,7 +135,7 @@ class MultilineRecords(RecordKind):
             return [at for at, text in enumerate(texts) if text == separator]
         return [at for at, text in enumerate(texts) if match(text)]
 
-    def _is_mark(self, line: bytes, format: TextFormat) -> bool:
+    def _is_delimiter_line(self, line: bytes, format: TextFormat) -> bool:
         text = decode_leniently(line, format).removesuffix(format.line_end)
         return self._match(text.removesuffix("\r")) is not None
 
@@ -144,7 +144,7 @@ class MultilineRecords(RecordKind):
         end = len(data)
         while end:
             start = lines.ends.last(data, end - len(lines.ends.mark))
-            if self._is_mark(data[start:end], lines.format):
+            if self._is_delimiter_line(data[start:end], lines.format):
                 return end if self._separates else start
             end = start
         return None

@@ -64,7 +64,7 @@ def redact_entry(job: PastJob) -> PastJob:
     warnings = tuple((redact(subject), redact(text)) for subject, text in job.tally.warnings)
     stages = (replace(stage, name=redact_links(stage.name)) for stage in job.progress.stages)
     return replace(
-        _with_stages(job, stages),
+        _replace_stages(job, stages),
         name=redact_links(job.name),
         title=redact_links(job.title),
         command=redact_links(job.command),
@@ -83,7 +83,7 @@ def without_secrets(job: PastJob) -> PastJob:
     replace = msgspec.structs.replace
     job = redact_entry(job)
     if secrets := known_secrets():
-        job = _without_variables(job, secrets)
+        job = _conceal_secret_values(job, secrets)
     failure = job.failure
     if failure is not None:
         failure = replace(failure, exception=safe(failure.exception), call=safe(failure.call))
@@ -91,7 +91,7 @@ def without_secrets(job: PastJob) -> PastJob:
     return replace(job, failure=failure, tally=replace(job.tally, skipped=skipped))
 
 
-def _without_variables(job: PastJob, secrets: Secrets) -> PastJob:
+def _conceal_secret_values(job: PastJob, secrets: Secrets) -> PastJob:
     """Conceal secret values in a job's pickles, and mask them elsewhere, as in counter names."""
     # Imported lazily, because many programs have no secrets.
     from map_reduce.scheduling.jobs import redaction
@@ -196,7 +196,7 @@ def _shorten(job: PastJob) -> PastJob:
         return replace(job, tally=Tally())
     if job.name:
         return replace(job, name=job.name[: len(job.name) // 2])
-    return _with_stages(replace(job, command="", failure=None), ())
+    return _replace_stages(replace(job, command="", failure=None), ())
 
 
 def _shorten_stages(job: PastJob, name_length: int) -> PastJob:
@@ -210,9 +210,9 @@ def _shorten_stages(job: PastJob, name_length: int) -> PastJob:
         )
         for stage in job.progress.stages
     )
-    return _with_stages(job, stages)
+    return _replace_stages(job, stages)
 
 
-def _with_stages(job: PastJob, stages: Iterable[StageProgress]) -> PastJob:
+def _replace_stages(job: PastJob, stages: Iterable[StageProgress]) -> PastJob:
     replace = msgspec.structs.replace
     return replace(job, progress=replace(job.progress, stages=tuple(stages)))

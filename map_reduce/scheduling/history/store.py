@@ -209,7 +209,7 @@ class History:
                 name = "map-reduce-history"
                 writer = threading.Thread(target=self._write_later, name=name, daemon=True)
                 if not try_start_thread(writer):
-                    self._write_waiting()
+                    self._flush_queued_lines()
                     return b""
                 self._writer = writer
         self._wake.set()
@@ -270,7 +270,7 @@ class History:
 
     def list_jobs(self, message: ListPastJobs) -> PastJobLines:
         """Return a page of finished jobs, newest first."""
-        self._write_waiting()
+        self._flush_queued_lines()
         with self._lock, self._files() as files:
             at = bisect_left(self._order, (message.before_s, message.before_id))
             oldest_s = self._oldest_s
@@ -283,7 +283,7 @@ class History:
                     continue
                 if len(entries) == PAST_JOBS_MAX or stages >= LISTED_STAGES_MAX:
                     return PastJobLines(tuple(entries), True, len(self._order))
-                line = self._line(job_id, files)
+                line = self._read_line(job_id, files)
                 if line is not None and (entry := _decode(line, SkimmedPastJob)) is not None:
                     entries.append(entry.line())
                     stages += len(entry.progress.stages)
@@ -291,9 +291,9 @@ class History:
 
     def get_lines(self, message: GetPastJobs) -> PastJobs:
         """Return the complete history lines of the requested jobs."""
-        self._write_waiting()
+        self._flush_queued_lines()
         with self._lock, self._files() as files:
-            lines = (self._line(job_id, files) for job_id in message.job_ids)
+            lines = (self._read_line(job_id, files) for job_id in message.job_ids)
             return PastJobs(tuple(line for line in lines if line is not None))
 
     def news(self, message: NewPastJobs) -> PastJobIds:
@@ -388,7 +388,7 @@ class History:
         if len(self._order) > self.jobs_max:
             del self._locations[self._order.pop(0)[1]]
 
-    def _line(self, job_id: str, files: dict[bytes, int]) -> bytes | None:
+    def _read_line(self, job_id: str, files: dict[bytes, int]) -> bytes | None:
         place = self._locations.get(job_id)
         if place is None or place.head not in files:
             return None
@@ -404,10 +404,10 @@ class History:
             self._wake.wait()
             self._closing.wait(GATHER_S)
             self._wake.clear()
-            self._write_waiting()
-        self._write_waiting()
+            self._flush_queued_lines()
+        self._flush_queued_lines()
 
-    def _write_waiting(self) -> None:
+    def _flush_queued_lines(self) -> None:
         lines = []
         while self._waiting:
             try:

@@ -54,17 +54,17 @@ class AttemptCounts:
             begun_tasks += bool(was_begun or any(first == task.place[1] for first, _ in known))
         return attempts, max(0, attempts - begun_tasks)
 
-    def to_write(self, tasks: Iterable[Task]) -> tuple[AttemptsBegun, ...]:
+    def counts_for_shard(self, tasks: Iterable[Task]) -> tuple[AttemptsBegun, ...]:
         """Return the counts to store in these tasks' shard, omitting any that a winner implies."""
         counts: list[AttemptsBegun] = []
         implied = set()
         for task in tasks:
-            counts += self._counts_of(task)
+            counts += self._get_task_counts(task)
             if (id_ := task.winner) is not None:
                 implied.add(AttemptsBegun(task.phase, *task.place, id_.epoch, id_.number + 1))
         return tuple(begun for begun in counts if begun not in implied)
 
-    def _counts_of(self, task: Task) -> Iterator[AttemptsBegun]:
+    def _get_task_counts(self, task: Task) -> Iterator[AttemptsBegun]:
         if task.attempts_begun:
             yield AttemptsBegun(task.phase, *task.place, self._epoch, task.attempts_begun)
         if not task.place[1]:

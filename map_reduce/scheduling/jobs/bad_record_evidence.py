@@ -52,7 +52,7 @@ class Evidence(NamedTuple):
         """Finish the round, and return the evidence with which the next round starts."""
         return Evidence(self.confirmed | self.common)
 
-    def confirmed_for(self, node: Member, able: Collection[Member]) -> frozenset[int]:
+    def get_confirmed_records(self, node: Member, able: Collection[Member]) -> frozenset[int]:
         """Return the records that the next attempt on ``node`` should skip if they fail."""
         is_last = self._replace(nodes=(*self.nodes, node)).is_complete(able)
         return self.confirmed | self.common if is_last else self.confirmed

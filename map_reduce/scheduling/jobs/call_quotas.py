@@ -178,7 +178,7 @@ class CallQuotas:
         if may_run and self.is_limited:
             self._abandoned.append((self._expiry_s(share.sent_s, now_s), share))
 
-    def settled_s(self, now_s: float) -> float:
+    def quotas_expire_at_s(self, now_s: float) -> float:
         """Return the time by which the quotas of all abandoned attempts will have expired."""
         return max([now_s, *(free_s for free_s, _ in self._abandoned)])
 
@@ -216,7 +216,9 @@ class CallQuotas:
             share.held_rate = share.allowance.rate_per_s
             share.is_known = True
         if total != share.allowance.total or self._rate_per_record != share.allowance.pace_per_s:
-            return self._allow(share, share.allowance.calls, share.allowance.rate_per_s, now_s)
+            return self._grant_quota(
+                share, share.allowance.calls, share.allowance.rate_per_s, now_s
+            )
         is_needed = not is_confirmed or math.isfinite(self._lease_s)
         if is_needed and now_s - share.sent_s >= QUOTA_RENEWAL_S:
             share.sent_s = now_s
@@ -247,7 +249,7 @@ class CallQuotas:
                 free_calls -= max(0, calls - share.held_calls)
                 if self._limits.rate_per_s:
                     free_rate = max(0.0, free_rate - max(0.0, rate - share.held_rate))
-                yield attempt, self._allow(share, calls, rate, now_s)
+                yield attempt, self._grant_quota(share, calls, rate, now_s)
 
     def _claims(self) -> dict[int, float]:
         """Return the fraction of the limits that each attempt can claim with priority.
@@ -298,9 +300,11 @@ class CallQuotas:
                 calls = int(min(status.allowance.calls, free_calls))
             if self._limits.rate_per_s:
                 rate = min(status.allowance.rate_per_s, free_rate)
-        return self._allow(share, calls, rate, now_s)
+        return self._grant_quota(share, calls, rate, now_s)
 
-    def _allow(self, share: _AttemptShare, calls: int, rate: float, now_s: float) -> Allowance:
+    def _grant_quota(
+        self, share: _AttemptShare, calls: int, rate: float, now_s: float
+    ) -> Allowance:
         delay_s = 0.0 if share.allowance is None else share.allowance.delay_s
         share.allowance = Allowance(
             next(self._versions),

@@ -81,7 +81,7 @@ class CallStage:
         return min(slots, self.limits.concurrency or slots)
 
     @property
-    def _is_awaited(self) -> bool:
+    def _is_limited_and_streaming(self) -> bool:
         """Whether the stage has a concurrency limit, and streams its results to a loop."""
         return self._ledger.stage.has_partial_outputs and self._ledger.stage.has_loop
 
@@ -91,7 +91,7 @@ class CallStage:
         can_prefer = self._can_change and can_prioritize_first_attempt(
             self.limits, self._concurrent_attempts
         )
-        return self._is_awaited and not can_prefer
+        return self._is_limited_and_streaming and not can_prefer
 
     def task_records(self) -> int:
         return count_streamed_records(
@@ -206,7 +206,7 @@ class CallStage:
 
     def rebalance(self, waiting: int, now_s: float) -> Iterator[Allow]:
         """Yield Allow effects that rebalance the quotas and free some for ``waiting`` tasks."""
-        in_order = self._is_awaited and not self.has_short_tasks
+        in_order = self._is_limited_and_streaming and not self.has_short_tasks
         startable = self.count_startable(waiting)
         for id_, allowance in self.shares.rebalance(startable, now_s, in_order=in_order):
             yield Allow(self._attempts[id_].node.member, id_, allowance)

@@ -144,18 +144,18 @@ class CommitBatcher:
         for number in dict.fromkeys(index // size for index in maps):
             mapping = [*ledger.map_tasks(number * size, (number + 1) * size)]
             shard = Shard(
-                maps=tuple(map_wins(ledger, mapping)),
+                maps=tuple(collect_map_commits(ledger, mapping)),
                 troubles=collect_failure_histories(mapping),
-                begun=ledger.attempt_counts.to_write(mapping),
+                begun=ledger.attempt_counts.counts_for_shard(mapping),
             )
             shards.append((map_shard(number), shard))
         for number in dict.fromkeys(index // FINALS_PER_SHARD for index in finals):
             start = number * FINALS_PER_SHARD
             reducing = ledger.finals[start : start + FINALS_PER_SHARD]
             shard = Shard(
-                finals=tuple(final_wins(ledger, reducing)),
+                finals=tuple(collect_final_commits(ledger, reducing)),
                 troubles=collect_failure_histories(reducing),
-                begun=ledger.attempt_counts.to_write(reducing),
+                begun=ledger.attempt_counts.counts_for_shard(reducing),
             )
             shards.append((final_shard(number), shard))
         self.in_flight = Commit(
@@ -179,7 +179,7 @@ class CommitBatcher:
         return batch
 
 
-def map_wins(ledger: Ledger, tasks: list[MapTask]) -> list[MapWin]:
+def collect_map_commits(ledger: Ledger, tasks: list[MapTask]) -> list[MapWin]:
     return [
         MapWin(
             task.index,
@@ -200,7 +200,7 @@ def map_wins(ledger: Ledger, tasks: list[MapTask]) -> list[MapWin]:
     ]
 
 
-def final_wins(ledger: Ledger, tasks: list[FinalTask]) -> list[FinalWin]:
+def collect_final_commits(ledger: Ledger, tasks: list[FinalTask]) -> list[FinalWin]:
     return [
         FinalWin(
             task.index,

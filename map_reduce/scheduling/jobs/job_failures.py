@@ -54,28 +54,28 @@ def repeated(task: Task, last: Failure) -> Failure:
     )
 
 
-def with_unfit_nodes(task: Task, last: Failure) -> Failure:
+def append_unfit_nodes(task: Task, last: Failure) -> Failure:
     """Append the nodes on which a task had node-specific errors, if there are several."""
     if len(task.unfit) < 2:
         return last
-    names = _named_nodes(sorted(node.address for node in task.unfit))
+    names = _format_node_names(sorted(node.address for node in task.unfit))
     message = f"{last.message}\nThe task failed on every node that could run it: {names}."
     return replace(last, message=message)
 
 
-def _named_nodes(addresses: Sequence[Address]) -> str:
+def _format_node_names(addresses: Sequence[Address]) -> str:
     names = ", ".join(map(str, addresses[:NAMED_MAX]))
     more = len(addresses) - NAMED_MAX
     return f"{names} and {format_count(more, 'more node')}" if more > 0 else names
 
 
-def too_many_bad(excess: str, skipped: Sequence[BadRecord]) -> Failure:
+def make_skip_limit_failure(excess: str, skipped: Sequence[BadRecord]) -> Failure:
     """Return the failure for a job that exceeded its limit on skipped records or keys."""
     message = f"{excess} skipped (on_bad_record). The first ones:{format_bad_records(skipped)}"
     return Failure(BadRecordsError.__name__, message)
 
 
-def with_earlier_skips(last: Failure, skipped: Sequence[BadRecord]) -> Failure:
+def append_earlier_skips(last: Failure, skipped: Sequence[BadRecord]) -> Failure:
     """If an attempt exceeded the skip limit, append an example of what other tasks skipped."""
     if last.kind != BadRecordsError.__name__ or not skipped:
         return last
@@ -84,7 +84,7 @@ def with_earlier_skips(last: Failure, skipped: Sequence[BadRecord]) -> Failure:
     return Failure(last.kind, message, output=last.output)
 
 
-def with_separated_items(last: Failure, separated: int) -> Failure:
+def append_separated_items_hint(last: Failure, separated: int) -> Failure:
     """If a job exceeded the skip limit, append a hint that earlier steps kept items of bad records.
 
     Args:
@@ -100,7 +100,7 @@ def with_separated_items(last: Failure, separated: int) -> Failure:
     )
 
 
-def lost_too_often(task: Task, last: str) -> Failure:
+def make_loss_limit_failure(task: Task, last: str) -> Failure:
     return Failure(
         ClusterError.__name__,
         f"{task.phase} task {task.index} was lost {task.losses} times because of its nodes, the "
@@ -114,7 +114,7 @@ def _hint_for_node_failure(reason: str) -> str:
     return "Check that the nodes stay up and can reach each other, then submit the job again."
 
 
-def with_required_space(last: Failure, needed_bytes: float, nodes: int) -> Failure:
+def append_required_space(last: Failure, needed_bytes: float, nodes: int) -> Failure:
     """If a job failed because of full disks, append the space that it needs, if known."""
     if not (needed_bytes and nodes and mentions_full_disk(last.message)):
         return last
@@ -126,7 +126,7 @@ def with_required_space(last: Failure, needed_bytes: float, nodes: int) -> Failu
     )
 
 
-def no_node(seconds: float) -> Failure:
+def make_no_node_failure(seconds: float) -> Failure:
     return Failure(
         NoNodeError.__name__,
         f"for {seconds:g} s there has been no node with worker slots to run the job's tasks. "
@@ -134,7 +134,7 @@ def no_node(seconds: float) -> Failure:
     )
 
 
-def no_node_with_packages(seconds: float) -> Failure:
+def make_missing_packages_failure(seconds: float) -> Failure:
     return Failure(
         NoNodeError.__name__,
         f"for {seconds:g} s there has been no node that has the job's packages and can run its "
@@ -143,7 +143,7 @@ def no_node_with_packages(seconds: float) -> Failure:
     )
 
 
-def no_gpus(gpus: int) -> Failure:
+def make_no_gpus_failure(gpus: int) -> Failure:
     return Failure(
         NoNodeError.__name__,
         f"the job has gpus_per_worker={gpus}, but no node has that many GPUs. A node uses the GPUs "
@@ -152,7 +152,7 @@ def no_gpus(gpus: int) -> Failure:
     )
 
 
-def gpus_did_not_return(gpus: int, seconds: float) -> Failure:
+def make_gpus_lost_failure(gpus: int, seconds: float) -> Failure:
     return Failure(
         NoNodeError.__name__,
         f"the job has gpus_per_worker={gpus}, but it lost its last node with that many GPUs, and "
@@ -174,9 +174,9 @@ def all_nodes_rejected(seconds: float, last_refusal: tuple[Member, str] | None) 
     )
 
 
-def no_reader(seconds: float, path: str, readers: Sequence[Address]) -> Failure:
+def make_no_reader_failure(seconds: float, path: str, readers: Sequence[Address]) -> Failure:
     """Return the failure for a job that had no node with access to ``path`` for ``seconds``."""
-    names = _named_nodes(readers)
+    names = _format_node_names(readers)
     return Failure(
         InputMissingError.__name__,
         f"{path} can be read only on {names}, and none of these nodes has been in the ring for "
@@ -185,7 +185,7 @@ def no_reader(seconds: float, path: str, readers: Sequence[Address]) -> Failure:
     )
 
 
-def wrong_output(attempt: AttemptId, node: Member, outcome: Outcome) -> Failure:
+def make_invalid_output_failure(attempt: AttemptId, node: Member, outcome: Outcome) -> Failure:
     return Failure(
         ProtocolError.__name__,
         f"{attempt} on {node} ended with a {type(outcome).__name__} that does not belong to a "

@@ -131,7 +131,7 @@ class Ledger:
     def map_tasks(self, first: int = 0, last: int | None = None) -> Iterable[MapTask]:
         """Return the map tasks of the splits in ``range(first, last)``, in input order."""
         heads = self.maps if last is None and not first else self.maps[first:last]
-        return _with_parts(heads) if self.is_divided else heads
+        return _iter_with_subtasks(heads) if self.is_divided else heads
 
     @property
     def is_divided(self) -> bool:
@@ -257,7 +257,7 @@ class Ledger:
         self.create_reduce_tasks((0,) * len(self.finals) + tuple(last for _, last in ranges))
         return True
 
-    def finals_in_order(self) -> list[FinalTask]:
+    def order_final_tasks(self) -> list[FinalTask]:
         """Return the tasks that produce the result, in scheduling order: largest first."""
         sizes = self.partition_bytes
 
@@ -339,7 +339,7 @@ class Ledger:
         Return the task, or the task that replaces it if a map task has also reduced.
         """
         if isinstance(task, MapTask) and isinstance(output, ReduceOutput):
-            task = self._promote_to_whole(task)
+            task = self._promote_to_whole_task(task)
         task.step(TaskStep.COMMITTED)
         task.winner = winner
         task.held = None
@@ -361,7 +361,7 @@ class Ledger:
             self.finals_missing -= 1
         return task
 
-    def _promote_to_whole(self, task: MapTask) -> WholeTask:
+    def _promote_to_whole_task(self, task: MapTask) -> WholeTask:
         """Replace the job's only map task, which has also reduced, by the job's only final task."""
         whole = WholeTask(
             task.index, task.state, attempts_begun=task.attempts_begun, withdrawn=task.withdrawn
@@ -461,7 +461,7 @@ def part_with_span(task: MapTask) -> OutputPart:
     return replace(task.output.kept.part, span=span)
 
 
-def _with_parts(heads: Iterable[MapTask]) -> Iterator[MapTask]:
+def _iter_with_subtasks(heads: Iterable[MapTask]) -> Iterator[MapTask]:
     """Yield each split's first task, followed by the other tasks of that split."""
     for head in heads:
         task: MapTask | None = head

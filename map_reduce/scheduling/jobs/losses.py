@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from map_reduce.messages import Failure, MapOutput, Source
 from map_reduce.messages.identifiers import Address
 from map_reduce.scheduling.jobs.commits import CommitBatcher
-from map_reduce.scheduling.jobs.job_failures import lost_too_often
+from map_reduce.scheduling.jobs.job_failures import make_loss_limit_failure
 from map_reduce.scheduling.jobs.ledger import Ledger
 from map_reduce.scheduling.jobs.placement import NodeTable
 from map_reduce.scheduling.jobs.progress import ProgressCounter
@@ -51,7 +51,7 @@ class LossTracker:
     def count(self, task: Task, why: str) -> Failure | None:
         """Count a loss against a task. Return the job's failure if it exceeds the limit."""
         task.losses += 1
-        return lost_too_often(task, why) if task.losses > self._losses_max else None
+        return make_loss_limit_failure(task, why) if task.losses > self._losses_max else None
 
     def record_lost_sources(self, attempt: Attempt, sources: Sequence[Source]) -> str:
         """Record that a reduce attempt could not use these sources, and return a description."""
@@ -74,7 +74,7 @@ class LossTracker:
             named.setdefault(source.node, set()).add(source.name)
         for address, names in named.items():
             holder = self._nodes.at(address)
-            lost = [] if holder is None else holder.outputs_named(names)
+            lost = [] if holder is None else holder.find_output_owners(names)
             if holder is None or not lost:
                 continue
             holder.fetches_failed += 1

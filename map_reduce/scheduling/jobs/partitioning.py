@@ -132,14 +132,14 @@ def group_partitions(sizes: Sequence[int], tasks_max: int) -> tuple[tuple[int, i
     low, high = 1, sum(sizes)
     while low < high:
         capacity = (low + high) // 2
-        if len(_fill(sizes, capacity)) <= tasks_max:
+        if len(_pack_partitions(sizes, capacity)) <= tasks_max:
             high = capacity
         else:
             low = capacity + 1
-    return tuple(_fill(sizes, low))
+    return tuple(_pack_partitions(sizes, low))
 
 
-def _fill(sizes: Sequence[int], capacity: int) -> list[tuple[int, int]]:
+def _pack_partitions(sizes: Sequence[int], capacity: int) -> list[tuple[int, int]]:
     """Greedily pack partitions into ranges of ``capacity`` bytes. Larger ones get their own."""
     ranges: list[tuple[int, int]] = []
     first = filled = 0

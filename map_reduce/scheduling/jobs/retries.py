@@ -33,12 +33,12 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.messages.tally import UNCONFIRMED_FAILURES_MAX, Failures, furthest
 from map_reduce.messages.work import Probed
 from map_reduce.scheduling.jobs.job_failures import (
+    append_earlier_skips,
+    append_unfit_nodes,
+    make_skip_limit_failure,
     repeated,
     retries_exhausted,
-    too_many_bad,
     too_many_counters,
-    with_earlier_skips,
-    with_unfit_nodes,
 )
 from map_reduce.scheduling.jobs.stored_state import Ending
 from map_reduce.scheduling.jobs.tally import JobTally
@@ -90,7 +90,7 @@ class RetryPolicy:
         task = attempt.task
         suspect = failed.suspect
         if not failed.retry:
-            return with_earlier_skips(failed.failure, self._ledger.tally.shown().skipped)
+            return append_earlier_skips(failed.failure, self._ledger.tally.shown().skipped)
         node = attempt.node.member
         if failed.doubtful:
             if self.record_unconfirmed_failures(attempt, failed):
@@ -100,21 +100,21 @@ class RetryPolicy:
             task.unfit |= {node}
             if suspect is not None and suspect.sure:
                 task.last_crash = suspect = furthest(suspect, task.last_crash or suspect)
-            if self._fit_nodes(task):
+            if self._list_suitable_nodes(task):
                 return None
         if self._rules.skips and suspect is not None and should_skip(task, suspect):
             return self._skip_record(task, suspect)
         if is_repeated_failure(task, failed):
-            return with_unfit_nodes(task, repeated(task, failed.failure))
+            return append_unfit_nodes(task, repeated(task, failed.failure))
         task.endings = (*task.own_failures, Ending(attempt.id, node, failed.failure.kind, suspect))
         task.avoid |= {node}
         if len(task.endings) >= self._attempts_max:
-            return with_unfit_nodes(task, retries_exhausted(task, failed.failure))
+            return append_unfit_nodes(task, retries_exhausted(task, failed.failure))
         if suspect is not None:
             self._first_retried = self._first_retried or suspect.bad.line
         return None
 
-    def _fit_nodes(self, task: Task) -> list[Member]:
+    def _list_suitable_nodes(self, task: Task) -> list[Member]:
         """Return the nodes that can run a task, except those known to be unfit for it."""
         able = self._nodes.able(task.readers_only)
         return [node.member for node in able if node.member not in task.unfit]
@@ -130,7 +130,7 @@ class RetryPolicy:
         task.avoid |= {node}
         task.unfit -= {node}
         task.evidence = evidence = task.evidence.after(node, failed.doubtful, failed.is_local)
-        if not evidence.is_complete(self._fit_nodes(task)):
+        if not evidence.is_complete(self._list_suitable_nodes(task)):
             return True
         task.evidence = evidence.concluded()
         return len(evidence.confirmed) < len(task.evidence.confirmed) <= UNCONFIRMED_FAILURES_MAX
@@ -139,16 +139,16 @@ class RetryPolicy:
         task.endings = ()
         task.unfit = frozenset()
         task.last_crash = None
-        if any(_same(suspect, known) for known in task.known_bad):
+        if any(_is_same_record(suspect, known) for known in task.known_bad):
             # The attempt, such as a backup, started before the record was known to be bad.
             return None
         task.known_bad += (suspect,)
         known = [skipped_record.bad for skipped_record in task.known_bad]
         if 0 <= self._rules.skips_max < self._ledger.tally.skipped + len(known):
-            return self._too_many(known)
+            return self._make_skip_limit_failure(known)
         if len(known) > KNOWN_BAD_MAX:
             what = f"{len(known)} records of one task each caused an attempt to fail, and at most"
-            return too_many_bad(f"{what} {KNOWN_BAD_MAX} may be", known)
+            return make_skip_limit_failure(f"{what} {KNOWN_BAD_MAX} may be", known)
         return None
 
     def skipping(self, task: Task, node: NodeState) -> Skipping | None:
@@ -158,7 +158,9 @@ class RetryPolicy:
         left = self._rules.skips_max
         confirmed = task.evidence.confirmed
         if task.evidence.nodes:
-            confirmed = task.evidence.confirmed_for(node.member, self._fit_nodes(task))
+            confirmed = task.evidence.get_confirmed_records(
+                node.member, self._list_suitable_nodes(task)
+            )
         return Skipping(
             max(0, left - self._ledger.tally.skipped) if left >= 0 else -1,
             task.known_bad,
@@ -181,7 +183,7 @@ class RetryPolicy:
         mapped = not ledger.maps_missing
         reduced = mapped and ledger.reduce_planned and not ledger.finals_missing
         if rules.skips_max >= 0:
-            return self._too_many([]) if tally.skipped > rules.skips_max else None
+            return self._make_skip_limit_failure([]) if tally.skipped > rules.skips_max else None
         records_skipped = tally.records_skipped - ledger.stage.earlier.records_skipped
         records_skipped -= tally.further_items - ledger.stage.earlier.further_items
         keys_skipped = tally.keys_skipped - ledger.stage.earlier.keys_skipped
@@ -194,16 +196,18 @@ class RetryPolicy:
                 part = f"{round(skipped, 2):.12g} of {total} {what} ({100 * skipped / total:.3g} %)"
                 allowed = f"at most {100 * rules.skips_share_max:g} % may be"
                 examples = tally.shown().skipped
-                return too_many_bad(f"{part} cannot be processed, and {allowed}", examples)
+                return make_skip_limit_failure(
+                    f"{part} cannot be processed, and {allowed}", examples
+                )
         return None
 
-    def _too_many(self, known: Sequence[BadRecord]) -> Failure:
+    def _make_skip_limit_failure(self, known: Sequence[BadRecord]) -> Failure:
         tally = self._ledger.tally
         count = tally.skipped + len(known)
         noun = "record or key" if count == 1 else "records and keys"
         many = f"{count} {noun} cannot be processed"
         limit = f"at most {self._rules.skips_max} may be"
-        return too_many_bad(f"{many}, and {limit}", [*tally.shown().skipped, *known])
+        return make_skip_limit_failure(f"{many}, and {limit}", [*tally.shown().skipped, *known])
 
 
 def should_skip(task: Task, suspect: Suspect) -> bool:
@@ -211,7 +215,7 @@ def should_skip(task: Task, suspect: Suspect) -> bool:
     if suspect.position < 0:
         # There is no record to skip, for example because a combiner raised the exception.
         return False
-    return suspect.sure or any(_same(suspect, ending.suspect) for ending in task.endings)
+    return suspect.sure or any(_is_same_record(suspect, ending.suspect) for ending in task.endings)
 
 
 def is_repeated_failure(task: Task, failed: Failed) -> bool:
@@ -221,9 +225,9 @@ def is_repeated_failure(task: Task, failed: Failed) -> bool:
     suspect = failed.suspect
     if suspect is None or not suspect.cause:
         return False
-    before = [ending.suspect for ending in task.endings if _same(suspect, ending.suspect)]
+    before = [ending.suspect for ending in task.endings if _is_same_record(suspect, ending.suspect)]
     return any(other is not None and other.cause == suspect.cause for other in before)
 
 
-def _same(suspect: Suspect, other: Suspect | None) -> bool:
+def _is_same_record(suspect: Suspect, other: Suspect | None) -> bool:
     return other is not None and (suspect.phase, suspect.position) == (other.phase, other.position)

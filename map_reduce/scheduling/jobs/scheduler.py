@@ -181,7 +181,7 @@ from map_reduce.scheduling.jobs.tasks import (
     ReduceTask,
     StageTasks,
     Task,
-    still_pending,
+    filter_pending_tasks,
 )
 from map_reduce.scheduling.jobs.timeline import TimelineRecorder
 
@@ -439,13 +439,13 @@ class JobScheduler:
             if self.calls is not None:
                 self.calls.divide_tasks()
             self._fill_queues()
-            self._job_step(JobStep.PLANNED)
+            self._advance_phase(JobStep.PLANNED)
         elif not (ledger.maps_missing or ledger.reduce_planned) and splits:
             ledger.plan_reduce(slots)
             self._fill_queues()
             if ledger.finals:
                 self.commits.add_boundaries()
-                self._job_step(JobStep.ALL_MAPPED)
+                self._advance_phase(JobStep.ALL_MAPPED)
         if self.stream and self.stream.failure and not (self.attempts or self.map_queue):
             self._fail(self.stream.failure)
         elif ledger.maps_missing or ledger.finals_missing:
@@ -478,9 +478,9 @@ class JobScheduler:
                 self.stream.restore()
             self._fill_queues()
             self._reclaim_outputs()
-            self._job_step(JobStep.PLANNED)
+            self._advance_phase(JobStep.PLANNED)
             if event.written.cuts:
-                self._job_step(JobStep.ALL_MAPPED)
+                self._advance_phase(JobStep.ALL_MAPPED)
 
     def _record_restored_work(self, member: Member, work: RestoredWork) -> None:
         self.ledger.attempt_counts.add(work.begun)
@@ -500,8 +500,8 @@ class JobScheduler:
     def _fill_queues(self) -> None:
         """Rebuild the queues of pending tasks. Tasks whose lost output may reappear go last."""
         maps = sorted(self.ledger.map_tasks(), key=lambda task: task.lost is not None)
-        self.map_queue = TaskQueue(still_pending(maps))
-        self.final_queue = TaskQueue(still_pending(self.ledger.finals_in_order()))
+        self.map_queue = TaskQueue(filter_pending_tasks(maps))
+        self.final_queue = TaskQueue(filter_pending_tasks(self.ledger.order_final_tasks()))
 
     def _fail(self, failure: Failure, phase: JobPhase = JobPhase.FAILED) -> None:
         if self.ending is not None:
@@ -534,11 +534,11 @@ class JobScheduler:
                 started = max(figures.calls_started, self.calls.progress().started)
                 figures = replace(figures, calls_started=started)
             needed_bytes = estimate_disk_usage(self.spec, figures, progress, self.limits.replicas)
-            failure = job_failures.with_required_space(failure, needed_bytes, figures.nodes)
+            failure = job_failures.append_required_space(failure, needed_bytes, figures.nodes)
             # Items that this stage's map tasks kept from a bad record can only fail in its reduce
             # tasks.
             upstream = tally if self.ledger.reduce_planned else self.ledger.stage.earlier
-            failure = job_failures.with_separated_items(failure, upstream.separated)
+            failure = job_failures.append_separated_items_hint(failure, upstream.separated)
         self.ending = JobEnd(
             progress,
             parts,
@@ -568,9 +568,9 @@ class JobScheduler:
         if batch is None or batch.ending is None:
             return
         self._effects.append(Finish(batch.ending))
-        self._job_step(LAST_STEP[JobPhase(batch.ending.progress.phase)])
+        self._advance_phase(LAST_STEP[JobPhase(batch.ending.progress.phase)])
 
-    def _job_step(self, step: JobStep) -> None:
+    def _advance_phase(self, step: JobStep) -> None:
         self.phase = next_state(JOB_TRANSITIONS, self.phase, step)
 
     def _assign(self) -> None:
@@ -600,7 +600,9 @@ class JobScheduler:
         slot.
         """
         waiting = len(self.map_queue)
-        if waiting and (self.divider.sizer.is_heavy or (self.calls and self.calls.has_short_tasks)):
+        if waiting and (
+            self.divider.sizer.has_slow_records or (self.calls and self.calls.has_short_tasks)
+        ):
             return max(waiting, self.nodes.slots_total)
         return waiting
 
@@ -609,11 +611,13 @@ class JobScheduler:
         if self._queue is NO_TASKS:
             return  # reduce tasks cannot start yet
         free = self.nodes.with_capacity(readers_only=False, queueing=False)
-        if not (free := [n for n in free if not self._queue.has_for(n, self.nodes)]):
+        if not (free := [n for n in free if not self._queue.has_task_for_node(n, self.nodes)]):
             return
         idle = IdleNodes(free, self.nodes.slots_total)
         kind = MapTask if self.ledger.maps_missing else FinalTask
-        for attempt, node in self.backups.to_move(self.attempts, kind, idle, self._now_s):
+        for attempt, node in self.backups.choose_attempts_to_move(
+            self.attempts, kind, idle, self._now_s
+        ):
             if self.backups.on:
                 self._move(attempt, node, stop=True)
             # The attempt may just have started, and it must not run twice, so its node has to
@@ -662,7 +666,7 @@ class JobScheduler:
         work = self.ledger.work(task, self.divider.patience_s(task))
         if self.calls is not None:
             work = self.calls.start_attempt(id_, task, work, openings, self._now_s)
-        is_slow = self.calls is not None or self.divider.sizer.is_heavy
+        is_slow = self.calls is not None or self.divider.sizer.has_slow_records
         if is_slow and self.stream and self.spec.cache is not None and isinstance(work, MapWork):
             work = replace(work, stores_soon=True)
         self._running.start_attempt(id_, task, node, self.ledger.size_bytes(task), self._now_s)
@@ -679,7 +683,9 @@ class JobScheduler:
         if task.readers_only and known and node.member.address not in known:
             work = replace(work, checks_files=True)
         careful = bool(task.endings or task.known_bad or task.unfit)
-        self._effects.append(Start(node.member, id_, work, careful, self._skipping(task, node)))
+        self._effects.append(
+            Start(node.member, id_, work, careful, self._get_skip_rules(task, node))
+        )
 
     def _offer_slots(self, attempt: Attempt) -> bool:
         """Update how many slots can share an attempt's work. Return whether to notify it (rule
@@ -691,7 +697,7 @@ class JobScheduler:
         attempt.slots_offered = max(before, slots)
         return slots > 0 and not before
 
-    def _skipping(self, task: Task, node: NodeState) -> Skipping | None:
+    def _get_skip_rules(self, task: Task, node: NodeState) -> Skipping | None:
         """Return which records the next attempt can skip, and whether it is a probe (rule 5)."""
         skipping = self.retry_policy.skipping(task, node)
         if skipping is None or not isinstance(task, MapTask):
@@ -831,7 +837,7 @@ class JobScheduler:
             self._on_probe_ended(attempt, outcome)
             return
         if isinstance(outcome, MapOutput) and not is_next_output(task, outcome):
-            self._lose(attempt, "a piece of its output is missing", stop=False)
+            self._abandon_lost_attempt(attempt, "a piece of its output is missing", stop=False)
             return
         rest = outcome.rest if isinstance(outcome, MapOutput | Failed) else None
         if rest is not None and not self._divide(attempt, rest):
@@ -855,9 +861,9 @@ class JobScheduler:
                 self._stop_attempts(task)
                 self._accept(task, attempt, outcome)
             else:
-                self._hold(HeldOutput(attempt, outcome, outcome.unconfirmed))
+                self._hold_unconfirmed_output(HeldOutput(attempt, outcome, outcome.unconfirmed))
         else:
-            failure = job_failures.wrong_output(attempt.id, event.node, outcome)
+            failure = job_failures.make_invalid_output_failure(attempt.id, event.node, outcome)
             self._on_attempt_failed(attempt, Failed(failure, retry=True))
 
     def _on_files_missing(self, attempt: Attempt) -> None:
@@ -870,7 +876,7 @@ class JobScheduler:
         self.nodes.wake(attempt.node)
         self._requeue(attempt.task)
 
-    def _hold(self, held: HeldOutput) -> None:
+    def _hold_unconfirmed_output(self, held: HeldOutput) -> None:
         """Hold an unconfirmed output for probing, or fail the attempt if it cannot be (rule 5)."""
         task = held.attempt.task
         failed = held.unconfirmed.failed
@@ -930,7 +936,7 @@ class JobScheduler:
             if get_partial_output_span(piece).end <= task.place[1]:
                 continue
             if (rest := self.divider.divide_after_partial_output(task, piece)) is None:
-                self._lose(attempt, "a piece of its output does not fit", stop=True)
+                self._abandon_lost_attempt(attempt, "a piece of its output does not fit", stop=True)
                 return None
             self._running.advance_to_next_task(attempt, rest, piece.counts)
             attempt.piece_skips += piece.tally.records_skipped + piece.tally.extra_failed
@@ -964,13 +970,13 @@ class JobScheduler:
             self.commits.failed(task, self._now_s)
             self._requeue(task)
         elif self.stream and isinstance(task, MapTask) and self.stream.postpone(failure):
-            self._abandon_from(task)
+            self._abandon_remaining_tasks(task)
             if self.stream.truncate_at_failure(task, outcome, self.map_queue):
                 self._requeue(task)
         else:
             self._fail(failure)
 
-    def _abandon_from(self, task: MapTask) -> None:
+    def _abandon_remaining_tasks(self, task: MapTask) -> None:
         """Abandon this task and all tasks with later input (rule 12)."""
         for attempt in list(self.attempts.values()):
             if attempt.task.place >= task.place:
@@ -984,7 +990,7 @@ class JobScheduler:
         self._stall_timeout.update_nodes(self.nodes)
         for node in gone:
             for attempt in list(node.attempts.values()):
-                self._lose(attempt, f"{node.member} is gone", stop=False)
+                self._abandon_lost_attempt(attempt, f"{node.member} is gone", stop=False)
             self._lose_outputs(node, list(node.outputs))
         # A node can reappear at a new address before its old address is reported as gone.
         if gone:
@@ -1002,7 +1008,7 @@ class JobScheduler:
         for attempt, why in self._running.overdue(
             now_s, self._silence_s_max, self.limits.unlisted_s_max
         ):
-            self._lose(attempt, why, stop=True)
+            self._abandon_lost_attempt(attempt, why, stop=True)
         for attempt in self.attempts.values():
             if attempt.taken and self._offer_slots(attempt):
                 self._effects.append(Share(attempt.node.member, attempt.id))
@@ -1029,7 +1035,7 @@ class JobScheduler:
             # Queue the task last, since its node may come back with the output.
             self.map_queue.add(task)
 
-    def _lose(self, attempt: Attempt, why: str, stop: bool) -> None:
+    def _abandon_lost_attempt(self, attempt: Attempt, why: str, stop: bool) -> None:
         """Abandon an attempt that was lost for an external reason, and requeue its task."""
         if self.ending is not None:
             return

@@ -137,7 +137,7 @@ class BackupPolicy:
             for other in attempts.values()
             if len(other.task.attempts) == 1 and isinstance(other.task, kind)
         ]
-        for attempt in self._lagging(without_backup, now_s):
+        for attempt in self._find_stragglers(without_backup, now_s):
             node = choose_backup_node(attempt, idle.nodes)
             if node is not None:
                 yield attempt.task, node
@@ -145,7 +145,7 @@ class BackupPolicy:
                 if not capacity:
                     return
 
-    def to_move(
+    def choose_attempts_to_move(
         self, attempts: Mapping[AttemptId, Attempt], kind: type[Task], idle: IdleNodes, now_s: float
     ) -> Iterator[tuple[Attempt, NodeState]]:
         """Yield an (attempt, node) pair for each queued attempt that should move to an idle node.
@@ -160,7 +160,7 @@ class BackupPolicy:
             if node is not None:
                 yield attempt, node
 
-    def _lagging(self, attempts: list[Attempt], now_s: float) -> list[Attempt]:
+    def _find_stragglers(self, attempts: list[Attempt], now_s: float) -> list[Attempt]:
         """Return the stragglers among the attempts, longest remaining time first."""
         lags = []
         for attempt in attempts:

@@ -115,7 +115,7 @@ class StageSequence:
         return 0 if self._is_hidden else self.number - skipped
 
     @property
-    def _not_broadcast(self) -> set[int]:
+    def _non_broadcast_stages(self) -> set[int]:
         return {number for number, end in enumerate(self._ends, 1) if not end.summary.is_broadcast}
 
     @property
@@ -136,7 +136,7 @@ class StageSequence:
     def needs_restart(self, ending: JobEnd) -> bool:
         """Return whether the job should restart because the engine lost this stage's input."""
         is_lost = ending.failure is not None and ending.failure.kind == BlockMissingError.__name__
-        return is_lost and self._can_restart and self._is_repeatable(self._current)
+        return is_lost and self._can_restart and self._is_repeatable(self._current_stage)
 
     def restart(self) -> None:
         """Roll back to the first stage after the checkpoint."""
@@ -163,13 +163,13 @@ class StageSequence:
         # Starting with the first stage that cannot be repeated, a restart cannot recompute lost
         # input.
         readers = [*dropwhile(self._is_repeatable, rest)]
-        return self._current.calls is not None or self.number in _list_read_stages(readers)
+        return self._current_stage.calls is not None or self.number in _list_read_stages(readers)
 
     def _is_repeatable(self, stage: Stage) -> bool:
         has_loop = self._spec.plan is not None and self._spec.plan.has_loop
-        return stage.calls is None and not (has_loop and self._streams(stage))
+        return stage.calls is None and not (has_loop and self._is_streaming(stage))
 
-    def _streams(self, stage: Stage) -> bool:
+    def _is_streaming(self, stage: Stage) -> bool:
         """Return whether a client can read the stage's output while the stage runs."""
         is_wanted = self._spec.plan is not None and self._spec.plan.streams
         return is_wanted and stage is self._stages[-1] and stage.is_map_only and not stage.reverses
@@ -189,7 +189,7 @@ class StageSequence:
         plan = self._spec.plan
         if plan is None:
             return spec, NO_STAGE._replace(earlier=self._earlier_tally)
-        stage = self._current
+        stage = self._current_stage
         earlier = self._earlier_tally
         # An input that is not needed stays in the list, because tasks find their feed by position.
         inputs = [self._splits(read) if self._is_needed(read) else () for read in stage.inputs]
@@ -199,7 +199,7 @@ class StageSequence:
             from map_reduce.scheduling.jobs import split_coalescing
 
             inputs = split_coalescing.join_stored_inputs(stage, inputs, plan.splits_max)
-        if (reused := self._reused) is not None:
+        if (reused := self._cached_stage) is not None:
             earlier = cached_stages.add_tally(earlier, reused.tally)
         splits = tuple(chain.from_iterable(inputs))
         stored = compress(inputs, (read.stage for read in stage.inputs))
@@ -220,7 +220,7 @@ class StageSequence:
             label=self._label if splits or reused else 0,
             is_intermediate=not (self.is_last or self._is_kept_in_script),
             reduces_quickly=stage.reduces_quickly,
-            streams=self._streams(stage),
+            streams=self._is_streaming(stage),
             has_loop=plan.has_loop,
             begins_small=plan.begins_small,
             step_items=self._ends[items_stage - 1].summary.items if items_stage else 0,
@@ -237,7 +237,7 @@ class StageSequence:
 
     @property
     def _batched_items(self) -> int | None:
-        stage = self._current
+        stage = self._current_stage
         if stage.calls is None or not stage.calls.has_batches:
             return None
         return self._ends[stage.inputs[0].stage - 1].batched_items
@@ -256,17 +256,17 @@ class StageSequence:
         return Tally(warnings=self._spec.warnings, steps=tuple(reads))
 
     @property
-    def _current(self) -> Stage:
+    def _current_stage(self) -> Stage:
         return self._stages[len(self._ends)]
 
     @property
-    def _reused(self) -> StoredStage | None:
+    def _cached_stage(self) -> StoredStage | None:
         """The cache entry for the current stage, or None if the stage has to run."""
         cached = self._cached.get(self.number)
         return None if cached is None else cached.stored
 
     def _is_needed(self, read: StageInput) -> bool:
-        return self._reused is None and read.is_needed(self._not_broadcast)
+        return self._cached_stage is None and read.is_needed(self._non_broadcast_stages)
 
     def _splits(self, read: StageInput) -> tuple[Split, ...]:
         return tuple(one for one in self._contents(read) if not isinstance(one, OutputPart))
@@ -287,7 +287,7 @@ class StageSequence:
     ) -> Iterable[Split]:
         has_origins = self._stages[read.stage - 1].keeps_origins
         splits = parts_to_splits(parts, as_items=True, has_origins=has_origins, index=index)
-        stage = self._current
+        stage = self._current_stage
         if stage.calls is not None and stage.calls.concurrency and stage.records_at_a_time:
             from map_reduce.scheduling.jobs import call_tasks, split_coalescing
 
@@ -311,7 +311,7 @@ class StageSequence:
         if can_join and all(isinstance(split, PartItems) for split in own):
             from map_reduce.scheduling.jobs import split_coalescing
 
-            return split_coalescing.join_kept_parts(own, self._current.joined_bytes)
+            return split_coalescing.join_kept_parts(own, self._current_stage.joined_bytes)
         return own
 
     def _side_inputs(self, stage: Stage) -> Iterator[SideInput]:
@@ -325,9 +325,9 @@ class StageSequence:
         """Return the current stage's result for later stages, or None if the job ends here."""
         if self.is_last or ending.failure is not None:
             return None
-        if self._reused is not None:
-            return self._reused_end(self._cached[self.number], self._reused, ending)
-        stage = self._current
+        if self._cached_stage is not None:
+            return self._cached_stage_result(self._cached[self.number], self._cached_stage, ending)
+        stage = self._current_stage
         samples = ledger.samples()
         summary = stage_totals.summarize(stage, ending.progress, ending)
         is_wanted = any(
@@ -347,21 +347,23 @@ class StageSequence:
             sum(part.batched_items for part in ending.parts),
         )
 
-    def _reused_end(self, cached: CachedStage, stored: StoredStage, ending: JobEnd) -> StageEnd:
+    def _cached_stage_result(
+        self, cached: CachedStage, stored: StoredStage, ending: JobEnd
+    ) -> StageEnd:
         records = stored.records
         input_bytes = stored.input_bytes
         progress = replace(ending.progress, records=records, input_bytes_done=input_bytes)
         figures = replace(ending.figures, input_bytes=input_bytes, records_reused=records)
         return StageEnd(
             *cached_stages.list_reused_parts(cached, stored),
-            cached_stages.summarize_reused(self._current, stored),
+            cached_stages.summarize_reused(self._current_stage, stored),
             self.progress(progress),
             ending.tally,
             self.figures(figures),
             stored.batched_items,
         )
 
-    def to_store(self, end: StageEnd) -> tuple[CachedStage, StoredStage] | None:
+    def build_cache_entry(self, end: StageEnd) -> tuple[CachedStage, StoredStage] | None:
         """Return the current stage's cache entry, or None if the stage should not be cached."""
         cached = self._cached.get(self.number)
         plan = self._spec.cache
@@ -378,12 +380,12 @@ class StageSequence:
         if self._saved_items and ending.progress.phase == "done":
             from map_reduce.scheduling.jobs.saved_parts import merge_saved_parts
 
-            contents = map(self._contents, filter(self._is_needed, self._current.inputs))
+            contents = map(self._contents, filter(self._is_needed, self._current_stage.inputs))
             parts = tuple(merge_saved_parts(chain.from_iterable(contents), ending.parts))
             ending = replace(ending, parts=parts)
         return replace(
             ending,
-            parts=ending.parts[::-1] if self._current.reverses else ending.parts,
+            parts=ending.parts[::-1] if self._current_stage.reverses else ending.parts,
             progress=self.progress(ending.progress, ending),
             figures=self.figures(ending.figures),
         )
@@ -392,8 +394,10 @@ class StageSequence:
         """Return the whole job's progress, given the current stage's progress and outcome."""
         if not self._stages:
             return current
-        summary = stage_totals.summarize(self._current, current, ending)
-        expected = label_stages((stage.inputs for stage in self._stages), self._not_broadcast)
+        summary = stage_totals.summarize(self._current_stage, current, ending)
+        expected = label_stages(
+            (stage.inputs for stage in self._stages), self._non_broadcast_stages
+        )
         stages = (
             *(end.summary for end in self._ends),
             summary,
@@ -409,10 +413,12 @@ class StageSequence:
         is_between = current.phase == "done" or (current.phase == "waiting" and self.number > 1)
         phase = "map" if is_between and ending is None else current.phase
         if self._is_hidden:
-            return self._as_ordinary_job(replace(total, phase=phase), stages)
+            return self._merge_hidden_stage_progress(replace(total, phase=phase), stages)
         return replace(total, phase=phase, stages=stages)
 
-    def _as_ordinary_job(self, total: Progress, stages: tuple[StageProgress, ...]) -> Progress:
+    def _merge_hidden_stage_progress(
+        self, total: Progress, stages: tuple[StageProgress, ...]
+    ) -> Progress:
         """Return the progress of a job with hidden stages, counting finished calls as records."""
         reading, calling, _ = stages
         is_done = calling.phase in ("done", "skipped")
@@ -427,11 +433,11 @@ class StageSequence:
         """Return the whole job's metrics, given the current stage's metrics."""
         if not self._ends:
             return current
-        if (limits := self._current.calls) is not None and limits.cache_key:
+        if (limits := self._current_stage.calls) is not None and limits.cache_key:
             needed = self._stored_input.records
             reused = current.records_reused
-            if self._reused is not None:
-                needed = self._reused.summary.records
+            if self._cached_stage is not None:
+                needed = self._cached_stage.summary.records
                 reused = needed
                 items = self._batched_items
                 current = replace(current, items_reused=needed if items is None else items)

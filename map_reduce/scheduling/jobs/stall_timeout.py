@@ -67,15 +67,19 @@ class StallTimeout:
             self._readable_s = now_s
         elif slots and now_s - self._readable_s > bound_s:
             path = get_split_path(self._spec.splits[unreadable.index])
-            failure = job_failures.no_reader(bound_s, path, self._spec.readers)
+            failure = job_failures.make_no_reader_failure(bound_s, path, self._spec.readers)
         if (slots and unreadable is not None) or at_work:
             self._served_s = now_s
         elif now_s - self._served_s > bound_s:
             if slots:
                 return job_failures.all_nodes_rejected(bound_s, self._last_refusal)
             if self.had_gpus:
-                return job_failures.gpus_did_not_return(gpus, bound_s)
+                return job_failures.make_gpus_lost_failure(gpus, bound_s)
             if any(node.member in self._spec.rules.avoided_nodes for node in nodes):
-                return job_failures.no_node_with_packages(bound_s)
-            return job_failures.no_gpus(gpus) if gpus else job_failures.no_node(bound_s)
+                return job_failures.make_missing_packages_failure(bound_s)
+            return (
+                job_failures.make_no_gpus_failure(gpus)
+                if gpus
+                else job_failures.make_no_node_failure(bound_s)
+            )
         return failure

@@ -38,7 +38,7 @@ class InputMetrics(NamedTuple):
         pieces = (piece for split in spec.splits for piece in get_split_chunks(split))
         refs += [piece for piece in pieces if isinstance(piece, BlockRef)]
         # Exclude blocks that belong to other jobs.
-        refs = [ref for ref in refs if names.job_of(ref.name) == spec.job_id]
+        refs = [ref for ref in refs if names.get_job_id(ref.name) == spec.job_id]
         refs += [] if spec.functions.ref is None else [spec.functions.ref]
         stored_bytes = sum(ref.size_bytes for ref in refs)
         cache = "" if spec.cache is None else spec.cache.summary
@@ -85,10 +85,10 @@ def compute_metrics(
         repeated=repeated,
         partitions=partitions,
         split_bytes=input_figures.split_bytes,
-        map_s=_wall(reading),
+        map_s=_summarize_wall_times(reading),
         partition_bytes=spread(ledger.partition_bytes),
         reduce_bytes=spread(map(ledger.size_bytes, reduces)),
-        reduce_s=_wall(finals if reduces else ()),
+        reduce_s=_summarize_wall_times(finals if reduces else ()),
         cache=input_figures.cache,
         records_reused=sum(count.records_reused for count in maps),
         items_reused=sum(count.items_reused for count in maps),
@@ -96,11 +96,13 @@ def compute_metrics(
         calls_started=sum(count.calls_started for count in maps),
         calls_retried=sum(count.calls_retried for count in maps),
         uploaded_bytes=input_figures.uploaded_bytes,
-        copied_bytes=count_copied(new_bytes, _intermediate_bytes(results), len(nodes), replicas),
+        copied_bytes=count_replica_bytes(
+            new_bytes, _intermediate_bytes(results), len(nodes), replicas
+        ),
     )
 
 
-def count_copied(size_bytes: int, intermediate_bytes: int, nodes: int, replicas: int) -> int:
+def count_replica_bytes(size_bytes: int, intermediate_bytes: int, nodes: int, replicas: int) -> int:
     """Return the total size of the extra replicas of some blocks.
 
     ``intermediate_bytes`` is the part of ``size_bytes`` that is passed between stages, and can have
@@ -119,14 +121,16 @@ def estimate_disk_usage(
     result has been stored.
     """
 
-    def with_copies(of: InputMetrics | Figures) -> int:
-        copied = count_copied(of.stored_bytes, of.intermediate_bytes, figures.nodes, replicas)
+    def size_with_replicas(of: InputMetrics | Figures) -> int:
+        copied = count_replica_bytes(
+            of.stored_bytes, of.intermediate_bytes, figures.nodes, replicas
+        )
         return of.stored_bytes + copied
 
     mapped = progress.mapped_fraction or 1.0
     written = progress.reduce_tasks_done / max(1, progress.reduce_tasks_total) or mapped
-    input_bytes = with_copies(InputMetrics.of(spec))
-    result_bytes = with_copies(figures) - input_bytes
+    input_bytes = size_with_replicas(InputMetrics.of(spec))
+    result_bytes = size_with_replicas(figures) - input_bytes
     return input_bytes + figures.shuffle_moved_bytes / mapped + result_bytes / written
 
 
@@ -138,7 +142,7 @@ def spread(values: Iterable[float]) -> Spread:
     return Spread(len(ordered), sum(ordered), ordered[len(ordered) // 2], ordered[-1])
 
 
-def _wall(counts: Iterable[Counts]) -> Spread:
+def _summarize_wall_times(counts: Iterable[Counts]) -> Spread:
     return spread(count.wall_s for count in counts)
 
 

@@ -163,7 +163,7 @@ class Shard(msgspec.Struct, frozen=True, array_like=True):
     def decode(cls, payload: bytes) -> Shard:
         """Decode a shard. An empty payload gives an empty shard. Raises ProtocolError if
         corrupt."""
-        return _decoded(payload, cls) if payload else cls()
+        return _decode_payload(payload, cls) if payload else cls()
 
 
 class JobEnd(msgspec.Struct, frozen=True, array_like=True):
@@ -216,7 +216,7 @@ class StageEnd(msgspec.Struct, frozen=True, array_like=True):
     @classmethod
     def decode(cls, data: bytes) -> StageEnd:
         """Decode a stage's result. Raises ProtocolError if it is corrupt."""
-        return _decoded(data, cls)
+        return _decode_payload(data, cls)
 
 
 class JobState(msgspec.Struct, frozen=True, array_like=True):
@@ -250,7 +250,7 @@ class JobState(msgspec.Struct, frozen=True, array_like=True):
     @classmethod
     def decode(cls, payload: bytes) -> JobState:
         """Decode a job's state; an empty payload is a new job. Raises ProtocolError if corrupt."""
-        return _decoded(payload, cls) if payload else cls()
+        return _decode_payload(payload, cls) if payload else cls()
 
 
 def suspect_bytes(suspect: Suspect) -> int:
@@ -259,7 +259,7 @@ def suspect_bytes(suspect: Suspect) -> int:
     return sum(map(len, (suspect.cause, bad.where, bad.record, bad.error))) + 50
 
 
-def _decoded(payload: bytes, kind: type[T]) -> T:
+def _decode_payload(payload: bytes, kind: type[T]) -> T:
     try:
         return msgpack_decoder(kind).decode(payload)
     except msgspec.MsgspecError as error:
@@ -272,7 +272,7 @@ def part_bytes(part: OutputPart) -> int:
     return 200 + len(part.inline) + columns
 
 
-def parts_from(first: int, parts: tuple[OutputPart, ...]) -> tuple[OutputPart, ...]:
+def get_parts_page(first: int, parts: tuple[OutputPart, ...]) -> tuple[OutputPart, ...]:
     """Return as many parts from index ``first`` as fit in one message, but at least one."""
     sizes = accumulate(map(part_bytes, parts[first:]))
     count = sum(1 for size in sizes if size <= STATUS_BYTES_MAX)

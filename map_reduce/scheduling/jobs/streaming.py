@@ -12,7 +12,7 @@ from __future__ import annotations
 from map_reduce.errors import BlockMissingError
 from map_reduce.messages import Failed, Failure, OutputPart
 from map_reduce.scheduling.jobs.ledger import Ledger, part_with_span
-from map_reduce.scheduling.jobs.stored_state import parts_from
+from map_reduce.scheduling.jobs.stored_state import get_parts_page
 from map_reduce.scheduling.jobs.task_divider import TaskDivider
 from map_reduce.scheduling.jobs.task_queue import TaskQueue
 from map_reduce.scheduling.jobs.tasks import MapTask
@@ -57,7 +57,7 @@ class PartStream:
 
     def read(self, first: int) -> tuple[OutputPart, ...]:
         """Return ready parts for a client, starting at index ``first``."""
-        parts = parts_from(0, tuple(self.ready[first : first + READY_PARTS_MAX]))
+        parts = get_parts_page(0, tuple(self.ready[first : first + READY_PARTS_MAX]))
         self.is_read |= bool(parts)
         return parts
 

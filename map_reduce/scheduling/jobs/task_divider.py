@@ -66,7 +66,7 @@ class TaskDivider:
 
     def trim(self, task: Task, queue: TaskQueue, slots: int) -> None:
         """Shorten a task with slow records to a suitable size for one slot, before assigning it."""
-        if not self.sizer.is_heavy or not isinstance(task, MapTask) or task.patience_s:
+        if not self.sizer.has_slow_records or not isinstance(task, MapTask) or task.patience_s:
             return
         if task.settled or task.held is not None or (end := task.end) is None:
             return

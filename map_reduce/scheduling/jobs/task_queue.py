@@ -42,7 +42,7 @@ class NodeConstraints(NamedTuple):
     def of(cls, task: Task) -> NodeConstraints:
         return cls(task.readers_only, task.avoid, task.unfit, frozenset(task.evidence.nodes))
 
-    def met_by(self, node: NodeState, nodes: NodeTable) -> bool:
+    def is_satisfied_by(self, node: NodeState, nodes: NodeTable) -> bool:
         """Return whether a node can run the task, and no better node is worth waiting for."""
         if self.reader and not node.reader:
             return False
@@ -111,7 +111,7 @@ class TaskQueue:
             queue.insert(len([*earlier]), task)
         self._count += 1
 
-    def has_for(self, node: NodeState, nodes: NodeTable) -> bool:
+    def has_task_for_node(self, node: NodeState, nodes: NodeTable) -> bool:
         """Return whether any waiting task should run on this node."""
         return bool(self._queue_for(node, nodes))
 
@@ -136,7 +136,7 @@ class TaskQueue:
 
     def _queue_for(self, node: NodeState, nodes: NodeTable) -> deque[Task]:
         for needs, queue in self._restricted.items():
-            if needs.met_by(node, nodes):
+            if needs.is_satisfied_by(node, nodes):
                 return queue
         return self._readers if self._readers and node.reader else self._anywhere
 

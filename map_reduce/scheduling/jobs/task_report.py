@@ -33,7 +33,7 @@ def describe_tasks(scheduler: JobScheduler, now_s: float) -> JobTasks:
         SLOW_TASKS_MAX, in_flight, key=lambda other: (other.is_queued, other.since_s)
     )
     waiting = 0 if scheduler.ending else len(scheduler.map_queue) + len(scheduler.final_queue)
-    bars, per_bar = _bars(ledger.partition_bytes)
+    bars, per_bar = _build_histogram(ledger.partition_bytes)
     return JobTasks(
         job_id=scheduler.spec.job_id,
         epoch=scheduler.epoch,
@@ -41,20 +41,20 @@ def describe_tasks(scheduler: JobScheduler, now_s: float) -> JobTasks:
         timeline=timeline.snapshot([other for other in in_flight if not other.is_queued], now_s),
         slow=tuple(_describe_slow_task(scheduler, attempt, now_s) for attempt in slowest),
         waiting=waiting,
-        waits_for=_waits_for(scheduler) if waiting else "",
+        waits_for=_explain_waiting(scheduler) if waiting else "",
         partitions=bars,
         per_bar=per_bar,
         reduced=reduced_fraction(ledger),
     )
 
 
-def _bars(sizes: Sequence[int]) -> tuple[tuple[int, ...], int]:
+def _build_histogram(sizes: Sequence[int]) -> tuple[tuple[int, ...], int]:
     """Sum adjacent sizes into at most ``BARS_MAX`` bars. Also return the sizes per bar."""
     per_bar = max(1, -(-len(sizes) // BARS_MAX))
     return tuple(sum(sizes[at : at + per_bar]) for at in range(0, len(sizes), per_bar)), per_bar
 
 
-def _waits_for(scheduler: JobScheduler) -> str:
+def _explain_waiting(scheduler: JobScheduler) -> str:
     """Explain why the waiting tasks have not been assigned to a node."""
     nodes = scheduler.nodes
     ledger = scheduler.ledger
@@ -108,7 +108,7 @@ def _explain_delay(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> s
     if task.losses:
         return "started again: a node or an output was lost"
     expected_s = scheduler.backups.expected_s(attempt)
-    usual_bytes = _usual_bytes(scheduler, attempt)
+    usual_bytes = _average_input_bytes(scheduler, attempt)
     if usual_bytes and attempt.size_bytes > LARGE * usual_bytes:
         return f"reads {attempt.size_bytes / usual_bytes:.1f} times as much as an average task"
     still_s = now_s - max(attempt.since_s, attempt.progressed_s)
@@ -123,7 +123,7 @@ def _last(attempt: Attempt) -> str:
     return attempt.task.endings[-1].kind
 
 
-def _usual_bytes(scheduler: JobScheduler, attempt: Attempt) -> float:
+def _average_input_bytes(scheduler: JobScheduler, attempt: Attempt) -> float:
     """Return the average input size of the tasks in an attempt's phase, or 0 if unknown."""
     ledger = scheduler.ledger
     if isinstance(attempt.task, ReduceTask):

@@ -70,7 +70,7 @@ class TaskSizer:
         self._read_s = 0.0
 
     @property
-    def is_heavy(self) -> bool:
+    def has_slow_records(self) -> bool:
         """Whether the job's input records are known to be slow."""
         return self.record_s > HEAVY_S
 
@@ -95,7 +95,7 @@ class TaskSizer:
             waiting: the number of pending tasks, including this one. All are assumed to be equally
                 long.
         """
-        if not self.is_heavy:
+        if not self.has_slow_records:
             return length
         task_s = max(TASK_S_MIN, TASK_S_MIN_PER_SLOT * slots, self._read_s / SEEK_FRACTION_MAX)
         part = math.ceil(length * waiting / max(PARTS, PARTS_PER_SLOT * slots))

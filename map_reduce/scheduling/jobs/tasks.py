@@ -316,7 +316,7 @@ class WholeTask(FinalTask, eq=False):
     phase: ClassVar[str] = "map"
 
 
-def still_pending(tasks: Iterable[Task]) -> list[Task]:
+def filter_pending_tasks(tasks: Iterable[Task]) -> list[Task]:
     return [task for task in tasks if task.state is TaskState.PENDING]
 
 
@@ -420,7 +420,7 @@ class NodeState(msgspec.Struct, eq=False):
         taken = {attempt.slot for attempt in self.attempts.values() if not attempt.waits}
         return next(slot for slot in range(len(taken) + 1) if slot not in taken)
 
-    def outputs_named(self, names: Collection[str]) -> list[MapTask]:
+    def find_output_owners(self, names: Collection[str]) -> list[MapTask]:
         """Return the tasks that own the named outputs. Identical outputs can share one file."""
         return [task for task in self.outputs if task.output and task.output.name in names]
 

@@ -110,7 +110,7 @@ class TimelineRecorder:
         memory_bytes: int = 0,
     ) -> None:
         """Add a progress sample. The caller should do so once ``next_mark_s`` has passed."""
-        at_ms = _ms(now_s - self.began_s)
+        at_ms = _to_milliseconds(now_s - self.began_s)
         earlier = self._earlier
         done = earlier.records + records, earlier.input_bytes + input_bytes, earlier.tasks + tasks
         self._marks.append(PaceMark(at_ms, *done, busy, memory_bytes))
@@ -126,7 +126,7 @@ class TimelineRecorder:
             label: the stage number that users see, or 0 if they see only the job.
         """
         if label:
-            self._stages.append((label, _ms(now_s - self.began_s)))
+            self._stages.append((label, _to_milliseconds(now_s - self.began_s)))
         self._earlier = self._marks[-1] if self._marks else self._earlier
 
     def _lane(self, node: NodeState, slot: int) -> list[_OpenSpan] | None:
@@ -161,7 +161,7 @@ class TimelineRecorder:
         """Return the full timeline, including the ``running`` attempts."""
         for attempt in running:
             self._lane(attempt.node, attempt.slot)
-        order = sorted(self._lanes, key=_in_order)
+        order = sorted(self._lanes, key=_make_row_sort_key)
         numbers = {key: number for number, key in enumerate(order)}
         ended = (
             self._span(numbers[key], run, KINDS[run.kind])
@@ -185,7 +185,7 @@ class TimelineRecorder:
             self.began_s, spans_max=BRIEF_SPANS_MAX, lanes_max=BRIEF_ROWS_MAX, marks_max=0
         )
         short._resolution_s, short._stages = self._resolution_s, self._stages
-        for key in sorted(self._lanes, key=_in_order)[:BRIEF_ROWS_MAX]:
+        for key in sorted(self._lanes, key=_make_row_sort_key)[:BRIEF_ROWS_MAX]:
             short._lanes[key] = [msgspec.structs.replace(run) for run in self._lanes[key]]
         short._spans = sum(map(len, short._lanes.values()))
         kept = sum(run.attempts for runs in short._lanes.values() for run in runs)
@@ -199,14 +199,16 @@ class TimelineRecorder:
         return short.snapshot([], now_s)
 
     def _span(self, lane: int, run: _OpenSpan, kind: str) -> Span:
-        from_ms, upto_ms = (_ms(at_s - self.began_s) for at_s in (run.from_s, run.upto_s))
-        return Span(lane, from_ms, upto_ms, _ms(run.busy_s), run.attempts, kind)
+        from_ms, upto_ms = (
+            _to_milliseconds(at_s - self.began_s) for at_s in (run.from_s, run.upto_s)
+        )
+        return Span(lane, from_ms, upto_ms, _to_milliseconds(run.busy_s), run.attempts, kind)
 
 
-def _in_order(lane: tuple[Address, int]) -> tuple[int, int]:
+def _make_row_sort_key(lane: tuple[Address, int]) -> tuple[int, int]:
     """Return a sort key that orders timeline rows by their node's ring position, then by slot."""
     return lane[0].identifier, lane[1]
 
 
-def _ms(seconds: float) -> int:
+def _to_milliseconds(seconds: float) -> int:
     return round(1000 * seconds)

@@ -91,7 +91,7 @@ RATE_WINDOW_S = 0.5
 _UNTRACED = (WorkerDiedError.__name__, TaskTimeoutError.__name__)
 
 
-def _follow_size(known_bytes: float, size_bytes: int) -> float:
+def _update_size_estimate(known_bytes: float, size_bytes: int) -> float:
     return max(known_bytes * SIZE_DECAY, size_bytes)
 
 
@@ -167,7 +167,7 @@ class CallStreamScheduler(LoopScheduler):
     @property
     def batches_wanted(self) -> int:
         concurrency = self._limits.concurrency or max(1, self.slots)
-        return 2 * concurrency + sum(map(self._count_ahead, self._streams.values()))
+        return 2 * concurrency + sum(map(self._count_prefetch_items, self._streams.values()))
 
     @property
     def calls(self) -> CallProgress:
@@ -196,7 +196,7 @@ class CallStreamScheduler(LoopScheduler):
         for index, batch in enumerate(batches, self.ledger.batches_added):
             self._outages.add(index)
             self._tokens = batch.tokens
-            self._item_bytes = _follow_size(self._item_bytes, batch.size_bytes)
+            self._item_bytes = _update_size_estimate(self._item_bytes, batch.size_bytes)
         super().add(*batches)
 
     def end_call_range(self) -> None:
@@ -264,9 +264,9 @@ class CallStreamScheduler(LoopScheduler):
             lanes = [*self._streams.values()]
             lanes = [lane for lane in lanes if lane.attempt.node in nodes] or lanes
             if all(lane.has_begun for lane in lanes):
-                self._stop_one_of(lanes)
+                self._stop_least_loaded_stream(lanes)
             elif all(self._has_only_later_items(lane) for lane in lanes if lane.has_begun):
-                self._withdraw_behind_others(lanes)
+                self._withdraw_queued_streams(lanes)
 
     def _find_urgent(self) -> MapTask | None:
         """Return the first urgent item, if it is waiting and the loop allows preempting calls."""
@@ -275,7 +275,7 @@ class CallStreamScheduler(LoopScheduler):
         task = self._errors.find_first()
         return task if task is self.ledger.peek() and not self._is_ending else None
 
-    def _withdraw_behind_others(self, lanes: list[_OpenLane]) -> None:
+    def _withdraw_queued_streams(self, lanes: list[_OpenLane]) -> None:
         busy = [lane.attempt.node for lane in lanes if lane.has_begun]
         for lane in lanes:
             if lane.attempt.node in busy and not (lane.has_begun or lane.is_withdrawn):
@@ -286,15 +286,15 @@ class CallStreamScheduler(LoopScheduler):
         self._close(lane, "", may_run=False)
         if self._now_s() >= self._stop_at_s and self._find_urgent() is not None:
             lanes = (self._streams[id_] for id_ in lane.attempt.node.attempts)
-            self._stop_one_of([other for other in lanes if other.has_begun])
+            self._stop_least_loaded_stream([other for other in lanes if other.has_begun])
 
-    def _stop_one_of(self, lanes: list[_OpenLane]) -> None:
+    def _stop_least_loaded_stream(self, lanes: list[_OpenLane]) -> None:
         """Stop the call stream with the fewest items, if all are busy with non-urgent items."""
         if lanes and all(map(self._has_only_later_items, lanes)):
             lane = min(reversed(lanes), key=lambda lane: len(lane.items))
             self._stop(lane.attempt)
             self._abandon(lane.attempt)
-            self._stop_at_s = self._quotas.settled_s(self._now_s()) + URGENT_WAIT_S
+            self._stop_at_s = self._quotas.quotas_expire_at_s(self._now_s()) + URGENT_WAIT_S
 
     def _has_only_later_items(self, lane: _OpenLane) -> bool:
         return bool(lane.items) and not any(map(self._errors.is_urgent, lane.items.values()))
@@ -365,9 +365,9 @@ class CallStreamScheduler(LoopScheduler):
 
     def _count_capacity(self, lane: _OpenLane) -> int:
         is_single = lane.is_isolated or self._settings.is_inline
-        return 1 if is_single else 2 * max(1, lane.calls) + self._count_ahead(lane)
+        return 1 if is_single else 2 * max(1, lane.calls) + self._count_prefetch_items(lane)
 
-    def _count_ahead(self, lane: _OpenLane) -> int:
+    def _count_prefetch_items(self, lane: _OpenLane) -> int:
         round_trip_s = self.round_trip_s + lane.store_s
         in_time = lane.answers_per_s * (AHEAD_S + AHEAD_ROUND_TRIPS * round_trip_s)
         return int(min(in_time, AHEAD_BYTES_MAX / (1 + self._item_bytes + self._result_bytes)))
@@ -509,10 +509,12 @@ class CallStreamScheduler(LoopScheduler):
         self._rescued.pop(task.index, None)
         self.metrics.count_item()
         if isinstance(output, bytes):
-            self.ledger.complete_with(task, output)
+            self.ledger.complete_with_outcomes(task, output)
         else:
             self.ledger.complete(task, output)
-        self._result_bytes = _follow_size(self._result_bytes, len(self.ledger.outcomes[-1].results))
+        self._result_bytes = _update_size_estimate(
+            self._result_bytes, len(self.ledger.outcomes[-1].results)
+        )
         failed = None if isinstance(output, bytes) else output.streak
         failure = self._outages.complete(task.index, failed, self.slots, self._now_s())
         if failure is not None:

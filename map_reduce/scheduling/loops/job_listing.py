@@ -26,7 +26,7 @@ CANCELLED_S_MAX = 10.0
 COUNTERS_LISTED = 5
 
 
-class LoopBoard:
+class LoopRegistry:
     """The loops that one node lists as jobs. Thread-safe."""
 
     def __init__(self) -> None:
@@ -49,7 +49,7 @@ class LoopBoard:
         with self._lock:
             if (state := self._shown.pop(job_id, None)) is None:
                 return None
-            state = self._hidden[job_id] = _conclude(state, SCRIPT_ABSENT)
+            state = self._hidden[job_id] = _build_final_state(state, SCRIPT_ABSENT)
         return state.job
 
     def forget(self, job_id: str) -> None:
@@ -66,7 +66,7 @@ class LoopBoard:
             state = self._shown.pop(job_id, None) or self._hidden.pop(job_id, None)
             if state is None:
                 return None
-            ended = _conclude(state, cancelled(reason))
+            ended = _build_final_state(state, cancelled(reason))
             if _is_open(state.job):
                 self._cancelled[job_id] = ended, time.monotonic()
         return ended.job
@@ -129,7 +129,7 @@ def _is_open(job: PastJob) -> bool:
     return job.progress.phase not in ENDED or job.failure == SCRIPT_ABSENT
 
 
-def _conclude(state: ShowLoop, failure: Failure) -> ShowLoop:
+def _build_final_state(state: ShowLoop, failure: Failure) -> ShowLoop:
     """Return a loop's final state, using ``failure`` unless its script reported an outcome."""
     job = replace(state.job, ended_at_s=time.time())
     if _is_open(job):

@@ -169,9 +169,9 @@ class CallStreamJournal:
                 if is_stopped():
                     self.store(lambda: None)
                 elif self._unsent:
-                    answer(self._rescue())
+                    answer(self._recover_unsent_results())
 
-    def _rescue(self) -> LaneAnswers:
+    def _recover_unsent_results(self) -> LaneAnswers:
         kept = []
         rescued = []
         free_bytes = RESCUED_BYTES_MAX

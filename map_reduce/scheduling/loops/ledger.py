@@ -213,7 +213,9 @@ class LoopLedger:
         part = None if output.kept is None else output.kept.part
         results = b"" if part is None else part.inline
         self.count(tally, task.place)
-        self.complete_with(task, results, output.counts.wall_s, tally.left_out, tally.skipped)
+        self.complete_with_outcomes(
+            task, results, output.counts.wall_s, tally.left_out, tally.skipped
+        )
         self.outcomes[-1] = self.outcomes[-1]._replace(repeated=repeated)
 
     def complete_before(self, task: MapTask, end: int, results: bytes) -> None:
@@ -221,9 +223,11 @@ class LoopLedger:
         done = MapTask(task.index, size_bytes=0, first=task.first, last=end)
         task.first = end
         self._open[task.place] = task
-        self.complete_with(done, results, self.batches[task.index].item_s * (end - done.first))
+        self.complete_with_outcomes(
+            done, results, self.batches[task.index].item_s * (end - done.first)
+        )
 
-    def complete_with(
+    def complete_with_outcomes(
         self,
         task: MapTask,
         results: bytes,

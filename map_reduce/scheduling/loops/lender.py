@@ -73,7 +73,7 @@ from map_reduce.messages.work import (
     WrittenLine,
 )
 from map_reduce.scheduling.jobs.job_failures import CANCELLED
-from map_reduce.scheduling.loops.job_listing import LoopBoard
+from map_reduce.scheduling.loops.job_listing import LoopRegistry
 from map_reduce.system.files import discard_file
 from map_reduce.workers.call_channel import CallStreamLink
 from map_reduce.workers.interface import Assignment, OutputData, WorkerPool
@@ -148,7 +148,7 @@ class Lender:
     """
 
     def __init__(self, pool: WorkerPool, gpus: int, folder: Path, hooks: LenderHooks) -> None:
-        self.board = LoopBoard()
+        self.board = LoopRegistry()
         self._pool = pool
         self._gpus = gpus
         self._folder = folder
@@ -220,7 +220,7 @@ class Lender:
         if (job := self.board.end(loop.job_id, reason)) is not None:
             self._hooks.loop_ended(job, notifies_others)
 
-    def clear_absent(self, is_held: Callable[[str], bool]) -> None:
+    def evict_disconnected_scripts(self, is_held: Callable[[str], bool]) -> None:
         """Free the resources of loops whose scripts have disconnected. Call this every few seconds.
 
         Args:
@@ -233,10 +233,10 @@ class Lender:
                 loop.last_seen_s = time.monotonic()
             elif time.monotonic() - loop.last_seen_s > SCRIPT_ABSENT_S:
                 with loop.ordering:
-                    self._clear_absent(loop)
-        self._limit_cleared()
+                    self._suspend_disconnected_loop(loop)
+        self._evict_suspended_loops()
 
-    def _clear_absent(self, loop: LentLoop) -> None:
+    def _suspend_disconnected_loop(self, loop: LentLoop) -> None:
         """Suspend a loop whose script has disconnected, so that it can resume later.
 
         The events of its call streams stay in memory, since those calls may have cost money, and
@@ -266,7 +266,7 @@ class Lender:
         if (job := self.board.hide(loop.job_id)) is not None:
             self._hooks.loop_ended(job, False)
 
-    def _limit_cleared(self) -> None:
+    def _evict_suspended_loops(self) -> None:
         """Evict the oldest loops of disconnected scripts, because most scripts never return."""
         with self._lock:
             absent = [
@@ -567,7 +567,7 @@ class Lender:
         for index, answer in enumerate(answers):
             if isinstance(output := answer.outcome, MapOutput) and get_results_block(output):
                 kept.append(f"item-{event.lane.task}-{answer.number}")
-                answers[index] = replace(answer, outcome=_with_name(output, kept[-1]))
+                answers[index] = replace(answer, outcome=_rename_output(output, kept[-1]))
         store_s = 0.0 if (journals := loop.journals) is None else journals.store_s
         self._add_event(
             loop, replace(event, answers=tuple(answers), store_s=store_s), kept, journal
@@ -577,7 +577,7 @@ class Lender:
         kept = []
         if isinstance(data, Path) and isinstance(outcome, MapOutput):
             kept.append(f"batch-{id_.task}-{id_.first}-{id_.number}")
-            outcome = _with_name(outcome, kept[0])
+            outcome = _rename_output(outcome, kept[0])
             self._keep(loop, kept[0], data)
         self._hooks.attempt_ended(id_.phase, outcome)
         self._add_event(loop, BatchEnded(id_, outcome), kept)
@@ -670,7 +670,7 @@ def get_results_block(output: MapOutput) -> BlockRef | None:
     return None if output.kept is None else output.kept.part.ref
 
 
-def _with_name(output: MapOutput, name: str) -> MapOutput:
+def _rename_output(output: MapOutput, name: str) -> MapOutput:
     assert output.kept is not None
     assert output.kept.part.ref is not None
     part = replace(output.kept.part, ref=replace(output.kept.part.ref, name=name))

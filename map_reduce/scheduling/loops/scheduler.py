@@ -180,17 +180,21 @@ class LoopScheduler:
         is_lacking = bool(has_slots) and not {*has_slots} - {*rules.avoided_nodes}
         if self._had_gpus:
             if self._stalled_s > CUT_OFF_S_MAX:
-                failure = job_failures.gpus_did_not_return(rules.gpus_per_worker, CUT_OFF_S_MAX)
+                failure = job_failures.make_gpus_lost_failure(rules.gpus_per_worker, CUT_OFF_S_MAX)
                 self.ledger.fail(failure)
         elif has_slots and not is_lacking and self._capacities.keys() >= {*members}:
-            self.ledger.fail(job_failures.no_gpus(rules.gpus_per_worker))
+            self.ledger.fail(job_failures.make_no_gpus_failure(rules.gpus_per_worker))
         elif self._stalled_s > NO_NODE_S_MAX:
             self.ledger.fail(self._describe_stall(is_lacking))
 
     def _describe_stall(self, is_lacking: bool) -> Failure:
         if self._refusal is not None:
             return job_failures.all_nodes_rejected(NO_NODE_S_MAX, self._refusal)
-        describe = job_failures.no_node_with_packages if is_lacking else job_failures.no_node
+        describe = (
+            job_failures.make_missing_packages_failure
+            if is_lacking
+            else job_failures.make_no_node_failure
+        )
         return describe(NO_NODE_S_MAX)
 
     def settle_calls(self, member: Member, started: Mapping[AttemptId, int | None]) -> None:
@@ -209,7 +213,9 @@ class LoopScheduler:
                     task.losses += 1
                     if task.losses > LOSSES_MAX:
                         why = f"the loop stopped using {member}: {reason}"
-                        self.ledger.fail(job_failures.lost_too_often(task, why), task.place)
+                        self.ledger.fail(
+                            job_failures.make_loss_limit_failure(task, why), task.place
+                        )
 
     def tick(self) -> None:
         """Run the scheduler's periodic checks."""
@@ -259,7 +265,7 @@ class LoopScheduler:
         attempt = Attempt(id_, task, node, now_s, since_s=now_s, waits=waits, slot=slot)
         node.attempts[id_] = self.attempts[id_] = attempt
         batch = self.ledger.batches[task.index]
-        skipping = self._skipping(task, node)
+        skipping = self._get_skip_rules(task, node)
         order = StartAttempt(
             attempt=id_,
             epoch=1,
@@ -274,7 +280,7 @@ class LoopScheduler:
         self._order(node, order)
         return attempt
 
-    def _skipping(self, task: MapTask, node: NodeState) -> Skipping | None:
+    def _get_skip_rules(self, task: MapTask, node: NodeState) -> Skipping | None:
         skipping = self._retries.skipping(task, node)
         return None if skipping is None else replace(skipping, lists_positions=True)
 

@@ -2,8 +2,8 @@
 
 The journal writes the lease, the ledger and the job's final state. Every write carries the master's
 epoch. After another master has taken over, the records reject these writes, and the old master gets
-:class:`Fenced`. A call that raises Unreachable or Undecided can safely be retried, because each
-write replaces a record's whole payload and is therefore idempotent.
+:class:`FencedError`. A call that raises Unreachable or Undecided can safely be retried, because
+each write replaces a record's whole payload and is therefore idempotent.
 
 The ledger is divided into shards, each of which is a record. Members only maintain records that
 exist, so a record that was never written stays with its initial members, and is lost if a majority
@@ -93,7 +93,7 @@ BAD_BLOCKS_MAX = 64
 """Maximum number of bad-record blocks listed in a job's record. Longer lists go in a block."""
 
 
-class Fenced(ClusterError):
+class FencedError(ClusterError):
     """Another master has taken over the job. ``lease`` is the lease that the record now holds."""
 
     def __init__(self, job_id: str, lease: Lease) -> None:
@@ -192,10 +192,10 @@ class Journal:
             Fenced: another node has taken over first.
             Unreachable: a majority of the record's members does not respond.
         """
-        take_over = take_over_lease(seen_epoch, self._me, self.lease.length_after_s)
+        take_over = take_over_lease(seen_epoch, self._me, self.lease.takeover_duration_s)
         lease = yield from self._change("", take_over)
         if (lease.epoch, lease.master) != (seen_epoch + 1, self._me):
-            raise Fenced(self.job_id, lease)
+            raise FencedError(self.job_id, lease)
         self.epoch, self.lease_s = lease.epoch, lease.lease_s
         if seen_epoch:
             self.lease.record_claim(lease.lease_s)
@@ -234,7 +234,7 @@ class Journal:
         begun: list[AttemptsBegun] = []
         for label in shard_labels(splits, len(cuts or ()), partitions):
             lease = yield from self._change(label, seal_record(self.epoch, self._me))
-            self._check(lease)
+            self._check_epoch(lease)
             shard = Shard.decode(lease.payload)
             maps += shard.maps
             finals += shard.finals
@@ -254,7 +254,7 @@ class Journal:
         """
         for label, shard in batch.shards:
             change = write_as_owner(self.epoch, self._me, shard.encode())
-            self._check((yield from self._change(label, change)))
+            self._check_epoch((yield from self._change(label, change)))
         if batch.stage_end is not None:
             yield from self._write_stage_end(batch.stage_end)
             return
@@ -289,7 +289,7 @@ class Journal:
         yield from self._change("", resign_lease(self.epoch, self._me), RESIGN_TIMEOUT_S)
         self._create_at_s = self._clock.now_s()
         # If another master has already taken over, it creates the remaining shards.
-        with contextlib.suppress(Fenced):
+        with contextlib.suppress(FencedError):
             yield from self._create_shards(RESIGN_TIMEOUT_S)
 
     def find_unresponsive_members(self) -> Steps[tuple[Address, ...]]:
@@ -315,7 +315,7 @@ class Journal:
                 )
                 self._create_at_s = self._clock.now_s() + CREATE_SHARDS_RETRY_S
                 return
-            self._check(lease)
+            self._check_epoch(lease)
             uncreated.pop()
 
     def _write_stage_end(self, end: StageEnd) -> Steps[None]:
@@ -338,7 +338,7 @@ class Journal:
 
         lease_s = self.lease.length_s
         lease = yield from self._change("", fenced(self.epoch, payload, lease_s))
-        self._check(lease)
+        self._check_epoch(lease)
         self.lease_s = lease_s
         self.state = JobState.decode(lease.payload)
 
@@ -374,6 +374,6 @@ class Journal:
         record = self._birth.record(f"stage/{self.stage}/{label}")
         return record._replace(members=self._shard_members)
 
-    def _check(self, lease: Lease) -> None:
+    def _check_epoch(self, lease: Lease) -> None:
         if lease.epoch != self.epoch:
-            raise Fenced(self.job_id, lease)
+            raise FencedError(self.job_id, lease)

@@ -50,7 +50,7 @@ class LeasePolicy:
         self.stretched_s_max = STRETCHED_LEASE_TIMES_MAX * lease_s
 
     @contextmanager
-    def counting_master(self) -> Iterator[None]:
+    def track_active_master(self) -> Iterator[None]:
         """Count one more active master for the duration of the ``with`` block."""
         with self._lock:
             self._masters += 1
@@ -79,7 +79,7 @@ class JobLease:
     def length_s(self) -> float:
         return max(self._policy.lease_s, self._stretched_s)
 
-    def length_after_s(self, previous_s: float) -> float:
+    def takeover_duration_s(self, previous_s: float) -> float:
         """Return the lease duration for a takeover, given the previous master's lease duration."""
         return max(self.length_s, min(2 * previous_s, self._policy.stretched_s_max))
 
@@ -92,7 +92,7 @@ class JobLease:
 
         One write can at most double the lease, because the delay may be a rare pause.
         """
-        self._needed_s = min(WRITES_PER_LEASE * took_s, self.length_after_s(self.length_s))
+        self._needed_s = min(WRITES_PER_LEASE * took_s, self.takeover_duration_s(self.length_s))
         self._stretched_s = max(self._stretched_s, self._needed_s)
 
     def record_renewal(self) -> None:

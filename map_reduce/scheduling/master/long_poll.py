@@ -119,7 +119,11 @@ class LongPolls:
             return tuple(poll.name for poll in self._open if poll.name.startswith(prefix))
 
     def _hold(
-        self, name: str, hold_s: float, has_news: Callable[[], bool], hold_s_max: float = HOLD_S_MAX
+        self,
+        name: str,
+        hold_s: float,
+        has_updates: Callable[[], bool],
+        hold_s_max: float = HOLD_S_MAX,
     ) -> LongPoll | None:
         if hold_s <= 0:
             return None
@@ -130,7 +134,7 @@ class LongPolls:
             self._open.add(poll)
         is_ready = True
         try:
-            is_ready = has_news()
+            is_ready = has_updates()
         finally:
             if is_ready:
                 poll.end()

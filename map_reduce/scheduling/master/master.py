@@ -93,10 +93,10 @@ from map_reduce.scheduling.jobs.stored_state import JobEnd, StageEnd
 from map_reduce.scheduling.jobs.tasks import StageTasks
 from map_reduce.scheduling.master.adoption import RestoredWorkSearch, collect_holdings
 from map_reduce.scheduling.master.context import EndedStage, MasterContext
-from map_reduce.scheduling.master.journal import Fenced, Journal
+from map_reduce.scheduling.master.journal import FencedError, Journal
 from map_reduce.scheduling.master.leases import JobLease
 from map_reduce.scheduling.master.mailbox import Mailbox, MailboxFull
-from map_reduce.scheduling.master.orders import Orders, without_lease
+from map_reduce.scheduling.master.orders import Orders, strip_quota_lease
 from map_reduce.scheduling.master.specification import read_specification
 from map_reduce.scheduling.master.stage_completion import StageFinisher
 from map_reduce.scheduling.master.state import MasterState
@@ -195,7 +195,7 @@ class JobMaster:
             log.error("job %s: %d events are waiting; one was dropped", self.job_id, EVENTS_MAX)
             return False
         if needs_thread:
-            self._context.run(ThreadGroup.EVENTS, self._work())
+            self._context.run(ThreadGroup.EVENTS, self._process_events())
         return True
 
     def handle_report(self, report: AttemptReport | AttemptsRunning) -> Answer:
@@ -206,15 +206,15 @@ class JobMaster:
             return NoJob(self.job_id)
         return Done() if self.put(report) else Busy()
 
-    def _put_and_work(self, event: _QueueItem) -> Steps[None]:
+    def _enqueue_and_process(self, event: _QueueItem) -> Steps[None]:
         """Queue an event, and handle it in this thread unless another thread is active."""
         if self._mailbox.put(event, force=True):
-            yield from self._work()
+            yield from self._process_events()
 
     def tick(self) -> Steps[None]:
         """Handle a timer tick ahead of all queued events."""
         if self._mailbox.put_tick():
-            yield from self._work()
+            yield from self._process_events()
 
     @property
     def current_epoch(self) -> int:
@@ -280,10 +280,10 @@ class JobMaster:
 
     def begin(self) -> None:
         """Try to become the job's master. Call this only once."""
-        self._cleanup.enter_context(self._context.leases.counting_master())
-        self._context.run(ThreadGroup.MASTERS, self._work())
+        self._cleanup.enter_context(self._context.leases.track_active_master())
+        self._context.run(ThreadGroup.MASTERS, self._process_events())
 
-    def _work(self) -> Steps[None]:
+    def _process_events(self) -> Steps[None]:
         """Handle events until the queue is empty or the job has finished.
 
         After ``EVENTS_PER_RUN_MAX`` events, yield the thread to other jobs.
@@ -299,11 +299,11 @@ class JobMaster:
                 continues = self._dispatch(event, is_last)
                 if continues and is_last:
                     self._thread_id = 0
-                    self._context.driver.start(ThreadGroup.EVENTS, self._work())
+                    self._context.driver.start(ThreadGroup.EVENTS, self._process_events())
                     return
             if continues:
                 return
-        except Fenced as fenced:
+        except FencedError as fenced:
             lease = fenced.lease
             epoch = 0 if self.state.scheduler is None else self.state.scheduler.epoch
             if epoch:
@@ -356,7 +356,7 @@ class JobMaster:
         if spec.plan is not None and spec.plan.had_gpus:
             journal.had_gpus = True
         if journal.state.ending is not None:
-            raise Fenced(self.job_id, Lease(journal.epoch, None))
+            raise FencedError(self.job_id, Lease(journal.epoch, None))
         if spec.job_id != self.job_id:
             yield from self._fail(f"its specification belongs to job {spec.job_id[:80]!r}")
             return False
@@ -428,9 +428,9 @@ class JobMaster:
 
         def store(stage: EndedStage) -> Steps[None]:
             ender.store(stage)
-            yield from self._put_and_work(_StageStored(end))
+            yield from self._enqueue_and_process(_StageStored(end))
 
-        if (stage := ender.to_store(end)) is None:
+        if (stage := ender.build_cache_entry(end)) is None:
             self._advance_stage(end)
         else:
             self._context.driver.start(ThreadGroup.STORERS, store(stage))
@@ -546,7 +546,7 @@ class JobMaster:
         while not self._closing.is_set():
             try:
                 result = yield from call()
-            except Fenced:
+            except FencedError:
                 raise
             except ClusterError as error:
                 yield from self._wait_for_record(error)
@@ -582,7 +582,7 @@ class JobMaster:
         if isinstance(event, _Shutdown):
             return False
         if isinstance(event, _Superseded):
-            raise Fenced(self.job_id, event.lease)
+            raise FencedError(self.job_id, event.lease)
         if isinstance(event, _StageStored):
             self._advance_stage(event.end)
         else:
@@ -638,7 +638,7 @@ class JobMaster:
         assert ender is not None
         if isinstance(effect, Start):
             if scheduler.calls is not None and self._may_be_superseded:
-                effect = without_lease(effect)
+                effect = strip_quota_lease(effect)
             self._orders.start(effect, scheduler.ledger.stage)
         elif isinstance(effect, Stop):
             self._orders.stop(effect)
@@ -696,7 +696,7 @@ class JobMaster:
             else:
                 yield from journal.write(batch)
             self._cancel = journal.state.cancel or self._cancel
-        except Fenced as fenced:
+        except FencedError as fenced:
             self.put(_Superseded(fenced.lease))
             # ``_writing`` stays set, so this master never writes again.
             return
@@ -722,7 +722,7 @@ class JobMaster:
         if waiting:
             self._schedule_write()
         if batch is not None:
-            yield from self._put_and_work(Committed(batch.number))
+            yield from self._enqueue_and_process(Committed(batch.number))
 
 
 def _describe(item: Event | SchedulerEffect) -> str:

@@ -45,10 +45,10 @@ class NodeDirectory:
         self._slots = slots
         self._changed = changed
         self._lock = threading.Lock()
-        self._nodes: tuple[NodeSlots, ...] = (self._me,)
+        self._nodes: tuple[NodeSlots, ...] = (self._local_node,)
 
     @property
-    def _me(self) -> NodeSlots:
+    def _local_node(self) -> NodeSlots:
         return NodeSlots(self._peers.member, self._slots, self._gpus)
 
     @property
@@ -61,26 +61,26 @@ class NodeDirectory:
         with self._lock:
             self._slots = slots
             old = self._nodes
-            self._nodes = (self._me,)
+            self._nodes = (self._local_node,)
         if old != self.nodes:
             self._changed(self.nodes)
 
     def refresh(self) -> None:
         """Update the list of nodes. If the ring cannot be traversed, keep the old list."""
         try:
-            members = self._view() or perform(survey([self._me.member]), self._peers.ask)
+            members = self._view() or perform(survey([self._local_node.member]), self._peers.ask)
         except ClusterError as error:
             log.info("the nodes of the ring could not be listed: %s", error)
             return
         known = {node.member: node for node in self.nodes}
-        known[self._me.member] = self._me
+        known[self._local_node.member] = self._local_node
         nodes = []
         for member in members:
             node = known.get(member) or self._query_slots(member)
             if node is not None:
                 nodes.append(node)
-        if self._me not in nodes:
-            nodes.append(self._me)
+        if self._local_node not in nodes:
+            nodes.append(self._local_node)
         new = tuple(sorted(nodes, key=lambda node: node.member))
         with self._lock:
             if new == self._nodes:

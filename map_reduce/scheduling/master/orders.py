@@ -135,7 +135,7 @@ class Orders:
             self._on_event(AttemptRefused(attempt, node, busy=False, reason=reason))
 
 
-def without_lease(effect: Start) -> Start:
+def strip_quota_lease(effect: Start) -> Start:
     """Return a copy of a start effect whose attempt makes no calls until its quota is renewed."""
     work = effect.work
     assert isinstance(work, MapWork)

@@ -103,7 +103,7 @@ class MasterRegistry:
         """Return the job's master if it is on this node, and otherwise the watcher."""
         return self._job(job_id) or self.watcher
 
-    def has_news(self, message: GetJob) -> bool:
+    def has_updates(self, message: GetJob) -> bool:
         """Return whether a held :class:`GetJob` request has an update to respond with."""
         job = self._job(message.job_id)
         if job is None or job.ended_s is not None or (job.is_claimed and not message.begun):

@@ -56,9 +56,9 @@ class StageFinisher:
         self.job_end = None if self.stage_end else self._stages.job_end(batch.ending)
         return replace(batch, ending=self.job_end, stage_end=self.stage_end)
 
-    def to_store(self, end: StageEnd) -> EndedStage | None:
+    def build_cache_entry(self, end: StageEnd) -> EndedStage | None:
         """Describe the current stage for :meth:`store`, or return None if it is not cached."""
-        if (described := self._stages.to_store(end)) is None:
+        if (described := self._stages.build_cache_entry(end)) is None:
             return None
         spec = self._spec
         secrets = self._spec.functions.secrets

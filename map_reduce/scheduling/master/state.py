@@ -22,7 +22,7 @@ from map_reduce.messages import (
 from map_reduce.messages.identifiers import Address
 from map_reduce.scheduling.jobs.scheduler import JobScheduler
 from map_reduce.scheduling.jobs.stages import StageSequence
-from map_reduce.scheduling.jobs.stored_state import JobEnd, parts_from
+from map_reduce.scheduling.jobs.stored_state import JobEnd, get_parts_page
 from map_reduce.scheduling.jobs.task_report import describe_tasks
 from map_reduce.scheduling.master.context import MasterContext
 from map_reduce.scheduling.master.journal import Journal
@@ -71,7 +71,7 @@ class MasterState:
                 self._job_id,
                 self.name,
                 self.progress(),
-                parts_from(first_part, parts),
+                get_parts_page(first_part, parts),
                 len(parts),
                 failure=None if ending is None else ending.failure,
                 master=self._context.me.member,
@@ -82,20 +82,20 @@ class MasterState:
                 owner=self.owner,
                 title=self.title,
                 spec=self._spec_ref,
-                ready=() if message.position is None else self._ready_after(message.position),
+                ready=() if message.position is None else self._read_new_parts(message.position),
                 awaits_gpus=self.scheduler is not None and self.scheduler.awaits_gpus,
             )
 
     def is_ahead_of(self, position: StreamPosition) -> bool:
         """Return whether the job has new parts or a new master since this stream position."""
         with self.lock:
-            return self._epoch > position.epoch or bool(self._ready_after(position))
+            return self._epoch > position.epoch or bool(self._read_new_parts(position))
 
     @property
     def _epoch(self) -> int:
         return 0 if self.journal is None else self.journal.epoch
 
-    def _ready_after(self, position: StreamPosition) -> tuple[OutputPart, ...]:
+    def _read_new_parts(self, position: StreamPosition) -> tuple[OutputPart, ...]:
         scheduler = self.scheduler
         if scheduler is None or scheduler.stream is None:
             return ()

@@ -56,7 +56,7 @@ from map_reduce.messages.identifiers import Address, Member, distance, identifie
 from map_reduce.messages.records import RecordState
 from map_reduce.scheduling.effects import FetchBlock, Steps, ThreadGroup
 from map_reduce.scheduling.history.entries import entry_from_record
-from map_reduce.scheduling.jobs.stored_state import JobEnd, JobState, decode_parts, parts_from
+from map_reduce.scheduling.jobs.stored_state import JobEnd, JobState, decode_parts, get_parts_page
 from map_reduce.scheduling.master.context import MasterContext, send_end_job
 from map_reduce.scheduling.master.job_watch import JobWatch, WatchStep
 from map_reduce.scheduling.master.journal import record_timeout_s
@@ -231,7 +231,7 @@ class Watcher:
                 message.job_id,
                 job.name,
                 shown.progress,
-                parts_from(message.first_part, shown.parts),
+                get_parts_page(message.first_part, shown.parts),
                 len(shown.parts),
                 failure=shown.failure,
                 master=lease.master if ending is None else None,

@@ -153,14 +153,14 @@ class FunctionChecker:
             self._fetcher.forget_job(order.attempt.job_id)
 
         try:
-            wrote = partial(self._keep_printed, order)
+            wrote = partial(self._store_printed_lines, order)
             local = yield from self._fetcher.fetch(order)
             self._pool.submit(Assignment(order, local, ended, wrote=wrote))
         except Exception as error:  # noqa: BLE001
             # Every error must produce a verdict, because a client is waiting for one.
             ended(fetch_failure(self._me.member.address, order, error), None)
 
-    def _keep_printed(self, order: StartAttempt, lines: Sequence[WrittenLine]) -> None:
+    def _store_printed_lines(self, order: StartAttempt, lines: Sequence[WrittenLine]) -> None:
         """Store only the lines printed during loading. The job's tasks print the others again."""
-        job_id = names.checked_job(order.attempt.job_id)
+        job_id = names.get_checked_job_id(order.attempt.job_id)
         self._printed.add(job_id, [line for line in lines if line.phase == "load"])

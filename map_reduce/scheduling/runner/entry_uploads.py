@@ -47,7 +47,7 @@ class EntryUploads:
         with self._lock:
             self._pending += 1
             self._waiting.append(({*self._unstored}, steps))
-        self._start_ready()
+        self._start_ready_uploads()
 
     def _put(self, name: str, path: Path) -> None:
         try:
@@ -55,9 +55,9 @@ class EntryUploads:
         finally:
             with self._lock:
                 self._unstored.discard(path)
-            self._start_ready()
+            self._start_ready_uploads()
 
-    def _start_ready(self) -> None:
+    def _start_ready_uploads(self) -> None:
         ready = []
         with self._lock:
             while self._waiting and self._unstored.isdisjoint(self._waiting[0][0]):

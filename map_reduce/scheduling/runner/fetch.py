@@ -214,7 +214,7 @@ class NodeInputFetcher:
         local = self._fetch_work(order)._replace(side_inputs=side_inputs, entries=entries)
         if self._is_remote is not None:
             local = local._replace(gaps=tuple(self._find_gaps(order, local)))
-        return self._with_journals(order, local)
+        return self._attach_journals(order, local)
 
     def _find_gaps(self, order: StartAttempt, local: LocalInput) -> Iterator[LocalGap]:
         """Yield the blocks that :meth:`_join` has omitted from an attempt's files."""
@@ -250,7 +250,7 @@ class NodeInputFetcher:
                     discard_file(fetched)
         return path
 
-    def _with_journals(self, order: StartAttempt, local: LocalInput) -> LocalInput:
+    def _attach_journals(self, order: StartAttempt, local: LocalInput) -> LocalInput:
         """Return ``local`` with the call journals of earlier attempts added, if there are any."""
         work = order.work
         attempt = order.attempt

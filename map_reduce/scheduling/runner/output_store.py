@@ -96,7 +96,7 @@ class OutputStore:
                 )
             return msgspec.structs.replace(outcome, part=part)
         if isinstance(outcome, MapOutput) and outcome.kept is not None:
-            kept = yield from self._put_kept(order, outcome.kept, output)
+            kept = yield from self._put_kept_output(order, outcome.kept, output)
             return msgspec.structs.replace(outcome, kept=kept)
         if isinstance(outcome, MapOutput) and output is not None:
             name = names.map_output(attempt)
@@ -121,7 +121,7 @@ class OutputStore:
         tally = msgspec.structs.replace(outcome.tally, bad_blocks=(ref,))
         return msgspec.structs.replace(outcome, tally=tally)
 
-    def _put_kept(
+    def _put_kept_output(
         self, order: StartAttempt, kept: KeptOutput, output: OutputData
     ) -> Steps[KeptOutput]:
         part = kept.part
@@ -171,7 +171,7 @@ class OutputStore:
 
     def delete_job(self, job_id: str, *, blocks: bool) -> None:
         """Delete a job's temporary blocks, or all of its blocks if ``blocks`` is true."""
-        self.delete([names.of_job(job_id)] if blocks else names.temporary_prefixes(job_id))
+        self.delete([names.job_prefix(job_id)] if blocks else names.temporary_prefixes(job_id))
 
     def delete(self, prefixes: Iterable[str]) -> None:
         """Delete the blocks whose names start with any of the prefixes."""

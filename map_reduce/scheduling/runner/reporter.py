@@ -99,30 +99,32 @@ class MasterReporter:
         self._lock = lock
         self._end_job = end_job
 
-    def report_rest(self, order: StartAttempt, rest: Rest) -> None:
+    def report_returned_records(self, order: StartAttempt, rest: Rest) -> None:
         """Report that an attempt is returning unprocessed records for other attempts to map."""
         with self._lock:
-            self._state.record_rest(order, rest)
-        self._send_rests([order])
+            self._state.record_returned_records(order, rest)
+        self._send_returned_records([order])
 
-    def _send_rests(self, orders: Iterable[StartAttempt]) -> None:
+    def _send_returned_records(self, orders: Iterable[StartAttempt]) -> None:
         """Report the unprocessed records that these attempts have returned.
 
         A rejected report is resent with the heartbeats and with the attempt's outcome.
         """
         for order in orders:
             with self._lock:
-                report = self._state.rest_report(order, self._me.member)
+                report = self._state.returned_records_report(order, self._me.member)
             if report is not None and not self._sender.has(*report):
                 master, message = report
-                on_response = partial(self._on_rest_response, message)
+                on_response = partial(self._on_returned_records_response, message)
                 self._sender.put(master, message, message, on_response)
         self._sender.flush()
 
-    def _on_rest_response(self, message: GivenBack, answer: Answer | ClusterError) -> None:
+    def _on_returned_records_response(
+        self, message: GivenBack, answer: Answer | ClusterError
+    ) -> None:
         if isinstance(answer, Done):
             with self._lock:
-                self._state.rest_reported(message)
+                self._state.mark_returned_records_reported(message)
 
     def report_partial_outputs(self, attempts: Iterable[AttemptId]) -> None:
         """Report the attempts' unacknowledged partial outputs, replacing any unsent reports.
@@ -206,7 +208,7 @@ class MasterReporter:
             for order in unreported
             if not self._sender.has(masters[order.attempt.job_id], order.attempt)
         )
-        self._send_rests(with_rests)
+        self._send_returned_records(with_rests)
         self.report_partial_outputs(with_pieces)
         self.invite(again=True)
         # Remember unresponsive masters, so that each causes at most one timeout per round.

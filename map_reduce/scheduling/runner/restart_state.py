@@ -133,7 +133,7 @@ class RestoredJobs:
         self._lock = threading.Lock()
         self._jobs: dict[str, _RestoredJob] = {}
         for name in outputs:
-            self._job(names.job_of(name)).unchecked.add(name)
+            self._job(names.get_job_id(name)).unchecked.add(name)
         for attempt in attempt_log.read():
             self._job(attempt.job_id).attempts.append(attempt)
 

@@ -412,7 +412,7 @@ class TaskRunner:
                 assignment.look_up = lambda request: self._driver.start(
                     ThreadGroup.FETCHERS, as_steps(partial(look_up, request))
                 )
-            put = self._entry_storer(order, answers)
+            put = self._make_store_callback(order, answers)
             if put is not None or order.skipping is not None:
                 from map_reduce.scheduling.runner import attempt_files
 
@@ -440,7 +440,7 @@ class TaskRunner:
     def _return_records(self, order: StartAttempt, rest: Rest) -> None:
         """Report the records that an attempt leaves to other tasks, and share its split."""
         self._fetcher.share_split(order)
-        self._reporter.report_rest(order, rest)
+        self._reporter.report_returned_records(order, rest)
 
     def _has_idle_slots(self, order: StartAttempt) -> bool:
         with self._lock:
@@ -451,7 +451,7 @@ class TaskRunner:
         if order.skipping is None or not order.skipping.probe:
             self._printed.add(order.attempt.job_id, lines)
 
-    def _entry_storer(
+    def _make_store_callback(
         self, order: StartAttempt, answers: StageCallResults | None
     ) -> Callable[[str, Path], object] | None:
         """Return a callback that stores a running attempt's files, or None if it produces none."""
@@ -483,7 +483,7 @@ class TaskRunner:
                 order, files.read_output(), files.results, files.bad_records
             )
         except (OSError, *NOT_DECODABLE) as error:
-            piece = self._storing_failure(error)
+            piece = self._make_storage_failure(error)
         _delete_files(files.description, files.bad_records)
         if not isinstance(piece, MapOutput):
             self._pool.stop(*msgspec.structs.astuple(order.attempt))
@@ -510,10 +510,10 @@ class TaskRunner:
             # Whether the cause is a full disk or a bug, the master must receive an outcome.
             if not isinstance(error, MapReduceError | OSError):
                 log.exception("the output of %s could not be kept", order.attempt)
-            return self._storing_failure(error)
+            return self._make_storage_failure(error)
         return outcome
 
-    def _storing_failure(self, error: Exception) -> Failed:
+    def _make_storage_failure(self, error: Exception) -> Failed:
         message = f"node {self._me.member.address} could not store a result: {error}"
         failure = Failure("ClusterError", message)
         return Failed(failure, retry=True, is_local=isinstance(error, OSError))

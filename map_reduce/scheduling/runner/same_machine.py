@@ -59,12 +59,12 @@ def link_local_sources(
                 if not file.path or offset + length_bytes > file.size_bytes:
                     continue
                 name = make_folder() / f"source-{number}"
-                if _is_linked(file, name):
+                if _try_hard_link(file, name):
                     linked[number] = LocalSource(name, offset, length_bytes)
     return linked
 
 
-def _is_linked(file: FilePlace, name: Path) -> bool:
+def _try_hard_link(file: FilePlace, name: Path) -> bool:
     """Create a hard link to the file at ``name``, and return whether it is the expected file."""
     try:
         os.link(file.path, name, follow_symlinks=False)

@@ -203,7 +203,7 @@ class ShuffleClient:
                 timeout_s=timeout_s(length_bytes) + self._peers.allowance_s,
             )
             if isinstance(reply, NoBlock):
-                lost = plan.source_named(run, reply.name)
+                lost = plan.find_source_by_name(run, reply.name)
                 raise LostSource(lost, _missing_block(lost))
             if len(reply.data) != length_bytes:
                 raise ProtocolError(
@@ -230,7 +230,7 @@ class ShuffleClient:
         with self._lock:
             waiting = [fetch for fetch in self._fetches if fetch.since_s <= begun_s]
         for fetch in waiting:
-            fetch.fail_waiting_for(node, silent)
+            fetch.abort_if_waiting_for_node(node, silent)
 
 
 class _ShuffleFetch:
@@ -284,7 +284,7 @@ class _ShuffleFetch:
                 self._error = error
                 self._over.set()
 
-    def fail_waiting_for(self, node: Address, cause: LostSource) -> None:
+    def abort_if_waiting_for_node(self, node: Address, cause: LostSource) -> None:
         """Abort the fetch if it still has data to request from this node."""
         run = self.take(node, 1) if node in self.plan.nodes else None
         if run is not None:

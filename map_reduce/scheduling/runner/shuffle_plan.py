@@ -135,7 +135,7 @@ class FetchPlan:
         node_index, name, offset, length_bytes = self._work.rows[number]
         return Source(self._work.nodes[node_index], self._work.prefix + name, offset, length_bytes)
 
-    def source_named(self, run: FetchRequest, name: str) -> Source:
+    def find_source_by_name(self, run: FetchRequest, name: str) -> Source:
         """Return the source in a request that its node has reported as missing.
 
         Raises:

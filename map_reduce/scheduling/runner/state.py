@@ -159,7 +159,9 @@ class TaskRunnerState:
             return Done(), False
         self._invited.discard(order.attempt.job_id)
         is_full = len(self.orders) >= self._attempts_max and self._has_fair_share(order)
-        if is_full or (order.attempt.job_id not in self._admission and self._free_seats() <= 0):
+        if is_full or (
+            order.attempt.job_id not in self._admission and self._count_admissible_jobs() <= 0
+        ):
             refused = _RejectedJob(self._now_s(), order.rules.priority)
             self._rejected.setdefault(order.attempt.job_id, refused)
             return Busy(), False
@@ -171,7 +173,7 @@ class TaskRunnerState:
             self.call_links[order.attempt] = call_channel.CallLink(calls.allowance, self._now_s)
         return Done(), True
 
-    def _free_seats(self) -> float:
+    def _count_admissible_jobs(self) -> float:
         """Return how many more jobs can be admitted, in addition to the invited jobs."""
         active = {attempt.job_id for attempt in self.orders}
         seats = self._admission.free_seats(active, self._now_s())
@@ -240,10 +242,10 @@ class TaskRunnerState:
             if not self._has_output(names.map_output(attempt)):
                 lost.append(key)
         named = (*running, *(order.attempt for order in to_report))
-        ends = tuple(map(self._end_of, named))
+        ends = tuple(map(self._get_end_record, named))
         return JobAdopted(named, tuple(lost), ends if any(ends) else ()), to_report
 
-    def _end_of(self, attempt: AttemptId) -> int | None:
+    def _get_end_record(self, attempt: AttemptId) -> int | None:
         """Return the exclusive end of an attempt's records, or None for the end of its split."""
         work = self.orders[attempt].work
         return self._ends.get(attempt, work.last if isinstance(work, MapWork) else None)
@@ -281,7 +283,7 @@ class TaskRunnerState:
     def is_wanted(self, order: StartAttempt) -> bool:
         return self.orders.get(order.attempt) is order
 
-    def record_rest(self, order: StartAttempt, rest: Rest) -> None:
+    def record_returned_records(self, order: StartAttempt, rest: Rest) -> None:
         if self.is_wanted(order):
             self.unreported_rests[order.attempt] = rest
             left_s = rest.record_s * max(1, rest.known - rest.first)
@@ -289,7 +291,9 @@ class TaskRunnerState:
             if rest.first:
                 self._ends[order.attempt] = rest.first
 
-    def rest_report(self, order: StartAttempt, me: Member) -> tuple[Address, GivenBack] | None:
+    def returned_records_report(
+        self, order: StartAttempt, me: Member
+    ) -> tuple[Address, GivenBack] | None:
         """Return the master's address and the report of returned records, if one is due."""
         job = self._jobs.get(order.attempt.job_id)
         rest = self.unreported_rests.get(order.attempt)
@@ -297,7 +301,7 @@ class TaskRunnerState:
             return None
         return job.master, GivenBack(order.attempt, job.epoch, me, rest)
 
-    def rest_reported(self, message: GivenBack) -> None:
+    def mark_returned_records_reported(self, message: GivenBack) -> None:
         """Record that a master has acknowledged an attempt's returned input records."""
         job = self._jobs.get(message.attempt.job_id)
         known = self.unreported_rests.get(message.attempt) == message.rest
@@ -353,7 +357,7 @@ class TaskRunnerState:
         outcome = self.unreported.get(attempt)
         if job is None or order is None or outcome is None or job.epoch != epoch:
             return
-        end = self._end_of(attempt)
+        end = self._get_end_record(attempt)
         self.forget(attempt)
         self._kept.keep(order, end, outcome)
 
@@ -369,7 +373,7 @@ class TaskRunnerState:
         now_s = self._now_s()
         capacity = self._attempts_max - len(self.orders) - len(self._invited)
         for _ in range(min(capacity, len(self._rejected))):
-            has_seat = self._free_seats() > 0
+            has_seat = self._count_admissible_jobs() > 0
             waiting = [job for job in self._rejected if has_seat or job in self._admission]
             if not waiting:
                 break

@@ -48,7 +48,7 @@ def open_descriptor(path: AnyPath, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def open_unfollowed(path: AnyPath) -> int:
+def open_no_follow(path: AnyPath) -> int:
     """Open a file for reading, without following symlinks or blocking on a FIFO."""
     return os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
 

@@ -22,7 +22,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from ctypes import wintypes
 
 from map_reduce.system.files.access_lists import grants_to_everyone
-from map_reduce.system.paths import AnyPath, long_folder, long_form
+from map_reduce.system.paths import AnyPath, to_extended_folder_path, to_extended_path
 
 CAN_SEE_WRITERS = False
 
@@ -98,7 +98,7 @@ def open_descriptor(path: AnyPath, flags: int, attributes: int = 0) -> int:
         creation = _CREATE_NEW if flags & os.O_EXCL else existing
     else:
         creation = _TRUNCATE_EXISTING if flags & os.O_TRUNC else _OPEN_EXISTING
-    if "\0" in (name := long_form(path)):
+    if "\0" in (name := to_extended_path(path)):
         raise ValueError("embedded null character")
     handle = _kernel.CreateFileW(name, access, _SHARE_ALL, None, creation, attributes, None)
     if handle == wintypes.HANDLE(-1).value:
@@ -113,12 +113,12 @@ def open_descriptor(path: AnyPath, flags: int, attributes: int = 0) -> int:
 DELETABLE: Callable[[str, int], int] | None = open_descriptor
 
 
-def open_unfollowed(path: AnyPath) -> int:
+def open_no_follow(path: AnyPath) -> int:
     return open_descriptor(path, os.O_RDONLY, _OPEN_LINK)
 
 
 @contextmanager
-def _positioned(descriptor: int, offset: int) -> Iterator[None]:
+def _seek_temporarily(descriptor: int, offset: int) -> Iterator[None]:
     """Seek to ``offset`` under a lock, and restore the file position afterwards.
 
     Windows moves the position even for reads that specify an offset.
@@ -133,12 +133,12 @@ def _positioned(descriptor: int, offset: int) -> Iterator[None]:
 
 
 def read_at(descriptor: int, size_bytes: int, offset: int) -> bytes:
-    with _positioned(descriptor, offset):
+    with _seek_temporarily(descriptor, offset):
         return os.read(descriptor, size_bytes)
 
 
 def write_at(descriptor: int, data: bytes | memoryview, offset: int) -> int:
-    with _positioned(descriptor, offset):
+    with _seek_temporarily(descriptor, offset):
         return os.write(descriptor, data)
 
 
@@ -170,7 +170,7 @@ def sync_path(path: AnyPath) -> None:
             os.close(descriptor)
     except OSError:
         # Ignore errors for folders, because only some file systems can flush them.
-        if not os.path.isdir(long_form(path)):
+        if not os.path.isdir(to_extended_path(path)):
             raise
 
 
@@ -189,7 +189,7 @@ def _retry_while_in_use(operation: Callable[..., None], *paths: AnyPath) -> None
     """Run a file operation, and retry it for up to ``HELD_S_MAX`` while a file is in use."""
     for _ in _backoff(HELD_S_MAX):
         try:
-            return operation(*map(long_form, paths))
+            return operation(*map(to_extended_path, paths))
         except OSError as error:
             if error.winerror not in _IN_USE:
                 raise
@@ -222,7 +222,7 @@ def delete_file(path: AnyPath) -> None:
 
 def discard_file(path: AnyPath) -> None:
     with suppress(FileNotFoundError, PermissionError):
-        os.unlink(long_form(path))
+        os.unlink(to_extended_path(path))
 
 
 def remove_tree(folder: AnyPath) -> None:
@@ -231,7 +231,7 @@ def remove_tree(folder: AnyPath) -> None:
             if not os.lstat(path).st_mode & stat.S_IWRITE:
                 os.chmod(path, stat.S_IWRITE)
 
-    root = long_folder(folder)
+    root = to_extended_folder_path(folder)
     for _ in _backoff(TREE_HELD_S_MAX):
         shutil.rmtree(root, onerror=delete_read_only)
         if not os.path.lexists(root):
@@ -249,7 +249,7 @@ def allocated_bytes(status: os.stat_result) -> int:
 
 
 def disk_bytes(folder: AnyPath) -> tuple[int, int]:
-    usage = shutil.disk_usage(long_form(folder))
+    usage = shutil.disk_usage(to_extended_path(folder))
     return usage.total, usage.free
 
 
@@ -283,7 +283,7 @@ def read_access_list(path: AnyPath) -> tuple[bytes, ...] | None:
 
 def is_open_to_others(path: AnyPath, status: os.stat_result, rights: int) -> bool:
     security = ctypes.WinDLL("advapi32", use_last_error=True)
-    name = long_form(path)
+    name = to_extended_path(path)
     size = wintypes.DWORD()
     text = wintypes.LPWSTR()
     security.GetFileSecurityW(name, _ACCESS_LIST, None, 0, ctypes.byref(size))

@@ -157,14 +157,15 @@ def was_killed(status: int) -> bool:
 
 
 def join_parent() -> tuple[socket.socket, int]:
-    """In a :class:`ChildProcess`, return the parent's socket and the lifeline for ``die_with``."""
+    """In a :class:`ChildProcess`, return the parent's socket and the lifeline for
+    ``exit_with_parent``."""
     lifeline = int(sys.argv.pop())
     connection = int(sys.argv.pop())
     os.set_inheritable(connection, False)
     return socket.socket(fileno=connection), lifeline
 
 
-def die_with(lifeline: int) -> None:
+def exit_with_parent(lifeline: int) -> None:
     """Ensure that this process group is killed when the parent exits, even if Python is stuck."""
     os.set_inheritable(lifeline, False)
     if signal_on_close(lifeline, signal.SIGKILL, -os.getpgrp()):
@@ -295,7 +296,7 @@ def open_untrusted(path: Path) -> int:
     return os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
 
 
-def make_appending(descriptor: int) -> None:
+def set_append_mode(descriptor: int) -> None:
     """Switch a descriptor to append mode, so that writes never overwrite other processes' data."""
     fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_APPEND)
 

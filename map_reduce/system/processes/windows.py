@@ -81,7 +81,7 @@ class _JobLimits(ctypes.Structure):
     )
 
 
-def _checked(result: int | None) -> int:
+def _check_win32_result(result: int | None) -> int:
     if not result:
         raise ctypes.WinError(ctypes.get_last_error())
     return result
@@ -101,13 +101,13 @@ class Lifeline:
     """A Windows job object that kills its processes when its handle is closed."""
 
     def __init__(self) -> None:
-        self._job: Any = wintypes.HANDLE(_checked(_kernel.CreateJobObjectW(None, None)))
+        self._job: Any = wintypes.HANDLE(_check_win32_result(_kernel.CreateJobObjectW(None, None)))
         limits = _JobLimits(flags=_KILL_ON_JOB_CLOSE)
         arguments = _EXTENDED_LIMIT_INFORMATION, ctypes.byref(limits), ctypes.sizeof(limits)
-        _checked(_kernel.SetInformationJobObject(self._job, *arguments))
+        _check_win32_result(_kernel.SetInformationJobObject(self._job, *arguments))
 
     def add(self, process: int) -> None:
-        _checked(_kernel.AssignProcessToJobObject(self._job, wintypes.HANDLE(process)))
+        _check_win32_result(_kernel.AssignProcessToJobObject(self._job, wintypes.HANDLE(process)))
 
     def kill(self) -> None:
         if self._job is not None:
@@ -214,7 +214,7 @@ def join_parent() -> tuple[socket.socket, int]:
     return connection, 0
 
 
-def die_with(lifeline: int) -> None:
+def exit_with_parent(lifeline: int) -> None:
     """Do nothing, because the job object already kills the worker when its parent exits."""
 
 
@@ -286,10 +286,10 @@ def open_untrusted(path: Path) -> int:
     return os.open(path, os.O_RDONLY | os.O_BINARY)
 
 
-def make_appending(descriptor: int) -> None:
+def set_append_mode(descriptor: int) -> None:
     handle = wintypes.HANDLE(msvcrt.get_osfhandle(descriptor))
     again = _kernel.ReOpenFile(handle, _APPEND_AND_STAT, _SHARE_ALL, 0)
-    _checked(again != wintypes.HANDLE(-1).value)
+    _check_win32_result(again != wintypes.HANDLE(-1).value)
     appending = msvcrt.open_osfhandle(again, os.O_APPEND)
     os.dup2(appending, descriptor, inheritable=False)
     os.close(appending)

@@ -140,7 +140,7 @@ class JobPlan(EventPlan):
     allowance_s: float = 0.0
 
 
-def draw_plan(seed: int) -> JobPlan:
+def generate_plan(seed: int) -> JobPlan:
     """Generate the fault plan for a seed."""
     draws = RandomStream(seed, "job plan")
     calm = seed % 3 == 0

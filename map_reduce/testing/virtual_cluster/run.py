@@ -81,7 +81,7 @@ class JobRun:
         draws = RandomStream(plan.seed, "job network")
         self.network = Network(draws, delay_us=LATENCY_US, loss=plan.loss, doubling=plan.doubling)
         addresses = [Address(f"n{number}", 1) for number in range(plan.nodes)]
-        wait_us = partial(draws.heavy_tailed, 0, int(plan.step_s_max * SECOND_US))
+        wait_us = partial(draws.heavy_tailed_int, 0, int(plan.step_s_max * SECOND_US))
         self.world = World(
             addresses,
             self.network,
@@ -228,10 +228,10 @@ class JobRun:
         parts = ending.parts
         if ending.parts_ref is not None:
             parts = decode_parts(self.cluster.blocks[ending.parts_ref.name])
-        parts = tuple(map(self._with_bytes, parts))
+        parts = tuple(map(self._inline_part_data, parts))
         return msgspec.structs.replace(ending, parts=parts, parts_ref=None)
 
-    def _with_bytes(self, part: OutputPart) -> OutputPart:
+    def _inline_part_data(self, part: OutputPart) -> OutputPart:
         """Return the result part with its data inlined, if the data is stored in a block."""
         if part.ref is None or part.ref.name not in self.cluster.blocks:
             return part

@@ -78,7 +78,7 @@ class RandomStream:
         """Return a random integer from ``low`` to ``high``, inclusive."""
         return low + int(self.uniform() * (high - low + 1))
 
-    def heavy_tailed(self, low: int, high: int) -> int:
+    def heavy_tailed_int(self, low: int, high: int) -> int:
         """Return a random integer from ``low`` to ``high``. About half are in the lowest tenth."""
         reach = self.uniform() * self.uniform() * self.uniform()
         return low + int(reach * (high - low))
@@ -239,7 +239,7 @@ class Host:
 
     def run(self, process: VirtualProcess[T], callback: ResultCallback) -> None:
         """Start a process immediately, and pass its result or error to ``callback``."""
-        self.world.resume(self, _with_callback(process, callback))
+        self.world.resume(self, _run_with_callback(process, callback))
 
     def handle(
         self, message: Message, sender: Member | None
@@ -255,7 +255,9 @@ class Host:
         self.paused_until_us = max(self.paused_until_us, self.world.now_us + duration_us)
 
 
-def _with_callback(process: VirtualProcess[T], callback: ResultCallback) -> VirtualProcess[None]:
+def _run_with_callback(
+    process: VirtualProcess[T], callback: ResultCallback
+) -> VirtualProcess[None]:
     try:
         result = yield from process
     except ClusterError as error:

@@ -27,7 +27,7 @@ from typing import NoReturn
 import msgspec
 
 from map_reduce.system.machine import CgroupMemory, processor_share, read_process_memory
-from map_reduce.system.processes.posix import die_with, signal_group
+from map_reduce.system.processes.posix import exit_with_parent, signal_group
 from map_reduce.util.environment import set_variables, set_worker_resources
 from map_reduce.workers.child.preload import (
     import_optional_parts,
@@ -254,7 +254,7 @@ class ForkServerLoop:
             if self._has_packages:
                 reseed_generators()
             os.set_inheritable(connection, False)
-            die_with(lifeline)
+            exit_with_parent(lifeline)
             run_worker(socket.socket(fileno=connection), self._options, self._preloaded_bytes)
         except BaseException:  # noqa: BLE001  the child must never return to the server loop
             sys.excepthook(*sys.exc_info())
@@ -309,7 +309,7 @@ def _exit_unless_fork_safe() -> None:
 def main() -> None:
     """Entry point of the fork server. ``workers/interpreter.py`` supplies the arguments."""
     requests, lifeline = map(int, sys.argv[1:])
-    die_with(lifeline)
+    exit_with_parent(lifeline)
     sock = socket.socket(fileno=requests)
     # gevent or a default socket timeout can make the socket non-blocking.
     sock.setblocking(True)

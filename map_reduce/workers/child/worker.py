@@ -68,11 +68,11 @@ from map_reduce.system.machine import processor_share, raise_oom_score
 from map_reduce.system.memory_limits import MemoryBound, lower_limit
 from map_reduce.util.environment import set_worker_resources
 from map_reduce.util.gc_pause import get_thread_frame
-from map_reduce.util.hints import own_origin
+from map_reduce.util.hints import current_cluster_origin
 from map_reduce.util.native import compiled
 from map_reduce.util.user_warnings import start_process_warning_log
 from map_reduce.workers import stream_pipes
-from map_reduce.workers.attempts import find_call_status, run_order, with_calls_started
+from map_reduce.workers.attempts import add_started_call_count, find_call_status, run_order
 from map_reduce.workers.capture import RESTARTED, OutputMarker
 from map_reduce.workers.child.reuse_check import ReuseCheck
 from map_reduce.workers.confinement import Limits, confine, describe_file_limits
@@ -162,7 +162,7 @@ class NodeConnection:
                 # The node has exited.
                 processes.kill_own_group()
 
-    def hang_up(self) -> None:
+    def disconnect(self) -> None:
         """Shut down the connection, and wait for the node to kill this process.
 
         If the worker simply exited, Windows would discard the messages that the node has not yet
@@ -232,7 +232,9 @@ class WorkerProcess:
                 processes.enter_parents_folder()
                 set_worker_resources(run.threads, run.gpus)
                 pickled = run.local.functions or run.order.functions.inline
-                self._output.open_stdout(run.folder, through_pipes=stream_pipes.are_needed(pickled))
+                self._output.open_stdout(
+                    run.folder, through_pipes=stream_pipes.needs_stream_pipes(pickled)
+                )
                 leftovers = ReuseCheck()
             # Use a new sampler and tracker, so that reports never mix data from two attempts.
             profile = Profile() if run.order.rules.profile else None
@@ -309,7 +311,9 @@ class WorkerProcess:
         cpu_s = time.process_time() - cpu_s
         wall_s = time.monotonic() - began_s
         watch.end()
-        outcome = with_calls_started(_with_times(outcome, cpu_s, wall_s, watch), run.order, tracker)
+        outcome = add_started_call_count(
+            _add_timings(outcome, cpu_s, wall_s, watch), run.order, tracker
+        )
         calls = run.order.work.calls if isinstance(run.order.work, MapWork | LaneWork) else None
         concurrency = 0 if calls is None else calls.limits.concurrency
         recycle = (
@@ -345,7 +349,7 @@ class WorkerProcess:
         try:
             values.clean_up()
         finally:
-            self._connection.hang_up()
+            self._connection.disconnect()
 
     def _start_clean_up(self) -> None:
         self._must_clean_up = self._tracker.is_stopped = True
@@ -507,7 +511,9 @@ def _name_process(node: str, number: int) -> None:
         process = multiprocessing.current_process()
         # Include the node, because several nodes can share a folder. The name must have only one
         # hyphen, because programs parse the number after it.
-        node_suffix = "" if own_origin() == "embedded" else re.sub(r"\W", "_", f"_{node}")
+        node_suffix = (
+            "" if current_cluster_origin() == "embedded" else re.sub(r"\W", "_", f"_{node}")
+        )
         process.name = f"Worker{node_suffix}-{number}"
         process._identity = _OwnIdentity([number])
 
@@ -552,7 +558,7 @@ def _trace_callback(trace: TraceWriter) -> Callable[[str, int, str, str], None]:
     return write
 
 
-def _with_times(outcome: Outcome, cpu_s: float, wall_s: float, watch: TimeSampler) -> Outcome:
+def _add_timings(outcome: Outcome, cpu_s: float, wall_s: float, watch: TimeSampler) -> Outcome:
     """Add the attempt's timings and profile to the outcome of a successful map or reduce."""
     if isinstance(outcome, MapOutput | ReduceOutput):
         counts = msgspec.structs.replace(

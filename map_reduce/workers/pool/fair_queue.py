@@ -157,7 +157,7 @@ class FairQueue:
         return taken + job.gpus <= self._gpus
 
     def mark_running(self, task: Assignment) -> None:
-        """Mark a task as running that bypassed the queue or came from :meth:`take_ahead`."""
+        """Mark a task as running that bypassed the queue or came from :meth:`reserve_next_task`."""
         share = self._get_share(task)
         if task in share.ahead:
             share.ahead.remove(task)
@@ -179,7 +179,7 @@ class FairQueue:
         if self.running < self._slots:
             share = self._share_to_continue(last, now_s) or self._next_share(now_s)
         else:
-            owed = self._owed_extra_slots(now_s)
+            owed = self._list_jobs_due_extra_slot(now_s)
             share = next((share for share in owed if fits(share.waiting[0])), None)
         if share is None:
             return None
@@ -187,7 +187,7 @@ class FairQueue:
         share.running[task] = now_s
         return task
 
-    def take_ahead(self, job: JobKey) -> Assignment | None:
+    def reserve_next_task(self, job: JobKey) -> Assignment | None:
         """Reserve the job's next task for a slot that will soon be free.
 
         Returns None if it is another job's turn. The caller must later pass the task to
@@ -203,13 +203,13 @@ class FairQueue:
         return task
 
     def put_back(self, task: Assignment) -> None:
-        """Return a task from :meth:`take_ahead` to the front of its job's queue."""
+        """Return a task from :meth:`reserve_next_task` to the front of its job's queue."""
         share = self._get_share(task)
         share.ahead.discard(task)
         share.waiting.appendleft(task)
 
     def forget(self, task: Assignment) -> None:
-        """Discard a task from :meth:`take_ahead` that is no longer needed."""
+        """Discard a task from :meth:`reserve_next_task` that is no longer needed."""
         self._get_share(task).ahead.discard(task)
         self._forget_idle()
 
@@ -267,7 +267,7 @@ class FairQueue:
         ready = [
             share for job, share in self._shares.items() if share.waiting and self.has_capacity(job)
         ]
-        owed = [share for share in self._owed() if share in ready]
+        owed = [share for share in self._list_underserved_jobs() if share in ready]
         return next(iter(self._sort_by_turn(owed or ready, now_s)), None)
 
     def _sort_by_turn(self, shares: list[JobShare], now_s: float) -> list[JobShare]:
@@ -287,7 +287,7 @@ class FairQueue:
 
         return sorted(shares, key=rank)
 
-    def _owed(self) -> list[JobShare]:
+    def _list_underserved_jobs(self) -> list[JobShare]:
         return [
             share
             for share in self._shares.values()
@@ -297,11 +297,11 @@ class FairQueue:
     def _is_below_share(self, share: JobShare) -> bool:
         return self._enforces_shares and share.slots_missing > 0
 
-    def _owed_extra_slots(self, now_s: float) -> list[JobShare]:
+    def _list_jobs_due_extra_slot(self, now_s: float) -> list[JobShare]:
         """Return the jobs that are entitled to an extra slot now, in scheduling order."""
         extra = self.running - self._slots
         shares = self._shares.values()
-        owed = self._owed() if extra < self._count_blocked_slots(now_s) else []
+        owed = self._list_underserved_jobs() if extra < self._count_blocked_slots(now_s) else []
         # A new job also qualifies if it was denied a first turn, and so has a share of zero.
         if any(share.long_tasks(now_s) for share in shares):
             owed += [share for share in shares if share.is_unserved and not share.slots]

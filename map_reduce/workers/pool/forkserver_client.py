@@ -85,7 +85,7 @@ class ForkServer:
         self.modules = dict.fromkeys(packages)
         """The modules that the server was asked to preload, as an ordered set."""
         self._pending_imports = 0  # number of IMPORT requests without a reply
-        self._installed = installed_at() if packages else ()
+        self._installed = read_package_folder_mtimes() if packages else ()
         if prestarted is not None and not prestarted.matches(environment, as_user):
             prestarted.end()
             prestarted = None
@@ -104,7 +104,7 @@ class ForkServer:
 
     def is_fresh(self) -> bool:
         """Return whether a new fork server would have the same state and package versions."""
-        if self.modules and self._installed != installed_at():
+        if self.modules and self._installed != read_package_folder_mtimes():
             return False
         return self._process.origin == inherited_state()
 
@@ -191,7 +191,7 @@ class ForkServer:
         self._process.disown()
 
 
-def installed_at() -> tuple[int, ...]:
+def read_package_folder_mtimes() -> tuple[int, ...]:
     """Return the modification times of the folders that contain installed packages.
 
     They change when a package is installed, updated or removed.

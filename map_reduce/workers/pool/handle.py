@@ -34,7 +34,7 @@ from map_reduce.workers.pool.forkserver_client import ERROR_BYTES_MAX
 from map_reduce.workers.pool.interpreter_process import InterpreterProcess
 from map_reduce.workers.pool.output_reader import OutputReader
 from map_reduce.workers.pool.spawner import WorkerSpawner
-from map_reduce.workers.process import until_hangup
+from map_reduce.workers.process import read_until_eof
 
 log = logging.getLogger(__name__)
 
@@ -283,7 +283,7 @@ class WorkerHandle:
         """Wait for the worker's socket to close, as a substitute for its missing exit status."""
         # This also suppresses the TimeoutError.
         with contextlib.suppress(OSError):
-            deque(until_hangup(self.socket, END_WAIT_S), maxlen=0)
+            deque(read_until_eof(self.socket, END_WAIT_S), maxlen=0)
 
     def disown(self) -> None:
         """Close the inherited connections to the worker. Call in a forked child of the node.

@@ -276,11 +276,11 @@ class IdleWorkers:
 
     def expect(self, processes: int) -> None:
         """Start spares now, because ``processes`` workers will be needed soon."""
-        self._want_spares(processes)
+        self._request_spares(processes)
         self._refill_s = 0.0
         self._changed.notify()
 
-    def _want_spares(self, processes: int) -> None:
+    def _request_spares(self, processes: int) -> None:
         if not self._spawner.is_slow:
             processes = min(processes, FORKED_SPARES_MAX)
         self._spares_wanted = max(self._spares_wanted, processes)
@@ -347,7 +347,7 @@ class IdleWorkers:
 
     def _assign(self, worker: WorkerHandle, job: JobKey) -> None:
         self._in_use.add(worker)
-        self._want_spares(len(self._in_use))
+        self._request_spares(len(self._in_use))
         if worker.job is None:
             worker.job = job
             worker.threads = self._shares.threads(job)

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from map_reduce.system.processes import ChildProcess, Lifeline
 from map_reduce.workers.interpreter import boot_arguments, boot_environment, inherited_state
 from map_reduce.workers.launch import LaunchSettings
-from map_reduce.workers.pool.forkserver_client import installed_at
+from map_reduce.workers.pool.forkserver_client import read_package_folder_mtimes
 
 
 class InterpreterProcess:
@@ -37,7 +37,7 @@ class InterpreterProcess:
         self.awaits_packages = bool(packages)
         self._reaping = threading.Lock()
         self._origin = inherited_state()
-        self._installed = installed_at() if packages else ()
+        self._installed = read_package_folder_mtimes() if packages else ()
         environment = launch.environment()
         # Only an embedded node's workers preload packages, and they get the script's complete
         # environment anyway.
@@ -59,7 +59,7 @@ class InterpreterProcess:
 
     def is_fresh(self) -> bool:
         """Return whether a new interpreter would inherit the same state as this one did."""
-        if self.packages and self._installed != installed_at():
+        if self.packages and self._installed != read_package_folder_mtimes():
             return False
         return self._origin == inherited_state()
 

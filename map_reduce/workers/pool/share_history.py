@@ -17,7 +17,7 @@ RETURN_S_MAX = 60.0
 """Time for which a preempted job without tasks is remembered, so that it does not return as new."""
 
 
-class _Absence(NamedTuple):
+class _SavedShareState(NamedTuple):
     """The saved scheduling state of a preempted job that has no tasks on the node."""
 
     since_s: float
@@ -33,7 +33,7 @@ class ShareHistory:
     """
 
     def __init__(self) -> None:
-        self._absent: dict[JobKey, _Absence] = {}
+        self._absent: dict[JobKey, _SavedShareState] = {}
         # The combined used time of recent small jobs, keyed by whether they need GPUs.
         self._small_jobs_s: dict[bool, float] = {}
 
@@ -62,7 +62,9 @@ class ShareHistory:
                 for job, absence in self._absent.items()
                 if now_s - absence.since_s < RETURN_S_MAX
             }
-            self._absent[share.job] = _Absence(now_s, share.slots, share.used_s(now_s) - least_s)
+            self._absent[share.job] = _SavedShareState(
+                now_s, share.slots, share.used_s(now_s) - least_s
+            )
         elif share.is_new(now_s):
             has_gpus = share.job.gpus > 0
             before_s = max(self._small_jobs_s.get(has_gpus, 0.0), least_s)

@@ -199,7 +199,7 @@ class Slot:
                         self._requeue(ahead)
                 outcome, output = self._attempt(task)
         if isinstance(outcome, Failed) and task.last_lines:
-            outcome = _with_last_lines(outcome, task)
+            outcome = _append_last_lines(outcome, task)
         with self._lock:
             self._queue.end(task)
             self.task = self.ahead
@@ -253,7 +253,7 @@ class Slot:
         if task.calls is not None and (latest := task.calls.take()) is not None:
             self._worker.send(SetAllowance(task.number, *latest))
 
-    def _send_feeds(self, task: Assignment, link: CallStreamLink) -> None:
+    def _send_pending_items(self, task: Assignment, link: CallStreamLink) -> None:
         """Send pending items to a call stream, or close an idle stream if another job is waiting.
 
         This check is repeated after each of the stream's progress reports.
@@ -285,7 +285,7 @@ class Slot:
         with self._lock:
             if self.closing or len(self._queue) < self._backlog_min:
                 return
-            ahead = self._queue.take_ahead(worker.job)
+            ahead = self._queue.reserve_next_task(worker.job)
             self.ahead = ahead
         if ahead is None:
             return
@@ -345,7 +345,7 @@ class Slot:
         while True:
             self._send_quota(task)
             if isinstance(task.calls, CallStreamLink):
-                self._send_feeds(task, task.calls)
+                self._send_pending_items(task, task.calls)
             while task.calls is not None and task.calls.reply_parts:
                 worker.send(LookupReply(task.number, task.calls.reply_parts.popleft()))
             if task.is_preempted != is_preempted:
@@ -368,7 +368,7 @@ class Slot:
                 output = self._deliver(task, message, folder)
                 if task.order.careful:
                     discard_file(trace_file_path(folder, task.number))
-                self._recycle_after(task, message)
+                self._recycle_worker_if_needed(task, message)
                 return message.outcome, output
             if isinstance(message, Report):
                 if message.number == task.number:
@@ -417,7 +417,7 @@ class Slot:
                 self._read_output(task, EVERYTHING, last=True)
                 self._rescue_journals(task)
                 cause_of_exit = self._end_worker()
-                task.next_order = crashes.plan_search(task.order, position, task.rest)
+                task.next_order = crashes.plan_bad_record_search(task.order, position, task.rest)
                 return crashes.describe_crash(
                     task.order, self._launch.node, cause_of_exit, worker.killed, position
                 ), None
@@ -430,7 +430,7 @@ class Slot:
                 position = _last_position(task, folder)
                 now_s = awake_s()
                 self._interrupt(task)
-                task.next_order = crashes.plan_search(task.order, position, task.rest)
+                task.next_order = crashes.plan_bad_record_search(task.order, position, task.rest)
                 return crashes.describe_timeout(
                     task.order, self._launch.node, position, now_s
                 ), None
@@ -615,7 +615,7 @@ class Slot:
             self._idle.release_reservation(worker)
         return cause_of_exit
 
-    def _recycle_after(self, task: Assignment, last: Ended) -> None:
+    def _recycle_worker_if_needed(self, task: Assignment, last: Ended) -> None:
         """Retire the worker if it must not be reused after this attempt."""
         assert self._worker is not None
         if last.recycle:
@@ -642,7 +642,7 @@ def _deadline_s(worker: WorkerHandle, task: Assignment, record_deadline_s: float
     return max(record_deadline_s, _first_deadline_s(task, worker.set_up_ended_s))
 
 
-def _with_last_lines(failed: Failed, task: Assignment) -> Failed:
+def _append_last_lines(failed: Failed, task: Assignment) -> Failed:
     text = "\n".join(task.last_lines)[-LAST_CHARACTERS_MAX:]
     failure = msgspec.structs.replace(failed.failure, output=text)
     return msgspec.structs.replace(failed, failure=failure)

@@ -225,7 +225,9 @@ class WorkerSpawner:
         names = [name for name in imported.names if name in allowed]
         with self._lock:
             preload = self._preloads.setdefault(job.imports, _Preload())
-            if self._in_script and (present := self._find_serving(job.imports.decode().split())):
+            if self._in_script and (
+                present := self._find_ready_server(job.imports.decode().split())
+            ):
                 preload.repeated.update(present.modules)
             repeated = [
                 entry
@@ -294,15 +296,15 @@ class WorkerSpawner:
             self._refresh(preload)
         own = self._preloads.setdefault(imports, _Preload())
         packages = [name for name in imports.decode().split() if name in PRELOADABLE_MODULES]
-        if (serving := self._find_serving(packages)) is not None or not packages:
+        if (serving := self._find_ready_server(packages)) is not None or not packages:
             return serving
         if own.is_possible and self._possible and self._failures < AWAITED_FAILURES_MAX:
             # If the server cannot start, workers import the packages themselves.
             with contextlib.suppress(OSError):
                 return own.loading or self._load(own, packages)
-        return self._find_serving(())
+        return self._find_ready_server(())
 
-    def _find_serving(self, packages: Sequence[str]) -> ForkServer | None:
+    def _find_ready_server(self, packages: Sequence[str]) -> ForkServer | None:
         """Return a ready fork server that has preloaded these packages, or None.
 
         Prefer the server with the most modules, because a job's items may need additional ones.
@@ -338,7 +340,7 @@ class WorkerSpawner:
         if self._in_script and len(self._servers_with_packages()) <= PRELOADED_SERVERS_MAX:
             return
         # Imported lazily, because it is seldom needed.
-        from map_reduce.execution.shuffle.memory import memory_of_machine
+        from map_reduce.execution.shuffle.memory import get_machine_memory
 
         while len(self._preloads) > IMPORT_SETS_MAX:
             oldest = next(iter(self._preloads))
@@ -350,7 +352,7 @@ class WorkerSpawner:
                 for entry in holders
                 for fork_server in entry.fork_servers()
             ]
-            is_too_much = sum(used) > memory_of_machine() // PRELOAD_MEMORY_DIVISOR
+            is_too_much = sum(used) > get_machine_memory() // PRELOAD_MEMORY_DIVISOR
             if not is_too_much and len(used) <= PRELOADED_SERVERS_MAX:
                 return
             # If this is the only entry, it exceeds the budget on its own, so never preload it

@@ -198,7 +198,7 @@ def test_package_conflicting_with_requirements_is_not_sent(laptop, tmp_path, sco
 
 @pytest.mark.slow
 def test_unsendable_packages_are_reported_and_others_are_sent(laptop, tmp_path, monkeypatch):
-    monkeypatch.setattr(package_choice, "is_like_this_machine", lambda _: False)
+    monkeypatch.setattr(package_choice, "is_compatible_with_local_platform", lambda _: False)
     monkeypatch.setattr(release, "can_copy", lambda *_: True)
     laptop.install("mine", **{"direct_url.json": '{"dir_info": {"editable": true}}'})
     laptop.install("private", tag="macosx", **{"direct_url.json": '{"url": "file:///private"}'})

@@ -119,13 +119,13 @@ def test_host_plan_contains_only_needed_steps(facts, steps):
 
 def test_closed_ports_are_blamed_on_as_few_hosts_as_possible():
     closed = [ClosedPort("c", "a", 9000, "timed out"), ClosedPort("c", "b", 9000, "timed out")]
-    assert [*planning.blame_closed_ports(closed, ())] == ["c"]
-    assert [*planning.blame_closed_ports(closed, {"c"})] == ["a", "b"]
+    assert [*planning.choose_hosts_to_exclude(closed, ())] == ["c"]
+    assert [*planning.choose_hosts_to_exclude(closed, {"c"})] == ["a", "b"]
 
 
 def test_lost_host_is_dropped_only_when_new_host_replaces_it():
-    assert planning.choose_replaced(["a", "b", "c"], ["a", "d"], added=1) == ["b"]
-    assert planning.choose_replaced(["a"], [], added=0) == []
+    assert planning.choose_replaced_hosts(["a", "b", "c"], ["a", "d"], added=1) == ["b"]
+    assert planning.choose_replaced_hosts(["a"], [], added=0) == []
 
 
 def test_flags_update_running_deployment_unless_restart_is_needed():
@@ -141,8 +141,8 @@ def test_flags_update_running_deployment_unless_restart_is_needed():
 
 
 def test_hosts_with_older_glibc_get_their_own_wheels():
-    assert LINUX.runs_programs_of(LINUX._replace(glibc=(2, 17)))
-    assert not LINUX.runs_programs_of(LINUX._replace(glibc=(2, 36)))
+    assert LINUX.is_binary_compatible_with(LINUX._replace(glibc=(2, 17)))
+    assert not LINUX.is_binary_compatible_with(LINUX._replace(glibc=(2, 36)))
     assert LINUX.wheel_tags()[0] == "manylinux_2_28_x86_64"
 
 

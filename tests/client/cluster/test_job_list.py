@@ -54,7 +54,7 @@ def test_old_job_is_still_listed_if_its_results_are_kept(monkeypatch):
     jobs = listing.all_jobs(None, 2)
     assert [(job.id, job.phase) for job in jobs] == [("0", "done"), ("1", "done"), ("98", "done")]
     assert listing._format_table(jobs, 100).split()[-3:] == ["kept", "2.5", "MB"]
-    assert [job.phase for job in listing._kept_jobs(None)] == ["done"]
+    assert [job.phase for job in listing._list_stored_jobs(None)] == ["done"]
 
 
 def test_missing_node_is_distinguished_from_new_node_at_same_address():

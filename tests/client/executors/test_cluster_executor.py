@@ -200,9 +200,7 @@ def test_cancel_futures_after_caught_ctrl_c_cancels_running_call(server, press_c
 
 
 @pytest.mark.parametrize("way", ["goes on", "submits again", "ignores it in workers"])
-def test_running_call_continues_if_ctrl_c_is_caught_or_ignored(
-    server, press_ctrl_c, gate, way
-):
+def test_running_call_continues_if_ctrl_c_is_caught_or_ignored(server, press_ctrl_c, gate, way):
     ignoring = {"initializer": signal.signal, "initargs": (signal.SIGINT, signal.SIG_IGN)}
     with server.executor(**ignoring if way == "ignores it in workers" else {}) as pool:
         running = pool.submit(gate.waiter())

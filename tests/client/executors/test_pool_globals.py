@@ -86,7 +86,9 @@ def test_references_to_large_global_keep_their_identity(server, script, setup, e
 
 
 @pytest.mark.long
-def test_object_shared_by_large_global_and_module_keeps_its_identity(server, script, tmp_path, monkeypatch):
+def test_object_shared_by_large_global_and_module_keeps_its_identity(
+    server, script, tmp_path, monkeypatch
+):
     (tmp_path / "pool_rows.py").write_text("row = []")
     monkeypatch.syspath_prepend(tmp_path)
     exec("import pool_rows", vars(script))

@@ -117,9 +117,7 @@ def test_writable_views_of_shared_memory_are_detected(shared_array):
         memory.unlink()
 
 
-def test_safe_array_views_are_not_flagged_as_shared_memory(
-    shared_array, tmp_path
-):
+def test_safe_array_views_are_not_flagged_as_shared_memory(shared_array, tmp_path):
     shared_array.flags.writeable = False
     views = [
         shared_array,

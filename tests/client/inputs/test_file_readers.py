@@ -17,7 +17,7 @@ from map_reduce.client.inputs.splitter import FileReaders, InputSplitter
 from map_reduce.errors import ConfigError, InputMissingError, Unreachable
 from map_reduce.messages import BlockRef, BlockText, FileText, FileTexts, get_split_bytes
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.readers.storage.local import has_files_of
+from map_reduce.readers.storage.local import has_split_files
 from map_reduce.server.shared_files import check_files
 from map_reduce.session.local_cluster import LocalCluster
 
@@ -138,11 +138,11 @@ def test_upload_of_large_file_is_reported_once(path, monkeypatch, capsys):
 def test_another_file_with_the_same_inode_size_and_mtime_is_not_read(path):
     plan = plan_file_splits(describe_input([shutil.copy(path, path.with_stem("b")), path]), 1)
     split = FileTexts.of([*plan.texts()])
-    assert has_files_of(split)
+    assert has_split_files(split)
     status = path.stat()
     path.write_bytes(b"others\n" * 100)
     os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
-    assert not has_files_of(split)
+    assert not has_split_files(split)
     seen = check_files([replace(stamp, device=-1) for stamp in plan.stamps], on_any_device=False)
     assert not seen.all_seen
     assert not seen.on_other_device
@@ -177,9 +177,7 @@ def test_node_reads_its_own_copy_of_file_only_if_fingerprint_matches(
 
 
 @pytest.mark.long
-def test_shared_file_is_uploaded_only_for_background_jobs(
-    on_two_nodes, path, monkeypatch
-):
+def test_shared_file_is_uploaded_only_for_background_jobs(on_two_nodes, path, monkeypatch):
     sent = []
     monkeypatch.setattr(growing_files, "file_identity", lambda status: (0, status.st_ino))
     monkeypatch.setattr(upload_policy, "report_upload", lambda *given: sent.append(given))

@@ -61,7 +61,7 @@ def watch(server, monkeypatch):
 def has_input(messages):
     first = messages[0]
     is_piece = isinstance(first, PutPiece)
-    return is_piece and first.ref.name != names.specification(names.job_of(first.ref.name))
+    return is_piece and first.ref.name != names.specification(names.get_job_id(first.ref.name))
 
 
 def test_list_upload_and_result_fetch_send_requests_concurrently(server, watch):

@@ -45,7 +45,7 @@ def small_parts(tmp_path, monkeypatch):
 @pytest.fixture
 def settled(monkeypatch):
     """Files count as old. A test that then rewrites one uses ``rewrite``."""
-    monkeypatch.setattr(content_chunking, "_is_settled", lambda *_: True)
+    monkeypatch.setattr(content_chunking, "_is_old_enough_to_cache", lambda *_: True)
 
 
 @pytest.fixture

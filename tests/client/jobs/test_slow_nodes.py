@@ -178,9 +178,7 @@ def test_warning_does_not_suggest_restarting_slow_nodes(session, nodes, caplog):
 
 
 @pytest.mark.parametrize("slow_until_s", [0.0, math.inf], ids=["replaced", "frozen"])
-def test_warning_suggests_restarting_nodes_after_long_wait(
-    session, nodes, caplog, slow_until_s
-):
+def test_warning_suggests_restarting_nodes_after_long_wait(session, nodes, caplog, slow_until_s):
     nodes.slow_until_s = slow_until_s
     wait_while_blocked(session, nodes, 2 * SLOW_S_MAX)
     assert caplog.text.count("Start them again") == 1

@@ -65,7 +65,7 @@ def find_files(ring, pattern):
 
 
 def count_copies(ring, ref):
-    paths = find_files(ring, f"*{names.job_of(ref.name)}*")
+    paths = find_files(ring, f"*{names.get_job_id(ref.name)}*")
     return sum(digest_of(path.read_bytes()) == ref.digest for path in paths)
 
 

@@ -75,7 +75,7 @@ def test_call_keeps_running_while_script_is_suspended(node, server, monkeypatch)
         try:
             eventually(lambda: pool.running() and server.jobs())
             script.send_signal(signal.SIGSTOP)
-            monkeypatch.setattr(node._lender, "_limit_cleared", lambda: sweeps.append(None))
+            monkeypatch.setattr(node._lender, "_evict_suspended_loops", lambda: sweeps.append(None))
             eventually(lambda: len(sweeps) > 60)
             assert (pool.busy(), list_phases(server)) == (1, ["map"])
         finally:

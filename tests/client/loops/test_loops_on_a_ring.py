@@ -87,7 +87,7 @@ def test_unexpected_error_in_node_connection_is_raised_by_loop(cluster, monkeypa
     def run_out_of_memory(*_):
         raise MemoryError
 
-    monkeypatch.setattr(node_links.RemoteLink, "_with_results", run_out_of_memory)
+    monkeypatch.setattr(node_links.RemoteLink, "_download_results", run_out_of_memory)
     with cluster.server() as server, pytest.raises(MemoryError):
         list(server.map(abs, range(9)))
 

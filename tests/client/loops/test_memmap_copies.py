@@ -83,17 +83,17 @@ def test_calls_that_were_submitted_together_read_the_file_once(stored, send, com
     copy = send(stored)
     stored[-1, -1] = 3
     submitted_s = time.time() - 1
-    with memmaps.current_copies(submitted_s):
+    with memmaps.refreshing_copies(submitted_s):
         assert copy[-1, -1] == 3
     compared.clear()
-    with memmaps.current_copies(submitted_s):
+    with memmaps.refreshing_copies(submitted_s):
         assert compared == []
 
 
 def test_a_call_sees_what_the_script_wrote_before_it_was_submitted(stored, send):
     copy = send(stored)
     for stored[5, 5] in (1, 2, 0):
-        with memmaps.current_copies(time.time()):
+        with memmaps.refreshing_copies(time.time()):
             assert copy[5, 5] == stored[5, 5]
 
 
@@ -103,13 +103,13 @@ def test_queued_call_sees_writes_of_other_workers(stored, send):
     for value in (1, 2, 3):
         writer[5, 5] = value
         other_worker.write_changes()
-        with memmaps.current_copies(-math.inf):
+        with memmaps.refreshing_copies(-math.inf):
             assert reader[5, 5] == value
 
 
 def test_two_copies_in_a_worker_see_each_others_writes(stored, send):
     reader, writer = send(stored), send(stored[:600])
     for value in (1, 2):
-        with memmaps.current_copies(-math.inf):
+        with memmaps.refreshing_copies(-math.inf):
             assert reader[5, 5] == value - 1
             writer[5, 5] = value

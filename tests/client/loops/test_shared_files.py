@@ -85,9 +85,7 @@ def test_writes_through_memmap_views_of_any_layout_are_flushed(server, tmp_path,
     assert array.tolist() == expected.tolist()
 
 
-def test_concurrent_writes_to_same_memmap_element_warn(
-    server, output, tmp_path
-):
+def test_concurrent_writes_to_same_memmap_element_warn(server, output, tmp_path):
     def use(scratch, number):
         scratch[0] = number
         (tmp_path / "began").touch()

@@ -50,7 +50,7 @@ class PipelineWork(StagedUserWork):
 
     def spec(self, birth, plan):
         inputs = [self.cut(source._data, plan.splits) for source in self.planned.sources]
-        stages = tuple(stage.for_nodes() for stage in self.planned.plan.stages)
+        stages = tuple(stage.describe_for_master() for stage in self.planned.plan.stages)
         ends = tuple(itertools.accumulate(map(len, inputs)))
         spec = make_job_spec(birth, plan, [*itertools.chain(*inputs)])
         input_bytes = sum(len(split.data) for split in spec.splits)

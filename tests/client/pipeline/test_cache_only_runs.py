@@ -9,9 +9,7 @@ pytestmark = pytest.mark.long
 
 @pytest.mark.parametrize("dedupe", [False, True])
 @pytest.mark.parametrize("form", ["loop", "column", "batches"])
-def test_uncached_items_get_default_if_calls_max_is_zero(
-    worker_server, calls, form, dedupe
-):
+def test_uncached_items_get_default_if_calls_max_is_zero(worker_server, calls, form, dedupe):
     spell = calls.noting("call", str)
     options = Options(cache=True, on_bad_record="skip:5%")
 

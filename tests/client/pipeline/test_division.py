@@ -58,9 +58,7 @@ def list_reasons(division):
         (ITEMS.sort(), save("csv.gz", single_file=True), [SAVED_FILES, None]),
     ],
 )
-def test_indivisible_stages_report_a_reason(
-    pipeline, action, expected
-):
+def test_indivisible_stages_report_a_reason(pipeline, action, expected):
     assert list_reasons(decide(pipeline, action)) == expected
     assert list_reasons(decide(pipeline, action, divide_by_time=False)) == expected
     assert not any(list_reasons(decide(pipeline, action, divide_by_time=True)))

@@ -55,9 +55,7 @@ def typed(rows):
 
 @pytest.mark.long
 @pytest.mark.parametrize("format", KINDS)
-def test_frames_preserve_values_and_types(
-    read, table, tmp_path, format
-):
+def test_frames_preserve_values_and_types(read, table, tmp_path, format):
     def check(frame):
         assert type(frame) is KINDS[format]
         assert 0 < len(frame) <= 4

@@ -6,7 +6,7 @@ from operator import itemgetter
 
 import pytest
 
-from map_reduce.counters import Origin, origin, providing_origins
+from map_reduce.counters import Origin, origin, use_origin_source
 from map_reduce.execution.pipeline import fusion, placed_items, plan
 from map_reduce.execution.placed import Placed
 from map_reduce.execution.step_failures import StepFailure, StepLabel
@@ -23,7 +23,9 @@ class Image:
 
 
 def test_each_step_counts_its_output_items():
-    chain = fusion.in_batches(lambda batch: batch[:1], 4, LABEL, fusion.AS_PLACEHOLDERS)
+    chain = fusion.prepend_fixed_batch_step(
+        lambda batch: batch[:1], 4, LABEL, fusion.AS_PLACEHOLDERS
+    )
     chain = fusion.expand(lambda number: iter([number] * 2), LABEL, chain)
     chain = fusion.transform(abs, LABEL, fusion.select(lambda number: number % 2, LABEL, chain))
     assert len([*chain.many(range(10)), *chain.end()]) == 3
@@ -49,15 +51,15 @@ def test_large_items_from_generator_do_not_accumulate_in_memory(where):
         frames = placed_items.adapt(plan.FlatMapPlaced(frames, None), frames)
     chain = fusion.expand(frames, LABEL, fusion.AS_PAIRS)
     if where == "after a batch":
-        chain = fusion.in_batches(list, 1, LABEL, chain)
+        chain = fusion.prepend_fixed_batch_step(list, 1, LABEL, chain)
     assert max(len(alive) for _ in chain.one(Placed("", 0))) <= 2 * fusion.ITEMS_AT_FIRST
 
 
 def test_origin_is_unavailable_in_batch_step():
-    chain = fusion.in_batches(
+    chain = fusion.prepend_fixed_batch_step(
         lambda _: [origin()], 1, LABEL, fusion.AS_PAIRS._replace(many=lambda items: iter([*items]))
     )
-    with providing_origins(lambda: Origin("a.txt", 0)), pytest.raises(StepFailure, match="origin"):
+    with use_origin_source(lambda: Origin("a.txt", 0)), pytest.raises(StepFailure, match="origin"):
         list(chain.one("a line"))
 
 

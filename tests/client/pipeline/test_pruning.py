@@ -195,9 +195,7 @@ SKIP = Options(on_bad_record="skip")
 STORED = "all columns, for on_bad_record: the rows are stored, and a bad one is shown whole"
 
 
-def test_stored_rows_are_not_pruned_if_bad_records_are_skipped(
-    read, sales, shops, monkeypatch
-):
+def test_stored_rows_are_not_pruned_if_bad_records_are_skipped(read, sales, shops, monkeypatch):
     sales = read(sales, options=SKIP)
     counts = sales.filter(price).count_by("id")
     assert notes(counts) == ["2 of 5 columns: id, Unit Price"]

@@ -21,7 +21,7 @@ from map_reduce.client.pipeline.planning import join_planner, reduce_fusion
 from map_reduce.scheduling.jobs import stages, task_divider
 from map_reduce.testing import ChaosCluster
 from map_reduce.testing.virtual_cluster import pool
-from map_reduce.testing.virtual_cluster.plan import JobFault, draw_plan
+from map_reduce.testing.virtual_cluster.plan import JobFault, generate_plan
 from simulation.jobs.mutants import STAGE_MUTANTS, mutated
 from simulation.jobs.plan import with_cancels, with_restarts
 
@@ -105,7 +105,7 @@ def steps_in_small_reduce_tasks(monkeypatch):
 @pytest.mark.long
 @seeds(2, 10)
 def test_results_match_plain_python_without_reduce_fusion(server, broadcasts, seeds, monkeypatch):
-    monkeypatch.setattr(reduce_fusion, "with_later_steps", lambda plan, **_: plan)
+    monkeypatch.setattr(reduce_fusion, "fuse_into_reduce_tasks", lambda plan, **_: plan)
     for seed in seeds:
         check(draw_case(server, 3000 + 2 * seed + broadcasts), 3000 + 2 * seed + broadcasts)
 
@@ -163,7 +163,7 @@ def test_results_match_plain_python_with_forced_task_division(slots, monkeypatch
 
         return counted(name, call)
 
-    def record_rest(divider, task, rest, *others):
+    def record_returned_records(divider, task, rest, *others):
         rests.append(rest)
         take_back(divider, task, rest, *others)
 
@@ -177,7 +177,7 @@ def test_results_match_plain_python_with_forced_task_division(slots, monkeypatch
     monkeypatch.setattr(random_pipelines, "counted", sharing)
     monkeypatch.setattr(task_divider, "SLOTS_PER_TASK_MIN", 0)
     monkeypatch.setattr(task_divider, "PART_S_MIN", 1e-6)
-    monkeypatch.setattr(task_divider.TaskDivider, "requeue_released", record_rest)
+    monkeypatch.setattr(task_divider.TaskDivider, "requeue_released", record_returned_records)
     with ServerInterface("embedded", slots=slots, quiet=True) as server:
         for seed in range(8000 + 20 * slots, 8012 + 20 * slots):
             check(draw_case(server, seed, (5, 40, 150)), seed)
@@ -190,7 +190,7 @@ def test_results_match_plain_python_with_spilling(server):
     spilled_bytes = 0
     for seed in range(6):
         case = draw_case(server, 2000 + seed, (40, 3000), SIMULATED)
-        plan = replace(draw_plan(3 * seed), acts=(), nodes=3, slots=1, splits=2, heavy=False)
+        plan = replace(generate_plan(3 * seed), acts=(), nodes=3, slots=1, splits=2, heavy=False)
         verdict, work = simulate_case(case, plan, full_memory)
         assert verdict.violation is None, f"seed {seed}: {verdict.violation}"
         spilled_bytes += work.ending.figures.spilled_bytes
@@ -212,7 +212,7 @@ def test_join_and_sort_succeed_with_data_larger_than_worker_memory(server):
 
 def simulate_seed(server, seed):
     """With an odd seed, workers have no memory to spare, so joins are shuffled."""
-    case, plan = draw_case(server, seed, SMALL, SIMULATED), with_cancels(draw_plan(seed))
+    case, plan = draw_case(server, seed, SMALL, SIMULATED), with_cancels(generate_plan(seed))
     return simulate_case(case, plan, full_memory if seed % 2 else None)
 
 
@@ -230,7 +230,7 @@ def test_results_are_correct_under_simulated_faults(server, seeds):
 def test_results_are_correct_under_simulated_node_restarts(server, seeds):
     for seed in seeds:
         verdict, _ = simulate_case(
-            draw_case(server, seed, SMALL, SIMULATED), with_restarts(draw_plan(seed))
+            draw_case(server, seed, SMALL, SIMULATED), with_restarts(generate_plan(seed))
         )
         assert verdict.violation is None, f"seed {seed}"
 
@@ -242,7 +242,7 @@ def test_master_notices_cancellation_despite_many_short_stages(server, monkeypat
     pipeline = server.read([1])
     for _ in range(40):
         pipeline = pipeline.map(abs).rebalance()
-    plan = replace(draw_plan(360), acts=(JobFault(500_000, "cancel", (2,)),), submitted=True)
+    plan = replace(generate_plan(360), acts=(JobFault(500_000, "cancel", (2,)),), submitted=True)
     monkeypatch.setattr("simulated_pipelines.spread_over_stages", lambda plan, stages: plan)
     verdict, work = simulate_case(Case(pipeline, [1], True, {}), plan)
     assert verdict.violation is None

@@ -1,4 +1,4 @@
-"""Which steps ``with_later_steps`` moves into reduce tasks. Nothing runs here: see
+"""Which steps ``fuse_into_reduce_tasks`` moves into reduce tasks. Nothing runs here: see
 ``test_reduce_fusion.py``."""
 
 import pytest
@@ -6,7 +6,7 @@ from planning import ACTION, read
 
 from map_reduce import Options, reducers
 from map_reduce.client.pipeline.planning.planner import plan_pipeline
-from map_reduce.client.pipeline.planning.reduce_fusion import ITEMS_MIN, with_later_steps
+from map_reduce.client.pipeline.planning.reduce_fusion import ITEMS_MIN, fuse_into_reduce_tasks
 from map_reduce.execution.pipeline import plan
 
 COLLECT = plan.StoreItems()
@@ -14,7 +14,7 @@ COLLECT = plan.StoreItems()
 
 def find_later_steps(pipeline, output=COLLECT):
     """Return the later steps of the only stage that has some, or None."""
-    stages = with_later_steps(plan_pipeline(pipeline._step, ACTION, output).plan).stages
+    stages = fuse_into_reduce_tasks(plan_pipeline(pipeline._step, ACTION, output).plan).stages
     [later] = [stage.later for stage in stages if stage.later is not None] or [None]
     return later
 

@@ -188,7 +188,9 @@ LATER = {
 @pytest.mark.parametrize("make", [joined, grouped])
 class TestBeforeAStageThatCanFail:
     @pytest.mark.parametrize("rule", ["skip:1", "skip:34%"])
-    def test_whole_row_is_skipped_with_warning_if_bad_records_are_limited(self, read, make, later, rule):
+    def test_whole_row_is_skipped_with_warning_if_bad_records_are_limited(
+        self, read, make, later, rule
+    ):
         numbers = make(read, [0, 1, 2, 4, 10], rule=rule, cache=True).map(check)
         for _ in range(2):
             with whole_rows():

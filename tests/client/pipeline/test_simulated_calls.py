@@ -18,7 +18,7 @@ from simulated_pipelines import simulate_case
 from map_reduce.execution.calls import attempt, invocation
 from map_reduce.scheduling.jobs.call_quotas import CallQuotas
 from map_reduce.testing.virtual_cluster import pool
-from map_reduce.testing.virtual_cluster.plan import JobFault, draw_plan
+from map_reduce.testing.virtual_cluster.plan import JobFault, generate_plan
 from simulation.jobs import calls
 from simulation.jobs.calls import make_calls
 from simulation.jobs.plan import with_restarts
@@ -103,7 +103,7 @@ def simulate(server, runs, plan, limits):
 def test_call_limits_are_respected_under_simulated_faults(server, runs, seeds):
     takeovers = repeats = 0
     for seed in seeds:
-        plan = with_restarts(draw_plan(seed)) if seed % 7 == 6 else draw_plan(seed)
+        plan = with_restarts(generate_plan(seed)) if seed % 7 == 6 else generate_plan(seed)
         verdict, problem = simulate(server, runs, plan, LIMITS[seed % len(LIMITS)])
         assert problem is None, f"seed {seed}"
         takeovers += verdict.takeovers
@@ -127,7 +127,7 @@ def test_streamed_results_never_change_under_simulated_faults(server, runs, seed
     for seed in seeds:
         limits = LIMITS[(0, 1, 3)[seed % 3]]
         labelled = server.read([*range(RECORDS)]).map(lambda n: (os.urandom(8), n), **limits)
-        plan = with_restarts(draw_plan(seed)) if seed % 7 == 6 else draw_plan(seed)
+        plan = with_restarts(generate_plan(seed)) if seed % 7 == 6 else generate_plan(seed)
         runs.clear()
         verdict, work = simulate_case(StreamedLabels(labelled), plan, streams=True)
         problem = verdict.violation or find_excess(runs, limits, plan.nodes * plan.slots)
@@ -140,7 +140,7 @@ def test_streamed_results_never_change_under_simulated_faults(server, runs, seed
 
 def calm_plan(monkeypatch, *acts):
     monkeypatch.setattr("simulated_pipelines.spread_over_stages", lambda plan, stages: plan)
-    return replace(draw_plan(3), calm=False, nodes=5, slots=1, splits=4, heavy=True, acts=acts)
+    return replace(generate_plan(3), calm=False, nodes=5, slots=1, splits=4, heavy=True, acts=acts)
 
 
 @pytest.mark.long
@@ -179,7 +179,7 @@ def test_calls_never_exceed_calls_max(server, runs, calls_max):
     takeovers = 0
     for seed in range(4):
         limits = {"concurrency": CONCURRENCY, "calls_max": calls_max}
-        verdict, problem = simulate(server, runs, draw_plan(seed), limits)
+        verdict, problem = simulate(server, runs, generate_plan(seed), limits)
         assert sum(len(run.calls) for run in runs) <= calls_max, f"seed {seed}"
         assert problem is None or (calls_max <= RECORDS and "calls_max" in str(problem))
         takeovers += verdict.takeovers

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import pytest
 from simulated_pipelines import simulate_case
 
-from map_reduce.testing.virtual_cluster.plan import draw_plan
+from map_reduce.testing.virtual_cluster.plan import generate_plan
 from simulation.jobs.mutants import STREAM_MUTANTS, mutated
 from simulation.jobs.plan import with_restarts
 
@@ -31,7 +31,7 @@ def simulate(server, seed):
     if seed % 4 == 3:
         numbers = numbers.sort().rebalance()
     case = RandomLabels(numbers.map(lambda number: (number, os.urandom(8))))
-    plan = with_restarts(draw_plan(seed)) if seed % 7 == 6 else draw_plan(seed)
+    plan = with_restarts(generate_plan(seed)) if seed % 7 == 6 else generate_plan(seed)
     return simulate_case(case, plan, streams=True)[0]
 
 

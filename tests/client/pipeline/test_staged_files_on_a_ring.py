@@ -49,9 +49,7 @@ def test_script_writes_under_one_percent_of_sorted_output(server, tmp_path):
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, SystemExit, NoNodeError])
-def test_interrupted_save_can_be_finished_after_attach(
-    server, tmp_path, monkeypatch, error
-):
+def test_interrupted_save_can_be_finished_after_attach(server, tmp_path, monkeypatch, error):
     started = []
 
     def interrupt(handle, *_, **__):

@@ -110,7 +110,9 @@ def test_idle_warning_is_disabled_if_user_cannot_pass_options():
 
 
 @pytest.mark.long
-def test_idle_warning_is_logged_during_run_even_if_warnings_are_errors(tmp_path, monkeypatch, caplog):
+def test_idle_warning_is_logged_during_run_even_if_warnings_are_errors(
+    tmp_path, monkeypatch, caplog
+):
     monkeypatch.setattr(idle_slots, "SAMPLE_S", 1.0)
     monkeypatch.setattr(idle_slots, "RECORD_S_MIN", 0.0)
     monkeypatch.setattr(idle_slots, "RECORD_S_MAX", 1.0)  # the machine can be busy

@@ -9,7 +9,7 @@ from map_reduce.dht.blocks.deletions import DeletedJobs
 from map_reduce.dht.blocks.handoff import (
     handle_which_missing,
     plan_leave,
-    plan_strays,
+    plan_misplaced_blocks,
     query_missing,
 )
 from map_reduce.dht.blocks.health import handle_get_arcs
@@ -172,7 +172,7 @@ class World:
     def settle_strays(self, member: Member) -> bool:
         """The second rule; whether there was anything to do."""
         plan = self.perform(
-            plan_strays(
+            plan_misplaced_blocks(
                 member,
                 self.inventory(member),
                 self.deletions[member],

@@ -6,7 +6,7 @@ from repair_world import World, block, members
 
 from map_reduce.dht.blocks.anti_entropy import plan_arc
 from map_reduce.dht.blocks.deletions import DELETION_KEPT_S, DeletedJobs
-from map_reduce.dht.blocks.handoff import handle_which_missing, plan_leave, plan_strays
+from map_reduce.dht.blocks.handoff import handle_which_missing, plan_leave, plan_misplaced_blocks
 from map_reduce.dht.blocks.inventory import Arc, Inventory
 from map_reduce.dht.transport.peers import perform
 from map_reduce.messages import EndedJob, MissingBlocks, WhichMissing
@@ -18,7 +18,7 @@ BLOCKS = [block(f"job/input/{number}") for number in range(30)]
 def stray_plan(world, member):
     inventory, deletions = world.inventory(member), world.deletions[member]
     surplus = world.surplus[member]
-    steps = plan_strays(member, inventory, deletions, surplus, replicas=world.replicas)
+    steps = plan_misplaced_blocks(member, inventory, deletions, surplus, replicas=world.replicas)
     plan = world.perform(steps)
     assert surplus == {ref.name for ref in plan.discards}, "others count on all that stays"
     return plan

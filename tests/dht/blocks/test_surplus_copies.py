@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from repair_world import block, members
 
 from map_reduce.dht.blocks.deletions import DeletedJobs
-from map_reduce.dht.blocks.handoff import handle_which_missing, plan_strays
+from map_reduce.dht.blocks.handoff import handle_which_missing, plan_misplaced_blocks
 from map_reduce.dht.blocks.inventory import Inventory
 from map_reduce.messages import FindSuccessor, Route, WhichMissing
 from map_reduce.messages.identifiers import Identifier, distance, identifier_of
@@ -24,7 +24,7 @@ class Stray:
         self.deletions = DeletedJobs(lambda: 0.0)
         self.surplus = set()
         self.reply = None
-        self.plan = plan_strays(
+        self.plan = plan_misplaced_blocks(
             me, self.inventory, self.deletions, self.surplus, replicas=len(group)
         )
 

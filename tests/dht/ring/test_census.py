@@ -8,7 +8,7 @@ from map_reduce.dht.ring.census import census
 from map_reduce.dht.ring.invariants import compare_with_ideal, find_violations
 from map_reduce.dht.transport.peers import perform
 from map_reduce.messages.identifiers import Address
-from map_reduce.testing.chaos_bootstrap import is_validly_cut_off
+from map_reduce.testing.chaos_bootstrap import is_expected_partition
 from simulation.ring.world import in_ring_order
 
 ADDRESSES = in_ring_order(12)
@@ -98,13 +98,13 @@ def test_joiner_with_dead_seed_stays_isolated_until_given_live_address():
     del ring.up[seed]
     ring.rounds(70, reunite=True)
     assert take_census().cut_off() == (unknown.me,)
-    assert is_validly_cut_off(take_census(), 4)
+    assert is_expected_partition(take_census(), 4)
 
     second_ring = ring.begin(ADDRESSES[4])
-    assert not is_validly_cut_off(take_census(), 4)
+    assert not is_expected_partition(take_census(), 4)
     del ring.up[second_ring.me.address]
 
     unknown.acquaintances.remember_seeds([early])
-    assert not is_validly_cut_off(take_census(), 4)
+    assert not is_expected_partition(take_census(), 4)
     ring.rounds(20, reunite=True)
     assert compare_with_ideal(take_census().ring(), 4) == []

@@ -22,7 +22,7 @@ def run_round(ring: SmallRing) -> dict[RingMember, list[Ask]]:
 
         def ask(request: Ask, sender: RingMember = member) -> Message:
             if (peer := ring.up.get(request.address)) is not None:
-                peer.heard_from(sender.me)
+                peer.record_contact(sender.me)
             return ring.ask(request)
 
         ring.asked.clear()

@@ -34,7 +34,7 @@ def test_member_is_not_in_its_own_view() -> None:
     acquaintances.learn([Member(ME.address, 7)])
     acquaintances.remember_seeds([ME.address])
     assert acquaintances.view() == ()
-    assert acquaintances.next_remembered() is None
+    assert acquaintances.next_remembered_address() is None
 
 
 def test_forgetting_old_incarnation_keeps_new_incarnation() -> None:
@@ -55,5 +55,5 @@ def test_remembered_addresses_are_bounded_and_rotate() -> None:
     acquaintances.remember_seeds([seed])
     last = [member.address for member in CROWD[::2][-REMEMBERED_MAX:]]
     assert acquaintances.remembered() == (*last, seed)
-    turns = {acquaintances.next_remembered() for _ in range(REMEMBERED_MAX + 1)}
+    turns = {acquaintances.next_remembered_address() for _ in range(REMEMBERED_MAX + 1)}
     assert turns == {*last, seed}

@@ -103,7 +103,7 @@ def test_restarted_member_rejoins_without_waiting_for_timeout() -> None:
     ring.join(B, A)
     ring.rounds(4)
     assert is_ideal(ring.state(), 4)
-    assert ring.up[A].believed_dead(old)
+    assert ring.up[A].is_believed_dead(old)
 
 
 def test_ring_heals_quickly_after_graceful_leave() -> None:
@@ -164,7 +164,7 @@ def test_late_message_does_not_restore_departed_member() -> None:
     perform(ring.up[B].leave(), ring.ask)
     del ring.up[B]
     ring.rounds(1)
-    ring.up[A].heard_from(left)
+    ring.up[A].record_contact(left)
     assert left not in ring.up[A].acquaintances.view()
 
 

@@ -155,9 +155,7 @@ def test_undecodable_message_does_not_fail_rest_of_batch(post, network, callback
     assert [tasks for _, tasks in network.requests] == [[0], [1, 2, 3], [1], [2], [3]]
 
 
-def test_remaining_retries_fail_immediately_if_peer_dies(
-    post, network, callbacks
-):
+def test_remaining_retries_fail_immediately_if_peer_dies(post, network, callbacks):
     plain, asked = network.call, []
 
     def call(peer, request, timeout_s):

@@ -78,13 +78,13 @@ def test_single_frozen_node_does_not_extend_client_timeout() -> None:
 def test_lease_duration_grows_with_number_of_masters() -> None:
     leases = LeasePolicy(LEASE_S)
     with ExitStack() as masters:
-        masters.enter_context(leases.counting_master())
+        masters.enter_context(leases.track_active_master())
         assert leases.lease_s == LEASE_S
         for _ in range(99):
-            masters.enter_context(leases.counting_master())
+            masters.enter_context(leases.track_active_master())
         assert 100 * RENEWALS_PER_LEASE / leases.lease_s == pytest.approx(RENEWALS_PER_S_MAX)
         for _ in range(900):
-            masters.enter_context(leases.counting_master())
+            masters.enter_context(leases.track_active_master())
         assert leases.lease_s == LEASE_TIMES_MAX * LEASE_S
     assert leases.lease_s == LEASE_S
 

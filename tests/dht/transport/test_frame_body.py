@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from map_reduce.dht.transport.frame_body import (
     HANDSHAKE_HEAD,
     RESULT_HEAD,
-    call_head,
+    encode_call_prefix,
     read_call,
     read_handshake,
     read_result,
@@ -23,7 +23,7 @@ names = st.text("abcdefghijklmnopqrstuvwxyz_.0123456789", max_size=20)
 
 @given(names, names, st.binary(max_size=200))
 def test_call_body_round_trips(target: str, method: str, argument: bytes) -> None:
-    assert read_call(call_head(target, method) + argument) == (target, method, argument)
+    assert read_call(encode_call_prefix(target, method) + argument) == (target, method, argument)
 
 
 @given(st.binary(max_size=200))
@@ -44,13 +44,13 @@ def test_arbitrary_bytes_parse_losslessly_or_raise_protocol_error(data: bytes) -
         target, method, argument = read_call(data)
     except ProtocolError:
         return
-    assert call_head(target, method) + bytes(argument) == data
+    assert encode_call_prefix(target, method) + bytes(argument) == data
 
 
 def test_body_of_wrong_kind_is_rejected() -> None:
     for read, others in (
-        (read_result, (HANDSHAKE_HEAD + b"x", call_head("a", "b"))),
-        (read_handshake, (RESULT_HEAD + b"x", call_head("a", "b"))),
+        (read_result, (HANDSHAKE_HEAD + b"x", encode_call_prefix("a", "b"))),
+        (read_handshake, (RESULT_HEAD + b"x", encode_call_prefix("a", "b"))),
         (read_call, (RESULT_HEAD + b"x", HANDSHAKE_HEAD + b"x")),
     ):
         for data in (*others, b""):

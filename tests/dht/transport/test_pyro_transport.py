@@ -418,14 +418,14 @@ import Pyro4, Pyro4.util
 from map_reduce.messages import Ping, Request
 from map_reduce.dht.transport import wire
 from map_reduce.dht.transport.frame_body import (
-    HANDSHAKE_HEAD, SERIALIZER_ID, call_head, read_handshake, read_result
+    HANDSHAKE_HEAD, SERIALIZER_ID, encode_call_prefix, read_handshake, read_result
 )
 class Opaque(Pyro4.util.SerializerBase):
     serializer_id = SERIALIZER_ID
     def dumps(self, greeting):
         return HANDSHAKE_HEAD + greeting["handshake"].encode()
     def dumpsCall(self, target, method, arguments, named):
-        return call_head(target, method) + arguments[0]
+        return encode_call_prefix(target, method) + arguments[0]
     def deserializeData(self, data, compressed=False):
         return read_handshake(data) if data[:1] == HANDSHAKE_HEAD else read_result(data)
 opaque = Opaque()

@@ -177,13 +177,11 @@ class PostedBefore:
 @pytest.mark.parametrize(
     ("answer", "repeated"), [(Done(), 0), (NoJob("a job"), 1), (Busy(), 1)], ids=str
 )
-def test_background_request_is_resent_unless_it_succeeded(
-    answer: Message, repeated: int
-) -> None:
+def test_background_request_is_resent_unless_it_succeeded(answer: Message, repeated: int) -> None:
     with contextlib.closing(embed(ClusterConfig(), NodeConfig(slots=1))) as access:
         asked_again: list[bool] = []
         for settle in (access.flush, access.close):
-            access.read_later(PostedBefore(answer), lambda: asked_again.append(True))  # type: ignore[arg-type]
+            access.defer_response(PostedBefore(answer), lambda: asked_again.append(True))  # type: ignore[arg-type]
             assert not asked_again
             settle()
             assert len(asked_again) == repeated

@@ -7,7 +7,7 @@ from map_reduce.dht.records.record import Birth
 from map_reduce.errors import Unreachable
 from map_reduce.messages.identifiers import identifier_of
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.chaos_records import SETTINGS, records_under_chaos
+from map_reduce.testing.chaos_records import SETTINGS, run_record_chaos_test
 
 pytestmark = pytest.mark.long
 
@@ -75,6 +75,6 @@ def test_records_survive_killing_all_nodes_simultaneously():
 def test_record_history_is_linearizable_under_faults(keep_data):
     with ChaosCluster(5, keep_data=keep_data, settings=SETTINGS) as cluster:
         print(f"seed {cluster.seed}")
-        print(result := records_under_chaos(cluster, seconds=25))
+        print(result := run_record_chaos_test(cluster, seconds=25))
         assert result.operations["done"] > 100
         assert result.faults

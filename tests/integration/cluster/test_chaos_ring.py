@@ -19,8 +19,8 @@ from map_reduce.errors import ClusterError, NoNodeError
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import distance, identifier_of
 from map_reduce.testing import ChaosCluster
-from map_reduce.testing.chaos import check_lookups, ring_under_chaos
-from map_reduce.testing.chaos_bootstrap import start_while_the_seed_dies
+from map_reduce.testing.chaos import check_lookups, run_ring_chaos_test
+from map_reduce.testing.chaos_bootstrap import run_seed_failure_test
 
 pytestmark = pytest.mark.long
 
@@ -183,7 +183,7 @@ def test_lookup_on_stable_eight_node_ring_needs_at_most_two_requests():
 @pytest.mark.parametrize("known", [1, 2, 3, 6])
 def test_new_nodes_join_or_fail_cleanly_if_seed_node_dies(known):
     with ChaosCluster(1, settings=QUICK) as cluster:
-        result = start_while_the_seed_dies(cluster, 7, known)
+        result = run_seed_failure_test(cluster, 7, known)
         assert result.joined + len(result.refusals) == 7
 
 
@@ -221,7 +221,7 @@ def test_blocks_survive_simultaneous_and_then_sequential_replica_failures():
 def test_eight_node_ring_recovers_from_random_faults(keep_data):
     with ChaosCluster(8, keep_data=keep_data) as cluster:
         print(f"seed {cluster.seed}")
-        print(result := ring_under_chaos(cluster, seconds=25))
+        print(result := run_ring_chaos_test(cluster, seconds=25))
         assert result.lookups == 8 * 25
         assert result.acknowledged > 0
         assert result.report is not None

@@ -133,7 +133,9 @@ def seen(
     return acceptance.await_acceptance(cast(Session, access), CERTIFICATE, None)
 
 
-def test_members_that_restart_without_their_state_are_considered_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_members_that_restart_without_their_state_are_considered_lost(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     anew = {replica: Replica(replica.address, 9) for replica in HERE[1:]}
     assert not seen({HERE[0]: HERE[0], **anew}, HERE, monkeypatch)
 

@@ -88,9 +88,7 @@ def test_retry_after_header_is_honored_up_to_maximum_backoff(server, service):
         assert second - first >= least_s
 
 
-def test_failing_call_stops_at_retry_limit_and_error_names_input_line(
-    server, service, tmp_path
-):
+def test_failing_call_stops_at_retry_limit_and_error_names_input_line(server, service, tmp_path):
     service.answer = lambda number, count: number == 17 and 503
     (path := tmp_path / "numbers.txt").write_text("".join(f"{number}\n" for number in range(40)))
     with pytest.raises(MapError, match=r"(?s)HTTP Error 503.*line 18 of .*numbers.txt") as caught:

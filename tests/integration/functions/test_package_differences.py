@@ -159,7 +159,9 @@ def test_package_available_only_on_client_sys_path_works_with_warning(scene, run
 
 
 @pytest.mark.parametrize(("package", "version"), [("scarce", "1.0"), ("rare", "7")])
-def test_package_missing_on_one_node_is_reported_even_if_client_lacks_it(scene, runs, package, version):
+def test_package_missing_on_one_node_is_reported_even_if_client_lacks_it(
+    scene, runs, package, version
+):
     assert runs[package]["result"] == {version: 60}
     (warning,) = runs[package]["warnings"]
     assert f"{package} is missing on {scene.poor}. Tasks avoid" in warning

@@ -119,7 +119,9 @@ def test_origins_and_errors_have_correct_line_numbers(shared_server, counted_her
     assert not counted_here
 
 
-def test_line_counting_succeeds_even_if_map_function_cannot_be_loaded(shared_server, counted_here, tmp_path):
+def test_line_counting_succeeds_even_if_map_function_cannot_be_loaded(
+    shared_server, counted_here, tmp_path
+):
     class Unloadable:
         def __reduce__(self):
             return int, ("no number",)

@@ -350,9 +350,7 @@ def test_gossip_polls_every_peer_and_backs_off_when_idle(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(("count", "most"), [(1, 0), (2, 1), (5, 3), (100, 7)])
-def test_gossip_reaches_all_nodes_in_logarithmic_number_of_rounds(
-    count: int, most: int
-) -> None:
+def test_gossip_reaches_all_nodes_in_logarithmic_number_of_rounds(count: int, most: int) -> None:
     ring = members(count)
     fewest = {ring[0]}
     rounds = 0

@@ -8,7 +8,7 @@ QUICK_S = 0.01
 
 def taken_over(previous_s: float, write_s: float = QUICK_S) -> JobLease:
     lease = JobLease(LeasePolicy(LEASE_S))
-    written_s = lease.length_after_s(previous_s)
+    written_s = lease.takeover_duration_s(previous_s)
     lease.record_write(write_s)
     lease.record_claim(written_s)
     return lease

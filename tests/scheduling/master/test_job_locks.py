@@ -31,7 +31,7 @@ from map_reduce.scheduling.master.registry import MasterRegistry
 from map_reduce.scheduling.master.state import MasterState
 from map_reduce.scheduling.master.watcher import Watcher
 from map_reduce.scheduling.runner.runner import TaskRunner
-from map_reduce.testing.virtual_cluster.plan import draw_plan
+from map_reduce.testing.virtual_cluster.plan import generate_plan
 from simulation.jobs.plan import with_cancels
 from simulation.jobs.work import carry_out
 
@@ -149,7 +149,7 @@ GuardedWatch = guarded(
 def test_shared_state_is_accessed_with_lock_held(made: list[Any]) -> None:
     for seed in range(20):
         made.clear()
-        assert carry_out(with_cancels(draw_plan(seed))).violation is None
+        assert carry_out(with_cancels(generate_plan(seed))).violation is None
         for instance in made:
             if isinstance(instance, MasterRegistry):
                 ask_masters(instance)

@@ -19,7 +19,7 @@ from map_reduce.scheduling.master.journal import (
     CREATE_SHARDS_AFTER_S,
     CREATE_SHARDS_RETRY_S,
     SHARDS_PER_ROUND_MAX,
-    Fenced,
+    FencedError,
     Journal,
 )
 from map_reduce.scheduling.master.leases import JobLease, LeasePolicy
@@ -148,7 +148,7 @@ def test_shard_creation_is_idempotent_and_new_master_fences_old_master(ring):
     later_clock.now += CREATE_SHARDS_AFTER_S
     later.renew()
     assert Lease.decode(ring.client.read(birth.record("finals/0")).value).epoch == 2
-    with pytest.raises(Fenced):
+    with pytest.raises(FencedError):
         first.write(of_shards(2, "finals/0"))
 
 
@@ -259,5 +259,5 @@ def test_fenced_master_cannot_read_ledger(ring):
     first, _ = master_of(ring, birth, spec, ring.nodes[0])
     second, _ = master_of(ring, birth, spec, ring.nodes[1], seen_epoch=1)
     assert second.read_ledger(len(spec.splits), spec.partitions).maps == ()
-    with pytest.raises(Fenced, match="epoch 2"):
+    with pytest.raises(FencedError, match="epoch 2"):
         first.read_ledger(len(spec.splits), spec.partitions)

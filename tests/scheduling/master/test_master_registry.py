@@ -83,7 +83,7 @@ def test_job_released_on_completion_sends_one_message_per_node(
     job_id = run.cluster.spec.job_id
     received: list[bool] = []
     other.jobs.end = lambda job_id, blocks: received.append(blocks)  # type: ignore[method-assign]
-    while not master.masters.has_news(GetJob(job_id, begun=True)):
+    while not master.masters.has_updates(GetJob(job_id, begun=True)):
         after(run, 0.01)
     if released:
         master.masters.release(ReleaseJob(job_id))
@@ -97,7 +97,7 @@ def test_job_completion_is_broadcast_even_if_job_is_deleted_immediately() -> Non
     job_id = run.cluster.spec.job_id
     received: list[str] = []
     other.jobs.end = lambda job_id, blocks: received.append(job_id)  # type: ignore[method-assign]
-    while not master.masters.has_news(GetJob(job_id, begun=True)):
+    while not master.masters.has_updates(GetJob(job_id, begun=True)):
         after(run, 0.01)
     master.masters.over(job_id, blocks=True)
     after(run, 1)
@@ -114,13 +114,13 @@ def test_first_tasks_are_dispatched_without_waiting_for_tick() -> None:
 def test_status_update_is_available_when_job_starts_and_finishes() -> None:
     run = run_of()
     masters, job_id = run.nodes[0].masters, run.cluster.spec.job_id
-    assert not masters.has_news(GetJob(job_id))
+    assert not masters.has_updates(GetJob(job_id))
     after(run, 0.5)
-    assert masters.has_news(GetJob(job_id))
-    assert not masters.has_news(GetJob(job_id, begun=True))
+    assert masters.has_updates(GetJob(job_id))
+    assert not masters.has_updates(GetJob(job_id, begun=True))
     after(run, 20)
-    assert masters.has_news(GetJob(job_id, begun=True))
-    assert masters.has_news(GetJob("another"))
+    assert masters.has_updates(GetJob(job_id, begun=True))
+    assert masters.has_updates(GetJob("another"))
 
 
 def test_master_of_released_job_exits_immediately() -> None:

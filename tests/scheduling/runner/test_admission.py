@@ -82,7 +82,7 @@ def test_long_job_stops_counting_toward_admission_limit_and_continues():
 def test_slow_job_is_quickly_exempted_from_admission_limit():
     node = Node()
     running = node.services.orders[order(0).attempt]
-    node.services.record_rest(running, Rest(1, 100, 0, SEATED_WORK_S_MAX / 10, 0.0))
+    node.services.record_returned_records(running, Rest(1, 100, 0, SEATED_WORK_S_MAX / 10, 0.0))
     assert node.takes("small")
 
 

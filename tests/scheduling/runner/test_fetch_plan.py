@@ -107,6 +107,6 @@ def test_only_requested_source_can_be_reported_as_lost():
     work = work_of([(1, 0, 5), (1, 5, 5), (2, 0, 5)])
     plan = FetchPlan(work, range(3), NODES[0])
     run = plan.take(NODES[1], 100)
-    assert plan.source_named(run, f"{PREFIX}1") == work.sources[1]
+    assert plan.find_source_by_name(run, f"{PREFIX}1") == work.sources[1]
     with pytest.raises(ProtocolError, match="not asked for"):
-        plan.source_named(run, f"{PREFIX}2")
+        plan.find_source_by_name(run, f"{PREFIX}2")

@@ -29,10 +29,10 @@ from map_reduce.system.paths import (
     HAS_DEV_FOLDER,
     absolute_path,
     join_path,
-    long_form,
     path_from_file_url,
     real_path,
-    with_slashes,
+    to_extended_path,
+    to_forward_slashes,
 )
 from map_reduce.util.redaction import S3_SCHEMES, WEB_SCHEMES, public_name, redact_argument
 from map_reduce.util.user_warnings import warn
@@ -54,7 +54,7 @@ def stat_file(path: str) -> os.stat_result:
         InputUnreadableError: the path is neither a regular file nor a pipe.
     """
     try:
-        status = os.stat(long_form(path))
+        status = os.stat(to_extended_path(path))
     except (FileNotFoundError, NotADirectoryError):
         if os.path.islink(path):
             raise InputMissingError(
@@ -98,7 +98,7 @@ def list_files(
     unread: list[UnreadFile] = []
     errors: list[InputError] = []
     user_paths = [
-        local_path(path) if local.is_address(path) else with_slashes(path)
+        local_path(path) if local.is_address(path) else to_forward_slashes(path)
         for path in map(os.fsdecode, paths)
     ]
     addresses = [*filter(local.is_address, user_paths)]
@@ -139,14 +139,14 @@ def list_files(
     if table:
         # Imported lazily, because few jobs need these modules.
         from map_reduce.client.inputs.discovery import table_folders
-        from map_reduce.readers.tables.partition_columns import find_text_partitions
+        from map_reduce.readers.tables.partition_columns import find_mixed_type_partitions
 
         named_in_full = (file for group in groups if not group.is_listed for file in group.files)
         real_paths = {real_path(file) for file in named_in_full if isinstance(file, str)}
         if len(real_paths) > 1:
             table_folders.reject_mixed_versions(real_paths)
         LocalSearch(os.sep, os.sep, "**").warn_of_delta_logs(real_paths, table)
-        if texts := find_text_partitions(absolute_paths):
+        if texts := find_mixed_type_partitions(absolute_paths):
             format = replace(format, rows=replace(format.rows, texts=texts))
             stored = {path: replace(file, format=format) for path, file in stored.items()}
     other_fields = skip_unreadable, tuple(unread), tuple(pipes), stored, size_bytes
@@ -208,7 +208,7 @@ def _identity(file: str | StoredFile) -> str:
 def _match_local(path: str, table: Rows | None) -> _PathMatches:
     files = find_local_files(path, table)
     return _PathMatches(
-        path, files, files not in ([path], [with_slashes(os.path.expanduser(path))])
+        path, files, files not in ([path], [to_forward_slashes(os.path.expanduser(path))])
     )
 
 
@@ -300,13 +300,13 @@ class _RemoteFiles:
 
         Returns its URL, whether it can only be read as a whole, and its size.
         """
-        from map_reduce.readers.storage.file_status import storage_for, version_digests
+        from map_reduce.readers.storage.file_status import get_storage_options, version_digests
 
         if file.error is not None:
             raise file.error
         name = self.name_of(file)
         size = file.size or 0
-        options = storage_for(file, self._storage).options
+        options = get_storage_options(file, self._storage).options
         storage = Storage("" if name == file.address else file.address, options)
         self.stored[file.address] = FileText(
             name, 0, size, 0, size, file.modified_ns, self._format, file.mark, storage

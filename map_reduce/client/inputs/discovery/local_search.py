@@ -23,10 +23,10 @@ from map_reduce.system.paths import (
     FOLD_NAME,
     absolute_path,
     join_path,
-    long_form,
     real_path,
     split_root,
-    with_slashes,
+    to_extended_path,
+    to_forward_slashes,
 )
 from map_reduce.util.redaction import redact_argument
 from map_reduce.util.user_warnings import warn
@@ -41,9 +41,9 @@ def find_local_files(path: str, table: Rows | None = None) -> list[str]:
         InputMissingError: there is no such file.
         InputUnreadableError: reading the files could duplicate or miss rows.
     """
-    path = with_slashes(path)
-    expanded = with_slashes(os.path.expanduser(path))
-    if os.path.isdir(long_form(expanded)):
+    path = to_forward_slashes(path)
+    expanded = to_forward_slashes(os.path.expanduser(path))
+    if os.path.isdir(to_extended_path(expanded)):
         search = LocalSearch(expanded, join_path(expanded, ""), "**")
         files = search.table(table) if table else search.saved_parts()
         if not files:
@@ -112,13 +112,13 @@ class LocalSearch(FileSearch[str]):
         list it.
         """
         entries = {
-            part: os.path.isdir(long_form(start + part))
+            part: os.path.isdir(to_extended_path(start + part))
             for part in parts
             if not glob.has_magic(part) and _exists(start + part)
         }
         if any(map(glob.has_magic, parts)):
             try:
-                with os.scandir(long_form(os.path.dirname(start) or os.curdir)) as listing:
+                with os.scandir(to_extended_path(os.path.dirname(start) or os.curdir)) as listing:
                     for entry in listing:
                         is_folder = os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()
                         entries[entry.name] = is_folder
@@ -142,7 +142,7 @@ class LocalSearch(FileSearch[str]):
 
     def _list_names(self, folder: str) -> list[str] | None:
         try:
-            return os.listdir(long_form(folder))
+            return os.listdir(to_extended_path(folder))
         except OSError:
             return None
 
@@ -156,7 +156,7 @@ class LocalSearch(FileSearch[str]):
         super()._check_versions([*files, *map(real_path, filter(os.path.islink, paths))], table)
 
     def _read(self, path: str) -> bytes:
-        return Path(long_form(path)).read_bytes()
+        return Path(to_extended_path(path)).read_bytes()
 
     def _try_read(self, path: str) -> bytes:
         try:
@@ -174,7 +174,7 @@ class LocalSearch(FileSearch[str]):
 
 def _exists(path: str) -> bool:
     try:
-        return os.path.lexists(long_form(path))
+        return os.path.lexists(to_extended_path(path))
     except ValueError:
         # The path contains a null character.
         return False
@@ -185,7 +185,7 @@ def unique_files(paths: list[str]) -> list[str]:
     by_identity: dict[tuple[int, int, str], str] = {}
     for path in paths:
         try:
-            status = os.stat(long_form(path))
+            status = os.stat(to_extended_path(path))
         except OSError:
             # The job reports the error when it reads the file.
             by_identity[0, 0, os.path.abspath(path)] = path

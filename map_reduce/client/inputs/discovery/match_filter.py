@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from map_reduce.readers.detection.file_choice import RECORD_KINDS, FileChoice
-from map_reduce.readers.detection.names import are_of_one_kind
+from map_reduce.readers.detection.names import have_same_format
 from map_reduce.util.redaction import public_name, redact_argument
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ def choose_matches(
     pattern: str, files: Sequence[str | StoredFile], kind: str
 ) -> Sequence[str | StoredFile]:
     """Return the files that can contain records of this kind, and warn about the others."""
-    if kind not in RECORD_KINDS or are_of_one_kind(names := [*map(_name_of, files)]):
+    if kind not in RECORD_KINDS or have_same_format(names := [*map(_name_of, files)]):
         return files
     choice = FileChoice(kind)
     chosen = [

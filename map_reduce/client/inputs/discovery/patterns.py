@@ -63,7 +63,7 @@ class PathPattern:
         part = self.file_name
         return (
             len(self._parts) - 1 in self._positions(path[:-1])
-            and self._fits(name, part)
+            and self._matches_component(name, part)
             and not is_accidental_match(self._fold(name), self._fold(part))
         )
 
@@ -76,13 +76,13 @@ class PathPattern:
                     at if part == "**" else at + 1
                     for at, part in enumerate(self._parts)
                     if at in before
-                    and self._fits(folder[-1], part)
+                    and self._matches_component(folder[-1], part)
                     and not (part == "**" and folder in self.links)
                 }
             )
         return self._known[folder]
 
-    def _fits(self, name: str, part: str) -> bool:
+    def _matches_component(self, name: str, part: str) -> bool:
         """Return whether a name matches a pattern component, taking hidden names into account.
 
         A single dot never counts as hidden, because uploading ``./a.txt`` leaves the dot in the
@@ -100,7 +100,7 @@ class PathPattern:
         return positions
 
 
-def without_temporary(pattern: str, paths: Sequence[str], warnings: list[str]) -> list[str]:
+def drop_temporary_paths(pattern: str, paths: Sequence[str], warnings: list[str]) -> list[str]:
     """Drop the matches in ``_temporary`` folders that the pattern does not name, with a warning.
 
     Such files duplicate records of the finished files.

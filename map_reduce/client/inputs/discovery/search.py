@@ -20,7 +20,7 @@ from functools import partial
 from itertools import chain
 from typing import Generic, TypeVar
 
-from map_reduce.client.inputs.discovery.patterns import Names, PathPattern, without_temporary
+from map_reduce.client.inputs.discovery.patterns import Names, PathPattern, drop_temporary_paths
 from map_reduce.client.inputs.discovery.saved_folders import (
     MANIFEST,
     STAGING,
@@ -49,7 +49,7 @@ Entry = tuple[Names, File, bool]
 """A folder entry: its path below the root, its ``File`` object, and whether it is a folder."""
 
 
-class HalfSavedError(InputUnreadableError):
+class IncompleteSaveError(InputUnreadableError):
     """Raised if an incomplete save could cause a folder's rows to be duplicated or missing.
 
     Unlike the error for a single unreadable file, this error is never skipped.
@@ -88,7 +88,7 @@ class FileSearch(ABC, Generic[File]):
     def matches(self, table: Rows | None = None) -> list[File]:
         """Return the sorted files that match the pattern. Raises InputMissingError if none does."""
         files = self._distinct(self._find())
-        paths = without_temporary(self._given, [*files], self.warnings)
+        paths = drop_temporary_paths(self._given, [*files], self.warnings)
         if table:
             paths = [path for path in paths if path.rpartition("/")[2] not in SUMMARIES]
             self._check_versions(paths, table)
@@ -133,23 +133,27 @@ class FileSearch(ABC, Generic[File]):
         return [files[path] for path in paths]
 
     def _find(self) -> dict[str, File]:
-        """Return the matching files by path. Raises HalfSavedError if a save is incomplete."""
+        """Return the matching files by path. Raises IncompleteSaveError if a save is incomplete."""
         files = self.walk()
-        folders = [one for one in sorted(self._saving | self._unlisted) if _below(one, files)]
+        folders = [
+            one for one in sorted(self._saving | self._unlisted) if _to_relative_paths(one, files)
+        ]
         manifests = [*self._map(self._try_read, [folder + MANIFEST for folder in folders])]
         # A running save may have progressed between the listing and the reading of its manifest, so
         # list the files again.
         later = self.walk() if self._saving or any(manifests) else files
         for folder, leftovers in zip(folders, map(parse_manifest, manifests), strict=True):
-            found = _below(folder, files)
+            found = _to_relative_paths(folder, files)
             state = (
                 f"a save is renaming its files in {redact_argument(folder or '.')!r}, or was "
                 "killed partway through"
             )
             hint = "If it has ended, the next save into this folder repairs it"
             # If only the manifest's files were found, and all of them, they are a complete set too.
-            if (found & leftovers and found != leftovers) or found != _below(folder, later):
-                raise HalfSavedError(f"{state}, so rows could be missing or repeated. {hint}")
+            if (found & leftovers and found != leftovers) or found != _to_relative_paths(
+                folder, later
+            ):
+                raise IncompleteSaveError(f"{state}, so rows could be missing or repeated. {hint}")
             if leftovers:
                 self.warnings.append(f"{state}, so you get either the old or the new rows. {hint}")
         return files
@@ -188,7 +192,7 @@ class FileSearch(ABC, Generic[File]):
         read = partial(self._map, self._read)
         for root, log in zip(roots, logs, strict=True):
             if log:
-                files = table_folders.list_inside(root, paths)
+                files = table_folders.list_paths_in_folder(root, paths)
                 table_logs.are_current_in_delta(root, files, log, read, table.partitions, warn)
 
     def _check_versions(self, paths: list[str], table: Rows) -> None:
@@ -237,5 +241,5 @@ class FileSearch(ABC, Generic[File]):
         """Return the first bytes of a file, or None if it cannot be read."""
 
 
-def _below(folder: str, paths: Iterable[str]) -> set[str]:
+def _to_relative_paths(folder: str, paths: Iterable[str]) -> set[str]:
     return {path.removeprefix(folder) for path in paths if path.startswith(folder)}

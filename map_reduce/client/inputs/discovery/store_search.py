@@ -23,7 +23,7 @@ LOOKUP_THREADS = 16
 """Maximum number of files or folders to look up concurrently."""
 
 
-def in_threads(function: Callable[[T], U], items: Sequence[T]) -> list[U]:
+def map_in_threads(function: Callable[[T], U], items: Sequence[T]) -> list[U]:
     """Call ``function`` on all items in a thread pool, and return the results in order."""
     if len(items) < 2:
         return list(map(function, items))
@@ -34,7 +34,7 @@ def in_threads(function: Callable[[T], U], items: Sequence[T]) -> list[U]:
 class RemoteSearch(FileSearch[StoredFile]):
     """Base class for searches below the URL ``root``. Paths are unescaped URLs without a query."""
 
-    _map = staticmethod(in_threads)
+    _map = staticmethod(map_in_threads)
 
     def __init__(self, store: RemoteStore, given: str, root: str, parts: list[str]) -> None:
         super().__init__(given, f"{root}/", StoredFile(root, None, 0), PathPattern(parts))
@@ -84,7 +84,9 @@ class RemoteSearch(FileSearch[StoredFile]):
         if file.size == 0:
             return b""
         try:
-            store = open_store(file.address, file_status.storage_for(file, self._store.storage))
+            store = open_store(
+                file.address, file_status.get_storage_options(file, self._store.storage)
+            )
             return store.head(min(MAGIC_BYTES, file.size or MAGIC_BYTES))
         except InputError:
             return None

@@ -119,7 +119,7 @@ def reject_versioned_tables(
             if is_numbered or (versions and f"{root}/data" in parents):
                 raise _versioned_error(table, "an Iceberg", _ICEBERG_HINT)
             continue
-        files = list_inside(root, paths)
+        files = list_paths_in_folder(root, paths)
         if log == "_delta_log":
             is_table = not names or any(map(_DELTA_LOG.fullmatch, names))
             if is_table and not table_logs.are_current_in_delta(
@@ -144,7 +144,7 @@ def reject_mixed_versions(files: set[str]) -> None:
         if os.path.isdir(f"{root}/_delta_log") and not _are_one_delta_version(root, files):
             raise _versioned_error(repr(root), "a Delta", table_logs.DELTA_HINT)
         if os.path.isdir(f"{root}/.hoodie"):
-            matches = map(table_logs.HUDI_FILE.fullmatch, list_inside(root, files))
+            matches = map(table_logs.HUDI_FILE.fullmatch, list_paths_in_folder(root, files))
             groups = [match[1] for match in matches if match]
             if len(set(groups)) < len(groups):
                 raise _versioned_error(repr(root), "a Hudi", _HUDI_HINT)
@@ -187,7 +187,7 @@ def list_parents(paths: Iterable[str]) -> list[str]:
     return sorted(parents)
 
 
-def list_inside(folder: str, paths: Iterable[str]) -> list[str]:
+def list_paths_in_folder(folder: str, paths: Iterable[str]) -> list[str]:
     return [path for path in paths if path.startswith(f"{folder}/")]
 
 

@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from map_reduce.readers.tables.partition_columns import (
-    find_text_partitions,
+    find_mixed_type_partitions,
     parse_partition_columns,
 )
 from map_reduce.util.nested import MISSING
@@ -134,7 +134,7 @@ def _list_ignored_metadata(
         yield "changes of the schema"
     if dict(metadata.get("configuration") or ()).get("delta.columnMapping.mode") in ("name", "id"):
         yield "the names of the columns (column mapping)"
-    texts = find_text_partitions(files)
+    texts = find_mixed_type_partitions(files)
     for field in json.loads(metadata.get("schemaString") or "{}").get("fields", ()):
         name = field["name"]
         if name not in metadata.get("partitionColumns", ()):

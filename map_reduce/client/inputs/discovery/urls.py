@@ -10,8 +10,12 @@ from contextlib import suppress
 from itertools import groupby
 from typing import NamedTuple
 
-from map_reduce.client.inputs.discovery.search import HalfSavedError
-from map_reduce.client.inputs.discovery.store_search import RemoteSearch, StoreSearch, in_threads
+from map_reduce.client.inputs.discovery.search import IncompleteSaveError
+from map_reduce.client.inputs.discovery.store_search import (
+    RemoteSearch,
+    StoreSearch,
+    map_in_threads,
+)
 from map_reduce.client.inputs.discovery.web_search import WebSearch
 from map_reduce.errors import InputError, InputMissingError, InputUnreadableError
 from map_reduce.messages import Rows
@@ -44,19 +48,19 @@ def find_all_files(
 ) -> dict[str, FoundFiles]:
     """Call :func:`find_files` for several URLs concurrently.
 
-    An InputError is stored in the result instead of being raised, except for a HalfSavedError.
+    An InputError is stored in the result instead of being raised, except for a IncompleteSaveError.
     """
 
     def find_or_error(address: str) -> FoundFiles:
         try:
             return find_files(address, storage, table)
-        except HalfSavedError:
+        except IncompleteSaveError:
             raise
         except InputError as error:
             return FoundFiles([StoredFile(address, None, 0, error=error)])
 
     distinct = list(dict.fromkeys(addresses))
-    found = dict(zip(distinct, in_threads(find_or_error, distinct), strict=True))
+    found = dict(zip(distinct, map_in_threads(find_or_error, distinct), strict=True))
     if table and are_warnings_shown():
         named = sorted(
             address for address, one in found.items() if not (one.is_listed or one.files[0].error)

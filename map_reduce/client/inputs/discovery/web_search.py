@@ -9,7 +9,7 @@ from map_reduce.client.inputs.discovery.patterns import Names
 from map_reduce.client.inputs.discovery.search import Entry
 from map_reduce.client.inputs.discovery.store_search import (
     RemoteSearch,
-    in_threads,
+    map_in_threads,
     split_at_wildcard,
 )
 from map_reduce.client.inputs.discovery.web_links import PageLinks, parse_links, path_below
@@ -52,7 +52,7 @@ class WebSearch(RemoteSearch):
 
     def _distinct(self, files: dict[str, StoredFile]) -> dict[str, StoredFile]:
         links = super()._distinct(files)
-        files = dict(zip(links, in_threads(self._stat, list(links.values())), strict=True))
+        files = dict(zip(links, map_in_threads(self._stat, list(links.values())), strict=True))
         listed = {self._key(file.address) for file in files.values() if not file.redirect}
         return {
             path: file
@@ -106,7 +106,7 @@ class WebSearch(RemoteSearch):
             return entries
         # Some servers omit the trailing slash in links to folders, so the entries have to be
         # probed.
-        return in_threads(self._classify, entries)
+        return map_in_threads(self._classify, entries)
 
     def _links(self, address: str) -> tuple[str, list[str]]:
         """Return the URL of a listing after redirects, and the links on all of its pages."""

@@ -57,7 +57,7 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
         if size and not last.endswith(b"\n"):
             await_write(file.fileno(), size)
             if not CAN_SEE_WRITERS and get_record_kind(format).is_text:
-                _await_quiet(path, status)
+                _wait_for_stable_size(path, status)
             status = os.fstat(file.fileno())
             size = _last_complete_line(path, file, format, size, status.st_size)
             last = read_tail(file, size)
@@ -126,7 +126,7 @@ def _last_complete_line(
     return start + ends.first(more) if ends.first(more) else new_size
 
 
-def _await_quiet(path: str, status: os.stat_result) -> None:
+def _wait_for_stable_size(path: str, status: os.stat_result) -> None:
     """Wait briefly to see whether a new file still grows, on systems that cannot detect writers."""
     age_s = time.time() - status.st_mtime
     if abs(age_s) < QUIET_S:

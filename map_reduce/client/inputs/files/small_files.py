@@ -12,9 +12,9 @@ grouped, with these goals:
 - **Whole batches.** If each file is one record for ``map_batches``, a split with more files than
   the batch size contains a multiple of it. This gives fewer splits, but at least one per slot.
 
-For a given size limit, filling the splits greedily gives the fewest splits (``_fill``), and raising
-the limit never gives more. So binary search finds both the limit that gives enough splits and the
-limit that balances them.
+For a given size limit, filling the splits greedily gives the fewest splits (``_group_greedily``),
+and raising the limit never gives more. So binary search finds both the limit that gives enough
+splits and the limit that balances them.
 """
 
 from __future__ import annotations
@@ -52,15 +52,15 @@ def group_small_files(
     ends = list(accumulate(sizes, initial=0))
 
     def negated_count(bound: int) -> int:
-        return -len(_fill(ends, run_ends, bound, multiple))
+        return -len(_group_greedily(ends, run_ends, bound, multiple))
 
     bounds = range(bytes_max + 1)
     largest = bisect_right(bounds, -splits_min, key=negated_count) - 1
     even = bisect_left(bounds, negated_count(largest), hi=largest, key=negated_count)
-    return _fill(ends, run_ends, even, multiple)
+    return _group_greedily(ends, run_ends, even, multiple)
 
 
-def _fill(
+def _group_greedily(
     ends: Sequence[int], run_ends: Sequence[int], bytes_max: int, multiple: int
 ) -> list[range]:
     """Greedily group files into ranges of at most ``bytes_max``. A larger file stays alone."""

@@ -94,7 +94,7 @@ LineCounter = Callable[[Sequence[FileText]], Mapping[FileText, LineCount]]
 """A function that counts the lines of file parts in other processes. It can omit some parts."""
 
 
-def count_nothing(parts: Sequence[FileText]) -> dict[FileText, LineCount]:
+def no_line_counts(parts: Sequence[FileText]) -> dict[FileText, LineCount]:
     """Return no line counts, so that this process counts all lines itself."""
     return {}
 
@@ -194,7 +194,7 @@ class FileSplitPlanner:
         self._unread: dict[int, UnreadFile] = {}
         stamps: dict[str, FileStamp] = {}
         for number, path in enumerate(files.paths):
-            with self._reading(number), open_input(path, files) as (file, whole, stamp):
+            with self._skip_on_read_error(number), open_input(path, files) as (file, whole, stamp):
                 if stamp is not None:
                     stamps[path] = msgspec.structs.replace(stamp, fingerprint=whole.fingerprint)
                 parts = self._divide_input(whole, file, number, is_local=stamp is not None)
@@ -205,7 +205,7 @@ class FileSplitPlanner:
         """Yield the parts of all files. Their lines have not been counted yet."""
         return (part for *_, parts in self._divided_files for part in parts)
 
-    def plan(self, *, numbered: bool = True, count: LineCounter = count_nothing) -> FilePlan:
+    def plan(self, *, numbered: bool = True, count: LineCounter = no_line_counts) -> FilePlan:
         """Count lines where necessary, group small files, and return the final splits.
 
         Args:
@@ -216,7 +216,7 @@ class FileSplitPlanner:
         splits: list[FileText] = []
         total_bytes = 0
         for number, size_bytes, parts in self._divided_files:
-            with self._reading(number):
+            with self._skip_on_read_error(number):
                 splits += (
                     _align_to_records(parts, known) if _needs_count(parts, numbered) else parts
                 )
@@ -282,7 +282,7 @@ class FileSplitPlanner:
         return _divide_file(whole, file, shares, processes)
 
     @contextlib.contextmanager
-    def _reading(self, number: int) -> Iterator[None]:
+    def _skip_on_read_error(self, number: int) -> Iterator[None]:
         """Catch a read error and mark the file at this index as skipped, if that is allowed."""
         files = self._files
         try:
@@ -551,7 +551,7 @@ def to_blocks(texts: Iterable[Text]) -> Generator[TextBlock, None, None]:
 
 
 def sample_blocks(
-    files: FileInput, places: int, bytes_max: int, count: LineCounter = count_nothing
+    files: FileInput, places: int, bytes_max: int, count: LineCounter = no_line_counts
 ) -> Iterator[TextBlock]:
     """Yield a few lines from each of about ``places`` positions, or more if there are many files.
 

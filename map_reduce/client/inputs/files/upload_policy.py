@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 
 from map_reduce.client.checks.package_check import require_modules
-from map_reduce.client.checks.required_modules import list_for_input
+from map_reduce.client.checks.required_modules import list_input_modules
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.client.reporting.formatting import format_size
 from map_reduce.client.reporting.progress_bar import print_notice
@@ -44,7 +44,7 @@ def find_upload_reason(
             f"{others[0]}. Keep it on a disk that the nodes have mounted under the same path"
         )
     try:
-        lacks_package = bool(require_modules(session, list_for_input(splits)))
+        lacks_package = bool(require_modules(session, list_input_modules(splits)))
     except ConfigError:
         # Uploaded files are decompressed by the script, so the nodes need fewer packages for them.
         lacks_package = True

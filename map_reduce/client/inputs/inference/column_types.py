@@ -95,7 +95,7 @@ class _SampledCells:
         # In a comma-separated file, a cell such as "1,2" may well be a list of two numbers.
         if has_lists and not given_mark and mark == ",":
             mark = UNKNOWN
-        if has_lists and mark == EITHER and self._has(","):
+        if has_lists and mark == EITHER and self._contains_any_sign(","):
             return ColumnType(self._name, "str")
         return infer_type(self._name, texts, mark, missing)
 
@@ -146,7 +146,7 @@ class _SampledCells:
         marks = filter(None, (describe_mark(mark, part) for part in self._parts))
         return [f"{text} in {self._name!r} (decimal=, --decimal)" for text in marks]
 
-    def _has(self, sign: str) -> bool:
+    def _contains_any_sign(self, sign: str) -> bool:
         return any(sign in text for part in self._parts for text in part.texts)
 
 

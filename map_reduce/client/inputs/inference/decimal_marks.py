@@ -119,7 +119,9 @@ def choose_evident_mark(columns: Sequence[ColumnSample]) -> str:
         # the other files cannot force a mark on it.
         for column in alike if len(alike) > 1 else ():
             signs = count_marks(column.texts)
-            if not _is_enough(signs.commas if mark == "," else signs.points, signs.doubtful):
+            if not _has_enough_evidence(
+                signs.commas if mark == "," else signs.points, signs.doubtful
+            ):
                 marks.add(_choose_for_column(column))
     known = {mark for mark in marks if mark is not None}
     if known == {".", UNKNOWN}:
@@ -136,12 +138,12 @@ def _count_others(columns: Sequence[ColumnSample]) -> Counter[str]:
     return others
 
 
-def _is_stray(cells: int, others: int) -> bool:
+def _is_negligible(cells: int, others: int) -> bool:
     """Return whether ``cells`` is so small compared to ``others`` that it can be ignored."""
     return cells < others and (cells <= 1 or cells < STRAY_FRACTION_MAX * others)
 
 
-def _is_enough(cells: int, doubtful: int) -> bool:
+def _has_enough_evidence(cells: int, doubtful: int) -> bool:
     """Return whether enough cells show a decimal mark to apply it to the ambiguous cells."""
     return 2 * cells >= doubtful
 
@@ -158,21 +160,25 @@ def _choose_for_column(column: ColumnSample) -> str | None:
         if commas > 1 and not points:
             return ","
         return EITHER if commas or column.has_semicolons else None
-    has_few_commas = _is_stray(commas, points + plain)
+    has_few_commas = _is_negligible(commas, points + plain)
     # In a semicolon-separated file, the comma in 1,250 is usually a decimal comma.
     if column.has_semicolons:
-        has_points = _is_enough(points, signs.ambiguous_commas)
+        has_points = _has_enough_evidence(points, signs.ambiguous_commas)
     else:
-        has_points = not _is_stray(points, signs.ambiguous_commas)
+        has_points = not _is_negligible(points, signs.ambiguous_commas)
     if points and has_few_commas and has_points:
         return "."
     unread = commas + signs.doubtful - plain
-    if plain and not column.has_semicolons and (unread <= 1 or _is_stray(unread, points + plain)):
+    if (
+        plain
+        and not column.has_semicolons
+        and (unread <= 1 or _is_negligible(unread, points + plain))
+    ):
         return UNKNOWN
     if (
         commas >= min(2, signs.doubtful)
-        and _is_stray(points, commas)
-        and _is_enough(commas, signs.ambiguous_points)
+        and _is_negligible(points, commas)
+        and _has_enough_evidence(commas, signs.ambiguous_points)
         and (column.has_semicolons or commas >= plain)
     ):
         return _use_commas(commas, signs)
@@ -186,11 +192,11 @@ def _choose_from_other_columns(column: ColumnSample, own: MarkCounts) -> str:
     if own.plain:
         texts = Counter({text: n for text, n in texts.items() if not _LIST.fullmatch(text.strip())})
     others = count_marks(texts)
-    has_points = others.points >= needed and _is_stray(others.commas, others.points)
+    has_points = others.points >= needed and _is_negligible(others.commas, others.points)
     if has_points and own.commas <= 1 and not (column.has_semicolons and own.ambiguous_commas):
         return "."
-    has_commas = others.commas >= needed and _is_stray(others.points, others.commas)
-    is_enough = _is_enough(others.commas, own.ambiguous_points)
+    has_commas = others.commas >= needed and _is_negligible(others.points, others.commas)
+    is_enough = _has_enough_evidence(others.commas, own.ambiguous_points)
     if has_commas and is_enough and column.has_semicolons and not own.points:
         return _use_commas(others.commas, own)
     return EITHER

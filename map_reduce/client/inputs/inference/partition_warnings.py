@@ -24,7 +24,7 @@ from map_reduce.maps import column_names
 from map_reduce.readers.csv.cell_types import infer_type
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.split_reader import read_text_streams
-from map_reduce.readers.tables.partition_columns import TYPES_KEY, find_partition_texts
+from map_reduce.readers.tables.partition_columns import TYPES_KEY, find_raw_partition_values
 from map_reduce.system.paths import absolute_path
 from map_reduce.util.bytecode import global_names
 from map_reduce.util.column_names import find_name
@@ -154,8 +154,8 @@ def _list_partitions(files: FileInput) -> dict[str, set[str]]:
     A folder that the user typed and that all files share is only a location, and not a partition.
     """
     folders = {f"{files.name_of(path).rpartition('/')[0]}/" for path in files.paths}
-    found = [find_partition_texts(folder) for folder in sorted(folders)]
-    given = [find_partition_texts(f"{absolute_path(path)}/") for path in files.given_paths]
+    found = [find_raw_partition_values(folder) for folder in sorted(folders)]
+    given = [find_raw_partition_values(f"{absolute_path(path)}/") for path in files.given_paths]
     columns = {}
     for name in found[0]:
         if all(name in own for own in found):

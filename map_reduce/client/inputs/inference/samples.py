@@ -100,7 +100,7 @@ def recognise(
     ]
     findings = _describe(sources, samples, [fields] if fields else [])
     if differing := _find_other_spelling(samples):
-        sources = [_with_any_spelling(source) for source in sources]
+        sources = [_allow_any_spelling(source) for source in sources]
         if fields is None:
             findings["names that other files spell differently (header=, --header)"] = differing
     if fields is not None and needs_mark:
@@ -111,7 +111,7 @@ def recognise(
     return [*sources], function
 
 
-def recognise_mark(session: Session, files: FileInput, columns: Sequence[Fields]) -> str:
+def detect_decimal_mark(session: Session, files: FileInput, columns: Sequence[Fields]) -> str:
     """Return a common decimal mark for the values that several ``Fields`` functions select.
 
     The findings are reported as part of the notice that the next :func:`recognise` call prints.
@@ -285,7 +285,7 @@ def _find_other_spelling(samples: list[FileSample]) -> str:
     return ""
 
 
-def _with_any_spelling(source: AnyInput) -> AnyInput:
+def _allow_any_spelling(source: AnyInput) -> AnyInput:
     if not (isinstance(source, FileInput) and source.format.rows.kind in _NAMED_KINDS):
         return source
     return source.with_rows(any_spelling=True)

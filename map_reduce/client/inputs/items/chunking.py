@@ -209,7 +209,7 @@ def _extend_if_small(
     if size_bytes * single_task_items > SINGLE_TASK_BYTES_MAX * len(first):
         return first
     more = take(single_task_items - len(first))
-    return first.extended_by(more) if isinstance(first, DataFrameRows) else [*first, *more]
+    return first.concatenate_rows(more) if isinstance(first, DataFrameRows) else [*first, *more]
 
 
 def batch_reader(items: ItemInput) -> Callable[[int], Sequence[Any]]:

@@ -215,7 +215,7 @@ class _Recorder:
 
     def _register(self, snapshot: ItemSnapshot) -> ItemSnapshot:
         for key, (_, value) in snapshot.contents.items():
-            if _can_be_part(value) and not snapshot.has_iterators:
+            if _is_shareable(value) and not snapshot.has_iterators:
                 self._owners[key] = snapshot
         return snapshot
 
@@ -235,7 +235,7 @@ class _Recorder:
         return part if id(value) in part.contents else None
 
 
-def _can_be_part(value: Any) -> bool:
+def _is_shareable(value: Any) -> bool:
     """Return whether an object can be tracked as a part that several items share.
 
     Short containers cannot, so that settings stored next to a large object are always compared.
@@ -274,7 +274,7 @@ class _Pickler(pickle.Pickler):
         # call.
         if (kind is str and len(value) <= SMALL_BYTES_MAX) or kind in _NEVER_PARTS:
             return None
-        if not _can_be_part(value):
+        if not _is_shareable(value):
             return None
         # A writable memory map is kept by reference, because workers write to it.
         if not (_is_kept_by_reference(kind) or is_writable_memmap(value)):

@@ -47,7 +47,7 @@ _SEED = 1
 
 def sample_for_sorting(
     sources: Sequence[AnyInput | SampleInput],
-    count: text_splits.LineCounter = text_splits.count_nothing,
+    count: text_splits.LineCounter = text_splits.no_line_counts,
 ) -> tuple[Split, ...]:
     """Return records sampled from all inputs, in the form of splits.
 
@@ -98,7 +98,7 @@ def sample_from_chunks(sample: SampleInput) -> tuple[Split, ...]:
 
 
 def sample_file_lines(
-    files: FileInput, count: text_splits.LineCounter = text_splits.count_nothing
+    files: FileInput, count: text_splits.LineCounter = text_splits.no_line_counts
 ) -> tuple[InlineItems]:
     """Return a split with sampled lines. Read errors are ignored, since the job reports them."""
     records: list[SampledRecord] = []

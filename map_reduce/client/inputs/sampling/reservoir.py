@@ -53,15 +53,15 @@ class ItemReservoir:
 
     def sample(self) -> list[SampledRecord]:
         """Return the records that have been sampled so far."""
-        return [self._as_sampled(record, index) for record, index, _ in self._kept]
+        return [self._to_sample_record(record, index) for record, index, _ in self._kept]
 
-    def _as_sampled(self, record: Any, index: int) -> SampledRecord:
+    def _to_sample_record(self, record: Any, index: int) -> SampledRecord:
         [record] = restore([record])
         key, value = record if self._source.keyed else (index, record)
         return key, value, "", index
 
     def _keep(self, record: Any, index: int) -> None:
-        size = pickled_size(self._as_sampled(record, index))
+        size = pickled_size(self._to_sample_record(record, index))
         self._kept.append((record, index, size))
         self._kept_bytes += size
         while len(self._kept) > RECORDS_MAX or self._kept_bytes > BYTES_MAX:

@@ -163,7 +163,7 @@ def _stamp_of(path: str, status: os.stat_result) -> FileStamp:
     return FileStamp(path, *file_identity(status), status.st_size, status.st_mtime_ns)
 
 
-def _is_settled(changed_ns: int, now_ns: int) -> bool:
+def _is_old_enough_to_cache(changed_ns: int, now_ns: int) -> bool:
     is_coarse = changed_ns % 1_000_000_000 == 0
     return 0 < changed_ns <= now_ns - (COARSE_SETTLED_NS if is_coarse else SETTLED_NS)
 
@@ -258,7 +258,7 @@ class _Scanner:
             title = _find_ambiguous_title(whole) if len(parts) == 1 else (0, False)
             after = os.fstat(file.fileno())
         is_trusted = (
-            _is_settled(changed_at_ns(before), now_ns)
+            _is_old_enough_to_cache(changed_at_ns(before), now_ns)
             and changed_at_ns(before) == changed_at_ns(after)
             # The stamps differ if an incomplete last line was omitted.
             and stamp == _stamp_of(path, after)

@@ -41,7 +41,7 @@ class SplitContent(NamedTuple):
         """The split's current digest, then its digests in releases 0.6.0, 0.5.0 and 0.4.0."""
         return self.digest, *(self.released or (self.digest,) * 3)
 
-    def depending_on(self, *values: object) -> SplitContent:
+    def with_dependencies(self, *values: object) -> SplitContent:
         """Return a copy whose digests also depend on the given plain values."""
         released = tuple(digest_values(digest, *values) for digest in self.released)
         return self._replace(digest=digest_values(self.digest, *values), released=released)
@@ -82,7 +82,8 @@ def with_converters(
 
     code = fingerprint_items([*converters])
     return [
-        content and content.depending_on(code.digest)._replace(tokens=content.tokens + code.tokens)
+        content
+        and content.with_dependencies(code.digest)._replace(tokens=content.tokens + code.tokens)
         for content in contents
     ]
 

@@ -26,7 +26,7 @@ from map_reduce.messages.splits import without_columns
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.storage.checksums import hash_bytes
 from map_reduce.readers.tables.partition_columns import (
-    find_partition_texts,
+    find_raw_partition_values,
     parse_partition_columns,
 )
 
@@ -107,7 +107,9 @@ def describe_block(block: TextBlock) -> SplitContent:
 
 def _list_folders(path: str, format: TextFormat) -> list[str | None]:
     """Return the folder values in a path that ``partitions=`` turns into columns."""
-    return [find_partition_texts(path).get(name, "") for name, _ in format.rows.partitions or ()]
+    return [
+        find_raw_partition_values(path).get(name, "") for name, _ in format.rows.partitions or ()
+    ]
 
 
 def _describe_parts(scan: FileScan, versions: tuple[bytes, bytes] | None) -> Iterator[_FilePart]:

@@ -22,7 +22,7 @@ from map_reduce.client.inputs.items.chunking import (
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.client.inputs.stable.chunk_meter import ChunkMeter
 from map_reduce.client.inputs.stable.contents import SplitContent, digest_values
-from map_reduce.execution.calls.alternate_keys import list_other_forms
+from map_reduce.execution.calls.alternate_keys import iter_decimal_variants
 from map_reduce.fingerprints import Fingerprint, fingerprint_items
 from map_reduce.messages import InlineItems
 from map_reduce.shipping.items import unpickle
@@ -86,5 +86,5 @@ def _digest(chunk: InlineItems, fingerprint: Fingerprint) -> bytes:
 
 
 def _list_other_digests(chunk: InlineItems) -> list[bytes]:
-    forms = islice(list_other_forms(unpickle(chunk.data)), OTHER_FORMS_MAX)
+    forms = islice(iter_decimal_variants(unpickle(chunk.data)), OTHER_FORMS_MAX)
     return [_digest(chunk, fingerprint_items(items)) for items in forms]

@@ -14,7 +14,7 @@ from map_reduce.client.pipeline.planning.flows import find_head
 from map_reduce.client.pipeline.planning.frames import with_frame_types
 from map_reduce.client.pipeline.planning.planner import (
     CallColumns,
-    Planned,
+    PlanWithSources,
     plan_pipeline,
     with_stored_groups,
 )
@@ -50,7 +50,7 @@ def compile_plan(
     runs: bool = True,
     persists: bool = False,
     is_earlier_job: bool = False,
-) -> Planned:
+) -> PlanWithSources:
     """Plan the job for an action, which applies ``operations`` and ``output`` to ``last``.
 
     With the cache, a pipeline of cheap steps gets the same *tuned* plan as without it. A pipeline
@@ -149,7 +149,7 @@ def _run_passes(
     options: Options,
     is_earlier_job: bool,
     stable_for: str,
-) -> Planned:
+) -> PlanWithSources:
     """Run pruning and all later passes. ``stable_for`` is the reason for a stable plan, or ""."""
     is_cached = bool(options.cache)
     is_stable = bool(stable_for)
@@ -207,7 +207,7 @@ def _run_passes(
     if len(stages.stages) > 1 and not whole_for:
         from map_reduce.client.pipeline.planning import reduce_fusion
 
-        stages = reduce_fusion.with_later_steps(stages, only_joins=skips)
+        stages = reduce_fusion.fuse_into_reduce_tasks(stages, only_joins=skips)
     return planned._replace(
         plan=stages,
         is_copied=lambda source: shows_items and _is_copied(source, pruned),
@@ -241,7 +241,7 @@ def _explain_stable_options(options: Options) -> str:
 
 
 def _measure_reuse(
-    planned: Planned, costly: list[steps.Step], runner: PipelineRunner, options: Options
+    planned: PlanWithSources, costly: list[steps.Step], runner: PipelineRunner, options: Options
 ) -> _PlanReuse:
     """Measure how much of a plan's work is cached, without running it."""
     cache = runner.open_cache(planned, options)

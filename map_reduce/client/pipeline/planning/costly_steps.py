@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning.seed_analysis import (
-    SeedNeeds,
+    SeedAnalysis,
     list_functions,
     unwrap_library_value,
 )
@@ -55,7 +55,7 @@ class CostlySteps(NamedTuple):
 def find_costly_steps(last: steps.Step) -> CostlySteps:
     """Return a pipeline's costly steps, including reads that can yield user-defined objects."""
     ordered = steps.topological_order(last)
-    proofs = SeedNeeds(ordered)
+    proofs = SeedAnalysis(ordered)
 
     def is_costly(step: steps.Step) -> bool:
         if step not in proofs.deterministic:

@@ -15,12 +15,14 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from map_reduce.client.pipeline import steps
-from map_reduce.client.pipeline.planning.planner import Planned
+from map_reduce.client.pipeline.planning.planner import PlanWithSources
 from map_reduce.client.pipeline.planning.pruning import PrunedSource, replaces_rows
 from map_reduce.execution.pipeline import plan
 
 
-def prune_feeds(planned: Planned, last: steps.Step, *, stores_whole: bool) -> plan.PipelinePlan:
+def prune_feeds(
+    planned: PlanWithSources, last: steps.Step, *, stores_whole: bool
+) -> plan.PipelinePlan:
     """Return the plan, with each feed's ``unread`` columns set where pruning is safe.
 
     Args:

@@ -112,7 +112,9 @@ def find_head(stages: tuple[PlannedStage, ...]) -> int | None:
 
     Return None if rounds are impossible or would save no work.
     """
-    whole = (n for n, stage in enumerate(stages, 1) if not _streams(stage, n == len(stages)))
+    whole = (
+        n for n, stage in enumerate(stages, 1) if not _is_streaming_output(stage, n == len(stages))
+    )
     head = max(whole, default=0)
     rest = stages[head:]
     reads_inside = any(0 < feed.input.stage < head for stage in rest for feed in stage.feeds)
@@ -120,7 +122,7 @@ def find_head(stages: tuple[PlannedStage, ...]) -> int | None:
     return head if saves and not reads_inside else None
 
 
-def _streams(stage: PlannedStage, is_last: bool) -> bool:
+def _is_streaming_output(stage: PlannedStage, is_last: bool) -> bool:
     joins = any(feed.input.broadcasts or feed.input.unless_broadcast for feed in stage.feeds)
     output = stage.output
     return isinstance(output, plan.StoreItems) and not joins and (is_last or output.limit is None)

@@ -16,7 +16,7 @@ from map_reduce.util import hints
 from map_reduce.util.schema import Schema
 
 
-def on_frames(function: Callable[[Any], Any], format: Any) -> plan.OnFrames:
+def wrap_frame_function(function: Callable[[Any], Any], format: Any) -> plan.OnFrames:
     """Wrap a function so that it receives each batch as a data frame.
 
     Raises ConfigError if the format is unknown, or its library is not installed.
@@ -104,14 +104,14 @@ def with_frames_as_records(pipeline: plan.PipelinePlan, shared_stages: int) -> p
     """
     stages = [*pipeline.stages]
     for number, stage in enumerate(pipeline.stages):
-        counting = replace(stage, feeds=tuple(map(_counting_frames, stage.feeds)))
+        counting = replace(stage, feeds=tuple(map(_count_frames_as_records, stage.feeds)))
         later = stages[number + 1 :]
         if len(later) < shared_stages and not shows_borders([counting, *later]):
             stages[number] = counting
     return replace(pipeline, stages=tuple(stages))
 
 
-def _counting_frames(feed: plan.Feed) -> plan.Feed:
+def _count_frames_as_records(feed: plan.Feed) -> plan.Feed:
     match feed.operations:
         case (plan.MapFrames(reads_batches=True) as first, *later):
             return replace(feed, operations=(replace(first, counts_frames=True), *later))

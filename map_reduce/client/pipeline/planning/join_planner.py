@@ -69,7 +69,7 @@ class JoinPlanner:
         is_large = small is None or sizes[first] > PACKED_SIDE_BYTES_MIN
         stages = {first: self._store_side(first, sides[first], packs=is_large)}
         unless = 0 if small is None else stages[first]
-        stages[other] = self._store_side(other, _unless_broadcast(sides[other], unless))
+        stages[other] = self._store_side(other, _skip_if_broadcast(sides[other], unless))
         has_second_chance = step.how == "inner" and not builder.is_stable
         shuffled = self._shuffle_sides(stages, stages[other] if has_second_chance else unless)
         if small is None:
@@ -77,7 +77,7 @@ class JoinPlanner:
 
         known = _find_known_columns(step)
         probe = plan.ProbeBroadcast(step.how, other == 0, step.keys[other], stages[first], known)
-        probed = builder.add(_if_broadcast(sides[other], stages[first]), step, probe)
+        probed = builder.add(_run_only_if_broadcast(sides[other], stages[first]), step, probe)
         if has_second_chance:
             stored = self._probe_stored(first, stages, too_large=(stages[first],))
             probed = merge(probed, stored)
@@ -134,12 +134,12 @@ class JoinPlanner:
         match = plan.ProbeBroadcast("semi", large == 0, step.keys[large], stages[kept])
         if _has_columns_as_key(step, large):
             # Computing the key twice for matching rows is faster than attaching a key to every row.
-            narrowed = builder.add(_if_broadcast(sides[large], stages[kept]), step, match)
+            narrowed = builder.add(_run_only_if_broadcast(sides[large], stages[kept]), step, match)
             narrowed = builder.add(narrowed, step, _key_for_join(step, large))
         else:
             match = plan.ProbeStored(**asdict(match), keeps_keys=True)
-            narrowed = builder.add(_if_broadcast(keyed, stages[kept]), step, match)
-        both = merge(narrowed, _unless_broadcast(keyed, stages[kept]))
+            narrowed = builder.add(_run_only_if_broadcast(keyed, stages[kept]), step, match)
+        both = merge(narrowed, _skip_if_broadcast(keyed, stages[kept]))
         stages[large] = self._store_keyed(large, both._replace(names=keyed.names), packs=False)
         shuffled = self._shuffle_sides(stages, stages[large])
         return merge(self._probe_stored(kept, stages), shuffled)
@@ -172,7 +172,7 @@ class JoinPlanner:
             for is_left, stage in zip((True, False), numbers, strict=True)
         )
         # The right side comes first, so that each key's right items precede its left items.
-        both = _unless_broadcast(merge(right, left), unless)
+        both = _skip_if_broadcast(merge(right, left), unless)
         return builder.finish_stage(
             both, step, plan.JoinGroups(step.how, numbers, _find_known_columns(step))
         )
@@ -228,13 +228,13 @@ def _side_to_broadcast(how: plan.JoinKind, sizes: list[float]) -> int | None:
     return {"outer": None, "right": 0}.get(how, 1)
 
 
-def _if_broadcast(flow: Flow, stage: int) -> Flow:
+def _run_only_if_broadcast(flow: Flow, stage: int) -> Flow:
     """Return a variant of the flow that runs only if the output of ``stage`` is broadcast."""
     inputs = (replace(f.input, broadcasts=(*f.input.broadcasts, stage)) for f in flow.feeds)
     return _with_inputs(flow, inputs)
 
 
-def _unless_broadcast(flow: Flow, stage: int) -> Flow:
+def _skip_if_broadcast(flow: Flow, stage: int) -> Flow:
     """Return a variant of the flow that runs only if the output of ``stage`` is not broadcast."""
     return _with_inputs(flow, (replace(f.input, unless_broadcast=stage) for f in flow.feeds))
 

@@ -58,45 +58,45 @@ def find_schema(
     """
     found = {} if known is None else known
 
-    def of_step(step: steps.Step, depth: int) -> Schema:
+    def find_step_schema(step: steps.Step, depth: int) -> Schema:
         if step not in found:
             found[step] = UNKNOWN if depth > DEPTH_MAX else derive(step, depth + 1)
         return found[step]
 
-    def for_types(step: steps.Step, depth: int) -> dict[Any, Column]:
-        return of_step(step, depth).by_name if with_types else {}
+    def find_input_types(step: steps.Step, depth: int) -> dict[Any, Column]:
+        return find_step_schema(step, depth).by_name if with_types else {}
 
     def derive(step: steps.Step, depth: int) -> Schema:
         function = step.function
         if isinstance(step, steps.ReadStep):
-            return _unite([source.schema(with_types=with_types) for source in step.sources])
+            return _union_schemas([source.schema(with_types=with_types) for source in step.sources])
         if isinstance(step, steps.ConcatStep):
-            return _unite([of_step(earlier, depth) for earlier in step.inputs])
+            return _union_schemas([find_step_schema(earlier, depth) for earlier in step.inputs])
         if step.called_columns is not None:
             # In with_column, the preceding step has already declared the new column.
-            return of_step(step.inputs[0], depth)
+            return find_step_schema(step.inputs[0], depth)
         if isinstance(function, MergeRows):
-            left, right = (of_step(side, depth) for side in step.inputs[0].inputs)
+            left, right = (find_step_schema(side, depth) for side in step.inputs[0].inputs)
             return _merge(left, right, function.shared) if left and right else UNKNOWN
         if isinstance(function, rows.SelectColumns):
-            before = for_types(step.inputs[0], depth)
+            before = find_input_types(step.inputs[0], depth)
             pairs = zip(function.names, function.sources, strict=True)
             return Schema(tuple(_copy(name, source, before) for name, source in pairs))
         if isinstance(function, rows.AssignColumns):
-            earlier = of_step(step.inputs[0], depth)
+            earlier = find_step_schema(step.inputs[0], depth)
             return _assign(earlier, function) if earlier else UNKNOWN
         if isinstance(function, rows.WithoutColumns | rows.RenameColumns):
-            return _rename(of_step(step.inputs[0], depth), function)
+            return _rename(find_step_schema(step.inputs[0], depth), function)
         if isinstance(function, rows.GroupAsRow) and isinstance(step.inputs[0], steps.ReduceStep):
             pairing = step.inputs[0].inputs[0]
             while not isinstance(pairing.function, rows.KeyAndValues) and pairing.inputs:
                 pairing = pairing.inputs[0]
-            before = for_types(pairing.inputs[0], depth) if pairing.inputs else {}
+            before = find_input_types(pairing.inputs[0], depth) if pairing.inputs else {}
             aggregates = step.inputs[0].reduce.figures
             return Schema(tuple(_aggregate(function.key, pairing.function, aggregates, before)))
-        return of_step(step.inputs[0], depth) if _keeps_items(step) else UNKNOWN
+        return find_step_schema(step.inputs[0], depth) if _keeps_items(step) else UNKNOWN
 
-    return of_step(last, 0)
+    return find_step_schema(last, 0)
 
 
 def find_table_schema(last: steps.Step) -> Schema:
@@ -135,7 +135,7 @@ def _copy(name: Any, source: Any, columns: dict[Any, Column]) -> Column:
     return Column(name) if found is None else replace(columns[found], name=name)
 
 
-def _unite(parts: list[Schema]) -> Schema:
+def _union_schemas(parts: list[Schema]) -> Schema:
     """Return the union of several schemas."""
     columns: dict[Any, Column] = {}
     for column in (column for part in parts for column in part.columns):

@@ -20,7 +20,7 @@ def keep_old_batches(session: Session, pipeline: PipelinePlan, options: Options)
     session.check_usable()
     stages = list(pipeline.stages)
     cache = PipelineCache(session, pipeline, (), (), options, "")
-    keyed = cache.add_call_keys([stage.for_nodes() for stage in stages])
+    keyed = cache.add_call_keys([stage.describe_for_master() for stage in stages])
     for before, stage in enumerate(keyed, -1):
         if stage.calls is not None and stages[before].rebatches:
             key = stage.calls.cache_key

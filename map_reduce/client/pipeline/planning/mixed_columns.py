@@ -14,7 +14,7 @@ _WRITTEN_TYPES = ("int", "float", "Decimal", "bool", "date", "datetime")
 
 
 def warn_of_mixed_columns(
-    ordered: list[steps.Step], is_seen: Callable[[steps.Step, str], bool]
+    ordered: list[steps.Step], is_column_used: Callable[[steps.Step, str], bool]
 ) -> None:
     """Warn about the first column that has strings in one ``concat`` input and other types in
     another.
@@ -36,7 +36,7 @@ def warn_of_mixed_columns(
             is_mixed = column.name in strings and column.type in _WRITTEN_TYPES
             if (
                 is_mixed
-                and is_seen(step, column.name)
+                and is_column_used(step, column.name)
                 and not _is_reassigned(ordered[index:], column.name)
             ):
                 where = f"{step.name} at {step.place}"

@@ -37,7 +37,10 @@ from map_reduce.client.pipeline.planning.flows import (
     name_stage,
 )
 from map_reduce.client.pipeline.planning.join_planner import JoinPlanner
-from map_reduce.client.pipeline.planning.side_sizes import find_observable_orders, find_only_counted
+from map_reduce.client.pipeline.planning.side_sizes import (
+    find_count_only_steps,
+    find_observable_orders,
+)
 from map_reduce.execution.pipeline import plan
 from map_reduce.execution.pipeline.plan import (
     Feed,
@@ -74,7 +77,7 @@ class SaveTarget(NamedTuple):
     has_private_workers: bool
 
 
-class Planned(NamedTuple):
+class PlanWithSources(NamedTuple):
     """A plan, with the sources that its feeds refer to by index.
 
     Attributes:
@@ -110,7 +113,7 @@ def plan_pipeline(
     is_stable: bool = False,
     skips: bool = False,
     keeps_sides: bool = False,
-) -> Planned:
+) -> PlanWithSources:
     """Plan the steps up to and including ``last``.
 
     Args:
@@ -162,7 +165,7 @@ class _Planner(StageBuilder):
         self._observable_orders = (
             {*ordered} if keeps_sides else find_observable_orders(ordered, shows_order)
         )
-        self._only_counted = find_only_counted(ordered, counts_result=not shows_order)
+        self._only_counted = find_count_only_steps(ordered, counts_result=not shows_order)
         flows: dict[steps.Step, Flow] = {}
         for step in ordered:
             flow = self._plan_step(step, [flows[earlier] for earlier in step.inputs])
@@ -180,7 +183,7 @@ class _Planner(StageBuilder):
 
     def finish(
         self, action: steps.Step, output: StageOutput, operations: tuple[ItemOperation, ...]
-    ) -> Planned:
+    ) -> PlanWithSources:
         flow = self._flow
         if flow.is_fresh_group and isinstance(output, plan.CountItems):
             # Only the number of items is needed, so the reduce tasks need not store their contents.
@@ -190,7 +193,7 @@ class _Planner(StageBuilder):
             for operation in operations:
                 flow = self.add(flow, action, operation)
             self.finish_stage(flow, action, output)
-        return Planned(PipelinePlan(tuple(self.stages)), tuple(self._sources))
+        return PlanWithSources(PipelinePlan(tuple(self.stages)), tuple(self._sources))
 
     def _is_last_output(self, flow: Flow) -> bool:
         """Return whether the last stage is a shuffle whose output is exactly this flow."""
@@ -238,7 +241,7 @@ class _Planner(StageBuilder):
                 flow = self.add(flow, step, keying)
                 return self.finish_stage(flow, step, plan.FirstOfGroups())
             case steps.SortStep() if step in self._limits:
-                return self._plan_sort_of_best(step, flow, self._limits[step])
+                return self._plan_top_k_sort(step, flow, self._limits[step])
             case steps.SortStep():
                 return self._plan_sort(step, flow, step.key)
         assert isinstance(step, steps.JoinStep)
@@ -315,7 +318,7 @@ class _Planner(StageBuilder):
         self.stages[index] = replace(stage, name=name_stage(stage.name, step.name), output=output)
         return flow._replace(is_fresh_group=len(operations) < FUSED_MAX)
 
-    def _plan_sort_of_best(self, step: steps.SortStep, flow: Flow, count: int) -> Flow:
+    def _plan_top_k_sort(self, step: steps.SortStep, flow: Flow, count: int) -> Flow:
         """Plan a sort that precedes a limit. Each task outputs only its ``count`` best items."""
         flow = self.add(flow, step, plan.KeyItems(step.key, "top"))
         flow = self.finish_stage(

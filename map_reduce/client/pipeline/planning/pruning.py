@@ -115,7 +115,7 @@ def prune_columns(
     ordered = steps.topological_order(last)
     pruner = _Pruner(ordered, whole_for=whole_for, skips=skips)
     pruner.find_needs({(): (action.name, _SELECT_FIRST)} if shows_items else {})
-    warn_of_mixed_columns(ordered, pruner.is_seen)
+    warn_of_mixed_columns(ordered, pruner.is_column_used)
     return pruner.rewrite()
 
 
@@ -185,15 +185,15 @@ class _Pruner:
     def find_needs(self, of_action: Need) -> None:
         self.needs[self._steps[-1]] = of_action
         for step in reversed(self._steps):
-            passed = self._pass_need(step, self.needs[step])
+            passed = self._propagate_required_paths(step, self.needs[step])
             self._input_needs[step] = [
-                need if () in need else {**self._find_own_need(step, side), **need}
+                need if () in need else {**self._find_paths_read(step, side), **need}
                 for side, need in enumerate(passed)
             ]
             for earlier, need in zip(step.inputs, self._input_needs[step], strict=True):
                 self.needs[earlier].update(need)
 
-    def is_seen(self, step: Step, name: str) -> bool:
+    def is_column_used(self, step: Step, name: str) -> bool:
         """Return whether later steps can use the column ``name`` of a step's rows."""
         need = self.needs[step]
         return not all(map(_is_column, need)) or name not in _choose_unused(["", name], need)
@@ -206,12 +206,12 @@ class _Pruner:
         # An integer index can select a whole row from a pair.
         return any(str not in map(type, path) for path in paths)
 
-    def _pass_need(self, step: Step, need: Need) -> list[Need]:
+    def _propagate_required_paths(self, step: Step, need: Need) -> list[Need]:
         """Propagate the need of later steps back to each input of ``step``."""
         if isinstance(step, steps.JoinStep):
             if step.how in ("semi", "anti"):
                 return [need, {}]
-            return [dict(_need_for_side(need, side)) for side in (0, 1)]
+            return [dict(_select_paths_for_side(need, side)) for side in (0, 1)]
         function = step.function
         if isinstance(function, rows.RenameColumns):
             # Keep any column that already has one of the new names, so that rename can report the
@@ -223,7 +223,7 @@ class _Pruner:
             return [{(*part, *path): by for part in parts for path, by in columns.items()}]
         return [need if _keeps_items(step) else {} for _ in step.inputs]
 
-    def _find_own_need(self, step: Step, side: int) -> Need:
+    def _find_paths_read(self, step: Step, side: int) -> Need:
         """Return the paths that a step itself reads from one of its inputs."""
         function = step.function
         keys = self._list_keys(step, side)
@@ -239,7 +239,7 @@ class _Pruner:
         need = dict.fromkeys(paths, by)
         for path in paths:
             if isinstance(name := path[-1], str) and name not in assigned:
-                need |= self._need_for_error(step.inputs[side], path[:-1], name, where)
+                need |= self._find_columns_for_error(step.inputs[side], path[:-1], name, where)
         return need
 
     def _list_keys(self, step: Step, side: int) -> list[Any]:
@@ -264,9 +264,9 @@ class _Pruner:
         """
         if not isinstance(step, steps.LimitStep):
             return step.name == "persist()"
-        from map_reduce.client.pipeline.upstream_runs import runs_earlier
+        from map_reduce.client.pipeline.upstream_runs import needs_upstream_job
 
-        return runs_earlier(step, self._consumers)
+        return needs_upstream_job(step, self._consumers)
 
     def _find_paths(self, key: Any) -> Iterator[KeyPath]:
         if isinstance(key, str | int):
@@ -284,7 +284,7 @@ class _Pruner:
         elif not isinstance(key, MergeRows):
             yield from self._functions.find(key)
 
-    def _need_for_error(self, step: Step, path: KeyPath, name: str, by: str) -> Need:
+    def _find_columns_for_error(self, step: Step, path: KeyPath, name: str, by: str) -> Need:
         """Return the columns that the error needs if the rows at ``path`` have no ``name``."""
         known = self._find_columns(step)
         if any(find_name(part, known) for part in _list_prefixes(name)):
@@ -319,15 +319,15 @@ class _Pruner:
             gone[step] = set()
             for side, earlier in enumerate(step.inputs):
                 dropped: tuple[str, ...] = ()
-                if narrows and _stores(step, side):
+                if narrows and _may_store_input(step, side):
                     need = self._input_needs[step][side]
                     dropped = self._list_unused(earlier, need, gone[earlier])
-                inputs.append(_without(new[earlier], dropped))
+                inputs.append(_add_drop_columns_step(new[earlier], dropped))
                 gone[step].update(gone[earlier], dropped)
             new[step] = replace(step, inputs=tuple(inputs))
             if narrows and self._consumers[step] > 1 and _is_fused(step):
                 dropped = self._list_unused(step, self.needs[step], gone[step])
-                new[step] = _without(new[step], dropped)
+                new[step] = _add_drop_columns_step(new[step], dropped)
                 gone[step].update(dropped)
         return new[self._steps[-1]]
 
@@ -381,7 +381,7 @@ def _is_column(path: KeyPath) -> bool:
     return bool(path) and not isinstance(path[0], int)
 
 
-def _need_for_side(need: Need, side: int) -> Iterator[tuple[KeyPath, tuple[str, str]]]:
+def _select_paths_for_side(need: Need, side: int) -> Iterator[tuple[KeyPath, tuple[str, str]]]:
     """Yield the part of a need that applies to one side of a pair. Names apply to both sides."""
     for path, by in need.items():
         if not path or not isinstance(path[0], int):
@@ -412,7 +412,7 @@ def _stem(name: str) -> str:
     return re.sub(r"(?:right|[_\s])+$", "", fold_name(name))
 
 
-def _stores(step: Step, side: int) -> bool:
+def _may_store_input(step: Step, side: int) -> bool:
     """Return whether a step might store the items of the given input."""
     is_only_keys = side == 1 and step.join_kind in ("semi", "anti")
     return isinstance(step, _STORING_STEPS) and not is_only_keys
@@ -424,7 +424,7 @@ def _is_fused(step: Step) -> bool:
     return isinstance(step, steps.ItemStep | steps.JoinStep) and not is_call
 
 
-def _without(step: Step, names: tuple[str, ...]) -> Step:
+def _add_drop_columns_step(step: Step, names: tuple[str, ...]) -> Step:
     if not names:
         return step
     return steps.ItemStep(steps.HELPER, step.place, (step,), plan.MapItems(DropColumns(names)))

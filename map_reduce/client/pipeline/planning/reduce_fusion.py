@@ -25,7 +25,9 @@ _FUNCTIONS = (plan.MapItems, plan.FilterItems, *_EXPANDING)
 _KEYS = (plan.KeyItems, plan.KeyForJoin)
 
 
-def with_later_steps(pipeline: plan.PipelinePlan, only_joins: bool = False) -> plan.PipelinePlan:
+def fuse_into_reduce_tasks(
+    pipeline: plan.PipelinePlan, only_joins: bool = False
+) -> plan.PipelinePlan:
     """Fuse later operations into the reduce tasks of all shuffles, or only of joins."""
     kind = plan.JoinGroups if only_joins else plan.Shuffle
     stages = (

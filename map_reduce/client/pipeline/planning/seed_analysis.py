@@ -32,7 +32,7 @@ from map_reduce.pickling.ownership import is_user_class, is_user_module
 from map_reduce.reducers.figures import FiguresReducer
 from map_reduce.util import bytecode
 from map_reduce.util.column_usage import ColumnUsageAnalysis
-from map_reduce.util.harmless import HarmlessValues, Reach
+from map_reduce.util.harmless import HarmlessValues, ReachableDefinitions
 from map_reduce.util.schema import Schema
 
 ROW_COUNT_DIGITS = 10
@@ -49,7 +49,7 @@ _IDENTICAL_IF_EQUAL = ("bool", "bytes", "date", "int", "str")
 _UNKNOWN = object()
 
 
-class SeedNeeds:
+class SeedAnalysis:
     """Determines which steps of a pipeline need seeding. The steps must be in execution order.
 
     Attributes:
@@ -66,7 +66,7 @@ class SeedNeeds:
     def _prove(self, ordered: list[Step], others: ColumnUsageAnalysis | None) -> None:
         code_values = HarmlessValues(unwrap_library_value, others)
         data_values = HarmlessValues(unwrap_library_value, None)
-        self.harmless: dict[Step, Reach] = {}
+        self.harmless: dict[Step, ReachableDefinitions] = {}
         self.deterministic: set[Step] = set()
         for step in ordered:
             if isinstance(step, steps.ReadStep):
@@ -125,14 +125,16 @@ class SeedNeeds:
         making = [step for step in ordered if self._can_make_values(step)]
         if any(Decimal in self.harmless[step].classes for step in making):
             return False
-        return not decimals or (_have_exact_sums(decimals) and not any(map(self._computes, making)))
+        return not decimals or (
+            _have_exact_sums(decimals) and not any(map(self._can_compute_values, making))
+        )
 
     def _can_make_values(self, step: Step) -> bool:
         return not _only_inspects_items(step) or any(
             map(bytecode.can_set_items, self.harmless[step].codes)
         )
 
-    def _computes(self, step: Step) -> bool:
+    def _can_compute_values(self, step: Step) -> bool:
         """Return whether a step can compute new values, rather than only select them from items."""
         classes, codes = self.harmless[step]
         if isinstance(step, steps.ReduceStep) or not _CALLABLES.isdisjoint(classes):

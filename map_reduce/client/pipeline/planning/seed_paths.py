@@ -46,7 +46,7 @@ from map_reduce.execution.seeding import HarmlessSeeder, Seeder
 from map_reduce.job import Options
 
 if TYPE_CHECKING:
-    from map_reduce.client.pipeline.planning.seed_analysis import SeedNeeds
+    from map_reduce.client.pipeline.planning.seed_analysis import SeedAnalysis
 
 STEPS_BEFORE_SEED_PATHS_MAX = 20
 """Maximum number of steps that run before seed paths are assigned. The planner always fuses these.
@@ -110,46 +110,52 @@ class _Rewriter:
         unordered: set[Step] = set()
         for step in self._steps:
             has_unordered_input = not unordered.isdisjoint(step.inputs)
-            if _shuffles(step) or (has_unordered_input and not self._sorts_inputs(step)):
+            if _has_nondeterministic_order(step) or (
+                has_unordered_input and not self._sorts_inputs(step)
+            ):
                 unordered.add(step)
         self._with_seed_paths = unordered & self._with_fixed_order
         for step in reversed(self._steps):
             self._with_seed_paths.update(step.inputs[: self._count_inputs_with_seed_paths(step)])
 
     @cached_property
-    def _needs(self) -> SeedNeeds:
+    def _seed_analysis(self) -> SeedAnalysis:
         # Imported lazily, because a sample without a seed does not need it.
         from map_reduce.client.pipeline.planning.seed_analysis import (
-            SeedNeeds,
+            SeedAnalysis,
         )
 
-        return SeedNeeds(self._steps)
+        return SeedAnalysis(self._steps)
 
     def _is_seeded(self, step: Step) -> bool:
         """Return whether a step's functions, if it has any, need a seeder."""
-        return self._seed is not None and (self._is_cached or step not in self._needs.deterministic)
+        return self._seed is not None and (
+            self._is_cached or step not in self._seed_analysis.deterministic
+        )
 
     def _make_seeder(self, step: Step) -> Seeder | None:
         is_sample = isinstance(step, steps.SampleStep)
         if self._seed is None or not (is_sample or self._is_seeded(step)):
             return None
-        is_harmless = step in self._needs.harmless and not isinstance(step, steps.ReduceStep)
+        is_harmless = step in self._seed_analysis.harmless and not isinstance(
+            step, steps.ReduceStep
+        )
         return (HarmlessSeeder if is_harmless else Seeder)(self._seed, self._names[step])
 
     def _needs_input_order(self, step: Step) -> bool:
         """Return whether the order of a step's input items matters."""
         if isinstance(step, steps.CountStep | steps.JoinStep):
             return False
-        if isinstance(step, steps.ReduceStep) and step in self._in_any_order:
+        if isinstance(step, steps.ReduceStep) and step in self._order_independent_steps:
             return False
         if isinstance(step, steps.GroupStep | steps.ReduceStep):
             return self._seed is not None
         if isinstance(step, steps.DistinctStep | steps.LimitStep) or _batch_size(step):
-            return self._seed is not None or step in self._sampled
+            return self._seed is not None or step in self._sampled_steps
         return step in self._with_fixed_order
 
     @cached_property
-    def _in_any_order(self) -> set[Step]:
+    def _order_independent_steps(self) -> set[Step]:
         """The reductions that follow a shuffle but do not need sorted input."""
         if self._seed is None or self._is_cached:
             return set()
@@ -157,8 +163,8 @@ class _Rewriter:
             step
             for step in self._steps
             if isinstance(step, steps.ReduceStep)
-            and any(map(_shuffles, steps.topological_order(step.inputs[0])))
-            and self._needs.ignores_order(step)
+            and any(map(_has_nondeterministic_order, steps.topological_order(step.inputs[0])))
+            and self._seed_analysis.ignores_order(step)
         }
 
     def _sorts_inputs(self, step: Step) -> bool:
@@ -175,7 +181,9 @@ class _Rewriter:
     def _needs_seed_paths(self, step: Step) -> bool:
         if _batch_size(step):
             return False
-        if isinstance(step, steps.SampleStep) or (_calls_on_items(step) and self._is_seeded(step)):
+        if isinstance(step, steps.SampleStep) or (
+            _calls_function_per_item(step) and self._is_seeded(step)
+        ):
             return True
         return step in self._with_seed_paths and not isinstance(step, _SEED_PATH_FROM_KEY)
 
@@ -184,10 +192,10 @@ class _Rewriter:
         if not self._needs_seed_paths(step):
             return 0
         is_seeded = self._is_cached or self._is_seeded(step)
-        return 1 if _only_filters(step) and not is_seeded else len(step.inputs)
+        return 1 if _is_filtering_join(step) and not is_seeded else len(step.inputs)
 
     @cached_property
-    def _sampled(self) -> set[Step]:
+    def _sampled_steps(self) -> set[Step]:
         """The ``sample`` steps and all steps upstream of them."""
         found: set[Step] = {step for step in self._steps if isinstance(step, steps.SampleStep)}
         for step in reversed(self._steps):
@@ -222,12 +230,14 @@ class _Rewriter:
             earlier = replace(step, inputs=placer.inputs)
             return inputs[0]._replace(step=replace(placer, inputs=(earlier,)))
         concats = max(items.concats for items in inputs) + isinstance(step, steps.ConcatStep)
-        is_ordered = not _shuffles(step) and all(items.is_ordered for items in inputs)
+        is_ordered = not _has_nondeterministic_order(step) and all(
+            items.is_ordered for items in inputs
+        )
         is_placed = bool(placed)
         seeder = self._make_seeder(step)
         new = replace(step, inputs=tuple(items.step for items in inputs))
         if _batch_size(step) and seeder is not None:
-            return _Items(self._in_fixed_batches(new, seeder), True, is_ordered, concats)
+            return _Items(self._rewrite_with_fixed_batches(new, seeder), True, is_ordered, concats)
         if is_placed:
             new = _adapt_to_seed_paths(new, seeder, concats, placed)
         elif isinstance(new, steps.ReduceStep) and seeder is not None:
@@ -258,7 +268,7 @@ class _Rewriter:
 
     def _read(self, step: steps.ReadStep) -> _Items:
         if step not in self._with_seed_paths:
-            return _Items(step, False, not _shuffles(step), len(step.sources) - 1)
+            return _Items(step, False, not _has_nondeterministic_order(step), len(step.sources) - 1)
         parts = [
             _apply(
                 replace(step, sources=(source,)),
@@ -274,9 +284,11 @@ class _Rewriter:
         for number, part in enumerate(parts[1:], 1):
             marked = _map(part, placed_items.MarkPlace(number))
             whole = steps.ConcatStep(steps.HELPER, step.place, (whole, marked))
-        return _Items(whole, True, needs_order or not _shuffles(step), len(parts) - 1)
+        return _Items(
+            whole, True, needs_order or not _has_nondeterministic_order(step), len(parts) - 1
+        )
 
-    def _in_fixed_batches(self, step: Step, seeder: Seeder) -> Step:
+    def _rewrite_with_fixed_batches(self, step: Step, seeder: Seeder) -> Step:
         """Rewrite a ``map_batches`` step so that its batches are independent of task boundaries."""
         operation: Any = cast(steps.ItemStep, step).operation
         numbered = _apply(step.inputs[0], plan.NumberBatches(_batch_size(step)))
@@ -301,13 +313,13 @@ def _adapt_to_seed_paths(step: Any, seeder: Seeder | None, concats: int, sides: 
     """Return an equivalent step whose first ``sides`` inputs carry seed paths."""
     match step:
         case steps.SampleStep() if seeder is not None and not step.has_seed:
-            seed = int.from_bytes(digest_string(seeder.name_call("")), "big")
+            seed = int.from_bytes(digest_string(seeder.make_call_seed("")), "big")
             return replace(step, operation=replace(step.operation, seed=seed))
         case steps.SampleStep() | steps.RebalanceStep() | steps.LimitStep():
             return step
         case steps.ItemStep():
             kind = _SEED_PATH_OPERATIONS[type(step.operation)]
-            seeder = seeder if _calls_on_items(step) else None
+            seeder = seeder if _calls_function_per_item(step) else None
             return replace(step, operation=kind(**asdict(step.operation), seeder=seeder))
         case steps.ConcatStep():
             first, second = step.inputs
@@ -318,7 +330,7 @@ def _adapt_to_seed_paths(step: Any, seeder: Seeder | None, concats: int, sides: 
                 for side, key in enumerate(step.keys[:sides])
             )
             joined = replace(step, keys=keys + step.keys[sides:])
-            return joined if _only_filters(step) else _map(joined, placed_items.place_pair)
+            return joined if _is_filtering_join(step) else _map(joined, placed_items.place_pair)
     return replace(step, key=PlacedKey(step.key, seeder))  # type: ignore[no-any-return]
 
 
@@ -352,7 +364,7 @@ def _name_steps(ordered: list[Step]) -> dict[Step, str]:
     return names
 
 
-def _calls_on_items(step: Step) -> bool:
+def _calls_function_per_item(step: Step) -> bool:
     """Return whether a step calls a user function for each item."""
     if isinstance(step, steps.ItemStep):
         is_own = isinstance(step.operation, plan.ApplyReadyMade | plan.SampleItems)
@@ -361,12 +373,12 @@ def _calls_on_items(step: Step) -> bool:
     return any(map(callable, keys))
 
 
-def _only_filters(step: Step) -> bool:
+def _is_filtering_join(step: Step) -> bool:
     """Return whether a step is a semi or anti join, which only filters its left side."""
     return step.join_kind in ("semi", "anti")
 
 
-def _shuffles(step: Step) -> bool:
+def _has_nondeterministic_order(step: Step) -> bool:
     """Return whether the order of a step's output depends on the cluster."""
     if isinstance(step, steps.ReadStep):
         return any(source.is_unordered for source in step.sources)

@@ -117,7 +117,7 @@ def find_observable_orders(ordered: list[steps.Step], shows_order: bool) -> set[
     return seen
 
 
-def find_only_counted(ordered: list[steps.Step], *, counts_result: bool) -> set[steps.Step]:
+def find_count_only_steps(ordered: list[steps.Step], *, counts_result: bool) -> set[steps.Step]:
     """Return the steps whose items are only counted, by ``count()`` or by ``aggregate``."""
     inspected = set() if counts_result else {ordered[-1]}
     for step in ordered:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from map_reduce.client.pipeline.planning.frames import with_frames_as_records
-from map_reduce.client.pipeline.planning.planner import Planned, SaveTarget
+from map_reduce.client.pipeline.planning.planner import PlanWithSources, SaveTarget
 from map_reduce.client.pipeline.planning.small_start import can_start_small
 from map_reduce.client.reporting.idle_slots import PASS_OPTION, Reason
 from map_reduce.execution.pipeline.plan import PipelinePlan
@@ -70,7 +70,9 @@ class Division(NamedTuple):
         return self.reason if len(stages) > self.shared_stages else None
 
 
-def decide_division(planned: Planned, options: Options, *, uses_engine: bool = False) -> Division:
+def decide_division(
+    planned: PlanWithSources, options: Options, *, uses_engine: bool = False
+) -> Division:
     """Decide which stages of a plan can have their tasks divided, and whether to start small."""
     plan = planned.plan
     if options.divide_by_time or planned.is_for_script or planned.has_loop:

@@ -44,7 +44,7 @@ def choose_collector(
 
     if compiled is None:
         return GroupCollector(context), functions.map
-    if not may_add_up(functions, work):
+    if not can_sum_early(functions, work):
         return new_collector_of_values(), functions.map
     if isinstance(functions.map, CountingMap):
         return new_sum_collector(context, counts=True), functions.map.map
@@ -53,7 +53,7 @@ def choose_collector(
     return new_sum_collector(context), functions.map
 
 
-def may_add_up(functions: LoadedFunctions, work: MapWork | WholeWork) -> bool:
+def can_sum_early(functions: LoadedFunctions, work: MapWork | WholeWork) -> bool:
     """Return whether a task may sum ints early. A rerun to recover the individual ints may not."""
     must_keep_ints = isinstance(work, MapWork) and work.again and functions.combine is None
     return sums_values(functions) and not must_keep_ints

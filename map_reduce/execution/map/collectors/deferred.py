@@ -19,7 +19,7 @@ from map_reduce.execution.map.collectors.general import (
     can_combine_early,
 )
 from map_reduce.execution.map.collectors.ungrouped import TableCollector
-from map_reduce.execution.shuffle.serialization import count_that_fits
+from map_reduce.execution.shuffle.serialization import estimate_fitting_count
 from map_reduce.execution.shuffle.tables import GroupTable
 
 UNCOMBINED_BYTES_MAX = 512
@@ -43,7 +43,7 @@ class DeferringCollector(TableCollector):
         self._check_at = PAIRS_PER_SWEEP
 
     def optimize(self, new_pairs: int) -> Collector:
-        if not self._add_waiting():
+        if not self._add_pending_pairs():
             return self._to_groups()
         pairs = self.table.count_pairs()
         if can_combine_early(self._context, pairs, len(self.table)):
@@ -57,7 +57,7 @@ class DeferringCollector(TableCollector):
         return self._to_groups().spill()
 
     def finish(self) -> EncodedSegments:
-        if not self._add_waiting() or self._is_worth_combining():
+        if not self._add_pending_pairs() or self._is_worth_combining():
             return self._to_groups().finish()
         return super().finish()
 
@@ -67,7 +67,7 @@ class DeferringCollector(TableCollector):
         if keys == pairs:
             return False
         values = self.table.segment().values
-        return count_that_fits(values, 0, pairs, UNCOMBINED_BYTES_MAX * keys) < pairs
+        return estimate_fitting_count(values, 0, pairs, UNCOMBINED_BYTES_MAX * keys) < pairs
 
     def _to_groups(self) -> Collector:
         """Convert to the general collector. Raises RestartNeeded if a key is invalid."""

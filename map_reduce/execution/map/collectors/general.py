@@ -31,7 +31,7 @@ from map_reduce.execution.map.collectors.contract import (
 from map_reduce.execution.map.mutable_values import take_from_groups
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.pairs import Pairs
-from map_reduce.execution.shuffle.values_in_use import can_change
+from map_reduce.execution.shuffle.values_in_use import has_mutable_values
 from map_reduce.reducers.ready_made import Reducer, SeveralValues
 from map_reduce.util.native import compiled
 
@@ -90,11 +90,11 @@ class GroupCollector:
         self._pairs_since_sweep += new_pairs
         interval = max(PAIRS_PER_SWEEP, 4 * len(self.groups), self._left_by_sweep)
         if self._context.combine is not None and self._pairs_since_sweep >= interval:
-            self._put_back()
+            self._restore_stashed_values()
             unfinished = take_from_groups(self.groups).pairs
             self._combine(UNCOMBINED_VALUES_MAX)
             if can_combine_early(self._context, self._pairs_since_sweep, len(self.groups)):
-                self._set_aside()
+                self._stash_values()
             self.extend(unfinished)
             self._pairs_since_sweep = 0
             self._left_by_sweep = len(unfinished)
@@ -111,7 +111,7 @@ class GroupCollector:
         Values that map can still mutate stay in memory if possible.
         """
         spiller = self._context.spiller
-        self._put_back()
+        self._restore_stashed_values()
         unfinished, can_stay = take_from_groups(self.groups)
         if not can_stay:
             self.extend(unfinished)
@@ -125,26 +125,26 @@ class GroupCollector:
         return self
 
     def finish(self) -> EncodedSegments:
-        self._put_back()
+        self._restore_stashed_values()
         self._combine(1)
         return self._context.spiller.segments(self.groups, plain=not self.groups.irregular)
 
     def _combine_early(self) -> None:
         """Combine the latest values and set the results aside, unless map can mutate them."""
-        if can_change([*chain.from_iterable(self.groups.values())]):
+        if has_mutable_values([*chain.from_iterable(self.groups.values())]):
             # Prevent another try before the next sweep.
             self._combined_pairs = PAIRS_PER_SWEEP
             return
         self._combined_pairs = self._pairs_since_sweep
         self._combine(UNCOMBINED_VALUES_MAX)
-        self._set_aside()
+        self._stash_values()
 
-    def _set_aside(self) -> None:
+    def _stash_values(self) -> None:
         for values in filter(None, self.groups.values()):
             self._aside.append((values, values[:]))
             values.clear()
 
-    def _put_back(self) -> None:
+    def _restore_stashed_values(self) -> None:
         while self._aside:
             values, earlier = self._aside.pop()
             values[:0] = earlier

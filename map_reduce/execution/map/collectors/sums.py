@@ -165,15 +165,15 @@ class SumProbe:
 
     def optimize(self, new_pairs: int) -> Collector:
         is_enough = sum(map(len, self._groups.values())) >= PROBED_PAIRS
-        return self._decide() if is_enough else self
+        return self._choose_collector() if is_enough else self
 
     def spill(self) -> Collector:
-        return self._decide().spill()
+        return self._choose_collector().spill()
 
     def finish(self) -> EncodedSegments:
-        return self._decide().finish()
+        return self._choose_collector().finish()
 
-    def _decide(self) -> Collector:
+    def _choose_collector(self) -> Collector:
         groups = self._groups
         if _INTS.issuperset(map(type, chain.from_iterable(groups.values()))):
             successor = new_sum_collector(self._context)

@@ -38,7 +38,7 @@ from map_reduce.execution.shuffle.pairs import (
     are_totally_ordered,
 )
 from map_reduce.execution.shuffle.tables import GroupTable, PackedPairs
-from map_reduce.execution.shuffle.values_in_use import can_change, has_repeated_objects
+from map_reduce.execution.shuffle.values_in_use import has_mutable_values, has_repeated_objects
 from map_reduce.util.native import compiled
 
 PAIRS_AT_A_TIME = 1 << 10
@@ -76,7 +76,7 @@ class TableCollector:
             return self.table.add_from(pairs)
         total = 0
         while isinstance(count := self._read(islice(pairs, PAIRS_AT_A_TIME)), int):
-            self._add_waiting()
+            self._add_pending_pairs()
             total += count
             if count < PAIRS_AT_A_TIME:
                 return total
@@ -87,18 +87,18 @@ class TableCollector:
         return self
 
     def optimize(self, new_pairs: int) -> Collector:
-        if not self._add_waiting():
+        if not self._add_pending_pairs():
             return self._to_lists().optimize(0)
         table = self.table
         if len(table) < self._check_at:
             return self
         if isinstance(table, GroupTable):
             if len(table) >= TABLE_SAMPLES * self._check_at:
-                self._continue_with(table.packed() or table)
+                self._switch_representation(table.packed() or table)
         elif not self._context.sorts:
             # Keys can start to repeat late, for example if they are the ids of many sensors.
-            self._continue_with(table.to_table() or table)
-        elif table.are_better_grouped():
+            self._switch_representation(table.to_table() or table)
+        elif table.should_group():
             return self._to_lists().to_groups()
         else:
             self._check_at = sys.maxsize
@@ -106,7 +106,7 @@ class TableCollector:
 
     def spill(self) -> Collector:
         table = self.table
-        if isinstance(table, GroupTable) and can_change(table.segment().values):
+        if isinstance(table, GroupTable) and has_mutable_values(table.segment().values):
             return self._to_lists().optimize(0).spill()
         spilled = len(table)
         self._context.spiller.spill(table)
@@ -131,7 +131,7 @@ class TableCollector:
         finally:
             self._waiting += zip(keys, values, strict=True)
 
-    def _add_waiting(self) -> bool:
+    def _add_pending_pairs(self) -> bool:
         """Move waiting pairs to the table. Return False if it will never accept the next one."""
         waiting = self._waiting
         table = self.table
@@ -139,7 +139,7 @@ class TableCollector:
         del waiting[: table.add(waiting)]
         return not waiting or (isinstance(table, PackedPairs) and table.is_waiting())
 
-    def _continue_with(self, table: GroupTable | PackedPairs) -> None:
+    def _switch_representation(self, table: GroupTable | PackedPairs) -> None:
         """Switch to another representation. A GroupTable is then kept until it is spilled."""
         self.table = table
         is_packed = isinstance(table, PackedPairs)
