@@ -315,7 +315,7 @@ class _Attempt:
                 if self._unconfirmed_failures is None
                 else self._unconfirmed_failures.conclude(attempt, node)
             )
-            self._bad_file.schedule_in_map_thread(self._tracker.on_entry)
+            self._bad_file.hand_over(self._tracker.on_entry)
         outcome, path = result
         if isinstance(outcome, MapOutput):
             return self._finish(replace(outcome, unconfirmed=unconfirmed), path, small), path
@@ -398,7 +398,7 @@ class _Attempt:
             # Only the last output reports time and memory, and it does so for the whole attempt.
             counts = replace(output.counts, user_s=0.0, memory_bytes_max=0)
             partial_output = self._finish(calls.add_to(replace(output, counts=counts)), path)
-            self._bad_file.schedule_in_map_thread(tracker.on_entry, f"-{first}")
+            self._bad_file.hand_over(tracker.on_entry, f"-{first}")
             submit_partial_output(partial_output, self._output, path is not None, tracker.on_entry)
             first = end
             bytes_in = bytes_in + counts.bytes_in

@@ -125,16 +125,14 @@ class Seeder(msgspec.Struct, frozen=True):
     seed: int
     step: str
 
-    def make_call_seed(self, place: str) -> str:
+    def name_call(self, place: str) -> str:
         """Return the string that seeds the call for the item at seed path ``place``."""
         return f"{self.seed} {self.step} {place}"
 
     def prepare(self, function: Any, place: str) -> None:
         """Seed all generators for calling ``function`` with the item at seed path ``place``."""
         own = _job_generators.get()
-        own.start_call(
-            self.seed, self.make_call_seed(place), own.find_function_generators(function)
-        )
+        own.start_call(self.seed, self.name_call(place), own.find_function_generators(function))
 
 
 class HarmlessSeeder(Seeder, frozen=True):

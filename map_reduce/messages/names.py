@@ -283,7 +283,7 @@ class NamesByJob:
         if not job_prefix:
             self._jobs.pop(job_id, None)
 
-    def job_prefix(self, job_id: str) -> list[str]:
+    def of_job(self, job_id: str) -> list[str]:
         return list(self._jobs.get(job_id, ()))
 
     def starting_with(self, prefix: str) -> list[str]:

@@ -196,7 +196,8 @@ class ProcessState:
                 f"{failures}"
             )
         if isinstance(error, ModuleNotFoundError) and hints.current_cluster_origin() != "embedded":
-            return f"if your script has this package, {hints.package_versions_hint(hints.current_cluster_origin())}"
+            hint = hints.package_versions_hint(hints.current_cluster_origin())
+            return f"if your script has this package, {hint}"
         return self.explain_folder(error)
 
     def describe(self, error: BaseException) -> str:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from map_reduce.pickling.working_folder import get_device_name
 from map_reduce.system.machine import find_mapped_file
-from map_reduce.system.processes import make_appending
+from map_reduce.system.processes import set_append_mode
 
 if TYPE_CHECKING:
     import logging
@@ -91,7 +91,7 @@ def _switch_to_append_mode(handler: Any) -> None:
             handler.mode = handler.mode.replace("w", "a")
         if hasattr(handler.stream, "fileno"):
             handler.stream.flush()
-            make_appending(handler.stream.fileno())
+            set_append_mode(handler.stream.fileno())
 
 
 @contextlib.contextmanager

@@ -74,7 +74,8 @@ class Quantile(Reducer):
         # Comparing arrays raises ValueError instead of TypeError.
         except (TypeError, ValueError) as error:
             raise TypeError(
-                f"{self!r}: the values{format_key_suffix(key)}, such as {shown(values[0])}, cannot be "
+                f"{self!r}: the values{format_key_suffix(key)}, such as {shown(values[0])}, "
+                "cannot be "
                 f"sorted: {error}"
             ) from error
         return ordered

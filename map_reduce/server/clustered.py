@@ -201,7 +201,7 @@ class ClusterServices:
         record_loop.start()
         # The callbacks run in reverse order: first the records are moved, then the blocks are
         # handed over, and finally the node leaves the ring.
-        for closer in (blocks.schedule_in_map_thread, block_loop.close, blocks.stop):
+        for closer in (blocks.hand_over, block_loop.close, blocks.stop):
             closers.callback(closer)
         closers.callback(records.leave, self._handover_s_max)
         for closer in (record_loop.close, records.stop):

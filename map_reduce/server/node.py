@@ -278,11 +278,11 @@ class Node:
                 (services.health.step, lambda: HEALTH_INTERVAL_S),
                 (self._load.measure, lambda: LOAD_INTERVAL_S),
                 (
-                    partial(self._lender.evict_disconnected_scripts, holds.is_held),
+                    partial(self._lender.clear_absent, holds.is_held),
                     lambda: HEALTH_INTERVAL_S,
                 ),
                 (
-                    partial(kept.evict_disconnected_scripts, holds.is_held),
+                    partial(kept.clear_absent, holds.is_held),
                     lambda: HEALTH_INTERVAL_S,
                 ),
             )

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from map_reduce.dht.transport.credentials import TOKEN_BYTES, Certificates, Credentials, Token
 from map_reduce.errors import ConfigError
-from map_reduce.system.files import is_open_to_others, open_unfollowed, user_id
+from map_reduce.system.files import is_open_to_others, open_no_follow, user_id
 from map_reduce.util.user_folders import CERTS_VARIABLE, state_folder
 
 TOKEN_VARIABLE = "MAP_REDUCE_TOKEN_FILE"
@@ -65,7 +65,7 @@ def user_token(path: Path) -> Token:
 
 def _read_token(path: Path) -> Token | None:
     try:
-        descriptor = open_unfollowed(path)
+        descriptor = open_no_follow(path)
     except FileNotFoundError:
         return None
     except OSError as error:

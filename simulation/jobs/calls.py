@@ -44,7 +44,7 @@ class CallLimitedPool(SimulatedPool):
             self._cluster.world.now_s,
             lambda: self._running.get(run.attempt) is run,
             self._last_calls_s,
-            outputs.schedule_in_map_thread,
+            outputs.hand_over,
         )
         return outputs.last_outcome()
 

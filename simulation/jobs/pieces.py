@@ -40,7 +40,7 @@ class SimulatedPartialOutputs:
         self._node = node
         self._calls_counted = 0
 
-    def schedule_in_map_thread(self, answered: int) -> None:
+    def hand_over(self, answered: int) -> None:
         """Emit a partial output for the first ``answered`` records, skipping emitted ones."""
         end = self._run.records.start + answered
         if not (self._outputs_left and self._mapping.first < end < self._run.records.stop):

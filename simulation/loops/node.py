@@ -191,7 +191,7 @@ class LendingNode:
 
     def _clear_absent(self) -> None:
         if self.is_alive:
-            self.lender.evict_disconnected_scripts(lambda name: self.attendances.get(name, bool)())
+            self.lender.clear_absent(lambda name: self.attendances.get(name, bool)())
             self.pool.time.after(HEALTH_INTERVAL_S, self._clear_absent)
 
 

@@ -19,10 +19,10 @@ from map_reduce.messages.records import Ballot, Config, RecordState, Replica
 class SkipsIdentityWrite(Proposer):
     """A mutant that reconfigures without first committing the state that it has read."""
 
-    def _committed(self, record: Record) -> RecordProcedure[RecordState]:
+    def _commit_current_state(self, record: Record) -> RecordProcedure[RecordState]:
         held: HeldReplies = {}
         if (yield from self._collect(record, None, held, ())):
-            return self._latest(record, held)[1]
+            return self._find_latest_accepted(record, held)[1]
         raise Unreachable(f"record {record.name}: no majority")
 
 
@@ -102,7 +102,7 @@ class ReadsUncommitted(Proposer):
     def _read(self, record: Record) -> RecordProcedure[RecordState]:
         held: HeldReplies = {}
         if (yield from self._collect(record, None, held, ())):
-            return self._latest(record, held)[1]
+            return self._find_latest_accepted(record, held)[1]
         raise Unreachable(f"record {record.name}: no majority")
 
 

@@ -62,7 +62,7 @@ def test_unsupported_full_fsync_falls_back_to_fsync(monkeypatch, code, falls_bac
 def test_file_operations_raise_standard_exception_types(path):
     with pytest.raises(FileExistsError):
         files.open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
-    for operation in (files.open_unfollowed, files.sync_path):
+    for operation in (files.open_no_follow, files.sync_path):
         with pytest.raises(FileNotFoundError):
             operation(path.with_name("missing"))
     with pytest.raises(FileNotFoundError):

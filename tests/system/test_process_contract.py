@@ -60,7 +60,7 @@ def test_output_file_is_readable_while_written_and_deleted_on_close(tmp_path):
 
 def test_make_appending_preserves_lines_of_other_writers(tmp_path):
     with open(tmp_path / "log", "wb", 0) as own, open(tmp_path / "log", "ab", 0) as other:
-        processes.make_appending(own.fileno())
+        processes.set_append_mode(own.fileno())
         other.write(b"first\n")
         own.write(b"second\n")
     assert (tmp_path / "log").read_bytes() == b"first\nsecond\n"

@@ -57,9 +57,7 @@ def map_items(
     read_in_thread: bool = False,
 ) -> Iterator[Any]:
     """Validate the arguments eagerly, and return an iterator; see :meth:`ServerInterface.map`."""
-    name = arguments.make_call_seed(
-        "map", arguments.check_function("map", function, can_be_async=True)
-    )
+    name = arguments.name_call("map", arguments.check_function("map", function, can_be_async=True))
     length = count_items(iterables)
     if len(iterables) > 1:
         iterables, arrays = _take_repeated_arrays(iterables)

@@ -21,7 +21,7 @@ from map_reduce.client.pipeline.arguments import (
     check_count,
     check_key,
     find_user_line,
-    make_call_seed,
+    name_call,
 )
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.named_columns import (
@@ -162,7 +162,7 @@ class Actions(Generic[T_co]):
         from map_reduce.client.pipeline import preview
 
         with warning_scope():
-            planned = self._plan(make_call_seed("take", count), plan.StoreItems(limit=count))
+            planned = self._plan(name_call("take", count), plan.StoreItems(limit=count))
             return preview.take_first(
                 self._runner, planned, self._options, count, self._start, finished
             )
@@ -179,11 +179,11 @@ class Actions(Generic[T_co]):
             # Use a real sort step, so that the key function is seeded and ties have a deterministic
             # order.
             sort = steps.SortStep(
-                make_call_seed("top", count, by), find_user_line(), (self._step,), by, True
+                name_call("top", count, by), find_user_line(), (self._step,), by, True
             )
             step = with_table_inputs(sort, self._runner.open_source)
             return Actions(self._runner, step, self._options).take(count)
-        action = steps.Step(make_call_seed("top", count, by), find_user_line(), ())
+        action = steps.Step(name_call("top", count, by), find_user_line(), ())
         return self._take_top_k(self._step, action, count, by, reverse=True) if count else []
 
     def count(self) -> int:
@@ -485,7 +485,7 @@ class Actions(Generic[T_co]):
         with warning_scope():
             if not format.startswith(("lines", "text")):
                 warn_if_table_is_read_as_lines(self._step)
-            planned = self._plan(make_call_seed("save", format), output)
+            planned = self._plan(name_call("save", format), output)
             planned = planned._replace(save=save, is_awaited=is_awaited)
             handle = self._start(planned, name, staging)
         handle._save_arguments = {}
@@ -521,7 +521,7 @@ class Actions(Generic[T_co]):
     def _start_as_job(self, save_as: str) -> PipelineHandle[T_co]:
         """Start a pipeline of pairs whose tasks write files in the same layout as a job."""
         check_format(save_as, TASK_FORMATS)
-        handle = self._run(make_call_seed("save", save_as), plan.WriteResults(save_as))
+        handle = self._run(name_call("save", save_as), plan.WriteResults(save_as))
         handle._is_as_job = True
         handle._save_arguments = {}
         return handle

@@ -45,7 +45,7 @@ def _is_library(frame: FrameType) -> bool:
     return is_own or frame.f_globals.get("__name__") == "contextlib"
 
 
-def make_call_seed(method: str, *arguments: Any) -> str:
+def name_call(method: str, *arguments: Any) -> str:
     """Return a step's display name in the form of a call, such as "filter(is_paid)"."""
     names = ", ".join(_name_argument(argument) for argument in arguments if argument is not None)
     return f"{method}({shortened(names, NAME_CHARACTERS_MAX)})"
@@ -101,7 +101,7 @@ def choose_step_policy(
         policy = CallPolicy()
     if policy is not None and maps.is_builtin_map(function):
         raise ConfigError(
-            f"{make_call_seed(method, function)}: a ready-made function never waits, so it takes none "
+            f"{name_call(method, function)}: a ready-made function never waits, so it takes none "
             "of concurrency, rate, retry, version, dedupe, calls_max and default; remove these "
             "arguments"
         )

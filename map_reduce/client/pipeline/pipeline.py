@@ -30,8 +30,8 @@ from map_reduce.client.pipeline.arguments import (
     check_pipeline_options,
     choose_step_policy,
     find_user_line,
-    make_call_seed,
     merge_options,
+    name_call,
 )
 from map_reduce.client.pipeline.changed_variables import capture_variables
 from map_reduce.client.pipeline.named_columns import ANY_COLUMN, as_rows, with_table_inputs
@@ -176,7 +176,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
             default: the result for an item whose call fails. The item still counts as a bad record.
                 Unless ``on_bad_record`` sets a limit, any number of this step's calls can fail.
         """
-        name = make_call_seed("map", function)
+        name = name_call("map", function)
         rule = None if default is ... else plan.ResultRule(as_default(default))
         policy = choose_step_policy(
             "map", function, concurrency, rate, retry, version, dedupe, calls_max, rule is not None
@@ -186,7 +186,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         if maps.is_builtin_map(function):
             raise FunctionError(
                 f"{name}: this function gives a list of pairs for each item; "
-                f"write {make_call_seed('flat_map', function)}"
+                f"write {name_call('flat_map', function)}"
             )
         if policy is not None:
             return self._apply(name, plan.CallItems(function, policy, "map", rule=rule))
@@ -210,7 +210,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         >>> server.read(["1", "b", "3"]).filter(str.isdigit).collect()
         ['1', '3']
         """
-        name = make_call_seed("filter", function)
+        name = name_call("filter", function)
         if policy := choose_step_policy(
             "filter", function, concurrency, rate, retry, version, dedupe, calls_max
         ):
@@ -269,7 +269,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         >>> server.read(["a b", "c"]).flat_map(str.split).collect()
         ['a', 'b', 'c']
         """
-        name = make_call_seed("flat_map", function)
+        name = name_call("flat_map", function)
         if policy := choose_step_policy(
             "flat_map", function, concurrency, rate, retry, version, dedupe, calls_max
         ):
@@ -375,7 +375,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
             from map_reduce.client.pipeline.method_hints import reject_model_class
 
             reject_model_class(function)
-        name = make_call_seed("map_batches", function)
+        name = name_call("map_batches", function)
         policy = choose_step_policy(
             "map_batches", function, concurrency, rate, retry, version, dedupe, calls_max
         )
@@ -515,9 +515,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         elif not hasattr(seed, "__index__"):
             raise ConfigError(f"the seed of sample must be a whole number, got {shown(seed)}")
         operation = plan.SampleItems(fraction, int(seed))
-        return self._add_step(
-            steps.SampleStep, make_call_seed("sample", fraction), operation, has_seed
-        )
+        return self._add_step(steps.SampleStep, name_call("sample", fraction), operation, has_seed)
 
     def concat(self, other: Pipeline[U]) -> Pipeline[T_co | U]:
         """Return a pipeline with the items of this one, followed by those of ``other``.
@@ -544,7 +542,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         ['1', '2']
         """
         count = check_count("limit", n)
-        return self._add_step(steps.LimitStep, make_call_seed("limit", count), count)
+        return self._add_step(steps.LimitStep, name_call("limit", count), count)
 
     def persist(self) -> Pipeline[T_co]:
         """Run the preceding steps only once, at the first action, and keep the items for reuse.
@@ -587,7 +585,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         [(3, ['one', 'two']), (5, ['three'])]
         """
         by = check_key("group_by", key)
-        return self._add_step(steps.GroupStep, make_call_seed("group_by", by), by)
+        return self._add_step(steps.GroupStep, name_call("group_by", by), by)
 
     @overload
     def count_by(self, key: None = None) -> Pipeline[tuple[T_co, int]]: ...
@@ -605,7 +603,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         [('a', 1), ('b', 2)]
         """
         by = check_key("count_by", key)
-        return self._add_step(steps.CountStep, make_call_seed("count_by", by), by)
+        return self._add_step(steps.CountStep, name_call("count_by", by), by)
 
     @overload
     def reduce_by_key(
@@ -643,7 +641,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
 
         check_not_a_fold(reduce)
         check_not_a_fold(combine)
-        name = make_call_seed("reduce_by_key", reduce)
+        name = name_call("reduce_by_key", reduce)
         reduce = check_function("reduce_by_key", reducers.as_reducer(reduce))
         if combine is not None:
             check_combiner(reduce, check_function("combine", combine))
@@ -658,7 +656,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         ['A', 'b']
         """
         by = check_key("distinct", key)
-        return self._add_step(steps.DistinctStep, make_call_seed("distinct", by), by)
+        return self._add_step(steps.DistinctStep, name_call("distinct", by), by)
 
     def aggregate(
         self,
@@ -706,7 +704,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
             from map_reduce.client.pipeline import row_steps
 
             return self._derive(row_steps.sort, by, reverse)
-        return self._add_step(steps.SortStep, make_call_seed("sort", by), by, bool(reverse))
+        return self._add_step(steps.SortStep, name_call("sort", by), by, bool(reverse))
 
     @overload
     def join(
@@ -814,7 +812,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         if how not in kinds:
             raise ConfigError(f"how must be one of {', '.join(kinds)}, got {shown(how)}")
         keys = _join_keys(on, left_on, right_on)
-        name = make_call_seed("join", keys[0])
+        name = name_call("join", keys[0])
         if not isinstance(merge, bool):
             raise ConfigError(f"merge must be True or False, got {shown(merge)}")
         pairs = self._add_step(steps.JoinStep, name, keys, how, other=other)

@@ -14,7 +14,7 @@ from typing import Any
 
 from map_reduce import reducers
 from map_reduce.client.pipeline import steps
-from map_reduce.client.pipeline.arguments import check_function, find_user_line, make_call_seed
+from map_reduce.client.pipeline.arguments import check_function, find_user_line, name_call
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.errors import FunctionError, InputError, JobError
 from map_reduce.execution.error_text import has_binary_parameter_names
@@ -39,7 +39,7 @@ def add_fold(last: steps.Step, function: Any, initial: tuple[Any, ...]) -> steps
     Raises:
         FunctionError: the function does not take two values.
     """
-    name = make_call_seed("reduce", function)
+    name = name_call("reduce", function)
     place = find_user_line()
     if hint := _find_fold_hint(function):
         raise FunctionError(
@@ -76,7 +76,7 @@ def check_not_a_fold(function: Any) -> None:
         "is called with a key and the list of its values, not with two values. Use one of "
         "map_reduce.reducers, or write lambda key, values: functools.reduce(function, values)"
     )
-    name = make_call_seed("reduce_by_key", function)
+    name = name_call("reduce_by_key", function)
     if getattr(function, "__module__", "") == "_operator" and function.__name__ != "call":
         raise FunctionError(f"the function of {name} {hint}")
     if (

@@ -27,7 +27,7 @@ from map_reduce.client.pipeline.arguments import (
     check_function,
     check_key,
     find_user_line,
-    make_call_seed,
+    name_call,
 )
 from map_reduce.client.pipeline.named_columns import ANY_COLUMN, OpenSource, as_rows
 from map_reduce.errors import ConfigError, FunctionError, shown
@@ -65,7 +65,7 @@ def select(
     all_names = _check_unique("select", (*names, *columns))
     sources = (*names, *(_check_source("select", *column) for column in columns.items()))
     last = as_rows(last, (*sources, ANY_COLUMN), open_source)
-    return _map(make_call_seed("select", all_names), last, rows.SelectColumns(all_names, sources))
+    return _map(name_call("select", all_names), last, rows.SelectColumns(all_names, sources))
 
 
 def assign(last: steps.Step, columns: Mapping[str, Any], open_source: OpenSource) -> steps.Step:
@@ -78,7 +78,7 @@ def assign(last: steps.Step, columns: Mapping[str, Any], open_source: OpenSource
     )
     read = tuple(source for index, source in enumerate(sources) if source not in names[:index])
     last = as_rows(last, (*read, ANY_COLUMN), open_source)
-    return _map(make_call_seed("assign", names), last, rows.AssignColumns(names, sources))
+    return _map(name_call("assign", names), last, rows.AssignColumns(names, sources))
 
 
 def with_column(
@@ -98,7 +98,7 @@ def with_column(
             'that it gets, as in with_column("label", classify, "title", "text"). For a function '
             "of the whole row, write assign(label=function)"
         )
-    step = make_call_seed("with_column", function)
+    step = name_call("with_column", function)
     rule = plan.ResultRule(as_default(default), name, columns if len(columns) > 1 else columns[0])
     if len(columns) > 1:
         function = spreading.over_lists(function) if batch_size else spreading.spread(function, {})
@@ -123,7 +123,7 @@ def drop(last: steps.Step, names: Sequence[Any], open_source: OpenSource) -> ste
         )
     unique = tuple(dict.fromkeys(names))
     last = as_rows(last, (*unique, ANY_COLUMN), open_source)
-    return _map(make_call_seed("drop", unique), last, rows.WithoutColumns(unique))
+    return _map(name_call("drop", unique), last, rows.WithoutColumns(unique))
 
 
 def rename(
@@ -139,7 +139,7 @@ def rename(
     names = tuple(renamed)
     new_names = _check_unique("rename", renamed.values())
     last = as_rows(last, (*names, ANY_COLUMN), open_source)
-    return _map(make_call_seed("rename", names), last, rows.RenameColumns(names, new_names))
+    return _map(name_call("rename", names), last, rows.RenameColumns(names, new_names))
 
 
 def aggregate(
@@ -157,7 +157,7 @@ def aggregate(
     if isinstance(last, steps.GroupStep) and key == ():
         _warn_of_group_by(last, sources)
 
-    name = make_call_seed("aggregate", key_names or None)
+    name = name_call("aggregate", key_names or None)
     place = find_user_line()
     last = as_rows(last, (*_as_tuple(key), *sources, ANY_COLUMN), open_source)
     last = _map(name, last, rows.KeyAndValues(key, tuple(sources)))
@@ -180,7 +180,7 @@ def sort(
             "reverse must be True, False, or a list with one of these for each column, "
             f"got {shown(directions)}"
         )
-    name = make_call_seed("sort", key)
+    name = name_call("sort", key)
     reverse = all(directions)
     has_columns = key is not None and not callable(key)
     if has_columns and len(_as_tuple(key)) != len(directions):

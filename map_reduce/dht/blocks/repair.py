@@ -200,7 +200,7 @@ class BlockRepair:
         """Ask the running repair step to stop as soon as possible."""
         self._stop.set()
 
-    def schedule_in_map_thread(self) -> None:
+    def hand_over(self) -> None:
         """Hand over this node's blocks before it leaves. Call this after the last repair step."""
         perform(self.leaving_steps(), self._execute)
 
@@ -236,7 +236,7 @@ class BlockRepair:
         """
         self._stop.clear()
         problems = yield from self._translate_procedure(
-            self._planner.schedule_in_map_thread(self._settings.handover_s_max)
+            self._planner.hand_over(self._settings.handover_s_max)
         )
         if problems:
             texts = "; ".join(problems[:5])

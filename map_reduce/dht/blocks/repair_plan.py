@@ -6,7 +6,7 @@ A *pass* applies the first two rules in ``dht/blocks/__init__.py`` once. The ent
     step                   verify some blocks, and then run a pass if one is due:
                                the first rule (anti_entropy.py)   report deleted jobs, fetch, send
                                the second rule (handoff.py)       discard, delete jobs, send
-    schedule_in_map_thread              apply the third rule when the member leaves
+    hand_over              apply the third rule when the member leaves
 
 The caller holds a lock during each step and each handler, and releases the lock while an effect is
 executed. Only one step or handover runs at a time.
@@ -319,7 +319,7 @@ class RepairPlanner:
             return str(error)
         return None
 
-    def schedule_in_map_thread(self, seconds_max: float) -> BlockProcedure[tuple[str, ...]]:
+    def hand_over(self, seconds_max: float) -> BlockProcedure[tuple[str, ...]]:
         """Hand over this member's blocks to the next members of their replica groups.
 
         Return the reasons why any blocks were not handed over. The handover takes at most

@@ -67,7 +67,7 @@ class UploadCache:
             count -= 1
             kept_bytes -= ref.size_bytes
 
-    def evict_disconnected_scripts(self, is_attending: Callable[[str], bool]) -> None:
+    def clear_absent(self, is_attending: Callable[[str], bool]) -> None:
         """Evict the parts of scripts that have been disconnected for ``SCRIPT_ABSENT_S``."""
         with self._lock:
             for script_id, seen_s in [*self._seen_s.items()]:

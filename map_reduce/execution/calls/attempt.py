@@ -220,9 +220,7 @@ class AttemptCalls:
             journal_s=JOURNAL_S_AFTER_FAILURE if order.careful else JOURNAL_S,
             stops_at_error=order.skipping is None,
         )
-        invoker = (
-            ScriptInvoker(self._buffer.schedule_in_map_thread) if is_in_script() else _state.invoker
-        )
+        invoker = ScriptInvoker(self._buffer.hand_over) if is_in_script() else _state.invoker
         parts = invoker, _state.pacer, self._journal, self._buffer, _state.search
         return Dispatcher(self._managed, rules, self._tracker, *parts)
 
@@ -293,7 +291,7 @@ class AttemptCalls:
         if self._calls.limits.has_batches:
             call.length = len(call.item)
         if (seeder := self._managed.seeder) is not None:
-            call.seed = seeder.make_call_seed(record.place)
+            call.seed = seeder.name_call(record.place)
             if self._calls.limits.concurrency <= 1:
                 call.set_seeds = partial(seeder.prepare, self._managed.function, record.place)
         return call

@@ -59,11 +59,11 @@ class ScriptInvoker:
     """Replaces the ``Invoker`` in inline mode. Its calls have no timeout.
 
     Args:
-        schedule_in_map_thread: schedules a function to run in the attempt's thread.
+        hand_over: schedules a function to run in the attempt's thread.
     """
 
-    def __init__(self, schedule_in_map_thread: Callable[[Callable[[], None]], object]) -> None:
-        self._hand_over = schedule_in_map_thread
+    def __init__(self, hand_over: Callable[[Callable[[], None]], object]) -> None:
+        self._hand_over = hand_over
         self._caller = _caller.get()
 
     async def call(

@@ -67,21 +67,21 @@ class JournalWriter:
     and then one frame per row.
 
     Args:
-        schedule_in_map_thread: receives the name and the path of each finished journal.
+        hand_over: receives the name and the path of each finished journal.
     """
 
     def __init__(
         self,
         path: Path,
         tokens: ObjectTokens,
-        schedule_in_map_thread: Callable[[str, Path], None],
+        hand_over: Callable[[str, Path], None],
         open_path: Path | None = None,
     ) -> None:
         self.size_bytes = 0
         self._lock = threading.Lock()
         self._path = path
         self._tokens = tokens
-        self._hand_over = schedule_in_map_thread
+        self._hand_over = hand_over
         self._open_path = open_path
         self._open: BinaryIO | None = None
         self._rows: list[JournalRow] = []

@@ -54,7 +54,7 @@ class ReorderBuffer:
             if call.number <= self._needed + 1:
                 self._changed.notify()
 
-    def schedule_in_map_thread(self, work: Callable[[], None]) -> None:
+    def hand_over(self, work: Callable[[], None]) -> None:
         """Schedule a function to run in the map loop's thread while it waits in :meth:`take`."""
         with self._changed:
             self._work.append(work)

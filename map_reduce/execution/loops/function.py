@@ -53,7 +53,7 @@ class LoopFunction:
             return [item]
         if self.has_version:
             return [item, self.seeder.seed]
-        return [item, self.seeder.make_call_seed(place or self.find_seed_path(number, item))]
+        return [item, self.seeder.name_call(place or self.find_seed_path(number, item))]
 
     def find_seed_path(self, number: int, item: Any) -> str:
         """Return the seed path that determines the random numbers of an item's call."""

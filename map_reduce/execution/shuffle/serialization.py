@@ -108,7 +108,8 @@ def load(
     except ModuleNotFoundError as error:
         raise kind(
             f"{description} cannot be unpickled: they need the module {error.name!r}, which is not "
-            f"installed on this node; {hints.package_versions_hint(hints.current_cluster_origin())}. If it is your "
+            f"installed on this node; "
+            f"{hints.package_versions_hint(hints.current_cluster_origin())}. If it is your "
             "own module, import it at the top of the script, so that it is sent to the nodes"
         ) from error
     except (ImportError, AttributeError) as error:

@@ -107,7 +107,7 @@ class BadRecordFile:
                 else:
                     self._ensure_open().write(frame)
 
-    def schedule_in_map_thread(self, take: Callable[[str, Path], None], suffix: str = "") -> None:
+    def hand_over(self, take: Callable[[str, Path], None], suffix: str = "") -> None:
         """Pass the file to the node unless it is empty. Later records are written to a new file."""
         if self._file is not None and self._file.tell():
             self._file.close()

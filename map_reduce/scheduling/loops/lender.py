@@ -220,7 +220,7 @@ class Lender:
         if (job := self.board.end(loop.job_id, reason)) is not None:
             self._hooks.loop_ended(job, notifies_others)
 
-    def evict_disconnected_scripts(self, is_held: Callable[[str], bool]) -> None:
+    def clear_absent(self, is_held: Callable[[str], bool]) -> None:
         """Free the resources of loops whose scripts have disconnected. Call this every few seconds.
 
         Args:

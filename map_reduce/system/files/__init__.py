@@ -29,7 +29,7 @@ else:
 
 DELETABLE = _system.DELETABLE
 open_descriptor = _system.open_descriptor
-open_unfollowed = _system.open_unfollowed
+open_no_follow = _system.open_no_follow
 read_at = _system.read_at
 write_at = _system.write_at
 lock_file = _system.lock_file

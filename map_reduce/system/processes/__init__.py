@@ -34,7 +34,7 @@ was_killed = _system.was_killed
 
 # Used by the worker process
 join_parent = _system.join_parent
-die_with = _system.die_with
+exit_with_parent = _system.exit_with_parent
 in_parents_folder = _system.in_parents_folder
 enter_parents_folder = _system.enter_parents_folder
 kill_own_group = _system.kill_own_group
@@ -49,7 +49,7 @@ open_output = _system.open_output
 read_output = _system.read_output
 free_output = _system.free_output
 open_untrusted = _system.open_untrusted
-make_appending = _system.make_appending
+set_append_mode = _system.set_append_mode
 
 # Polling and clocks
 new_poller = _system.new_poller

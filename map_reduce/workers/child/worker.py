@@ -629,7 +629,7 @@ def main() -> None:
     packages, *arguments = sys.argv[1:]
     options = LaunchOptions.read(arguments)
     preloaded_bytes = 0
-    processes.die_with(lifeline)
+    processes.exit_with_parent(lifeline)
     if packages:
         from map_reduce.workers.child.preload import preload_modules
 

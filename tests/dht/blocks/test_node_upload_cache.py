@@ -47,9 +47,9 @@ def node(tmp_path):
 
 def test_cached_uploads_are_evicted_only_if_their_script_is_gone(node):
     node.now_s += SCRIPT_ABSENT_S + 1
-    node.kept.evict_disconnected_scripts(lambda script: script == OTHER)
+    node.kept.clear_absent(lambda script: script == OTHER)
     node.now_s += 1
-    node.kept.evict_disconnected_scripts(lambda script: False)
+    node.kept.clear_absent(lambda script: False)
     assert node.sizes() == [200]
 
 

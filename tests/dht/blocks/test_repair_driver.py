@@ -409,7 +409,7 @@ def test_repair_does_not_send_input_blocks_of_finished_job(net):
 
 def test_leaving_node_hands_off_blocks_and_rejects_repair_requests(net):
     refs = {net[ME].put(f"a/input/{number}") for number in range(10)}
-    net[ME].repair.schedule_in_map_thread()
+    net[ME].repair.hand_over()
     assert set(net[SECOND].store.refs()) == set(net[THIRD].store.refs()) == refs
     assert isinstance(net[ME].answer(WhichMissing(tuple(refs))), No)
     assert isinstance(net[ME].answer(CompareArc(bytes(20), bytes(20), b"")), No)
@@ -418,7 +418,7 @@ def test_leaving_node_hands_off_blocks_and_rejects_repair_requests(net):
 def test_leaving_node_does_not_hand_off_input_blocks_of_finished_job(net):
     net[ME].put(name_owned_by(ME))
     net[SECOND].answer(EndJob("a", False))
-    net[ME].repair.schedule_in_map_thread()
+    net[ME].repair.hand_over()
     assert net[ME].ended == [("a", False)]
     assert net.count(PutPiece) == 0
 
@@ -426,7 +426,7 @@ def test_leaving_node_does_not_hand_off_input_blocks_of_finished_job(net):
 def test_only_node_of_ring_leaves_without_handoff(net):
     net[ME].put("a/input/0")
     net.views[ME] = (ME, (ME,))
-    net[ME].repair.schedule_in_map_thread()
+    net[ME].repair.hand_over()
     assert net.asked == []
 
 
@@ -434,7 +434,7 @@ def test_nodes_leaving_together_do_not_wait_for_each_other(net):
     for member in MEMBERS:
         net[member].put("a/input/0")
         net[member].repair._planner.leaving = True
-    net[ME].repair.schedule_in_map_thread()
+    net[ME].repair.hand_over()
     assert net.count(WhichMissing) <= 4
     assert net.count(PutPiece) == 0
 
@@ -443,7 +443,7 @@ def test_handoff_stops_at_time_limit(net):
     for number in range(100):
         net[ME].put(f"a/input/{number}")
     net.delay_s = 0.5
-    net[ME].repair.schedule_in_map_thread()
+    net[ME].repair.hand_over()
     assert net.clock.seconds <= PACE.handover_s_max + 2 * net.delay_s
 
 
@@ -452,7 +452,7 @@ def test_invalid_peer_responses_cause_no_block_loss(net):
     net.replies[CompareArc] = Busy()
     net.replies[WhichMissing] = MissingBlocks((-1, 7), (), (), ())
     net.look()
-    net[ME].repair.schedule_in_map_thread()
+    net[ME].repair.hand_over()
     assert net[ME].store.refs() == (ref,)
 
 
@@ -555,7 +555,7 @@ def test_blocks_received_during_handoff_are_handed_off_or_rejected(net, puts):
         return original(peer, request, timeout_s)
 
     net.call = call
-    net[ME].repair.schedule_in_map_thread()
+    net[ME].repair.hand_over()
     assert isinstance(net[ME].answer(PutPiece(block("a/input/last"), 0, b"hello")), No)
     assert kept
     if puts < 1000:  # else there is no end of it, and time or patience is over at last

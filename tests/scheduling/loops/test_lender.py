@@ -287,16 +287,14 @@ def leave(node, monkeypatch):
     def sweep(*links):
         with monkeypatch.context() as patch:
             patch.setattr(lender_module, "SCRIPT_ABSENT_S", -1)
-            node.lender.evict_disconnected_scripts(
-                {keep_alive_name(JOB, link) for link in links}.__contains__
-            )
+            node.lender.clear_absent({keep_alive_name(JOB, link) for link in links}.__contains__)
 
     return sweep
 
 
 def test_idle_script_keeps_its_attempts_while_connection_is_open(node, leave):
     node.order(0, PUT_CODE, start(0), show("map"), link=2)
-    node.lender.evict_disconnected_scripts(lambda name: False)
+    node.lender.clear_absent(lambda name: False)
     leave(2)
     assert (node.tasks, node.files, node.history) == ([0], [b"code"], [])
     leave(1)

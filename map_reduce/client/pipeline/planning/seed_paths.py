@@ -313,7 +313,7 @@ def _adapt_to_seed_paths(step: Any, seeder: Seeder | None, concats: int, sides: 
     """Return an equivalent step whose first ``sides`` inputs carry seed paths."""
     match step:
         case steps.SampleStep() if seeder is not None and not step.has_seed:
-            seed = int.from_bytes(digest_string(seeder.make_call_seed("")), "big")
+            seed = int.from_bytes(digest_string(seeder.name_call("")), "big")
             return replace(step, operation=replace(step.operation, seed=seed))
         case steps.SampleStep() | steps.RebalanceStep() | steps.LimitStep():
             return step
