@@ -278,9 +278,9 @@ class NamesByJob:
     def discard(self, name: str) -> None:
         """Remove a name if it is present."""
         job_id = get_job_id(name)
-        job_prefix = self._jobs.get(job_id, {})
-        job_prefix.pop(name, None)
-        if not job_prefix:
+        job_names = self._jobs.get(job_id, {})
+        job_names.pop(name, None)
+        if not job_names:
             self._jobs.pop(job_id, None)
 
     def of_job(self, job_id: str) -> list[str]:

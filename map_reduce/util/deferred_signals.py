@@ -44,7 +44,7 @@ class DeferredSignals:
         try:
             for number in SIGNALS:
                 handler = signal.getsignal(number)
-                # Skip the default handlers and those installed by C libraries. Also skip our own
+                # Skip SIG_DFL, SIG_IGN and handlers installed by C libraries. Also skip our own
                 # handler, which is already installed if a finalizer re-enters this method.
                 if callable(handler) and handler != self._record:
                     self._handlers[number] = handler

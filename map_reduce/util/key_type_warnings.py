@@ -244,7 +244,7 @@ def describe_empty_match(value: Any, key: Any, where: str) -> Warnings:
 
 def check_ranking(values: Iterable[Any], key: Any, where: str) -> Warnings:
     """Return a warning if sort keys are numeric strings whose string and numeric orders differ."""
-    # Imported lazily, because only sorts need it.
+    # Imported lazily, because only sorts and some aggregates need it.
     from map_reduce.util.mirror_images import unmirror_key
 
     if key is str or key is repr:

@@ -170,7 +170,8 @@ class Task(msgspec.Struct, eq=False):
     losses: int = 0
     # Nodes that get the task only if no other node is available.
     avoid: frozenset[Member] = frozenset()
-    # The subset of `avoid` on which the task failed with a possibly node-specific error.
+    # Nodes that a loop's batch avoids, or on which the task failed with a possibly node-specific
+    # error.
     unfit: frozenset[Member] = frozenset()
     # The furthest record at which the task crashed on an unfit node.
     last_crash: Suspect | None = None
