@@ -553,7 +553,7 @@ class Excel(Files[int, dict[str, Any]]):
 
 
 @dataclass(frozen=True, init=False, repr=False)
-class AutoDetectedTable(Files[int, Any]):
+class TableOfAnyKind(Files[int, Any]):
     """CSV or JSON input from a pipe, whose format is detected while it is being read."""
 
     def _rows(self) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import UnreadableInput
-from map_reduce.files import INPUT_FORMATS, AutoDetectedTable, Files
+from map_reduce.files import INPUT_FORMATS, Files, TableOfAnyKind
 from map_reduce.readers.text.lines import Undecodable
 
 ROOT = Path(__file__).parents[2]
@@ -25,7 +25,7 @@ def test_every_input_kind_has_a_test_sample() -> None:
 
 
 @pytest.mark.parametrize(
-    "kind", sorted(kinds_of_files() - {AutoDetectedTable}, key=lambda kind: kind.__name__)
+    "kind", sorted(kinds_of_files() - {TableOfAnyKind}, key=lambda kind: kind.__name__)
 )
 def test_every_input_kind_is_exported_and_documented(kind: type[Files]) -> None:
     name = kind.__name__

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from map_reduce import Csv, Excel, Files, JsonArray, JsonLines, Parquet, TextRecords, WholeFiles
-from map_reduce.files import AutoDetectedTable
+from map_reduce.files import TableOfAnyKind
 
 
 class Sample(NamedTuple):
@@ -58,7 +58,7 @@ SAMPLES = {
         "json", lambda names: json.dumps(names).encode(), JsonArray, is_splittable=False
     ),
     "excel": Sample("excel", workbook, Excel, is_splittable=False),
-    "detected": Sample("jsonl", lines('{"name": "%"}\n'), AutoDetectedTable),
+    "detected": Sample("jsonl", lines('{"name": "%"}\n'), TableOfAnyKind),
     "parquet": Sample("parquet", table, Parquet),
     "batches": Sample(
         "parquet", table, lambda *paths: Parquet(*paths, batches=True), is_whole=True

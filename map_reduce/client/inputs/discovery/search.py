@@ -49,7 +49,7 @@ Entry = tuple[Names, File, bool]
 """A folder entry: its path below the root, its ``File`` object, and whether it is a folder."""
 
 
-class IncompleteSaveError(InputUnreadableError):
+class HalfSavedError(InputUnreadableError):
     """Raised if an incomplete save could cause a folder's rows to be duplicated or missing.
 
     Unlike the error for a single unreadable file, this error is never skipped.
@@ -133,7 +133,7 @@ class FileSearch(ABC, Generic[File]):
         return [files[path] for path in paths]
 
     def _find(self) -> dict[str, File]:
-        """Return the matching files by path. Raises IncompleteSaveError if a save is incomplete."""
+        """Return the matching files by path. Raises HalfSavedError if a save is incomplete."""
         files = self.walk()
         folders = [
             one for one in sorted(self._saving | self._unlisted) if _to_relative_paths(one, files)
@@ -153,7 +153,7 @@ class FileSearch(ABC, Generic[File]):
             if (found & leftovers and found != leftovers) or found != _to_relative_paths(
                 folder, later
             ):
-                raise IncompleteSaveError(f"{state}, so rows could be missing or repeated. {hint}")
+                raise HalfSavedError(f"{state}, so rows could be missing or repeated. {hint}")
             if leftovers:
                 self.warnings.append(f"{state}, so you get either the old or the new rows. {hint}")
         return files

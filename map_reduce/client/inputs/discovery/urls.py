@@ -10,7 +10,7 @@ from contextlib import suppress
 from itertools import groupby
 from typing import NamedTuple
 
-from map_reduce.client.inputs.discovery.search import IncompleteSaveError
+from map_reduce.client.inputs.discovery.search import HalfSavedError
 from map_reduce.client.inputs.discovery.store_search import (
     RemoteSearch,
     StoreSearch,
@@ -48,13 +48,13 @@ def find_all_files(
 ) -> dict[str, FoundFiles]:
     """Call :func:`find_files` for several URLs concurrently.
 
-    An InputError is stored in the result instead of being raised, except for a IncompleteSaveError.
+    An InputError is stored in the result instead of being raised, except for a HalfSavedError.
     """
 
     def find_or_error(address: str) -> FoundFiles:
         try:
             return find_files(address, storage, table)
-        except IncompleteSaveError:
+        except HalfSavedError:
             raise
         except InputError as error:
             return FoundFiles([StoredFile(address, None, 0, error=error)])

@@ -17,7 +17,7 @@ from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.text_splits import open_input
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputError, InputUnreadableError
-from map_reduce.files import INPUT_FORMATS, AutoDetectedTable, Files, Parquet
+from map_reduce.files import INPUT_FORMATS, Files, Parquet, TableOfAnyKind
 from map_reduce.readers.detection.contents import format_of_binary, format_of_files, format_of_text
 from map_reduce.readers.detection.names import format_of_name
 from map_reduce.readers.split_reader import read_text_streams
@@ -55,7 +55,7 @@ def as_table(data: Any, columns: Collection[str] = ()) -> Any:
         # Pass only a non-default encoding, so that ``Csv`` can otherwise detect the encoding.
         if files.encoding != Files.encoding:
             arguments["encoding"] = files.encoding
-    table = INPUT_FORMATS.get(format, AutoDetectedTable)(*files.paths, **arguments)
+    table = INPUT_FORMATS.get(format, TableOfAnyKind)(*files.paths, **arguments)
     object.__setattr__(table, "_found_format", format)
     return table
 
