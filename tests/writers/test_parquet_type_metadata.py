@@ -49,7 +49,7 @@ def read_types(folder="out"):
 
 
 @pytest.mark.parametrize(
-    ("values", "known", "in_file", "prepend_frame_step"),
+    ("values", "known", "in_file", "in_frames"),
     [
         ([Decimal("12.99"), Decimal("0.00")], None, MONEY, pa.decimal128(4, 2)),
         (
@@ -75,7 +75,7 @@ def read_types(folder="out"):
         ([None], Column("x", "str", is_unseen=True), pa.null(), pa.null()),
     ],
 )
-def test_saved_values_round_trip_with_their_types(values, known, in_file, prepend_frame_step):
+def test_saved_values_round_trip_with_their_types(values, known, in_file, in_frames):
     save_values(values, known)
     [column] = read_schema(Parquet("out"), with_types=True).columns
     save_values(read_values(), column, "again")
@@ -83,7 +83,7 @@ def test_saved_values_round_trip_with_their_types(values, known, in_file, prepen
         assert parquet.read_table(folder).schema.types == [in_file]
         assert (repr(read_values(folder)), read_types(folder)) == (
             repr(values),
-            [prepend_frame_step],
+            [in_frames],
         )
 
 

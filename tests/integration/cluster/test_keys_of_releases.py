@@ -93,7 +93,7 @@ for case, text in {
 FRAMES = """
 import pyarrow, pyarrow.parquet
 
-def prepend_frame_step(rows, format="arrow"):
+def in_frames(rows, format="arrow"):
     return rows.map_batches(lambda frame: frame, format=format)
 
 numbers = pyarrow.table({"id": pyarrow.array(range(9), "int32")})
@@ -102,15 +102,15 @@ with open("inferred.csv", "w") as file:
     file.write("id,price,note\\n1,2.5,\\n2,3.5,\\n")
 days = server.read([{"day": f"day {n}", "week": n // 7} for n in range(9)])
 for case, rows in {
-    "arrow": prepend_frame_step(read("arrow")),
-    "pandas": prepend_frame_step(read("pandas"), "pandas"),
-    "parquet": prepend_frame_step(server.read(Parquet("numbers.parquet"), options=CACHE)),
-    "inferred": prepend_frame_step(server.read(Csv("inferred.csv", types="infer"), options=CACHE)),
-    "seed": prepend_frame_step(read("seed", Options(cache=True, seed=1))),
-    "version": prepend_frame_step(read("version", Options(cache=Cache(version="1")))),
-    "before a sort": prepend_frame_step(read("before")).sort("day"),
-    "after a sort": prepend_frame_step(read("after").sort("day")),
-    "before a join": prepend_frame_step(read("join")).join(days, on="day", merge=True),
+    "arrow": in_frames(read("arrow")),
+    "pandas": in_frames(read("pandas"), "pandas"),
+    "parquet": in_frames(server.read(Parquet("numbers.parquet"), options=CACHE)),
+    "inferred": in_frames(server.read(Csv("inferred.csv", types="infer"), options=CACHE)),
+    "seed": in_frames(read("seed", Options(cache=True, seed=1))),
+    "version": in_frames(read("version", Options(cache=Cache(version="1")))),
+    "before a sort": in_frames(read("before")).sort("day"),
+    "after a sort": in_frames(read("after").sort("day")),
+    "before a join": in_frames(read("join")).join(days, on="day", merge=True),
 }.items():
     report(case, rows.map(paid(case)).collect())
 """
