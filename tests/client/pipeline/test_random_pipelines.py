@@ -147,7 +147,7 @@ def test_results_match_plain_python_with_forced_task_division(slots, monkeypatch
     """Slots always count as idle, and any rest as long."""
     script = os.getpid()
     counted = random_pipelines.counted
-    take_back = task_divider.TaskDivider.take_back
+    requeue_released = task_divider.TaskDivider.take_back
     start = runner.PipelineRunner.start
     rests = []
 
@@ -165,7 +165,7 @@ def test_results_match_plain_python_with_forced_task_division(slots, monkeypatch
 
     def record_returned_records(divider, task, rest, *others):
         rests.append(rest)
-        take_back(divider, task, rest, *others)
+        requeue_released(divider, task, rest, *others)
 
     def start_dividing(self, planned, options, *others, **keywords):
         return start(
