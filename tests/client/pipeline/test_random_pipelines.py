@@ -147,7 +147,7 @@ def test_results_match_plain_python_with_forced_task_division(slots, monkeypatch
     """Slots always count as idle, and any rest as long."""
     script = os.getpid()
     counted = random_pipelines.counted
-    requeue_released = task_divider.TaskDivider.take_back
+    requeue_released = task_divider.TaskDivider.requeue_released
     start = runner.PipelineRunner.start
     rests = []
 
