@@ -82,9 +82,9 @@ def watch_unseeded_job(functions: Any, notes: Collection[str]) -> None:
 
 
 def _watch_global(module: Any) -> None:
-    """Watch a module's global generator. There is no warning if a function seeds it itself."""
-    # Replace NumPy's bit generator, because the library's own call of seed() would look like an
-    # explicit seed from the user.
+    """Warn about draws from a module's global generator, unless a job's function seeds it."""
+    # Give NumPy a new bit generator. Calling seed() here instead would look as if the user had
+    # seeded the generator explicitly.
     if hasattr(module, "set_bit_generator"):
         module.set_bit_generator(module.MT19937())
     name = module.__name__

@@ -70,7 +70,10 @@ def _extended_deadline() -> Iterator[None]:
 
 
 def _import_pending(*, new_packages: bool) -> None:
-    """Import the pending submodules of loaded packages, or with ``new_packages`` all modules."""
+    """Import the pending modules whose top-level package is already loaded.
+
+    If ``new_packages`` is true, import all pending modules.
+    """
     names = [name for name in _pending if new_packages or name.partition(".")[0] in sys.modules]
     if not names:
         return
@@ -90,7 +93,10 @@ def _import_pending(*, new_packages: bool) -> None:
 
 
 def _try_import(name: str) -> None:
-    """Import a module, ignoring errors. A function that needs it will fail in its own import."""
+    """Import a module, and ignore any error.
+
+    A function that needs the module gets the error when it imports the module itself.
+    """
     try:
         importlib.import_module(name)
     except (Exception, SystemExit):  # noqa: BLE001  an import can raise anything

@@ -35,7 +35,10 @@ from map_reduce.util.running_task import running_task
 NamedGenerators = dict[str, Any]
 
 CHECKED_CALLS = 100
-"""An unseeded function is checked for random draws on its first N calls, then on every Nth call."""
+"""Sampling interval for checking whether an unseeded function draws random numbers.
+
+The first ``CHECKED_CALLS`` calls are all checked.
+"""
 
 
 class _JobGenerators:
@@ -66,7 +69,10 @@ class _JobGenerators:
         return self._of_functions[id(function)][1]
 
     def _watch_stored_generators(self, function: Any) -> None:
-        """Watch the unseeded generators that a function created and stored in its first call."""
+        """Watch any random generators that a function created and stored during its first call.
+
+        The job's seed does not apply to these generators, so drawing from them causes a warning.
+        """
         known = [*self._of_functions[id(function)][1].values(), *self.common.values()]
         kept = {*_find_named_generators("", function).values()}.difference(known)
         text = (
@@ -120,7 +126,10 @@ def _find_named_generators(name: str, root: Any) -> NamedGenerators:
 
 
 class Seeder(msgspec.Struct, frozen=True):
-    """Seeds the calls of one step. No two steps of a job have the same ``step``."""
+    """Seeds the random generators before each call of a step's function.
+
+    ``step`` identifies the step, and is unique within the job.
+    """
 
     seed: int
     step: str
@@ -136,10 +145,16 @@ class Seeder(msgspec.Struct, frozen=True):
 
 
 class HarmlessSeeder(Seeder, frozen=True):
-    """The seeder for a function that can draw only through its item (see ``util/harmless.py``)."""
+    """A seeder for a function that uses no random generator itself (``util/harmless.py``).
+
+    Such a function can draw random numbers only through the item that it receives.
+    """
 
     def __repr__(self) -> str:
-        """Return a plain seeder's repr, since it enters cache keys and the numbers are equal."""
+        """Return the same repr as the equivalent :class:`Seeder`.
+
+        The repr is part of cache keys, and both classes produce the same random numbers.
+        """
         return repr(Seeder(self.seed, self.step))
 
 
@@ -238,7 +253,10 @@ class SeededReduce(msgspec.Struct, frozen=True):
 
 
 class WatchedFunction:
-    """Wraps a function whose calls have no item to seed from, and warns about random draws."""
+    """Wraps a function that cannot be seeded, and warns if it draws random numbers.
+
+    Seeds are derived from items, and this function's calls do not belong to any item.
+    """
 
     def __init__(self, function: Callable[..., Any], role: str) -> None:
         self.function = function

@@ -57,7 +57,10 @@ class TaskView(RunningTask):
         return {part.path: part for part in _list_parts(self._split)}
 
     def _bytes_before(self, part: FileText | BlockText, line: int) -> int:
-        """Return the size in bytes of the lines before ``line``, which another task maps."""
+        """Return the total size in bytes of the part's lines before line number ``line``.
+
+        Another task maps those lines.
+        """
         from map_reduce.execution.text_batches import read_text_chunks
 
         skipped = 0

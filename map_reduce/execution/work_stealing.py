@@ -45,16 +45,17 @@ REST_S_MIN = 0.05
 """Minimum amount of remaining work that is worth releasing to another worker."""
 
 FILLING_S_MAX = 2.0
-"""Maximum time for which an attempt keeps records just to complete a batch.
+"""Maximum time that an attempt spends on filling a batch instead of releasing records.
 
 Slower records gain more from idle workers than from a full batch.
 """
 
 CHEAP_READING_S = 1.0
-"""Reading time up to which a preempted attempt always releases its remaining records.
+"""Maximum reading time for which rereading a split is considered cheap.
 
-The next attempt has to reread the split up to its first record. If that takes longer than both this
-limit and the mapping so far, the preempted attempt continues instead.
+If rereading is cheap, a preempted attempt always releases its remaining records. The next attempt
+has to reread the split up to its first record. If that takes longer than both this limit and the
+mapping so far, the preempted attempt continues instead.
 """
 
 
@@ -215,7 +216,8 @@ class RecordWindow:
         self._spent_s = 0.0
         # The time spent on reading in this pass.
         self._reading_s = 0.0
-        # The number of started records at the last check, and when that number was first seen.
+        # The number of records that had been started at the last check, and the time at which that
+        # number was first observed.
         self._last_check = 0, 0.0
         self._partial_output_s = math.inf
         # The input bytes that the attempt's earlier partial outputs have consumed.
@@ -229,7 +231,7 @@ class RecordWindow:
         return self._last
 
     def limit_to_partial_output(self, piece_s: float, rest: Rest | None, bytes_before: int) -> None:
-        """Limit this window to one partial output, which ends after ``piece_s`` seconds.
+        """Limit this window to one partial output, with a time limit of ``piece_s`` seconds.
 
         ``rest`` and ``bytes_before`` are the released records and the input bytes of the attempt's
         earlier partial outputs. See ``cache/attempt.py``.
@@ -258,7 +260,8 @@ class RecordWindow:
         number = bytes_in = buffered = 0
         for batch in self._iter_timed_batches(batches):
             if self._last is not None and number >= self._last:
-                # We stop one batch late, so that the reader also gets to see the end of its input.
+                # Stop only after requesting one more batch, so that the reader can reach the end of
+                # its input.
                 return
             buffered = 0 if batch.bytes_in > bytes_in else buffered + len(batch.values)
             read = _BatchPosition(number, len(batch.values), bytes_in, batch.bytes_in, buffered)
@@ -348,7 +351,10 @@ class RecordWindow:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Stop the records' clock inside the ``with`` block. No records are released meanwhile."""
+        """Exclude the ``with`` block from the measured mapping time.
+
+        No records are released to other workers during the block.
+        """
         with self._lock:
             was_mapping = self._since_s is not None
             self.paused_until_s = math.inf
@@ -381,7 +387,10 @@ class RecordWindow:
             self._left.drain()
 
     def end_partial_output(self) -> None:
-        """End the partial output after the current record. The next one gets the other records."""
+        """End the current partial output after the current record.
+
+        The remaining records go into the next partial output.
+        """
         with self._lock:
             if self._part is not None and self._since_s is not None:
                 self._take_unstarted(self._part)

@@ -50,7 +50,7 @@ def iter_files(path: str, above: frozenset[str] = frozenset()) -> Iterator[str]:
     if not os.path.isdir(path):
         yield path
     elif (real := os.path.realpath(path)) not in above:
-        # ``above`` has the ancestor folders, to guard against symlink cycles.
+        # ``above`` contains the ancestor folders. Checking it prevents symlink cycles.
         for name in sorted(os.listdir(path)):
             inner = os.path.join(path, name)
             if name != "__pycache__" and (os.path.isfile(inner) or os.path.isdir(inner)):

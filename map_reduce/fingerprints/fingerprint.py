@@ -42,7 +42,10 @@ ITEMS_PART = "the items"
 _VALUES_PART = "the declared values"
 
 _GENERAL_PARTS = (MODULE_PART, ROLE_PART, SHARING_PART)
-"""Name prefixes of the parts that often change only because a more specific part has changed."""
+"""Name prefixes of the general fingerprint parts.
+
+These parts often change merely as a side effect of a change to a more specific part.
+"""
 
 
 class Fingerprint(NamedTuple):

@@ -12,7 +12,10 @@ from map_reduce.fingerprints.walk import Walk
 
 
 class GeneratedClassDigester(ItemDigester):
-    """Digests items as a worker would with, or without, the class-generating packages imported."""
+    """Digests items whose classes a package has generated at run time.
+
+    ``has_imported`` selects the digest of a worker that has, or has not, imported the package.
+    """
 
     def __init__(self, *, has_imported: bool) -> None:
         super().__init__(with_code=True)

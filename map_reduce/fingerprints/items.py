@@ -112,7 +112,7 @@ class ItemDigester:
         return self._digest_completely(values)
 
     def digest_unregistered(self, values: Sequence[Any], known: Container[str]) -> bytes | None:
-        """Return what :meth:`digest` would if the unnamed markers were ordinary instances.
+        """Like :meth:`digest`, but treat markers that have no name as ordinary instances.
 
         Returns None if the values have no unnamed markers, or have one whose token is in ``known``.
         """

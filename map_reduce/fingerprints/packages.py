@@ -30,7 +30,10 @@ class _Distribution(NamedTuple):
     version: str
     requires: tuple[str, ...]
     is_released: bool
-    """False if installed from a folder or repository, so it can change without a new version."""
+    """Whether the distribution is a release, rather than an install from a folder or repository.
+
+    The contents of a release cannot change unless its version changes.
+    """
 
 
 def digest_packages(modules: Iterable[str]) -> dict[str, bytes]:
@@ -88,7 +91,7 @@ def _describe(path: str) -> object:
 
 
 def _read_versions(path: str) -> tuple[dict[str, str], bool]:
-    """Return the versions of a package's distributions and their dependencies, and a flag.
+    """Return ``(versions, flag)`` for a package's distributions and their dependencies.
 
     The flag is true if the package's contents cannot change unless these versions change.
     """

@@ -182,8 +182,10 @@ def _get_word(node: ast.AST) -> str | None:
 
 
 def _iter_imports(node: ast.AST) -> Iterator[ImportStatement | None]:
-    """Yield the imports of an AST node, with None for a module whose name is computed at run
-    time."""
+    """Yield the imports that an AST node performs.
+
+    None is yielded for a module whose name is computed at run time.
+    """
     if isinstance(node, ast.Import):
         yield from (ImportStatement(0, alias.name, ()) for alias in node.names)
     elif isinstance(node, ast.ImportFrom):

@@ -1,4 +1,4 @@
-"""Digests a call stage's items in one worker, independently of the stage's earlier calls.
+"""Digests the items of a call stage, so that earlier calls in the worker do not affect digests.
 
 An item's digest covers the globals and class attributes that its methods use. Calls can modify
 these values, for example by creating a client on first use. So the attempts of a stage share one
@@ -27,9 +27,10 @@ _CONTAINERS = (*_DICTS, list, set, deque)
 _Variables = dict[str, Any]
 
 _FirstValues = dict[tuple[int, str], tuple[_Variables, Callable[[], _Variables]]]
-"""The initial values of globals and class attributes, each with a reader for the current values.
+"""The initial values of globals and class attributes.
 
-Each key contains the ``id`` of a namespace or class, which the reader function keeps alive.
+They are stored together with a function that reads their current values. Each key contains the
+``id`` of a namespace or class, which the reader function keeps alive.
 """
 
 

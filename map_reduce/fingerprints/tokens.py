@@ -17,7 +17,10 @@ from map_reduce.pickling.pickler import get_class_token
 
 
 def is_global_name(name: str) -> bool:
-    """Return whether a token's name is a module or global, so all fingerprints agree on it."""
+    """Return whether a token is named after a module or a global variable.
+
+    Such a name is the same in all fingerprints.
+    """
     return re.fullmatch(r"module .*|\w+ [\w.]+:[\w.]+", name) is not None
 
 

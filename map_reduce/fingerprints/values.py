@@ -47,7 +47,10 @@ FirstSeen = tuple[str, int]
 """The fingerprint part in which an object was first seen, and its index in that part."""
 
 KnownObject = tuple[int, bytes, FirstSeen | None]
-"""An object's ``id``, its digest, and where it was first seen if its identity can matter."""
+"""An already digested object: its ``id``, its digest, and where it was first seen.
+
+The location is None if the object's identity does not matter.
+"""
 
 BUILTIN_LEVELS = 5
 """Maximum container depth for :func:`digest_builtin`, which does not detect shared objects."""

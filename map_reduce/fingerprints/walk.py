@@ -353,7 +353,10 @@ class Walk(ValueDigester):
     def _resolve_dotted_name(
         self, namespace: dict[str, Any], path: tuple[str, ...], code: types.CodeType
     ) -> Any:
-        """Return the reference for a dotted name. In a user module, only that attribute is used."""
+        """Return the value that represents a dotted name, such as ``module.name``, in a digest.
+
+        For a user module, only the named attribute is digested, not the whole module.
+        """
         value = self._read_global(namespace, path[0])
         self._record_use(value, code)
         if type(value) is types.ModuleType and len(path) > 1 and path[1] in vars(value):
@@ -379,8 +382,11 @@ class Walk(ValueDigester):
                 self.add_patch(path, patches[path])
 
     def _refer_to_variable(self, namespace: dict[str, Any], name: str) -> Any:
-        """Return a global's function, class or module. For data, queue a part and return its
-        name."""
+        """Return the value that represents a global variable in a digest.
+
+        A function, class or module represents itself. Any other value is queued as a separate
+        fingerprint part, and is represented by the name of that part.
+        """
         value = self._read_global(namespace, name)
         if issubclass(type(value), type | types.FunctionType | types.ModuleType):
             return (value,)

@@ -72,7 +72,9 @@ class StillBuilding(Response, frozen=True):
 
 
 class AttendParts(ClientRequest, frozen=True):
-    """Keep a script's uploaded parts alive while this request is held, for up to ``hold_s``.
+    """Keep-alive request that prevents a node from deleting a script's uploaded parts.
+
+    The node holds the request for up to ``hold_s`` seconds.
 
     If ``script_id`` starts with ``CLAIM_PREFIX``, the node instead lists that name in its status.
     Response: Done.
@@ -214,7 +216,10 @@ class WhichMissing(NodeRequest, frozen=True):
 
 
 class EndedJob(msgspec.Struct, frozen=True, array_like=True):
-    """A job whose blocks were deleted: all if ``blocks`` is true, else the temporary ones."""
+    """A job whose blocks have been deleted.
+
+    If ``blocks`` is false, only the job's temporary blocks were deleted.
+    """
 
     job_id: str
     blocks: bool

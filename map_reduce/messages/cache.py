@@ -172,7 +172,7 @@ class CachePlan(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CacheWork(msgspec.Struct, frozen=True, array_like=True):
-    """The cache-related part of one map attempt's work.
+    """The information that a map attempt needs in order to read and write the cache.
 
     Attributes:
         split: lists only the entries that overlap the attempt's records.

@@ -14,7 +14,7 @@ from map_reduce.messages.work import AttemptId, Counts, Failed, MapOutput
 
 
 class LaneItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One item for a call stream, as a split of its own.
+    """An input item for a call stream, encoded as a single-item split.
 
     Attributes:
         failures: the number of earlier attempts at this item that have failed.
@@ -69,7 +69,7 @@ class ItemAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class RescuedAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An encoded call result that a worker wrote to its journal, but died before sending."""
+    """An encoded call result that was recovered from the journal of a dead worker."""
 
     number: Count
     row: bytes

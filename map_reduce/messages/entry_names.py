@@ -13,7 +13,10 @@ import re
 from typing import Literal, NamedTuple
 
 SUMMED = "sums"
-"""Stands in for a combiner's digest if ints were summed because reduce is a plain sum."""
+"""Placeholder for the combiner's digest in the name of a pre-summed map output.
+
+Map tasks sum integer values without a combiner if the reduce function is a plain sum.
+"""
 
 _NAME = re.compile(r"(\d+)-(\d+|end)\.(\d+)(?:\.(sums|[0-9a-f]{8,}))?(\.s)?(?:\.at-([0-9a-f]*))?")
 _RESULT_FILE = re.compile(r"a([0-9a-f]+)\.(\d+)\.(\d+)\.([0-9a-f]{16})(\.v3)?")

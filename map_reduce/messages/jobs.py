@@ -373,7 +373,7 @@ class JobStatus(Response, frozen=True):
     tally: Tally = Tally()  # covers the committed tasks
     epoch: int = 0
     waiting_for: tuple[Address, ...] = ()
-    """The unresponsive members of the job's record, if too few remain for the job to continue."""
+    """The unresponsive replicas of the job's record. Set only if they block the job."""
     figures: Figures = Figures()
     """The job's metrics. They are sent with the tally: by the master, or for a finished job."""
     owner: str = ""

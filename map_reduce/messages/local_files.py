@@ -65,7 +65,7 @@ class LocalInput(NamedTuple):
 
 
 OPEN_JOURNAL_FILE = "open-journal"
-"""Name of the journal with the call outcomes that an attempt has not passed to its node yet."""
+"""File name of the journal of call outcomes that have not been passed to the node yet."""
 
 BAD_RECORDS_FILE = "bad-records"
 """Name under which an attempt passes its skipped records to its node, like a cache entry."""

@@ -52,7 +52,10 @@ class ShowLoop(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class EndLoop(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Order: the loop has finished. If this node lists it, add its last state to the history."""
+    """Order: mark the loop as finished.
+
+    A node that lists the loop as a job adds the loop's last state to its history.
+    """
 
 
 LoopOrder = (
@@ -100,7 +103,10 @@ class LoopOver(Response, frozen=True):
 
 
 class BatchEnded(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Event: an attempt's outcome. Results that are not inline are stored as loop data."""
+    """Event: an attempt has finished with this outcome.
+
+    Results that are not included in the outcome are stored on the node as loop data.
+    """
 
     attempt: AttemptId
     outcome: Outcome
@@ -154,10 +160,11 @@ class LinkCleared(Response, frozen=True):
 
 
 class AttendLoop(ClientRequest, frozen=True):
-    """A loop's keep-alive request, which is held until the link closes or for up to ``hold_s``.
+    """A loop's keep-alive request.
 
-    The open connection shows that the script still exists, even if none of its threads can run.
-    Response: Done.
+    The node holds the request until the link closes, but for at most ``hold_s`` seconds. The open
+    connection shows that the script still exists, even if none of its threads can run. Response:
+    Done.
     """
 
     job_id: str

@@ -77,7 +77,10 @@ def is_replicated(name: str) -> bool:
 
 
 def is_intermediate(name: str) -> bool:
-    """Return whether only later stages of its job read a block, which then has fewer copies."""
+    """Return whether a block is an intermediate result, which only later stages of its job read.
+
+    Such blocks are stored with fewer copies.
+    """
     return _INTERMEDIATE in name and name.startswith(f"{get_job_id(name)}/result/")
 
 
@@ -168,12 +171,18 @@ def result(
 
 
 def saved_result(attempt: AttemptId, choice: int = 0) -> str:
-    """Return the block name for files written before the last stage, which outlive their stage."""
+    """Return the name of a block for files that are saved by a stage other than the last.
+
+    The block is kept after its stage's other data has been deleted.
+    """
     return _add_choice_suffix(f"{attempt.job_id}/result/saved.{attempt_suffix(attempt)}", choice)
 
 
 def result_parts(job_id: str, epoch: int) -> str:
-    """Return the name of the block in which an epoch's master lists a large result's parts."""
+    """Return the name of the block that lists the parts of a large result.
+
+    The master of each epoch writes its own list.
+    """
     return f"{job_id}/parts/{epoch}"
 
 
@@ -196,7 +205,10 @@ def _partial_output_suffix(end: int) -> str:
 
 
 def bad_record_list(job_id: str, epoch: int) -> str:
-    """Return the name of the block in which an epoch's master lists the bad-record blocks."""
+    """Return the name of the block that lists a job's blocks of skipped records.
+
+    The master of each epoch writes its own list.
+    """
     return f"{job_id}/parts/{epoch}.bad"
 
 
@@ -206,7 +218,11 @@ def stage_end(job_id: str, epoch: int, stage: int) -> str:
 
 
 def stage_prefixes(job_id: str, shuffles: Iterable[int], outputs: Iterable[int]) -> list[str]:
-    """Return the prefixes of the map outputs of ``shuffles`` and the results of ``outputs``."""
+    """Return the block name prefixes for the data of the given stages.
+
+    The prefixes cover the map outputs of the stages in ``shuffles``, and the results of the stages
+    in ``outputs``.
+    """
     return [
         *(f"{job_id}/map/{stage}-" for stage in shuffles),
         *(f"{job_id}/result/{stage}-" for stage in outputs),
@@ -242,7 +258,7 @@ def is_cache_group(text: str) -> bool:
 
 
 def cache_label(group: str) -> str:
-    """Return the name of the block that stores the name of the job that created a group."""
+    """Return the name of a cache group's label block, which names the job that created it."""
     return f"{group}/label"
 
 

@@ -46,7 +46,10 @@ class CheckFiles(ClientRequest, frozen=True):
 class FilesSeen(Response, frozen=True):
     all_seen: bool
     on_other_device: bool = False
-    """Whether ``all_seen`` is false, but the node has all files with matching fingerprints."""
+    """Whether the node has all of the files, but they match only by content fingerprint.
+
+    If this is true, ``all_seen`` is false.
+    """
 
 
 class GetPackages(ClientRequest, frozen=True):
@@ -97,7 +100,10 @@ class CheckFunctions(ClientRequest, frozen=True):
     functions: Functions
     sample: SampleWork | None = None
     workers_per_node: Count = 0
-    """The job's option. It matters because the job's first task can reuse the check's worker."""
+    """The job's ``workers_per_node`` option.
+
+    The check needs it because the job's first task can reuse the check's worker.
+    """
     count: CountWork | None = None
 
 

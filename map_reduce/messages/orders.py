@@ -108,7 +108,7 @@ class AttemptsBegun(msgspec.Struct, frozen=True, array_like=True):
 
 
 class GetRestoredWork(NodeRequest, frozen=True):
-    """Request the work on a stage that a node kept across a restart. Response: RestoredWork."""
+    """Ask which work of a stage a node has restored after a restart. Response: RestoredWork."""
 
     job_id: str
     stage: int = 0

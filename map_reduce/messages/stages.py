@@ -20,7 +20,9 @@ STAGES_MAX = 250
 
 
 class StageInput(msgspec.Struct, frozen=True, array_like=True):
-    """An input of a stage: the output of an earlier ``stage`` or, if that is 0, a ``source``.
+    """An input of a stage: either the output of an earlier stage, or one of the job's sources.
+
+    If ``stage`` is 0, ``source`` identifies the input.
 
     A join is planned both as a broadcast and as a shuffle, and the size of one side decides which
     plan runs. An input is therefore only mapped if both of these conditions hold:
@@ -39,7 +41,10 @@ class StageInput(msgspec.Struct, frozen=True, array_like=True):
     too_large: tuple[Count, ...] = ()
 
     def is_needed(self, not_broadcast: Container[int]) -> bool:
-        """Return whether this input is mapped, given the stages that are too large to broadcast."""
+        """Return whether this input must be mapped.
+
+        ``not_broadcast`` contains the stages whose outputs are too large to broadcast.
+        """
         large = (*self.too_large, *filter(None, [self.unless_broadcast]))
         are_large = all(number in not_broadcast for number in large)
         return are_large and not any(number in not_broadcast for number in self.broadcasts)

@@ -25,7 +25,7 @@ BAD_RECORDS_KEPT_MAX = 100
 """Maximum number of skipped records that are kept for inspection. All of them are counted."""
 
 BAD_RECORDS_SHOWN_MAX = 5
-"""Maximum number of bad records that an error message draws on."""
+"""Maximum number of bad records that are used to build an error message."""
 
 LINE_CHARACTERS_MAX = 160
 """Maximum length of an error message that is displayed while the run continues."""
@@ -119,10 +119,11 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True):
 
 
 def furthest(*suspects: Suspect) -> Suspect:
-    """Return the furthest of the records at which attempts on different nodes have crashed.
+    """Return the suspected record that is furthest into the input.
 
-    The earlier records are not bad, since a node got past them. Keys have no order, so if any
-    suspect is a key, the first key is returned.
+    Each suspect is a record at which an attempt has crashed on a different node. The earlier
+    records are not bad, since a node got past them. Keys have no order, so if any suspect is a key,
+    the first key is returned.
     """
     keys = [suspect for suspect in suspects if suspect.phase != "map"]
     return keys[0] if keys else max(suspects, key=lambda suspect: suspect.position)

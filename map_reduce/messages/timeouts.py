@@ -96,7 +96,10 @@ from the ring.
 """
 
 TASKS_SILENT_TIMES_MAX = 16
-"""Maximum factor by which a master extends ``TASKS_SILENT_S`` after a node was only slow."""
+"""Maximum factor by which a master extends ``TASKS_SILENT_S`` for a node.
+
+The timeout is extended if a silent node turns out to be slow rather than dead.
+"""
 
 QUOTA_LEASE_S = TASKS_SILENT_S / 2
 """Duration of a call quota's lease. An attempt starts no calls after its lease has expired.
@@ -108,7 +111,10 @@ QUOTA_RENEWAL_S = 1.0
 """Interval at which a master renews an attempt's call quota."""
 
 QUOTA_TRANSIT_S = 1.0
-"""Time that a master allows for a quota change to reach an attempt, before reusing the quota."""
+"""Maximum time that a quota change is assumed to take to reach an attempt.
+
+The master waits this long before it reassigns the freed quota.
+"""
 
 TASK_UNLISTED_S = 600.0
 """Time for which a live node may omit an assigned attempt from its heartbeats.

@@ -645,7 +645,10 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 def get_partial_output_span(output: MapOutput) -> PartSpan:
-    """Return the record range of a partial output, or of the final output that follows one."""
+    """Return the range of input records that an output covers.
+
+    The output must be a partial output, or the final output of an attempt with partial outputs.
+    """
     assert output.kept is not None
     assert output.kept.part.span is not None
     return output.kept.part.span

@@ -113,7 +113,10 @@ def translate_jobconf_for_all_versions(variable: str) -> list[str]:
 def translate_jobconf_dict(
     jobconf: Mapping[str, Any], hadoop_version: str | None = None
 ) -> dict[str, Any]:
-    """Return a copy of the settings with their aliases for one Hadoop version, or all, added."""
+    """Return a copy of the settings that also contains their aliases.
+
+    If ``hadoop_version`` is given, only the aliases for that version are added.
+    """
     added = {
         name: value
         for setting, value in jobconf.items()

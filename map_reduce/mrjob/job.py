@@ -443,7 +443,10 @@ def _group_by_key(pairs: KeyValuePairs) -> KeyValuePairs:
 def _call_functions(
     step: MRStep, role: str, function: Any, calls: KeyValuePairs
 ) -> Iterator[tuple[Any, Any]]:
-    """Yield the output of a role's ``_init``, its function for each call, and its ``_final``."""
+    """Run a mapper, combiner or reducer on the pairs in ``calls``, and yield its output.
+
+    The role's ``_init`` function runs first, and its ``_final`` function runs last.
+    """
     if init := step[f"{role}_init"]:
         yield from init() or ()
     for key, value in calls:

@@ -14,7 +14,10 @@ FUNCTIONS = (
     *("combiner", "combiner_init", "combiner_final", "combiner_cmd", "combiner_pre_filter"),
     *("reducer", "reducer_init", "reducer_final", "reducer_cmd", "reducer_pre_filter"),
 )
-"""Names of the functions that a step can have. An ``MRJob``'s methods of these names form one."""
+"""Names of the functions that a step can have.
+
+By default, the ``MRJob`` methods with these names form the program's only step.
+"""
 
 INPUT, OUTPUT, GENERIC_ARGS = "<input>", "<output>", "<generic args>"
 """Placeholders in the arguments of Java steps and Spark scripts."""

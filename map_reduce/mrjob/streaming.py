@@ -86,7 +86,10 @@ def run_commands(options: Namespace) -> None:
 
 
 def named_files(options: Namespace) -> Iterable[str]:
-    """Yield upload specs for the files below the current folder that the commands mention."""
+    """Yield ``path#name`` for each file that the commands mention, so that it can be uploaded.
+
+    Only files within the current folder are included.
+    """
     commands = [command for role in COMMANDS if (command := getattr(options, role))]
     words = {os.path.normpath(word) for command in commands for word in shlex.split(command)}
     for word in sorted(words):

@@ -192,7 +192,10 @@ class UploadedFiles:
 
 
 def _needs_execute_permission(path: str) -> bool:
-    """Return whether a file might be a program but is not executable, so a link would not run."""
+    """Return whether a file might be a program, but does not have execute permission.
+
+    Such a file could not be run through a link.
+    """
     if not os.path.isfile(path) or os.access(path, os.X_OK):
         return False
     with open(path, "rb") as file:

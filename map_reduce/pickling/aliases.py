@@ -86,7 +86,11 @@ def track_class(token: str, make: Callable[[], Any]) -> Any:
 
 
 def add_globals(namespace: dict[str, Any], values: Mapping[str, Any]) -> None:
-    """Add ``values`` to a namespace, overwriting only the provisional globals of earlier runs."""
+    """Add ``values`` to a namespace, keeping the existing globals.
+
+    Provisional globals, which came from an earlier run's pickle, are the exception: values from the
+    current run replace them.
+    """
     is_main = namespace is vars(PROCESS.main)
     for name, value in values.items():
         if name not in namespace:

@@ -62,7 +62,7 @@ class CodeBundle(NamedTuple):
     stand_ins: Mapping[str, str] = {}
     """Maps import names to the packages that are imported instead; see ``stand_ins.py``."""
     import_sites: tuple[tuple[str, int], ...] = ()
-    """The (module, line) of each running import that started this job or a parent job."""
+    """The (module, line) of each import in progress when this job or a parent job was started."""
 
 
 def arrive(bundle: bytes) -> None:

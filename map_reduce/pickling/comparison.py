@@ -23,7 +23,10 @@ from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.util.user_warnings import warn
 
 ENTRIES_MAX = 1000
-"""Maximum number of elements compared per value. Beyond it, only container lengths count."""
+"""Maximum number of elements to compare per value.
+
+Beyond this limit, containers are compared only by length.
+"""
 
 _LEVELS_MAX = 5
 

@@ -23,7 +23,10 @@ from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.pickler import Pickler
 
 BYTES_MAX = 1 << 20
-"""Maximum size of a pickled exception. Larger ones lose any part over ``PART_BYTES_MAX``."""
+"""Maximum size of a pickled exception.
+
+A larger exception is pickled without the parts that exceed ``PART_BYTES_MAX``.
+"""
 
 PART_BYTES_MAX = 1 << 16
 

@@ -37,7 +37,10 @@ _TWISTS_MAX = 400
 """Maximum number of Mersenne Twister rounds (312 floats each) to undo when detecting a seed."""
 
 _seed_check_cache: dict[tuple[int, ...], bool] = {}
-"""Cached result for the most recently examined state, at which the next search can stop."""
+"""Whether the most recently examined generator state came from an explicit seed.
+
+The next check can stop undoing draws as soon as it reaches that state.
+"""
 
 
 class FoundGenerator(NamedTuple):
@@ -235,8 +238,10 @@ def _untwist(state: list[int]) -> None:
 
 
 def _recover_seed(state: Sequence[int]) -> list[int]:
-    """Recover the first words that ``init_by_array`` mixed in to produce a Mersenne Twister
-    state."""
+    """Recover the first words of the seed from a freshly seeded Mersenne Twister state.
+
+    This reverses the algorithm's ``init_by_array`` function.
+    """
 
     def mixed(word: int, factor: int) -> int:
         return (word ^ word >> 30) * factor & _MASK

@@ -18,7 +18,7 @@ ImportHook = Callable[[types.ModuleType], object]
 
 
 def when_imported(hooks: Mapping[str, ImportHook]) -> None:
-    """Call each hook with the module of that name, as soon as the module has been imported.
+    """Call each hook as soon as its module has been imported. ``hooks`` is keyed by module name.
 
     In the script, pending hooks are removed when the current attempt finishes.
     """

@@ -70,7 +70,10 @@ def get_static_attribute(kind: type, name: str) -> Any:
 
 @contextlib.contextmanager
 def replacing_namespaces(copies: Mapping[int, dict[str, Any]]) -> Iterator[None]:
-    """Make the current thread send ``copies`` instead of the namespaces with those ids."""
+    """Send copies of certain namespaces instead of the originals, inside the ``with`` block.
+
+    ``copies`` maps the ``id`` of each namespace to its copy. Only the current thread is affected.
+    """
     token = _COPIES.set(copies)
     try:
         yield

@@ -221,8 +221,10 @@ def set_logging(settings: Mapping[str, Any]) -> None:
 
 
 def omit_changed_loggers(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the script's logging settings, minus those that a pool's initializer or calls
-    changed."""
+    """Return the script's logging settings without the loggers that this worker has modified.
+
+    A pool's initializer or its calls can modify loggers.
+    """
     import logging
 
     loggers = {

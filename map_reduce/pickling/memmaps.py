@@ -52,7 +52,10 @@ class ArrayLocation(NamedTuple):
 
 
 class _CopyOwner:
-    """The root ``base`` of a memmap copy and its views, which lives as long as any of them."""
+    """The object that owns the memory of a memmap copy.
+
+    It is the ultimate ``base`` of the copy and of all its views, so it lives as long as they do.
+    """
 
     def __init__(self, data: Any, place: ArrayLocation) -> None:
         self.data = data
@@ -119,7 +122,7 @@ class _WatchedCopy:
         return is_recent and self._read_modified_ns() == self._modified_ns
 
     def refresh(self) -> None:
-        """Update this copy from the file. Its own changes must have been written first."""
+        """Update this copy from the file. The caller must first write back the copy's changes."""
         start_s = time.time()
         self._modified_ns = self._read_modified_ns()
         if (stored := self._map_file_rows()) is not None:
@@ -170,7 +173,10 @@ _lock = threading.RLock()
 _watched: list[_WatchedCopy] = []
 _running_calls: set[object] = set()
 _originals: weakref.WeakKeyDictionary[Any, mmap.mmap] = weakref.WeakKeyDictionary()
-"""A second, unmodified mapping of each file that holds copies. Each uses a file descriptor."""
+"""Maps each copy-on-write ``mmap`` to a second, unmodified mapping of the same file.
+
+Each entry uses a file descriptor.
+"""
 
 
 def find_root(array: Any) -> Any:

@@ -143,8 +143,8 @@ class Pickler(pickle.Pickler):
     def _reduce(self, value: Any) -> Any:
         kind: Any = type(value)
         if (replacement := process_state.PROCESS.from_items.get(id(value))) is not None:
-            # If it were pickled by name, another worker would import it without the script's
-            # changes.
+            # Send the definition too. If the object were pickled only by name, another worker would
+            # import it without the script's changes.
             return rebuild.find_or_define, replacement[:4]
         if (reduce := _REDUCERS.get(kind)) is not None:
             return reduce(self, value)
@@ -362,7 +362,10 @@ class Pickler(pickle.Pickler):
         return functools._lru_cache_wrapper, arguments, dict(vars(value))
 
     def _reduce_decorated(self, value: Any) -> Any:
-        """Reduce a decorator's wrapper object, which might pickle itself as the function's name."""
+        """Reduce a wrapper object that a decorator has created.
+
+        Some wrappers pickle themselves by the name of the function that they wrap.
+        """
         kind: Any = type(value)
         if type(value.__reduce_ex__(PROTOCOL)) is not str:
             return NotImplemented if (reducer := find_reducer(kind)) is None else reducer(value)

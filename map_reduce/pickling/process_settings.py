@@ -159,7 +159,10 @@ def apply_early_settings(settings: Mapping[str, Any]) -> None:
 
 
 def prepare_django(settings: Mapping[str, Any]) -> None:
-    """Set up Django like the script as soon as it is imported, because models require that."""
+    """Apply the script's Django setup as soon as Django is imported.
+
+    Models cannot be defined until Django has been set up.
+    """
     if (setup := settings.get("django")) is not None:
         from map_reduce.pickling import django_settings
 

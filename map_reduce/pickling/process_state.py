@@ -96,7 +96,7 @@ class ProcessState:
         self.kept_alive: list[Any] = []
         """Strong references to objects that the script owns and its functions reference weakly."""
         self.generator_flags: Sequence[str] = ()
-        """Flags for how sending has affected the script's RNGs (``random_warnings.py``)."""
+        """Flags that describe the script's random generators, for ``random_warnings.py``."""
         self.new_generators: list[Any] = []
         """Freshly seeded random generators that replace the script's global variables."""
         self.lost_seeds: list[Any] = []
@@ -118,7 +118,7 @@ class ProcessState:
         self.executed_classes: dict[str, Any] = {}
         """Classes that were recreated by executing their class statement, by identifier."""
         self.from_items: dict[int, Replacement] = {}
-        """Classes and functions that were sent with items and replace a module's own, by ``id``."""
+        """Definitions that were sent with items and replace the imported versions, by ``id``."""
         self.restorer: Any = None
         """The ``Restorer`` that supplies module objects to the functions being unpickled."""
         self.buffers: Sequence[memoryview] = ()
@@ -137,7 +137,7 @@ class ProcessState:
         self.is_importing = False
         """Whether the worker is currently importing the modules that the script had imported."""
         self.import_sites: tuple[tuple[str, int], ...] = ()
-        """The running imports that started this worker's job (``CodeBundle.import_sites``)."""
+        """The imports in progress when the job was started (``CodeBundle.import_sites``)."""
         self.aliases: dict[str, str] = {}
         """Maps the tokens of earlier runs to the current run's tokens (``aliases.py``)."""
         self.provisional_classes: set[type] = set()

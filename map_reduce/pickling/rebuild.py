@@ -110,7 +110,10 @@ def register_implementations(function: Any, others: Mapping[type, Callable[..., 
 
 
 def add_entries(place: Sequence[str], entries: Mapping[Any, Any]) -> Any:
-    """Update and return an installed module's dict, which ``place`` gives as an attribute path."""
+    """Add entries to a dict in an installed module, and return the dict.
+
+    ``place`` is the module's name, followed by the attribute path to the dict.
+    """
     registry: Any = importlib.import_module(place[0])
     for name in place[1:]:
         registry = getattr(registry, name)
@@ -126,8 +129,10 @@ def add_module_aliases(names: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def call_setter(function: Callable[..., Any], get: Callable[[], Any], value: Any) -> Any:
-    """Call a ``set_…`` function if its getter differs from the script's value. Return the
-    setter."""
+    """Apply the script's value by calling the setter ``function``, and return the setter.
+
+    The call is skipped if ``get()`` shows that the value is already set.
+    """
     present = get()
     if isinstance(value, Mapping):
         if changed := {k: v for k, v in value.items() if k not in present or present[k] != v}:
@@ -249,9 +254,10 @@ def fill_with_attributes(value: Any, fields: tuple[Any, dict[str, Any]]) -> None
 
 
 def set_plain_attributes(value: Any, attributes: Mapping[str, Any]) -> None:
-    """Set the attributes of a shared object, and update its lists in place, as they can be shared.
+    """Set the attributes of a shared object.
 
-    This happens only in workers, so that loading results does not modify the script's packages.
+    Lists are updated in place, because other objects can refer to them. This happens only in
+    workers, so that loading results does not modify the script's packages.
     """
     if not PROCESS.is_worker:
         return
@@ -338,8 +344,11 @@ def fill_function(function: types.FunctionType, fields: tuple[Any, ...]) -> None
 
 
 def begin_class(cls: type, definition: Any) -> None:
-    """Set the class attributes that are needed to unpickle instances in the remaining
-    attributes."""
+    """Set the first group of a class's attributes.
+
+    The remaining attributes can contain instances of the class, which need this group in order to
+    be unpickled.
+    """
     if cls not in PROCESS.filled:
         classes.set_state(cls, definition)
 

@@ -135,7 +135,11 @@ def _is_user_code(module: str) -> bool:
 
 
 def _is_user_query(frame: FrameType | None) -> bool:
-    """Return whether a path query is from user code, or from a job function like ``os.stat``."""
+    """Return whether a path query was made on behalf of the user.
+
+    The caller must be either user code, or this library running a function such as ``os.stat`` as a
+    job's function.
+    """
     while frame is not None and _get_frame_module(frame).partition(".")[0] in _PATH_MODULES:
         # In relpath, the working folder cancels out of the result.
         if frame.f_code.co_name == "relpath":
@@ -146,7 +150,7 @@ def _is_user_query(frame: FrameType | None) -> bool:
 
 
 def _reads_source(frame: FrameType | None) -> bool:
-    """Return whether a file access is part of importing an installed package, or of a traceback."""
+    """Return whether a file is being accessed to import a package or to format a traceback."""
     while frame is not None and not _is_user_code(module := _get_frame_module(frame)):
         if module.startswith(_SOURCE_READERS):
             return True

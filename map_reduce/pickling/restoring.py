@@ -42,7 +42,10 @@ from map_reduce.pickling.state import KEEP, ArrayPiece, ChunkReference, ModulesS
 
 _ABSENT: Any = object()
 _NESTING_MAX = 20
-"""Maximum depth to which an object is filled eagerly when a dict key or a pickle needs it."""
+"""Maximum depth to which nested objects are restored immediately.
+
+An object must be restored immediately if a dict key or a pickle depends on its contents.
+"""
 _THREADING_PACKAGES = frozenset(("threading", "queue", "logging", "concurrent", "multiprocessing"))
 """Packages whose objects are never updated in place, because a thread might be using them."""
 
@@ -240,7 +243,11 @@ class Restorer:
             PROCESS.filled.add(value)
 
     def _get_value(self, part: Any) -> Any:
-        """Return the object for a node reference or an atom. Its contents might not be set yet."""
+        """Return the object for a value in the state graph, creating the object if necessary.
+
+        ``part`` is either a reference to a node or a literal value. The returned object's contents
+        might not be set yet.
+        """
         if type(part) is not tuple:
             return part
         (number,) = part
@@ -256,7 +263,7 @@ class Restorer:
         return self._objects[number]
 
     def _filled_value(self, part: Any, levels: int = _NESTING_MAX) -> Any:
-        """Return the object for a node reference or an atom, filled up to ``levels`` deep."""
+        """Like :meth:`_get_value`, but also restore the contents, up to ``levels`` deep."""
         value = self._get_value(part)
         is_data = type(part) is tuple and self._nodes[part[0]].form >= state.INSTANCE
         if is_data and levels and part[0] in self._unfilled:

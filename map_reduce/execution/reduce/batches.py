@@ -56,7 +56,10 @@ class MergeContext(NamedTuple):
     count_spill: Callable[[int], None]
 
     def is_memory_low(self, new_bytes: int) -> bool:
-        """Whether memory is low after reading a segment, even after flushing the results."""
+        """Account for ``new_bytes`` of input, and return whether memory is low.
+
+        The buffered results are flushed first if that might free enough memory.
+        """
         if not self.gauge.should_spill_after(new_bytes):
             return False
         if self.results.is_empty:

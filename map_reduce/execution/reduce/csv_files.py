@@ -61,7 +61,9 @@ def rewrite_csv(
     has_header: bool,
     digests: bool = False,
 ) -> OutputPart:
-    """Rewrite a CSV file to have the given ``columns``, with ``names`` as its header if given.
+    """Rewrite a CSV file so that it has the given ``columns``.
+
+    If ``names`` is given, it becomes the file's header.
 
     Args:
         written: the file's current columns. A row may omit trailing columns.

@@ -55,7 +55,8 @@ class SortedRuns:
     def __init__(self, path: Path) -> None:
         self.bytes = 0
         self._path = path
-        # Generation 0 has the original runs. Each later run merges FAN_IN runs of the previous one.
+        # Generation 0 holds the original runs. A run in generation N + 1 is the result of merging
+        # FAN_IN runs of generation N.
         self._generations: list[RunFile] = []
         self._ends: list[Any] = []  # the first and last key of each run
         self._chunk_pairs = 0  # maximum number of pairs per chunk
@@ -64,7 +65,10 @@ class SortedRuns:
         return sum(runs.runs for runs in self._generations)
 
     def take(self, keys: list[Any]) -> bool:
-        """Register a new run's sorted keys. Return False if incomparable with earlier runs."""
+        """Register the sorted keys of a new run, and return whether they were accepted.
+
+        The keys are rejected if they cannot be compared with the keys of earlier runs.
+        """
         ends = [*self._ends, keys[0], keys[-1]]
         try:
             fit = are_totally_ordered(ends) and bool(sorted(ends))
@@ -75,7 +79,9 @@ class SortedRuns:
         return fit
 
     def add(self, chunks: Iterator[tuple[list[Any], list[Any]]], pairs: int) -> None:
-        """Write a run of ``pairs`` sorted pairs. Call :meth:`settle` after freeing the pairs.
+        """Write sorted chunks to disk as one run. ``pairs`` is the total number of pairs.
+
+        The caller must free the pairs, and then call :meth:`settle`.
 
         Raises:
             UserCodeFailure: a key or value can no longer be pickled.
@@ -86,7 +92,10 @@ class SortedRuns:
         self._write(0, chunks)
 
     def settle(self) -> None:
-        """Merge each full generation into a run of the next. Raises the errors of :meth:`add`."""
+        """Merge the runs of each generation that has reached ``FAN_IN`` runs.
+
+        The merged run is added to the next generation. Raises the same errors as :meth:`add`.
+        """
         number = 0
         while number < len(self._generations):
             runs = self._generations[number]
@@ -257,7 +266,7 @@ def _view_if_on_disk(values: Any) -> Any:
 def flatten_groups(
     groups: Mapping[Any, list[Any]], ordered: Iterable[Any]
 ) -> Iterator[tuple[list[Any], list[Any]]]:
-    """Yield a list of repeated keys and a list of values for each group, in the given key order."""
+    """Yield each group as two parallel lists, ``([key, key, …], values)``, in the given order."""
     for key in ordered:
         values = groups[key]
         yield [key] * len(values), values

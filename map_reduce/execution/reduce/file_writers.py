@@ -231,9 +231,10 @@ class ParquetWriter(ResultWriter):
 
 
 def _columns_to_report(columns: Iterable[ResultColumn]) -> tuple[ResultColumn, ...]:
-    """Return the columns to list in a task's part, or () if the file's own names are sufficient.
+    """Return the columns to report with a task's output part.
 
-    Parts are stored in the job's DHT records, whose size is limited.
+    The result is empty if the columns can be recovered from the names in the file. Parts are stored
+    in the job's DHT records, whose size is limited.
     """
     columns = tuple(columns)
     fields = [field for _, field in columns]

@@ -180,7 +180,11 @@ class GeneralMerger:
                 yield batch
 
     def _take_by_range(self, groups: Groups) -> dict[int, Mapping[Any, Any]]:
-        """If the parts are key ranges, remove all groups and return them by part number."""
+        """Remove all groups from ``groups``, and return them divided by key range.
+
+        The result maps part numbers to groups. If the spilled data is not divided by key range,
+        nothing is removed and the result is empty.
+        """
         ranges = self._overflow.ranges
         if ranges is None:
             return {}

@@ -32,7 +32,10 @@ The results can be as large as the values, and at this point they are still in t
 """
 
 Merging = Generator[KeyBatch | SumBatch, None, Segments | None]
-"""A merger's generator. It yields batches and returns None, or returns the segments unmerged."""
+"""The generator type of a merger, which yields batches of keys.
+
+The generator returns None when it is done, or returns the segments if it cannot merge them.
+"""
 
 
 def merge(

@@ -193,7 +193,7 @@ def _explain_unpicklable(keys: list[Any], values: list[Any], error: Exception) -
 
 
 class TextWriter(ResultWriter):
-    """A ResultWriter whose values are each key's formatted text (``writers/formats.py``)."""
+    """Writes results that are already formatted as text (``writers/formats.py``)."""
 
     EMPTY_OUTPUT = b""
 
@@ -206,7 +206,10 @@ class TextWriter(ResultWriter):
         self._keys_of_texts = 0
 
     def add(self, keys: int, text: bytes | bytearray) -> None:
-        """Buffer the text of ``keys`` results, to be written after the text in ``values``."""
+        """Buffer the formatted text of several results. ``keys`` is the number of results.
+
+        The text is written after any text that is buffered in ``values``.
+        """
         self._texts.append(text)
         self._keys_of_texts += keys
 

@@ -46,16 +46,22 @@ PARTS = 32
 """The number of parts into which a partition is divided if it does not fit."""
 
 LARGE_GROUP_DIVISOR = 8
-"""A key's values are moved to a file if they exceed 1/N of all values, where N is this value."""
+"""A group counts as large if it has more than ``1 / LARGE_GROUP_DIVISOR`` of all values.
+
+The values of large groups are moved to a file.
+"""
 
 RANGE_LEVELS_MAX = 64
 """Maximum recursion depth for dividing a key range."""
 
 SAMPLE_KEYS_PER_RUN, SAMPLE_KEYS_MAX = 1 << 6, 1 << 12
-"""Number of keys sampled from each run, and the size at which the sample is halved."""
+"""Number of keys to sample from each run, and the maximum size of the whole sample.
+
+A sample that exceeds the maximum is halved.
+"""
 
 FEW_KEYS = 16
-"""If there are at most this many keys, the values of all keys are moved to a file."""
+"""Maximum number of keys for which a spill moves every key's values to a file."""
 
 
 class PartitionOverflow:

@@ -60,7 +60,10 @@ class PartitionWindow:
         return len(self._filled) - self._started
 
     def release(self, now_s: float) -> Rest | None:
-        """Release and return the unstarted partitions if the task is slow, or return None."""
+        """Release the unstarted partitions of a slow task, so that other workers can reduce them.
+
+        Returns the released partitions, or None if the task keeps them.
+        """
         with self._lock:
             spent_s = now_s - self._start_s
             if (

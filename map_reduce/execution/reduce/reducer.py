@@ -107,7 +107,7 @@ class ReducePhase:
         self._group_keys = functions.group_keys
         self._has_watched_sums = False
         if bad_records is not None and not _can_have_bad_keys(functions, bad_records.caution):
-            # If a key fails anyway, the attempt is restarted.
+            # Bad keys are not expected. If a key does fail, the attempt is restarted.
             bad_records = None
         self._skips = bad_records is not None
         self._sizer = BatchSizer(gauge, FIRST_CHECK_KEYS, KEYS_AT_A_TIME_MAX)
@@ -296,7 +296,7 @@ class ReducePhase:
         self.results.settle()
 
     def _watch_first_sums(self, parts: Iterable[tuple[bytes, int]]) -> Iterator[tuple[bytes, int]]:
-        """Yield pickled totals. Only the task's first part is unpickled, for ``GroupKeys``."""
+        """Yield the pickled totals unchanged, and pass the task's first keys to ``GroupKeys``."""
         for part in parts:
             if self._group_keys is not None and not self._has_watched_sums:
                 self._has_watched_sums = True

@@ -31,8 +31,9 @@ class PartitionTotals:
         return len(self._sums if self.table is None else self.table)
 
     def add(self, segment: Segment) -> Segment | None:
-        """Add a segment's values to the totals. Return None, or the rest that could not be added.
+        """Add a segment's values to the totals.
 
+        Returns None if all values were added, and otherwise a segment with the remaining pairs.
         Adding stops if a value is not an int, if a key has several values, or if the table rejects
         a pair and is too large to be converted to a dict.
         """
@@ -57,7 +58,7 @@ class PartitionTotals:
         return self._sums if self.table is None else table_to_dict(self.table)
 
     def segments(self) -> Iterator[tuple[int, Segment]]:
-        """Yield the totals as segments, each with its size in bytes. A table is emptied by this."""
+        """Yield the totals as (size in bytes, segment) tuples. This clears ``table``."""
         if self.table is not None:
             remaining = [*self.table.segments()]
             self.table.clear()

@@ -50,7 +50,10 @@ INITIAL_BUFFER_VALUES = 1 << 8
 """Number of values to buffer before the first write, while their size is still unknown."""
 
 RUNS_MAX = 1 << 8
-"""Maximum number of runs. A list that edits have fragmented further is loaded into memory."""
+"""Maximum number of runs in a disk-backed list.
+
+If edits split a list into more runs, the whole list is loaded into memory.
+"""
 
 SORT_BATCH_VALUES = 1 << 17
 """Maximum number of values that are sorted in memory at a time."""
@@ -246,7 +249,10 @@ class DiskValues:
         return DiskValues(self._file, runs)._read_batch(0, most)
 
     def _iterators(self, at: int, step: int) -> Iterator[Iterator[Any]]:
-        """Yield an iterator for each batch of values. Modifying the list ends the current one."""
+        """Yield an iterator for each batch of values.
+
+        If the list is modified, the current iterator stops early.
+        """
         most = VALUES_MAX
         while 0 <= at < len(self):
             values = (
@@ -656,4 +662,4 @@ _PLACEHOLDER = type(
     (),
     {f"__{name}__": _raise_needs_list for name in _REJECTED_METHODS},
 )()
-"""The dummy item that fills the underlying list of a ``DiskListValues``. Using it raises."""
+"""A dummy item for the underlying list of a ``DiskListValues``. Using it raises an error."""

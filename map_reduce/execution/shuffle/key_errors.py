@@ -19,7 +19,7 @@ _METHODS = frozenset(("__eq__", "__ne__", "__hash__", "__lt__", "__le__", "__gt_
 
 
 class KeyMethod(NamedTuple):
-    """A failed call of a key's hash or comparison method: its name, and the keys involved."""
+    """The name of a key's hash or comparison method that failed, and the keys involved."""
 
     name: str
     keys: tuple[Any, ...]

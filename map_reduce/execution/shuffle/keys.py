@@ -157,7 +157,7 @@ def plain_fingerprint(*, only_ints: bool) -> int:
 
 
 def is_plain_fingerprint(fingerprint: int) -> bool:
-    """Return whether the fingerprint is for plain keys that hash the same way in this process."""
+    """Return whether a hash fingerprint matches this process's fingerprint for plain keys."""
     return fingerprint in _PLAIN_FINGERPRINTS
 
 

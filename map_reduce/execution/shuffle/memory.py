@@ -33,9 +33,10 @@ from map_reduce.system.machine import (
 from map_reduce.util.native import table_memory_bytes
 
 STEPS_PER_LIMIT = 8
-"""Ratio of the memory limit to the step, which is the minimum growth between two spills.
+"""Divisor that derives the step size from the memory limit.
 
-The step is capped at ``STEP_BYTES_MAX``.
+The step is the minimum amount by which memory usage must grow between two spills. The step is
+capped at ``STEP_BYTES_MAX``.
 """
 
 STEP_BYTES_MAX = 256 << 20
@@ -53,7 +54,7 @@ UNPICKLED_SIZE_RATIO = 32
 """Ratio of in-memory size to pickled size for small keys and values."""
 
 CHECKS_PER_MACHINE_CHECK = 16
-"""Number of checks of the process's memory per check of the machine's free memory."""
+"""The machine's free memory is checked once per this many checks of the process's memory."""
 
 BYTES_PER_OBJECT = 96
 """Estimated size of an object, for platforms where the process's memory cannot be measured."""

@@ -36,8 +36,8 @@ MAGIC, SUMS_MAGIC = b"MRs1", b"MRs+"
 """The magic numbers of a normal segment, and of one marked by :func:`mark_as_sums`."""
 
 _MAGICS = (MAGIC, SUMS_MAGIC, b"MRz1", b"MRz+")
-# The prefix of a compressed body: the pickle's length before compression, and the length of the
-# omitted values.
+# A compressed body starts with the length of the uncompressed pickle and the length of the omitted
+# values.
 _LENGTHS = struct.Struct("<QQ")
 
 _KEYS_START = 11
@@ -54,7 +54,10 @@ FAST_CRC_BYTES_MIN = 1 << 16
 
 
 class SegmentHeader(NamedTuple):
-    """A segment's header. ``added`` is true if its ints were pre-summed without a combiner."""
+    """The header of a segment.
+
+    ``added`` is true if the map task summed the integer values although the job has no combiner.
+    """
 
     partition: int
     keys: int

@@ -30,7 +30,9 @@ from map_reduce.messages.work import ReduceWork
 from map_reduce.system.files import open_descriptor, read_at
 
 UNUSABLE_SOURCES_MAX = 10_000
-"""Maximum number of unusable sources to report, to limit the message size. A retry finds the rest.
+"""Maximum number of unusable map outputs that an attempt reports.
+
+This limits the size of the message. A retry reports the remaining outputs.
 """
 
 _INTS = frozenset((int, bool))

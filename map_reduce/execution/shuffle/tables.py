@@ -34,10 +34,10 @@ CONVERTED_KEYS_MAX = 1 << 18
 """Maximum number of keys in a table that is converted to a dict, which triples its memory."""
 
 LARGE_PAIR_BYTES = 64
-"""Average pair size from which pairs are written without grouping them first."""
+"""Size threshold for large pairs. Pairs that are large on average are written ungrouped."""
 
 DISTINCT_KEYS_FRACTION_MIN = 0.95
-"""Fraction of pairs with a new key from which grouping in a table no longer pays off."""
+"""Minimum ratio of distinct keys to pairs at which grouping in a table is abandoned."""
 
 GROUP_BATCH_KEYS = 1 << 10
 GROUP_BATCH_VALUES = 1 << 14

@@ -19,7 +19,10 @@ from map_reduce.execution.error_text import exception_chain
 BATCH_PROBES_MAX = 4
 
 FAILED_PROBES_MAX = 8
-"""After this many probes without a successful call, only every fourth batch is probed."""
+"""Number of failed probes after which probing is throttled to every fourth batch.
+
+A probe is a call for a single item.
+"""
 
 
 class BadItemSearch:
@@ -32,7 +35,8 @@ class BadItemSearch:
 
     def __init__(self, retry: Retry | None) -> None:
         self.failed_probes = 0.0
-        # A policy that retries every exception does not tell us which errors are outages.
+        # Ignore a retry policy that covers every exception, because it cannot distinguish service
+        # outages from other errors.
         self._retry = retry if retry and retry.on not in (None, Exception) else None
 
     def can_blame_item(self, error: BaseException | None) -> bool:
@@ -51,7 +55,7 @@ class BadItemSearch:
         rest = batch.missing.copy()
         if len(rest) == 1:
             return
-        # Each batch earns a quarter of a probe, so that probing never stops completely.
+        # Forgive a quarter of a failed probe per batch, so that probing never stops completely.
         self.failed_probes -= 0.25
         for part in rest[:: math.ceil(len(rest) / BATCH_PROBES_MAX)]:
             if self.failed_probes >= FAILED_PROBES_MAX:

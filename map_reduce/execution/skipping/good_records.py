@@ -1,4 +1,6 @@
-"""Runs the head of a map function (see ``record_steps.py``), and skips the records that fail.
+"""Runs the per-record steps of a map function, and skips the records that fail.
+
+These steps are called the *head* of the function (see ``record_steps.py``).
 
 A record's items are buffered until the record has finished. If a step raises, the items are
 discarded, the record's counter increments are rolled back, and a new stream resumes at the next
@@ -106,7 +108,7 @@ class _Run:
 
 
 class GoodRecords:
-    """Produces the items of the records that pass the head of a map function without an error.
+    """Runs a map function's per-record steps, and produces the items of the successful records.
 
     Args:
         report: runs a callback that reports a bad record, either immediately or later.
@@ -285,7 +287,10 @@ class GoodRecords:
         return add_bad_item(skipper, run.bad_items, failure)
 
     def _needs_repeat(self, cursor: SplitCursor, run: _Run, failure: UserCodeFailure) -> bool:
-        """Return whether to map the record again, to confirm its error or show all columns."""
+        """Return whether a failed record must be mapped again.
+
+        This is necessary to confirm the error, or to report the record with all of its columns.
+        """
         if not (run.is_repeat or run.needs_repeat):
             record = "map", identify_record(cursor)
             needs_confirmation = self._bad_records.needs_second_try(record, failure)
@@ -318,8 +323,8 @@ class GoodRecords:
     def _report_bad_items(self, cursor: SplitCursor, run: _Run, is_repeated: bool) -> None:
         for failure in run.bad_items:
             failure.is_separated = True
-            # The cache omits a record whose error can be transient. That is impossible here,
-            # because the record's good items have already been emitted.
+            # After an error that might be transient, the output must not be cached. Normally the
+            # cache would omit just this record, but its good items have already been emitted.
             self._bad_records.is_storable &= failure.fault is Fault.RECORD
             self._report_failure(cursor, failure, is_repeated)
 
@@ -338,7 +343,7 @@ class GoodRecords:
 
 
 def _run_trial(stream: Iterator[Any], run: _Run) -> None:
-    """Run the current record to its end as a trial, and discard all of its items."""
+    """Finish mapping the current record only to check for errors, and discard its items."""
     del run.items[run.start :]
     # A negative start makes the stream end after this record.
     run.start = -1

@@ -167,7 +167,10 @@ class CheckedHead:
                 raise self._cursor.failure(BadPairError, headline)
 
     def _try_keys(self, keys: list[Any]) -> None:
-        """Raise any error that adding these keys to the groups would raise, without adding them."""
+        """Check that the keys can be added to the groups, and propagate any error.
+
+        The groups are left unchanged.
+        """
         groups = self._groups
         sizes = len(groups), len(groups.irregular)
         try:

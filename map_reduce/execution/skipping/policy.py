@@ -64,10 +64,10 @@ class CheckLevel(IntEnum):
     """How thoroughly an attempt checks a record before it emits the record's results."""
 
     NONE = 0
-    """Check only that no function has raised, as long as the record's items fit in memory."""
+    """Check only for exceptions, and only while the record's items fit in the buffer."""
 
     LARGE_RECORDS = 1
-    """Map a record twice if its items exceed the buffer, first only to check for errors."""
+    """If a record's items overflow the buffer, check it in a trial run and then map it again."""
 
     ALL = 2
     """Also check each pair and key, and map each record individually, without batches."""
@@ -159,7 +159,7 @@ class BadRecordFilter:
 
     @contextmanager
     def remapping_earlier_records(self) -> Iterator[None]:
-        """Mark the ``with`` block as remapping records that precede the task's current record."""
+        """Set ``is_looking_back`` while the ``with`` block maps earlier records again."""
         before = self.is_looking_back
         self.is_looking_back = True
         try:

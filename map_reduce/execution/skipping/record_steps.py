@@ -46,7 +46,10 @@ class StepCount:
 
 
 def count_other_items(failed: StepFailure, counts: tuple[StepCount, ...]) -> int:
-    """Return a lower bound for the other items that the steps before the failed step produced."""
+    """Estimate how many items the earlier steps had produced in addition to the failed item.
+
+    The estimate is a lower bound.
+    """
     numbers = [count.label.number for count in counts]
     before = numbers.index(failed.label.number) if failed.label.number in numbers else 0
     return sum(max(0, count.latest - 1) for count in counts[:before])

@@ -135,7 +135,10 @@ class SkippingReduce:
         return SKIPPED
 
     def _needs_repeat(self, key: Any, original: list[Any] | None, failure: UserCodeFailure) -> bool:
-        """Return whether to retry the current key, with ``original`` as the copy of its values."""
+        """Return whether to call reduce again for the current key.
+
+        ``original`` is a copy of the key's values. If it is None, the key cannot be retried.
+        """
         record = "reduce", key_position(key)
         needs_confirmation = self._bad_records.needs_second_try(record, failure)
         if original is None:
@@ -154,7 +157,7 @@ class SkippingReduce:
     def _call_with_boundaries(
         self, skipper: ItemSkipper, key: Any, values: list[Any], original: list[Any] | None
     ) -> Iterable[Any]:
-        """Return a key's results without its bad items. Raise if there are only bad items."""
+        """Return a key's results, omitting any bad items. Raise an error if all items are bad."""
 
         def skip(failed: BaseException, items_lost: int) -> bool:
             failure = reduce_failure(key, values, "", failed, self._step)

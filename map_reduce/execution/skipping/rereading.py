@@ -50,7 +50,10 @@ class Rereader:
         return cursor, cursor.read(self._sizer)
 
     def _read_up_to(self, first: int, last: int) -> Iterator[Batch]:
-        """Yield batches, but none past record ``last - 1``, whose batch the next read can need."""
+        """Yield input batches, and stop after the batch that contains record ``last - 1``.
+
+        Reading no further allows the next read to use the rest of that batch.
+        """
         records = 0
         for batch in self._read(first):
             self._tracker.is_alive = True

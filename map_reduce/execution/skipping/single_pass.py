@@ -45,7 +45,10 @@ WAITING_REPORTS_MAX = 100
 
 
 def skip_bad_records(steps: DividedMap, cursor: SplitCursor, context: SkipContext) -> TaskFunction:
-    """Return the map function for a task that skips bad records. Only use its ``stream``."""
+    """Return the map function for a task that skips bad records.
+
+    Callers should pass records to the result's ``stream``, instead of mapping them one by one.
+    """
     kind = _UnbatchedMapper if steps.batched is None else _BatchedMapper
     source = kind(steps, context)
     rest = steps.rest or iter
@@ -208,8 +211,8 @@ class _BatchedMapper(_UnbatchedMapper):
             length = choose_length(results[count:], start_s)
 
     def _raise_if_final(self, failure: UserCodeFailure) -> None:
-        # A batch that runs out of memory is searched too, because only a single record can be
-        # skipped.
+        # Running out of memory is not final either. Only individual records can be skipped, so the
+        # batch has to be searched for the record that is responsible.
         if failure.affects_whole_job:
             raise failure
         if self._has_escaped:

@@ -20,10 +20,10 @@ from map_reduce.pickling import PROCESS
 from map_reduce.util.job_local import is_in_script
 
 STREAK_MAX = 4
-"""Maximum number of consecutive records that can fail twice before the process is suspected.
+"""Maximum number of consecutive records that can fail on both of their tries.
 
-The process may have lost a connection, for example. Another attempt then retries the records in a
-new process.
+After more failures, the cause is assumed to be the process rather than the records. The process may
+have lost a connection, for example. Another attempt then retries the records in a new process.
 """
 
 PROBED_MAX = 10_000
@@ -165,8 +165,8 @@ class UnconfirmedFailureTracker:
         """
         for phase, trailing in self._trailing.items():
             can_probe = self.keeps_output and phase == "map"
-            # Without probes, confirmation reruns the good records too. After a success, that is
-            # worthwhile only if the process holds a per-worker value, which may have broken.
+            # Without probes, confirming a failure also reruns the good records. If some calls have
+            # succeeded, a rerun is only worthwhile if a per-worker value might have broken since.
             if can_probe or not self._has_results or PROCESS.holds_values:
                 for record, failure, number in trailing:
                     self.is_bad(
