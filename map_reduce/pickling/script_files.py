@@ -23,7 +23,7 @@ FileIdentity = tuple[str, int, str]
 _mappings: weakref.WeakKeyDictionary[Any, FileIdentity | None] = weakref.WeakKeyDictionary()
 
 _outer_logs: dict[str, str] = {}
-"""In a worker, the script's log files. Nested workers must not truncate them either."""
+"""The script's log files, as known to a worker, which protects them from nested workers too."""
 
 
 def get_file_identity(path: str) -> FileIdentity:
@@ -66,7 +66,7 @@ def find_log_file(handler: logging.Handler) -> str:
 
 
 def share_files(handlers: list[logging.Handler]) -> dict[str, str]:
-    """Switch log handlers to append mode, and return the argument for :func:`prevent_truncation`.
+    """Switch log handlers to append mode, and return the files for :func:`prevent_truncation`.
 
     Otherwise the handlers would overwrite the lines that workers write to the same files, for
     example on import.

@@ -51,8 +51,10 @@ def is_from_manager(error: BaseException | None) -> bool:
 
 
 def reduce_connection(connection: Any) -> Any:
-    """Reduce a connection to a placeholder that fails only on use, as a function might not use
-    it."""
+    """Pickle a connection as a placeholder that raises an error when it is used.
+
+    Pickling itself must not fail, because the user's function might never use the connection.
+    """
     from map_reduce.pickling.unsent import UnsentValue
 
     reason = "it works only in the process that opened it"

@@ -108,7 +108,7 @@ def is_manager_proxy(kind: type) -> bool:
 
 
 def _reduce_constant(places: Mapping[int, tuple[str, str]], value: Any) -> Any:
-    """Reduce a constant of an installed module to its name, because code compares it by identity.
+    """Pickle an installed module's constant by name, so that ``is`` comparisons keep working.
 
     This also handles constants with parts that pickle cannot load, such as ``mpmath.mp``.
     """
@@ -136,7 +136,7 @@ def _reduce_constant(places: Mapping[int, tuple[str, str]], value: Any) -> Any:
 
 
 def _has_own_classes(value: Any, attributes: Mapping[str, Any]) -> bool:
-    """Return whether an object's attributes include dedicated classes that refer back to it."""
+    """Return whether an object has an attribute that is a class with a reference to the object."""
     classes = [part for part in attributes.values() if issubclass(type(part), type)]
     return any(member is value for cls in classes for member in [*vars(cls).values()])
 
@@ -148,7 +148,7 @@ def _is_plain(value: Any) -> bool:
 
 
 def reduce_marker(value: object) -> Any:
-    """Reduce an ``object()`` or a random generator to its name, if an installed module has it.
+    """Pickle a sentinel or random generator by name if it is a global of an installed module.
 
     Their identity matters: code compares sentinels with ``is``, and objects share generators.
     """
@@ -160,7 +160,7 @@ def reduce_marker(value: object) -> Any:
 
 @functools.lru_cache(maxsize=1)
 def _installed_markers(modules: int) -> dict[int, tuple[str, str]]:
-    """Return the (module, name) of each sentinel and RNG in installed modules, by ``id``.
+    """Map the ``id`` of each sentinel and RNG in installed modules to its module and name.
 
     The last match wins, because the defining module comes last in ``sys.modules``. The ``modules``
     argument only serves to invalidate the cache after an import.
@@ -210,8 +210,10 @@ def reduce_typing_by_value(value: Any) -> Any:
 def struct_arguments(
     value: Any, attributes: dict[str, Any], annotations: Mapping[str, Any]
 ) -> tuple[Any, ...]:
-    """Return the arguments for :func:`rebuild.make_struct`, and drop the attributes that it
-    sets."""
+    """Return the arguments with which :func:`rebuild.make_struct` recreates a struct class.
+
+    Also drop the class attributes that ``make_struct`` sets itself.
+    """
     names, encoded = value.__struct_fields__, value.__struct_encode_fields__
     defaults = dict(zip(reversed(names), reversed(value.__struct_defaults__), strict=False))
     fields = []
@@ -261,13 +263,15 @@ reduce_json_decoder = reducer_from_attributes(
 
 
 def reduce_weak(_: Any, value: Any) -> Any:
-    """Reduce a weak dict. An entry survives unpickling only if its object is referenced
-    elsewhere."""
+    """Pickle a weak dictionary as a copy of its entries.
+
+    After unpickling, an entry survives only if its object is also referenced elsewhere.
+    """
     return type(value), (dict(value),)
 
 
 def _reduce_member(value: Any) -> Any:
-    """Reduce an enum member to its name, unless it has a plain value.
+    """Pickle an enum member by name, unless its value has a primitive type.
 
     A copy of a value such as a function might not equal the original, so lookup by value fails.
     """

@@ -61,7 +61,7 @@ class ObjectNode(NamedTuple):
     name: str
     """A Python expression that identifies the object in error messages."""
     detail: Any = None
-    """Data for matching the node with an existing object in the worker, or for creating one."""
+    """Data that the worker needs to find its existing copy of the object, or to create a copy."""
     parts: Sequence[tuple[Any, Any]] = ()
     """The object's (key, value) entries, with each key and value encoded as a part."""
     piece: int | None = None
@@ -77,7 +77,11 @@ class PickledPiece(NamedTuple):
     chunks."""
 
     data: bytes | None
-    """The pickle, followed by a pickle of its externally referenced objects. None if too large."""
+    """The pickled data, or None if it is too large.
+
+    A second pickle follows the first. It lists the objects that are referenced from outside the
+    chunk.
+    """
     size: int
     digest: bytes
     is_tree: bool = False
@@ -97,7 +101,10 @@ class ArrayPiece(NamedTuple):
     buffers: Sequence[int]
     """Indices of the chunk's out-of-band buffers (``buffers.py``)."""
     replaces_import: bool
-    """Whether to replace even an equal object created by the import, to free that one's memory."""
+    """Whether the sent object replaces the worker's imported copy even if both are equal.
+
+    Replacing the imported copy frees its memory.
+    """
 
 
 class ModulesState(NamedTuple):
@@ -180,7 +187,10 @@ class PickleTooLargeError(Exception):
 
 
 class ChunkDigestFile:
-    """A file that measures and hashes a pickle, and stores it if it fits in ``kept_max`` bytes."""
+    """A file-like object that computes the size and hash of a pickle.
+
+    It also keeps the data, unless the data exceeds ``kept_max`` bytes.
+    """
 
     def __init__(self, kept_max: int, size_max: int | None = None) -> None:
         self.chunks: list[bytes] | None = []
@@ -221,7 +231,7 @@ class TreePickler(pickle.Pickler):
 
 
 class ReferenceTracker:
-    """Replaces known objects with references while a chunk is pickled, and records the others.
+    """Replaces already known objects with references during pickling, and records new objects.
 
     Args:
         known: maps an object's ``id`` to its node number or :data:`ChunkReference`.

@@ -80,7 +80,7 @@ def _identifying_details(value: Any) -> tuple[Any, ...]:
         cursor = value.cursor()
         cursor.row_factory = None
         files = [file for _, name, file in cursor.execute("pragma database_list") if name != "temp"]
-        # An in-memory database has no file and is not shared, so compare its number of changes.
+        # An in-memory database has no file name to identify it, so use its number of changed rows.
         return files, 0 if all(files) else value.total_changes
     named = [name for name in _CONNECTION_ATTRIBUTES if inspect.getattr_static(value, name, None)]
     return tuple(part for name in named if type(part := getattr(value, name)) in (str, int))

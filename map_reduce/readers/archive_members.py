@@ -60,7 +60,7 @@ def choose_members(
 def _members_with_data(
     members: _Members, format: TextFormat, path: str, choice: FileChoice
 ) -> Iterator[tuple[str, Stream]]:
-    """Yield the members that can contain records, and record the others in ``choice``."""
+    """Yield the archive members that might contain data. Report skipped members to ``choice``."""
     has_data = False
     for name, stream in members:
         parts = _split(name)

@@ -105,7 +105,8 @@ def read_text_streams(
             yield Text(split.path, split.format, split.start, split.first_line, chunks, False)
         else:
             for text in _unpack_texts(source, split.path, split.format, source, size):
-                # Archive members have their own line numbers, so they are not shifted.
+                # Apply the split's line offset only to the file itself. Archive members number
+                # their own lines.
                 if split.first_line and text.path == split.path:
                     text = text._replace(first_line=split.first_line + text.first_line)
                 yield text

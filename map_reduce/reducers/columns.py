@@ -16,7 +16,7 @@ from map_reduce.reducers.ready_made import Reducer
 from map_reduce.util.native_columns import CompiledGroups
 
 FEW_VALUES = 4
-"""Number of values up to which calling the combiner is not worthwhile."""
+"""The combiner is called only if a key has more than this many values."""
 
 
 def condense(reducer: Reducer, keys: list[Any], groups: CompiledGroups) -> list[list[Any]]:

@@ -88,7 +88,8 @@ def pack_run(numbers: Sequence[Decimal]) -> tuple[Any, ...]:
             magnitude = sum(map(Decimal.copy_abs, numbers), Decimal()) if "-" in text else total
     except decimal.DecimalException:
         return tuple(numbers)
-    # The reducer adds a run's sum to the int 0, which would change values such as -0 and 1E+3.
+    # Leave special cases uncombined. The reducer adds the precomputed sum to the integer 0, which
+    # would alter values such as -0 and 1E+3.
     if not total.is_finite() or int(total.as_tuple().exponent) > 0 or not magnitude:
         return tuple(numbers)
     return (WrittenRun(len(numbers), total, magnitude, text),)
@@ -104,8 +105,8 @@ def add_unrounded(numbers: list[Decimal]) -> Decimal | None:
     was_rounded = flags[decimal.Rounded]
     flags[decimal.Rounded] = False
     try:
-        # Unary plus applies the context's precision, and so sets the flag for a value that is too
-        # long.
+        # Unary plus rounds each value to the context's precision, so it sets the Rounded flag if a
+        # value has too many digits.
         deque(map(pos, numbers), maxlen=0)
         total = sum(numbers[1:], numbers[0])
         return None if flags[decimal.Rounded] else total

@@ -76,7 +76,10 @@ class _DictReducer(Reducer):
         return _DictPart(tuple(part.combine(key, as_list(own)) for part, own in pairs))
 
     def _values_per_reducer(self, values: Sequence[Any]) -> list[Any]:
-        """Return each reducer's values, replacing a ``_DictPart`` with that reducer's entry."""
+        """Return the list of input values for each reducer.
+
+        Each partial result (``_DictPart``) is replaced by its entry for that reducer.
+        """
         if not self.combines or _DictPart not in map(type, values):
             return [values] * len(self.parts)
         return [_values_for_reducer(values, index) for index in range(len(self.parts))]

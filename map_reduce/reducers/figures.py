@@ -50,7 +50,10 @@ merged.
 """
 
 CHECKED_VALUES_MAX = 1024
-"""Approximate number of values that a worker checks for numeric strings per ranking aggregate."""
+"""Approximate number of values to sample when checking for numbers that are stored as strings.
+
+The limit applies per worker, to each aggregate that compares values, such as min or max.
+"""
 
 BULK_ROWS_MAX = 1 << 18
 """Maximum total number of rows to reduce in bulk.

@@ -155,7 +155,10 @@ class Reducer:
 
 
 def format_key_suffix(key: Any) -> str:
-    """Return " of key …" for a message, or "" for the empty key of ``aggregate`` without ``by``."""
+    """Return the suffix " of key …" for an error message.
+
+    Return "" for the empty tuple, which is the key if ``aggregate`` is called without ``by``.
+    """
     return "" if type(key) is tuple and not key else f" of key {shown(key)}"
 
 
@@ -308,7 +311,7 @@ def _sum_in_batches(values: Iterable[Any]) -> _Total:
 
 
 def _widen_floats(total: _Total) -> _Total:
-    """Convert a total's NumPy float16 and float32 values to floats, if it also has other numbers.
+    """Convert NumPy float16 and float32 values to Python floats if they are mixed with other types.
 
     Adding them directly would round the whole sum to their low precision.
     """

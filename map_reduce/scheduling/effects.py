@@ -73,7 +73,7 @@ class ThreadGroup(Enum):
     Each group has its own threads, so slow work in one group cannot starve another.
     """
 
-    # Becomes a job's master, which blocks on the job's record.
+    # Runs the steps to become a job's master, which block on access to the job's record.
     MASTERS = "master"
     # Handles job events, which never block.
     EVENTS = "master-event"

@@ -58,7 +58,7 @@ def scan_table(
 
 
 def _are_other_columns_valid(batch: Any, names: tuple[str, ...]) -> bool:
-    """Return whether the columns other than ``names`` are certain to cause no bad records."""
+    """Return whether all values are known to be valid in the columns not listed in ``names``."""
     return len(drop_validated_columns(batch, {*batch.schema.names} - {*names}).columns) == len(
         names
     )

@@ -16,7 +16,7 @@ FIELDS_MAX = 16
 """Maximum number of cells that a scanner can extract from a row."""
 
 PLAIN_ROWS_MIN = 1 << 8
-"""Minimum number of simple rows between two irregular rows for scanning to be worthwhile."""
+"""Minimum number of consecutive simple rows for which the C scanner is worth using."""
 
 # Cell kinds, which must match native/cells.h. DATE and later kinds are encoded as integers.
 INT = 0
@@ -84,7 +84,7 @@ class WantedCells(NamedTuple):
 
     @property
     def exclusive_names(self) -> tuple[str, ...]:
-        """The columns to keep if other Parquet and Arrow columns can be dropped without validation.
+        """The only columns to read from a Parquet or Arrow file, or () if all must be validated.
 
         This is empty for an ``aggregate``, where a value in any column can make a row a bad record,
         as it can in other steps.
@@ -93,7 +93,7 @@ class WantedCells(NamedTuple):
 
     @property
     def roles(self) -> tuple[int, int]:
-        """The number of key cells and the code for the value's number syntax, for scanners."""
+        """Two scanner arguments: the number of key cells, and the code of the number format."""
         function = self.function
         return len(function.fields), NUMBERS[function.decimal] if function.is_number else 0
 

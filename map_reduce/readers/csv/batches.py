@@ -22,10 +22,13 @@ the CPU cache until they are mapped.
 """
 
 UNUSUAL_BYTES_MIN = 1 << 8
-"""Initial number of bytes that Python parses at an irregular row. Grows if such rows recur."""
+"""Initial number of bytes to parse in Python when the C parser cannot handle a row.
+
+The amount grows if such rows are frequent.
+"""
 
 PLAIN_ROWS_MIN = 1 << 6
-"""Minimum number of simple rows between two irregular rows for the C parser to be worthwhile."""
+"""Minimum number of consecutive simple rows for which the C parser is worth using."""
 
 _ASCII_EXTENSIONS = ("utf-8", "ascii", "iso8859-", "cp125")
 """Name prefixes of common encodings in which an ASCII byte always stands for that character."""

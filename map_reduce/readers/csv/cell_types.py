@@ -143,7 +143,10 @@ class CellReader:
         return TypeMismatch(f"which is not {description}")
 
     def _is_absent(self, text: str) -> bool:
-        """Return whether a cell is missing, in a column where ``NA`` can be a real value."""
+        """Return whether a cell is empty or is one of the column's missing-value markers.
+
+        In this column, ``NA`` can be a real value.
+        """
         return not text or text.strip() in self._missing
 
     def _call(self, function: Callable[[str], Any], text: str) -> Any:

@@ -35,10 +35,10 @@ from map_reduce.readers.unique_names import name_columns, name_given_columns
 from map_reduce.util.user_warnings import warn
 
 AMBIGUOUS_TITLE = "title or names"
-"""Subject of the warning that either of two rows could be the header."""
+"""The ``subject`` that identifies the warning about two rows that could each be the header."""
 
 AMBIGUOUS_PREAMBLE = "preamble or names"
-"""Subject of the ambiguous-header warning if the skipped lines look like a table themselves."""
+"""The warning's ``subject`` if the header is ambiguous and the lines above it resemble a table."""
 
 HEADER_LINES_MAX = 100
 
@@ -313,7 +313,9 @@ def _column_names(header: Sequence[str], below: Iterable[list[str]], where: str)
 
 
 def _count_columns(named: int, cells: int, below: Iterable[list[str]]) -> int:
-    """Return the number of columns for a header with ``cells`` cells, named up to ``named``.
+    """Return the number of columns in a table whose header may end with unnamed cells.
+
+    The header has ``cells`` cells, and its last name is in cell number ``named``.
 
     Trailing unnamed columns count as far as the data rows fill them. If they make up at least half
     of all columns, the header might be a title. They are then not counted, so that the rows become

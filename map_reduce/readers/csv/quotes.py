@@ -24,7 +24,7 @@ from map_reduce.readers.text.line_endings import line_ends, lines_backwards, quo
 from map_reduce.readers.text.lines import ChunkWithProgress, decode_leniently
 
 SHORT_ROWS_MIN = 5
-"""Minimum number of lines that a cell needs for short lines to count as swallowed rows.
+"""Minimum number of short lines in a quoted cell to suspect that it contains several rows.
 
 Lines with too few cells are only weak evidence.
 """
@@ -135,7 +135,7 @@ def normalize_escaped_quotes(
 
 
 def contains_embedded_rows(row: Sequence[str], separator: str, columns: int) -> bool:
-    """Return whether a cell seems to contain whole rows that lie between two stray quotes.
+    """Return whether stray quotes seem to have merged several rows into one cell.
 
     That is the case if most of the cell's lines would be valid rows if quotes were ordinary
     characters. A correctly quoted cell can look the same, so this is only a heuristic.

@@ -154,8 +154,8 @@ def align_chunks_to_rows(
     pending_bytes = cut = before = 0
     is_open = False
     for data, bytes_in in lines.whole(chunks):
-        # The previous chunk is split only now that more text follows, because the end of the input
-        # always ends a row.
+        # Split the previous chunk only once more text has been read. The final chunk needs no
+        # splitting, because the end of the input always ends a row.
         if cut:
             last = pending.pop()
             yield b"".join((*pending, memoryview(last)[:cut])), before
@@ -283,7 +283,10 @@ class CsvReader:
         self._has_rows = True
 
     def _parse(self, lines: list[Any], first: int) -> tuple[Sequence[int], list[Any], int]:
-        """Parse the complete rows. Return their line numbers, the rows, and the lines consumed."""
+        """Parse the complete rows in ``lines``.
+
+        Return the rows' line numbers, the rows, and the number of lines consumed.
+        """
         bad = {}
         if self._lines.keep_bad:
             bad = {at: line for at, line in enumerate(lines) if type(line) is Undecodable}
@@ -412,7 +415,10 @@ class CsvReader:
             return None
 
     def _finish(self, rows: list[list[str]]) -> list[Any]:
-        """Convert rows to dicts if columns are named. Raise ValueError for a wrong width."""
+        """Convert rows to dicts if the columns have names.
+
+        The conversion raises ValueError if a row has the wrong number of cells.
+        """
         return self._to_dicts(rows) if self._named else rows
 
     def _finish_row(self, row: Any, number: int, text: str) -> Any:

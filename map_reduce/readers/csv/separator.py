@@ -55,7 +55,10 @@ class _Candidate(NamedTuple):
     """Fraction of rows that have a cell for every column. Shorter rows count as half."""
 
     is_readable: bool = False
-    """Whether nearly all rows split without excess cells, and at least one row is complete."""
+    """Whether the separator is plausible.
+
+    That requires at least one complete row, and almost no rows with too many cells.
+    """
 
     splits_brackets: bool = False
     """Whether the separator occurs inside brackets or quotes in the first line."""
@@ -147,7 +150,9 @@ def _find_most_frequent_separator(line: str) -> str:
 
 
 def _may_have_uneven_rows(usual: _Candidate, best: _Candidate) -> bool:
-    """Return whether uneven row lengths could explain why ``usual`` fits worse than ``best``.
+    """Return whether ``usual`` could be the real separator even though ``best`` fits better.
+
+    This can happen if the rows have different lengths.
 
     A tab that fits better is always trusted, because cells rarely contain tabs.
     """

@@ -187,7 +187,8 @@ def _find_header(rows: list[_Row]) -> Title:
         elif found.other_lines:
             return Title(title.lines, found.other_lines)
         if not (names.is_comment or names.is_prose) or below[0].is_prose:
-            # Only a remark can turn out to be another line of the title.
+            # Keep searching only if this header candidate is a comment or a sentence, which might
+            # still belong to the title.
             break
     return title
 
@@ -205,14 +206,15 @@ def _find_header_below_preamble(rows: list[_Row]) -> Title:
         if _can_be_header(names, below) and _has_no_header_above(above, names, below):
             if _is_preamble(above, names, below):
                 return Title(names.line, 0, is_preamble=True)
-            # If the header is the first overlong row, the error for that row includes the hint.
+            # If the candidate header is the first row with too many cells, that row's error message
+            # already includes the hint.
             is_reported = all(row.width == rows[0].width < len(names.cells) for row in above)
             return Title(0, None if is_reported or _is_repeated(names, below) else names.line)
     return Title()
 
 
 def _has_no_header_above(above: list[_Row], names: _Row, below: list[_Row]) -> bool:
-    """Return whether none of the rows above the candidate header could be the header instead."""
+    """Return whether every row above the candidate header can be ruled out as the header."""
     rivals = [row for row in above if not _is_narrower(row, names, below)]
     if len(names.cells) > 2 and _is_majority(row.figures == below[0].figures for row in rivals[1:]):
         # These rows are the start of the table, rather than settings.
@@ -230,7 +232,7 @@ def _is_narrower(row: _Row, names: _Row, below: list[_Row]) -> bool:
 
 
 def _is_preamble(above: list[_Row], names: _Row, below: list[_Row]) -> bool:
-    """Return whether table-like rows above the header are a heading, settings or a summary.
+    """Return whether the rows above the header are a preamble, such as settings or a summary.
 
     The alternative is that they are the first rows of a table that gains columns later.
     """
@@ -309,7 +311,10 @@ def _are_settings(rows: list[_Row], names: _Row) -> bool:
 
 
 def _classify_title(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) -> Title:
-    """Decide whether the rows above ``names`` are a title, and whether that is ambiguous."""
+    """Decide whether the rows above the candidate header ``names`` are a title.
+
+    The result also records whether the decision is ambiguous.
+    """
     stands_out = _has_word_above_numbers(names, below)
     rivals = [
         row

@@ -25,7 +25,7 @@ _FORMATS = {
     "array": (("json",), ("csv",)),
     "detected": (("csv", "jsonl", "json"), ()),
 }
-"""Maps each kind of table to the file formats that it reads and the formats that it cannot read."""
+"""Maps each table reader to two groups of file formats: supported and unsupported."""
 
 RECORD_KINDS = (*_FORMATS, "grouped", "separated")
 """Record kinds for which a README is not data."""
@@ -35,7 +35,7 @@ _NUMBER = re.compile(r"[.-][\d-]+(?=(\.(gz|bz2|xz|zst|lz4))?$)")
 
 
 class FileChoice:
-    """Tracks which files of one archive or glob pattern are read or skipped for a record kind."""
+    """Tracks which files in an archive or glob match are read, and which are skipped."""
 
     def __init__(self, kind: str) -> None:
         self._kind = kind
@@ -84,8 +84,8 @@ class FileChoice:
                 f"{'is' if count == 1 else 'are'} skipped: {self.describe_skipped()}. {hint}",
                 subject=f"files are left out: {', '.join(sorted(self._skipped))}",
             )
-        # Spark gives JSON Lines files the extension .json, so such files count as the tables if
-        # there are no others.
+        # Spark writes JSON Lines files with the extension .json. Treat such files as tables if no
+        # other table was found.
         others = [name for name in self._unknown if self._has_table or not _infer_format(name)]
         has_table = self._has_table or others != self._unknown
         if suspicious := self._readmes + (others if has_table else []):

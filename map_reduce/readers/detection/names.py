@@ -35,7 +35,7 @@ def is_system_file(name: str) -> bool:
 
 
 def is_accidental_match(name: str, pattern: str) -> bool:
-    """Return whether a matching name is a system file that the pattern does not explicitly select.
+    """Return whether a glob pattern matched a system file, such as ``Thumbs.db``, by accident.
 
     A pattern selects a system file explicitly if the match depends on more than the first
     character, as with ``*.ini``, ``Thumbs.*`` and ``._*``. Patterns such as ``*``, ``*.*``, ``.*``

@@ -206,7 +206,10 @@ def _count_title_rows(sample: list[NumberedRow]) -> int:
 
 
 def _check_title(sample: list[NumberedRow], titles: int, where: str) -> None:
-    """Raise an error if the first ``titles`` rows could be data, or warn if that is uncertain."""
+    """Check that the first ``titles`` rows of a sheet are really a title.
+
+    Raise an error if they could be part of the table, and warn in less clear cases.
+    """
     rows = sample[: titles + 1 + ROWS_COMPARED]
     columns = sorted(set().union(*(_filled_columns(row) for _, row in rows)))
     texts = [

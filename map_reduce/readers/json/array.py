@@ -64,7 +64,8 @@ class ArrayParser:
         self._count = 0
         self._decode = json.JSONDecoder().raw_decode
         self._split = json_decoder(list[msgspec.Raw]).decode
-        # The parser state: "[", then "first", "," or "item" (after a comma), and finally "end".
+        # What the parser expects next. It starts as "[", alternates between "," and "item" after
+        # the "first" item, and becomes "end" when the array is closed.
         self._expected = "["
 
     @property

@@ -30,7 +30,7 @@ from map_reduce.readers.record_kind import ConvertedText
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 
 LOOK_AHEAD_CHARACTERS = 1 << 20
-"""Maximum length of an object for it to be considered the first of several top-level values."""
+"""Maximum number of characters to look ahead when checking for a second top-level value."""
 
 BATCH_CHARACTERS = 1 << 16
 

@@ -88,7 +88,7 @@ def send_conditional_request(send: Callable[..., Any], **condition: Any) -> Any:
 
 @contextlib.contextmanager
 def suppress_unsupported() -> Iterator[None]:
-    """Suppress the error if S3 does not support, or forbids, a request in the ``with`` block.
+    """Ignore errors in the ``with`` block that mean an S3 request is unsupported or forbidden.
 
     Raises FileExistsError if the request's condition does not hold.
     """
@@ -134,8 +134,8 @@ def _delete_in_bulk(store: RemoteStore, versions: Mapping[str, str | None]) -> b
     for key, version in versions.items():
         bucket, name, _ = store.files.split_path(key)
         objects.append({"Key": name, "ETag": version} if version else {"Key": name})
-    # If an ETag fails the whole request, the caller falls back to individual deletes, which also
-    # try the ETag in quotes.
+    # If one ETag makes the whole request fail, the caller deletes the files one by one. That
+    # fallback also tries each ETag in quotes.
     with contextlib.suppress(ParamValidationError, FileExistsError), suppress_unsupported():
         result = store.call("call_s3", "delete_objects", Bucket=bucket, Delete={"Objects": objects})
         return not result.get("Errors")

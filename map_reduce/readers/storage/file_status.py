@@ -31,7 +31,10 @@ _CREDENTIALS = (
     *("aws_access_key_id", "aws_secret_access_key", "aws_session_token"),
     *("account_key", "sas_token", "client_secret"),
 )
-"""Options that grant access to a file but do not select it. Headers can do both."""
+"""Storage options that only affect access to a file, and not which file is read.
+
+Headers can affect both.
+"""
 
 
 _VERSION_FIELDS = (*_STRONG_FIELDS, "Last-Modified", "LastModified")

@@ -103,7 +103,10 @@ def changed_error(path: str, reason: str) -> InputChangedError:
 
 
 def read_tail(file: OpenFile, size: int) -> bytes:
-    """Read the last bytes before offset ``size``, the file's earlier length. Raises OSError."""
+    """Read the bytes that were at the end of the file when its length was ``size``.
+
+    Raises OSError.
+    """
     start = max(0, size - TAIL_BYTES)
     return file.read_at(start, size - start)
 
@@ -114,7 +117,7 @@ def tail_checksum(last: bytes, status: os.stat_result) -> int:
 
 
 def file_fingerprint(last: bytes, status: os.stat_result) -> int:
-    """Return a checksum that identifies a file across machines, until the file changes in any way.
+    """Return a file checksum that is the same on all machines, and changes if the file does.
 
     Device numbers differ between machines, so they cannot be used. Files on two disks can have the
     same inode, size and mtime, so the checksum also covers the change time, which programs cannot

@@ -158,7 +158,10 @@ class RemoteFile:
         return self._shared.read(whole, offset, size, self._download)
 
     def _download(self, whole: range) -> bytes:
-        """Fetch a shared range, and validate it, since other workers will not query the store."""
+        """Download a byte range to share with other workers, and check that the file is unchanged.
+
+        The other workers rely on this check, because they do not contact the store.
+        """
         data = self._fetch(whole.start, whole.stop)
         self._check_ranges()
         return b"" if self.is_encoded else data

@@ -20,7 +20,10 @@ BAD_CREDENTIALS = (
 
 VERSION_MARK = "?versionId="
 LITERAL_KEYS = "literal_keys"
-"""Option for keys from a listing, in which :data:`VERSION_MARK` is part of the literal name."""
+"""Name of the option that disables parsing :data:`VERSION_MARK` in S3 keys.
+
+It is used for keys from a listing, in which the mark is part of the name.
+"""
 
 
 class S3Mixin:

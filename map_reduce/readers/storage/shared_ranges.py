@@ -41,7 +41,8 @@ class SharedRanges:
         if (folder := DOWNLOADS.get()) is None:
             return b""
         path = folder / f"{self._name}-{whole.start}-{whole.stop}"
-        # If a range was evicted while in use, the disk is too small, so do not recreate it.
+        # Do not recreate the file for a range that this reader has already used. If the file was
+        # evicted, the disk is too small for it.
         mode = "r+b" if whole in self._used else "a+b"
         self._used.add(whole)
         try:

@@ -26,13 +26,13 @@ from map_reduce.util.retry_after import parse_http_date
 log = logging.getLogger(__name__)
 
 TRIES_PER_MIRROR = 24
-"""Number of times to request a range per unexpected ETag, before the file counts as changed.
+"""Number of retries for each unexpected ETag before concluding that the file has changed.
 
 If mirrors are chosen at random, the chance of missing the right mirror is below one in ten million.
 """
 
 MIRRORS_MAX = 8
-"""Maximum number of unexpected ETags to attribute to mirrors.
+"""Maximum number of different ETags that are assumed to come from mirrors of the same file.
 
 If a URL has more ETags for the same size and date, they do not identify its contents.
 """
@@ -63,8 +63,8 @@ class _RangeResponse(NamedTuple):
 class WebStore(RemoteStore):
     """A store client for HTTP servers. Each response includes the file's size and version."""
 
-    # The file's first byte was read at submission, so these statuses cannot mean that this
-    # particular file is forbidden.
+    # These statuses suggest that access has expired, because the file was readable when the job was
+    # submitted.
     _expiry_statuses = (400, 401, 403)
 
     def __init__(self, files: Any, address: str, storage: Storage) -> None:
@@ -161,7 +161,7 @@ class WebStore(RemoteStore):
         return PendingRequest(self.run(data()), progress=chunks.__len__)
 
     async def _get_unchanged(self, start: int, end: int, split: FileText) -> bytes:
-        """Return the first bytes of a range, from the version of the file that was submitted.
+        """Download the start of a byte range, ensuring that the file's version has not changed.
 
         A different ETag means that either the file has changed or another mirror responded. The
         request is therefore retried on new connections until it reaches a mirror with the original

@@ -36,10 +36,13 @@ _NANOSECONDS = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
 _DAY_NS = 24 * 60 * 60 * 10**9
 
 SMALL_DICTIONARY_SIZE = 1 << 12
-"""Dictionary size up to which dictionary encoding is cheap, even for a batch with few rows."""
+"""Maximum number of entries for an Arrow dictionary to count as small in a batch of any size."""
 
 PARSED_VALUES_MIN = 1 << 6
-"""Minimum column length for converting via strings, which needs an import of about 50 ms."""
+"""Minimum number of values for which a column is converted by parsing strings.
+
+That method needs an import that takes about 50 ms.
+"""
 
 
 class _Column(NamedTuple):

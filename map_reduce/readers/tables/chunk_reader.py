@@ -73,8 +73,8 @@ class ChunkReader:
         try:
             data = self._read_shared(offset, size) or self._read_buffered(offset, size)
         except InputUnreadableError:
-            # On a slow link, only smaller requests finish in time, so stop coalescing. Any other
-            # error recurs in the direct read below.
+            # A large request can time out on a slow link, so stop coalescing requests. If the error
+            # has another cause, the direct read below raises it again.
             self._runs.clear()
             self._shared.clear()
             data = b""

@@ -43,11 +43,14 @@ REMOTE_BUFFER_BYTES = 8 << 20
 
 
 SHARED_BYTES_MIN = 1 << 20
-"""Size below which fetching a split row group twice is cheaper than a separate shared request."""
+"""Minimum size of a row group for workers to share its download.
+
+For a smaller group, downloading it twice is cheaper than making a separate request.
+"""
 
 
 CODE_BYTES_MAX = 1.5
-"""Bytes per row below which a string column is assumed to be encoded with a small dictionary."""
+"""A string column is assumed to be dictionary-encoded if it uses fewer bytes per row than this."""
 
 
 _OTHER_TABLES = (

@@ -124,7 +124,11 @@ def _children(array: Any) -> list[Any]:
 def _find_required_time_units(
     nanoseconds: Any, microseconds: Any, from_pyarrow: bool
 ) -> tuple[bool, bool]:
-    """Return whether any value is correct only in microseconds, and any only in nanoseconds."""
+    """Determine which time units are needed to represent the timestamps correctly.
+
+    Return two flags: whether any value needs microseconds because nanoseconds overflow, and whether
+    any value needs nanosecond precision.
+    """
     # Both sides of the comparison wrap around in the same way if they overflow.
     is_whole = compute.equal(nanoseconds, compute.multiply(microseconds, 1000))
     overflows = compute.greater(compute.abs(microseconds), _MICROSECONDS_MAX)

@@ -56,7 +56,7 @@ def keep_string_dictionaries(table: TableFile, names: Collection[str]) -> None:
 
 
 def drop_validated_columns(batch: Any, unseen: Collection[str]) -> Any:
-    """Drop each of the ``unseen`` columns from a batch if all of its values are valid."""
+    """Return the batch without those ``unseen`` columns that contain only valid values."""
     kept = [
         at
         for at, field in enumerate(batch.schema)

@@ -48,7 +48,10 @@ def guess_encoding(sample: bytes, format: TextFormat) -> TextFormat:
 
 
 def is_windows_file(read_at: Callable[[int, int], bytes], size: int, first: bytes) -> bool:
-    """Guess whether an uncompressed file is cp1252, from its ``first`` bytes and spaced samples."""
+    """Guess whether an uncompressed file is encoded in cp1252.
+
+    The guess is based on the ``first`` bytes and on evenly spaced samples of the file.
+    """
     starts = (
         max(0, size * index // SAMPLE_POSITIONS - SAMPLE_BYTES_PER_POSITION)
         for index in range(1, SAMPLE_POSITIONS + 1)

@@ -27,13 +27,13 @@ from map_reduce.util.environment import Secrets, known_secrets
 from map_reduce.util.redaction import redact, redact_links
 
 STEPS_MIN = 20
-"""Number of steps below which an oversized entry drops other data instead of more steps."""
+"""Steps are dropped from an oversized history entry only while it has more than this many."""
 
 PAST_BYTES_MAX = 32 << 10
 """Maximum encoded size of one history entry. Larger entries are shortened."""
 
 STAGE_NAME_CHARACTERS_MIN = 20
-"""Length to which stage names in an oversized entry are truncated before other data is dropped."""
+"""Minimum length to which stage names are truncated when a history entry is too large."""
 
 
 class SkimmedPastJob(PastJobStart, frozen=True, array_like=True):

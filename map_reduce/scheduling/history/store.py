@@ -69,11 +69,16 @@ FILE_BYTES_MAX = 32 << 20
 
 
 LINE_BYTES_MIN = 200
-"""Lower bound on a line's size. Lines are not counted in a file too small for ``jobs_max``."""
+"""Lower bound on the size of a history line.
+
+It avoids counting the lines of a file that is too small to contain ``jobs_max`` jobs.
+"""
 
 
 COUNTS = 100
-"""A file's lines are recounted whenever it grows by ``1 / COUNTS`` of its minimum full size.
+"""Determines how often the lines of a growing history file are counted.
+
+They are recounted whenever the file grows by ``1 / COUNTS`` of the minimum size of a full file.
 
 Most scripts write a single line, and should not have to read the whole file to do so.
 """

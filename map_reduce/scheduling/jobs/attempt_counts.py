@@ -15,7 +15,9 @@ from map_reduce.scheduling.jobs.tasks import Task
 
 
 class AttemptCounts:
-    """Counts the attempts of earlier masters. The current master's are counted in each task.
+    """Counts the attempts that a job's earlier masters started.
+
+    The current master's attempts are counted in the tasks themselves.
 
     Args:
         epoch: the current master's epoch.
@@ -55,7 +57,10 @@ class AttemptCounts:
         return attempts, max(0, attempts - begun_tasks)
 
     def counts_for_shard(self, tasks: Iterable[Task]) -> tuple[AttemptsBegun, ...]:
-        """Return the counts to store in these tasks' shard, omitting any that a winner implies."""
+        """Return the attempt counts to store in the ledger shard for these tasks.
+
+        A count is omitted if it can be derived from the id of the task's winning attempt.
+        """
         counts: list[AttemptsBegun] = []
         implied = set()
         for task in tasks:

@@ -39,13 +39,16 @@ class Evidence(NamedTuple):
         return Evidence(self.confirmed, (*self.nodes, node), common, self.is_local or is_local)
 
     def is_complete(self, able: Collection[Member]) -> bool:
-        """Return whether the round is over. ``able`` lists the nodes that can run the task."""
+        """Return whether enough nodes have tried the task to finish this round of attempts.
+
+        ``able`` lists the nodes that can run the task.
+        """
         tried = set(self.nodes)
         is_enough = tried.issuperset(able) or (len(tried) > 1 and not self.is_local)
         return len(self.nodes) > 1 and is_enough
 
     def can_confirm(self, doubtful: Collection[int]) -> bool:
-        """Return whether all these records are confirmed, or still can be in this round."""
+        """Return whether each of these records is confirmed as bad, or could be by this round."""
         return (self.confirmed | self.common).issuperset(doubtful)
 
     def concluded(self) -> Evidence:

@@ -55,7 +55,7 @@ class _Account(msgspec.Struct):
 
     @property
     def is_stuck(self) -> bool:
-        """Whether the attempt can neither produce another result nor release unused calls."""
+        """Whether the attempt has used its whole budget, and cannot make progress without more."""
         status = self.status
         if status is None or status.in_flight or status.started < self.held:
             return False
@@ -83,7 +83,10 @@ class CallBudget:
 
     @property
     def is_ready(self) -> bool:
-        """Whether attempts should start. They cannot make calls until a reservation is written."""
+        """Whether new attempts should start.
+
+        Attempts cannot make calls until a reservation for those calls has been written.
+        """
         return self.charged < self.reserved or self.reserved >= self._limit
 
     def take_over(self, reserved: int, adopted: list[AttemptId]) -> None:
@@ -93,7 +96,10 @@ class CallBudget:
         self._accounts = {attempt: _Account(None) for attempt in adopted}
 
     def plan_reservation(self, lanes: int) -> int | None:
-        """Return a larger reservation if ``lanes`` concurrent attempts will soon need one."""
+        """Return a new, larger number of calls to reserve, or None if the reservation suffices.
+
+        ``lanes`` is the number of concurrent attempts.
+        """
         shared = max(self._limit / STEPS, STEP_ROUNDS_MIN * self._limits.concurrency)
         self._step = max(STEP_CALLS_MIN, math.ceil(shared / lanes))
         ahead = lanes * self._step
@@ -103,7 +109,10 @@ class CallBudget:
         return self._requested
 
     def start_attempt(self, attempt: AttemptId, openings: int) -> int:
-        """Return the initial total of an attempt, which is one of ``openings`` that start now."""
+        """Register a new attempt, and return the number of calls that it is initially granted.
+
+        ``openings`` is the number of attempts that are starting now and share the free budget.
+        """
         account = self._accounts[attempt] = _Account(0)
         return self._grant(account, min(self._step, math.ceil(self._free / openings)))
 

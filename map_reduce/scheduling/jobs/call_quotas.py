@@ -43,7 +43,7 @@ RATE_STEP = 0.02
 """Minimum relative change in an attempt's rate limit that justifies sending a new quota."""
 
 HANDOVER_S = 4.0
-"""A prioritized attempt gets only as much quota as its remaining calls can use for this long.
+"""Minimum time for which a prioritized attempt's remaining calls must keep its quota in use.
 
 Its quota therefore shifts to the next attempt gradually, before it runs out of work.
 """
@@ -64,8 +64,10 @@ class _AttemptShare(msgspec.Struct):
     lane: int
     began_s: float
     sent_s: float
-    paced_s: float  # start of the current rate measurement
-    paced_calls: int = 0  # calls started before that measurement
+    # Start time of the interval over which the call rate is currently being measured.
+    paced_s: float
+    # Number of calls that had been started when that interval began.
+    paced_calls: int = 0
     pace_per_s: float = math.inf
     waited_s: float = -math.inf  # when the attempt last reported a throttled call
     status: CallStatus | None = None
@@ -252,7 +254,7 @@ class CallQuotas:
                 yield attempt, self._grant_quota(share, calls, rate, now_s)
 
     def _claims(self) -> dict[int, float]:
-        """Return the fraction of the limits that each attempt can claim with priority.
+        """Return the fraction of the stage's call limits for which each attempt has priority.
 
         The keys are positions in ``_quotas``, and are ordered by the attempts' input.
         """

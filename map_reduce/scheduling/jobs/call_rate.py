@@ -21,7 +21,7 @@ from map_reduce.messages import CallStatus
 ROUND_S_MIN = 1.0
 ROUND_S_MAX = 5.0
 ROUND_CALLS = 10
-"""Number of calls after which a round ends, if it has lasted at least ``ROUND_S_MIN``."""
+"""Number of calls that completes a measurement round, once ``ROUND_S_MIN`` has passed."""
 
 CUT = 0.8
 FIRST_RISE = 0.03
@@ -82,8 +82,8 @@ class AdaptiveRate:
             is_busy = refused > 0.15 * started + 1 or refused_retries > 0.25 * retried
         all_retries_pass = retried >= ROUND_CALLS and not refused_retries
         if is_busy and not all_retries_pass:
-            # If only a few calls succeed, the rate may still be far too high and need more
-            # reductions, so this one counts only half.
+            # If most calls are rejected, the rate may still be far too high and need several more
+            # reductions. Count this reduction as only half.
             self._decreases += 0.5 if started / 2 < refused < started else 1
             self._rise = FIRST_RISE
             # If the service rejects every call, there is no accepted rate to adapt to.

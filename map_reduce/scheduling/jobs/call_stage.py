@@ -99,7 +99,10 @@ class CallStage:
         )
 
     def divide_tasks(self) -> None:
-        """Divide the pending tasks up front, in stages where slow calls do not divide them."""
+        """Divide the pending tasks among the concurrent attempts before any of them starts.
+
+        This applies only to stages that have a concurrency limit and do not use short tasks.
+        """
         if self.limits.concurrency and not self.has_short_tasks:
             divide_among_attempts(self._ledger, max(1, self._concurrent_attempts))
 
@@ -146,7 +149,10 @@ class CallStage:
     def start_attempt(
         self, id_: AttemptId, task: Task, work: Work, openings: int, now_s: float
     ) -> Work:
-        """Add a quota to the work of a new attempt, which is one of ``openings`` that start now."""
+        """Register a new attempt, and return its work with a call quota added.
+
+        ``openings`` is the number of attempts that are starting now and share the free quota.
+        """
         assert isinstance(work, MapWork)
         total = None if self.budget is None else self.budget.start_attempt(id_, openings)
         allowance = self.shares.start_attempt(id_, openings, now_s, total)

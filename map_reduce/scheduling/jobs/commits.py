@@ -126,13 +126,16 @@ class CommitBatcher:
         return is_awaited or self.waiting >= BATCH_RESULTS_MAX or now_s - self._since_s >= GATHER_S
 
     def batch(self, ledger: Ledger, ending: JobEnd | None = None) -> Commit:
-        """Build a Commit from the collected entries or the job's outcome, and mark it in flight."""
+        """Return the next batch to write, and mark it as in flight.
+
+        The batch contains either the collected entries or the job's outcome.
+        """
         self._number += 1
         shards: list[tuple[str, Shard]] = []
         size = maps_per_shard(ledger.partitions)
-        # Shards are written before the boundaries. A new master that found only the shards would
-        # assume that a divided task's output covers all of its former partitions, so defer reduce
-        # results to the next batch.
+        # Defer reduce results to the next batch if the task boundaries have changed. Shards are
+        # written before boundaries, so a new master might find only the shards. It would then
+        # assume that a divided task's output covers all of the task's former partitions.
         later: tuple[dict[Task, None], dict[Task, None]] = {}, {}
         if self._has_new_boundaries and self._finals:
             later = self._finals, self._failed_tasks

@@ -85,7 +85,7 @@ def append_earlier_skips(last: Failure, skipped: Sequence[BadRecord]) -> Failure
 
 
 def append_separated_items_hint(last: Failure, separated: int) -> Failure:
-    """If a job exceeded the skip limit, append a hint that earlier steps kept items of bad records.
+    """Add a hint to a skip-limit failure if an earlier step kept the good items of bad records.
 
     Args:
         separated: the number of bad items that earlier tasks skipped individually.
@@ -202,7 +202,7 @@ def too_many_counters(what: str) -> Failure:
 
 
 SCRIPT_ABSENT = Failure(JobCancelledError.__name__, "its script has ended or lost its connection")
-"""The provisional failure of a loop whose script has disappeared, until the script returns.
+"""The failure that is shown for a loop while its script is disconnected.
 
 The job history recognises this failure by its exact message.
 """

@@ -92,7 +92,7 @@ class Ledger:
         self.reduce_planned = False
         # Minimum number of reduce tasks per slot, or 0 for no minimum.
         self.reduces_per_slot = 0
-        # Number of reduce tasks that lost their partitions in a repartitioning.
+        # Number of reduce tasks that were replaced when the partitions were redistributed.
         self.replaced = 0
         # The end of each reduce task's partition range, by task index.
         self.cuts: tuple[int, ...] = ()
@@ -362,7 +362,7 @@ class Ledger:
         return task
 
     def _promote_to_whole_task(self, task: MapTask) -> WholeTask:
-        """Replace the job's only map task, which has also reduced, by the job's only final task."""
+        """Convert a job's only map task to a final task, because it has also done the reducing."""
         whole = WholeTask(
             task.index, task.state, attempts_begun=task.attempts_begun, withdrawn=task.withdrawn
         )

@@ -65,7 +65,7 @@ class LossTracker:
         return f"{member} could not fetch or use {first.name} from {first.node}{others}"
 
     def unusable(self, sources: Iterable[Source]) -> Iterator[tuple[NodeState, list[MapTask]]]:
-        """Yield each node with unusable sources, and the tasks whose outputs on it count as lost.
+        """Yield a (node, lost map tasks) pair for each node that holds any of these failed sources.
 
         Sources that have already been abandoned are ignored.
         """

@@ -50,7 +50,7 @@ More splits would reduce the number of partitions that ``CELLS_MAX`` allows.
 
 
 DIVIDED_CELLS_MAX = 2 * CELLS_MAX
-"""Maximum product of map tasks and partitions, once splits have been divided into more tasks."""
+"""Limit on the number of map tasks times the number of partitions, after tasks are divided."""
 
 
 REDUCE_TASKS_PER_SLOT = 2
@@ -61,14 +61,14 @@ REDUCE_TASK_BYTES_MIN = 1 << 20
 
 
 LONG_REDUCE_TASKS_PER_SLOT = 4
-"""Maximum number of reduce tasks per slot, provided that each task is still long.
+"""Maximum number of reduce tasks per slot in a job with enough data for long tasks.
 
 With more tasks, slots are idle for less time while the last tasks finish.
 """
 
 
 LONG_REDUCE_TASK_BYTES, LONG_BYTES_PER_MAP = 8 << 20, 256 << 10
-"""Minimum input of a long reduce task, in total and per map output.
+"""Minimum input sizes for a reduce task to count as long: in total, and per map output.
 
 Every map output that a task reads costs the master time.
 """
@@ -87,7 +87,10 @@ def split_bytes_for(input_bytes: int, splits: int = SPLITS_USUAL_MAX) -> int:
 
 
 def splits_max_for(slots: int) -> int:
-    """Return the split count above which a shuffle's splits are joined. Several per slot remain."""
+    """Return the number of splits above which a shuffle's input splits are merged.
+
+    The limit always allows several splits per slot.
+    """
     return max(SPLITS_USUAL_MAX, 4 * slots)
 
 

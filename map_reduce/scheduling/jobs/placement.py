@@ -37,7 +37,10 @@ TASK_TIME_WEIGHT = 0.25
 
 
 _NOWHERE, _FREE, _SPARE, _IN_BACKOFF = -1, 0, 2, 4
-"""Indices of the node groups. Readers are in ``_FREE + 1`` and ``_SPARE + 1``."""
+"""Indices of the node groups.
+
+Nodes that can read the input files are in the groups ``_FREE + 1`` and ``_SPARE + 1``.
+"""
 
 
 class NodeTable:

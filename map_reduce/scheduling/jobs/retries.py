@@ -48,7 +48,10 @@ if TYPE_CHECKING:
     from map_reduce.scheduling.jobs.ledger import Ledger
 
 KNOWN_BAD_MAX = 100
-"""Maximum number of records per task that can bring down an attempt. Each costs a retry."""
+"""Maximum number of a task's records that are skipped because they made an attempt fail.
+
+Each such record costs one retry of the task.
+"""
 
 
 class HasTally(Protocol):

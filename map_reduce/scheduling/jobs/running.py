@@ -98,8 +98,8 @@ class RunningAttempts:
                 continue
             own = report.failures
             if (calls := report.calls) is not None:
-                # Use the number of finished calls, because one slow call prevents the map loop from
-                # seeing the outcomes of later records.
+                # Count finished calls rather than mapped records. The record count lags behind,
+                # because the map loop waits for a slow call even if later calls have finished.
                 done += max(0, calls.finished - attempt.piece_items) - attempt.counts.records_in
                 own = replace(calls.failures + own, count=max(calls.failures.count, own.count))
             failures += replace(own, count=max(0, own.count - attempt.piece_skips))

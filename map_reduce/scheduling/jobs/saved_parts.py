@@ -16,7 +16,9 @@ from map_reduce.messages import OutputPart, PartSpan, Split
 def merge_saved_parts(
     inputs: Iterable[Split | OutputPart], parts: Sequence[OutputPart]
 ) -> Iterator[OutputPart]:
-    """Yield all files in order, as if each file saved early had been a split of the last stage.
+    """Yield all output files in order, including the files that reduce tasks saved early.
+
+    Each file that was saved early is numbered as if it were a split of the last stage.
 
     Args:
         inputs: the last stage's splits, interleaved with the files that were saved early.

@@ -535,8 +535,8 @@ class JobScheduler:
                 figures = replace(figures, calls_started=started)
             needed_bytes = estimate_disk_usage(self.spec, figures, progress, self.limits.replicas)
             failure = job_failures.append_required_space(failure, needed_bytes, figures.nodes)
-            # Items that this stage's map tasks kept from a bad record can only fail in its reduce
-            # tasks.
+            # Count this stage's own separated items only once the reduce phase has started. The
+            # good items that a map task keeps from a bad record cannot fail before then.
             upstream = tally if self.ledger.reduce_planned else self.ledger.stage.earlier
             failure = job_failures.append_separated_items_hint(failure, upstream.separated)
         self.ending = JobEnd(
@@ -656,8 +656,10 @@ class JobScheduler:
         return self.final_queue if self.commits.maps_written else NO_TASKS
 
     def _start(self, task: Task, node: NodeState, openings: int = 1) -> None:
-        """Start an attempt. ``openings`` is how many new attempts share the free quota (rule
-        11)."""
+        """Start an attempt at a task on a node.
+
+        ``openings`` is the number of new attempts that share the free quota (rule 11).
+        """
         number = task.attempts_begun
         task.attempts_begun += 1
         index, first = task.place
@@ -670,8 +672,8 @@ class JobScheduler:
         if is_slow and self.stream and self.spec.cache is not None and isinstance(work, MapWork):
             work = replace(work, stores_soon=True)
         self._running.start_attempt(id_, task, node, self.ledger.size_bytes(task), self._now_s)
-        # A long part is already sized for its slot. Any slots that are still idle will get the
-        # parts of other tasks.
+        # A task that was split off as a long part already has the right size for one slot. Any
+        # slots that are still idle will get parts of other tasks.
         is_long_part = isinstance(task, MapTask) and task.patience_s is not None
         if (
             isinstance(work, MapWork | WholeWork)
@@ -692,8 +694,8 @@ class JobScheduler:
         3)."""
         before = attempt.slots_offered
         slots = self.divider.slots_for(attempt.task, self.nodes.slots_total)
-        # Never lower the offer, or the first attempt's parts would use up the slots that were
-        # offered to the other attempts.
+        # Never reduce the number of slots offered to an attempt. Otherwise, the tasks split off
+        # from the first attempt would use up the slots that were offered to the others.
         attempt.slots_offered = max(before, slots)
         return slots > 0 and not before
 
@@ -704,8 +706,8 @@ class JobScheduler:
             return skipping
         if task.held is not None:
             return Skipping(has_other_nodes=True, probe=task.held.unconfirmed.numbers)
-        # Calls with limits have their own retries, and the records of a split group are not
-        # numbered.
+        # Probing is not used for stages with call limits, which have their own retries, or for
+        # split groups, whose records are not numbered.
         can_probe = self.calls is None and not isinstance(self.spec.splits[task.index], SplitGroup)
         return replace(skipping, keeps_output=can_probe)
 
@@ -877,7 +879,10 @@ class JobScheduler:
         self._requeue(attempt.task)
 
     def _hold_unconfirmed_output(self, held: HeldOutput) -> None:
-        """Hold an unconfirmed output for probing, or fail the attempt if it cannot be (rule 5)."""
+        """Hold back an output until probes have confirmed its failed records (rule 5).
+
+        If the failures cannot be confirmed, treat the attempt as failed instead.
+        """
         task = held.attempt.task
         failed = held.unconfirmed.failed
         after = task.evidence.after(held.attempt.node.member, failed.doubtful, failed.is_local)

@@ -35,16 +35,20 @@ BACKUP_AFTER_S_MIN = 1.0
 """Minimum time that an attempt must run before a backup is worthwhile."""
 
 MOVE_AFTER_S = 1.0
-"""How long an attempt waits for a slot of its node before it moves to an idle node."""
+"""Time that an attempt stays queued on a busy node before it is moved to an idle node."""
 
 IMMEDIATE_MOVES = 4
-"""How many times a task that is queued behind other jobs moves without any delay."""
+"""Number of times that a task queued behind other jobs is moved before delays apply."""
 
 MOVE_AFTER_S_MAX = 16.0
 """Maximum delay before moving a task that is queued behind other jobs."""
 
 MARGIN = 1.2
-"""A straggler's remaining time exceeds a new attempt's duration and startup by this factor."""
+"""Safety factor for detecting stragglers.
+
+An attempt is a straggler if its remaining time exceeds the time needed to start and run a new
+attempt by this factor.
+"""
 
 START_S = 0.5
 

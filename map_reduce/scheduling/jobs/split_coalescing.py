@@ -33,14 +33,20 @@ def join_stored_inputs(
 
 
 def join_kept_parts(splits: Sequence[Split], bytes_max: int) -> tuple[Split, ...]:
-    """Join an earlier job's small parts. As with a short list, at least two splits remain."""
+    """Join the small output parts of an earlier job into larger splits.
+
+    Several parts are never joined into a single split, just as a short list gets two splits.
+    """
     sizes = [*map(get_split_bytes, splits)]
     about_half = (sum(sizes) + max(sizes, default=0)) // 2
     return tuple(join_splits(cast("Sequence[PartItems]", splits), min(bytes_max, about_half)))
 
 
 def join_splits(splits: Iterable[PartItems], bytes_max: int) -> Iterator[PartItems]:
-    """Join adjacent splits, up to ``bytes_max`` and the limits on inline size and part count."""
+    """Join adjacent splits into splits of at most ``bytes_max`` bytes.
+
+    The inline size and the number of parts of each joined split are limited too.
+    """
     group: list[PartItems] = []
     size_bytes = inline_bytes = 0
     for split in splits:

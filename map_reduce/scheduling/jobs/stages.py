@@ -160,8 +160,8 @@ class StageSequence:
         if not self._can_restart:
             return self._is_on_engine
         rest = self._stages[len(self._ends) :]
-        # Starting with the first stage that cannot be repeated, a restart cannot recompute lost
-        # input.
+        # A restart cannot recompute the input of the first non-repeatable stage, or of any stage
+        # after it.
         readers = [*dropwhile(self._is_repeatable, rest)]
         return self._current_stage.calls is not None or self.number in _list_read_stages(readers)
 

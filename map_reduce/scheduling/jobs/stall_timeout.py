@@ -10,7 +10,10 @@ from map_reduce.scheduling.jobs.placement import NodeTable
 from map_reduce.scheduling.jobs.task_queue import TaskQueue
 
 GPU_WAIT_S = 3.0
-"""How long a new job waits for a node with enough GPUs, which its master may not know yet."""
+"""Time that a new job waits for a node with enough GPUs.
+
+Such a node might exist even though the master has not discovered it yet.
+"""
 
 
 class StallTimeout:

@@ -23,7 +23,10 @@ class StepTotals:
         self._named: set[_Key] = set()
 
     def add(self, steps: Iterable[StepFigures]) -> tuple[StepFigures, ...]:
-        """Add a task's metrics, and return a copy to store, without names stored elsewhere."""
+        """Add a task's step metrics to the totals, and return a compact copy to store.
+
+        The copy omits the step names that are already stored with another task.
+        """
         kept = []
         for step in steps:
             key = self._change(step, 1)

@@ -60,7 +60,7 @@ class JobTally:
         self.records_kept = 0.0  # excludes earlier stages
         self.unread_bytes = 0
         self._unread_share = 0.0
-        # Only the tallies of whole stages have defaults, so these are never subtracted.
+        # This count is never decreased, because only a whole stage's tally includes defaults.
         self._defaults = 0
         self._uncertain = 0
         self._items_lost = 0

@@ -24,7 +24,7 @@ from map_reduce.scheduling.jobs.task_sizer import PARTS_PER_SLOT, TaskSizer
 from map_reduce.scheduling.jobs.tasks import MapTask, Task
 
 SLOTS_PER_TASK_MIN = 1.5
-"""Minimum ratio of slots to unfinished tasks at which dividing all tasks pays off."""
+"""Minimum number of slots per unfinished task for dividing the tasks to be worthwhile."""
 
 PART_S_MIN = SHARED_S_MIN / 2
 
@@ -65,7 +65,10 @@ class TaskDivider:
         return max(2, slots // tasks)
 
     def trim(self, task: Task, queue: TaskQueue, slots: int) -> None:
-        """Shorten a task with slow records to a suitable size for one slot, before assigning it."""
+        """Shorten a task before it is assigned, if the job's records are slow to process.
+
+        The remaining records are queued as a new task.
+        """
         if not self.sizer.has_slow_records or not isinstance(task, MapTask) or task.patience_s:
             return
         if task.settled or task.held is not None or (end := task.end) is None:
@@ -96,7 +99,10 @@ class TaskDivider:
             queue.add(rest)
 
     def cut_off(self, task: MapTask, record: int) -> bool:
-        """Truncate a task before ``record``. Return False if that is impossible or empties it."""
+        """Truncate a task before ``record``, and return whether that succeeded.
+
+        It fails if the task cannot be divided there, or would have no records left.
+        """
         batch_size = self._ledger.stage.records_at_a_time
         at = record - (record - task.first) % batch_size if batch_size else task.first
         is_inside = task.first < at and (task.end is None or at < task.end)
@@ -115,19 +121,22 @@ class TaskDivider:
         ledger = self._ledger
         end = get_partial_output_span(piece).end
         is_next = ledger.fits(task, piece) and is_next_output(task, piece) and end < (task.end or 0)
-        # Partial outputs have no samples, which leaves space for counters that were unknown when
-        # the attempt started.
+        # Partial outputs have no samples. The space that this saves in the ledger is available for
+        # counters that were unknown when the attempt started.
         if not (is_next and ledger.count_divisions_left(task, with_samples=False)):
             return None
         return ledger.part(task, end, task.bytes_before(end))
 
     def requeue_released(self, task: MapTask, rest: Rest, queue: TaskQueue, slots: int) -> None:
-        """Turn the records that an attempt has released into new tasks for ``slots`` slots."""
+        """Queue new tasks for the records that an attempt has returned unprocessed.
+
+        ``slots`` is the number of slots that can share the records.
+        """
         begun = rest.first - task.first
         stage = self._ledger.stage
         left = self._ledger.part(task, rest.first, rest.kept_bytes)
-        # Each part of a remote archive has to download all preceding data, so create only a few
-        # parts for it too.
+        # Divide a remote archive into only a few parts, because each part has to download all the
+        # data that precedes it.
         is_download = _is_remote_archive(self._ledger.splits[task.index]) and not stage.streams
         if rest.is_for_idle_slots or (is_download and rest.record_s < SHARED_S_MIN):
             # Use a generous time limit, so that a pause in a new worker does not make these records
@@ -154,7 +163,7 @@ class TaskDivider:
     def _queue_long_parts(
         self, task: MapTask, rest: Rest, queue: TaskQueue, parts_max: int, patience_s: float
     ) -> None:
-        """Split a new task evenly, and queue the parts ahead of tasks that may be shorter."""
+        """Divide a new task into equal parts, and queue them ahead of possibly shorter tasks."""
         ledger = self._ledger
         end = task.end or rest.expected
         records = max(1, end - task.first)
@@ -180,6 +189,6 @@ def _is_remote_archive(split: Split) -> bool:
 
 
 def is_next_output(task: Task, output: MapOutput) -> bool:
-    """Return whether an output starts at the task's first record. True if it has no span."""
+    """Return whether an output starts at the task's first record, or has no recorded range."""
     span = None if output.kept is None else output.kept.part.span
     return span is None or span.first == task.place[1]

@@ -32,7 +32,10 @@ TASK_S_MIN = 0.03
 
 
 TASK_S_MIN_PER_SLOT = 0.002
-"""Minimum target task duration per slot in the cluster, since one master handles all tasks."""
+"""Lower bound on the target task duration, to be multiplied by the cluster's slot count.
+
+Larger clusters need longer tasks, because one master handles all of them.
+"""
 
 
 STREAMED_TASK_S = 0.25

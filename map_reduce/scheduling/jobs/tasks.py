@@ -170,10 +170,10 @@ class Task(msgspec.Struct, eq=False):
     losses: int = 0
     # Nodes that get the task only if no other node is available.
     avoid: frozenset[Member] = frozenset()
-    # Nodes that a loop's batch avoids, or on which the task failed with a possibly node-specific
-    # error.
+    # Nodes that are unsuitable for the task: either it failed there with an error that might be
+    # specific to the node, or it is a loop's batch that avoids them.
     unfit: frozenset[Member] = frozenset()
-    # The furthest record at which the task crashed on an unfit node.
+    # The record with the highest position at which the task has crashed on an unfit node.
     last_crash: Suspect | None = None
     evidence: Evidence = NO_EVIDENCE
     # While an output is held, all of the task's attempts are probes.
@@ -224,7 +224,8 @@ class MapTask(Task, eq=False, kw_only=True):
     lost: LostOutput | None = None
     # Set once the task has been committed. From then on, it cannot be divided.
     settled: bool = False
-    # Time limit per record. Set only for long parts, which are assigned without being trimmed.
+    # Time limit per record. It is set only if the task was split off as a long part, which is not
+    # shortened again when it is assigned.
     patience_s: float | None = None
 
     @property
@@ -384,7 +385,8 @@ class NodeState(msgspec.Struct, eq=False):
     outputs: dict[MapTask, None] = msgspec.field(default_factory=dict)
     # Map outputs that the node recovered after a restart: name -> whether it is still unclaimed.
     restored: dict[str, bool] = msgspec.field(default_factory=dict)
-    # Set when the node's attempts are abandoned for silence, and cleared when it responds again.
+    # Set when the node stops responding and its attempts are abandoned. Cleared when the node
+    # responds again.
     silent_since_s: float | None = None
     rest_until_s: float = 0.0
     # Number of rejections since the node last accepted or finished an attempt.

@@ -43,7 +43,10 @@ class _Sample(NamedTuple):
 
 
 class PhaseThroughput:
-    """Measures a phase's throughput. Lost work adds to the remainder, but not to the throughput."""
+    """Measures the throughput of a job's phase.
+
+    If work is lost, the remaining work increases, but the throughput is not affected.
+    """
 
     def __init__(self) -> None:
         self._share: float | None = None

@@ -44,7 +44,10 @@ KINDS = ("map", "reduce", "stopped", "failed")
 """The kinds of spans. If merged attempts differ, the kind that is listed later wins."""
 
 MIXED_KINDS_FRACTION = 0.02
-"""Once the resolution exceeds this fraction of the job's duration, different kinds merge too."""
+"""Threshold above which spans of different kinds can be merged.
+
+It applies to the timeline's resolution, as a fraction of the job's duration.
+"""
 
 
 class _OpenSpan(msgspec.Struct):

@@ -63,7 +63,10 @@ BACKUP_AFTER_S = 1.0
 """Minimum time that a task runs before it gets a backup."""
 
 BACKUP_AFTER_TIMES = 3
-"""Minimum time before a backup, as a multiple of the latest task's time. Both limits apply."""
+"""Minimum run time before a task gets a backup, as a multiple of the last task's duration.
+
+``BACKUP_AFTER_S`` must have passed too.
+"""
 
 
 class BatchScheduler(LoopScheduler):
@@ -133,15 +136,21 @@ class BatchScheduler(LoopScheduler):
             self._start_backups()
 
     def _find_blocker(self, urgent: Attempt) -> Attempt | None:
-        """Return the newest attempt ahead of an urgent one on its node, unless any is urgent
-        too."""
+        """Return the attempt to preempt for an urgent attempt, or None.
+
+        This is the newest attempt ahead of it on the same node. Nothing is preempted if any attempt
+        ahead of it is urgent too.
+        """
         ahead = [*takewhile(lambda other: other is not urgent, urgent.node.attempts.values())]
         if any(self._errors.is_urgent(cast(MapTask, other.task)) for other in ahead):
             return None
         return next(reversed(ahead), None)
 
     def _on_withdrawal(self, attempt: Attempt, task: MapTask) -> None:
-        """Requeue a withdrawn task. An urgent task instead preempts a later one (rule 7)."""
+        """Handle a confirmed withdrawal by requeueing the task.
+
+        If the task is urgent, restart it in place of a later task instead, if possible (rule 7).
+        """
         is_urgent = attempt is self._urgent and self._errors.is_urgent(task)
         blocker = self._find_blocker(attempt) if is_urgent else None
         node = attempt.node
@@ -268,7 +277,8 @@ class BatchScheduler(LoopScheduler):
         """Create a new task for the items that an attempt has returned unprocessed."""
         if self.ledger.divide(task, rest.first) is not None:
             self._rest_item_s[task.index] = max(rest.record_s, 1e-9)
-            # A backup still has the old range, so its outcome would overlap the new task.
+            # Stop any backups. They still cover the task's old range, so their results would
+            # overlap the new task.
             self._stop_all([other for other in task.attempts if other is not attempt])
 
     def _on_progress(self, attempt: Attempt, task: MapTask, event: BatchProgressed) -> None:

@@ -59,19 +59,22 @@ CRASHES_UNTRACED = 2
 INITIAL_STREAMS = 2
 
 FEW_ITEMS = 256
-"""Maximum length of a loop that opens all of its call streams immediately.
+"""A loop with at most this many items opens all of its call streams immediately.
 
 If its calls are slow, deferring streams would cause a noticeable delay in such a short loop.
 """
 
 STREAM_COST_S = 0.05
-"""Approximate cost of opening a call stream. One more is allowed per this much call time."""
+"""Approximate time needed to open a call stream.
+
+A loop can open one additional stream each time that its calls have taken this long.
+"""
 
 SLOW_RESPONSE_S = 0.5
 """All deferred call streams are opened if the busy ones report nothing for this long."""
 
 AHEAD_S, AHEAD_ROUND_TRIPS = 0.1, 3
-"""A call stream gets enough items to stay busy for this time plus this many round trips."""
+"""How far ahead a call stream is supplied with items: seconds, plus network round trips."""
 
 AHEAD_BYTES_MAX = 4 << 20
 """Approximate maximum size of a call stream's prefetched items and their results."""
@@ -457,8 +460,8 @@ class CallStreamScheduler(LoopScheduler):
             self._send_quota(self._streams[id_], allowance)
         if self._budget is not None and (failure := self._budget.verdict()) is not None:
             self.ledger.fail(failure)
-            # In inline mode, the reader cannot end the stream, because the stream runs in its
-            # thread.
+            # End the calls here in inline mode. The reader cannot do so, because the call stream is
+            # running in the reader's own thread.
             if self._settings.is_inline:
                 self.end_calls()
 
@@ -553,8 +556,10 @@ class CallStreamScheduler(LoopScheduler):
             self.ledger.put_back(task)
 
     def _blame(self, lane: _OpenLane, tasks: list[MapTask], outcome: Failed) -> None:
-        """Attribute a call stream's failure to its items. A blamed item is removed from
-        ``tasks``."""
+        """Determine which item caused a call stream to fail, and record the failure.
+
+        If a single item is responsible, it is removed from ``tasks``.
+        """
         if tasks and not lane.is_isolated and outcome.failure.kind in _UNTRACED:
             self._crashes.update(task.index for task in tasks)
             self.metrics.count_attempt(has_failed=True)

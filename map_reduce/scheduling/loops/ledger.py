@@ -197,7 +197,10 @@ class LoopLedger:
         heapq.heappush(self._waiting, task.place)
 
     def divide(self, task: MapTask, at: int) -> MapTask | None:
-        """Divide a task before item ``at``, and queue the rest. Return None if a part is empty."""
+        """Divide a task before item ``at``, and queue and return the second part.
+
+        Return None if either part would be empty.
+        """
         if not task.first < at < (task.end or 0):
             return None
         rest = task.divide(at, 0)

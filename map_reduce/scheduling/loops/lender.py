@@ -361,7 +361,8 @@ class Lender:
         return LoopCapacity(self._pool.slots, self._gpus)
 
     def _execute_all(self, loop: LentLoop, orders: Sequence[LoopOrder]) -> None:
-        # Start no more work on a cleared link. The script finds out after fetching the last event.
+        # Start no more work once the link has been cleared. The script is notified after it has
+        # fetched the last event.
         if loop.cleared is not None:
             orders = [order for order in orders if isinstance(order, ShowLoop | EndLoop)]
         needs_space = not loop.ordered or any(isinstance(order, PutData) for order in orders)
@@ -581,8 +582,8 @@ class Lender:
             self._keep(loop, kept[0], data)
         self._hooks.attempt_ended(id_.phase, outcome)
         self._add_event(loop, BatchEnded(id_, outcome), kept)
-        # Remove the attempt last. Otherwise, a link that is cleared in between would report nothing
-        # about this call stream.
+        # Remove the attempt only after queueing its final event. If the link were cleared between
+        # the two steps, the script would otherwise get no report about this call stream.
         with self._lock:
             loop.attempts.pop(id_, None)
 

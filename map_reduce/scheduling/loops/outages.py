@@ -68,8 +68,8 @@ class OutageDetector:
             failures=items.streak.failures + 1,
             outages=items.streak.outages + failed.outages,
         )
-        # Call streams hold two items per concurrent call, so a range's last items cannot stop the
-        # loop. See the module docstring.
+        # The last items of a range cannot stop the loop, because call streams prefetch two items
+        # per concurrent call. See the module docstring.
         if items is not self._last_range and items.unfinished < 2 * (self._concurrency or slots):
             return None
         if items.streak.is_too_long(self._concurrency, now_s - items.streak_since_s):

@@ -31,7 +31,7 @@ LOSSES_MAX = 20
 """Maximum number of times that a loop's task can be lost with its node."""
 
 MEMBERS_GAP_S_MAX = 5.0
-"""Maximum time between two membership updates that counts towards the stall timeout.
+"""Maximum time that one gap between membership updates adds to the measured stall time.
 
 A longer gap means that the script was suspended or disconnected, so it knows nothing about the
 nodes during that time.
@@ -198,8 +198,11 @@ class LoopScheduler:
         return describe(NO_NODE_S_MAX)
 
     def settle_calls(self, member: Member, started: Mapping[AttemptId, int | None]) -> None:
-        """Before :meth:`lose`, record how many calls each attempt had made when its node stopped
-        it. None means that the number is unknown. An attempt that is not listed never started."""
+        """Record how many calls each attempt had made when its node stopped it.
+
+        Call this before :meth:`lose`. In ``started``, None means that the number is unknown. An
+        attempt that is not listed never started.
+        """
 
     def lose(self, member: Member, reason: str) -> None:
         """Stop using a node, and requeue its tasks."""

@@ -72,7 +72,7 @@ WITHIN_S = 2.0
 """Timeout for one operation on a record. After a timeout, the master retries later."""
 
 REQUESTS_PER_CALL = 4
-"""Number of sequential requests that a record operation allows for when its node is lagging."""
+"""Assumed number of sequential requests per record operation, used to compute its timeout."""
 
 RESIGN_TIMEOUT_S = 0.5
 """Timeout for resigning. It is short because all other nodes may be shutting down too."""
@@ -176,7 +176,7 @@ class Journal:
 
     @property
     def unwritten_on(self) -> Config:
-        """The initial members of the shards that may not exist yet, or () if all shards exist."""
+        """The nodes on which missing shards are to be created, or () if all shards exist."""
         has_unwritten = self._uncreated or (self.epoch and not self._is_in_stage)
         return self._shard_members if has_unwritten else ()
 

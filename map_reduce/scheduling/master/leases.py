@@ -99,5 +99,8 @@ class JobLease:
         self._stretched_s = max(STRETCH_DECAY * self._stretched_s, self._needed_s)
 
     def reset_stretch(self) -> None:
-        """Undo the stretch from the takeover: the previous master was dead, not overloaded."""
+        """Undo the lease extension that was applied when this master took over.
+
+        The extension is unnecessary if the previous master was dead rather than overloaded.
+        """
         self._stretched_s = self._needed_s

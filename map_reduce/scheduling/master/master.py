@@ -326,7 +326,10 @@ class JobMaster:
         self._thread_id = 0
 
     def _next_event(self) -> _QueueItem | None:
-        """Return the next event, or None, in which case another thread may start immediately."""
+        """Return the next event, or None if the mailbox is empty.
+
+        Once None is returned, another thread can start handling events immediately.
+        """
         self._thread_id = 0
         event = self._mailbox.take()
         if event is not None:
@@ -666,7 +669,7 @@ class JobMaster:
 
     @property
     def _may_be_superseded(self) -> bool:
-        """Whether another master might have taken over unnoticed, and be issuing call quotas."""
+        """Whether another master might have taken over the job and be granting call quotas."""
         return (
             math.isfinite(self._context.limits.allowance_lease_s) and self.current_epoch == CUT_OFF
         )

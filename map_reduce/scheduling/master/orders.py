@@ -111,7 +111,8 @@ class Orders:
 
     def share(self, effect: Share) -> None:
         """Queue a notice to an attempt that slots are idle. The response is ignored."""
-        # The quota has an outdated version, so that the attempt keeps its current one.
+        # Send a quota with an outdated version, so that the attempt ignores it and keeps its
+        # current quota.
         outdated = Allowance(version=-1)
         order = AllowCalls(effect.attempt, self._epoch, outdated, has_idle_slots=True)
         self._sender.put(effect.node.address, (Share, effect.attempt), order, lambda _: None)

@@ -47,7 +47,10 @@ TICK_S_MIN = 0.25
 TICK_S_MAX = 1.0
 
 TICKS_PER_S_MAX = 200
-"""Maximum number of ticks per second for all jobs together. It holds for up to 200 jobs."""
+"""Maximum total number of ticks per second across all jobs.
+
+The limit is exceeded if there are more than 200 jobs.
+"""
 
 RELEASED = "the job was released before it finished"
 

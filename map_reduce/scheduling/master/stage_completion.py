@@ -49,7 +49,10 @@ class StageFinisher:
         self.job_end: JobEnd | None = None
 
     def decide(self, batch: Commit, ledger: Ledger) -> Commit:
-        """Return the batch to write, with a scheduler's outcome turned into a stage's or job's."""
+        """Return the batch to write.
+
+        If the batch has an outcome, convert that outcome to the result of the stage or of the job.
+        """
         if batch.ending is None:
             return batch
         self.stage_end = self._stages.stage_end(batch.ending, ledger)

@@ -61,7 +61,8 @@ class MasterState:
         """Handle a client's request for the job's progress and results."""
         with self.lock:
             if self.stages is None and self._is_takeover:
-                # Until the specification is loaded, a pipeline would look like a plain job.
+                # Make the client retry until the specification is loaded. Otherwise, a pipeline
+                # would be reported as a plain job.
                 return Busy()
             ending = self.ending
             first_part = message.first_part

@@ -80,14 +80,16 @@ PAUSE_S_MAX = 1.0
 
 
 JOBS_PER_S_MAX = 1000
-"""Maximum number of jobs that a watcher checks per second. It holds for up to 1,000 jobs.
+"""Maximum number of jobs that a watcher checks per second.
+
+The limit is exceeded if there are more than 1,000 jobs.
 
 Masters of many jobs also have longer leases.
 """
 
 
 TTL_STAGGER_S = 5.0
-"""Delay between successive watchers' tries to delete an expired job."""
+"""Delay that staggers the watchers, so that they do not all delete an expired job together."""
 
 
 REREAD_S = 1800.0
@@ -101,7 +103,7 @@ JOBS_PER_REQUEST_MAX = 1000
 
 
 AGE_S_MIN = 60.0
-"""Minimum age for a timestamp in a record to be attributed to more than clock skew.
+"""Timestamps that are younger than this count as current, to allow for clock skew.
 
 A job that finished longer ago did so before this node started or learnt of it.
 """
@@ -377,8 +379,8 @@ class Watcher:
             now_s > first_s and now_s > first_s + TTL_STAGGER_S * self._rank(job_id, None)
         ):
             self._delete(job_id, job)
-            # This node receives the broadcast too, and then drops the job. If the message is lost,
-            # resetting the time makes it try again later.
+            # This node drops the job when it receives its own broadcast. Reset the time, so that
+            # the deletion is retried later if that message is lost.
             job.ended_s = now_s
         elif now_s > max(job.next_read_s, job.ended_s + TTL_STAGGER_S):
             job.next_read_s = now_s + REREAD_S
@@ -447,7 +449,8 @@ class Watcher:
                 job.name, job.result_ttl_s = spec.name, spec.rules.result_ttl_s
                 job.owner, job.title, job.work_key = spec.owner, spec.title, spec.work_key
                 if spec.plan is not None and (stages := spec.plan.labelled_stages()):
-                    # A client that attaches must learn that it is a pipeline.
+                    # List the stages, so that a client that attaches to the job sees that it is a
+                    # pipeline.
                     job.progress = Progress(stages=tuple(StageProgress(s.name) for s in stages))
                 job.birth = birth
             return birth
