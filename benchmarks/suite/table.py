@@ -41,14 +41,14 @@ def table(seconds: Seconds, contenders: Sequence[str], reference: str) -> Iterat
 
 def tables(seconds: Seconds, contenders: Sequence[str]) -> Iterator[str]:
     """Yield the lines of both tables. If a reference is missing, the first contender is used."""
-    for title, is_builtin_map, reference in (
+    for title, is_builtin, reference in (
         ("Your own functions", False, BY_HAND),
         ("Built-in functions", True, DUCKDB),
     ):
         rows = {
             name: times
             for name, times in seconds.items()
-            if bool(WORKLOADS[name].ready_made or WORKLOADS[name].figures) == is_builtin_map
+            if bool(WORKLOADS[name].ready_made or WORKLOADS[name].figures) == is_builtin
         }
         if rows:
             yield from ("", f"## {title}", "")

@@ -92,8 +92,8 @@ class CacheIndex:
         with self._lock_and_refresh():
             blocks = (
                 pair
-                for format_key_suffix in self._keys.values()
-                for pair in format_key_suffix.items()
+                for entries_by_block in self._keys.values()
+                for pair in entries_by_block.items()
             )
             return [(self._refs[block], entry) for block, entry in blocks]
 

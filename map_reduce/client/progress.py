@@ -178,7 +178,7 @@ def _remaining_s(progress: Progress) -> float | None:
     return None if progress.left is None else progress.left.likely_s
 
 
-def commit_counts(earlier: Progress, latest: Progress) -> Progress:
+def merge_progress(earlier: Progress, latest: Progress) -> Progress:
     """Merge two progress snapshots so that the counts do not decrease during a master takeover.
 
     While a job is getting a new master, no node knows its counts. Afterwards, the new master knows

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from map_reduce.client.progress import POLL_GAP_S_MAX, JobProgress, JobTimer, commit_counts
+from map_reduce.client.progress import POLL_GAP_S_MAX, JobProgress, JobTimer, merge_progress
 from map_reduce.messages import Progress, TimeLeft
 
 
@@ -40,9 +40,9 @@ def test_reduce_tasks_account_for_remaining_progress():
 
 def test_counts_do_not_decrease_during_master_takeover():
     before = Progress("map", 2, 8, records=90, left=TimeLeft(1, 2, 3))
-    during = commit_counts(before, Progress())
+    during = merge_progress(before, Progress())
     assert during == Progress("waiting", 2, 8, records=90)
-    assert commit_counts(during, Progress("map", 2, 8, records=40)).records == 90
+    assert merge_progress(during, Progress("map", 2, 8, records=40)).records == 90
 
 
 def test_a_finished_job_is_complete():

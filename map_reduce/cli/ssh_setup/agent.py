@@ -429,7 +429,7 @@ def _reply(**fields: Any) -> None:
     print(f"\n{REPLY_MARK}{json.dumps(fields)}", flush=True)
 
 
-def start_serving() -> None:
+def serve_requests() -> None:
     """Serve requests until standard input is closed."""
     agent = HostAgent()
     for line in sys.stdin.buffer:
@@ -447,4 +447,4 @@ def start_serving() -> None:
 
 
 if __name__ == "__main__":
-    start_serving()
+    serve_requests()

@@ -9,7 +9,7 @@ from functools import partial
 
 import msgspec
 
-from map_reduce.client.progress import commit_counts
+from map_reduce.client.progress import merge_progress
 from map_reduce.dht.ring.placement import replica_group
 from map_reduce.errors import (
     ClusterError,
@@ -88,7 +88,7 @@ class JobPoller:
             message = GetJob(self._job_id, first_part, tally, hold_s, begun, position)
             status = self._poll_round(message)
             if status is not None:
-                self._progress = commit_counts(self._progress, status.progress)
+                self._progress = merge_progress(self._progress, status.progress)
                 return msgspec.structs.replace(status, progress=self._progress)
             pause.wait(pause_s)
             pause_s = min(1.5 * pause_s, RETRY_S_MAX)
