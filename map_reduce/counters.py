@@ -195,12 +195,12 @@ def origin() -> Origin:
     return record_origin
 
 
-def use_origin_source(source: OriginSource) -> AbstractContextManager[OriginSource]:
+def providing_origins(source: OriginSource) -> AbstractContextManager[OriginSource]:
     """Make :func:`origin` use ``source``, in this thread and the threads that it starts."""
     return _origin_sources.bind(source)
 
 
-def bind_call_context(counts: dict[str, int], source: OriginSource) -> None:
+def serve_call(counts: dict[str, int], source: OriginSource) -> None:
     """Give a concurrent call its own counters and origin by binding them to the current context."""
     _counts.of_call.set(counts)
     _origin_sources.of_call.set(source)

@@ -59,7 +59,7 @@ from contextlib import suppress
 from types import GetSetDescriptorType, MemberDescriptorType
 from typing import Any, TypeVar
 
-HEAP_TYPE_FLAG = 1 << 9
+OF_PYTHON = 1 << 9
 """CPython's Py_TPFLAGS_HEAPTYPE flag, which distinguishes Python classes from built-in types."""
 
 _PLAIN_DATA = (str, int, float, bool, type(None), tuple, list, dict)
@@ -465,7 +465,7 @@ def made(kind: Any, arguments: tuple[Any, ...]) -> Any:
     """
     base = kind
     # Find the built-in base class that allocates the instances.
-    while base.__flags__ & HEAP_TYPE_FLAG:
+    while base.__flags__ & OF_PYTHON:
         base = base.__base__
     error = base.__new__(kind, *arguments)
     object.__setattr__(error, "args", arguments)

@@ -441,7 +441,7 @@ def column_names(function: Any) -> tuple[str, ...]:
     return tuple(field for field in named if isinstance(field, str))
 
 
-def is_builtin_map(function: Any) -> bool:
+def is_ready_made(function: Any) -> bool:
     """Return whether ``function`` is one of the built-in map functions in this module."""
     is_plain = any(function is known for known in (words, lower_words, lines))
     return is_plain or isinstance(function, _ConfiguredMap)

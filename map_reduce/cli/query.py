@@ -241,11 +241,11 @@ class Query:
     def _map_has_values(self) -> bool:
         if isinstance(self._map, maps.Fields | maps.MatchedGroups):
             return self._map.value is not None
-        return not maps.is_builtin_map(self._map)
+        return not maps.is_ready_made(self._map)
 
     def _apply_map(self, records: Pipeline[Any], limits: Mapping[str, Any]) -> Pipeline[Any]:
         function: Any = self._map
-        if maps.is_builtin_map(function):
+        if maps.is_ready_made(function):
             pairs = records.flat_map(function, **limits)
             return (
                 pairs if self.needs_all_input or self._map_has_values else pairs.map(steps.key_of)
@@ -464,7 +464,7 @@ def _name_keys(function: Function) -> tuple[str, ...]:
         return function.result_column_names()
     if function in (maps.words, maps.lower_words):
         return ("word",)
-    return ("line",) if maps.is_builtin_map(function) else ("key",)
+    return ("line",) if maps.is_ready_made(function) else ("key",)
 
 
 def _name_field(field: int | str, function: Function) -> str:

@@ -36,7 +36,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from map_reduce.counters import counting, use_origin_source
+from map_reduce.counters import counting, providing_origins
 from map_reduce.errors import (
     BadKeyError,
     BadPairError,
@@ -184,7 +184,7 @@ def run_attempt(
         with (
             _reduced_garbage_collection(),
             counting() as counters,
-            use_origin_source(tracker.query_origin),
+            providing_origins(tracker.query_origin),
             using_clock_pause(lambda: tracker.window.paused()),
             running(TaskView(order, local, tracker)),
             _providing_converters(functions),

@@ -14,7 +14,7 @@ from typing import Any
 
 from map_reduce import errors
 from map_reduce.errors import (
-    HEAP_TYPE_FLAG,
+    OF_PYTHON,
     attributes_of,
     give_attributes,
     made,
@@ -110,7 +110,7 @@ def _get_chain(error: BaseException) -> Chain:
 def _is_defined_in_python(kind: type, name: str) -> bool:
     """Return whether a class's method comes from a class statement, rather than a built-in type."""
     base = next((base for base in kind.__mro__ if name in vars(base)), object)
-    return bool(base.__flags__ & HEAP_TYPE_FLAG)
+    return bool(base.__flags__ & OF_PYTHON)
 
 
 def _is_sendable(part: Any) -> bool:

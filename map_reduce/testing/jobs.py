@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from map_reduce.client.inputs.describe import describe_input, list_inputs
 from map_reduce.client.inputs.inference import with_columns
 from map_reduce.client.inputs.kinds import FileInput
-from map_reduce.counters import Origin, use_origin_source
+from map_reduce.counters import Origin, providing_origins
 from map_reduce.errors import MapReduceError
 from map_reduce.files import Files
 from map_reduce.job import MapFunction, ReduceFunction
@@ -128,7 +128,7 @@ def _are_files(data: Any) -> bool:
 def _map_record(map: MapFunction, index: int, record: SentRecord) -> list[Any]:
     """Call ``map`` on a record from :func:`copy_records`, with its original key and origin."""
     key, value, file, number = record
-    with use_origin_source(lambda: Origin(file, number)):
+    with providing_origins(lambda: Origin(file, number)):
         return list(call_and_wait(map, key, value))
 
 

@@ -7,7 +7,7 @@ from contextlib import closing
 from typing import Any
 
 from map_reduce.client.inputs.inference import with_columns
-from map_reduce.counters import use_origin_source
+from map_reduce.counters import providing_origins
 from map_reduce.errors import shortened
 from map_reduce.maps import column_names
 from map_reduce.reducers import Reducer, as_reducer
@@ -65,7 +65,7 @@ def run_loop(
         combine = None
     groups: dict[Any, list[Any]] = {}
     origin = None
-    with use_origin_source(lambda: origin), closing(BlockingCaller()) as caller:
+    with providing_origins(lambda: origin), closing(BlockingCaller()) as caller:
         for record in records:
             origin = record.origin
             for k, v in caller.call(map, record.key, record.value):

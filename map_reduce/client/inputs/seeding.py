@@ -35,7 +35,7 @@ def seed_job(job: Job, sources: Sequence[Any]) -> Job:
             "depend on the cluster; remove Options(seed=), or use functions that take one record"
         )
     function = job.map
-    if not maps.is_builtin_map(function):
+    if not maps.is_ready_made(function):
         function = SeededMap(function, Seeder(seed, "map"), describe_job_seed_paths(sources))
     reduce, combine = seed_reduce(job.reduce, job.combine, Seeder(seed, "reduce"))
     sort_values = job.sort_values

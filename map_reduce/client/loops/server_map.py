@@ -74,7 +74,7 @@ def map_items(
     # running attempt.
     has_calls_on_engine = policy is not None and context.session.uses_engine
     needs_jobs = has_calls_on_engine or (
-        policy is None and (options.cache or maps.is_builtin_map(function))
+        policy is None and (options.cache or maps.is_ready_made(function))
     )
     if needs_jobs:
         if read_in_thread:
@@ -116,7 +116,7 @@ def _describe_read_in_thread_error(
     if is_on_engine:
         reason = "call limits on Dask, Ray or Spark"
         remedy = "use a map-reduce cluster"
-    elif maps.is_builtin_map(function):
+    elif maps.is_ready_made(function):
         reason = "a ready-made map"
         remedy = "pass your own function"
     else:

@@ -99,7 +99,7 @@ def choose_step_policy(
     policy = choose_policy(function, concurrency, rate, retry, version, dedupe, calls_max)
     if policy is None and is_managed:
         policy = CallPolicy()
-    if policy is not None and maps.is_builtin_map(function):
+    if policy is not None and maps.is_ready_made(function):
         raise ConfigError(
             f"{name_call(method, function)}: a ready-made function never waits, so it takes none "
             "of concurrency, rate, retry, version, dedupe, calls_max and default; remove these "

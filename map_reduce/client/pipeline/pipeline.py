@@ -183,7 +183,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         )
         if isinstance(function, maps.Fields):
             return self._apply(name, plan.ApplyReadyMade(function))
-        if maps.is_builtin_map(function):
+        if maps.is_ready_made(function):
             raise FunctionError(
                 f"{name}: this function gives a list of pairs for each item; "
                 f"write {name_call('flat_map', function)}"
@@ -274,7 +274,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
             "flat_map", function, concurrency, rate, retry, version, dedupe, calls_max
         ):
             return self._apply(name, plan.CallItems(function, policy, "flat_map"))
-        if maps.is_builtin_map(function):
+        if maps.is_ready_made(function):
             return self._apply(name, plan.ApplyReadyMade(function))
         return self._apply(name, plan.FlatMapItems(function))
 

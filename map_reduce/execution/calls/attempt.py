@@ -17,7 +17,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.calls import Retry
-from map_reduce.counters import Origin, counter, use_origin_source
+from map_reduce.counters import Origin, counter, providing_origins
 from map_reduce.errors import (
     BadRecordsError,
     FunctionError,
@@ -197,7 +197,7 @@ class AttemptCalls:
             self._tracker.call_status = lambda: replace(dispatcher.status(), streak=self._streak)
             self._buffer.on_capacity = partial(loop.call_soon_threadsafe, dispatcher.wake)
             self._managed.take_result = self._take_result
-            stack.enter_context(use_origin_source(self._query_origin))
+            stack.enter_context(providing_origins(self._query_origin))
             run = dispatcher.run(self._restore_groups(earlier), thread, self._needs_call)
             # Use a fresh context, because pausing the clock in this thread's context would pause
             # the map loop's clock.

@@ -18,7 +18,7 @@ import random
 import time
 from collections.abc import Callable
 
-from map_reduce.counters import bind_call_context
+from map_reduce.counters import serve_call
 from map_reduce.execution.calls.backoff import choose_wait_s
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.inline import ScriptInvoker
@@ -179,7 +179,7 @@ class CallRunner:
             if self._is_ending or self._tracker.is_stopped:
                 return False
             call.counters = {}
-            bind_call_context(call.counters, call.query_origin)
+            serve_call(call.counters, call.query_origin)
             if call.set_seeds is not None:
                 call.set_seeds()
             self._in_flight += 1

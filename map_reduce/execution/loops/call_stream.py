@@ -27,7 +27,7 @@ from typing import NoReturn
 
 from msgspec.structs import replace
 
-from map_reduce.counters import Origin, counting, use_origin_source
+from map_reduce.counters import Origin, counting, providing_origins
 from map_reduce.errors import ConfigError, FunctionError, MapReduceError, UserCodeError
 from map_reduce.execution.calls.caller import RECORDS_PER_ROUND, CallRunner
 from map_reduce.execution.calls.function import ManagedFunction
@@ -100,7 +100,7 @@ def run_call_stream(
         outbox = CallStreamOutbox(order.attempt, tracker, journal_path, counters, answer)
         answerer = ResponseBuilder(loop, order, output, tracker, node)
         caller = _CallStreamRunner(loop, order, tracker, answerer, outbox)
-        stack.enter_context(use_origin_source(_reject_origin if concurrency else caller.origin))
+        stack.enter_context(providing_origins(_reject_origin if concurrency else caller.origin))
         tracker.call_status = caller.status
         answer(LaneAnswers(order.attempt))
         events = stack.enter_context(temporary_event_loop()) if is_in_script() else get_event_loop()

@@ -20,7 +20,7 @@ from itertools import chain, islice, repeat
 from operator import itemgetter
 from typing import Any, NamedTuple
 
-from map_reduce.counters import no_final_pairs, use_origin_source
+from map_reduce.counters import no_final_pairs, providing_origins
 from map_reduce.errors import shown, with_article
 from map_reduce.execution.error_causes import allow_retry, may_signal_failure
 from map_reduce.execution.pipeline.current_step import with_step_label
@@ -532,7 +532,7 @@ def _run_batch_without_origin(run: Callable[[list[Any]], ItemPairs], batch: list
         length = ITEMS_AT_FIRST
         while True:
             start_s = time.perf_counter()
-            with use_origin_source(lambda: None):
+            with providing_origins(lambda: None):
                 some = list(islice(pairs, length))
             if len(some) < length:
                 break

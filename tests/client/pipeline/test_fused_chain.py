@@ -6,7 +6,7 @@ from operator import itemgetter
 
 import pytest
 
-from map_reduce.counters import Origin, origin, use_origin_source
+from map_reduce.counters import Origin, origin, providing_origins
 from map_reduce.execution.pipeline import fusion, placed_items, plan
 from map_reduce.execution.placed import Placed
 from map_reduce.execution.step_failures import StepFailure, StepLabel
@@ -59,7 +59,7 @@ def test_origin_is_unavailable_in_batch_step():
     chain = fusion.prepend_fixed_batch_step(
         lambda _: [origin()], 1, LABEL, fusion.AS_PAIRS._replace(many=lambda items: iter([*items]))
     )
-    with use_origin_source(lambda: Origin("a.txt", 0)), pytest.raises(StepFailure, match="origin"):
+    with providing_origins(lambda: Origin("a.txt", 0)), pytest.raises(StepFailure, match="origin"):
         list(chain.one("a line"))
 
 
