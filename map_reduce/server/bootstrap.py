@@ -50,10 +50,11 @@ def join_or_create(
     now_s: Callable[[], float] = time.monotonic,
     wait_s: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Join a ring as soon as possible, or create one if none is found by this node's turn.
+    """Join an existing ring, or create a new ring if none is found in time.
 
-    ``join`` is called with only a few seeds at a time, in address order, because each unresponsive
-    seed costs a timeout. ``found`` creates the ring.
+    The deadline depends on this node's position in address order. ``join`` is called with only a
+    few seeds at a time, in address order, because each unresponsive seed costs a timeout. ``found``
+    creates the ring.
 
     Raises:
         ConfigError: ``join`` found a ring whose settings differ from this node's.

@@ -40,12 +40,15 @@ from map_reduce.server.health import NodeHealth, Probe
 from map_reduce.server.node_count import NodeCounter
 
 SETTLE_ROUNDS = 3
-"""Number of stabilization rounds with unchanged neighbours that must pass before blocks move."""
+"""Number of stabilization rounds to wait after a neighbour changes, before moving blocks."""
 
 BUILDERS_MAX = 8
 
 PROBE_TIMEOUT_S = 1.0
-"""Timeout for probing a missing node, after which a connected node counts as frozen."""
+"""Timeout for pinging a missing node.
+
+A node that accepts the connection but does not respond in time counts as frozen.
+"""
 
 
 def build_ring(peers: Peers, clock: Clock, cluster: ClusterConfig) -> RingService:

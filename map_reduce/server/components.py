@@ -77,7 +77,7 @@ from map_reduce.system.machine import find_gpus
 from map_reduce.util import compression
 from map_reduce.util.scratch import ScratchFolder
 
-# At run time, a node imports only those of these modules that it needs. See ``build_parts``.
+# These modules are imported on demand at run time. See ``build_parts``.
 if TYPE_CHECKING:
     from map_reduce.cache.ring_service import CacheService
     from map_reduce.cache.store import CacheStore
@@ -160,7 +160,7 @@ class CacheParts(NamedTuple):
 
 
 class ExecutorParts(NamedTuple):
-    """A node's task runner, with its driver and the output and statistics that it collects."""
+    """A node's task runner and its related components: driver, printed lines and statistics."""
 
     attempts: TaskRunner
     driver: ThreadDriver

@@ -182,7 +182,10 @@ def find_cluster(
 
 
 def _add_credentials(location: ClusterLocation, environ: Mapping[str, str]) -> ClusterLocation:
-    """Add the cluster file's ssh route and credentials, if it lists one of the addresses."""
+    """Add the ssh route and credentials from the cluster file to a location.
+
+    The file is used only if it lists one of the location's addresses.
+    """
     # The address is already known, so an invalid cluster file is not an error here.
     with contextlib.suppress(ConfigError):
         known = _from_cluster_file(environ)

@@ -169,7 +169,10 @@ class NodeHealth:
         return f"this node cannot store records: {failure}" if failure else ""
 
     def _probe_missing_nodes(self) -> None:
-        """Probe a few missing nodes, because one that is still running needs a different fix."""
+        """Ping a few missing nodes to find out whether they are still running.
+
+        The suggested fix depends on the result.
+        """
         count = self._node_counter.count()
         missing = [address for address in count.missing if address not in count.addresses]
         probes = {address: self._probes.get(address, Probe()) for address in missing}

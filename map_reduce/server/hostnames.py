@@ -116,9 +116,10 @@ def wait_until_resolvable(
 
 
 def expand_seeds(seeds: Sequence[Address], resolve: Resolve = resolve_host) -> list[Address]:
-    """Return the seeds, with a name's IP addresses inserted before it if it has more than one.
+    """Expand each seed whose host name resolves to several IP addresses.
 
-    A name that cannot be resolved is kept unchanged, because the other seeds may be sufficient.
+    The IP addresses are inserted before the seed, which stays in the list. A name that cannot be
+    resolved is kept unchanged, because the other seeds may be sufficient.
     """
     resolved: dict[Address, None] = {}
     for seed in seeds:
@@ -161,7 +162,7 @@ class SeedResolver:
         self._pause_s = LOOK_UP_S_MIN
 
     def step(self) -> None:
-        """Resolve a sample of the host names, and pass a sample of the results to ``remember``."""
+        """Resolve a few random host names, and pass some of their addresses to ``remember``."""
         names = random.sample(self.names, min(len(self.names), SEEDS_AT_A_TIME))
         resolved = expand_seeds(names, self._resolve)
         self._remember(random.sample(resolved, min(len(resolved), SEEDS_AT_A_TIME)))

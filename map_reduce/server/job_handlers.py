@@ -75,7 +75,7 @@ class JobHandlers(NamedTuple):
             SubmitJob: lambda m: masters.submit(m.job_id, m.spec),
             GetJob: lambda m: masters.of(m.job_id).status(m),
             GetTasks: lambda m: masters.of(m.job_id).tasks(m),
-            # An empty ``by`` means token authentication, which only this node's user can pass.
+            # ``by`` is empty with token authentication. Only this node's user has the token.
             CancelJob: lambda m: masters.cancel(m.job_id, m.by or user_name()),
             ReleaseJob: masters.release,
             MarkFetched: masters.watcher.mark_fetched,
@@ -114,6 +114,6 @@ class JobHandlers(NamedTuple):
         self.masters.announce_ends()
 
     def end(self, job_id: str, blocks: bool) -> None:
-        """Clean up a finished job. ``blocks`` means that its data is no longer needed either."""
+        """Clean up a finished job. If ``blocks`` is true, also delete the job's blocks."""
         self.attempts.end_job(job_id, blocks=blocks)
         self.masters.over(job_id, blocks=blocks)

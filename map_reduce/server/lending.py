@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class LendingParts(NamedTuple):
-    """A node's lender, and the components that its loops share with its jobs.
+    """A node's lender, together with the components that both loops and jobs use.
 
     The owner must close ``history``.
     """
@@ -40,7 +40,7 @@ class LendingParts(NamedTuple):
 
 
 class RingHooks(NamedTuple):
-    """The callbacks for loops that only a node in a ring provides.
+    """The callbacks that loops use on a node in a ring. An embedded node has none.
 
     Attributes:
         refusal: returns why the node's disk cannot accept data right now, or "" if it can.
@@ -84,7 +84,7 @@ def open_lending(
 
         return CallResultReader(get_cache(), key)
 
-    # Calling str() returns "", so an embedded node never rejects data.
+    # An embedded node never rejects data, so use str as a callback that always returns "".
     refusal = str if ring is None else ring.refusal
     hooks = LenderHooks(
         changes.notify,

@@ -98,7 +98,10 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 SIZED_JOBS_MAX = 5000
-"""Maximum number of jobs whose sizes a status reports, largest first, so that it fits a message."""
+"""Maximum number of job sizes in a node's status, so that the status fits in one message.
+
+The largest jobs are reported.
+"""
 
 
 DIRECTORY_INTERVAL_S = 1.0
@@ -202,8 +205,8 @@ class Node:
             # On shutdown, stop the calls first, while their results can still be stored.
             self._closers.callback(self.stop_calls)
             if self.cluster.shared_cache_folder:
-                # Close the blocks even earlier. The whole ring may be shutting down, and call
-                # results must not queue behind blocks that other nodes reject.
+                # Close the block client before stopping the calls. If the whole ring is shutting
+                # down, other nodes reject blocks, and call results must not queue behind those.
                 self._closers.callback(self.blocks.close)
         except BaseException:
             self.close()

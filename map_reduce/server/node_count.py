@@ -31,7 +31,7 @@ FILE_NAME = "nodes"
 
 
 class LastRing(msgspec.Struct, frozen=True):
-    """The membership of a node's ring at the last time that no node was missing.
+    """The most recent ring membership in which no node was missing.
 
     Attributes:
         wanted: the expected number of nodes.
@@ -143,7 +143,7 @@ class NodeCounter:
         return tuple(map(Address.parse, unmatched)) if is_consistent else ()
 
     def addresses_by_identity(self) -> dict[int, Address]:
-        """Return the address of each record store identity, as of the last complete ring."""
+        """Return the node addresses of the last complete ring, keyed by record store identity."""
         return {
             known: Address.parse(address_text)
             for address_text, known in self.last.identities.items()

@@ -98,7 +98,7 @@ class ScriptNode:
     def _create_node(self) -> Node:
         if self._is_closed:
             raise ClusterError("this ServerInterface was closed; create a new one")
-        # This is mostly imports, so garbage collection would be wasted work.
+        # Creating the node consists mostly of imports, so garbage collection would waste time.
         with gc_paused():
             from map_reduce.server.node import Node
 

@@ -50,7 +50,7 @@ STATUS_INTERVAL_S = 1.0
 """Interval between checks for an open dashboard, and between updates of the status file."""
 
 VIEWER_VALID_S = 6.0
-"""A dashboard counts as open for this long after it has touched the file."""
+"""How long a dashboard counts as open after it last touched the viewer file."""
 
 SHELL_SAFE = frozenset(
     character
@@ -200,7 +200,7 @@ class StatusFileWriter:
         return ScriptJobs(os.getpid(), current_command(), node, tuple(jobs), prints, ended)
 
     def _prints(self) -> Iterator[JobPrints]:
-        """Yield each job's printed lines. The newest job is first to use the size limit."""
+        """Yield each job's latest printed lines, newest job first, up to a total size limit."""
         characters_left = CHARACTERS_MAX
         for job_id, latest, count in self._outputs.latest(JOBS_MAX, LINES_MAX):
             lines: list[WrittenLine] = []
@@ -256,9 +256,10 @@ def write_private(path: Path, data: bytes) -> None:
 
 
 def read_status_files(folder: Path) -> Iterator[ScriptJobs]:
-    """Signal that a dashboard is open, and yield the status of each script that has noticed it.
+    """Yield the contents of all scripts' status files.
 
-    Call this at least every two seconds.
+    This also signals that a dashboard is open, which makes scripts write those files. Call this at
+    least every two seconds.
 
     Raises:
         OSError: the folder is not writable.

@@ -67,7 +67,7 @@ def open_kept_parts(
 def open_restored_jobs(
     data_folder: Path | None, store: BlockStore, now_s: Callable[[], float]
 ) -> RestoredJobs | None:
-    """Load the jobs' work that was saved in the data folder. Return None without a data folder.
+    """Load the map outputs and attempt logs from disk. Return None without a data folder.
 
     Raises:
         ConfigError: the folder cannot be used.

@@ -22,9 +22,10 @@ log = logging.getLogger(__name__)
 
 
 class Claim:
-    """A script's claim on a job, in the form of a request that one node holds open and lists.
+    """A script's claim on a job, which shows that the script still needs the job.
 
-    The claim lasts until it is dropped or this process exits.
+    The claim is a request that one node keeps open and includes in its list of open requests. The
+    claim lasts until it is dropped or this process exits.
 
     Attributes:
         is_active: False between a call to :meth:`drop` and the next :meth:`renew`.

@@ -67,7 +67,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 MEMBERS_VALID_S = 0.01
-"""How long the member list is cached, per member in it.
+"""How long the member list is cached. This value is multiplied by the number of members.
 
 Refreshing the list of a large ring takes a request to every sixteenth node.
 """
@@ -86,7 +86,10 @@ otherwise.
 """
 
 FEW_MEMBERS = 3
-"""Ring size below which the member list is refreshed often, since all known members could leave."""
+"""Ring size below which the member list is refreshed more often.
+
+In such a small ring, all known members could leave between two refreshes.
+"""
 
 UNRESPONSIVE_AFTER_S = 5.0
 """How long a node can take to respond before it is reported to the user as unresponsive."""
@@ -149,16 +152,18 @@ class Session:
         self.compresses = False
         """Whether input blocks are compressed."""
         self.inline: InlinePool | None = None
-        """In inline mode, the pool whose attempts the waiting threads must run. Otherwise None."""
+        """The inline pool, or None outside inline mode. Waiting threads must run its attempts."""
         self.reads_tables = False
         self.is_quiet = False
         self.can_pass_options = True
         """False for the command line and mrjob, whose users cannot pass ``Options``."""
-        # Findings about input files that have not been reported yet. They are added to the next
-        # notice.
+        # Unreported findings about input files. They are included in the next notice to the user.
         self.unreported_findings: dict[str, str] = {}
         self.notices: set[str] = set()
-        """The notices about files and problems shown so far. None are shown if ``is_quiet``."""
+        """The notices about files and problems that the user has already seen.
+
+        No notices are shown if ``is_quiet`` is set.
+        """
         self.plain_loops: set[str] = set()
         """The ids of the loops whose printed lines are treated as the script's own output."""
         self._has_warned_of_slow_nodes = False
@@ -187,7 +192,7 @@ class Session:
         if node is None:
             self.blocks, self.records = self._open_client_stores()
         self.open_jobs: dict[str, str] = {}
-        """The names of this script's jobs, by id, until they are seen to finish or are released."""
+        """The names of this script's open jobs, by id. Finished and released jobs are removed."""
         self.loops: set[OpenLoop] = set()
         """This script's loops that the nodes still consider to be running."""
         self.claims: dict[str, Claim] = {}
@@ -260,7 +265,9 @@ class Session:
 
     @property
     def cache(self) -> CacheStore:
-        """The cache that this cluster's jobs use, including the call results of all finished loops.
+        """The cache that this cluster's jobs use.
+
+        Accessing it waits until all finished loops have stored their call results.
 
         Raises:
             ConfigError: the workers belong to an external engine.
@@ -492,7 +499,10 @@ class Session:
         return self._capacity
 
     def _renew_capacity(self) -> None:
-        """Refresh the member list while querying the known members, since these rarely change."""
+        """Refresh the member list and the nodes' capacities.
+
+        Members rarely change, so the known members are queried concurrently with the survey.
+        """
         known = self.last_members
         renew = partial(self.with_retries, self.members)
         if self.is_embedded or not known:
@@ -506,7 +516,8 @@ class Session:
         except BaseException:
             self._capacity_expires_s = -math.inf
             raise
-        # During an outage, no node has responded, because only the survey retries until it is over.
+        # Query again if the members have changed, or if no node responded. The first query can fail
+        # during an outage, because only the survey is retried.
         _, answered = self._capacity
         if not answered or {*self.last_members} != {*known}:
             self.query_capacities(self.last_members)

@@ -35,7 +35,10 @@ class LivenessRequest:
         self._posted_s = -math.inf
 
     def renew(self) -> bool:
-        """Resend the request over an idle connection if it is due. Return whether one is open."""
+        """Renew the liveness request if it is due, and return whether a request is open.
+
+        Renewing requires an idle connection.
+        """
         if time.monotonic() - self._posted_s > LIVENESS_RENEW_S and (
             posted := self._peers.post(self._address, self._message, SEND_S_MAX)
         ):
@@ -44,7 +47,7 @@ class LivenessRequest:
         return self._posted is not None
 
     def await_response(self) -> None:
-        """Read the response after a loop, so that the next loop can reuse the connection."""
+        """Read the liveness response when a loop finishes, so that the connection can be reused."""
         if (posted := self._posted) is not None:
             self._posted = None
             posted.deadline = time.monotonic() + FINAL_RESPONSE_S_MAX

@@ -167,7 +167,7 @@ class SshMaster:
         return has_ended and not self.failures_since(mark) and self.is_running
 
     def _probe(self, nodes: Sequence[Address], timeout_s: float) -> bool:
-        """Open an empty connection to each node, and return whether any is closed in time."""
+        """Connect to each node without sending data, and return whether any hangs up in time."""
         with contextlib.ExitStack() as stack, selectors.DefaultSelector() as selector:
             for address in nodes:
                 sock = stack.enter_context(self.connect(address))

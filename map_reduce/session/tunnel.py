@@ -68,10 +68,13 @@ DENIED_PAUSE_S = 60.0
 """Delay before retrying a host that denied a login, since servers ban persistent clients."""
 
 DIRECT_VALID_S = 1.0
-"""Time after finding the direct path during which a failure is blamed on the node, not the path."""
+"""How long a newly found direct path is trusted.
+
+During this time, a failed connection is attributed to the node rather than to the path.
+"""
 
 NODES_TRIED_MAX, HOSTS_TRIED_MAX, NODES_PROBED_MAX = 16, 8, 3
-"""Maximum numbers of nodes and hosts to try in one search. The next one tries other hosts."""
+"""Limits on the nodes and ssh hosts to try in one search. Later searches try other hosts."""
 
 
 class Tunnel:
@@ -140,7 +143,10 @@ class Tunnel:
                 self._nodes.append(address)
 
     def _connect(self, address: Address, deadline: float) -> tuple[NetworkPath, int, socket.socket]:
-        """Connect to a node, and return the path used, its prior ssh log offset, and the socket."""
+        """Connect to a node, and return (path, log offset, socket).
+
+        The offset is the position in ssh's log before connecting, or 0 if the path has no log.
+        """
         valid_since_s = time.monotonic() - DIRECT_VALID_S
         while True:
             way = self._await_path(deadline)

@@ -1,4 +1,7 @@
-"""Uploads a script's large data to a cluster only once, as ``dht/blocks/upload_plan.py`` plans."""
+"""Uploads a script's large data to a cluster, without sending the same data twice.
+
+``dht/blocks/upload_plan.py`` plans the uploads.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +80,8 @@ class Uploads:
             return ref.name
 
         def deliver(member: Member) -> str | None:
-            # Upload to one node at a time until one has the data, so the others can fetch from it.
+            # Upload to one node at a time until one succeeds. Other nodes can then fetch the data
+            # from that node.
             with first_upload_lock:
                 if not has_holder.is_set():
                     return spread(member)
@@ -170,7 +174,10 @@ class Uploads:
 
 
 def _find_array_boundaries(functions: bytes) -> list[int]:
-    """Return offsets that put each large array in its own part, so other bundles can reuse it."""
+    """Return the offsets at which to split a code bundle for uploading.
+
+    Each large array becomes a separate part, which other bundles can reuse.
+    """
     spans = locate_buffers(functions)
     large = [span for span in spans if span[1] - span[0] >= LARGE_BYTES_MIN]
     return sorted({*itertools.chain(*spans[:1], *large)})

@@ -78,7 +78,10 @@ class UserMaster:
             return False
 
     def connect(self, address: Address) -> socket.socket:
-        """Return a socket forwarded to ``address``, which can still refuse it. Raises OSError."""
+        """Return a socket that is forwarded to ``address``. Raises OSError.
+
+        The node can still refuse the connection after this method returns.
+        """
         near, far = socket.socketpair()
         with far, contextlib.ExitStack() as undo:
             undo.enter_context(near)

@@ -90,7 +90,7 @@ _CONTAINERS = frozenset((list, dict, set, bytearray, deque, defaultdict, Counter
 
 
 NESTED_JOBS_MAX = 3
-"""Maximum nesting depth of jobs that one line of a module starts at import time.
+"""Maximum recursion depth for a module that starts a job when it is imported.
 
 Some nesting is allowed because the module can stop the recursion itself, for example with an
 environment variable.
@@ -251,7 +251,7 @@ class BundleBuilder:
         self._chained = chained
         self.shared = shared
         self.modules_to_share: frozenset[str] = frozenset()
-        """Modules whose objects were copied although nodes import these modules anyway."""
+        """The modules whose objects were pickled as copies, although nodes import them anyway."""
         self.named_modules: set[str] = set()
         """Names of the modules that define the pickled objects."""
         self.packages: set[str] = set()
@@ -400,9 +400,9 @@ class BundleBuilder:
         return _TrackingPickler(file, self, "")
 
     def trace_import_sites(self) -> tuple[tuple[str, int], ...]:
-        """Return the (module, line) of each import that led to the job and that workers repeat.
+        """Return the (module, line) pairs at which imports started this job and its ancestors.
 
-        Call :meth:`build` first.
+        Only imports that workers will repeat are included. Call :meth:`build` first.
 
         Raises:
             FunctionError: the same line has started so many of this job's ancestors that the
@@ -471,7 +471,7 @@ class BundleBuilder:
         )
 
     def _add_commands(self) -> dict[str, dict[tuple[str, ...], int]]:
-        """Add the changes that running console commands have made to their own packages.
+        """Add the package variables that a running console command has modified to the bundle.
 
         Returns digests of the other variables in those packages that the functions can reach.
         """
@@ -492,10 +492,11 @@ class BundleBuilder:
         return digests
 
     def _add_earlier_classes(self, main: Mapping[str, Any]) -> list[bytes]:
-        """Add the current definitions of classes whose instances the cluster may already store.
+        """Add up-to-date definitions of classes that were sent with earlier jobs.
 
-        The stored data contains only their earlier definitions. Classes from the user's modules are
-        added through their modules, and the script's own classes are returned as pickles.
+        The cluster may still store instances of these classes. The stored data contains only their
+        earlier definitions. Classes from the user's modules are added through their modules, and
+        the script's own classes are returned as pickles.
         """
         tracked: list[type] = cloudpickle_internals.list_tracked()
         names = _SENT_MODULES | {kind.__module__ for kind in tracked}
@@ -551,7 +552,7 @@ class BundleBuilder:
 
     @contextlib.contextmanager
     def _snapshot_context(self) -> Iterator[None]:
-        """Mark the objects pickled in this context as module state that the job may never use."""
+        """Treat objects pickled within the block as module state, which the job might not use."""
         self._is_in_snapshot = True
         try:
             yield

@@ -69,7 +69,7 @@ class Command:
                 self._variables[path[-1]].append((path, value))
 
     def find_changes(self, names: Iterable[str]) -> _Variables:
-        """Return the changed variables to send to workers for code that uses these names."""
+        """Return the modified package variables that workers need for code that uses ``names``."""
         reached, codes = self._find_reachable(names)
         on_demand = {name for code in codes for name in _filled_on_demand(code)}
         assigned = {name for code in self._list_own_code() for name in _rebound_names(code)}
@@ -133,10 +133,11 @@ class Command:
         }
 
     def find_unsent(self, names: Iterable[str], *, is_inline: bool) -> _Variables:
-        """Return the reachable variables that differ from a fresh import but are not sent.
+        """Return the reachable variables that workers will not receive, although they changed.
 
-        Warns about each of them unless the run is inline. If the fresh import fails, returns all
-        variables that might differ.
+        A variable has changed if its value differs from the value after a fresh import. Warns about
+        each variable unless the run is inline. If the fresh import fails, returns all variables
+        that might differ.
         """
         names = {*names}
         sent = self.find_changes(names)
@@ -193,7 +194,10 @@ class Command:
 
 
 def find_commands(running: Mapping[str, list[types.FrameType]]) -> list[Command]:
-    """Return the packages that use this library, given each running package's stack frames."""
+    """Return a :class:`Command` for each running package that uses this library.
+
+    ``running`` maps each package to its stack frames.
+    """
     return [
         Command(package, frames)
         for package, frames in running.items()

@@ -67,7 +67,8 @@ def gather_functions(job: Job, converters: Mapping[int, Any] | None = None) -> J
     """Return the job's original, unpickled function objects, for attempts in this process."""
     # Input items can contain the script's markers.
     markers.register_members(sys.modules["__main__"])
-    # With the cache, fingerprinting registers exactly the markers that workers would know.
+    # Skip this if the job uses the cache. Fingerprinting then registers the same markers as a
+    # worker would.
     if not job.options.cache:
         registrar = markers.MarkerRegistrar()
         for module in list_own_modules():

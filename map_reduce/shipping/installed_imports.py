@@ -37,7 +37,10 @@ such as ``torch.utils.tensorboard``, import unrelated packages.
 """
 
 LARGE_PACKAGE_MODULES = 20
-"""Number of loaded modules from which a package counts as large. Preloadable ones always do."""
+"""Minimum number of loaded modules for a package to count as large.
+
+Preloadable packages always count as large.
+"""
 
 _THREADED_PACKAGES = frozenset({"polars", "duckdb"})
 """Packages that start threads on import, so user code must be able to configure them first."""
@@ -81,7 +84,7 @@ def find_packages_of_job(functions: bytes, installed: set[str], own: set[str]) -
 
 
 def list_modules_for_workers(job_packages: set[str]) -> list[str]:
-    """Return the loaded modules that a job might depend on without importing them itself.
+    """Return the modules that the script has loaded and that a job might implicitly rely on.
 
     These are the modules of the job's large installed packages, and of any plugins for those
     packages that the script has imported.

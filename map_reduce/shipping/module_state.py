@@ -56,12 +56,15 @@ LEVELS_MAX = 6
 NODES_MAX = 5000
 """Maximum number of nested containers to expand into graph nodes. The rest are pickled whole."""
 TABLE_ENTRIES = 10_000
-"""Length above which a container is searched for shared objects only if a function can reach it."""
+"""Number of entries above which a container counts as a large table.
+
+A large table is searched for shared objects only if a function can reach it.
+"""
 ATOM_BYTES_MAX = 4096
 LARGE_BYTES = 16 << 20
-"""Size above which only a digest is sent for a value that no function refers to by name."""
+"""Size above which a value is sent only as a digest, unless a function refers to it by name."""
 REPLACED_BYTES_MIN = 16 << 20
-"""Minimum size at which shared arrays replace the copies that a worker's own import creates."""
+"""Minimum size of arrays for a worker to replace its imported copies with the shared arrays."""
 
 _PLAIN_CLASSES = (types.SimpleNamespace, functools.singledispatchmethod)
 
@@ -125,7 +128,7 @@ class Snapshot:
         # The values are kept alive so that their ids cannot be reused.
         self._values: list[Any] = []
         self._numbers: dict[int, int] = {}
-        # References to the objects that pickles can point to instead of copying, by id.
+        # Maps an object's id to a reference, which pickles use instead of copying the object.
         self._known: dict[int, int | ChunkReference] = {}
         self._new: deque[tuple[int, _Location]] = deque()
         self._to_pickle: deque[tuple[int, _Location]] = deque()
@@ -291,11 +294,12 @@ class Snapshot:
         return state.ModulesState([*self._final_nodes(reached)], pieces)
 
     def _final_nodes(self, reached: set[int]) -> Iterator[ObjectNode]:
-        """Yield the nodes, marking which instances of installed classes can be updated in place.
+        """Yield the graph's final nodes.
 
-        A package that manages the user's classes, such as an ORM, links its objects to those
-        classes in ways that a copy does not reproduce. Such objects keep the value that the import
-        gave them, unless the functions can reach them by name.
+        Each instance of an installed class is marked with whether it can be updated in place. A
+        package that manages the user's classes, such as an ORM, links its objects to those classes
+        in ways that a copy does not reproduce. Such objects keep the value that the import gave
+        them, unless the functions can reach them by name.
         """
         pairs = [*zip(self._nodes, self._values, strict=True)]
         classes = (value for node, value in pairs if node.form == state.CLASS)

@@ -64,7 +64,10 @@ _PROCESS_MODULES = frozenset(
 """Modules with process-specific attributes. ``process_settings.py`` copies a few of those."""
 
 _PATCHABLE_PROCESS_MODULES = ("sys", "os")
-"""Process-specific modules that scripts can patch, except for ``_INTERPRETER_ATTRIBUTES``."""
+"""Process-specific modules whose monkeypatches are sent to workers.
+
+The attributes in ``_INTERPRETER_ATTRIBUTES`` are excluded.
+"""
 
 _INTERPRETER_ATTRIBUTES = frozenset(
     (
@@ -115,7 +118,10 @@ _REGISTRIES = {
     "register_adapter": (("sqlite3", "adapters"),),
     "register_converter": (("sqlite3", "converters"),),
 }
-"""Maps names that indicate a registration to the (module, attribute) of the affected dict."""
+"""Maps a name such as ``copyreg`` to the dicts that code using the name might modify.
+
+Each dict is given as (module, attribute).
+"""
 
 _FRAME_CLASSES = {
     "pandas": ("DataFrame", "Series", "Index"),
@@ -161,7 +167,8 @@ def find_script_changes() -> Iterator[tuple[AttributePath, Any]]:
             )
         if not changes and SETUP_FUNCTION_NAME.match(path[-1]):
             yield from _find_setup_call_changes(globals_, path)
-        # If the code only reads the path, its last name can be a method of the changed object.
+        # A path that is only read can end in a method that modifies its object, so check the
+        # object.
         owner = path if changes else path[:-1]
         resolved = _resolve_path(globals_, owner, use, imported) if owner else None
         if resolved is None:
@@ -255,7 +262,10 @@ def _module_aliases(strings: set[str]) -> dict[str, types.ModuleType | None]:
 
 
 def _makes_no_calls(function: Any) -> bool:
-    """Return whether a function makes no calls, and so cannot connect or prompt for a password."""
+    """Return whether a function is built in or calls no other functions.
+
+    Such a function is assumed not to open a connection or prompt for a password.
+    """
     if type(function) is types.FunctionType:
         return not has_calls(function.__code__)
     return type(function) is types.BuiltinFunctionType

@@ -175,10 +175,11 @@ def notebook_cells(main: types.ModuleType) -> list[Any]:
 
 
 def _console_history() -> list[str]:
-    """Return the most recent statements typed into the console, or lines before Python 3.13.
+    """Return the most recent statements typed into the interactive console.
 
-    The lines can come from earlier sessions. That is harmless, because they are only used to
-    determine which values might have changed.
+    Before Python 3.13, only individual lines are available. The lines can come from earlier
+    sessions. That is harmless, because they are only used to determine which values might have
+    changed.
     """
     if not hasattr(sys, "ps1"):
         return []

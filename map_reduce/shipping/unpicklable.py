@@ -35,7 +35,8 @@ _SHARED_TYPE = re.compile(r"(\(|is a )multiprocessing\.")
 _THREAD_TYPE = re.compile(r"(\(|is a )(_thread|_queue)\.")
 
 
-# A description of how the parent refers to a part, such as "uses the global 'x'", and the part.
+# A (description, object) pair. The description says how the parent refers to the object, such as
+# "uses the global 'x'".
 _Part = tuple[str, Any]
 
 

@@ -32,7 +32,10 @@ SETUP_FUNCTION_NAME = re.compile(
 def iter_scopes(
     codes: Iterable[tuple[Mapping[str, Any], types.CodeType]],
 ) -> Iterator[tuple[Mapping[str, Any], types.CodeType]]:
-    """Yield (namespace, code) for each code object, and for inner functions with local imports."""
+    """Yield a (namespace, code) pair for each code object.
+
+    An inner function with local imports gets its own pair, whose namespace includes those imports.
+    """
     for globals_, code in codes:
         yield globals_, code
         for part in inner_code(code):

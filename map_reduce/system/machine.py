@@ -30,7 +30,10 @@ from map_reduce.system import IS_LINUX, IS_MACOS
 from map_reduce.system.names import host_name
 
 PROC = "/proc" if IS_LINUX else os.devnull
-"""Mount point of procfs. Other systems get an invalid folder, as their /proc could be anything."""
+"""Mount point of procfs on Linux.
+
+On other systems this is an invalid folder, because their /proc could contain anything.
+"""
 
 GROUPS = Path("/sys/fs/cgroup")
 PROCESS_CGROUPS = Path(PROC, "self/cgroup")
@@ -41,10 +44,10 @@ SPARE_MEMORY_FRACTION = 0.1
 """Fraction of the machine's memory to leave free for other programs."""
 
 TIGHT_MEMORY_DIVISOR = 4
-"""Memory is tight when the free amount is below the limit divided by this number."""
+"""Divisor of the memory limit that gives the free-memory threshold for tight memory."""
 
 TIGHT_MEMORY_BYTES_MAX = 512 << 20
-"""Upper bound for the amount of free memory below which idle workers are terminated."""
+"""Upper bound for the tight-memory threshold, at which idle workers are terminated."""
 
 OOM_SCORE_INCREMENT = 500
 """Amount by which a worker's ``oom_score_adj`` exceeds its node's.
@@ -447,7 +450,10 @@ def is_memory_tight(room: CgroupMemory) -> bool:
 
 
 def has_memory_for(size_bytes: int, room: CgroupMemory) -> bool:
-    """Return whether a new process of ``size_bytes`` fits, and memory is not already tight."""
+    """Return whether there is enough free memory to start a process of ``size_bytes``.
+
+    The result is always False while memory is tight.
+    """
     headroom = room.look()
     left_bytes = min(
         read_machine_memory()[0], math.inf if headroom is None else headroom.left_bytes

@@ -87,7 +87,7 @@ def run_seed_failure_test(
 
 
 def is_expected_partition(census: Census, successors_max: int) -> bool:
-    """Return whether some nodes are cut off for a valid reason.
+    """Return whether the ring is partitioned in a way that the test accepts.
 
     The remaining nodes must form one ideal ring, and no node may have a contact in the other group.
     """

@@ -17,7 +17,7 @@ class StoreOnce(argparse.Action):
     """
 
     _parsed: argparse.Namespace | None = None
-    """The namespace in which this action last stored a value. Others still hold the default."""
+    """The namespace that this action last wrote to. Any other namespace still has the default."""
 
     def __call__(
         self,

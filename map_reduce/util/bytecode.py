@@ -36,7 +36,10 @@ _SPECIAL_FLAGS = 0x4 | 0x8 | 0x20 | 0x80 | 0x200
 """Code flags for ``*args``, ``**kwargs``, generators and coroutines."""
 
 _IGNORED_FLAGS = 0x10 | 0x1000000 | 0x4000000
-"""Code flags that comparisons ignore: nested code, postponed annotations, and has a docstring."""
+"""Code flags to ignore when comparing code.
+
+These are the flags for nested code, postponed annotations, and the presence of a docstring.
+"""
 
 _GLOBAL_ACCESSES = ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL")
 _CONSTANT_LOADS = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
@@ -64,7 +67,10 @@ _SUPERINSTRUCTIONS = {
     "STORE_FAST_LOAD_FAST": ("STORE_FAST", "LOAD_FAST"),
     "STORE_FAST_STORE_FAST": ("STORE_FAST", "STORE_FAST"),
 }
-"""Superinstructions, each with the two operations that the compiler fuses if they share a line."""
+"""Maps each superinstruction to the two operations that it combines.
+
+The compiler fuses the operations only if they are on the same line.
+"""
 
 _KEY_BYTES_MAX = 80
 """Maximum bytecode length of the key expression for ``table[key] = value`` to be recognised."""
@@ -398,7 +404,10 @@ def _loaded_global(step: dis.Instruction, variables: Collection[str]) -> str | N
 
 
 def _assigned_attribute(steps: Sequence[dis.Instruction], at: int) -> str | None:
-    """Return the attribute of a just-loaded object that is assigned, deleted or augmented."""
+    """Return the attribute name that the instruction at ``at`` modifies, or None.
+
+    Assignments, deletions and augmented assignments count as modifications.
+    """
     if steps[at].opname in _ATTRIBUTE_CHANGES:
         return str(steps[at].argval)
     if steps[at].opname in ("COPY", "DUP_TOP") and steps[at + 1].opname in _ATTRIBUTE_LOADS:
@@ -561,7 +570,9 @@ class PartUse(NamedTuple):
 
 
 class _Operation(NamedTuple):
-    """An instruction, or half of a superinstruction, with a name that is the same on all Pythons.
+    """A bytecode operation whose name is normalised across Python versions.
+
+    A superinstruction is represented as two operations.
 
     Attributes:
         operands: the number of values that it pops, if its only effect on the stack is to replace
@@ -784,7 +795,9 @@ def _find_callee(operations: Sequence[_Operation], at: int, arguments: int) -> _
 
 
 class RowUnion(NamedTuple):
-    """The parts of its first argument that a function merges into a dict and returns unread.
+    """Describes a function that merges parts of its first argument into the dict that it returns.
+
+    The function does not otherwise read the merged parts.
 
     Examples are ``{**pair[0], **pair[1], "a": 1}``, ``left | right``, and just ``pair[0]``.
 
@@ -800,7 +813,7 @@ class RowUnion(NamedTuple):
 
 
 def find_row_union(code: types.CodeType) -> RowUnion | None:
-    """Return the parts that a function always returns merged into one dict, or None otherwise."""
+    """Return a :class:`RowUnion` if the code always returns a merged dict, and otherwise None."""
     if code.co_flags & _SPECIAL_FLAGS or not code.co_argcount:
         return None
     operations = _list_operations(code)
@@ -832,7 +845,9 @@ def find_row_union(code: types.CodeType) -> RowUnion | None:
 def _find_loaded_parts(
     code: types.CodeType, operations: Sequence[_Operation]
 ) -> dict[int, tuple[int, KeyPath]]:
-    """Find where the code is certain to load its first argument, or an integer-indexed part of it.
+    """Find the operations that load the function's first argument, or an element such as ``x[0]``.
+
+    Only loads whose result is certain are included.
 
     The result maps the index of each load's first operation to its end index (exclusive) and the
     path of the loaded part.
@@ -868,7 +883,9 @@ def _find_loaded_parts(
 def _follow_to_returns(
     operations: Sequence[_Operation], start: int, dict_ends: Collection[int]
 ) -> set[int]:
-    """Return the indexes of the operations that return the dict on top of the stack at ``start``.
+    """Follow the dict on top of the stack at ``start`` to the operations that return it.
+
+    The result contains the indexes of those operations.
 
     The result is empty if the code does anything with the dict first, other than merging more
     dicts.

@@ -40,7 +40,7 @@ _FRAME_ACCESS_NAMES = frozenset(
 _REBINDING_NAMES = frozenset(("globals", "exec", "setattr", "__globals__", "cell_contents"))
 
 _Call = tuple[Any, int, KeyPath, frozenset[int]]
-"""A call to analyse: function, argument position, path of the part passed, and loads to ignore."""
+"""A call to analyse, as (function, argument position, argument's key path, loads to ignore)."""
 
 
 class ColumnUsageAnalysis:
@@ -81,7 +81,7 @@ class ColumnUsageAnalysis:
         return paths
 
     def _find_callee(self, function: FunctionType, use: bytecode.PartUse) -> Any:
-        """Return the function to which a part is passed, or None if it is unknown or can change."""
+        """Return the function that ``use`` calls, or None if it is unknown or could be rebound."""
         if not use.callee:
             return None
         callee = (function.__globals__ if use.is_global else read_cells(function)).get(use.callee)
@@ -98,7 +98,7 @@ class ColumnUsageAnalysis:
 
 
 def find_union(function: Any) -> RowUnion | None:
-    """Return the parts of its argument that a function always merges into its result, or None."""
+    """Return a function's :class:`RowUnion`, or None if it does not always return a merged dict."""
     return bytecode.find_row_union(function.__code__) if _is_analysable(function, 0) else None
 
 

@@ -30,7 +30,7 @@ class Mirrored(WrappedImage):
 
 
 def descending(value: Any) -> tuple[str, Any]:
-    """Return the marker and mirror image that replace a value in a descending sort key."""
+    """Return a (marker, value) sort key that puts values in descending order."""
     kind = type(value)
     if kind is int or (kind is float and value == value):
         return VALUE, -value

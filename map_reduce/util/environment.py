@@ -45,9 +45,10 @@ It matches DB_PASSWORD, AWS_SECRET_ACCESS_KEY and AUTHTOKEN, but not TOKENIZERS_
 """
 
 SECRET_NAME_PARTS = ("TOKEN", "SECRET", "PASS", "CREDENTIAL", "COOKIE", "KEY")
-"""Substrings of which every match of ``SECRET_NAME_PATTERN`` contains at least one.
+"""Substrings for a quick pre-check of variable names.
 
-Most variable names contain none, so most scripts avoid the cost of compiling the pattern.
+A name can match ``SECRET_NAME_PATTERN`` only if it contains one of these substrings. Most variable
+names contain none, so most scripts avoid the cost of compiling the pattern.
 """
 
 SECRET_LENGTH_MIN = 8

@@ -18,7 +18,7 @@ from types import FrameType
 from map_reduce.system import processes
 
 MANY_OBJECTS = 10_000
-"""Number of new objects above which they are moved straight to the oldest generation.
+"""Threshold for moving newly created objects straight to the oldest GC generation.
 
 Scanning fewer objects takes less than a millisecond.
 """

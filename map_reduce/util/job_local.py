@@ -39,7 +39,9 @@ def is_in_script() -> bool:
 
 
 class JobLocal(Generic[T]):
-    """Storage with one value for the process, and a separate value for each job run in the script.
+    """Storage with a separate value for each job that runs in the script's process.
+
+    All other code shares one process-wide value.
 
     Args:
         make: creates a new value.

@@ -31,7 +31,7 @@ _MIXED = "text among numbers"
 _SHORT_NUMERAL = r"-?[0-9]{1,15}(\.[0-9]{1,6})?"
 
 _INT_VERSUS_FLOAT_DIGITS = ([{""}, {"0"}], [{"0"}, {""}])
-"""The fractional digits on the two sides of a join if one side writes 1 and the other 1.0."""
+"""The fractional digits of a join's keys when one side uses "1" and the other uses "1.0"."""
 
 _STRING_FORMS = {
     "numbers": (("int", "float", "Decimal"), r"\s*[-+]?\d+([.,]\d+)?\s*"),
@@ -53,7 +53,10 @@ _NUMERAL = r"\s*[-+]?(?!0\d)[\d.,]*\d([eE][-+]?\d+)?\s*"
 """A pattern for numeric strings. It excludes codes with a leading zero, such as 007."""
 
 _ID_PAIR = r"\d+,\d+"
-"""A pattern for two comma-separated ids. These count as a number only in a named column."""
+"""A pattern for a pair of ids, such as "12,34".
+
+Such a string is treated as a number only in a named column.
+"""
 
 _CURRENCY = r"[^-+\d\s.,()'eE]"
 """A pattern for currency characters, which distinguish amounts from codes and phone numbers."""
@@ -106,7 +109,7 @@ def check_join_keys(
 
 
 def _find_other_notation(lefts: Iterable[Any], rights: Iterable[Any]) -> tuple[str, str] | None:
-    """Return one numeric string from each side of a join, if only notation keeps the keys apart.
+    """Return an example key from each side of a join whose numbers differ only in notation.
 
     For example, one side has "1" and the other has "1.0". Otherwise return None.
     """
@@ -171,7 +174,7 @@ class GroupKeys:
 
 
 def _other_columns_overlap(texts: list[Any], values: list[Any], mixed: int) -> bool:
-    """Return whether keys with a string in column ``mixed`` could otherwise match the typed keys.
+    """Return whether two lists of tuple keys could match if column ``mixed`` were ignored.
 
     This is false if another column separates them, as in ("zip", "10115") and ("year", 2026).
     """

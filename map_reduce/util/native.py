@@ -43,7 +43,7 @@ dict items. Importing it would enable the GIL for the whole program.
 
 
 class CompiledTable(Protocol):
-    """A C hash table that maps plain keys to the sum of their ints, or to all of their values.
+    """A C hash table that either sums or groups the values for each plain key.
 
     See ``native/table.h`` and ``native/keys.h``. The ``add``, ``group`` and ``merge`` methods stop
     at the first pair that is not plain, or whose sum would overflow 64 bits.
@@ -138,7 +138,7 @@ class CompiledPairs(Protocol):
         """
 
     def is_waiting(self) -> bool:
-        """Return whether the last ``add`` stopped at a list or dict with other references."""
+        """Return whether the last ``add`` stopped at a list or dict that is still in use."""
 
     def add_final(self, pairs: Any, /) -> int | None:
         """Like :meth:`add`, but for pairs whose lists will not be modified again."""
@@ -177,7 +177,7 @@ class CompiledPairs(Protocol):
         """Return the total size in bytes of the added keys and values."""
 
     def mean_nested_bytes(self) -> int:
-        """Return the mean number of bytes per value that tuples, lists and dicts account for.
+        """Return the mean size in bytes of the tuples, lists and dicts within a value.
 
         The mean is over all values loaded with :meth:`take`, including scalars.
         """
@@ -256,7 +256,7 @@ class Compiled(CompiledColumns, CompiledRows, Protocol):
         hands_of_held: list[list[Any]],
         /,
     ) -> int | None:
-        """Append each key, and the corresponding item of ``held``, to the lists for its partition.
+        """Distribute the keys and the corresponding items of ``held`` among partitions.
 
         The last two arguments each have one list per partition. ``execution/shuffle/keys.py``
         defines the partition of a key.

@@ -83,7 +83,7 @@ def _get_nested(value: object, *keys: str) -> object:
 
 
 def _has_retry_delay(error: BaseException) -> bool:
-    """Return whether an error specifies a retry delay, even a header with 0 or a past date."""
+    """Return whether an error specifies a retry delay. A header with 0 or a past date counts."""
     headers = (_read_header(error, name) for name in ("Retry-After", "Retry-After-Ms"))
     return any(headers) or read_retry_after_s(error) > 0
 

@@ -1,4 +1,4 @@
-"""Lets a function that processes a whole task query that task and reset its timeout."""
+"""Gives functions access to the current task, for example to reset its timeout."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class RunningTask:
 _TASK: ContextVar[RunningTask | None] = ContextVar("the running task", default=None)
 
 DOWNLOADS: ContextVar[Path | None] = ContextVar("the folder for downloads", default=None)
-"""The folder in which the current task shares downloads with its job's other tasks on this node."""
+"""The folder for downloads, shared by all tasks of the current job on this node."""
 
 
 def running_task() -> RunningTask:

@@ -37,7 +37,10 @@ class Column(msgspec.Struct, frozen=True):
     saved: bytes = b""
 
     def __repr__(self) -> str:
-        """Return the repr that enters cache keys. A new field must appear only when it is set."""
+        """Return the column's repr, which is part of cache keys.
+
+        To keep existing keys valid, include a newly added field only if it is set.
+        """
         saved = f", saved={self.saved!r}" if self.saved else ""
         return (
             f"Column(name={self.name!r}, type={self.type!r}, arrow={self.arrow!r}, "

@@ -120,8 +120,7 @@ class ScratchFolder:
         self._acquire_locks()
 
     def __reduce__(self) -> NoReturn:
-        # This error also prevents a closed server in a module global from being copied to the
-        # workers.
+        # Raising here also stops a closed server in a module global from being sent to workers.
         raise TypeError("cannot pickle the temporary folder of a node")
 
     def _acquire_locks(self) -> None:

@@ -36,7 +36,10 @@ It is a plain word, so that it cannot contain a secret that :func:`mask` would o
 """
 
 BLANK = b" "
-"""The filler that :func:`conceal` writes. ``redaction.py`` would treat any other as a secret."""
+"""The byte with which :func:`conceal` overwrites secrets.
+
+It must be a space, because ``redaction.py`` would mistake any other filler for a secret.
+"""
 
 CHUNK_BYTES = 1 << 20
 
@@ -59,7 +62,10 @@ class _Gap(NamedTuple):
 
 
 def hide(text: str, secrets: Secrets) -> str:
-    """Replace secrets in a string with ``…``, and remove their fragments next to an ellipsis."""
+    """Replace each secret in a string with ``…``.
+
+    Truncated secrets are removed too, if they are next to an ellipsis.
+    """
     for _, _, form in _list_encoded_secrets(secrets):
         value = form.decode("utf-8", "surrogatepass")
         text = text.replace(value, "…")

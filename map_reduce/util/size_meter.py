@@ -14,7 +14,7 @@ LARGE_BYTES = 16 << 10
 """Size above which an object counts as large, so that the very next object is sampled too."""
 
 PARTS_MAX, PARTS_PER_CONTAINER_MAX = 32, 12
-"""Maximum number of referenced objects to measure per sample, and per single container."""
+"""Limits on the referenced objects to measure: in total per sample, and per container."""
 
 TINY_BYTES = 100
 """Size up to which numbers and strings are too small to be worth counting."""

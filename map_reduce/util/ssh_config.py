@@ -47,14 +47,20 @@ class HostConfig:
         return (int(text) if text.isdecimal() else 0) or default_s
 
     def find_master(self) -> str:
-        """Return the socket of the user's ControlMaster, or "" unless it runs and never prompts."""
+        """Return the socket path of the user's ControlMaster.
+
+        Return "" if no master is running, or if the master asks for confirmation.
+        """
         if self._settings.get("controlmaster", "").endswith("ask"):
             return ""
         path = self._settings.get("controlpath", "")
         return path if os.path.exists(path) and self._run_ssh("-O", "check") is not None else ""
 
     def stale_master_hint(self) -> str:
-        """Return a hint about stale ControlMasters that could hang a login, or "" if none run."""
+        """Return a hint for stopping the user's ControlMasters, or "" if none is running.
+
+        A stale master can make a login hang.
+        """
         commands = [
             shlex.join([*host._ssh, "-O", "exit", host.name])
             for host in (self, *itertools.islice(self._list_jumps(), JUMPS_MAX))

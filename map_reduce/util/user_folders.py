@@ -20,7 +20,7 @@ EMBEDDED = "embedded"
 """A special address that selects a node in this process, even if a cluster is configured."""
 
 INLINE = "inline"
-"""A special address with which the script calls the functions itself, and starts no processes."""
+"""The address that selects inline mode, in which functions run in the script's own process."""
 
 FILE_VARIABLE = "MAP_REDUCE_CLUSTER_FILE"
 CERTS_VARIABLE = "MR_CERTS_FOLDER"

@@ -63,7 +63,7 @@ class WarningLog:
 _log: ContextVar[WarningLog | None] = ContextVar("the log of warnings", default=None)
 
 _process_logs: list[WarningLog] = []
-"""In a worker, a single log for warnings that belong to no attempt. Empty in other processes.
+"""The log for a worker's warnings outside any attempt. In other processes the list is empty.
 
 Such warnings can occur while the worker loads its job's functions. They apply to all of the
 worker's attempts, so every attempt reports them.
@@ -98,7 +98,10 @@ def start_process_warning_log() -> None:
 
 @contextmanager
 def logged_warnings(*, raises: bool, is_shown: bool = True) -> Iterator[WarningLog]:
-    """Collect the current thread's warnings. With ``raises``, also issue each subject once."""
+    """Collect the current thread's warnings in a new log, and yield that log.
+
+    If ``raises`` is true, the first warning on each subject is also issued.
+    """
     log = WarningLog(raises=raises, is_shown=is_shown)
     token = _log.set(log)
     try:
@@ -108,12 +111,18 @@ def logged_warnings(*, raises: bool, is_shown: bool = True) -> Iterator[WarningL
 
 
 def warning_scope() -> AbstractContextManager[object]:
-    """Return a context that deduplicates warnings as one run, unless a run is already active."""
+    """Return a context manager within which each warning subject is issued only once.
+
+    If the thread already has a warning log, that log stays in effect.
+    """
     return logged_warnings(raises=True) if _log.get() is None else nullcontext()
 
 
 def context_for_warnings() -> Context:
-    """Return a context for other threads that contains only the current warning log and job."""
+    """Return a ``Context`` in which other threads can use this thread's warning log and job.
+
+    No other context variables are copied.
+    """
     context = Context()
     context.run(SCRIPT_JOB.set, SCRIPT_JOB.get())
     context.run(_log.set, _log.get())

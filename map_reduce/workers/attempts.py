@@ -52,7 +52,7 @@ def run_order(
 
 
 def find_call_status(tracker: ProgressTracker) -> CallStatus | None:
-    """Return an attempt's call status, which holds only the quota before the first call."""
+    """Return an attempt's call status. Before the first call, it contains only the quota."""
     latest = tracker.allowance
     status = tracker.call_status()
     return CallStatus(latest[0]) if status is None and latest is not None else status

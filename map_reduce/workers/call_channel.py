@@ -1,4 +1,4 @@
-"""Connects a node with an attempt that has call limits.
+"""Implements the link between a node and an attempt whose calls are limited by a quota.
 
 The link carries quotas and cached call results to the attempt, and the call status back to the
 node. A call stream's link also carries its items and their results.

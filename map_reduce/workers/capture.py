@@ -46,7 +46,10 @@ EVERYTHING = 1 << 62
 """An offset beyond any real file size, meaning "read to the end of the file"."""
 
 _MARK_PREFIX = b"\x00\xf5\x1e\xc1mark\xfe"
-"""Starts every mark. It is invalid UTF-8, and too long to occur in binary output by chance."""
+"""The byte sequence at the start of every mark in an output file.
+
+It is invalid UTF-8, and too long to occur in binary output by chance.
+"""
 
 _LENGTH_BYTES = 8
 MARK_BYTES = len(_MARK_PREFIX) + 1 + _LENGTH_BYTES
@@ -164,7 +167,10 @@ class OutputMarker:
 
 
 class _MarkingFile(io.FileIO):
-    """A raw stream that writes a mark after each stdout write, or before each stderr write."""
+    """A raw output stream that records the relative order of stdout and stderr writes.
+
+    It writes a mark after each write to stdout, and before each write to stderr.
+    """
 
     def __init__(self, descriptor: int, marker: OutputMarker) -> None:
         super().__init__(descriptor, "w", closefd=False)

@@ -39,7 +39,7 @@ from map_reduce.workers.trace_file import TraceEntry
 
 
 class AttemptPosition(NamedTuple):
-    """The position in its input at which an attempt crashed or timed out."""
+    """The input position that an attempt had reached when it crashed or timed out."""
 
     trace_entry: TraceEntry | None  # the exact record, if the attempt was traced
     current: str = ""  # the position from the last progress report

@@ -66,7 +66,8 @@ class InlineFunctions:
         self.token = os.urandom(TOKEN_BYTES)
         self.loaded = assemble_functions(functions)
         self.guard: StateGuard | None = None
-        # An explicit cache version stands in for the functions' variables, so they need no guard.
+        # No guard is needed with an explicit cache version, because the cache key then ignores the
+        # functions' variables.
         if cache is not None and cache.version is None:
             # Imported lazily, because few runs need it.
             from map_reduce.execution.cache import state_guard

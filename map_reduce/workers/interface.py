@@ -191,7 +191,7 @@ class Assignment(msgspec.Struct, eq=False):
         return isinstance(work, MapWork | WholeWork) and math.isfinite(work.patience_s)
 
     def folder(self, scratch: Path) -> Path:
-        """Return the private folder for a worker whose first attempt this is.
+        """Return the path of a worker's private folder, which is named after its first attempt.
 
         The folder is deleted when the worker exits.
         """

@@ -118,11 +118,11 @@ def _interpreter_flags() -> list[str]:
 
 
 def boot_environment(environment: Mapping[str, str]) -> Mapping[str, str]:
-    """Return the environment to start Python with, so that its code later sees ``environment``.
+    """Return the environment for launching a worker's interpreter.
 
-    With ``-E`` or ``-I``, a worker would also ignore PYTHONHASHSEED, on which all workers must
-    agree. Workers therefore get neither flag. Instead, the other PYTHON* variables are hidden
-    during startup.
+    After startup, the worker's code sees ``environment``. With ``-E`` or ``-I``, a worker would
+    also ignore PYTHONHASHSEED, on which all workers must agree. Workers therefore get neither flag.
+    Instead, the other PYTHON* variables are hidden during startup.
     """
     if not sys.flags.ignore_environment:
         return environment

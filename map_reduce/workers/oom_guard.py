@@ -38,23 +38,25 @@ from typing import NamedTuple, Protocol
 from map_reduce.system.machine import CgroupMemory, oom_score_of_workers, read_process_memory
 
 ALL_CPUS_ALLOCATION_BYTES_PER_S = 16 << 30
-"""Twice the rate at which workers can allocate memory on all processors of a large machine.
+"""Assumed allocation rate of workers that can use all processors.
+
+This is twice the rate that they can reach on a large machine.
 
 A higher estimate would cause needless checks. These would use up the guard's time slice on a busy
 processor, and so delay the following checks.
 """
 
 PINNED_ALLOCATION_BYTES_PER_S = 4 << 30
-"""Twice the rate at which workers can allocate memory on one or two processors."""
+"""Assumed allocation rate of pinned workers: twice the rate on one or two processors."""
 
 LOW_MEMORY_DIVISOR = 8
-"""Free memory is low when it is below both the limit divided by this and ``LOW_BYTES_MAX``."""
+"""Divisor of the memory limit that gives the low-memory threshold, up to ``LOW_BYTES_MAX``."""
 
 LOW_BYTES_MAX = 128 << 20
 """Upper bound for the low-memory threshold."""
 
 CRITICAL_MEMORY_DIVISOR = 2
-"""Free memory is critical when it is below the low-memory threshold divided by this number."""
+"""Divisor of the low-memory threshold that gives the critical-memory threshold."""
 
 REACTION_S = 0.01
 """Assumed delay between a memory check and the effect of its action."""
@@ -63,7 +65,7 @@ SHORT_S = 1.0
 """Minimum time for which memory is treated as short after a shortage was detected."""
 
 LATENESS_HALF_LIFE_S = 5.0
-"""Half-life with which the guard forgets how late a check was."""
+"""Half-life of the guard's estimate of how late its checks run."""
 
 IDLE_BYTES = 32 << 20
 """Memory usage of a worker before its first attempt. Most of it is shared with other workers."""

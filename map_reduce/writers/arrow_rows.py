@@ -54,7 +54,7 @@ def _from_stream(data: bytes) -> ArrowRows:
 
 
 def add_to_union(union: ColumnUnion, rows: ResultRow | ArrowRows) -> list[Any] | ArrowRows:
-    """Add the columns of one row or many to ``union``, and return the input for ``to_tables``."""
+    """Add the columns of ``rows`` to ``union``, and return the rows to pass to ``to_tables``."""
     if not isinstance(rows, ArrowRows):
         return union.add(rows)
     names = rows.table.column_names

@@ -19,7 +19,10 @@ _PLAIN = frozenset((str, float, bool, bytes, date, type(None)))
 
 
 class TableTypes(NamedTuple):
-    """The factors other than values that determine a table's column types (``column_types.py``)."""
+    """The settings that determine a table's column types, in addition to the values themselves.
+
+    See ``column_types.py``.
+    """
 
     use: TableUse = "frame"
     schema: Schema = UNKNOWN

@@ -78,8 +78,8 @@ def cast_to_known_type(
         array: the ``cells`` as an Arrow array, with the type inferred from their values.
     """
     stored, of_class = (None, None) if known is None else _find_types(known)
-    # Data frames get the type of the values' class, because arithmetic could overflow the source's
-    # narrower type.
+    # For a data frame, derive the type from the values' Python class. The source's type can be
+    # narrower, so arithmetic could overflow it.
     if use == "frame" and of_class is not None:
         stored = None
     if types.is_null(array.type):
@@ -154,7 +154,10 @@ def widen_decimal_type(kind: Any) -> Any:
 
 
 def is_convertible(own: Any, kind: Any) -> bool:
-    """Return whether values of type ``own`` keep their meaning in type ``kind``, if they fit."""
+    """Return whether converting from Arrow type ``own`` to ``kind`` preserves a value's meaning.
+
+    This does not check whether the values are within the range of ``kind``.
+    """
     if own == kind or types.is_null(own):
         return True
     if is_list(own):
@@ -192,9 +195,12 @@ def _convert(array: Any, cells: Sequence[Any], kind: Any) -> Any:
 
 @lru_cache(maxsize=4096)
 def _find_types(known: Column) -> tuple[Any, Any]:
-    """Return the Arrow types of a column's source and of its values' class. Either can be None."""
-    # The type str is only a guess here. Saving it would make other programs read the numbers in
-    # other files as strings.
+    """Return two candidate Arrow types for a column, either of which can be None.
+
+    The first is the type in the source file. The second is derived from the values' Python class.
+    """
+    # For such a column, the type str is only a guess. If it were saved, other programs would also
+    # read this column's numbers in other files as strings.
     if known.is_unseen:
         return None, None
     field = known.arrow_field()

@@ -49,7 +49,7 @@ _LEFT = "0"
 _RIGHT = "1"
 
 _OPTIONAL = "?"
-"""The side suffix for the placeholder column of a None or an empty item.
+"""The suffix that marks a placeholder column, which represents None or an empty item.
 
 Such a value can also represent missing fields, so the column is omitted if its side has others.
 """
@@ -170,7 +170,11 @@ def split_item(item: Any) -> ResultRow:
 
 
 def _split_join(left: Any, right: Any, side: str, rule: ColumnRule) -> ResultRow:
-    """Split a pair into columns and cells. None next to a record is a join's missing side."""
+    """Split a pair into columns and cells.
+
+    If one half is None and the other has named fields, the None is the unmatched side of a join and
+    gets no column.
+    """
     halves = (
         (left, right, _LEFT, "key", (tuple,)),
         (right, left, _RIGHT, "value", rule.divided_values),

@@ -42,7 +42,10 @@ _READS_NUL = sys.version_info >= (3, 11)
 
 
 class _ShapedLine(str):
-    """A CSV line that also records its columns, for a result that is not just two scalars."""
+    """A CSV line that also records its columns.
+
+    It is used for results other than a scalar key with a scalar value.
+    """
 
     __slots__ = ("columns", "has_names")
 
@@ -97,7 +100,7 @@ def csv_result_encoder(*, raw: bool) -> Callable[[Any, Any], str]:
             line = _ShapedLine(format_row(to_strings(cells)))
         except ENCODING_ERRORS as error:
             raise unwritable_error("a CSV row", key, value, str(error)) from error
-        # A None value is compatible with any value columns, so it claims none of its own.
+        # Do not record a column for a None value, because None fits any value columns.
         line.columns = columns[:-1] if value is None else columns
         line.has_names = _needs_header(value) or _needs_header(key)
         return line

@@ -87,7 +87,7 @@ class ItemColumns:
 
 
 class _WholeColumn:
-    """A placeholder for one cell of a shape, which holds that cell's value from every item."""
+    """A wrapper for all values of one column, which stands in for a single cell of an item."""
 
     def __init__(self, cells: list[Any]) -> None:
         self.cells = cells

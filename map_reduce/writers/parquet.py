@@ -23,10 +23,13 @@ GROUP_ROWS_MIN = 1 << 17
 """Number of rows at which a Parquet row group is full. Readers load a row group as a unit."""
 
 GROUP_BYTES = 32 << 20
-"""In-memory size at which a row group is also full, because the whole group is held in memory."""
+"""Maximum in-memory size of a row group. The writer holds a whole group in memory."""
 
 DISTINCT_FRACTION_MAX = 0.9
-"""Fraction of distinct values in a row group at which a column is not dictionary-encoded."""
+"""Threshold for dictionary encoding, as the fraction of distinct values in a row group.
+
+Only columns below the threshold are dictionary-encoded.
+"""
 
 
 def write_parquet(

@@ -136,7 +136,10 @@ def _decode(note: bytes) -> Any:
 
 
 def _combine(stored: Any, own: Any) -> Any:
-    """Return the original type, falling back to the stored type for all-null parts and maps."""
+    """Combine a column's original type ``own`` with the type ``stored`` in the file.
+
+    The original type is preferred, except for maps and for parts that contain only nulls.
+    """
     is_empty = types.is_null(own)
     if is_list(stored) and (is_empty or is_list(own)):
         item = _combine(stored.value_type, own if is_empty else own.value_type)

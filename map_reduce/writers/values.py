@@ -26,7 +26,7 @@ UNKNOWN: Any = object()
 
 
 _DIGITS_MAX = 50
-"""Order of magnitude from which a Decimal is no longer forced into fixed-point notation."""
+"""Order of magnitude at which a Decimal can be written in scientific notation."""
 
 
 _SURROGATES = re.compile("[\ud800-\udfff]")

@@ -14,7 +14,10 @@ SEATS = 8
 """Number of new jobs that a busy node admits concurrently."""
 
 SEATED_WORK_S_MAX = 0.25
-"""Total run time of a job's attempts, actual or expected, at which it releases its seat."""
+"""Run time after which a job releases its seat.
+
+The actual or expected run times of all the job's attempts count towards this limit.
+"""
 
 SEATED_IDLE_S_MAX = 1.0
 """Time without any attempt on this node after which a job releases its seat."""
@@ -40,7 +43,7 @@ class Admission:
         return job_id in self._admitted
 
     def is_new(self, job_id: str) -> bool:
-        """Return whether the job holds a seat or has not been admitted yet."""
+        """Return whether a job counts as new: it holds a seat, or has not been admitted yet."""
         return job_id in self._seats or job_id not in self._admitted
 
     def free_seats(self, active: set[str], now_s: float) -> int:

@@ -1,4 +1,4 @@
-"""Dispatches the files that a running attempt passes to its node."""
+"""Routes each file that a running attempt produces to the node's handler for that kind of file."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ class PartialOutputFiles(NamedTuple):
 
 
 class AttemptFiles:
-    """Dispatches one attempt's files by name. One thread must add them, in order.
+    """Routes one attempt's files to handlers, based on the file names.
+
+    The files must be added in order, by a single thread.
 
     Attributes:
         take_partial_output: receives the files of each partial output

@@ -48,7 +48,7 @@ class CallJournals:
         self._scratch = scratch
 
     def open_call_results(self, job_id: str, calls: CallWork) -> StageCallResults:
-        """Open a stage's cached call results, without reading any yet."""
+        """Open the cached call results of a stage. The results are read later, on demand."""
         owner = EntryOwner(job_id, calls.label)
         return StageCallResults(self._cache, calls.limits.cache_key, owner, self._scratch)
 

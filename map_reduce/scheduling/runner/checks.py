@@ -45,7 +45,7 @@ CHECKS_KEPT_MAX = 128
 
 
 VERDICT_S_MAX = 60.0
-"""Time after a check's start during which its unfetched verdict is safe from eviction."""
+"""How long a check is kept if no client fetches its verdict, measured from the check's start."""
 
 
 CHECK_INLINE_BYTES_MAX = 64 << 10
@@ -136,7 +136,10 @@ class FunctionChecker:
             return check.verdict
 
     def has_verdict(self, check_id: str) -> bool:
-        """Return whether a client can stop waiting: the verdict is ready or the check unknown."""
+        """Return True if the check's verdict is ready, or if there is no such check.
+
+        In both cases, the client can stop waiting.
+        """
         with self._lock:
             check = self._checks.get(check_id)
         return check is None or check.verdict.ready
@@ -161,6 +164,9 @@ class FunctionChecker:
             ended(fetch_failure(self._me.member.address, order, error), None)
 
     def _store_printed_lines(self, order: StartAttempt, lines: Sequence[WrittenLine]) -> None:
-        """Store only the lines printed during loading. The job's tasks print the others again."""
+        """Store the lines that were printed while the functions were loading.
+
+        Other lines are dropped, because the job's tasks will print them again.
+        """
         job_id = names.get_checked_job_id(order.attempt.job_id)
         self._printed.add(job_id, [line for line in lines if line.phase == "load"])

@@ -67,7 +67,7 @@ class EntryUploads:
 
     @contextmanager
     def expecting(self) -> Iterator[None]:
-        """Count as a pending upload during the ``with`` block, since more files may be added."""
+        """Prevent the uploads from counting as complete while the ``with`` block can add files."""
         with self._lock:
             self._pending += 1
         try:

@@ -78,7 +78,7 @@ class InputFetcher(Protocol):
         """Fetch an attempt's input. Can raise OSError, or a MapReduceError such as LostSource."""
 
     def share_split(self, order: StartAttempt) -> None:
-        """Retain a running attempt's split for the tasks that take over some of its records."""
+        """Keep a running attempt's split file, so that other tasks can reuse it."""
 
     def forget(self, attempt: AttemptId) -> None:
         """Delete the files that were fetched for an attempt."""
@@ -88,7 +88,11 @@ class InputFetcher(Protocol):
     def forget_job(self, job_id: str) -> None: ...
 
     def forget_stages(self, job_id: str, ended: Iterable[int], unread: Iterable[int]) -> None:
-        """Delete the shared splits of ``ended`` stages and the side inputs from ``unread`` ones."""
+        """Delete the fetched files of stages that are no longer needed.
+
+        This deletes the shared splits of the ``ended`` stages, and the side inputs that the
+        ``unread`` stages produced.
+        """
 
     def close(self) -> None: ...
 
@@ -153,7 +157,7 @@ class NodeInputFetcher:
                 discard_file(folder / SOURCES)
                 os.rmdir(folder)
             except OSError:
-                # The folder contains other files too.
+                # The folder is not empty yet, so delete it recursively.
                 remove_tree(folder)
 
     def stop(self, attempt: AttemptId) -> None:
@@ -176,7 +180,11 @@ class NodeInputFetcher:
             remove_tree(self._job_folder(job_id))
 
     def forget_stages(self, job_id: str, ended: Iterable[int], unread: Iterable[int]) -> None:
-        """Delete the shared splits of ``ended`` stages and the side inputs from ``unread`` ones."""
+        """Delete the fetched files of stages that are no longer needed.
+
+        This deletes the shared splits of the ``ended`` stages, and the side inputs that the
+        ``unread`` stages produced.
+        """
         folder = self._job_folder(job_id)
         prefixes = (*(f"split-{n}-" for n in ended), *(f"side-{n}-" for n in unread))
         try:
@@ -236,7 +244,10 @@ class NodeInputFetcher:
         return self._is_remote is None or not self._is_remote(block.name)
 
     def _join(self, pieces: Iterable[bytes | BlockRef], path: Path) -> Path:
-        """Concatenate bytes and blocks into a file, omitting blocks that remote workers have."""
+        """Concatenate byte strings and blocks into a file.
+
+        Blocks that the remote workers already have are omitted.
+        """
         with open(path, "wb") as file:
             for piece in pieces:
                 if isinstance(piece, bytes):
@@ -262,8 +273,9 @@ class NodeInputFetcher:
         return local._replace(journals=self._journals().fetch(attempt, work, folder))
 
     def _fetch_entries(self, order: StartAttempt) -> Iterator[LocalEntry | None]:
-        """Yield each cache entry that starts within the attempt's records, and None for others.
+        """Fetch the cache entries for an attempt's split, and yield one item per cached range.
 
+        The item is None if the entry is unavailable or starts before the attempt's first record.
         Small entries stay in memory, because creating and deleting a file would take longer than
         their task.
         """
@@ -354,7 +366,10 @@ class NodeInputFetcher:
         return self._fetch_shared(order, self._shared_split_path(order.attempt, split), write)
 
     def share_split(self, order: StartAttempt) -> None:
-        """Retain a running attempt's split for the tasks that take over some of its records."""
+        """Keep a running attempt's split file, so that other tasks can reuse it.
+
+        The tasks that take over some of the attempt's records read the same split.
+        """
         work = order.work
         attempt = order.attempt
         if not isinstance(work, MapWork) or not _is_stored(work.split):
@@ -366,7 +381,10 @@ class NodeInputFetcher:
             log.debug("the split of %s was not linked: %s", attempt, error)
 
     def _shared_split_path(self, attempt: AttemptId, split: Split) -> Path:
-        """Return a shared split's path. It depends on the content, since a stage can be rerun."""
+        """Return the local path of a split that several tasks share.
+
+        The name includes a digest, because a rerun of the stage can have different splits.
+        """
         content = msgspec.msgpack.encode((get_split_block(split), get_split_chunks(split)))
         name = f"split-{attempt.stage}-{digest_of(content).hex()}"
         return self._job_folder(attempt.job_id) / name

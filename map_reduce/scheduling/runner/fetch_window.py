@@ -1,4 +1,4 @@
-"""Adapts the size and concurrency of shuffle requests to a node to its response times.
+"""Adjusts the size and concurrency of shuffle requests, based on each node's response times.
 
 A request needs a deadline, or a lost node would never be detected. Its data must therefore be
 transferred within the deadline, however slow the link is. With r requests of s bytes in flight over
@@ -53,14 +53,17 @@ SLOW_S = 1.5
 
 
 QUICK_S = SLOW_S / IN_FLIGHT_MAX
-"""Response time below which there is time for a request twice as large, or for two more."""
+"""Response time below which the request size or the concurrency can be increased.
+
+A request twice as large, or two more concurrent requests, would then still not be slow.
+"""
 
 
 TIMEOUT_S = 10.0
 
 
 TIMEOUT_LARGE_S = 5.0
-"""Timeout for a request above ``BYTES_MIN``, which can be retried with a smaller size."""
+"""Timeout for requests larger than ``BYTES_MIN``. After it, a smaller size is tried."""
 
 
 class FetchWindow:

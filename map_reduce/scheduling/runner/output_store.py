@@ -42,7 +42,7 @@ Inline outputs go into the job's ledger, which is always sent as a whole.
 
 
 def is_inline(outcome: MapOutput | ReduceOutput) -> bool:
-    """Return whether the result is small enough for the ledger, and so needs no block."""
+    """Return whether a result is small enough to be stored in the ledger instead of a block."""
     if isinstance(outcome, ReduceOutput):
         return len(outcome.part.inline) <= INLINE_RESULT_BYTES_MAX
     parts = () if outcome.kept is None else (outcome.kept.part, outcome.kept.sample)
@@ -110,7 +110,7 @@ class OutputStore:
         return outcome
 
     def put_bad_records(self, attempt: AttemptId, outcome: Outcome, path: Path) -> Steps[Outcome]:
-        """Store the file of an attempt's skipped records, and add its block to the tally."""
+        """Store an attempt's skipped records as a block, and add that block to the outcome."""
         if not isinstance(outcome, MapOutput | ReduceOutput):
             return outcome
         kept = outcome.kept if isinstance(outcome, MapOutput) else None

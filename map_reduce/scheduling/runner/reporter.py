@@ -61,7 +61,7 @@ class ReportSender(Protocol):
 
 
 class MasterContact(NamedTuple):
-    """The collaborators through which a task runner reaches the masters of its jobs.
+    """The interfaces that a task runner uses to communicate with the masters of its jobs.
 
     Attributes:
         post: sends reports to masters.
@@ -177,7 +177,7 @@ class MasterReporter:
             log.info("%s could not be reported yet: %s", attempt, answer)
 
     def invite(self, *, again: bool = False) -> None:
-        """If this node has free capacity, notify the masters whose orders it has rejected.
+        """Notify masters that this node has free capacity again, after it rejected their orders.
 
         A master that misses the notification retries later anyway.
         """
@@ -243,7 +243,10 @@ class MasterReporter:
                 self._state.record_response(job_id)
 
     def _look_up_master(self, job_id: str, problem: str, *, is_slow: bool = False) -> Steps[None]:
-        """Ask the watchers for a job's current master. Abandon a job that stays unknown."""
+        """Query the watchers for a job's current master.
+
+        If no node has known the job for some time, the job is abandoned.
+        """
         with self._lock:
             if not self._state.is_lookup_due(job_id, is_slow=is_slow):
                 return

@@ -36,13 +36,16 @@ from map_reduce.util.fs import make_storage_error
 log = logging.getLogger("map_reduce.jobs.executor.restored")
 
 UNKNOWN_S_MAX = 300.0
-"""Time after which the restored data of a job that no node knows is deleted.
+"""How long to keep a job's restored data if no node recognizes the job.
 
 It is long enough for the machines of a cluster to boot one after another.
 """
 
 ATTEMPTS_REPORTED_MAX = 20_000
-"""Maximum number of recent attempts to report to a master. Its ledger has the earlier ones."""
+"""Maximum number of attempts to report to a master after a restart.
+
+The most recent attempts are reported, because the master's ledger already has the earlier ones.
+"""
 
 
 class AttemptLog(Protocol):
@@ -106,14 +109,16 @@ def _decode_line(line: bytes) -> AttemptId | None:
 
 
 class _RestoredJob(msgspec.Struct):
-    known_s: float  # when a node last knew the job
+    # The last time at which any node recognized the job.
+    known_s: float
     attempts: list[AttemptId] = []
-    unchecked: set[str] = set()  # names of map outputs
+    # The names of the map outputs that have not been verified yet.
+    unchecked: set[str] = set()
     intact: list[str] = []
 
 
 class RestoredJobs:
-    """The work on jobs that a node found on its disk at startup. Thread-safe.
+    """The map outputs and attempt logs that a node found on its disk at startup. Thread-safe.
 
     Args:
         outputs: the names of the map outputs in the store.
@@ -149,7 +154,7 @@ class RestoredJobs:
         self._log.add(attempt)
 
     def describe(self, job_id: str, stage: int) -> RestoredWork:
-        """Return the outputs and attempts of a stage that this node has from before its restart."""
+        """Return the map outputs and attempts that this node restored from disk for a stage."""
         with self._lock:
             job = self._jobs.get(job_id)
             if job is None:

@@ -20,8 +20,8 @@ class RetainedPartialOutputs:
         self.in_order: list[MapOutput] = []
         self._next = first
         self._early: dict[int, MapOutput] = {}
-        # This is (epoch, end): the master of that epoch has acknowledged all outputs up to the
-        # record ``end``.
+        # The latest acknowledgement, as (master's epoch, end record). It covers all partial outputs
+        # up to that record.
         self._confirmed = 0, 0
 
     def add(self, piece: MapOutput) -> None:

@@ -86,7 +86,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("map_reduce.jobs.executor.executor")
 
 JOURNALS_WAIT_S = 3.0
-"""Time that a closing node or a new attempt waits for a stopped attempt's journal uploads."""
+"""Maximum time to wait for a stopped attempt's journals to be uploaded.
+
+Both a closing node and a new attempt wait for these uploads.
+"""
 
 
 class TaskRunnerSettings(NamedTuple):
@@ -220,7 +223,7 @@ class TaskRunner:
         return response
 
     def restored_work(self, message: GetRestoredWork | AdoptJob) -> RestoredWork:
-        """Return the work on a job that this node has kept from before its restart."""
+        """Return a job's map outputs and attempts that this node restored after a restart."""
         if self._restored is None:
             return RestoredWork()
         return self._restored.describe(message.job_id, message.stage)
@@ -438,7 +441,10 @@ class TaskRunner:
             self._driver.start(ThreadGroup.STORERS, self._finish(order, failed, None))
 
     def _return_records(self, order: StartAttempt, rest: Rest) -> None:
-        """Report the records that an attempt leaves to other tasks, and share its split."""
+        """Report an attempt's unprocessed records to the master, so that other tasks can map them.
+
+        The attempt's split file is kept for those tasks.
+        """
         self._fetcher.share_split(order)
         self._reporter.report_returned_records(order, rest)
 
@@ -447,7 +453,10 @@ class TaskRunner:
             return order.attempt in self._state.sharing
 
     def _store_printed_lines(self, order: StartAttempt, lines: Sequence[WrittenLine]) -> None:
-        """Store an attempt's printed lines, unless it is a probe, which only repeats lines."""
+        """Store an attempt's printed lines.
+
+        The lines of a probe attempt are dropped, because they are duplicates.
+        """
         if order.skipping is None or not order.skipping.probe:
             self._printed.add(order.attempt.job_id, lines)
 
@@ -499,7 +508,10 @@ class TaskRunner:
     def _store(
         self, order: StartAttempt, outcome: Outcome, output: OutputData, bad_records: Path | None
     ) -> Steps[Outcome]:
-        """Store an output, and return the outcome with its block names, or else a failure."""
+        """Store an attempt's output, and return the outcome with the block names added.
+
+        If the output cannot be stored, return a failed outcome instead.
+        """
         try:
             outcome = yield from self._outputs.put(order, outcome, output)
             if bad_records is not None:
@@ -551,7 +563,7 @@ class TaskRunner:
             self._state.orders.clear()
         self._fetcher.close()
         self._driver.close()
-        # Skip merging the small files of call results. The next run does that.
+        # Do not merge the small call result files at shutdown. The next run merges them.
         self._answers.clear()
         self._reporter.close()
 

@@ -223,7 +223,7 @@ class ShuffleClient:
         return reply.data
 
     def _fail_waiting_fetches(self, silent: _SourceTimedOut, node: Address, begun_s: float) -> None:
-        """Fail the other fetches that were queued for a node during a request that timed out.
+        """After a request to a node has timed out, fail the fetches that were queued behind it.
 
         Otherwise each of them would run into the same timeout, one after another.
         """

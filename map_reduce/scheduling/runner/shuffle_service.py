@@ -37,7 +37,10 @@ def shuffle_handlers(
 
 
 def locate_files(store: BlockStore, me: Address, message: GetFiles) -> FilePlaces:
-    """Handle a request for the paths of map outputs. Only a node on loopback reveals them."""
+    """Handle a request for the file paths of map outputs.
+
+    The response is empty unless this node listens on a loopback address.
+    """
     if not me.is_loopback:
         return FilePlaces(())
     return FilePlaces(tuple(_locate_file(store, message.prefix + name) for name in message.names))

@@ -71,7 +71,7 @@ if TYPE_CHECKING:
     from map_reduce.workers import call_channel
 
 UNTHROTTLED_JOBS_MAX = 50
-"""Number of jobs up to which every job gets a heartbeat in every round."""
+"""Maximum number of jobs that a node can serve before it throttles their heartbeats."""
 
 
 HEARTBEATS_PER_S_MAX = 200
@@ -129,13 +129,13 @@ class TaskRunnerState:
     ) -> None:
         self.orders: dict[AttemptId, StartAttempt] = {}
         self.unreported: dict[AttemptId, Outcome] = {}
-        # These are the returned input records that masters have not acknowledged yet.
+        # The unprocessed records that attempts have returned, until the master acknowledges them.
         self.unreported_rests: dict[AttemptId, Rest] = {}
-        # These attempts have been told by their masters that slots are idle.
+        # The attempts that have been notified that idle slots could take over their records.
         self.sharing: set[AttemptId] = set()
         self.call_links: dict[AttemptId, call_channel.CallLink] = {}
         self.pieces: dict[AttemptId, retained_outputs.RetainedPartialOutputs] = {}
-        # For attempts that have returned records, this is the first record that they returned.
+        # The first returned record of each attempt that has returned unprocessed records.
         self._ends: dict[AttemptId, int] = {}
         self._jobs: dict[str, _ServedJob] = {}
         self._rejected: dict[str, _RejectedJob] = {}  # jobs rejected for lack of capacity
@@ -192,7 +192,8 @@ class TaskRunnerState:
         jobs = Counter(attempt.job_id for attempt in self.orders)
         job_id = order.attempt.job_id
         if not jobs[job_id] and self._admission.is_new(job_id):
-            # Long jobs must not lock out a new job. The seats limit the number of new jobs.
+            # Always accept a new job's first attempt, so that long jobs cannot starve the job.
+            # Admission control already limits the number of new jobs.
             return False
         share = self._attempts_max // len(jobs.keys() | {job_id})
         return jobs[job_id] >= share or len(self.orders) >= 2 * self._attempts_max
@@ -351,7 +352,10 @@ class TaskRunnerState:
         return job.master, AttemptEnded(order.attempt, job.epoch, me, outcome, pieces)
 
     def reported(self, attempt: AttemptId, epoch: int) -> None:
-        """Record that a master has accepted an attempt's outcome, unless it was superseded."""
+        """Record that a master has accepted an attempt's outcome.
+
+        This has no effect if another master has taken over the job in the meantime.
+        """
         job = self._jobs.get(attempt.job_id)
         order = self.orders.get(attempt)
         outcome = self.unreported.get(attempt)
@@ -362,7 +366,7 @@ class TaskRunnerState:
         self._kept.keep(order, end, outcome)
 
     def invitations(self, me: Member, *, again: bool = False) -> list[tuple[Address, RoomAgain]]:
-        """Choose the rejected jobs to invite, and return each one's master and message.
+        """Choose which rejected jobs to invite again, and return (master, message) pairs.
 
         Args:
             again: whether to treat earlier invitations as expired.

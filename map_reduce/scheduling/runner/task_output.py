@@ -17,7 +17,7 @@ import msgspec
 from map_reduce.messages import GetOutput, TaskOutput, WrittenLine
 
 HALF_BYTES_MAX = 512 << 10
-"""Maximum size of a job's first lines, and separately of its most recent lines."""
+"""Size limit for each of a job's two output buffers: its first lines and its latest lines."""
 
 
 JOBS_BYTES_MAX = 32 << 20
@@ -51,7 +51,8 @@ class _JobOutput:
     def add(self, line: WrittenLine) -> None:
         size_bytes = _size_of(line)
         self.count += 1
-        # Lines printed during loading do not count, since the script's own imports showed them.
+        # Ignore lines printed during loading. The user saw them when the script ran the same
+        # imports.
         self.has_printed |= line.phase != "load"
         if not self.latest and self.first_bytes + size_bytes <= HALF_BYTES_MAX:
             self.first.append(line)
@@ -115,7 +116,7 @@ class PrintedLines:
             self.listener(job_id, lines)
 
     def has_unseen(self, job_id: str) -> bool:
-        """Return whether a job has printed lines that the user only sees on request."""
+        """Return whether a job has printed lines that are not shown to the user automatically."""
         job = self._jobs.get(job_id)
         return self.listener is None and job is not None and job.has_printed
 

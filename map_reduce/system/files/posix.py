@@ -18,7 +18,7 @@ CAN_SEE_WRITERS = IS_LINUX
 """Whether :func:`has_other_writer` is supported on this system."""
 
 INHERITING_FOLDER_MODE = 0o700
-"""The most restrictive mode with which a new folder's files still inherit its parent's ACL."""
+"""The mode for a private folder whose files must still inherit the parent folder's ACL."""
 
 _ACCESS_ATTRIBUTES = ("system.posix_acl_access", "system.nfs4_acl", "security.selinux")
 
@@ -109,7 +109,10 @@ def replace_file(source: AnyPath, target: AnyPath) -> None:
 
 
 def replace_equal_file(source: AnyPath, target: AnyPath) -> None:
-    """Rename a file over an equivalent one. If ``target`` is in use, it may be kept instead."""
+    """Replace ``target`` with ``source``, which has equivalent contents.
+
+    On Windows, ``target`` may be kept instead if it is in use.
+    """
     os.replace(source, target)
 
 
@@ -154,7 +157,7 @@ def disk_bytes(folder: AnyPath) -> tuple[int, int]:
 
 
 def durable_temporary_folder(folder: str) -> str:
-    """Return a replacement for the temporary folder ``folder`` in which files can stay for days.
+    """Return ``folder``, or an alternative if the system deletes old files from it.
 
     macOS deletes files from the user's temporary folder after three days without access, but not
     from the adjacent cache folder. Any other folder is returned unchanged. Never raises.

@@ -157,8 +157,10 @@ def was_killed(status: int) -> bool:
 
 
 def join_parent() -> tuple[socket.socket, int]:
-    """In a :class:`ChildProcess`, return the parent's socket and the lifeline for
-    ``exit_with_parent``."""
+    """Return the socket to the parent process and the lifeline descriptor.
+
+    Call this in a :class:`ChildProcess`, and pass the lifeline to ``exit_with_parent``.
+    """
     lifeline = int(sys.argv.pop())
     connection = int(sys.argv.pop())
     os.set_inheritable(connection, False)
@@ -196,9 +198,10 @@ def signal_on_close(descriptor: int, number: int, owner: int) -> bool:
 
 
 def in_parents_folder() -> AbstractContextManager[None]:
-    """Return a context manager that moves an unassigned worker into its parent's working folder.
+    """Return a context manager that temporarily switches to the parent's working folder.
 
-    Windows cannot delete the working folder of a live process, so workers there start elsewhere.
+    A worker uses it before it is assigned to a job. Windows cannot delete the working folder of a
+    live process, so workers there start elsewhere.
     """
     return nullcontext()
 

@@ -260,7 +260,7 @@ def count_children() -> int:
 
 
 def socket_identity(number: int) -> object:
-    """Return ``number``. Windows sockets are not file descriptors, so ``os.close`` spares them."""
+    """Return ``number`` unchanged, because ``os.close`` cannot close a socket on Windows."""
     return number
 
 

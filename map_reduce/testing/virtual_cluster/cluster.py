@@ -27,7 +27,7 @@ from map_reduce.workers.interface import WorkerPool
 
 
 class SimulatedAttempt(msgspec.Struct):
-    """The record of a started attempt, from which the rules of a run are checked."""
+    """The observed history of one attempt, used to check the run's invariants."""
 
     attempt: AttemptId
     node: int
@@ -133,7 +133,10 @@ class SimulatedCluster:
         return self.hold(name, data)
 
     def delete_stage_data(self, message: DeleteStageData) -> None:
-        """Delete all copies of the blocks immediately, which exposes a premature delete message."""
+        """Delete a stage's blocks from all nodes immediately.
+
+        If the message was sent too early, a later read of these blocks fails and exposes the bug.
+        """
         prefixes = tuple(names.stage_prefixes(message.job_id, message.shuffles, message.outputs))
         for name in [name for name in self.blocks if name.startswith(prefixes)]:
             del self.blocks[name]

@@ -23,7 +23,7 @@ RUNS_MAX = 400
 CENTISECOND_US = SECOND_US // 100
 
 FAULTS_END_S = 9
-"""Time by which the last fault has started, except for faults that are timed from a stage."""
+"""Latest start time of a fault. It does not apply to faults scheduled relative to a stage."""
 
 
 @dataclass(frozen=True)
@@ -124,8 +124,7 @@ class JobPlan(EventPlan):
     nodes: int
     slots: int
     splits: int
-    # Whether the job is submitted to its owner. If not, a node that holds its specification starts
-    # it.
+    # Whether the job is submitted to its owner. Otherwise, a watcher has to start the job.
     submitted: bool
     loss: float
     doubling: float

@@ -119,7 +119,10 @@ class SimulatedPool:
     def _divide_work(
         self, assignment: Assignment, run: SimulatedAttempt
     ) -> VirtualProcess[tuple[StartAttempt, Rest | None]]:
-        """Randomly return part of the work to the scheduler, and return the order that remains."""
+        """Randomly return some of an attempt's work to the scheduler.
+
+        The result includes the order for the remaining work.
+        """
         order = assignment.order
         rest = None
         work = order.work
@@ -131,7 +134,7 @@ class SimulatedPool:
         if self._cluster.heavy and not isinstance(work, MapWork) and self._draws.chance(0.5):
             yield Sleep(self._draws.within(*DIVIDE_AFTER_MS) / 1000)
             if self._running.get(run.attempt) is run:
-                # A Rest that starts at 0 reports that the attempt's keys are slow to reduce.
+                # A ``Rest`` with a start of 0 signals that the attempt is slow to reduce its keys.
                 assignment.gave_back(Rest(0, 0, 0, RECORD_S, 0.0))
         if not isinstance(work, MapWork | WholeWork):
             return order, None

@@ -259,7 +259,7 @@ class JobRun:
         return None
 
     def _epochs_that_may_remap(self, attempts: list[SimulatedAttempt]) -> set[int]:
-        """Return the epochs of the masters that had a valid reason to repeat one of these attempts.
+        """Return the epochs of the masters that were allowed to rerun one of these map attempts.
 
         The reason is that an adopted reduce attempt rejected an output that was still in the
         ledger.

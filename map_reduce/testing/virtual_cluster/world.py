@@ -319,7 +319,7 @@ class World(VirtualTime):
         """Whether hosts are notified of every step (:meth:`Host.stepped`)."""
         self.follows: type[Message] | None = None
         self.replies_in_flight: dict[int, tuple[OpenRequest, Message]] = {}
-        """The undelivered replies whose type is ``follows``."""
+        """The replies in flight. Only replies of the type in ``follows`` are tracked."""
         self._hosts: list[Host | None] = [None] * len(addresses)
         self._number = {address: number for number, address in enumerate(addresses)}
         self._timeout_us = int(timeout_s * SECOND_US)

@@ -210,8 +210,8 @@ class ForkServerLoop:
         """Import optional modules of this library before a fork, so that workers share them."""
         known = len(sys.modules)
         self._forks += 1
-        # Small scripts skip these imports. With preloaded packages, deferring them would save
-        # comparatively little, so they happen before the first fork.
+        # Defer these imports, because a small script does not need them. If packages are preloaded,
+        # deferring saves comparatively little, so import before the first fork.
         if self._forks == (1 if self._has_packages else SMALL_SCRIPT_FORKS + 1):
             import_optional_parts()
         if self._forks > SMALL_SCRIPT_FORKS and with_pipelines:

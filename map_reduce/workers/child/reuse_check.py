@@ -29,7 +29,7 @@ class ReuseCheck:
     """Detects leaked resources by comparing a worker with its state at the start of its job."""
 
     demanded = ""
-    """The reason, if the job has requested that this worker be replaced after the current task."""
+    """The job's reason for replacing this worker after the current task, or "" if it has none."""
 
     def __init__(self) -> None:
         self._streams = [_file_identity(descriptor) for descriptor in range(3)]

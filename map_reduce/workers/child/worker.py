@@ -115,12 +115,13 @@ FREED_BYTES_MAX = 128 << 20
 """Maximum amount of freed memory that a worker retains for reuse."""
 
 RETAINED_MEMORY_DIVISOR = 8
-"""A worker retains freed memory only up to its spill threshold divided by this number."""
+"""Divisor of the spill threshold that gives the limit on a worker's retained free memory."""
 
 LONG_IMPORT_S = 0.05
-"""CPU time for loading a job's functions above which the worker reports the imported modules.
+"""CPU time above which loading a job's functions counts as slow.
 
-Most of such a long load is spent on imports.
+After a slow load, the worker reports which modules it imported. Most of that time is spent on
+imports.
 """
 
 INTERRUPT_WAIT_S = 1.0
@@ -414,7 +415,8 @@ class WorkerProcess:
                 wait_s = PROFILE_INTERVAL_S
             self._connection.check()
             now_s = time.monotonic()
-            # Read the tracker first, so that it never belongs to a later attempt than the run.
+            # Read the tracker before the running attempt. Otherwise the tracker could belong to a
+            # later attempt.
             tracker = self._tracker
             run = self._running
             if run is not None:
@@ -452,7 +454,7 @@ class WorkerProcess:
                 self._connection.send(Progressed(run.number, event, self._output.position()))
 
     def _request_more_reducers(self, tracker: ProgressTracker, now_s: float) -> Rest | None:
-        """Request a restart of the reduce with more tasks, unless the job prints to stdout.
+        """Request that the reduce be restarted with more tasks, unless the job prints to stdout.
 
         Printed lines can be the job's results, and the new tasks would print them a second time.
         """

@@ -35,15 +35,16 @@ from map_reduce.workers.pool.fair_shares import (
 from map_reduce.workers.pool.share_history import ShareHistory
 
 TIME_SLICE_S = 0.05
-"""How far a job can get ahead in weighted time before a slot switches to another job.
+"""Maximum lead in weighted run time that a job can have before its slot switches to another job.
 
 Switching has a cost, because each job needs its own worker process.
 """
 
 NEW_JOB_WAIT_S = 0.25
-"""Wait after which a new job gets an extra slot, or the next free slot regardless of its weight.
+"""How long a new job waits before it gets priority.
 
-Until then, its master may still move the task to a node with free capacity.
+The job then gets an extra slot, or the next free slot regardless of its weight. Before that, its
+master may still move the task to a node with free capacity.
 """
 
 PREEMPT_AFTER_S = 1.0
@@ -157,7 +158,10 @@ class FairQueue:
         return taken + job.gpus <= self._gpus
 
     def mark_running(self, task: Assignment) -> None:
-        """Mark a task as running that bypassed the queue or came from :meth:`reserve_next_task`."""
+        """Record that a task has started without being taken from the queue.
+
+        The task either bypassed the queue or was reserved by :meth:`reserve_next_task`.
+        """
         share = self._get_share(task)
         if task in share.ahead:
             share.ahead.remove(task)
@@ -242,7 +246,7 @@ class FairQueue:
     def _share_to_continue(
         self, job: JobKey | None, now_s: float, ending: int = 0
     ) -> JobShare | None:
-        """Return the share of a slot's job, or None if the slot should switch to another job.
+        """Return the job's ``JobShare`` if the slot should stay with this job, and otherwise None.
 
         ``ending`` is the number of the job's running tasks that will have finished by then.
         """
@@ -323,7 +327,10 @@ class FairQueue:
         )
 
     def _receive(self, task: Assignment) -> JobShare:
-        """Return a new task's share, and count the task as the replacement for a finished one."""
+        """Register a newly received task, and return its job's ``JobShare``.
+
+        If the job was expected to replace a finished task, the new task counts as the replacement.
+        """
         share = self._get_share(task)
         if share.unreplaced:
             share.unreplaced.popleft()
@@ -358,7 +365,10 @@ def _cancel_preemption(share: JobShare) -> list[Assignment]:
 
 
 def _preempt(share: JobShare, now_s: float) -> list[Assignment]:
-    """Preempt a job's divisible long tasks in excess of its share, and return them."""
+    """Preempt tasks of a job that uses more slots than its share, and return those tasks.
+
+    Only long, divisible tasks are preempted.
+    """
     surplus = sum(not task.is_preempted for task in share.running) - share.slots
     eligible = [
         task for task in share.long_tasks(now_s) if task.is_divisible and not task.is_preempted

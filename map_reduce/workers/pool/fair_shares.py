@@ -34,7 +34,10 @@ It is longer, so that a job keeps its GPUs and its loaded model between stages.
 """
 
 TURN_S = 5.0
-"""Length of a turn. A job without a slot gets one when it is this far behind in weighted time."""
+"""Length of a job's turn on a slot.
+
+A waiting job gets a slot once its weighted run time is this far behind the other jobs.
+"""
 
 GPU_TURN_S = 300.0
 """Length of a turn among jobs that compete for GPUs, where a switch can mean reloading a model."""
@@ -152,7 +155,7 @@ def _turns_s(shares: Sequence[JobShare]) -> list[float]:
 
 
 def limit_lags(shares: Sequence[JobShare], now_s: float) -> None:
-    """Cap how far any job's used time can lag behind the waiting jobs, at two turns.
+    """Raise the used time of any job that is more than two turns behind the waiting jobs.
 
     A new job starts at the lowest used time of all jobs. Without the cap, that could be hours
     behind if one job has few tasks.
@@ -179,8 +182,8 @@ def divide_slots(shares: Sequence[JobShare], slots: float, gpus: int, now_s: flo
         is_change = count >= max(share.slots, share.keeps_gpus)
         if not count:
             if share.is_new(now_s):
-                # Jobs that have barely started come first, least run time first. Among the other
-                # new jobs, the most recent one wins.
+                # Prefer jobs that have barely started, in order of increasing run time. Among the
+                # remaining new jobs, prefer the newest.
                 run_s = min(share.run_s(now_s), FIRST_TURN_S_MIN)
                 age_s = now_s - share.since_s if run_s == FIRST_TURN_S_MIN else 0.0
                 return (_Precedence.NEW, run_s, age_s, is_change), index

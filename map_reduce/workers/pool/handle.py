@@ -75,8 +75,7 @@ class WorkerHandle:
         self.set_up_ended_s = 0.0
         self._needs_clean_up = False
         self.forward_remaining_output: Callable[[], None] = lambda: None
-        """Callback that forwards the remaining output after the worker exits, before files close.
-        """
+        """Callback that forwards an exited worker's last output before its files are closed."""
         self.idle_since_s = 0.0
         self.ready = False
         self.attempts = 0

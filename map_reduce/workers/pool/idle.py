@@ -47,7 +47,10 @@ The worker that has been idle longest is terminated first.
 """
 
 ASSIGNED_SMALL_NODE_MAX = 96
-"""Limit on assigned idle workers for nodes with few slots. Lets dozens of long jobs take turns."""
+"""Maximum number of assigned idle workers on a node with few slots.
+
+The limit is high enough for dozens of long jobs to take turns.
+"""
 
 DESCRIPTORS_PER_IDLE_PROCESS = 20
 """File descriptors to budget per idle worker.
@@ -191,9 +194,10 @@ class IdleWorkers:
         return worker
 
     def _start_limited(self, job: JobKey) -> WorkerHandle:
-        """Start a worker with reserved resources, once the workers that hold them have exited.
+        """Start a worker for a job that has a worker limit or needs GPUs.
 
-        The queue guarantees that those workers are idle.
+        If other workers hold the required resources, wait for them to exit. The queue guarantees
+        that those workers are idle.
         """
         with self._arrived:
             while (share := self._shares.take(job)) is None:
@@ -217,7 +221,10 @@ class IdleWorkers:
         return worker
 
     def _retire_if_at_limit(self, job: JobKey) -> None:
-        """If the job is at its worker limit, retire an idle worker that has its other functions."""
+        """Retire one of the job's idle workers if the job is at its worker limit.
+
+        This makes room for a worker that runs different functions of the same job.
+        """
         own = [worker for worker in self._assigned if worker.belongs_to(job.job_id)]
         busy = sum(worker.belongs_to(job.job_id) for worker in self._in_use)
         ending = self._reservations_by_worker.keys() - self._in_use - {*own}
@@ -468,7 +475,7 @@ class IdleWorkers:
         return math.inf if self._is_full() and not self._spawner.is_slow else self._refill_s
 
     def _is_full(self) -> bool:
-        """Return whether all slots, and at least two, are busy."""
+        """Return whether all slots are busy and at least two workers are in use."""
         return len(self._in_use) >= max(2, self._slots)
 
     def _idle_until_s(self, worker: WorkerHandle) -> float:

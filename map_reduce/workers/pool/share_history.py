@@ -14,7 +14,10 @@ from map_reduce.workers.interface import JobKey
 from map_reduce.workers.pool.fair_shares import JobShare, least_used_s
 
 RETURN_S_MAX = 60.0
-"""Time for which a preempted job without tasks is remembered, so that it does not return as new."""
+"""How long to remember a preempted job that has no tasks on the node.
+
+If the job returns within this time, it is not treated as a new job.
+"""
 
 
 class _SavedShareState(NamedTuple):

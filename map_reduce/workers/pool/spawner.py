@@ -50,7 +50,7 @@ PRELOADED_SERVERS_MAX = 3
 """Maximum number of preloading fork servers per node."""
 
 PRELOAD_MEMORY_DIVISOR = 4
-"""Preloading fork servers can together use at most the total memory divided by this number."""
+"""Divisor of the total memory that gives the budget for all preloading fork servers."""
 
 _COMPANIONS = {"pandas": ("numpy", "pyarrow"), "pyarrow": ("numpy", "pyarrow.parquet")}
 """Extra modules to preload with each table package, even if the script has not imported them."""
@@ -111,7 +111,8 @@ class WorkerSpawner:
         self._preloads: dict[bytes, _Preload] = {}
         self._lock = threading.Lock()
         self._fork_server: ForkServer | None = None  # the server without preloaded packages
-        self._fresh_for: JobKey | None = None  # the last job for which that server was up to date
+        # The last job for which ``_fork_server`` was known to be up to date.
+        self._fresh_for: JobKey | None = None
         self._retired: set[ForkServer] = set()  # replaced servers that still have workers
         self._possible = HAS_FORK_SERVER
         self._failures = 0  # number of preloading fork servers that have failed
