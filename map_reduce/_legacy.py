@@ -27,12 +27,15 @@ _PREFIX = "map_reduce."
 
 
 def _entries_for(module: str, *names: str, **renamed: str) -> dict[str, tuple[str, str]]:
-    """Return table entries for names that are in ``module`` today, unchanged or renamed."""
+    """Return ``FORMER_NAMES`` entries that point to ``module``.
+
+    ``names`` are unchanged, and ``renamed`` maps former names to current names.
+    """
     return {old: (module, new) for old, new in ({name: name for name in names} | renamed).items()}
 
 
 FORMER_NAMES: dict[str, dict[str, tuple[str, str]]] = {
-    # Ready-made reducers, and their partial results.
+    # Built-in reducers, and their partial results.
     "reducers.base": _entries_for("reducers.ready_made", "named", "Reducer", "Part", "Left"),
     "reducers.adding": _entries_for("reducers.ready_made", "_Total", "_TotalPart"),
     "reducers.keeping": _entries_for("reducers.ready_made", "_DistinctPart", "_Nan"),
@@ -108,7 +111,7 @@ FORMER_NAMES: dict[str, dict[str, tuple[str, str]]] = {
         ),
     },
 }
-"""The present module and name, by former module and name. All are inside ``map_reduce``."""
+"""Maps each former module and name to the current ones, all relative to ``map_reduce``."""
 
 
 MOVED_MODULES = {
@@ -333,7 +336,7 @@ _ORIGINAL_NAMES = {current: former for former, current in MOVED_MODULES.items()}
 
 
 def _translate(module_name: str, table: dict[str, str]) -> str:
-    """Replace the longest prefix of a module's name that ``table`` lists."""
+    """Translate a module's name by replacing its longest prefix that is a key of ``table``."""
     if not module_name.startswith(_PREFIX):
         return module_name
     name = module_name.removeprefix(_PREFIX)
@@ -351,7 +354,7 @@ def original_name_of(module_name: str) -> str:
 
 
 def serve_former_names(module_name: str) -> None:
-    """Let a module resolve the attributes that :data:`FORMER_NAMES` lists for it."""
+    """Add a ``__getattr__`` to a module that resolves the module's :data:`FORMER_NAMES`."""
     locations = FORMER_NAMES.get(module_name.removeprefix(_PREFIX), {})
 
     def __getattr__(name: str) -> object:
@@ -364,15 +367,15 @@ def serve_former_names(module_name: str) -> None:
 
 
 def _forward_attributes(module: ModuleType, target: ModuleType) -> None:
-    """Let the empty module with a former name resolve the attributes of the moved module."""
+    """Forward attribute lookups from the stub ``module`` to the moved module ``target``."""
 
     def __getattr__(name: str) -> object:
         if name == "__all__":
             public = [name for name in vars(target) if not name.startswith("_")]
             return getattr(target, name, public)
 
-        # A submodule can have moved elsewhere than its package. After this error, the import
-        # system looks it up by its full name.
+        # A submodule might have moved separately from its package. Raising AttributeError makes the
+        # import system look up the submodule by its full name.
         is_moved_submodule = f"{module.__name__}.{name}".removeprefix(_PREFIX) in MOVED_MODULES
         if is_moved_submodule or name.startswith("__"):
             raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")

@@ -13,7 +13,7 @@ from typing import Generic, NamedTuple, TypeVar
 from map_reduce.messages.entry_names import EntryKind
 
 IN_USE_S = 600.0
-"""Time for which a key's call results count as in use after the last write or lookup."""
+"""How long call results are considered in use after their last write or lookup."""
 
 NOTES_FRACTION_MAX = 0.1
 

@@ -204,7 +204,10 @@ class FolderSpace:
 
 
 def _list_units(keys: Iterable[StoredKey]) -> EvictionOrder[tuple[StoredKey, str]]:
-    """Return the units of eviction: each file of call results, and all other keys as a whole."""
+    """Return the units of eviction for the given cache keys.
+
+    Each file of call results is a separate unit. A key without call results is a single unit.
+    """
     order = EvictionOrder[tuple[StoredKey, str]]()
     for key in keys:
         kinds = {name: entry_kind(name) for name in key.files}

@@ -71,7 +71,7 @@ nothing else from this subfolder.
 """
 
 ABANDONED_AFTER_S = 3600.0
-"""Time since its last write after which an unfinished entry counts as abandoned.
+"""An unfinished entry is considered abandoned if it has not been written for this long.
 
 A lock could not detect this, because on some network file systems locks are local to one host.
 """
@@ -136,7 +136,7 @@ class FolderStore:
     def fetch(self, entry: CacheEntry, path: Path) -> Path | None:
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            # A fresh copy gets the group and the mode that workers need.
+            # Copy the entry, because a new file gets the group and permissions that workers need.
             with open(path, "wb") as target:
                 if self._copy(entry, target):
                     return path

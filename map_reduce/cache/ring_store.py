@@ -47,7 +47,7 @@ GROUP_BYTES_MAX = 64 << 20
 OPEN_GROUPS_MAX = 256
 
 PAUSE_S = 2.0
-"""Time for which new entries are dropped after an entry could not be stored.
+"""How long to stop storing new entries after a write has failed.
 
 Disks are checked at the same interval, so the first entry after a pause triggers a check.
 """
@@ -250,7 +250,10 @@ class RingStore:
         self._writer.put_copy(BlockRef(block, size_bytes, digest_of_file(path)), path)
 
     def _group(self, owner: EntryOwner, kind: EntryKind, size_bytes: int) -> str:
-        """Return the id of a group of the job with space for an entry, creating one if needed."""
+        """Reserve space for an entry in the job's current group, and return the group's id.
+
+        A new group is created if the job has none, or if the current group is full.
+        """
         with self._lock:
             group = self._groups.get((owner.job_id, kind))
             if group is not None and group.size_bytes + size_bytes <= self._group_bytes_max:

@@ -131,7 +131,7 @@ def _bad_record_names(stored: StoredStage) -> list[str]:
 
 
 def _write_bad_records(stored: StoredStage, blocks: RingBlocks, path: Path) -> Iterator[str]:
-    """Write each block of a stage's bad records to ``path`` in turn, and yield its entry name."""
+    """Yield the entry name of each block of bad records, after writing the block to ``path``."""
     for name, ref in zip(_bad_record_names(stored), stored.tally.bad_blocks, strict=True):
         blocks.fetch(ref, path)
         yield name
@@ -140,7 +140,7 @@ def _write_bad_records(stored: StoredStage, blocks: RingBlocks, path: Path) -> I
 def _write_output(
     parts: Sequence[OutputPart], samples: Sequence[OutputPart], blocks: RingBlocks, path: Path
 ) -> Iterator[str]:
-    """Write each entry of a stage's output to ``path`` in turn, and yield the entry's name."""
+    """Yield the name of each entry of a stage's output, after writing the entry to ``path``."""
     for number, split in enumerate(parts_to_splits(parts)):
         if split.ref is None:
             path.write_bytes(split.inline)

@@ -78,10 +78,11 @@ class CacheStore(Protocol):
         """Return the label of the job that stored each entry. Some entries might be omitted."""
 
     def replace(self, parts: Sequence[CacheEntry], name: str, path: Path) -> bool:
-        """Replace the entries ``parts`` with a single entry, under the first one's key and label.
+        """Replace the entries in ``parts`` with one merged entry.
 
-        The old entries are deleted only when the new one would survive a power failure. Nothing is
-        evicted. The file at ``path`` is moved or deleted.
+        The new entry gets the key and the label of the first part. The old entries are deleted only
+        when the new one would survive a power failure. Nothing is evicted. The file at ``path`` is
+        moved or deleted.
 
         Returns False, and changes nothing, if an old entry is missing or the file cannot be stored.
         In a ring, a node that was offline can bring a deleted entry back.

@@ -69,7 +69,10 @@ class CheckResult(NamedTuple):
 
 
 def doctor(address: str | None, certs: Path | None) -> tuple[str, int]:
-    """Run all checks, and return the report and the lowest exit status of any problem, or 0."""
+    """Run all checks, and return the report and the exit status.
+
+    The status is 0 if all checks pass, and otherwise the lowest status of the failed checks.
+    """
     machine = [*_check_machine(certs or certs_in_use())]
     cluster = [*_check_cluster(address, certs)]
     sections = {"the cluster": cluster, "this machine": machine}

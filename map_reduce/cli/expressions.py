@@ -65,7 +65,10 @@ class Notation(NamedTuple):
     """The decimal mark that was detected in a sample of the input files."""
 
     def to_number(self, value: Any) -> Any:
-        """Parse a string as a number. A missing value becomes NaN, and others are unchanged."""
+        """Parse a string as a number, or raise ValueError.
+
+        A missing value becomes NaN. Any other value that is not a string is returned unchanged.
+        """
         number = self.to_number_or_text(value)
         if isinstance(number, str):
             raise ValueError(f"{shown(value)} is not a number")
@@ -298,7 +301,7 @@ class _NumericFieldConverter(ast.NodeTransformer):
     """
 
     converts_indirect_fields = False
-    """Whether a field that is not a plain subscript, such as ``row.get("n")``, was converted."""
+    """Whether a conversion was added for an indirect field access, such as ``row.get("n")``."""
 
     def visit_Compare(self, node: ast.Compare) -> ast.AST:
         self.generic_visit(node)
@@ -419,7 +422,10 @@ def _add_name_matching(row: ast.expr, name: ast.expr) -> ast.expr:
 
 
 def _list_values(nodes: Iterable[ast.expr]) -> Iterator[ast.expr]:
-    """Yield the subexpressions that can supply each value, such as ``a`` in ``a.strip() or 0``."""
+    """Yield the subexpressions from which the given expressions can take their values.
+
+    For example, ``a.strip() or 0`` yields ``a`` and ``0``.
+    """
     for node in nodes:
         if isinstance(node, ast.IfExp):
             yield from _list_values((node.body, node.orelse))
@@ -517,7 +523,10 @@ def _subscript_of(node: ast.AST, name: str) -> Any:
 
 
 def _string_subscripts(tree: ast.expr) -> dict[Any, str]:
-    """Map each string key in an expression like ``row["user"]["id"]`` to its container's code."""
+    """Map each string subscript of ``row`` to the source code of the object that it indexes.
+
+    For example, in ``row["user"]["id"]``, the key ``id`` maps to ``row['user']``.
+    """
     return {
         node.slice.value: owner
         for node in ast.walk(tree)

@@ -51,7 +51,7 @@ PARAMETERS = {
     "sort-values": ("value",),
     "by": ("key",),
 }
-"""Parameter names that an expression can use, for each role that does not receive a record."""
+"""The parameter names available in expressions, for roles whose argument is not a record."""
 
 
 def load_functions(

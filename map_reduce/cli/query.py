@@ -36,7 +36,7 @@ _CODE = re.compile(r"""\b(?:row|f|line)[\[.)]|\$\w|"|\(\)|\*\s*\d|^\s*lambda\b|(
 
 _ARITHMETIC_REDUCERS = (reducers.sum, reducers.mean, reducers.stdev)
 _COMPARING = ("min", "max", "top", "bottom", "sorted", "sum", "statistics", "math")
-"""Reducer and function names whose use causes values to be converted to numbers if possible."""
+"""Names of the reducers and functions that trigger the conversion of values to numbers."""
 
 _TABLE_FORMATS = ("csv", "excel", "parquet")
 """Input formats whose records are always rows with named columns."""
@@ -100,7 +100,10 @@ class Query:
 
     @property
     def has_job_style_results(self) -> bool:
-        """Whether the query is a plain job apart from ``--where``, and saves files like one."""
+        """Whether the results have the same form as those of a plain map-reduce job.
+
+        Unlike a plain job, such a query can have a ``--where`` filter.
+        """
         has_functions = self._map is not None and self._reduce is not None
         return has_functions and not (self._options.total or self._has_values_as_text)
 
@@ -359,7 +362,8 @@ class Query:
         if "row" in first_words and (self._options.input_format or named_format) in _TABLE_FORMATS:
             is_column |= self.needs_all_input if flag == "key" else bool(self._convert)
         if not (is_column or first_words.isdisjoint(RECORD_NAMES)):
-            # Values such as "line,station" or "row number" fail to load, and are column names.
+            # A value that is not a valid expression, such as "line,station" or "row number", is
+            # treated as column names.
             with suppress(FunctionError):
                 return load_record_function(text, flag, self._notation)
         columns = [int(name) if re.fullmatch(r"-?\d+", name) else name for name in names]
@@ -445,7 +449,7 @@ def _is_comparing_reducer(reducer: Any) -> bool:
 
 
 def _pair_element_getter(function: Any, half: int) -> Function:
-    """Return a function that extracts a record's keys (``half`` is 0) or values (``half`` is 1)."""
+    """Return a function that extracts a record's keys if ``half`` is 0, or else its values."""
     if isinstance(function, maps.Fields):
         return steps.HalfOfPairs(function, half)
     return steps.ItemsOf(function, keeps_none=half == 0)

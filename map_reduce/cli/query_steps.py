@@ -22,7 +22,7 @@ NO_KEY = ()
 WITHOUT_VALUE = "rows without a value"
 
 _NOT_AVAILABLE = re.compile(r"(?i)\s*(?:[-.?*]+|#?n[/.]a\.?)\s*")
-"""Pattern for placeholders of a missing number that are not words, such as ``-`` or ``n/a``."""
+"""Pattern for symbols and abbreviations that mark a missing number, such as ``-`` or ``n/a``."""
 
 _NUMERAL = {mark: re.compile(rf"\s*[-+]?(?!0\d)\d+(?:[{mark}]\d+)?\s*") for mark in ".,"}
 
@@ -213,7 +213,10 @@ class WithNumber:
 
 
 def row_as_pair(names: tuple[Any, ...], row: dict[str, Any]) -> tuple[Any, Any]:
-    """Convert a row from ``aggregate`` to a ``(key, value)`` pair. A sole reducer is named ""."""
+    """Convert a row from ``aggregate`` to a ``(key, value)`` pair.
+
+    The value is a dict of the aggregates by name, unless there is only one unnamed reducer.
+    """
     key, *aggregates = row.values()
     return key, aggregates[0] if names == ("",) else dict(zip(names, aggregates, strict=True))
 

@@ -127,7 +127,10 @@ def run_job(options: argparse.Namespace) -> int:
 
 
 def _is_preview(options: argparse.Namespace, query: Query) -> bool:
-    """Return whether reading only the start of the input is enough. Reports need a full job."""
+    """Return whether the query can run as a preview, which reads only the start of the input.
+
+    Bad records, a profile and the dashboard all require a full job.
+    """
     wants_report = options.bad_records or options.profile or options.dashboard
     return options.head is not None and not (query.needs_all_input or wants_report)
 

@@ -59,13 +59,16 @@ class Layout:
         return dict(zip(_names(columns), cells, strict=True))
 
     def to_line(self, item: Any) -> str:
-        """Format a result as a line: a record unchanged, a row as JSON, or else cells with tabs."""
+        """Format a result as one line of output.
+
+        A record is printed unchanged, a row as JSON, and anything else as tab-separated cells.
+        """
         if self.value_names is None and not isinstance(item, tuple):
             return cell_text(item)
         return "\t".join(escape_newlines(cell_text(cell)) for cell in self.to_row(item).values())
 
     def without_empty_key(self, item: Any) -> Any:
-        """Return only the value if the result is a total, and otherwise the unchanged result."""
+        """Strip the empty key from a total. Any other result is returned unchanged."""
         is_total = self.value_names is not None and type(item[0]) is tuple and not item[0]
         return item[1] if is_total else item
 
@@ -152,7 +155,7 @@ def format_table(items: Iterable[Any], layout: Layout, style: str) -> Iterator[s
 
 
 def _unify_column_names(items: Iterable[Any]) -> Iterator[Any]:
-    """Rename columns that differ only in spelling between files to the first spelling seen."""
+    """Yield the items, renaming each column to the first spelling in which its name occurred."""
     known: dict[str, None] = {}
     for item in items:
         if type(item) is AnySpellingRow and not item.keys() <= known.keys():

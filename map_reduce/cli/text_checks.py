@@ -101,7 +101,7 @@ class TextChecks:
         return result
 
     def _parse_with_each_decimal_mark(self, values: Sequence[Any]) -> Iterator[list[Any]]:
-        """Yield the values as numbers, once for each decimal mark under which they all parse."""
+        """Yield the values as a list of numbers for each decimal mark that can parse them all."""
         readings: list[Any] = []
         for value in values:
             if type(value) is str and _MAY_BE_NUMBER.fullmatch(value):

@@ -167,7 +167,7 @@ def _start_embedded(slots: int | None) -> tuple[Session, int]:
 
 
 def _is_recursive_import() -> bool:
-    """Return whether this worker is importing a module whose import started the worker's job."""
+    """Return whether this worker is importing the module that started its job at import time."""
     if not is_import_in_worker():
         return False
     from map_reduce.pickling.ownership import find_import_site

@@ -36,7 +36,7 @@ _NUMBER_MAX = 2**32 - 1
 _COLUMN_TYPES = "QIQII"
 
 NEEDS_ORIGIN = _PRIME_32
-"""Placeholder for the item hash of a result that is valid only for items of the same origin."""
+"""Item hash that marks a result as reusable only for an item with the same origin."""
 
 
 class AnswerRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -109,7 +109,7 @@ def hash_item(digest: bytes) -> int:
 
 
 def token_set_id(tokens: ObjectTokens) -> int:
-    """Return the id of a token set, which is the same in all files."""
+    """Return an id for a set of object tokens. Equal sets have the same id in every file."""
     return make_result_id(_encode(tokens))
 
 

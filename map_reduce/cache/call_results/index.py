@@ -23,7 +23,7 @@ from map_reduce.messages.call_cache import AnswerKey
 NO_SLOT = -1
 
 LARGE_GROUP = 16
-"""Minimum number of equal items for which the sorted order is cached between lookups."""
+"""Minimum size of a group of equal items whose sort order is cached between lookups."""
 
 
 class _HashTable:
@@ -132,7 +132,7 @@ class CallResultIndex:
         return in_order
 
     def _rank(self, slot: int) -> tuple[bool, int, bool, int]:
-        """Return a slot's sort key, which merges do not change. Equal items keep their order."""
+        """Return a slot's sort key, which preserves the order of equal items across file merges."""
         # The function is not called for an item whose result is in a journal. So if a result file
         # also has a result for the item, that result is the older one, and a release that reads
         # only journals has repeated the call. However, results that depend on their origin each
@@ -162,7 +162,10 @@ class CallResultIndex:
     def relocate(
         self, slots: Iterable[int], indexes: Iterable[tuple[ResultFile, FileIndex]]
     ) -> None:
-        """Point slots to the rows with the same ids in other files, and drop unmatched slots."""
+        """Update the slots to their rows' new locations in ``indexes``, matching rows by id.
+
+        Slots whose rows are not found are dropped, and so are duplicates.
+        """
         missing: dict[int, int] = {}
         duplicates = []
         for slot in slots:

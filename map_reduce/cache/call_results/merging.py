@@ -24,7 +24,7 @@ FAN_IN = 16
 """Number of files in a tier that triggers a merge, and the ratio of row counts between tiers."""
 
 FINAL_ROWS, FINAL_BYTES = 1024, 1 << 20
-"""Number of rows and bytes at which a result file is no longer worth merging."""
+"""Row count and size in bytes from which a result file is too large to be worth merging."""
 
 MERGE_INPUTS_MAX = 2048
 

@@ -93,7 +93,10 @@ class CallResultReader:
     def _find_once(
         self, index: CallResultIndex, keys: Sequence[AnswerKey]
     ) -> tuple[list[StoredAnswer | None], dict[int, AnswerKey]]:
-        """Return the results for a prefix of ``keys``, and the keys to retry, by position."""
+        """Look up the leading keys, until their results reach ``FOUND_BYTES_MAX``.
+
+        Return the results, and the keys whose lookup must be retried, indexed by position.
+        """
         slots = []
         size_bytes = 0
         sizes = index.sizes
@@ -136,7 +139,11 @@ class CallResultReader:
     def _read_slots(
         self, index: CallResultIndex, slots: Iterable[int], *, best_copy: bool = False
     ) -> tuple[dict[int, AnswerRow], set[int], set[int]]:
-        """Return the intact rows, the numbers of unreadable files, and those of damaged files."""
+        """Read the rows in the given slots.
+
+        Return the intact rows by slot, the file numbers of the unreadable files, and the file
+        numbers of the damaged files.
+        """
         offsets = index.offsets
         sizes = index.sizes
         ids = index.ids

@@ -43,7 +43,10 @@ OWNER_VARIABLE = "MAP_REDUCE_NODE_FOLDER"
 """Environment variable that identifies a node's processes, since all descendants inherit it."""
 
 WORKER_VARIABLES = "MR_WORKER_VARIABLES"
-"""Variable that lists the variables to pass to workers. The host's own list is kept too."""
+"""Environment variable that lists the names of the variables to pass to workers.
+
+If the host sets this variable too, the two lists are combined.
+"""
 
 CONNECT_S_MAX = 5.0
 START_S_MAX = 120.0
@@ -155,7 +158,7 @@ def _list_processes() -> list[int]:
 
 
 def _kill_earlier_agents(title: str) -> None:
-    """Kill the agents of interrupted commands, which would undo this agent's work.
+    """Kill agents left over from interrupted commands, so they cannot undo this agent's work.
 
     An agent is identified by the process name that it sets.
     """

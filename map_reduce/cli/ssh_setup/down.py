@@ -101,8 +101,8 @@ def _remove_hosts(
         if in_use is not None and in_use.cluster_id == deployment.cluster_id:
             use_cluster(deployment, Path(in_use.certs_folder))
         if staying := [host for host in listening if host.name not in fleet.hosts]:
-            # Accept the smaller ring only if all other nodes are up, so as not to hide another
-            # loss.
+            # Accept the smaller ring only if all other nodes are up. Otherwise, we would hide the
+            # loss of another node.
             is_whole = len(listening) == len(rest)
             complete = name in fleet.facts or (is_whole and bool(fleet.running))
             if problems := await_health(

@@ -23,7 +23,7 @@ from map_reduce.util.user_folders import cluster_file_path
 POLL_S = 0.3
 
 REPORT_INTERVAL_S = 5.0
-"""Time after which a wait shows its reason, and minimum interval between further reasons."""
+"""Delay before the first message about an unhealthy ring, and minimum interval between messages."""
 
 RESTART_HINT = (
     "map-reduce ring shows more; to restart a node, run map-reduce down HOST and map-reduce up HOST"

@@ -196,7 +196,7 @@ def _read_variable(assignment: str) -> tuple[str, str]:
 
 
 def expose_to_workers(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return a node's environment, extended so that secret-looking variables reach its workers."""
+    """Return a copy of a node's environment that passes likely secrets on to the workers."""
     if not (secret := sorted(filter(looks_secret, environment))):
         return dict(environment)
     names = [*environment.get(WORKER_VARIABLES, "").split(), *secret]
@@ -204,7 +204,7 @@ def expose_to_workers(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def describe_other_protocol(protocol: int) -> str:
-    """Return the message that a protocol mismatch prevents a rolling change, with the fix."""
+    """Return the error message for nodes with a different protocol, including how to upgrade."""
     text = f"the nodes run {describe_mismatch(protocol)}. No host was changed"
     if protocol > PROTOCOL_NUMBER:
         return f"{text}. To upgrade this machine, {hints.UPGRADE_CLIENT}"
@@ -258,7 +258,10 @@ def choose_hosts_to_exclude(
 
 
 def choose_replaced_hosts(lost: Iterable[str], named: Collection[str], added: int) -> list[str]:
-    """Return the lost hosts to forget: one per new host, but none that the user has named."""
+    """Choose the lost hosts that new hosts replace, one for each new host.
+
+    Hosts that the user has named are never chosen.
+    """
     return [name for name in lost if name not in named][:added]
 
 

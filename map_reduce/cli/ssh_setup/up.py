@@ -150,7 +150,10 @@ class Rollout:
         self._choose_route({name: closed_here[name] for name in fleet.usable})
 
     def _choose_route(self, closed: dict[str, list[tuple[str, int, str]]]) -> None:
-        """If ports are closed to this machine, use an ssh tunnel, or else exclude their hosts."""
+        """Switch to an ssh tunnel if this machine cannot reach some of the nodes' ports.
+
+        If no tunnel is possible, the hosts with closed ports are excluded instead.
+        """
         fleet = self._fleet
         ports = self._deployment.ports
         count = sum(map(len, closed.values()))
@@ -164,7 +167,8 @@ class Rollout:
                 fleet.fail(name, HostError(f"{text}, and there is no tunnel through {problem}"))
         if count:
             self._show("the nodes' ports are closed to this machine, so it connects through ssh")
-        # If all ports are closed, clients detect that themselves, and also notice when it changes.
+        # The setting is needed only if some ports are open. If all are closed, clients fall back to
+        # a tunnel on their own, and notice if the ports open later.
         is_partly_open = 0 < count < len(closed) * len(ports)
         self._deployment = msgspec.structs.replace(self._deployment, needs_tunnel=is_partly_open)
 
@@ -289,7 +293,7 @@ class Rollout:
         fleet.say(name, f"runs a node at {deployment.node_address(fleet.hosts[name])}")
 
     def _restart_outdated(self) -> list[str]:
-        """Restart outdated nodes one at a time, each when the ring can tolerate its absence."""
+        """Restart outdated nodes one at a time, waiting for a healthy ring before each restart."""
         fleet = self._fleet
         outdated = [name for name in fleet.usable if self._plans[name].restart]
         for done, name in enumerate(outdated):
@@ -319,7 +323,10 @@ class Rollout:
             raise
 
     def _running_hosts(self) -> list[SshHost]:
-        """Return the hosts with running nodes, failed hosts last, since queries use the first."""
+        """Return the hosts whose nodes are running.
+
+        Failed hosts come last, because queries are sent to the first host.
+        """
         names = sorted(self._fleet.running, key=lambda name: (name in self._fleet.failures, name))
         return [self._fleet.hosts[name] for name in names]
 

@@ -35,7 +35,7 @@ from map_reduce.messages.entry_names import LAST_RUN_NOTE
 from map_reduce.util.user_warnings import warn
 
 STEP_NUMBERS = 64
-"""Number of step numbers to try when looking up call results that release 0.3.0 has stored."""
+"""How many step numbers to try when searching for call results stored by release 0.3.0."""
 
 _VERSION_PART = "the version"
 
@@ -93,14 +93,14 @@ class CachedCalls(NamedTuple):
         return f"{self.name} differs from its last run: {change}" if change else ""
 
     def warn_if_results_not_reused(self, store: CacheStore, job_name: str) -> None:
-        """Warn if these calls have no cached results, but the last run's are still cached.
+        """Warn if the last run's call results are still cached, but this run cannot reuse them.
 
         This warns even about a code edit, because programs can turn the warning into an error to
         avoid paying for the calls again. Call this before :meth:`record_run`.
         """
         last = load_last_run(store, job_name, self.feed)
-        # A job's name changes with its action and its input length, so fall back to the function's
-        # own record.
+        # The job's name depends on its action and its input length, so the last run may have had
+        # another name. Fall back to the record that is stored for the function.
         if last is None:
             last = load_note(store, self._function_key, FeedRun)
         if last is None or store.find([self.key]):

@@ -24,7 +24,7 @@ from map_reduce.messages.entry_names import MADE_BY_NOTE
 from map_reduce.util.user_warnings import warn
 
 KEYS_AT_EACH_END = 32
-"""Number of keys at each end of a run's key list that are checked to see if it stored anything."""
+"""Number of keys to sample from the start, and from the end, of a run's cache keys."""
 
 
 class CachedCode(NamedTuple):
@@ -49,7 +49,10 @@ class _Note(msgspec.Struct, frozen=True, array_like=True):
 def warn_about_uncacheable_code(
     store: CacheStore, owner: EntryOwner, codes: Iterable[CachedCode]
 ) -> None:
-    """Warn once about all code that prevents reuse, and once per version that hides a change."""
+    """Warn about code that cannot be cached, and about code changes that a ``version`` hides.
+
+    There is one warning for all uncacheable code, and one for each affected version.
+    """
     parts: dict[str, bytes] = {}
     changes: defaultdict[str, list[str]] = defaultdict(list)
     for code in codes:
@@ -123,8 +126,8 @@ def _describe_code_change(store: CacheStore, owner: EntryOwner, code: CachedCode
             save_note(store, owner, key, MADE_BY_NOTE, _Note(recorded, note.keys))
         return describe_change(recorded, parts)
     keys = set(sample_keys(code.keys))
-    # Write the note only if this run can store new results. Only managed calls add results under a
-    # key that already has some.
+    # Write the note only if this run can store new results. That requires an unused key, except for
+    # managed calls, which also add results to existing keys.
     if code.kind == "calls" or keys - store.find(keys).keys():
         save_note(store, owner, key, MADE_BY_NOTE, _Note(dict(parts), sorted(keys)))
     return ""

@@ -48,7 +48,8 @@ class CachedFeed(NamedTuple):
     salt: str = ""
 
     def derive_keys(self, digests: Iterable[bytes]) -> list[str]:
-        """Return the cache keys for a split's digests, with the current fingerprint's first."""
+        """Return the cache keys for a split's digests. The current fingerprint's keys come
+        first."""
         pairs = product(dict.fromkeys(self.fingerprint.digests), dict.fromkeys(digests))
         return [derive_key(ENTRY_FORMAT, PYTHON, code, content) for code, content in pairs]
 
@@ -64,7 +65,7 @@ class CachedFeed(NamedTuple):
 
 
 def add_fingerprint_part(fingerprint: Fingerprint, name: str, value: str) -> Fingerprint:
-    """Return a fingerprint that also depends on ``value``, as a part with this display name."""
+    """Return a copy of the fingerprint with an extra part, called ``name``, for ``value``."""
     digest, *released = (
         bytes.fromhex(derive_key(own, value)) for own in (fingerprint.digest, *fingerprint.released)
     )

@@ -1,4 +1,4 @@
-"""Defines the *form* of each part of a plan: the name and values with which it enters a cache key.
+"""Defines the *form* of each plan part: the name and the values that represent it in cache keys.
 
 Stored keys depend on this table instead of on class names, so never change an existing row. A field
 that is not listed in its class's row enters the key only if it differs from its default, which
@@ -58,7 +58,10 @@ FORMS: dict[type, str] = {
     plan.SortGroups: "SortGroups reverse",
     plan.JoinGroups: "JoinGroups how",
 }
-"""Each class's name in keys, followed by its fields. The last stage's output enters no key."""
+"""For each class, the name and the fields that represent it in cache keys.
+
+The output of the last stage is never part of a key.
+"""
 
 _FORMS_WITH_COLUMNS: dict[type, str] = {
     plan.ProbeBroadcast: "ProbeRows how is_left key known",
@@ -67,7 +70,7 @@ _FORMS_WITH_COLUMNS: dict[type, str] = {
 """The rows that replace those in ``FORMS`` for joins whose ``known`` field is set."""
 
 _NOT_FORM = ("label", "stage", "sides", "sample", "operations", "policy")
-"""Fields that never enter a form.
+"""Fields that are excluded from the form that represents a plan part in cache keys.
 
 Labels and stage numbers are excluded, so that a new comment or a step in another branch does not
 change the key. The cache handles the other fields separately.

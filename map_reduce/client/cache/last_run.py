@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 _READING_PART = "the way the input is read"
 
 STEPS_PART = "the series of steps"
-"""Name of the fingerprint part that pipeline feeds have, but managed calls do not."""
+"""Name of the fingerprint part that describes a feed's steps. Managed calls have no such part."""
 
 Note = TypeVar("Note")
 

@@ -25,7 +25,8 @@ _UNKNOWN = "0" * 32
 """Placeholder key for a stage that a later run cannot identify."""
 
 _COMPLETE = " complete"
-"""Suffix of ``place`` for a stage that kept all good items because of ``separate_items=True``."""
+"""Suffix of a stage's ``place`` if ``separate_items=True`` ensured that no good item was skipped.
+"""
 
 
 class SourceSplits(NamedTuple):
@@ -98,7 +99,7 @@ class Lineage:
         return [stage for stage in self.stages.values() if stage.key != _UNKNOWN]
 
     def may_be_needed(self, read: StageInput, guesses: Mapping[int, bool] | None = None) -> bool:
-        """Return whether a stage input may be mapped, given what is known about broadcast stages.
+        """Return whether a stage input might be needed, depending on which stages are broadcast.
 
         Args:
             guesses: for stages that have not run yet, whether each is expected to be broadcast.
@@ -176,8 +177,8 @@ class Lineage:
         numbers = (operation.label.number for operation in stage.operations)
         rule = "fail" if self._skip is None else repr(self._skip.share)
         key = derive_key(rule, stage.output.label.number, *numbers)
-        # An open boundary alone is not enough for the suffix: by default, the stage may have reused
-        # entries that are missing good items.
+        # Add the suffix only if the user requested the open boundary. By default, the stage may
+        # have reused cache entries that are missing good items.
         boundary = plan.find_skip_boundary(stage.operations)
         is_complete = boundary is not None and boundary.is_requested and boundary.rule == "open"
         return key + _COMPLETE if is_complete else key

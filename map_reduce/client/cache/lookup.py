@@ -33,8 +33,7 @@ from map_reduce.scheduling.jobs.partitioning import CELLS_MAX, partitions_for
 from map_reduce.session.cluster import Session
 
 FEWER_PARTITIONS_MAX = 4
-"""A job keeps its cached entries' partition count, unless it could use over this many times more.
-"""
+"""Maximum factor by which a job reduces its partition count to match its cached entries."""
 
 
 class FoundFeed(NamedTuple):

@@ -75,7 +75,11 @@ class Namesake(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Choice(NamedTuple):
-    """A name's chosen digest, its stored note, and other names whose results it could use."""
+    """The digest that was chosen for a function name.
+
+    ``member`` is the name's stored note. ``others`` are the notes of other names whose results this
+    name could take over.
+    """
 
     name: Name
     digest: bytes
@@ -124,13 +128,14 @@ class NameResolver:
         return texts
 
     def record_run(self, owner: EntryOwner, codes: Iterable[CachedCode]) -> None:
-        """Store a member for each name in this run's code, and warn about results to take over."""
+        """Store a note for each function name in this run, and warn about results it could
+        reuse."""
         for name, keys in _list_names(codes):
             if (choice := self._choices.get(name.exact)) is None:
                 continue
             for other in choice.others:
-                # This member is known only from the job's last-run record, which is being replaced,
-                # so store it now.
+                # This note exists only in the record of the job's last run. Store it separately
+                # now, because that record is about to be overwritten.
                 if not other.code:
                     self._save(owner, name, other.digest, other)
             stored = choice.member
@@ -242,5 +247,8 @@ def _list_differences(before: Namesake, now: Namesake) -> list[str]:
 
 
 def _without_roles(parts: dict[str, bytes]) -> dict[str, bytes]:
-    """Return the parts without the role parts, which only repeat that bound values differ."""
+    """Return the fingerprint parts, excluding those for roles.
+
+    A role's part would only report again that the bound values differ.
+    """
     return {name: part for name, part in parts.items() if not name.startswith(ROLE_PART)}

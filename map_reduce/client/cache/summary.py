@@ -15,7 +15,10 @@ UNFINISHED = "not finished earlier, or no longer cached"
 
 
 class FeedHistory(NamedTuple):
-    """A feed's current and last run, and for each split key, why its cache entries are unusable."""
+    """The records of a feed's current run and last run.
+
+    ``obstacles`` maps a split's key to the reason why the split's cache entries are unusable.
+    """
 
     run: FeedRun
     last: FeedRun | None

@@ -160,7 +160,7 @@ class FunctionCheck:
         return capacity.slots > 0 and capacity.gpus >= (self._options.gpus_per_worker or 0)
 
     def list_count_slots(self, readers: Sequence[Member]) -> list[Member]:
-        """Return the usable readers, each repeated for every line count it can run in parallel."""
+        """Return the nodes that can count lines, listing each node once per concurrent request."""
         each = (
             min(self._session.capacity()[0], ENGINE_COUNTS_MAX) if self._session.uses_engine else 1
         )

@@ -30,7 +30,7 @@ _agreed: WeakKeyDictionary[Session, tuple[object, float]] = WeakKeyDictionary()
 """For each session, the nodes and modules that last matched, and when that result expires."""
 
 _found: WeakKeyDictionary[Session, dict[tuple[object, str], float]] = WeakKeyDictionary()
-"""For each session, the expiry time of the finding that a set of nodes all have a module."""
+"""Per-session cache of the modules that were found on all nodes, with their expiry times."""
 
 _warned: set[tuple[str, str]] = set()
 """The findings that this process has already warned about, each with its cluster's id."""
@@ -85,7 +85,9 @@ def check_packages(session: Session, modules: Collection[str], policy: str) -> f
 
 
 def require_modules(session: Session, needs: Iterable[NeededModule]) -> frozenset[Member]:
-    """Return the nodes that are missing any of these modules, unless no node would remain.
+    """Return the nodes to avoid because they are missing a required module.
+
+    The result is empty if every node would have to be avoided.
 
     Raises:
         ConfigError: a module is missing on every node. This is not raised if any node failed to
@@ -177,9 +179,10 @@ def _find_missing(
 def _choose_nodes_to_avoid(
     missing: Mapping[str, set[Member]], nodes: Collection[Member]
 ) -> frozenset[Member]:
-    """Return the nodes that are missing a module that others have, unless no node would remain.
+    """Return the nodes to avoid because they are missing a module that other nodes have.
 
-    The job may never execute the import. If it does, its error names the package.
+    The result is empty if every node would have to be avoided. The job may never execute the
+    import. If it does, its error names the package.
     """
     avoided = frozenset(
         member for without in missing.values() if len(without) < len(nodes) for member in without

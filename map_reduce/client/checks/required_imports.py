@@ -95,7 +95,7 @@ def _is_generator_or_coroutine(function: types.FunctionType) -> bool:
 
 
 def _find_imported_globals(name: str, namespace: Mapping[str, Any]) -> dict[str, str]:
-    """Map the globals that a worker only gets from a module's leading imports to packages."""
+    """Map each global that is bound by a module's leading imports to its top-level package."""
     imported: dict[str, str] = {}
     for module, variables in _parse_leading_imports(read_own_source(name) or ""):
         top = module.partition(".")[0]

@@ -162,7 +162,7 @@ def diagnose_ring(
 def without_new_blocks(
     report: RingReport, earlier: RingReport | None, nodes: int | None
 ) -> RingReport:
-    """Return the report without newly under-replicated blocks, for waiting on replication.
+    """Return a copy of the report that ignores blocks that became under-replicated during a wait.
 
     A busy ring always has blocks that are being written or deleted. So once missing copies are the
     only problem, the wait covers only the blocks that were under-replicated at that moment. Any
@@ -188,7 +188,10 @@ def diagnose_nodes(
 
 
 def _diagnose_broken_ring(report: RingReport) -> list[Finding]:
-    """Return why a ring is broken. Unresponsive nodes explain all other flaws, and hide them."""
+    """Return the findings that explain why a ring is broken.
+
+    If any nodes are unresponsive, only those are reported, since they explain the other flaws.
+    """
     if report.census.silent:
         return [*_diagnose_unresponsive_nodes(report.census.silent)]
     first, *others = *report.flaws, *map(strip_rule_number, report.wrong)

@@ -186,7 +186,10 @@ class JobPoller:
         return False
 
     def _candidates(self, named_masters: list[Address]) -> Iterator[Address]:
-        """Yield each candidate node once, preferring those the caller adds to ``named_masters``."""
+        """Yield each node that might know the job, without duplicates.
+
+        Addresses that the caller adds to ``named_masters`` during the iteration are yielded next.
+        """
         tried: set[Address] = set()
         preferred = self._nodes_by_preference()
         while (

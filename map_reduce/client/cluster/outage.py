@@ -35,7 +35,7 @@ PROBE_AFTER_S = 5.0
 """Duration of an outage after which the client probes the nodes and warns the user."""
 
 MISSING_S_MAX = 5.0
-"""Time that a job waits for missing nodes before they are probed, which allows for a restart."""
+"""Grace period in which missing nodes can restart before the client probes them."""
 
 PROBED_NODES_MAX = 3
 PROBE_S_MAX = 1.0

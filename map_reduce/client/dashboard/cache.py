@@ -38,7 +38,7 @@ QUERIES_MAX = 200
 
 
 PAGE_OPEN_S = 3.0
-"""Time since its last request for which a page is assumed to be open and still polling."""
+"""How long a page is assumed to remain open after its last request."""
 
 
 WAIT_S_MAX = 30.0

@@ -114,7 +114,7 @@ TOTALS_STALE_S = 3.0
 
 
 MASTER_TIME_FRACTION_MAX = 0.005
-"""Maximum fraction of a master's time to spend on requests for a job's totals, or its task list.
+"""Maximum fraction of a master's time spent on reporting a job's totals or task list.
 
 Both requests take time in proportion to the number of tasks, so each is throttled to this fraction.
 """

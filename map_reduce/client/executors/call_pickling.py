@@ -58,7 +58,10 @@ SAMPLED_BYTES = 256
 """Number of bytes sampled from an array to find an earlier array that may be identical."""
 
 BUNDLES_MAX, DEFINITIONS_MAX = 32, 200
-"""Limits on bundles and on definitions per bundle, for programs that keep creating functions."""
+"""Maximum number of code bundles, and of definitions per bundle.
+
+These limits matter for programs that keep creating new functions.
+"""
 
 Definitions = Mapping[Hashable, Any]
 """Functions, classes and modules, keyed by tokens derived from their ``id``.

@@ -36,7 +36,11 @@ class _SignalCounter:
         _replace_descriptor(-1, self._sockets[1].fileno())
 
     def unwatch(self) -> None:
-        """Close the sockets, unless other code has replaced our descriptor and may restore it."""
+        """Stop counting signals, and close the sockets.
+
+        The sockets stay open if other code has replaced our wakeup descriptor, because that code
+        may restore the descriptor later.
+        """
         if not (self._sockets and _is_main_thread()):
             return
         if _replace_descriptor(self._sockets[1].fileno(), -1):
@@ -90,7 +94,7 @@ def _is_main_thread() -> bool:
 
 
 def _replace_descriptor(old: int, new: int) -> bool:
-    """Replace the wakeup descriptor with ``new`` if it is ``old``, and return whether it was.
+    """Set the wakeup descriptor to ``new`` if it is currently ``old``. Return True on success.
 
     Python reveals the current descriptor only by replacing it, so any other one is then restored.
     """

@@ -76,7 +76,7 @@ def check_standard_arguments(
 
 
 def _wrap_blocking_method(method: Callable[P, T]) -> Callable[P, T]:
-    """Wrap a blocking pool method, which raises errors instead of warning about them."""
+    """Wrap a blocking pool method, so that its errors are raised instead of issued as warnings."""
 
     @functools.wraps(method)
     def call_public(*arguments: P.args, **keywords: P.kwargs) -> T:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from map_reduce.workers.preparation import Preparation
 
 CALLER_WAITS = ContextVar("caller waits", default=False)
-"""Whether the current thread is in a blocking method of a ``Pool``, which raises any error."""
+"""Whether the current thread is inside a blocking ``Pool`` method, so errors reach the caller."""
 
 
 class PoolArguments(NamedTuple):

@@ -40,7 +40,7 @@ from map_reduce.util.user_warnings import warn
 AHEAD_PER_WORKER = 2
 """Number of tasks per worker that an ``imap`` feeder reads ahead."""
 AHEAD_BYTES = 1 << 20
-"""Total size of the additional tasks that an ``imap`` feeder reads ahead."""
+"""Number of bytes of tasks that an ``imap`` feeder reads ahead beyond ``AHEAD_PER_WORKER``."""
 
 TASK_BYTES = 1 << 10
 """Approximate memory overhead of a queued task, in addition to its pickle."""

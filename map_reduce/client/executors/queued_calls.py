@@ -45,7 +45,7 @@ class BaseDispatcher:
 
 
 class Recipient(Protocol):
-    """Interface for the receiver of a numbered sequence of calls' outcomes, such as a future.
+    """Interface for an object, such as a future, that receives the outcomes of numbered calls.
 
     Attributes:
         allows_long_batches: False if each call should complete, or be cancellable, individually.
@@ -89,8 +89,8 @@ class FutureRecipient:
     def __init__(self, future: futures.Future[Any]) -> None:
         self._future = future
         self._short_result = None
-        # IPython would print 16 lines for the frames of ``result``, so shorten its traceback. A
-        # subclass would change the future's type, and marking the exception would change its
+        # Wrap ``result`` to hide its frames, for which IPython would print 16 lines. Subclassing
+        # the future would change its type, and marking the exception would change the exception's
         # attributes.
         if hasattr(builtins, "__IPYTHON__"):
             self._short_result = with_short_traceback(future.result)

@@ -61,8 +61,8 @@ def all_jobs(session: Session, past_max: float = math.inf) -> list[JobInfo]:
     current = list_cluster_jobs(session)
     source = ClusterHistory(session)
     past = {info.id: info for info in past_jobs(source, len(current) + past_max)}
-    # A job that the cluster still stores can be older than any number of deleted jobs, so it may be
-    # necessary to read the entire history.
+    # If a finished job is not among the recent entries, read the entire history. Any number of
+    # newer jobs may have finished and been deleted since.
     if any(job.phase in (*ENDED, "watched") and job.id not in past for job in current):
         past = {info.id: info for info in past_jobs(source)}
     jobs = []

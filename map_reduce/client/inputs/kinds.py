@@ -87,7 +87,7 @@ class FileInput(msgspec.Struct, frozen=True):
     given_paths: tuple[str, ...] = ()
     """The paths and patterns as the user wrote them."""
     multiple: int = 1
-    """If each file is a record, each split gets a multiple of this many files, if they fit."""
+    """Preferred multiple for the number of files per split, if each file is one record."""
     begins_small: bool = False
     """Whether a small job starts with few tasks, as in ``StagePlan``.
 

@@ -246,7 +246,10 @@ class InputSplitter:
     def _chunks(
         self, source: ItemInput, contents: list[SplitContent | None]
     ) -> Iterator[InlineItems]:
-        """Yield the pickled chunks. If they are stable, describe each in ``contents``."""
+        """Yield the input's items as pickled chunks.
+
+        If the splits must be reproducible, also append each chunk's description to ``contents``.
+        """
         items_per_chunk = self._session.cluster.items_per_chunk
         if not self._stable:
             yield from source.chunks or item_chunks(source, self._slots, items_per_chunk)

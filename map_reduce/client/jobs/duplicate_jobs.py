@@ -1,4 +1,4 @@
-"""Makes a cached run wait for an identical job that its script left running on a cluster.
+"""Makes a cached run wait for an identical job that an earlier script left running on the cluster.
 
 Otherwise both jobs would make the remaining calls (``docs/decisions/0073-a-rerun-waits.md``).
 
@@ -46,7 +46,7 @@ NO_TICKET = 0
 
 
 def claim_job(session: Session, work_key: str, job_id: str) -> None:
-    """Claim a job that this script has submitted, replacing any claim from the waiting run."""
+    """Claim a job that this script has submitted. This replaces any claim made while waiting."""
     session.end_claim(job_id)
     claim = session.claims[job_id] = Claim(session.peers, work_key, job_id, NO_TICKET)
     if len(session.claims) <= CLAIMS_MAX:

@@ -57,7 +57,7 @@ class EarlierJob(NamedTuple):
     counters: dict[str, int]
     skipped: list[Skipped]
     skipped_total: int
-    # Holds the error instead if the bad records could not be fetched.
+    # The bad records, or the error that occurred while fetching them.
     bad_records: BadRecords | MapReduceError
 
 
@@ -114,8 +114,8 @@ class JobControl(StoredInput):
         self._bad_records: BadRecords | MapReduceError | None = None
         # The jobs that the same action ran before this one.
         self._earlier_jobs: Sequence[EarlierJob] = ()
-        # If the results are files, this holds the known arguments of the ``save`` call that would
-        # fetch them.
+        # The known arguments of the ``save`` call that would fetch the results, or None if the
+        # results are not files.
         self._save_arguments: dict[str, Any] | None = {} if job and job.save_as else None
         self._has_shown_report = False
         # Replaces the default summary if the job is only one part of a larger run.

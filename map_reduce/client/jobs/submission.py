@@ -443,7 +443,7 @@ class _Submission:
         )
 
     def await_equal_jobs(self, code: str, split_input: SplitInput) -> bool:
-        """Wait for equal jobs whose scripts are gone, and return whether any wait was needed.
+        """Wait for identical jobs that earlier scripts left running. Return whether the run waited.
 
         Args:
             code: a digest of the job's cached code, or "" if the job must not wait.

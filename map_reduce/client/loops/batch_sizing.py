@@ -20,7 +20,10 @@ HANDOVER_S = 0.002
 """Approximate time to send a small batch to a worker and receive its results."""
 
 FINAL_BATCH_S = 0.02
-"""Remaining work per worker below which more batches would cost more than the load imbalance."""
+"""Remaining time per worker below which each worker gets at most one more batch.
+
+More batches would cost more than the load imbalance that they prevent.
+"""
 
 GROWTH = 8
 """Maximum ratio between the size of a new batch and the largest finished batch."""

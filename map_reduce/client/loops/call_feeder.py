@@ -1,4 +1,4 @@
-"""Sends the items of a loop with call limits to its call streams, if they need a call.
+"""Sends a loop's items to call streams, for loops with call limits.
 
     input ──▶ digest ──▶ equal to an earlier item? ──▶ in the cache? ──▶ a call stream
                                │ (with dedupe)              │
@@ -76,7 +76,7 @@ class CallFeeder:
         found: Sequence[FoundCallResult | None] = [None] * len(group)
         if self._cache is not None and group:
             found = self._cache.look_up([question for *_, question in group if question])
-        # Cached items separate the calls into ranges.
+        # Each range holds the calls between two cached items.
         call_ranges: list[list[CallItem]] = [[]]
         reused = []
         copies = []

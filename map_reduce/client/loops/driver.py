@@ -219,7 +219,8 @@ class LoopDriver:
             # Fix the count in advance, so that a steady flow of actions cannot delay the orders.
             for _ in range(self._actions.qsize()):
                 self._actions.get_nowait()()
-            # Run one more action, because fetching events from the embedded node queues one.
+            # An action that fetches events from the embedded node queues a follow-up action, so run
+            # one more.
             self._actions.get_nowait()()
 
     def _step(self) -> None:

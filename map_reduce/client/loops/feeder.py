@@ -71,7 +71,7 @@ class LoopInput:
         self._start_singly = start_singly
         # The items that the current or next read will return.
         self._batch: list[Any] = []
-        # The iterator, repeated once for each item to take. See _take().
+        # Holds one reference to the iterator for each item that is still to be read. See _take().
         self._pending_reads: list[Iterator[Any]] = []
         self._since_s = math.inf  # start time of the current read
 

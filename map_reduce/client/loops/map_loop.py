@@ -21,7 +21,7 @@ from map_reduce.system import signals
 from map_reduce.util.user_warnings import prepare_warning
 
 WAITING_BYTES_MAX = 256 << 20
-"""Maximum size of the results buffered for a slow consumer, or behind a slow earlier item.
+"""Maximum size of the results that wait for a slow consumer or for an earlier item's result.
 
 At this limit, no items are added, and only items that precede the buffered results are started.
 """

@@ -194,7 +194,10 @@ class LoopRun:
         self._driver.updates.put(None)
 
     def lost_contact_before(self, time_s: float) -> bool:
-        """Return whether nodes have accepted orders, but none that were sent since ``time_s``."""
+        """Return whether contact with the nodes was lost before ``time_s``.
+
+        This is the case if nodes have accepted earlier orders, but none that were sent since then.
+        """
         return 0 < self._driver.last_contact_s < time_s
 
     def add(self, items: Sequence[Any], needs: BatchDependencies, item_s: float = 0.0) -> int:
@@ -239,7 +242,7 @@ class LoopRun:
         self._driver.call_soon(partial(self._scheduler.ledger.record_reused, count, dict(counters)))
 
     def end_call_range(self) -> None:
-        """Record that a cached item follows the calls sent so far.
+        """End the current range of consecutive calls, because the next item is cached.
 
         See ``scheduling/loops/outages.py``.
         """

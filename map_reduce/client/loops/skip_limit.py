@@ -16,7 +16,7 @@ A fraction of only a few items would be meaningless.
 """
 
 ASSUMED_LENGTH_FACTOR = 4
-"""An input of unknown length is assumed to have at least this multiple of the items seen so far."""
+"""Factor by which the number of items seen so far is multiplied to estimate an unknown length."""
 
 
 class SkipLimit:

@@ -56,11 +56,17 @@ ITEMS_MAX = 1 << 22
 BYTES_MAX = 128 << 20
 
 READ_S_MIN, READ_S_MAX = 0.5, 10.0
-"""Bounds on the time spent reading one window. Within them, the limit is the run's elapsed time."""
+"""Minimum and maximum time limit for reading one window.
+
+Between these bounds, the limit equals the run's elapsed time.
+"""
 
 
 class MapStep(NamedTuple):
-    """The single step of each window's job. ``policy`` is derived from the keywords ``limits``."""
+    """The map step that each window's job runs.
+
+    ``limits`` holds the user's keyword arguments, from which ``policy`` is derived.
+    """
 
     name: str
     function: Callable[..., Any]

@@ -108,10 +108,11 @@ class PipelineCache:
                 yield replace(stage, calls=replace(stage.calls, cache_key=self._calls[number].key))
 
     def identify_code(self, split_input: SplitInput) -> str:
-        """Finalize the fingerprints, and return a digest of the code up to the first managed calls.
+        """Return a digest of the plan's code, up to and including its first stage with calls.
 
-        A run with the same calls does the same work, regardless of its limits and later steps. The
-        digest is "" for a run that only counts calls or looks up cached results.
+        This also finalizes the fingerprints. A run with the same calls does the same work,
+        regardless of its limits and later steps. The digest is "" for a run that only counts calls
+        or looks up cached results.
         """
         self._choose_names(_group_splits_by_source(split_input))
         parts: list[str | bytes] = []
@@ -211,7 +212,8 @@ class PipelineCache:
         return step_shares, len(known.reused) / max(1, len(known.stages))
 
     def _list_uncached_feeds(self, use: CacheUse) -> Iterator[CachedFeed]:
-        """Yield the feeds with an uncached split, and the call feeds with no cached results."""
+        """Yield the feeds that have an uncached split, then the feeds whose calls are all
+        uncached."""
         for found in use.feeds:
             is_missing = not all(split and split.ranges for split in found.cached.splits)
             # Skip a feed that is followed by a stage with calls, since those calls reuse their own
@@ -244,7 +246,8 @@ class PipelineCache:
             self._codes = describe_stages(self._plan, self._unread, self._lookup)
 
     def _list_code(self, lineage: Lineage) -> Iterator[CachedCode]:
-        """Yield the cached code of all calls, and of the stages that are cached as a whole."""
+        """Yield a ``CachedCode`` for each stage with calls, and for each part of a reusable
+        stage."""
         yield from (calls.code for calls in self._calls.values())
         for stage in lineage.list_reusable_stages():
             code = self._codes[stage.number - 1]

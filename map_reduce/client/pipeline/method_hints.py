@@ -126,7 +126,10 @@ METHOD_HINTS = {name: hint for names, hint in _NAMES.items() for name in names.s
 """Maps method names from other libraries to the equivalent pipeline code."""
 
 _PER_GROUP_NAMES = ("first", "head", "nlargest", "nsmallest", "unique", "value_counts", "describe")
-"""Methods that apply per group after a pandas ``groupby``. Their hints would apply to all items."""
+"""Names of pandas methods that operate on each group after a ``groupby``.
+
+The usual hints would be wrong there, because they operate on all items.
+"""
 
 _SERVER_NAMES = {
     "starmap": "list(server.map(lambda item: function(*item), items))",
@@ -156,9 +159,10 @@ def find_method_hint(name: str, *, is_grouped: bool) -> str:
 
 
 def reject_model_class(function: object) -> None:
-    """Raise FunctionError for a model class whose instances take the batches, as in Ray Data.
+    """Raise FunctionError if ``map_batches`` is given a class with callable instances.
 
-    A class whose constructor can turn a batch into items is accepted like any other function.
+    Ray Data accepts such a class for a model. A class whose constructor can turn a batch into items
+    is accepted like any other function.
     """
     if not isinstance(function, type) or type(function).__call__ is not type.__call__:
         return

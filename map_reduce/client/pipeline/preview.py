@@ -366,7 +366,10 @@ def _guess_needed(stage: PlannedStage, missing: int) -> int:
 
 
 def _charge_calls(stage: PlannedStage, handle: PipelineHandle[Any]) -> PlannedStage:
-    """Wait for a round of calls, and return the stage with those calls charged to ``calls_max``."""
+    """Wait for a round, and return a copy of the stage that counts its calls as spent.
+
+    Spent calls count against ``calls_max``.
+    """
     handle.wait()
     call, (feed,) = stage.call, stage.feeds
     assert call is not None

@@ -125,7 +125,10 @@ def _with_types_of(wanted: Schema, typed: Schema) -> Schema:
 
 
 def _with_partitions(found: Schema, files: FileInput) -> Schema:
-    """Add the columns named in ``partitions=``. One that a Parquet file stores keeps its type."""
+    """Return the schema with the ``partitions=`` columns added.
+
+    A column that is also stored in a Parquet file keeps its stored type.
+    """
     columns = found.by_name
     for name, kind in files.format.rows.partitions or ():
         if name not in columns or not columns[name].arrow:

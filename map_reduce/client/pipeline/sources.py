@@ -34,7 +34,10 @@ NAME_CHARACTERS_MAX = 60
 
 @dataclass(frozen=True)
 class ReadOnce:
-    """The input files of a pipeline that runs only once, so a preview need not store a pipe."""
+    """Wraps the input files of a pipeline that runs only once.
+
+    A preview can then read a pipe without storing its data for a later run.
+    """
 
     files: Files
 

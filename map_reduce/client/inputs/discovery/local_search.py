@@ -61,7 +61,10 @@ def find_local_files(path: str, table: Rows | None = None) -> list[str]:
 
 
 def _choose_search(pattern: str) -> LocalSearch:
-    """Treat a nonexistent path as a pattern, and return its search. Raises InputMissingError."""
+    """Create the search for a path that does not exist, treating the path as a glob pattern.
+
+    Raises InputMissingError if the path is not a valid pattern.
+    """
     if broken := local.explain_broken_url(pattern):
         raise InputMissingError(broken)
     if not glob.has_magic(pattern):
@@ -106,7 +109,7 @@ class LocalSearch(FileSearch[str]):
             yield below, start + name, is_folder
 
     def _scan(self, start: str, parts: list[str]) -> dict[str, bool]:
-        """Map the names in a folder that may match these pattern parts to whether each is a folder.
+        """Return a folder's candidate entries for these pattern parts, as ``{name: is_folder}``.
 
         The folder is listed only for a wildcard, so literal names work without the permission to
         list it.

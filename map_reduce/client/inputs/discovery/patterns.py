@@ -101,9 +101,10 @@ class PathPattern:
 
 
 def drop_temporary_paths(pattern: str, paths: Sequence[str], warnings: list[str]) -> list[str]:
-    """Drop the matches in ``_temporary`` folders that the pattern does not name, with a warning.
+    """Filter out the paths in ``_temporary`` folders, and add a warning if there are any.
 
-    Such files duplicate records of the finished files.
+    A ``_temporary`` folder is exempt if the pattern names it explicitly. Such files duplicate
+    records of the finished files.
     """
     named = pattern.split("/").count(TEMPORARY)
     kept = [

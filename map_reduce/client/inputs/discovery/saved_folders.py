@@ -9,7 +9,8 @@ import json
 import re
 
 MANIFEST = ".saving"
-"""Name of the manifest, which lists the files to ignore if the save is interrupted right now."""
+"""Name of the manifest file, which lists the files that readers must ignore if a save is aborted.
+"""
 
 STAGING = re.compile(r"\.staging-\d+-[0-9a-f]{24}")
 """Pattern for the name of the staging folder to which the tasks of a running ``save`` write."""

@@ -149,7 +149,8 @@ class FileSearch(ABC, Generic[File]):
                 "killed partway through"
             )
             hint = "If it has ended, the next save into this folder repairs it"
-            # If only the manifest's files were found, and all of them, they are a complete set too.
+            # The files that the manifest lists are also a consistent set, provided that all of them
+            # were found and no others.
             if (found & leftovers and found != leftovers) or found != _to_relative_paths(
                 folder, later
             ):
@@ -226,7 +227,7 @@ class FileSearch(ABC, Generic[File]):
 
     @abstractmethod
     def _distinct(self, files: dict[str, File]) -> dict[str, File]:
-        """Return the files in sorted order, without links or redirects to others among them."""
+        """Return the files in sorted order, removing duplicates caused by links or redirects."""
 
     @abstractmethod
     def _read(self, path: str) -> bytes:

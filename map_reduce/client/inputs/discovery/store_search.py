@@ -43,7 +43,7 @@ class RemoteSearch(FileSearch[StoredFile]):
 
     @abstractmethod
     def _request_entries(self, path: Names, address: str) -> list[Entry[StoredFile]]:
-        """Request a folder's entries. Unlike :meth:`_list`, raise InputError for any folder."""
+        """Request a folder's entries. Unlike :meth:`_list`, always raise InputError on failure."""
 
     def _list(self, path: Names, folder: StoredFile) -> list[Entry[StoredFile]]:
         self._check_time()

@@ -45,7 +45,7 @@ Many new files cause only one such wait, because they all age at the same time.
 """
 
 RECENT_S = 60.0
-"""A file that is newer than this and has an unterminated last line causes a log message."""
+"""Maximum age of a file for which an unterminated last line is logged."""
 
 
 def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileText, FileStamp]:

@@ -87,7 +87,7 @@ BLOCK_BYTES_MAX = 16 << 20
 
 
 WHOLE_BYTES_MAX = 1 << 20
-"""Maximum size of a file that can be sampled if each file is a single record."""
+"""Maximum size of a file to sample, for inputs in which each file is a single record."""
 
 
 LineCounter = Callable[[Sequence[FileText]], Mapping[FileText, LineCount]]
@@ -268,7 +268,8 @@ class FileSplitPlanner:
         if not is_local:
             processes = min(processes, whole.end // REMOTE_SPLIT_BYTES_MIN)
             if kind.is_table and self._files.begins_small:
-                # Each part downloads the footer, and each of its row groups from the start.
+                # Extra parts are costly, because each one downloads the footer and reads its row
+                # groups from their start.
                 if self._files.skip_unreadable:
                     # Corrupt data causes the rest of a part to be skipped, so boundaries must not
                     # move.
@@ -553,9 +554,10 @@ def to_blocks(texts: Iterable[Text]) -> Generator[TextBlock, None, None]:
 def sample_blocks(
     files: FileInput, places: int, bytes_max: int, count: LineCounter = no_line_counts
 ) -> Iterator[TextBlock]:
-    """Yield a few lines from each of about ``places`` positions, or more if there are many files.
+    """Yield sample blocks of a few lines each, from about ``places`` positions in the files.
 
-    Lines are counted only if a record can span several lines. Otherwise line numbers are estimates.
+    An input with many files can yield more blocks. Lines are counted only if a record can span
+    several lines. Otherwise line numbers are estimates.
     """
     total = files.size_bytes
     is_line = get_record_kind(files.format).unit

@@ -1,4 +1,4 @@
-"""Decides whether to upload files that some nodes do not see on the same device as the script.
+"""Decides whether to upload input files if only some nodes share the script's file system.
 
 It also notifies the user of large uploads.
 """

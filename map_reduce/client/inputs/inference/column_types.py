@@ -42,13 +42,13 @@ from map_reduce.util.written_numbers import EITHER, NULL_STRINGS, UNKNOWN, UNKNO
 _NUMBERS = ("int", "float", "Decimal")
 
 OUTLIERS_MAX = 4
-"""Maximum number of distinct outliers in a numeric or date column for which a warning is shown.
+"""Maximum number of distinct outliers for a warning that a numeric or date column is read as text.
 
 A column with more outliers is read as text without a warning.
 """
 
 CELLS_PER_WORD, CELLS_PER_TYPO = 5, 50
-"""Minimum number of cells per outlier for a warning that a column is read as text.
+"""Minimum ratios of cells to outliers for a warning that a column is read as text.
 
 The first limit applies to words, the second to outliers that contain digits, such as ``12a``.
 """
@@ -200,7 +200,10 @@ def resolve_column_types(session: Session | None, files: FileInput) -> FileInput
 
 
 def _check_names(rules: CellRules, samples: Sequence[FileSample], *, needs_all: bool) -> None:
-    """Raise an error if a file is missing a column, unless it can be skipped and others remain."""
+    """Raise InputUnreadableError if a sampled file is missing a required column.
+
+    Unless ``needs_all`` is set, the error is raised only if every file is missing a column.
+    """
     errors = []
     for sample in samples:
         try:

@@ -86,7 +86,8 @@ def choose_mark(columns: Sequence[ColumnSample]) -> str:
     for column, own in zip(columns, signs, strict=True):
         if own.doubtful and choose_evident_mark([column]) != proved:
             found = [text for text in column.texts.elements() if _proves_thousands_separator(text)]
-            # A single cell such as 1.250,50 must not change numbers that are readable without it.
+            # A single cell such as 1.250,50 is not enough evidence to reinterpret other cells that
+            # are already valid numbers.
             is_read = proved == "," and own.plain and mark in (UNKNOWN, ".")
             if not found or (is_read and "".join(found).count(".") < 2):
                 return mark
@@ -186,7 +187,10 @@ def _choose_for_column(column: ColumnSample) -> str | None:
 
 
 def _choose_from_other_columns(column: ColumnSample, own: MarkCounts) -> str:
-    """Return the decimal mark that the other columns show, unless this column contradicts it."""
+    """Infer a column's decimal mark from the other columns of its file.
+
+    Return ``EITHER`` if they are inconclusive, or if the column's own cells contradict them.
+    """
     needed = min(2, own.doubtful)
     texts = column.count_others()
     if own.plain:

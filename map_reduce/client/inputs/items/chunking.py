@@ -31,17 +31,19 @@ TASKS_PER_SLOT = 4
 """Number of tasks per slot, if the input's length is known and its size permits."""
 
 SMALL_START_ITEMS = 1 << 15
-"""Number of items per task in a job that starts with few tasks. There are at least two tasks.
+"""Number of items per task in a job that starts with few tasks (but at least two).
 
 This many fast items take about as long as a worker needs to join the job.
 """
 
 MANY_RECORDS = 256
-"""With fewer items per slot than this, items may be slow, so a slot gets ``TASKS_PER_SLOT`` chunks.
+"""Number of items per slot below which each slot always gets ``TASKS_PER_SLOT`` chunks.
+
+If there are so few items, each of them might be slow.
 """
 
 FEW_CHUNKS = 40
-"""Number of chunks whose overhead is negligible, although each needs a block and a task."""
+"""Number of chunks up to which the overhead of one block and one task per chunk is negligible."""
 
 WORTHWHILE_CHUNK_ITEMS = 8192
 """Number of items per chunk if a job would otherwise have more than ``FEW_CHUNKS`` chunks.
@@ -193,7 +195,10 @@ def item_chunks(
 
 
 def _first_sizes(usual: int) -> list[int]:
-    """Return the first chunk sizes of a job that streams results: single items, then growing."""
+    """Return the sizes of the first chunks of a job that streams its results.
+
+    The first few chunks hold one item each, and the following ones grow exponentially.
+    """
     return [1] * SINGLE_ITEMS + [4**power for power in range(1, usual.bit_length() // 2)]
 
 

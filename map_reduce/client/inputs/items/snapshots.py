@@ -37,19 +37,22 @@ from map_reduce.util.native import kinds_of
 from map_reduce.util.user_warnings import warn
 
 FIRST_ITEMS = 16
-"""Number of initial items that skip the fast paths: ``stable/chunk_meter.py`` needs snapshots."""
+"""Number of initial items that bypass the fast paths.
+
+``stable/chunk_meter.py`` needs snapshots of these items.
+"""
 
 SHORT_LENGTH_MAX = 64
-"""Maximum length of a short list, tuple or dict. A longer one can be a shared part."""
+"""Maximum length at which a list, tuple or dict is too short to be tracked as a shared part."""
 
 SMALL_BYTES_MAX = 4 << 10
 """Maximum pickle size of a small item. A larger item can contain shared parts."""
 
 COMPARED_BYTES_MAX = 32 << 20
-"""Number of bytes after which a shared part that never changed is compared only once per batch.
+"""Maximum number of bytes to spend on checking a shared part for changes after every item.
 
-Comparing a large table for each of a million items would take days. A change after this limit
-causes a warning.
+Beyond this limit, a part that has never changed is checked only once per batch. Comparing a large
+table for each of a million items would take days. A change after this limit causes a warning.
 """
 
 REPEATED_BYTES_MAX = 64 << 10
@@ -162,7 +165,10 @@ def has_snapshot(item: Any) -> bool:
 
 
 def restore(items: Sequence[Any]) -> Sequence[Any]:
-    """Return the items in the state they were yielded in, valid until their iterator advances."""
+    """Return the items in the state that they had when they were yielded.
+
+    The result is valid only until the items' iterator advances.
+    """
     kinds = kinds_of(items) if type(items) is list else ()
     if ZippedItems in kinds:
         return [*zip(*(restore([*column]) for column in zip(*items, strict=True)), strict=True)]
@@ -184,7 +190,10 @@ def restore(items: Sequence[Any]) -> Sequence[Any]:
 
 
 def _load_part(part: ItemSnapshot) -> dict[int, Any]:
-    """Return copies of a shared part's objects by original id, or {} if no copy is needed."""
+    """Restore a changed shared part, and return copies of its objects, keyed by original id.
+
+    Return {} if the part is unchanged, or if its change was detected too late.
+    """
     if not (part.is_part and part.has_changed()):
         return {}
     if part.compared_bytes > COMPARED_BYTES_MAX:

@@ -202,7 +202,10 @@ def _sample_items(source: ItemInput, share: float, slots: int, items_per_chunk: 
 
 
 def _read_runs(records: Any, starts: list[int], size: int) -> Iterator[tuple[int, Sequence[Any]]]:
-    """Yield (start, records) with up to ``size`` consecutive records per start, without overlap."""
+    """Yield ``(start, records)`` for a run of up to ``size`` records at each index in ``starts``.
+
+    The runs do not overlap.
+    """
     ends = [*starts, len(records)][1:]
     if isinstance(records, Sequence):
         for start, end in zip(starts, ends, strict=True):

@@ -86,7 +86,10 @@ def sample_frame_rows(rows: DataFrameRows) -> tuple[InlineItems]:
 
 
 def sample_from_chunks(sample: SampleInput) -> tuple[Split, ...]:
-    """Return splits for sorting from a cost sample, which already covers the entire input."""
+    """Convert the sample for a cost estimate into splits from which to choose key ranges.
+
+    That sample already covers the entire input.
+    """
     splits: list[Split] = []
     records: list[SampledRecord] = []
     for piece in sample.pieces:

@@ -26,11 +26,15 @@ class ChunkMeter:
 
     def __init__(self) -> None:
         self._first: list[Any] = []
-        # For each zipped input, whether every item counts with its full size.
+        # One flag per zipped input. If it is set, each item is measured as a separate copy, even if
+        # the same object occurs repeatedly.
         self._counts_in_full: list[bool] = []
 
     def measure(self, batch: Sequence[Any], sent_bytes: int) -> int:
-        """Return the batch size that determines chunk boundaries, given its actual pickled size."""
+        """Return the size in bytes to use for a batch when choosing chunk boundaries.
+
+        ``sent_bytes`` is the batch's actual pickled size.
+        """
         if type(batch) is not list:
             return sent_bytes
         if len(self._first) < FIRST_ITEMS:

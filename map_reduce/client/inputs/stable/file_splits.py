@@ -95,7 +95,7 @@ def plan_stable_splits(files: FileInput) -> tuple[FilePlan, tuple[SplitContent |
 
 
 def describe_block(block: TextBlock) -> SplitContent:
-    """Return the content description of a text block that this process has read."""
+    """Return the ``SplitContent`` that identifies a block of text in the cache."""
     key = "" if get_record_kind(block.format).unit else block.path
     data = hash_bytes(block.data)
     format = format_for_keys(block.format)
@@ -106,7 +106,7 @@ def describe_block(block: TextBlock) -> SplitContent:
 
 
 def _list_folders(path: str, format: TextFormat) -> list[str | None]:
-    """Return the folder values in a path that ``partitions=`` turns into columns."""
+    """Return the values of the ``partitions=`` columns, taken from a path's folder names."""
     return [
         find_raw_partition_values(path).get(name, "") for name, _ in format.rows.partitions or ()
     ]

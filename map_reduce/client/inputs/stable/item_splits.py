@@ -33,7 +33,7 @@ CHUNKS_PER_DOUBLING = 32
 """Growth rate of chunks: a chunk has between 1/64 and 1/32 as many items as precede it."""
 
 OTHER_FORMS_MAX = 8
-"""Maximum number of equivalent item forms to look up for an uncached ``server.map`` chunk."""
+"""Maximum number of Decimal variants of a ``server.map`` chunk to look up after a cache miss."""
 
 
 def stable_chunks(items: ItemInput, items_per_chunk: int) -> Iterator[InlineItems]:

@@ -135,7 +135,8 @@ def compile_plan(
             return stable
         measure = partial(_measure_reuse, costly=costly, runner=runner, options=options)
         reuse = measure(other)
-        # Cached cheap steps alone do not justify storing costly steps under the tuned plan's keys.
+        # If there are costly steps, switch to the tuned plan only if some of them are cached under
+        # its keys. Reusing cheap steps alone is not worth it.
         is_worthwhile = reuse.costly_steps if costly and not persists else any(reuse)
         return other if is_worthwhile and reuse > measure(usual) else usual
 

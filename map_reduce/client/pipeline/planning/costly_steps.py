@@ -69,7 +69,7 @@ def find_costly_steps(last: steps.Step) -> CostlySteps:
 
 
 def _can_loop(functions: Iterable[Any]) -> bool:
-    """Return whether any of the functions might loop, other than to read its item.
+    """Return whether any of the functions might contain a loop, apart from reading its input.
 
     A value is counted each time it is reached, so recursion exceeds the limit just like a large
     table.

@@ -108,7 +108,7 @@ def merge(first: Flow, second: Flow) -> Flow:
 
 
 def find_head(stages: tuple[PlannedStage, ...]) -> int | None:
-    """Return the number of leading stages that must run in full before a preview can run in rounds.
+    """Return how many leading stages a preview must run in full. The others can run in rounds.
 
     Return None if rounds are impossible or would save no work.
     """

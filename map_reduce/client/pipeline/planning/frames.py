@@ -97,7 +97,7 @@ def with_batch_sources(
 
 
 def with_frames_as_records(pipeline: plan.PipelinePlan, shared_stages: int) -> plan.PipelinePlan:
-    """Make tasks that read record batches count frames as records, so the tasks can be divided.
+    """Count each data frame as a record, so that tasks that read record batches can be divided.
 
     This is skipped if a later step could observe it. Such a step may rely on receiving all results
     of a small table together.

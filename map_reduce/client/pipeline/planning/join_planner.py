@@ -99,8 +99,8 @@ class JoinPlanner:
         filtered = [side_sizes.guess_bytes(side, side_sizes.FILTER_SELECTIVITY) for side in sides]
         small = _side_to_broadcast(how, filtered)
         assert small is not None
-        # While the other side is broadcast, the items of the side with more input need not be
-        # picklable. So switch sides only if they certainly are.
+        # Broadcasting a side pickles its items, which the original choice may not have required. So
+        # switch sides only if the new side's items are known to be picklable.
         is_same = small == _side_to_broadcast(how, sizes)
         return filtered if is_same or side_sizes.is_known_picklable(sides[small]) else sizes
 
@@ -124,7 +124,10 @@ class JoinPlanner:
         return sizes[side] > max(NARROWED_BYTES_MIN, 2 * kept_bytes)
 
     def _plan_narrowed_join(self, sides: tuple[Flow, ...], large: int, sizes: list[float]) -> Flow:
-        """Store the side that the join preserves, then only the large side's matching items."""
+        """Plan a join that first filters the large side down to its matching items.
+
+        The other side is stored first, so that the filter can use its keys.
+        """
         builder = self._builder
         step = self._step
         kept = 1 - large
@@ -180,7 +183,7 @@ class JoinPlanner:
     def _probe_stored(
         self, side: int, stages: dict[int, int], too_large: tuple[int, ...] = ()
     ) -> Flow:
-        """Join a stored side with the other side, for the case that the other side is broadcast."""
+        """Return the flow that joins the stored ``side`` with a broadcast of the other side."""
         builder = self._builder
         step = self._step
         own = stages[side]
@@ -192,7 +195,10 @@ class JoinPlanner:
 
 
 def _find_known_columns(step: steps.JoinStep) -> plan.KnownColumns:
-    """Return the known columns of each side that can be missing, or () if none are needed."""
+    """Return the known columns of each side whose row can be absent from a joined pair.
+
+    Return () if the join needs the columns of neither side.
+    """
     if step.blank_sides == (None, None):
         return ()
     from map_reduce.client.pipeline.planning.known_columns import find_columns

@@ -112,9 +112,10 @@ def find_table_schema(last: steps.Step) -> Schema:
 
 
 def find_saved_types(last: steps.Step) -> Schema:
-    """Return the original file types of columns that trailing data frame steps received converted.
+    """Return the original file types of the columns that were converted for data frames.
 
-    Nothing else is known about these columns, since the functions can return any columns.
+    This applies only if the pipeline ends with steps on data frames. Nothing else is known about
+    these columns, since the functions can return any columns.
     """
     step = last
     while isinstance(step.function, plan.OnFrames):
@@ -130,7 +131,7 @@ def _keeps_items(step: steps.Step) -> bool:
 
 
 def _copy(name: Any, source: Any, columns: dict[Any, Column]) -> Column:
-    """Return a column ``name`` copied from ``source``, with its type if that is a known column."""
+    """Return a new column ``name`` with the type of the column ``source``, if that is known."""
     found = find_name(source, columns)
     return Column(name) if found is None else replace(columns[found], name=name)
 

@@ -65,7 +65,7 @@ STREAMING = (steps.ReadStep, steps.ItemStep, steps.ConcatStep, steps.RebalanceSt
 """Step types whose first output items do not depend on the rest of their input."""
 
 CallColumns = tuple[tuple[object, tuple[object, ...]], ...]
-"""The function of each step with calls, paired with the names of its input columns."""
+"""One ``(function, input column names)`` pair for each step that makes calls."""
 
 
 class SaveTarget(NamedTuple):
@@ -250,7 +250,11 @@ class _Planner(StageBuilder):
         ).add_stages(*inputs)
 
     def _plan_rebalance(self, step: steps.Step, flow: Flow) -> Flow:
-        """Store the items. If that is not possible, still let each item be skipped on its own."""
+        """Plan a ``rebalance`` step, which stores the items.
+
+        If they cannot be stored, mark a skip boundary, so that bad items are still skipped
+        individually.
+        """
         if self._is_preview:
             # A preview must not store the items, because that would read the whole input.
             feeds = (Feed(feed.input, self._with_boundary(feed.operations)) for feed in flow.feeds)

@@ -47,7 +47,10 @@ _SELECT_FIRST = "to read fewer, put select(…) with the columns that you need b
 _NAME_COLUMNS = f'{_SELECT_FIRST}, or let its function use the row only as in row["name"]'
 
 Need = dict[KeyPath, tuple[str, str]]
-"""Maps each used path in an item to the step that uses it and a hint on how to avoid that."""
+"""The parts of an item that later steps read, as ``{path: (step name, hint)}``.
+
+The hint tells the user how to avoid reading that part.
+"""
 
 _KEEPING_STEPS = (steps.SampleStep, steps.ConcatStep, steps.RebalanceStep, steps.LimitStep)
 _KEEPING_COLUMNS = (MergeRows, rows.AssignColumns, rows.WithoutColumns, rows.RenameColumns)
@@ -158,7 +161,7 @@ class _Pruner:
 
     @cached_property
     def _unions(self) -> dict[Step, RowUnion]:
-        """The map steps that pass columns through by building a union of rows."""
+        """The map steps that merge rows into a new row, and so pass their columns through."""
         operations = (step.item_operation for step in self._steps)
         if any(isinstance(op, plan.CallItems) and op.policy.dedupe for op in operations):
             # With fewer columns, more items would be equal and would share a call.
@@ -207,7 +210,8 @@ class _Pruner:
         return any(str not in map(type, path) for path in paths)
 
     def _propagate_required_paths(self, step: Step, need: Need) -> list[Need]:
-        """Propagate the need of later steps back to each input of ``step``."""
+        """Return the paths needed from each input of ``step``, given those needed from its
+        output."""
         if isinstance(step, steps.JoinStep):
             if step.how in ("semi", "anti"):
                 return [need, {}]
@@ -285,7 +289,10 @@ class _Pruner:
             yield from self._functions.find(key)
 
     def _find_columns_for_error(self, step: Step, path: KeyPath, name: str, by: str) -> Need:
-        """Return the columns that the error needs if the rows at ``path`` have no ``name``."""
+        """Return the columns to keep so that an error about the missing column ``name`` is helpful.
+
+        ``path`` is the location of the row within the step's items.
+        """
         known = self._find_columns(step)
         if any(find_name(part, known) for part in _list_prefixes(name)):
             return {}
@@ -382,7 +389,10 @@ def _is_column(path: KeyPath) -> bool:
 
 
 def _select_paths_for_side(need: Need, side: int) -> Iterator[tuple[KeyPath, tuple[str, str]]]:
-    """Yield the part of a need that applies to one side of a pair. Names apply to both sides."""
+    """Yield the needed paths that refer to one side of a pair.
+
+    A path that starts with a column name refers to both sides.
+    """
     for path, by in need.items():
         if not path or not isinstance(path[0], int):
             yield path, by
@@ -391,7 +401,10 @@ def _select_paths_for_side(need: Need, side: int) -> Iterator[tuple[KeyPath, tup
 
 
 def _choose_unused(names: Iterable[Any], need: Need) -> tuple[str, ...]:
-    """Return the names that no needed path can refer to. One is always kept, so no row is empty."""
+    """Return the column names that no needed path can refer to.
+
+    If all columns are unused, the first is omitted from the result, so that rows are never empty.
+    """
     stems = _find_stems(need)
     names = [*names]
     unseen = tuple(name for name in names if isinstance(name, str) and _stem(name) not in stems)

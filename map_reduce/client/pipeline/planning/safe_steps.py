@@ -52,7 +52,7 @@ def are_stored_rows_safe(last: Step, output: plan.StageOutput | None) -> bool:
     ordered = steps.topological_order(last)
     consumers = Counter(earlier for step in ordered for earlier in step.inputs)
     stored: set[Step] = set()
-    # The steps whose items no longer reveal any input row.
+    # The steps whose items are aggregated, and so no longer contain input rows.
     reduced: set[Step] = set()
     uses: list[_Use] = []
     for step in ordered:
@@ -85,7 +85,10 @@ def _adds_empty_group(step: Step) -> bool:
 
 
 def _list_uses(step: Step) -> Iterator[_Use]:
-    """Yield the keys and values that a step reads from its items. A None source means any."""
+    """Yield the keys and values that a step reads from its items.
+
+    A ``source`` of None means that the step can read any part of an item.
+    """
     function = step.function
     earlier = step.inputs[0]
     keys: tuple[Any, ...] = ()

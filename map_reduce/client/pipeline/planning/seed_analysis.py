@@ -204,7 +204,10 @@ def _has_stored_types(data: Any) -> bool:
 
 
 def _describe_items(source: steps.SourceFacts) -> Any:
-    """Return a stand-in value that is harmless only if the source's items are harmless."""
+    """Return a value to analyze in place of a source's items.
+
+    The value passes the analysis only if all of the items would.
+    """
     data = _get_data(source)
     if type(data).__module__ != files.__name__:
         return data if type(data) in (list, tuple, range) else _UNKNOWN

@@ -41,10 +41,10 @@ def can_start_small(pipeline: plan.PipelinePlan, options: Options) -> bool:
 
 
 def with_few_chunks(data: AnyInput) -> AnyInput:
-    """Mark a short list or a remote table to start as a few tasks, unless ``per_worker`` is used.
+    """Mark an input so that its job starts with few tasks, unless ``per_worker`` is in use.
 
-    A task cannot return work during worker setup, so most workers would load their models only
-    after the first workers had loaded theirs.
+    The mark affects only short lists and remote tables. A task cannot return work during worker
+    setup, so most workers would load their models only after the first workers had loaded theirs.
     """
     module = sys.modules.get(PER_WORKER_MODULE)
     if not isinstance(data, ItemInput | FileInput) or (module and module.PerWorker.is_used):

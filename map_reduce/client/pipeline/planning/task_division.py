@@ -102,7 +102,7 @@ def decide_division(
 
 
 def _count_shared_stages(save: SaveTarget) -> int:
-    """Return how many of the last stages can be divided without changing a byte of the files.
+    """Return the number of final stages whose tasks can be divided without changing saved files.
 
     Dividing a stage changes the sizes of its parts, and so the splits of the stages after it.
     """
