@@ -244,7 +244,7 @@ class PerTask:
         """
 
     def begin(self) -> TaskFunction:
-        """Return the function for the next task. The previous task may not have run to its end."""
+        """Return the function for a new task, even if the previous task did not finish."""
         raise NotImplementedError
 
     def __call__(self, key: Any, value: Any) -> Iterator[Any]:

@@ -240,7 +240,7 @@ class Unreachable(ClusterError):
 
 
 class NotListening(Unreachable):
-    """The connection was refused, so the request was not executed. Nothing listens there."""
+    """Nothing is listening at the node's address, so the request was not executed."""
 
 
 class NotTrusted(Unreachable):

@@ -12,9 +12,9 @@ from map_reduce.messages.jobs import ItemProgress
 from map_reduce.util.plurals import format_count
 
 POLL_GAP_S_MAX = 0.5
-"""Maximum gap between two status requests for the client's own timing of a job to be trusted.
+"""Maximum interval between two status requests at which the client can still time a job.
 
-After a longer gap, the client does not know precisely when the job finished.
+After a longer interval, the client does not know precisely when the job finished.
 """
 
 NOT_RUN = "not run"
@@ -226,7 +226,10 @@ class JobProgress(NamedTuple):
 
     @property
     def stages(self) -> tuple[StageInfo, ...]:
-        """The stages of a pipeline, or () for other jobs. This is not an element of the tuple."""
+        """The stages of a pipeline, or an empty tuple for other jobs.
+
+        This attribute is not one of the named tuple's fields.
+        """
         return ()
 
     @property

@@ -888,7 +888,7 @@ class ServerInterface:
 
     @contextlib.contextmanager
     def _reporting_interrupt(self, undone: str) -> Iterator[None]:
-        """On Ctrl-C inside the block, print ``undone``, which says what the interrupt aborted."""
+        """If Ctrl-C interrupts the ``with`` block, report the aborted work named by ``undone``."""
         try:
             yield
         except KeyboardInterrupt as interrupt:

@@ -22,7 +22,10 @@ InValue = TypeVar("InValue")
 Key = TypeVar("Key", default=Any)
 Value = TypeVar("Value", default=Any)
 Result = TypeVar("Result", default=dict[str, Any])
-"""The return type of reduce. The default applies to a dict of reducers, where none is inferred."""
+"""The return type of the reduce function.
+
+The default is used for a dict of reducers, whose result type cannot be inferred.
+"""
 
 Pair: TypeAlias = tuple[Key, Value] | list[Any]
 """A (key, value) pair. It can also be a list, in which case the element types are unknown."""

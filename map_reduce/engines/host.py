@@ -58,7 +58,7 @@ from map_reduce.workers.interface import Assignment, OutputData
 IDLE_S = 60.0
 
 HOLD_S = 0.05
-"""Time for which a no-op call holds its slot, so that further calls go to other workers."""
+"""Time that a no-op call sleeps, so that the engine sends further calls to other workers."""
 
 SLOTS_MAX = 1024
 """Maximum number of slots that a node's configuration allows."""
@@ -126,7 +126,10 @@ class HostedOutcome(msgspec.Struct, frozen=True, array_like=True):
 
 
 class WorkerVersions(msgspec.Struct, frozen=True, array_like=True):
-    """The versions that an engine's worker runs, and its ``MR_SLOTS`` (0 if unset)."""
+    """The library version, Python version and slot limit of an engine's worker.
+
+    The slot limit comes from ``MR_SLOTS``, and is 0 if that variable is not set.
+    """
 
     version: str
     python: str

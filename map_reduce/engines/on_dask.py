@@ -108,8 +108,8 @@ class DaskEngine:
         needed = {}
         for kept, first, last in call.slices:
             ranges.append((kept.keys, first, last))
-            # A task with a single dependency runs on the worker that holds it, so at most the slice
-            # is transferred.
+            # Dask runs a task with a single dependency on the worker that holds the dependency. So
+            # the transferred data is never larger than the slice.
             if not kept.is_replicated and (
                 last - first == kept.size_bytes or len(call.slices) == 1
             ):

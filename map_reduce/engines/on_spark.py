@@ -181,7 +181,10 @@ class SparkOutputRef(NamedTuple):
 
 
 class SparkSlice(NamedTuple):
-    """A byte range of stored output that becomes input number ``place`` of call ``reader``."""
+    """A byte range of stored output that a later call reads.
+
+    ``reader`` is the index of that call, and ``place`` is the position among the call's inputs.
+    """
 
     reader: int
     place: int

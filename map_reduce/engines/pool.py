@@ -332,8 +332,8 @@ class EnginePool:
         elif local.sources:
             passed = tuple(s.path.read_bytes() if s.path.name else b"" for s in local.sources)
         if order.skipping is not None:
-            # The scheduler's probe attempt would not reach every site, whereas the SiteSearch after
-            # a failure does.
+            # Leave it to SiteSearch to try other workers after a failure. The scheduler's own probe
+            # attempt would not reach every site.
             skipping = replace(order.skipping, has_other_nodes=True, keeps_output=False)
             order = replace(order, skipping=skipping)
         hosted = host.HostedAttempt(

@@ -479,7 +479,7 @@ class _Attempt:
 
     def _run_filtered(self, skipping: Skipping, *, pickling: bool) -> tuple[Outcome, Path | None]:
         """Run the work once, skipping the records and keys that fail."""
-        # An earlier pass that failed can have left an output file.
+        # Remove any output file that an earlier, failed pass has left behind.
         delete_file(self._output)
         is_cached = self._reader is not None and self._calls is None
         self._bad_records = BadRecordFilter(

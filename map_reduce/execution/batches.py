@@ -113,7 +113,10 @@ def describe_record(
 
 
 def is_numbered(split: Split) -> bool:
-    """Return whether the split has absolute record numbers. It does unless map ignores them."""
+    """Return whether the split's record numbers are counted from the start of the input.
+
+    They can be relative to the split only if the map function ignores them.
+    """
     return not isinstance(split, FileText) or split.is_numbered
 
 
@@ -128,7 +131,10 @@ def _lines_before(split: Split) -> int | None:
 
 
 def describe_line_reference(split: Split, path: str) -> str:
-    """Return the file's path, plus the byte offset from which lines are counted if it applies."""
+    """Describe where the split's line numbers are counted from, for use in messages.
+
+    This is the file's path, followed by a byte offset if the numbers are relative to the split.
+    """
     if isinstance(split, FileText) and not split.is_numbered:
         return f"{path} after byte {split.start:,}"
     return path

@@ -81,7 +81,7 @@ class Fault(IntEnum):
     """A MemoryError or an unclassified OSError. Another process or another node can succeed."""
 
     NODE = 4
-    """A missing package, credential, disk space or file descriptor. No record is to blame."""
+    """A problem of the node: it is missing a package, credentials, disk space or descriptors."""
 
     @property
     def is_local(self) -> bool:
@@ -158,7 +158,8 @@ def classify(error: BaseException | None) -> Fault:
     for current, is_cause in _related_errors(error):
         current_fault = _classify_one(current)
         if current_fault is Fault.NODE and not is_cause:
-            # The node's error was handled and the fallback failed, possibly because of the record.
+            # User code caught the node's error and then raised another error, which the record
+            # might have caused.
             current_fault = Fault.RESOURCE
         fault = max(fault, current_fault)
     return fault

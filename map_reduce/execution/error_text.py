@@ -57,7 +57,7 @@ _SIGNATURE_HINTS: dict[type[MapReduceError], str] = {
 
 
 def has_binary_parameter_names(code: CodeType) -> bool:
-    """Return whether a function's parameter names suggest two like values, such as ``a, b``."""
+    """Return whether a function's parameters are named like two operands, such as ``a, b``."""
     return re.fullmatch(_TWO_VALUES, " ".join(code.co_varnames[: code.co_argcount])) is not None
 
 

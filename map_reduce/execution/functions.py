@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from map_reduce.util.key_type_warnings import GroupKeys
 
 DIAGNOSED_PICKLE_BYTES_MAX = 16 << 20
-"""Maximum pickle size for which we search for the variable that made unpickling fail."""
+"""Maximum size of a pickle that is searched for the cause of an unpickling error."""
 
 
 class LoadedFunctions(NamedTuple):
@@ -212,9 +212,9 @@ def assemble_functions(given: JobFunctions) -> LoadedFunctions:
 
 
 def reducers_depend_on_boundaries(reduce: Any, combine: Any) -> bool:
-    """Return whether results can depend on how values are grouped for combining, as float sums do.
+    """Return whether results can depend on which values are combined together.
 
-    The combiners that built-in reducers add are exact.
+    Sums of floats are an example. The combiners that built-in reducers add are exact.
     """
     if isinstance(reduce, reducers.Reducer) and combine in (None, reduce):
         return reduce.combines and reduce.has_user_code

@@ -8,7 +8,10 @@ from map_reduce.execution.error_text import format_value
 
 
 class Placed(NamedTuple):
-    """An item with its seed path (``place``), unique within a step. Messages show only the item."""
+    """An item together with its seed path, which is stored in ``place``.
+
+    The seed path is unique within a step. Messages show only the item.
+    """
 
     place: str
     item: Any

@@ -1,4 +1,7 @@
-"""Builds seed paths for records and keys that are independent of the cluster and the folder."""
+"""Builds the seed paths of records and keys.
+
+A seed path depends neither on the cluster nor on the folder that contains the input.
+"""
 
 from __future__ import annotations
 

@@ -28,14 +28,14 @@ if TYPE_CHECKING:
     from map_reduce.execution.pipeline.step_meter import StepMeter
 
 SPLIT_GAIN_MIN = 2
-"""Minimum ratio of remaining time to elapsed time for restarting a reduce as several tasks."""
+"""A reduce task is split only if its remaining time is this many times its elapsed time."""
 
 
 RecordSource = tuple[str, str, int]
 """A record's location: its file path or "", a unit such as "line", and its number in that unit."""
 
 CALL_NUMBER: ContextVar[int | None] = ContextVar("the number of a call", default=None)
-"""The current call's record number. Set in the context of each call that can be concurrent."""
+"""Context variable with the number of the record that a concurrent call is processing."""
 
 
 class BatchProgress(NamedTuple):
@@ -117,7 +117,7 @@ class ProgressTracker:
             calls.
     """
 
-    # The default window serves attempts that map no records.
+    # Attempts that map no records use this default window.
     window = RecordWindow()
 
     def __init__(self, note: TraceRecord | None = None) -> None:
@@ -159,7 +159,7 @@ class ProgressTracker:
         self.failures = self._earlier_failures + Failures(count, self.failures.first or bad.line)
 
     def start_partial_output(self, records: int, bytes_in: int) -> None:
-        """Start a new partial output, whose progress is added to ``records`` and ``bytes_in``."""
+        """Start a new partial output. The arguments are the totals of all earlier outputs."""
         self._earlier_failures = self.failures
         self._batch = _NO_BATCH
         self._earlier = (records, bytes_in)

@@ -75,8 +75,8 @@ def submit_in_stages(
         Stage("map", (StageInput(STORE_STAGE),), keeps_origins=True, calls=limits),
         Stage("reduce", (StageInput(CALL_STAGE),), is_map_only=False, samples=samples),
     )
-    # This reduce function is used only for replays. Wrapping it in a partial hides a built-in
-    # reducer, which would otherwise wrap the map function.
+    # This reduce function is used only to replay failed calls. The partial hides its type, because
+    # the map function would be wrapped if the job had a built-in reducer.
     staged = Job(program, partial(functions.reduce), None, job.name, job.options)
     hidden = PipelineStages(
         stages,

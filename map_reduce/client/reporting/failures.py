@@ -39,7 +39,10 @@ def to_exception(failure: Failure) -> errors.MapReduceError:
 
 
 def check_picklable(function: Callable[..., Any], name: str) -> None:
-    """Raise FunctionError if ``function`` cannot be pickled, to find out why a job could not be."""
+    """Raise FunctionError if ``function`` cannot be pickled.
+
+    After pickling a job has failed, this check identifies the function that is responsible.
+    """
     try:
         pickle_functions(Job(function, max))
     except errors.FunctionError as error:
@@ -51,9 +54,10 @@ def check_picklable(function: Callable[..., Any], name: str) -> None:
 
 
 def _describe(failure: Failure, cause: BaseException | None) -> str:
-    """Return the failure's message, naming node and attempt only if the machine could be the cause.
+    """Return the error message to show for a failure.
 
-    The job history and the dashboard always show these details.
+    The message names the node and the attempt only if the machine could be the cause, or if the
+    user wants full tracebacks. The job history and the dashboard always show these details.
     """
     is_resource_error = isinstance(cause, (OSError, ImportError, MemoryError))
     if is_resource_error or failure.kind in _WORKER_FAILURES or wants_full_tracebacks():

@@ -19,13 +19,14 @@ SAMPLE_S = 2.5
 """Interval between progress samples. Two consecutive idle samples trigger the warning."""
 
 REMAINING_S_MIN, REMAINING_FRACTION_MIN = 2.0, 0.2
-"""Minimum remaining time for a warning, in seconds and as a fraction of the elapsed time.
+"""Minimum remaining time of a stage for the warning about idle slots to be shown.
 
-Below either limit, the stage is considered nearly finished.
+The first limit is in seconds, and the second is a fraction of the elapsed time. Below either
+limit, the stage is considered nearly finished.
 """
 
 RECORD_S_MIN, RECORD_S_MAX = 1e-5, 2 * HEAVY_S
-"""Range of the time per record in which dividing a task helps.
+"""Dividing a task helps only if its processing time per record is between these limits.
 
 Faster tasks spend most of their time reading, which each part would repeat. Slower records are
 distributed among the workers anyway.

@@ -30,7 +30,10 @@ COLUMNS = 79
 """Width of the progress line if standard error is not a terminal."""
 
 LINE_FORMAT = "{desc:<42} |{bar:12}| {unit}"
-"""Layout of the progress line: counts, bar, step name. Counts come first, as tqdm truncates."""
+"""Format of the progress line, which shows the counts, the bar and the step name.
+
+The counts come first, because tqdm truncates the end of a long line.
+"""
 
 
 class ProgressBar:
@@ -136,9 +139,11 @@ class ProgressBar:
                 self._bar.disable = True
 
     def restore(self) -> None:
-        """Redraw an erased bar before waiting. Formatting is slow, so the last line is reused."""
-        # Only the main thread redraws the bar, because it could be printing while another thread
-        # waits.
+        """Redraw the progress bar if it was erased. Call this before waiting.
+
+        The last formatted line is reused, because formatting is slow.
+        """
+        # Other threads must not redraw the bar, because the main thread could be printing.
         is_main_thread = threading.current_thread() is threading.main_thread()
         if self._line and self._is_terminal and self._bar.disable and is_main_thread:
             self._draw()

@@ -116,7 +116,10 @@ def task_label(line: WrittenLine) -> str:
 
 
 def notify_of_stored_output(session: Session, job_id: str) -> None:
-    """Tell the user once how to see printed lines, even in quiet mode, as they can be results."""
+    """Print a notice, once per session, that explains how to view the tasks' printed output.
+
+    The notice appears even in quiet mode, because that output can contain the user's results.
+    """
     if "kept lines" not in session.notices:
         # Imported lazily, because only clusters keep printed lines on their nodes.
         from map_reduce.client.reporting.formatting import short_id

@@ -56,7 +56,10 @@ class RecordEmitter:
                     logging.Handler.handleError(handler, record)
 
     def _is_new(self, identity: int, run: int) -> bool:
-        """Count a record, and return whether ``run`` has logged it more often than other runs."""
+        """Count one occurrence of a log record, and return whether it should be emitted.
+
+        The occurrence is new if ``run`` has now logged the record more often than any other run.
+        """
         with self._lock:
             counts = self._counts.setdefault(identity, {})
             emitted = max(counts.values(), default=0)
@@ -99,11 +102,12 @@ def _identify(job_id: str, line: WrittenLine, packed: SerializedLogRecord) -> in
     assert line.record is not None
     work: object
     if line.record.is_from_lane and line.phase != "load":
-        # Any call stream can repeat a call, but a call stream's next attempt also makes different
-        # calls.
+        # Ignore the task, because any call stream can repeat an item's call. Records without an
+        # item are compared only within one run, because the next attempt makes different calls.
         work = line.record.run if packed.item is None else None
     else:
-        # A repeated item can be processed in a different part of its task.
+        # If the item is known, ignore the start of the record range, because a retry can process
+        # the same item in a different part of the task.
         work = line.task, line.first if packed.item is None else None
     source = packed.receivers, _get_source(packed.fields)
     return hash((job_id, line.stage, line.phase, work, packed.item, source, packed.message))

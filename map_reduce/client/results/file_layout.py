@@ -123,7 +123,8 @@ class ArrangingDestination:
                 return self._append()
             except OutputError as error:
                 raise self._append_error(str(error)) from error
-            except (ValueError, EOFError) as error:  # of pyarrow, or of a compressed stream
+            except (ValueError, EOFError) as error:
+                # pyarrow and the decompressors raise these errors for a corrupt file.
                 raise self._append_error(f"one of its files is damaged ({error})") from error
         return self._files, self._location.earlier
 

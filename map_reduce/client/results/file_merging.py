@@ -53,7 +53,10 @@ def join_files(
     packing = split_format(format)[1]
 
     def read_chunks(paths: Sequence[Path]) -> Iterator[bytes]:
-        """Yield fixed-size chunks across files, because isal's output depends on the chunking."""
+        """Yield the concatenated contents of the files in chunks of a fixed size.
+
+        The size is fixed because the output of the isal compressor depends on the chunk sizes.
+        """
         chunk = b""
         for path in paths:
             with open(path, "rb") as file:
@@ -108,7 +111,7 @@ def match_csv_columns(
     if old != new:
         # The raw format leaves the column names exactly as they were written.
         raw = f"csv-raw.{packing}".rstrip(".")
-        # The huge row count makes this one layout apply to all rows.
+        # Use a huge row count, so that this column layout applies to every row.
         written = FileColumns([columns_of_names(new)], [0, 1 << 62])
         for path in paths:
             fetch(path)
@@ -134,7 +137,9 @@ def common_schema(
     earlier: Callable[[], Iterable[Path]],
     fetch: Callable[[Path], None],
 ) -> tuple[Any, bool]:
-    """Return a schema for both ``model`` and the new Parquet files, and whether it is wider.
+    """Return a schema that fits both the existing file ``model`` and the new Parquet files.
+
+    The second return value is true if that schema is wider than the schema of ``model``.
 
     The schema has the columns of ``model``, with types that can also hold the new values. A wider
     *own type* (see ``writers/type_metadata.py``) does not make the schema wider, because it does

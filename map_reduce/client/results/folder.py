@@ -86,7 +86,7 @@ class FolderDestination(SaveLocation):
         self._shown = path
         self._path = Path(to_extended_folder_path(path))
         super().__init__(DiskManifest(self._path / MANIFEST), mode)
-        # For each file name, the owner and permissions that a newly created file gets there.
+        # Maps each file name to the default owner and permissions of a new file at that path.
         self._access: dict[str, object] = {}
 
     def __str__(self) -> str:

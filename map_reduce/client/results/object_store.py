@@ -74,9 +74,11 @@ class StoreDestination(SaveLocation):
                         upload.result().discard()
 
     def list_reserved_names(self) -> list[str]:
-        """Return the existing file names, plus any that a save presumed dead might still modify.
+        """Return the file names that new files must not use.
 
-        The files of a first save are always numbered from 0, so an empty folder has no taken names.
+        These are the existing files, plus the files that another save might still modify if it was
+        wrongly presumed dead. An empty folder has no reserved names, because the files of a first
+        save are always numbered from 0.
         """
         return self.earlier and [*self.earlier, *contested.get(self._store.address, ())]
 
@@ -151,7 +153,10 @@ class StoreDestination(SaveLocation):
         return {}
 
     def _write_marker_file(self) -> None:
-        """Write the marker file, with the stamps of the new files and of marked existing files."""
+        """Write the marker file, which lists the version stamp of each saved file.
+
+        It covers the new files, and the existing files whose recorded stamps are still valid.
+        """
         try:
             recorded = self._read_marker_file() if self.earlier else {}
             stamps = {
@@ -197,9 +202,9 @@ class StoreDestination(SaveLocation):
         self._manifest.check_held()
         file = self._uploads[name].result()
         if self._is_s3 and getattr(file, "loc", None) == 0:
-            # s3fs commits an empty file with a plain write, which a save that takes over the folder
-            # cannot abort. The write must be conditional, or it could truncate one of that save's
-            # files.
+            # s3fs commits an empty file with a plain write, which cannot be aborted if another save
+            # takes over the folder. Use a conditional write instead, so that the other save's files
+            # are never truncated.
             self._store.call_with_retries(file.discard)
             create = partial(
                 self._store.call, "touch", self._key(name), Metadata=save_markers.METADATA

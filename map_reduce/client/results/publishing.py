@@ -80,7 +80,10 @@ class Destination(Protocol):
 
 
 class Manifest(Protocol):
-    """A folder's lock and list of files to delete. Acquire it before calling any other method."""
+    """A file that locks an output folder and lists the files to delete from the folder.
+
+    Call :meth:`acquire` before any other method.
+    """
 
     def acquire(self) -> bool:
         """Create the manifest, or take it over from a dead save.

@@ -16,7 +16,10 @@ from typing import NamedTuple
 from map_reduce.writers.file_limits import FileLimits
 
 SMALL_FILE_BYTES = 1 << 20
-"""Average file size from which merging is skipped, because fetching or encoding would be slow."""
+"""Files are merged only if their average size is below this limit.
+
+Fetching or re-encoding larger files would be slow.
+"""
 
 
 class TaskFile(NamedTuple):

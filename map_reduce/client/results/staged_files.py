@@ -78,10 +78,13 @@ class ReachableFile(NamedTuple):
 
 
 class Outlines(dict[Path, ReachableFile]):
-    """Maps the path of each local outline to the staged file that it represents."""
+    """Maps local placeholder files (outlines) to the staged files that they represent."""
 
     def fetch(self, path: Path) -> None:
-        """Replace an outline with the full file, if necessary. Raises OutputError, OSError."""
+        """Replace the placeholder at ``path`` with the full staged file, unless already done.
+
+        Raises OutputError or OSError.
+        """
         if path in self:
             self.pop(path).fetch(path)
 
@@ -103,7 +106,9 @@ def _open_store(address: str, storage: Storage) -> RemoteStore:
 
 @contextlib.contextmanager
 def open_staging(destination: str, storage: Storage, mode: str) -> Iterator[str]:
-    """Create a staging folder with a token file, and yield its path or URL, or "" on failure.
+    """Create a staging folder that contains a token file, and yield its path or URL.
+
+    If the folder cannot be created, an empty string is yielded instead.
 
     Staging folders of killed scripts are removed as well. The caller must remove the new folder.
     After an error, any local parent folders that were created for it are removed if they are empty.

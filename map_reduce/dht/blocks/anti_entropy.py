@@ -65,7 +65,7 @@ class PlannedFetch(NamedTuple):
 
 
 class PlannedSend(NamedTuple):
-    """A block to offer to a member or, if that fails, to the next of ``substitutes``."""
+    """A planned transfer of a block to ``peer``, with ``substitutes`` as fallback recipients."""
 
     ref: BlockRef
     peer: Member

@@ -28,7 +28,7 @@ class DeletionLog(Protocol):
     """Interface for a persistent, thread-safe log of the jobs that a node has deleted."""
 
     def known(self) -> tuple[tuple[EndedJob, float], ...]:
-        """Return the jobs logged before this start, each with the age of its entry in seconds."""
+        """Return the deletions from before the node started, each with its age in seconds."""
 
     def add(self, job: EndedJob) -> None:
         """Durably record a deleted job. Raises OSError if the write fails."""
@@ -42,7 +42,7 @@ class _Entry(msgspec.Struct, frozen=True):
 
 
 class DiskDeletionLog:
-    """An :class:`DeletionLog` log in a file in the data folder. A missing folder is created.
+    """A :class:`DeletionLog` that is stored in the data folder, which is created if missing.
 
     Args:
         wall_s: returns the Unix time. If the clock was set back, entries that appear to be from the

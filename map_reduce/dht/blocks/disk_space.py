@@ -27,7 +27,7 @@ RESERVE_FRACTION_MAX = 0.1
 WARN_FRACTION = 0.05
 
 WARN_BYTES_MAX = 2 << 30
-"""Upper limit for the free space below which a disk is reported as nearly full.
+"""Upper limit for the free space threshold that triggers a low disk space warning.
 
 The threshold is ``WARN_FRACTION`` of the disk, capped at this value, but at least twice the
 reserve.

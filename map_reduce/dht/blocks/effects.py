@@ -22,7 +22,9 @@ T = TypeVar("T")
 
 
 class LoadPiece(msgspec.Struct, frozen=True):
-    """Read a chunk of a local block. The result has ``length_bytes``, or fewer at the block's end.
+    """Read up to ``length_bytes`` bytes of a local block, starting at ``offset``.
+
+    The result is shorter only at the end of the block.
 
     Raises:
         BlockMissingError: the block no longer exists locally, or cannot be read.

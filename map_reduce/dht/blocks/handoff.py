@@ -82,7 +82,9 @@ class MissingReport(NamedTuple):
 
 
 class HandoffPlan(NamedTuple):
-    """A plan for handing over misplaced blocks, or all blocks before a member leaves.
+    """A plan for transferring this member's blocks to other members.
+
+    It covers the misplaced blocks, or all blocks if this member is leaving the ring.
 
     Attributes:
         ended: deleted jobs that still have blocks on this member. These blocks must be deleted too.

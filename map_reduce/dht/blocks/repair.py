@@ -66,7 +66,10 @@ A failed repair is retried at least once per interval.
 """
 
 CHUNK_TIMEOUT_S = 4.0
-"""Timeout for one chunk during repair. It is shorter than a closing node waits for a thread."""
+"""Timeout for transferring one chunk during repair.
+
+It is shorter than the time that a node waits for its threads at shutdown.
+"""
 
 NeighbourLookup = Callable[[], tuple[Member | None, tuple[Member, ...]]]
 """A callable that returns this node's current predecessor and successors."""

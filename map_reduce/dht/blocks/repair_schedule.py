@@ -35,7 +35,7 @@ class RepairSchedule:
         self._interval_s = interval_s
         self._seen = place
         self._changed_s = now_s
-        # The time of the first change in the current burst of changes, or of the last pass.
+        # The time at which the neighbours started changing, or the time of the last repair pass.
         self._changing_since_s = now_s
         self._next_s = now_s + settle_s
         self._failures = 0
@@ -60,7 +60,12 @@ class RepairSchedule:
         return True
 
     def ended(self, *, busy: bool, failed: bool, now_s: float) -> None:
-        """Reschedule after a pass. ``busy`` means it found work; ``failed`` means work remains."""
+        """Schedule the next repair pass after a pass has finished.
+
+        Args:
+            busy: whether the finished pass found any work.
+            failed: whether the finished pass left work undone.
+        """
         self._failures = self._failures + 1 if failed else 0
         if failed:
             wait_s = self._settle_s * 2.0 ** min(self._failures, 20)

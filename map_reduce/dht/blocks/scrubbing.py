@@ -37,7 +37,10 @@ class ScrubQueue:
             self._suspects[name] = None
 
     def next(self, all_names: Callable[[], Iterable[str]], now_s: float) -> str | None:
-        """Return the next block to verify, or None. ``all_names`` supplies each new round."""
+        """Return the name of the next block to verify, or None if no block is due.
+
+        ``all_names`` is called at the start of each round to list the stored blocks.
+        """
         if self._suspects:
             name = next(iter(self._suspects))
             del self._suspects[name]

@@ -51,7 +51,9 @@ STORE_S_MAX = 20.0
 STORE_RETRY_S = 0.5
 
 FirstCopyCallback = Callable[[BlockRef, Member], object]
-"""Callback that receives a block and the first node that stored it, before other nodes get it.
+"""Callback for a block's first stored copy. It receives the block and the node that holds it.
+
+It runs before the block is sent to other nodes.
 
 On a client, it is called only for a job's specification. If the write is retried, the callback can
 be called again.

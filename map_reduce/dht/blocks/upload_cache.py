@@ -45,11 +45,14 @@ class UploadCache:
         self._seen_s: dict[str, float] = {}  # script id -> time last seen
 
     def prepare(self, ref: BlockRef, missing_bytes: int) -> None:
-        """Free space for the rest of a block. Raises Refused if it is a part that does not fit."""
+        """Evict cached parts to free disk space for ``missing_bytes`` more bytes of a block.
+
+        Raises Refused if the block is itself an upload part and does not fit.
+        """
         if not names.is_kept(ref.name):
             self.make_room(missing_bytes)
             return
-        # After the part is written, the disk must still have the same amount of space to spare.
+        # Require twice the space, so that an equal amount remains free after the write.
         needed_bytes = 2 * missing_bytes
         self.make_room(needed_bytes)
         if self._spare_bytes() < needed_bytes:

@@ -1,4 +1,4 @@
-"""Stores records: small mutable values, each decided by a majority of its own members.
+"""Stores records, which are small, mutable values that are replicated by majority consensus.
 
 Nodes hold the replicas, and both nodes and clients propose changes.
 

@@ -204,7 +204,10 @@ class DiskRecordStore:
         self._changed.notify_all()
 
     def _read_journal(self) -> JournalContents | None:
-        """Read the journal. Return None if it is missing, or corrupt and thus moved aside."""
+        """Return the journal's contents, or None if the journal is missing or corrupt.
+
+        A corrupt journal is moved aside.
+        """
         data = self._folder.read(JOURNAL)
         if data is None:
             return None

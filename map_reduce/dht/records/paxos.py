@@ -111,24 +111,26 @@ WRITERS_MAX = 8
 """Number of recent versions for which a record's state stores the writer's ballot."""
 
 HINTS_MAX = 10_000
-"""Maximum number of records whose members a proposer caches. The least recently used go first."""
+"""Maximum number of records in a proposer's LRU cache of record members."""
 
 OWN_WRITES_MAX = 256
-"""Maximum number of records for which a proposer caches its last write. The oldest go first."""
+"""Maximum number of records whose latest write a proposer caches."""
 
 FAST_FIRST_WRITES_MAX = 10_000
-"""Maximum number of unburied records whose first write skipped the prepare phase (rule 8).
+"""Maximum number of live records that a process creates without a prepare phase (rule 8).
 
-Once a process reaches this limit, it runs the prepare phase for new records too.
+Buried records do not count. Once a process reaches this limit, it runs the prepare phase for new
+records too.
 """
 
 ASKED_MAX = 32
-"""Maximum number of replicas in a record's hint, which a proposer contacts first."""
+"""Maximum number of replicas that a proposer remembers as likely members of one record."""
 
 ROUNDS_MAX = 4
-"""Maximum number of rounds in one prepare phase, which is extended if a change adds members.
+"""Maximum number of request rounds in one prepare phase.
 
-Two rounds are usually enough. More are needed only if the new members report a newer state.
+Another round is needed if a change adds members. Two rounds are usually enough. More are needed
+only if the new members report a newer state.
 """
 
 
@@ -572,7 +574,10 @@ class Proposer:
     def _find_own_write(
         self, record: Record, sent_writes: dict[Ballot, RecordState], read: RecordState
     ) -> RecordState | None:
-        """Return an earlier attempt's write if the state that was read builds on it (rule 5)."""
+        """Return the entry of ``sent_writes`` that has already taken effect, or None (rule 5).
+
+        A write has taken effect if its ballot appears in the history of the state ``read``.
+        """
         for ballot, state in sent_writes.items():
             since = read.version - state.version
             if since >= len(read.writers):

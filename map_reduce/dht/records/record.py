@@ -21,7 +21,10 @@ from map_reduce.messages.records import Config, RecordState
 
 
 class Record(NamedTuple):
-    """A handle to a record: its name and initial members, which lead to the current members."""
+    """A reference to a record, which consists of its name and its initial members.
+
+    The current members can be found through the initial members.
+    """
 
     name: str
     members: Config

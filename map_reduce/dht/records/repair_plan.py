@@ -166,7 +166,8 @@ class ReconfigurationPlanner:
         lost = [replica for replica in last if gone(replica)]
         target = next_config(last, lost, candidates, self._members_max)
         present = [replica for replica in target if replica not in lost]
-        # If every node in the ring is already included, no replacement exists, so shrink.
+        # If all nodes of the ring are already members, lost members cannot be replaced. Reduce the
+        # number of members instead.
         if lost and len(present) == whole_ring:
             target = tuple(present[: round_down_to_odd(len(present))])
         elif len(target) > len(last):

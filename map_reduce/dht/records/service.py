@@ -122,7 +122,10 @@ class Records:
         # Maps each replica's identity to the address at which the replica last responded.
         self._addresses: dict[int, Address] = {}
         self.last_addresses: Mapping[int, Address] = {}
-        """Replicas' addresses from before this process started, used only to report silent ones."""
+        """The addresses that replicas had before this process started.
+
+        They are used only to report replicas that do not respond.
+        """
         self._closing = threading.Event()
         if own is not None:
             self._addresses[own.me.identity] = own.address

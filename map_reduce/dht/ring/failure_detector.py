@@ -301,7 +301,7 @@ class FailureDetector:
         return silence_s * health
 
     def _count_witnesses(self, view: Collection[Member], suspect: Member, upto: int) -> int:
-        """Count the members of ``view`` that could confirm the suspect's death, up to ``upto``."""
+        """Count the members that could confirm the suspect's death. Stop counting at ``upto``."""
         known = (member for member in view if member != suspect)
         able = (m for m in known if m not in self._suspicions and m not in self._abstaining)
         return sum(1 for _ in islice(able, upto))

@@ -18,7 +18,8 @@ class FingerTable:
 
     def __init__(self, me: Member) -> None:
         self._here = me.identifier
-        # Each finger is stored under the lowest exponent whose start it owns.
+        # Maps an exponent to the owner of the position ``2**exponent`` after this member. A member
+        # that owns several such positions is stored only under the lowest exponent.
         self._owners: dict[int, Member] = {}
         # The clockwise distance from this member that the current refresh round has covered.
         self._reached = 0

@@ -137,7 +137,10 @@ With only four, one lookup in thirty finds no path if half of the ring is dead.
 """
 
 PROBES_MAX = 3
-"""Maximum number of successors to ping per round. It also limits pings of others' suspects."""
+"""Maximum number of successors to ping per round.
+
+The same limit applies to pings of the members that other members suspect.
+"""
 
 PARTNERS_MAX = 3
 """Maximum number of members to gossip with per round while there are fresh updates to spread."""
@@ -208,7 +211,8 @@ class RingState:
         self.predecessor: Member | None = None
         self.successors: tuple[Member, ...] = ()
         self.cut_off = False
-        # All other members if the last successor list covered the whole ring, or else empty.
+        # If the last successor list covered the whole ring, this holds all other members.
+        # Otherwise, it is empty.
         self._whole_ring: tuple[Member, ...] = ()
         self.fingers = FingerTable(me)
         self.acquaintances = KnownPeers(me, view_max)
@@ -401,7 +405,10 @@ class RingState:
         )
 
     def _rectify(self, notifier: Member) -> Message:
-        """Handle a notification (Zave's ``Rectify``). The ping is left to :meth:`probe`."""
+        """Handle a notification from a possible predecessor (Zave's ``Rectify``).
+
+        The current predecessor is not pinged here, because :meth:`probe` does that.
+        """
         if not self.joined:
             return self._rejection() or Done()
         self.record_contact(notifier)
@@ -465,8 +472,8 @@ class RingState:
         if self.owns(target):
             view = self.acquaintances.view()
             if len(listed) < min(self._successors_max, len(view)):
-                # The list grows only when the successor responds, and the successor might be
-                # frozen, so fill the list from the view.
+                # Complete the successor list from the membership view. The list only grows when the
+                # successor responds, so a frozen successor would keep it short.
                 near = self.detector.living(view[: self._successors_max])
                 listed = sorted({*listed, *near}, key=lambda m: distance(here, m.identifier))
             return Route(True, (self.me, *listed[: self._successors_max]))
@@ -865,7 +872,7 @@ class RingMember(PeerMaintenance):
         )
 
     def _is_last_of_its_ring(self) -> bool:
-        """Return whether all but at most one peer of the last known ring are definitely gone."""
+        """Return whether the last known ring has at most one other member that might be alive."""
         vanished = [m for m in self._whole_ring if not self.detector.ended(m)]
         return bool(self._whole_ring) and len(vanished) <= 1
 

@@ -29,7 +29,10 @@ JOIN_S_MAX = 10.0
 JOIN_RETRY_S = 0.3
 
 SLOW_JOIN_S_MAX = 60.0
-"""Time limit for joining if members connect but respond late, as when many start together."""
+"""Time limit for joining a ring whose members accept connections but respond slowly.
+
+This happens when many nodes start at the same time.
+"""
 
 
 class RingService:

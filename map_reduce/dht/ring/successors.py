@@ -23,7 +23,9 @@ from map_reduce.messages.identifiers import Member, between
 def truncate_successors(
     owner: Member, head: Member, rest: Iterable[Member], length_max: int
 ) -> tuple[Member, ...]:
-    """Build a successor list from ``head`` and the ordered prefix of ``rest``, up to ``owner``.
+    """Build the successor list of ``owner`` from ``head`` and the leading entries of ``rest``.
+
+    The list has at most ``length_max`` entries, and ends before it wraps around to ``owner``.
 
     ``rest`` is usually the successor list of ``head``. It is truncated at the first entry that is
     out of order, because ``head`` will send a better list once it has one.
@@ -41,7 +43,7 @@ def truncate_successors(
 
 
 def covers_whole_ring(owner: Member, head: Member, rest: Iterable[Member]) -> bool:
-    """Return whether ``head`` and ``rest`` lead back to ``owner`` in order, covering the ring."""
+    """Return whether ``head`` followed by ``rest`` goes clockwise all the way to ``owner``."""
     last = head.identifier
     for member in rest:
         if member.identifier == owner.identifier:

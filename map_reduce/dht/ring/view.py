@@ -43,7 +43,10 @@ from map_reduce.messages import Sighting
 from map_reduce.messages.identifiers import RING_BITS, Address, Identifier, Member, distance
 
 MEMBERS_MAX = 1024
-"""Maximum number of members in the view. In larger rings, the nearest clockwise ones are kept."""
+"""Maximum number of members in the membership view.
+
+In a larger ring, the view keeps the members that are nearest in clockwise order.
+"""
 
 TOMBSTONES_MAX = 256
 
@@ -177,7 +180,7 @@ class MembershipView:
             self._news.pop(member.address, None)
 
     def gone(self, member: Member, since_s: float, *, left: bool = False) -> None:
-        """Record that a member died or ``left``. ``since_s`` is the time when it fell silent."""
+        """Record that a member has died or left the ring, and has been silent since ``since_s``."""
         known = self.sighting(member.address, 0.0)
         version = self._forgotten_version(member)
         if known is not None and known.member == member:

@@ -212,7 +212,7 @@ class BatchSender(Generic[Item]):
                 self._outbox.put(peer, key, submission, len(encoded))
 
     def flush(self) -> None:
-        """Start sending the queued items. A batch waits for its peer's previous reply."""
+        """Start sending the queued items. At most one batch per peer is in flight at a time."""
         with self._lock:
             senders = 0
             while self._outbox.needs_sender():

@@ -78,7 +78,8 @@ class Channel:
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
         self._was_aborted = False
-        # The deadline that the socket's current timeout was computed from, and when it was set.
+        # The deadline behind the socket's current timeout, and the time at which that timeout was
+        # set.
         self._deadline = self._timeout_set_at = 0.0
         self._allowed_flags = 0
         self._compresses = False

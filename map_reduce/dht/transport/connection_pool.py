@@ -59,7 +59,7 @@ PEERS_REMEMBERED_MAX = 4096
 CONNECTION_S_MAX = 3600.0
 
 SURPLUS_IDLE_S_MAX = 10.0
-"""Idle timeout for the connections beyond ``long_lived_max``.
+"""Shorter idle timeout that applies if the pool has more than ``long_lived_max`` connections.
 
 It is long enough that consecutive stages or jobs do not have to repeat their TLS handshakes.
 """

@@ -107,9 +107,10 @@ class SlowPeerExtension:
         return self._extra_s.get(peer, 0.0)
 
     def record_response(self, peer: Address, took_s: float) -> None:
-        """Set the peer's extension to four times this response time, or 90 % of its last value.
+        """Update a peer's timeout extension after a response that took ``took_s`` seconds.
 
-        The larger of the two is used.
+        The new extension is four times the response time, or 90 % of the previous extension if that
+        is larger.
         """
         extra_s = min(max(4 * took_s, 0.9 * self.allowance_s(peer)), self.EXTRA_S_MAX)
         if extra_s < 4 * LoadExtension.DELAY_S_MIN:

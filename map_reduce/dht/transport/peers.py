@@ -84,7 +84,7 @@ class Peers:
         self._slow_masters = SlowPeerExtension()
 
     def for_cluster(self, cluster_id: str) -> Peers:
-        """Return a client's Peers that shares this transport, but talks to only one cluster."""
+        """Return a copy for a client, which shares the transport and is bound to one cluster."""
         return Peers(
             self._transport,
             timeout_s=self.timeout_s,
@@ -95,7 +95,7 @@ class Peers:
         )
 
     def with_timeout(self, timeout_s: float) -> Peers:
-        """Return a client's Peers that shares this transport, but uses a fixed timeout."""
+        """Return a copy for a client, which shares the transport and uses a fixed timeout."""
         return Peers(
             self._transport,
             timeout_s=timeout_s,

@@ -233,9 +233,10 @@ class PyroTransport:
             daemon.close()
 
     def connect_ahead(self, peers: Sequence[Address]) -> None:
-        """Start connecting to the first few peers in the background, which takes six round trips.
+        """Open connections to the first few peers in the background, before they are needed.
 
-        Each peer gets one bulk connection, and two control connections for two concurrent requests.
+        Connecting takes six round trips. Each peer gets one bulk connection, and two control
+        connections for two concurrent requests.
         """
         for peer in peers[:CONCURRENT_CALLS_MAX]:
             name = f"map-reduce connection to {peer}"

@@ -432,7 +432,10 @@ class NodeDaemon(core.Daemon):  # type: ignore[misc]
 
     @transportServer.setter
     def transportServer(self, offered: object) -> None:
-        """Keep our server, ignoring Pyro4's assignments of its own at startup and None at close."""
+        """Ignore the assignment, so that the daemon keeps this library's server.
+
+        Pyro4 assigns its own server at startup, and None when the daemon is closed.
+        """
 
     def set_handler(self, handler: Handler, to_hold: ToHold | None) -> None:
         """Expose the handler to callers.

@@ -131,7 +131,10 @@ class PeriodicThread:
         return 0.0 if started_s is None else time.monotonic() - started_s
 
     def wake(self) -> None:
-        """Wake the thread if it is asleep and has work. A pause precedes the next step."""
+        """Wake the thread if it is asleep and has work to do.
+
+        The thread still pauses before it runs the next step.
+        """
         if not self._awake.is_set() and self._has_work():
             self._awake.set()
 

@@ -55,10 +55,10 @@ from map_reduce.util.job_local import is_in_script
 from map_reduce.util.user_warnings import join_warnings
 
 PARTIAL_OUTPUT_S = 4.0
-"""Mapping time after which a partial output is ended and stored in the cache."""
+"""Number of seconds that an attempt maps records before it caches a partial output."""
 
 PARTIAL_OUTPUT_S_SHORT = 0.1
-"""Mapping time after which a partial output is stored, if the work has ``stores_soon`` set."""
+"""Shorter interval between cached partial outputs, used if the work sets ``stores_soon``."""
 
 
 class MappedPartialOutput(NamedTuple):
@@ -179,7 +179,7 @@ class CachedAttempt:
         self._map_gap(position, None)
 
     def _restore(self, cached: CachedRange, entry: LocalEntry | None) -> None:
-        """Add a cache entry to the output, or map the entry's records if it is unusable."""
+        """Add a cache entry to the output. If the entry is unusable, map its records again."""
         name = OutputName.parse(cached.entry.name)
         assert name is not None
         entry = None if entry is None else restore_entry_secrets(entry)
@@ -216,7 +216,7 @@ class CachedAttempt:
         )
 
     def _map_gap(self, first: int, last: int | None) -> None:
-        """Map the uncached records first … last - 1, as far as they belong to this attempt."""
+        """Map this attempt's uncached records from ``first`` up to, but not including, ``last``."""
         position: int | None = first
         while position is not None:
             end = min((end for end in (last, self._last) if end is not None), default=None)

@@ -61,7 +61,10 @@ def append_summary(path: Path, summary: OutputSummary) -> None:
 
 
 def restore_entry_secrets(entry: LocalEntry) -> LocalEntry | None:
-    """Return an entry with its secrets restored, or None if it is unreadable or one is unknown."""
+    """Return a cache entry with its secrets restored.
+
+    Returns None if the entry is unreadable or refers to an unknown secret.
+    """
     try:
         with entry.open() as file:
             if file.read(len(MARK)) != MARK:

@@ -10,7 +10,10 @@ from map_reduce.execution.work_stealing import RecordWindow
 
 
 class ResumingReader:
-    """Resumes reading a split where the previous pass stopped, if the new pass starts later."""
+    """Reads a split in several passes, without rereading the records of earlier passes.
+
+    Reading resumes only if a pass starts at a later record than the previous pass.
+    """
 
     def __init__(self) -> None:
         self._batches: Iterator[Batch] = iter(())

@@ -32,12 +32,12 @@ def _list_keyed_parts(given: object) -> list[object]:
 
 
 class StateGuard:
-    """Detects whether the script has changed a job's functions between two waits for the job."""
+    """Detects changes that the script makes to a job's functions while an inline job is paused."""
 
     def __init__(self, functions: JobFunctions) -> None:
         self._functions = [part for given in functions for part in _list_keyed_parts(given)]
         self._parts = self._compute_digests()
-        # Whether the script has run nothing but attempts since the last check.
+        # True if no code of the user's script has run since the last check, except in attempts.
         self._is_waiting = False
 
     def check(self) -> None:

@@ -72,7 +72,10 @@ the calls that were in flight during the last crash run one at a time.
 """
 
 LOOK_BACK_RECORDS = 1000
-"""Maximum number of earlier records to count if a task starts amid records with the same origin."""
+"""Maximum number of records before a task's first record that are checked for duplicates.
+
+Only records with the same origin as the first record are counted.
+"""
 
 GROUP_RECORDS_MIN, GROUP_RECORDS_MAX = 32, 1024
 """Size range for a group of cache lookups. The first group is small, so that calls start early."""
@@ -99,7 +102,10 @@ class _StageState(threading.local):
 _state = _StageState()
 
 _digesters: JobLocal[dict[int, StageDigester]] = JobLocal(lambda: defaultdict(StageDigester))
-"""The digester of each stage. Unlike ``_state``, it survives attempts of other stages."""
+"""Maps each stage number to the stage's digester.
+
+Unlike ``_state``, a digester is kept while the worker runs attempts of other stages.
+"""
 
 
 class AttemptCalls:

@@ -46,7 +46,7 @@ class BatchCall(RecordCall):
         return call
 
     def keep_good_parts(self) -> None:
-        """Replace the batch's error with the results of its parts, unless all parts have failed."""
+        """Keep the successful results of a failed batch and clear its error, if there are any."""
         if not all(type(part.result) is FailedItem for part in self.parts):
             self.restrict_to([])
 

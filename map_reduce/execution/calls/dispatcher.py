@@ -127,7 +127,10 @@ class Dispatcher(CallRunner):
             self._journal.flush()
 
     def _apply_preemption(self, upcoming: RecordCall | None) -> None:
-        """Pause or resume admitting records ahead of the map loop, depending on preemption."""
+        """Stop calls from running ahead of the map loop while the attempt is preempted.
+
+        They can run ahead again once the preemption is over.
+        """
         if upcoming is None:
             return
         buffer = self._buffer
@@ -141,7 +144,7 @@ class Dispatcher(CallRunner):
     def _can_admit(self, call: RecordCall) -> bool:
         if not self._is_admitting:
             return False
-        # A restored outcome uses no quota, so it can be admitted early even if calls cannot.
+        # A record with a restored outcome needs no call, so it can be admitted without a quota.
         if call.is_restored:
             return not self._buffer.is_closed or self._buffer.has_capacity_for(call.number)
         return self._has_quota and self._buffer.has_capacity_for(call.number)
@@ -161,7 +164,8 @@ class Dispatcher(CallRunner):
         if call.error is None:
             self._search.failed_probes = 0
         elif not self._managed.fails_whole and self._search.can_blame_item(call.raised):
-            # Under calls_max, a search could use up the calls that later batches need.
+            # Do not search for the bad item if ``calls_max`` is set, because the search could use
+            # up the calls that later batches need.
             if self._rules.allowance.total is None:
                 for subset in self._search.choose_calls(call):
                     # Do not retry a bad item, because the whole batch has already been retried.

@@ -49,8 +49,8 @@ def _start_event_loop() -> asyncio.AbstractEventLoop:
 
 def _run_forever(loop: asyncio.AbstractEventLoop) -> None:
     while True:
-        # If a task raises one of these exceptions, asyncio also stops the loop, so restart it. Any
-        # code that awaits the task still receives the exception.
+        # asyncio stops the event loop if a task raises SystemExit or KeyboardInterrupt, so restart
+        # the loop. Any code that awaits the task still receives the exception.
         with suppress(SystemExit, KeyboardInterrupt):
             loop.run_forever()
 

@@ -212,7 +212,7 @@ def _read(path: Path) -> Iterable[tuple[object, ...]]:
     try:
         _, rows = read_journal(path)
     except (OSError, *NOT_DECODABLE):
-        # The records of an unreadable journal are simply called again.
+        # Skip an unreadable journal. The function is then called again for its records.
         return
     for index, row in enumerate(sorted(rows, key=lambda row: row.number)):
         is_free = not (row.has_failed or row.needs_origin)

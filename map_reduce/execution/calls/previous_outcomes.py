@@ -78,7 +78,7 @@ class EarlierCalls:
                 find, own, tokens, pickle.loads, self._digester, fallback
             )
         self._origin: Origin | None = None
-        # The number of equal records from `_origin` so far, by digest.
+        # Maps each digest to the number of records with that digest from the current origin.
         self._occurrences: dict[bytes, int] = {}
 
     def restore(self, calls: deque[RecordCall]) -> Iterator[RecordCall]:

@@ -74,9 +74,12 @@ class PacedQueue:
         heapq.heappush(self._waiting, (number, min(failures, TURNS_MAX) or 1, release))
 
     def advance(self, turns: float) -> None:
-        """Add ``turns`` of credit, and release the calls it covers. Unused turns expire."""
-        # Without a rate limit, `turns` is infinite or NaN. With this argument order, min() ignores
-        # both.
+        """Add ``turns`` to the credit, and release as many waiting calls as the credit allows.
+
+        Unused turns expire when no call is waiting.
+        """
+        # Without a rate limit, `turns` is infinite or NaN. It must be the second argument of min(),
+        # which then returns the first argument in both cases.
         self._credit += min(TURNS_MAX * len(self._waiting), turns)
         while self._waiting and self._credit >= self._waiting[0][1]:
             _, needed, release = heapq.heappop(self._waiting)

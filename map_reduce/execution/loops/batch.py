@@ -24,10 +24,10 @@ from map_reduce.messages.work import MapWork, StartAttempt
 from map_reduce.util.size_meter import SizeMeter
 
 PICKLED_BYTES_MAX = 8 << 20
-"""Size of the pickled results above which an attempt starts no more items."""
+"""An attempt stops starting new items once its pickled results exceed this size."""
 
 UNPICKLED_BYTES_MAX = 32 << 20
-"""Estimated size of the results not yet pickled above which an attempt starts no more items."""
+"""An attempt stops starting new items once its results awaiting pickling exceed this size."""
 
 
 def select_for_batch(
@@ -123,7 +123,10 @@ class _ItemMap(PerTask):
 
 
 def _call_seeded(loop: LoopFunction, tracker: ProgressTracker, item: Any) -> Any:
-    """Call the loop's function, seeded by the item's number so that batch sizes do not matter."""
+    """Seed the random number generators, and call the loop's function for an item.
+
+    The seed depends on the item's number, so the results do not depend on batch sizes.
+    """
     assert loop.seeder is not None
     loop.seeder.prepare(loop.function, seed_path_of_item(tracker.locate()[2]))
     return loop.function(item)

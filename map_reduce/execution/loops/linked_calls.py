@@ -103,8 +103,8 @@ class CallLinker:
         # An EOFError means that the call stream has ended, so another stream will get the items.
         with suppress(EOFError):
             self._look_up([(call, call.digest, values) for call, values in missing.items()])
-            # Also try the digests of release 0.5.0, which sent the script's global instances before
-            # they were registered as markers.
+            # Also look for results that release 0.5.0 cached. Its digests can differ, because it
+            # sent the script's global instances before they were registered as markers.
             self._look_up(
                 [
                     (call, digest, ())

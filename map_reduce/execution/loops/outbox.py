@@ -117,7 +117,8 @@ class CallStreamOutbox:
         if call.printed:
             self._has_ended[call] = True
         else:
-            # Remove silent calls right away, or they would all pile up behind a call that hangs.
+            # Forget a call that printed nothing, so that such calls do not accumulate behind a call
+            # that hangs.
             del self._has_ended[call]
 
     def add(self, number: int, outcome: ItemOutcome, stored_id: int | None = None) -> None:

@@ -30,10 +30,13 @@ HELD_BYTES_MAX = 32 << 20
 """Memory use at which the groups are flushed to the collector."""
 
 SHARE_OF_BOUND = 64
-"""The groups are also flushed when they use 1/N of the task's memory, where N is this value."""
+"""The task's memory limit is divided by this number to get a size limit for the groups."""
 
 FIRST_FLUSH_ROWS = 1 << 12
-"""Number of rows that are flushed early if there is no combiner, so the collector can adapt."""
+"""Number of rows in the first flush of a job without a combiner.
+
+Flushing early lets the collector adapt to the data.
+"""
 
 ROWS_PER_KEY_MIN = 8
 """Minimum average number of rows per key at which partial results are cheaper than raw values."""

@@ -204,7 +204,7 @@ class SplitCursor:
     def _failure(
         self, failure: UserCodeFailure, step: StepLabel | None, call: tuple[Any, Any] | None
     ) -> UserCodeFailure:
-        """Prefix the failure's ``where`` with the function and the current record."""
+        """Add the function's name and the current record's location to a failure."""
         batch = self.batch
         function = "map" if step is None else step.text
         failure.step = step

@@ -26,7 +26,7 @@ _NOT_ITERABLE = re.compile(r"^'(.+)' object is not iterable$")
 
 
 class RejectedPair(Exception):
-    """Validating a pair raised ``error`` before the pair was passed to a collector."""
+    """Raised if a pair fails validation before it is collected. ``error`` is the cause."""
 
     def __init__(self, pair: Any, error: Exception) -> None:
         super().__init__(pair, error)

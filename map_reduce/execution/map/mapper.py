@@ -219,7 +219,9 @@ class Mapper:
         self._tracker.origin = self._cursor.origin
 
     def _failure(self, error: BaseException, pair: Any = NO_PAIR) -> Exception:
-        """Return the exception that aborts the pass. ``error`` was raised after ``pair``.
+        """Convert an error in the map loop to the exception that aborts the pass.
+
+        ``pair`` is the last pair that the map function emitted before the error.
 
         Raises:
             RestartNeeded: an earlier record has an invalid key, and must be reported instead.

@@ -32,9 +32,9 @@ from map_reduce.execution.shuffle.values_in_use import (
 )
 
 PAIRS_PER_OBJECT_MAX = 4
-"""Number of pairs that may always stay in memory for each object that user code references.
+"""Number of pairs that are allowed to remain unspilled for each object that user code holds.
 
-So few pairs add little to the memory that the object occupies anyway.
+This few pairs add little to the memory that the object occupies anyway.
 """
 
 
@@ -143,5 +143,6 @@ def _checksum(value: Any) -> int | None:
     except MemoryError:
         raise
     except Exception:  # noqa: BLE001
-        # An example is a connection, which the object that owns it omits from its own pickle.
+        # The value can be unpicklable even if its owner is not. For example, an object can omit a
+        # connection from its pickle.
         return None

@@ -34,7 +34,7 @@ def rebatch_by_content(size: int, label: StepLabel, rest: ItemChain) -> ItemChai
 
 
 def _choose_length(items: list[Any], size: int) -> int:
-    # The longest length comes first, so that the last item wins if digests are equal.
+    # Try the lengths in descending order, so that the longest batch wins if digests are equal.
     lengths = range(size, (size - 1) // 2, -1)
     return min(lengths, key=lambda length: _digest(items[length - 1]))
 

@@ -38,7 +38,7 @@ def treat_none_as_empty(
 
 
 def _is_only_counted(function: Any, stages: Sequence[plan.PlannedStage]) -> bool:
-    """Whether only ``count()`` follows the function's step. Any other successor expects items."""
+    """Return whether the function belongs to the last step, and the results are only counted."""
     parts: list[Any] = [part for stage in stages for part in (*stage.operations, stage.output)]
     *_, last_step = (part for part in parts if part.label.text.startswith("step "))
     is_last = getattr(last_step, "function", None) is function
@@ -61,7 +61,10 @@ def returns_only_none(function: Any, callers: tuple[FunctionType, ...] = ()) -> 
 
 
 def _look_up(function: FunctionType, name: str, *attributes: str) -> Any:
-    """Resolve a dotted name in a function's scope without running user code. None if undefined."""
+    """Resolve a dotted name in a function's scope without running user code.
+
+    Returns None if the name is undefined.
+    """
     cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
     try:
         value = cells[name].cell_contents if name in cells else function.__globals__.get(name)

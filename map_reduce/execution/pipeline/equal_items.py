@@ -79,7 +79,10 @@ def split_answers(answered: Any) -> list[tuple[str, bytes]]:
 def pickle_call_result(
     method: str, function: fusion.ItemFunction, item: Any
 ) -> bytes | list[bytes]:
-    """Call the function, and return its pickled result, or one pickle per item for a batch."""
+    """Call the function, and return its pickled result.
+
+    For ``map_batches``, the result is a list with one pickle per item.
+    """
     result = function(item)
     if method == "map_batches":
         return [b"" if type(one) is FailedItem else dumps(one) for one in result]

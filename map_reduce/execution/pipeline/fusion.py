@@ -139,7 +139,7 @@ def _transform(
 
 
 def drop_columns(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
-    """Like :func:`transform`, for a function that does not modify the key columns of joins."""
+    """Prepend a step that drops columns, but leaves the key columns of later joins unchanged."""
     return transform(function, label, rest)._replace(lookup=rest.lookup, join_at=rest.join_at + 1)
 
 
@@ -162,8 +162,8 @@ def _select(
     items: Any,
 ) -> Iterator[Any]:
     lookup = rest.lookup
-    # Narrowing rows pays off only if few must be fully decoded, namely those that pass both this
-    # filter and the following join.
+    # Decoding only the filter's columns is faster only if few rows are needed in full. A row is
+    # needed if it passes both this filter and any following join.
     needed = count.items_out
     if lookup is not None:
         needed = min(needed, rest.counts[rest.join_at].items_out)
@@ -392,8 +392,8 @@ def _iter_result_chunks(
         remaining = iterate_results(results)
         may_change = remaining is results
         while True:
-            # Request more items than are held back, so that the loop advances even if none of them
-            # can be released.
+            # Read more items than are already buffered, so that the loop makes progress even if no
+            # buffered item can be yielded yet.
             wanted = max(length, 2 * len(held))
             start_s = time.perf_counter()
             count.has_moved = True
@@ -519,7 +519,10 @@ def prepend_batch_step(
 
 
 def make_terminal_chain(rest: ItemChain) -> ItemChain:
-    """Return a terminal chain that emits items for ``rest``, or frames if it accepts them."""
+    """Return a terminal chain that passes items through unchanged.
+
+    The chain also passes frames through if ``rest`` accepts frames.
+    """
     return ItemChain(iter, frame=None if rest.frame is None else lambda rows: (rows,))
 
 

@@ -129,7 +129,10 @@ class ShuffledJoin:
             self._seen = [*map(side_columns.read_sampled_columns, paths)]
 
     def start_task(self, are_packed: Sequence[bool]) -> Callable[[Any, list[Any]], Iterable[Any]]:
-        """Return the reduce function. ``are_packed`` has a flag for the left and the right side."""
+        """Return the reduce function for one task of the join.
+
+        ``are_packed`` specifies, for the left and the right side, whether the items are serialized.
+        """
         left, right = (partial(map, unpack_item) if one else iter for one in are_packed)
         unpackers: tuple[Any, Any] = left, right
         output = self._output

@@ -38,7 +38,7 @@ RIGHT, LEFT = 0, 1
 """Tags that mark the side of a shuffled item. A reduce task receives the right side first."""
 
 CELLS_PER_PARTITION = 4
-"""Number of cells that a hot key gets for each partition that it would fill.
+"""Number of cells (subgroups) into which each partition's worth of a hot key's items is split.
 
 Several are needed for an even load, because cells are assigned to partitions by their hashes.
 """

@@ -34,15 +34,18 @@ from map_reduce.reducers.ready_made import Reducer, SeveralValues
 from map_reduce.util.native import kinds_of
 
 SLOW_ITEM_S, CHECK_S = 200e-6, 0.05
-"""Time per item above which the steps count as slow, and the interval between checks."""
+"""Time per item above which the steps count as slow, and how often their speed is checked."""
 
 STORING_ITEM_S = 20e-6
-"""Time per item above which the steps count as slow if slots are idle. It covers storing one."""
+"""Lower threshold for the time per item, which replaces ``SLOW_ITEM_S`` while slots are idle.
+
+It covers the cost of storing an item for the next stage.
+"""
 
 TIME_CREDIT_S_MAX = 0.5
-"""Maximum time credit that fast items can build up to offset slow ones.
+"""Maximum amount of time saved on fast items that can compensate for later slow items.
 
-It is capped because, after a sort, all the slow items can come last.
+The credit is capped because, after a sort, all the slow items can come last.
 """
 
 RESULTS_AT_A_TIME_MAX = 1 << 14

@@ -15,7 +15,10 @@ ColumnNames = tuple[Any, ...]
 
 
 class MergeRows(PlanFunction, frozen=True):
-    """Merges a joined pair into a row. ``shared`` lists key columns named alike on both sides."""
+    """Merges the two rows of a joined pair into one row.
+
+    ``shared`` lists the key columns that have the same name on both sides.
+    """
 
     shared: ColumnNames
 

@@ -25,7 +25,7 @@ from map_reduce.execution.shuffle.serialization import SCALARS
 from map_reduce.util.native import kinds_of
 
 PACKED_BYTES_MAX = 4 << 10
-"""Row size above which packing stops.
+"""Maximum size of a row that is serialized individually.
 
 Large rows may share large values, which a single pickle of many rows stores only once.
 """

@@ -47,7 +47,7 @@ def make_seed_path_tagger(
 
 
 def place_by_key(pair: tuple[Any, Any]) -> Placed:
-    """Attach a seed path to a (key, value) pair, derived from its key."""
+    """Derive a seed path from a pair's key, and attach it to the pair."""
     return Placed(seed_path_of_key(pair[0]), pair)
 
 

@@ -64,7 +64,10 @@ class MapItems(ItemOperation, frozen=True):
 
 
 def drop_contents(item: Any) -> None:
-    """Discard a group that is only counted, because it may be too large to store as one item."""
+    """Replace an item with None, if only the number of items is needed.
+
+    The item can be a group that is too large to store.
+    """
 
 
 class FilterItems(ItemOperation, frozen=True):
@@ -241,7 +244,10 @@ class DigestItems(ItemOperation, frozen=True):
 
 
 class TakeAnswers(FlatMapItems, frozen=True):
-    """The last operation of a ``dedupe`` step that has a result rule. It is alone in its stage."""
+    """Applies call results to the items of a ``dedupe`` step, according to ``rule``.
+
+    This is the step's last operation, and the only operation in its stage.
+    """
 
     rule: ResultRule
 
@@ -622,8 +628,8 @@ class PlannedStage(msgspec.Struct, frozen=True):
         samples: tuple[int, ...] = ()
         if isinstance(output, SortGroups | JoinGroups):
             samples = (output.sample,) if isinstance(output, SortGroups) else output.sides
-        # Use few, large tasks. Each task's end forces a batch boundary, which editing the input can
-        # move.
+        # Use few, large tasks. A batch must end where its task ends, and editing the input can move
+        # the task boundaries.
         if self.rebatches:
             inputs = (self.feeds[0].input,)
             return Stage(self.name, inputs, records_at_a_time=0, joined_bytes=REBATCH_BYTES)

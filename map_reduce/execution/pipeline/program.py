@@ -71,7 +71,9 @@ class PipelineProgram(StagedFunctions):
     """
 
     shared_stages = 0
-    """Number of final stages in which idle slots may take over records even if they are fast.
+    """Number of stages, counted from the end, whose tasks share their records with idle slots.
+
+    In these stages, records may be shared even if they are fast to process.
 
     Like ``is_for_table``, this is not part of the plan.
     """
@@ -453,7 +455,7 @@ class _StageProgram:
         return later_steps.resume(self._fuse(later.operations, rest, task), rest)
 
     def _divide_feed(self, task: StageTask, has_batches: bool) -> DividedMap:
-        """Return a feed's chain in the sections between which bad records can be skipped.
+        """Divide a feed's operations into sections, so that each section can skip bad records.
 
         A feed that resumes deferred steps cannot fail, and is not divided.
         """

@@ -19,7 +19,10 @@ def make_picker(call: CallItems) -> ItemFunction:
 
 
 def apply_rule(call: CallItems, get_result: ItemFunction, has_failed: bool) -> ItemFunction:
-    """Return the step's item function. With ``has_failed``, it uses the default without a call."""
+    """Return a function that applies the step's result rule to an item or a batch.
+
+    If ``has_failed`` is true, the function uses the step's default and makes no call.
+    """
     rule = call.rule or ResultRule(None)
     if not call.policy.per_item:
         return rule.with_default if has_failed else lambda row: rule(row, get_result(row))

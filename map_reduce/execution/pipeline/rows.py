@@ -60,7 +60,9 @@ class AssignColumns(NewColumns, frozen=True, dict=True):
 
 
 class DeclareColumn(AssignColumns, frozen=True, dict=True):
-    """Precedes the calls of ``with_column``, and declares to the planner what they read and add.
+    """Declares to the planner which columns a ``with_column`` step reads and adds.
+
+    This function runs before the step's calls.
 
     At run time it only validates each row. A wrong column name therefore wastes no call, and is not
     masked by a default.

@@ -25,7 +25,7 @@ def make_sampler(sample: SampleItems, locate: Callable[[], RecordSource]) -> Cal
     ordinal = 0
 
     def find_seed_path() -> str:
-        """Compute the item's seed path, which plans from earlier releases do not attach."""
+        """Compute the current item's seed path. Plans from earlier releases do not supply it."""
         nonlocal last_record, ordinal
         path, _, number = record = locate()
         ordinal = ordinal + 1 if record == last_record else 0

@@ -49,13 +49,19 @@ TOKEN = "token"
 CHUNK_BYTES = 1 << 20
 
 UPLOAD_BYTES_MIN = 1 << 20
-"""Minimum output size to upload directly. Importing a storage library takes about a second."""
+"""Minimum output size for which a task uploads its files to remote storage itself.
+
+Smaller outputs do not justify importing a storage library, which takes about a second.
+"""
 
 CustomHeader = tuple[str, ...] | Literal[False] | None
 """A CSV file's custom header names, False for no header, or None for the default header."""
 
 _unreachable: set[str] = set()
-"""Remote staging folders whose token this process could not find. Checking again can be slow."""
+"""The remote staging folders in which this process could not find the token file.
+
+They are remembered because checking again can be slow.
+"""
 
 
 class Staging(msgspec.Struct, frozen=True):

@@ -87,7 +87,11 @@ class StepMap:
             self.steps[label.number] = step
 
     def _link_step_parts(self, last: set[int], parts: Iterable[_Part]) -> set[int]:
-        """Record which parts continue a step from ``last``, and return the new last parts."""
+        """Record which consecutive parts of the plan belong to the same step.
+
+        ``last`` has the label numbers of the parts that directly precede ``parts``. The return
+        value is the corresponding set for the parts that follow.
+        """
         for number in (part.label.number for part in parts):
             if (step := self.steps[number]).kind != "other":
                 if same := {earlier for earlier in last if self.steps[earlier] == step}:
@@ -108,7 +112,7 @@ class StepMap:
                 self.exits[part.label.number].add(step)
 
     def get_entry_steps(self, part: _Part) -> set[StepFigures]:
-        """Return ``{step}`` if items enter the part's step at this part, or an empty set."""
+        """Return a set with the part's step if this part starts that step, or else an empty set."""
         step = self.steps[part.label.number]
         return set() if step.kind == "other" or part.label.number in self._continuing else {step}
 
@@ -182,7 +186,10 @@ class StepMeter:
         self._seconds[step or (self._reader if is_reading else self._rest)] += elapsed_s
 
     def has_moved(self, timeout_s: float) -> bool:
-        """Whether a call has started since the last check, and no generator has timed out."""
+        """Return whether the steps have made progress since the last check.
+
+        Progress means that a call has started, and no generator has exceeded ``timeout_s``.
+        """
         # Copy the set, because the main thread modifies it.
         counts = tuple(self._running)
         moved = [count for count in counts if count.has_moved]

@@ -54,6 +54,9 @@ def choose_collector(
 
 
 def can_sum_early(functions: LoadedFunctions, work: MapWork | WholeWork) -> bool:
-    """Return whether a task may sum ints early. A rerun to recover the individual ints may not."""
+    """Return whether a task may sum int values while it collects them.
+
+    This is not allowed if the task is being rerun to recover the individual values.
+    """
     must_keep_ints = isinstance(work, MapWork) and work.again and functions.combine is None
     return sums_values(functions) and not must_keep_ints

@@ -42,11 +42,14 @@ UNCOMBINED_VALUES_MAX = 16
 """A combiner sweep only combines the keys that have more than this many values."""
 
 EARLY_PAIRS_MIN, EARLY_PAIRS_PER_KEY = 1 << 11, 1 << 8
-"""Minimum number of pairs, in total and per key, that justifies combining between sweeps."""
+"""Minimum number of pairs, in total and per key, for running the combiner early.
+
+Otherwise, the combiner runs only in the periodic sweep over all keys.
+"""
 
 
 def can_combine_early(context: CollectorContext, pairs: int, keys: int) -> bool:
-    """Whether combining this many pairs before a sweep is both correct and worthwhile."""
+    """Return whether it is safe and worthwhile to run the combiner before the next sweep."""
     if pairs < max(EARLY_PAIRS_MIN, EARLY_PAIRS_PER_KEY * keys):
         return False
     reducer = getattr(context.combine, "__self__", None)
@@ -72,8 +75,7 @@ class GroupCollector:
         self._left_by_sweep = 0
         # The number of pairs since the last sweep that have been combined early.
         self._combined_pairs = 0
-        # Each entry has a key's list of values, and the earlier values that were moved out of that
-        # list.
+        # Pairs of lists: a key's current values, and its earlier values that were set aside.
         self._aside: list[tuple[list[Any], list[Any]]] = []
 
     def add_pair(self, key: Any, value: Any) -> Collector:
@@ -130,7 +132,10 @@ class GroupCollector:
         return self._context.spiller.segments(self.groups, plain=not self.groups.irregular)
 
     def _combine_early(self) -> None:
-        """Combine the latest values and set the results aside, unless map can mutate them."""
+        """Run the combiner on the latest values, and set the results aside.
+
+        Nothing is combined if the map function can still mutate the values.
+        """
         if has_mutable_values([*chain.from_iterable(self.groups.values())]):
             # Prevent another try before the next sweep.
             self._combined_pairs = PAIRS_PER_SWEEP

@@ -189,7 +189,7 @@ class SumProbe:
 
 
 def _mark_segments(segments: EncodedSegments, context: CollectorContext) -> EncodedSegments:
-    """Mark the segments as containing totals, unless the job's combiner called for the summing."""
+    """If the job has no combiner, mark the segments as containing sums instead of raw values."""
     if context.combine is not None:
         return segments
     return ((partition, mark_as_sums(data)) for partition, data in segments)

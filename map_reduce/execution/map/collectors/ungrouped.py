@@ -45,7 +45,10 @@ PAIRS_AT_A_TIME = 1 << 10
 """Number of pairs that are read from an iterator before they are added to a table."""
 
 TABLE_SAMPLES = 4
-"""Number of keys, in multiples of ``SAMPLE``, at which a GroupTable is checked for repetition."""
+"""Table size at which a collector checks how often the keys of its GroupTable repeat.
+
+The size is a number of keys, in multiples of ``SAMPLE``.
+"""
 
 LIST_CHECK_GROWTH, PACKED_CHECK_GROWTH = 4, 2
 """Factors by which the number of pairs must grow before key repetition is checked again."""
