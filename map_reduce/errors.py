@@ -75,7 +75,10 @@ class UserCodeError(MapReduceError):
     original: BaseException | None = None
 
     def _render_traceback_(self) -> list[str]:
-        """Format the traceback for IPython, with two lines per frame not already in the message."""
+        """Format the traceback for IPython.
+
+        Each frame takes two lines. Frames that the message already shows are omitted.
+        """
         # Imported lazily, because a script imports this module before it starts its workers.
         import copy
         import traceback
@@ -484,8 +487,9 @@ def attributes_of(error: BaseException) -> dict[str, Any]:
 def give_attributes(error: BaseException, attributes: dict[str, Any]) -> None:
     """Set the attributes of an exception that was created by :func:`made`."""
     for name, value in attributes.items():
-        # Skip unchanged attributes, because an OSError displays a file name that was explicitly set
-        # to None. Avoid getattr(), because a __getattr__ may need attributes that are not yet set.
+        # Skip unchanged attributes, because an OSError would display "None" as its file name once
+        # that attribute is assigned. Avoid getattr(), because a custom __getattr__ may need
+        # attributes that are not set yet.
         with suppress(AttributeError):
             if object.__getattribute__(error, name) is value:
                 continue

@@ -96,7 +96,7 @@ def list_visible_stages(stages: Sequence[StageInfo]) -> list[StageInfo]:
 
 
 def current_stage(stages: Sequence[StageInfo]) -> StageInfo | None:
-    """Return the stage that is running or in which the job stopped, or None without stages."""
+    """Return the first unfinished stage, or else the last stage, or None if there are none."""
     stages = list_visible_stages(stages)
     unfinished = (stage for stage in stages if stage.state not in ("done", "skipped"))
     return next(unfinished, stages[-1] if stages else None)

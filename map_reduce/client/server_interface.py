@@ -142,7 +142,10 @@ class ServerInterface:
         "_finalizer",
         "_prints",
     )
-    """Attributes omitted from a module's shipped state. A worker creates its own during import."""
+    """Attributes that are not sent to workers along with a module's state.
+
+    A worker creates its own values when it imports the module.
+    """
 
     def __init__(
         self,
@@ -194,8 +197,8 @@ class ServerInterface:
         session.listen(task_output.LiveOutput(self._prints, session.plain_loops).show)
         self._at_exit = partial(_at_exit, session, self._started, self._pipeline_inputs)
         atexit.register(self._at_exit)
-        # Any thread can run the garbage collector, even one of the node's own, so the session is
-        # closed in a new thread.
+        # Close the session in a new thread, because garbage collection can run the finalizer in any
+        # thread, including one of the node's threads.
         self._finalizer = weakref.finalize(self, _close_in_a_thread, session, self._at_exit)
         self._finalizer.atexit = False
         self._session = session

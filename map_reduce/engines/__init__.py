@@ -44,7 +44,9 @@ class Slice(NamedTuple):
 
 
 class EngineCall(NamedTuple):
-    """A call of ``function(argument, [the bytes of each slice])`` on any of the engine's workers.
+    """A function call that can run on any of the engine's workers.
+
+    The function receives ``argument`` and a list with the bytes of each slice.
 
     The function returns two ``bytes`` objects: a reply that is sent to this process, and output
     that is stored in the engine for later calls. It is importable wherever map-reduce is installed.
@@ -54,7 +56,7 @@ class EngineCall(NamedTuple):
     argument: bytes
     slices: tuple[Slice, ...] = ()
     stop: Callable[[], None] = lambda: None
-    """A function that aborts the call if it is invoked in the process that is running the call.
+    """A function that aborts the call. It works only in the process that is running the call.
 
     This is for engines that can run a function in that process during the call.
     """

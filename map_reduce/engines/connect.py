@@ -25,7 +25,7 @@ VERSION_CHECK_S_MAX = 120.0
 """Timeout for the version check. It is long because the engine may have to start workers."""
 
 FIRST_WORKER_S_MAX = 600.0
-"""Timeout for an engine's first worker. The engine may have to start machines first."""
+"""Time limit for waiting for an engine's first worker, whose machine may have to start."""
 
 FIRST_WORKER_WARNING_S = 10.0
 INSTALL_HINT = f"install map-reduce {VERSION} for Python {PYTHON} on the engine's workers"

@@ -155,7 +155,10 @@ class AttemptHost:
         self.reset_state()
 
     def reset_state(self) -> None:
-        """Forget all worker processes. A forked child must call this, as they are its parent's."""
+        """Forget all worker processes.
+
+        A forked child must call this method, because the workers belong to its parent.
+        """
         self._changed = threading.Condition()
         self._workers: dict[tuple[int, int], NodeWorkers] = {}
         self._attempts: dict[EngineFuture, AttemptId] = {}

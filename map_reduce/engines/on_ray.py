@@ -90,7 +90,10 @@ class RayEngine:
         return futures
 
     def _slice_inputs(self, calls: Sequence[EngineCall]) -> list[list[Any]]:
-        """Slice the calls' inputs remotely, with one Ray task per stored object for all readers."""
+        """Extract the byte ranges that the calls read from stored objects.
+
+        One Ray task per stored object extracts the ranges for all calls.
+        """
         wanted: dict[RayKept, list[tuple[int, int, int, int]]] = {}
         for number, call in enumerate(calls):
             for position, (kept, first, last) in enumerate(call.slices):

@@ -40,7 +40,7 @@ Fewer, larger Spark jobs are faster, because each job reads all of the data that
 """
 
 RESULT_BYTES_MAX = 128 << 20
-"""Maximum result size of one Spark job. Results pass through the heap of Spark's driver."""
+"""Maximum size of one Spark job's results, which must fit into the driver's heap."""
 
 LOCAL_MODE_SETTINGS = {
     "spark.driver.host": "127.0.0.1",
@@ -151,7 +151,10 @@ class SparkEngine:
         return futures
 
     def replicate(self, kept: SparkOutputRef) -> SparkOutputRef:
-        """Return ``kept`` unchanged: Spark replicated it during the call and cannot add copies."""
+        """Return the reference unchanged.
+
+        Spark has already replicated the data during the call, and cannot add copies later.
+        """
         return kept
 
     def forget(self, rows: Any) -> None:

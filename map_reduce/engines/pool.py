@@ -64,7 +64,7 @@ from map_reduce.messages.local_files import BAD_RECORDS_FILE
 from map_reduce.workers.interface import Assignment, entry_path, matches
 
 BATCH_PAUSE_S = 0.003
-"""Time without a new event after which a batch of attempts is sent to the engine."""
+"""A batch of attempts is sent to the engine once no event has occurred for this long."""
 
 BATCH_S_MAX = 0.03
 """Maximum time to collect a batch of attempts before it is sent to the engine."""
@@ -205,7 +205,7 @@ class EnginePool:
         # Release the data, because a cluster that the user owns keeps running.
         self._kept.clear()
         self._engine.close()
-        # Some engines run their calls in this process.
+        # Stop any local workers too, because some engines run their calls in this process.
         host.HOST.leave()
         if self._thread.is_alive():
             raise RuntimeError("the engine does not answer")
@@ -538,5 +538,5 @@ class EnginePool:
 
 def _cancel(task: Assignment, future: Future[Returned]) -> None:
     future.cancel()
-    # Some engines run their calls in this process.
+    # Stop the attempt locally too, because some engines run their calls in this process.
     host.stop(task.order.attempt)

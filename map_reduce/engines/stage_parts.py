@@ -35,7 +35,7 @@ from map_reduce.messages import (
 CONCURRENT_COPIES_MAX = 32
 
 REPLICATIONS_MAX = 3
-"""Maximum number of tries to replicate a part. The destination worker can die too."""
+"""Maximum number of attempts to replicate a part, in case the destination worker dies."""
 
 _log = logging.getLogger(__name__)
 

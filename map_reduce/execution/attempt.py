@@ -163,8 +163,8 @@ def run_attempt(
     if isinstance(order.work, MapWork | WholeWork) and order.work.checks_files:
         from map_reduce.readers.storage.local import has_split_files
 
-        # Check all files up front, so that no function is called for records that another node will
-        # then map again.
+        # Check all input files first. If one were found missing later, another node would have to
+        # map the earlier records again.
         if not has_split_files(order.work.split):
             missing = Failure(ClusterError.__name__, f"node {node} does not see the input")
             return Failed(missing, retry=True, lacks_files=True), None
@@ -351,7 +351,10 @@ class _Attempt:
         return replace(output, tally=replace(output.tally, steps=steps.finish(output.counts)))
 
     def _run_with_calls(self, calls: call_attempt.AttemptCalls) -> tuple[Outcome, Path | None]:
-        """Map a split with call limits in a single pass, since outcomes can be read only once."""
+        """Map a split whose map function has call limits.
+
+        There is only one pass, because the outcomes of the calls can be read only once.
+        """
         work = self._work
         assert isinstance(work, MapWork)
         assert work.calls is not None
@@ -460,8 +463,8 @@ class _Attempt:
             try:
                 return self._run_filtered(skipping, pickling=pickling)
             except ItemsAlreadyEmitted as escaped:
-                # The record passed its trial run and failed afterwards, so no higher level of
-                # caution can isolate it.
+                # If the record failed even after it passed its trial run, stricter checks cannot
+                # isolate it.
                 if is_last:
                     raise escaped.failure from escaped.failure.__cause__
                 self._caution = CheckLevel(self._caution + 1)
@@ -605,8 +608,8 @@ class _Attempt:
         names = source_names(work)
         sources = ShuffleReader(self._local.sources, names, partitions)
         tracker = self._tracker
-        # Create the window only once, because a later pass must omit the partitions that the first
-        # pass released.
+        # Create the partition window only once, so that a later pass still omits the partitions
+        # that the first pass released to other attempts.
         if not tracker.partitions.last:
             tracker.partitions = PartitionWindow(
                 sources.filled, work.last_partition, is_divisible=work.is_divisible
@@ -692,8 +695,8 @@ def _is_unrecoverable(failure: UserCodeFailure) -> bool:
     """Return whether rerunning the task with more caution cannot get past this failure."""
     if failure.is_out_of_memory or failure.kind is BadRecordsError:
         return True
-    # These failures may not name a record, but a bad record can still cause them: one of two keys
-    # that cannot be compared, or an invalid pair from the last batch.
+    # A bad record can cause these failures even if they name no record. It may have produced a key
+    # that cannot be compared, or an invalid pair in the last batch.
     is_from_pair = isinstance(failure, UnsortableKeys) or failure.kind in (
         BadPairError,
         BadKeyError,

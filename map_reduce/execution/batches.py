@@ -47,7 +47,10 @@ class Batch(NamedTuple):
 
 
 KEY_UNIT = "key"
-"""``Batch.unit`` of stored :class:`MapArguments` that come from a mapping or a job's results."""
+"""The value of ``Batch.unit`` for records that are identified by their keys.
+
+These are stored :class:`MapArguments` that come from a mapping or from a job's results.
+"""
 
 
 class MapArguments(NamedTuple):

@@ -147,7 +147,10 @@ def format_value(value: Any) -> str:
 
 
 def describe_key(key: Any) -> str:
-    """Describe a group, as in "key 'x'". An ``aggregate`` without ``by`` has an empty key."""
+    """Describe a key for an error message, as in "key 'x'".
+
+    The empty key of an ``aggregate`` without ``by`` gets a special description.
+    """
     is_empty = type(key) is tuple and not key
     return "the group without a key" if is_empty else f"key {format_value(key)}"
 

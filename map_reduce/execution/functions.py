@@ -116,7 +116,8 @@ def load_functions(
         with script_imports.loading_functions():
             loaded = load(pickled, "the functions of the job", buffers=own_buffers)
     except FunctionError as error:
-        # If an import starts the job, the search below would start that job again.
+        # If importing a module starts this job, skip the diagnosis below, which would repeat the
+        # import and start the job again.
         if find_endless_import(str(error)):
             raise
         if not isinstance(pickled, bytes):

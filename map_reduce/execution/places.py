@@ -31,7 +31,10 @@ class InputPlaces(msgspec.Struct, frozen=True):
     by_key: bool = False
 
     def of_record(self, path: str, number: int | None) -> str:
-        """Return a record's seed path. Its format determines what a seeded ``sample`` picks."""
+        """Return a record's seed path.
+
+        Changing the format would change which records a seeded ``sample`` selects.
+        """
         return f"{number} 0 {path.removeprefix(self.folder)}"
 
 
@@ -41,7 +44,10 @@ def digest_string(text: str, size_bytes: int = 16) -> bytes:
 
 
 def seed_path_of_key(key: Any) -> str:
-    """Return a seed path that is the same for equal keys, on any cluster (unlike a hash)."""
+    """Return the seed path of a key.
+
+    Unlike ``hash()``, the result is the same for equal keys on every cluster.
+    """
     return digest_string(_canonical_string(key)).hex()
 
 

@@ -155,7 +155,7 @@ class ProgressTracker:
         self._batch = batch
 
     def record_skipped(self, count: int, bad: BadRecord) -> None:
-        """Update the current partial output's skip count after skipping the record ``bad``."""
+        """Record that ``bad`` was skipped. ``count`` is the current partial output's skip count."""
         self.failures = self._earlier_failures + Failures(count, self.failures.first or bad.line)
 
     def start_partial_output(self, records: int, bytes_in: int) -> None:
@@ -227,7 +227,10 @@ class ProgressTracker:
 
     @property
     def current(self) -> str:
-        """The current record or key for messages: "line 17 of a.txt", "item 3", "key 'x'" or ""."""
+        """A description of the current record or key, or "" if there is none.
+
+        Examples are "line 17 of a.txt", "item 3" and "key 'x'".
+        """
         batch = self._batch
         position = batch.position()
         return batch.name(position) if position >= 0 else ""

@@ -119,7 +119,7 @@ class Step(_Numbered, frozen=True, eq=False):
 
     @property
     def keys_and_reducers(self) -> tuple[Any, ...]:
-        """The step's key, pair of join keys, reducer and combiner. Each is None if absent."""
+        """The tuple ``(key, join keys, reducer, combiner)``, with None for each missing entry."""
         if isinstance(self, ReduceStep):
             return None, None, self.reduce, self.combine
         return self.item_key, self.keys if isinstance(self, JoinStep) else None, None, None
@@ -198,7 +198,10 @@ class JoinStep(Step, frozen=True, eq=False):
     keys: tuple[ItemKey, ItemKey]
     how: JoinKind
     blank_sides: tuple[Step | None, Step | None] = (None, None)
-    """The original input steps whose columns a merge fills with None if that side has no match."""
+    """The join's original left and right input steps.
+
+    If a side has no match, the merged row has None in the columns of that side's step.
+    """
 
 
 def get_function(operation: ItemOperation | None) -> Any:

@@ -107,7 +107,9 @@ class PersistedJob:
 def with_earlier_runs(
     last: steps.Step, get_items: Callable[[Any], list[Any] | PipelineHandle[Any] | None]
 ) -> steps.Step:
-    """Return a step equivalent to ``last``, in which upstream runs are replaced by their items.
+    """Run the upstream jobs of a pipeline, and replace their steps with the resulting items.
+
+    Returns the last step of the rewritten pipeline, which is equivalent to ``last``.
 
     Args:
         get_items: returns the items of a ``persist`` or a ``limit``. If it returns None, the step

@@ -78,7 +78,7 @@ def format_size(size_bytes: float) -> str:
 
 
 def format_duration(time_s: float) -> str:
-    """Format a duration: in milliseconds below one second, and in whole seconds from 100 s."""
+    """Format a duration, such as "250 ms", "12.3 s" or "140 s"."""
     if time_s < 0.9995:
         return f"{time_s * 1000:.3g} ms"
     return f"{time_s:.3g} s" if time_s < 99.95 else f"{time_s:,.0f} s"

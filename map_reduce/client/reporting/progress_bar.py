@@ -22,7 +22,7 @@ from map_reduce.messages.jobs import ItemProgress, JobStatus, Progress
 from map_reduce.util.plurals import format_count
 
 BAR_DELAY_S = 0.4
-"""Delay before the progress bar appears, so that short jobs show none."""
+"""Delay before the progress bar appears, so that short jobs do not show a bar."""
 
 REDRAW_S_MIN = 0.05
 

@@ -11,7 +11,10 @@ from map_reduce.client.reporting.stage_table import align_columns
 from map_reduce.messages.tally import OTHER_STEPS, StepFigures
 
 SAMPLED_S_MIN = 0.5
-"""Minimum total sampled time for showing each step's percentage. With less, it is unreliable."""
+"""Minimum profiled time for which the table shows each step's percentage of the total time.
+
+Percentages from a shorter time would be unreliable.
+"""
 
 COLUMNS = ("step", "items in", "items out", "time", "share", "name")
 
@@ -40,7 +43,7 @@ class StepInfo(msgspec.Struct, frozen=True):
 
 
 def list_steps(steps: Sequence[StepFigures]) -> tuple[StepInfo, ...]:
-    """Convert a tally's steps to :class:`StepInfo`, omitting library overhead that took no time."""
+    """Convert step metrics to :class:`StepInfo` objects. Overhead that took no time is omitted."""
     total_s = sum(step.seconds for step in steps)
     is_measured = total_s >= SAMPLED_S_MIN
     return tuple(

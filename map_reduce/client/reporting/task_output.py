@@ -39,7 +39,10 @@ log = logging.getLogger("map_reduce.client.task_output")
 
 
 EXACT_LINES_MAX = 1 << 22
-"""Maximum number of lines to deduplicate, both per task for unlabelled output and in total."""
+"""Maximum total number of output lines that are remembered for deduplication.
+
+This is also the limit per task if the output lines have no task labels.
+"""
 
 TASKS_MAX = 10_000
 
@@ -151,7 +154,8 @@ class LiveOutput:
 
     def show(self, job_id: str, lines: Sequence[WrittenLine]) -> None:
         """Show a batch of lines from one attempt, in order."""
-        # Hide output from imports, because forks of the script would not import its modules again.
+        # Hide anything that modules print while a worker imports them. With multiprocessing, a
+        # forked worker would not import them again.
         if job_id in self._plain_loops:
             lines = [line for line in lines if line.phase != "load"]
         for are_records, group in groupby(lines, lambda line: line.record is not None):

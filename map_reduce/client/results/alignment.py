@@ -105,7 +105,7 @@ def _align_parquet(files: Mapping[Path, OutputPart], rule: ColumnRule, outlines:
 
     from map_reduce.writers.parquet import align_schemas
 
-    # Parts with keys do not list their columns, so the column names in the files are used.
+    # Output parts with keys do not list their columns, so read the columns from the files.
     if rule.has_keys:
         align_schemas([*files])
         return

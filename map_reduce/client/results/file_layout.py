@@ -44,7 +44,7 @@ class ArrangingDestination:
         self._paths: dict[str, Path] = {}
         self._outlines = Outlines()
         self._has_header = False
-        # The split number and row count of each file. This is only filled in if tasks were divided.
+        # Maps each file to its split number and row count. It stays empty if no task was divided.
         self._divided: dict[Path, tuple[int, int]] = {}
         self._limits = options.limits
 
@@ -52,7 +52,7 @@ class ArrangingDestination:
     def for_divided_tasks(
         cls, destination: Destination, format: str, limits: FileLimits
     ) -> ArrangingDestination:
-        """Return a destination that merges small files, within the tasks' own file size limits."""
+        """Return a destination that merges small files, without exceeding the given size limits."""
         if not isinstance(destination, ArrangingDestination):
             destination = cls(cast("SaveLocation", destination), format, SaveOptions())
         destination._limits = limits

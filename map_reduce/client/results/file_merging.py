@@ -119,7 +119,10 @@ def match_csv_columns(
 
 
 def has_compatible_header(path: Path, other: Path, format: str) -> bool:
-    """Return whether a CSV file is empty, or its header is a subset or superset of ``other``'s."""
+    """Return whether the columns of one CSV file include all columns of the other, or vice versa.
+
+    An empty file at ``path`` is always compatible.
+    """
     if is_empty(path, format):
         return True
     own, names = ({*_first_row(file, split_format(format)[1])} for file in (path, other))

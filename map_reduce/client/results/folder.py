@@ -112,8 +112,8 @@ class FolderDestination(SaveLocation):
                 return
             names = os.listdir(self._path)
             hidden = [*filter(_is_unfinished_part, names)]
-            # Unfinished parts without a manifest were left by an interrupted save of an early
-            # release.
+            # Early releases wrote no manifest. So if there are unfinished parts but no manifest, a
+            # save of such a release was interrupted.
             if hidden and self._mode == "error" and MANIFEST not in names:
                 self._delete([*filter(PART.fullmatch, names), *hidden])
         super().check()
@@ -240,8 +240,8 @@ def _list_partitioned(folder: str | Path) -> list[str]:
             elif entry.is_dir():
                 if not STAGING.fullmatch(entry.name):
                     names.append(f"{entry.name}/")
-            # The unfinished file for "_a.csv" starts with "._", like a system file, but must be
-            # listed.
+            # Always list unfinished files, even if they look like system files. For example, the
+            # temporary name of "_a.csv" starts with "._".
             elif is_unfinished(entry.name) or not is_system_file(entry.name):
                 names.append(entry.name)
     return names

@@ -275,8 +275,8 @@ class StoreDestination(SaveLocation):
         return stamps
 
     def _delete(self, names: Iterable[str]) -> None:
-        # Delete only the listed versions. If this save is presumed dead, a newer file might have
-        # the same name by the time the store receives the request.
+        # Delete only the versions that were listed. If another save has taken over the folder, it
+        # might write a new file with the same name before this request is received.
         versions = {self._key(name): self._stamps[name] for name in names}
         conditional_writes.delete(self._store, [*versions], self._manifest.check_held, versions)
 

@@ -178,7 +178,8 @@ class SaveLocation(Destination):
             self._check_marks(replaced)
             self._manifest.write(self._written)
             self._commit_all()
-        # This write commits the save. It might have been applied even if its response is lost.
+        # Writing the manifest commits the save. After an error the outcome is unknown, because the
+        # write can succeed even if its response is lost.
         with self._translating_errors("cannot tell whether the results are saved in {}"):
             self._manifest.write(replaced)
         if replaced:
@@ -271,7 +272,8 @@ class SaveLocation(Destination):
 
     @abstractmethod
     def _prepare(self, replaced: Sequence[str]) -> None:
-        """Do as much work as possible before the new files get their final names."""
+        """Do all the work that can be done before the new files are renamed to their final
+        names."""
 
     @abstractmethod
     def _commit_all(self) -> None:

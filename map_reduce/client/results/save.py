@@ -59,7 +59,9 @@ def save(
     by: Callable[[Any], Any] | None = None,
     header: Header = None,
 ) -> list[Any]:
-    """Write each part, which is an iterable of batches of pairs, to its own file.
+    """Write each part of the results to its own file.
+
+    A part is an iterable of batches of (key, value) pairs.
 
     Args:
         by: if given, write one file for each distinct value of ``by(key)`` instead.
@@ -97,7 +99,9 @@ def save_task_files(
     session: Session,
     header: Header = None,
 ) -> list[Any]:
-    """Fetch each part, which is already in ``format``, into its own file, and unify the columns.
+    """Download the files that the tasks have written, and give them all the same columns.
+
+    Each part is already in ``format``, and becomes one file.
 
     Raises:
         OutputError: a file cannot be written, or the files' columns cannot be unified.
@@ -238,8 +242,8 @@ def _pair_adder(format: str) -> Callable[[Any, ResultPairs], None]:
 
     def add(writer: ResultWriter, pairs: ResultPairs) -> None:
         keys = [key for key, _ in pairs]
-        # Skip the encoder for Parquet. It only validates the pairs, which building the table does
-        # too.
+        # Parquet needs no encoder. The encoder would only validate the pairs, and they are
+        # validated anyway when the table is built.
         if kind == "parquet":
             lists = keys, [value for _, value in pairs]
             writer.add_pickled([(_pickle(lists, pairs), len(pairs))])

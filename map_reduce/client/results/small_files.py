@@ -42,7 +42,7 @@ def group_by_source(files: Iterable[TaskFile]) -> list[list[TaskFile]]:
 def choose_joins(
     files: Iterable[TaskFile], limits: FileLimits, *, joins_large: bool = False
 ) -> Iterator[list[Path]]:
-    """Yield, for each final file, the paths of the task files to merge into it."""
+    """Yield groups of task files. Each group is merged into one output file."""
     for group in group_by_source(files):
         if joins_large or sum(file.size_bytes for file in group) < SMALL_FILE_BYTES * len(group):
             yield from _pack_within_limits(group, limits)

@@ -127,7 +127,8 @@ def open_staging(destination: str, storage: Storage, mode: str) -> Iterator[str]
             else:
                 _create_on_disk(folder, mode, locks)
         except Exception as error:  # noqa: BLE001
-            # The script then writes the files itself, or reports why it cannot.
+            # Without a staging folder, the script writes the files itself, and reports any error
+            # then.
             log.info("tasks cannot write into %s: %s", destination, type(error).__name__)
             remove_staging(folder, storage)
             folder = ""
@@ -196,7 +197,10 @@ def _create_in_store(folder: str, storage: Storage, mode: str) -> None:
 
 
 def remove_staging(folder: str, storage: Storage) -> None:
-    """Delete a staging folder if it exists, token file first so that tasks stop adding files."""
+    """Delete a staging folder if it exists.
+
+    The token file is deleted first, so that tasks stop adding files.
+    """
     if not STAGING.fullmatch(folder.rpartition("/")[2]):
         return
     try:

@@ -22,12 +22,15 @@ from map_reduce.readers.storage.store import RemoteStore
 log = logging.getLogger(__name__)
 
 ABANDONED_AFTER_S = 5.0
-"""Time without any change in a folder after which the save that holds it is presumed dead."""
+"""A save is presumed dead if its folder has not changed for this many seconds."""
 
 HEARTBEAT_S = 1.0
 
 HEARTBEAT = f"{MANIFEST}.00000000.unfinished"
-"""Name of the file that a long save rewrites as a heartbeat. All releases ignore such names."""
+"""Name of the heartbeat file, which a long-running save rewrites periodically.
+
+All releases ignore files with such a name.
+"""
 
 _LOST = (
     "another save has taken the folder over, because this one was silent for too long or the store "
@@ -72,8 +75,8 @@ class StoreManifest:
 
     def read(self) -> Collection[str]:
         if names := parse_manifest(self._text):
-            # Rewrite the manifest, so that an unacknowledged earlier write cannot replace the list
-            # later.
+            # Rewrite the manifest, so that a delayed write that is still in flight cannot overwrite
+            # this list.
             self.write(names)
         return names
 

@@ -73,7 +73,10 @@ class PlannedSend(NamedTuple):
 
 
 def plan_sends(ref: BlockRef, lacking: Sequence[Member], count: int) -> list[PlannedSend]:
-    """Plan ``count`` more copies of a block, on the first members of ``lacking`` to accept it."""
+    """Plan ``count`` more copies of a block.
+
+    The copies go to the first members of ``lacking``, and the other members serve as fallbacks.
+    """
     return [PlannedSend(ref, peer, tuple(lacking[count:])) for peer in lacking[: max(0, count)]]
 
 
@@ -187,7 +190,10 @@ class ArcDifference(NamedTuple):
 
 
 def handle_compare_arc(inventory: Inventory, message: CompareArc) -> Message:
-    """Respond to CompareArc with a match, a list of blocks, or the digests of smaller arcs."""
+    """Compare a peer's digest of an arc with the local digest, and return the response.
+
+    If the digests differ, the response lists the arc's blocks or the digests of smaller arcs.
+    """
     arc = Arc.read(message.after, message.upto)
     if arc is None:
         return No("an identifier must have 20 bytes")

@@ -30,7 +30,10 @@ log = logging.getLogger("map_reduce.blocks.building")
 BuildSteps = Generator[Ask | UseDisk, Any, T]
 
 BUILD_REQUESTS_MAX = 1000
-"""Maximum number of build requests to remember. A killed script never collects its outcomes."""
+"""Maximum number of build requests whose outcomes are remembered.
+
+The limit is needed because a killed script never collects its outcomes.
+"""
 
 
 class BlockBuilder:

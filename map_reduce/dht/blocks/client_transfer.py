@@ -78,9 +78,10 @@ class Upload:
         self._is_abandoned = False
 
     def begin(self, preferred: Member) -> Member | None:
-        """Send a job's specification to one node after another until one stores it.
+        """Store a job's specification on the first node that accepts it, which starts the job.
 
-        Storing the specification starts the job. Return that node, or None if every node failed.
+        The nodes are tried one at a time. Return the node that stored the specification, or None if
+        every node failed.
         """
 
         def rank(member: Member) -> tuple[bool, bool]:

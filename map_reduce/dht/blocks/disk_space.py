@@ -78,7 +78,8 @@ class DiskSpaceMonitor:
         self._measure = measure
         self._full: frozenset[Path] = frozenset()
         self.make_room: Callable[[], None] = lambda: None
-        """Callback that deletes expendable data if space is low. It runs before each decision."""
+        """Callback that deletes expendable data if space is low. It runs before each space check.
+        """
 
     def refusal(self, more_bytes: int = 0) -> str:
         """Return the reason for rejecting new data of this size, or "" if it is accepted."""

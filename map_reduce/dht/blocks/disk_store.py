@@ -63,7 +63,7 @@ START_FREE_BYTES_MIN = 16 << 20
 """Minimum free disk space that a node needs for its records at startup."""
 
 RESERVATION_S = 60.0
-"""Seconds without a new chunk after which a partial block's disk space is no longer reserved."""
+"""A partial block loses its reserved disk space after this many seconds without a chunk."""
 
 
 class _PartialBlock(NamedTuple):

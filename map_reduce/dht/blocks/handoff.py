@@ -103,7 +103,12 @@ class HandoffPlan(NamedTuple):
 
 
 class _ArcBlocks(NamedTuple):
-    """This member's blocks in one arc (``refs``), and the arc's owner and successors (``line``)."""
+    """The local blocks that belong to one arc of the ring.
+
+    Attributes:
+        refs: the blocks.
+        line: the arc's owner, followed by the owner's successors.
+    """
 
     refs: tuple[BlockRef, ...]
     line: tuple[Member, ...]

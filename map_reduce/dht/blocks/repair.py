@@ -338,7 +338,7 @@ class RateLimit:
 
 
 class LiveInventory:
-    """A lock around a block inventory, which brings the inventory up to date when acquired.
+    """A thread-safe block inventory that is updated whenever its lock is acquired.
 
     The store reports only which names have changed. Their current blocks are looked up when the
     lock is acquired, so the order of the reports does not matter.

@@ -15,7 +15,10 @@ ROUND_S = 7 * 24 * 3600.0
 """Seconds from the end of one verification of all blocks to the start of the next."""
 
 SUSPECTS_MAX = 10_000
-"""Maximum number of suspect blocks that await verification. Readers will report others again."""
+"""Maximum number of possibly corrupt blocks that are queued for verification.
+
+Further reports are dropped, because readers will report those blocks again.
+"""
 
 
 class ScrubQueue:

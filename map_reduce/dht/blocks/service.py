@@ -46,7 +46,10 @@ T = TypeVar("T")
 log = logging.getLogger("map_reduce.blocks.service")
 
 STORE_S_MAX = 20.0
-"""Time limit for retrying a block write. It is several times the time to declare a node dead."""
+"""Time limit for retrying a block write.
+
+It is several times longer than the ring takes to declare a node dead.
+"""
 
 STORE_RETRY_S = 0.5
 

@@ -73,7 +73,9 @@ class BlockStore(Protocol):
         """Return the reference of the named block if it is complete and has a digest, or None."""
 
     def watch(self, changed: Callable[[str], None]) -> None:
-        """Register a callback for the name of each block that enters or leaves :meth:`refs`.
+        """Register a callback that is called with a block's name when it is added or removed.
+
+        Only the blocks that :meth:`refs` lists are reported.
 
         The callback runs with a lock held, so it must not block or use the store. A store supports
         only one callback.
@@ -94,7 +96,7 @@ def ignore_change(name: str) -> None:
 
 
 def list_blocks(store: BlockStore, prefix: str) -> list[BlockRef]:
-    """Return the store's blocks whose names start with ``prefix``. This scans all its ``refs``."""
+    """Return the blocks whose names start with ``prefix``. This scans the whole store."""
     return [ref for ref in store.refs() if ref.name.startswith(prefix)]
 
 

@@ -25,7 +25,10 @@ from map_reduce.messages.timeouts import SCRIPT_ABSENT_S
 log = logging.getLogger("map_reduce.blocks.kept")
 
 PARTS_MAX = 4096
-"""Maximum number of cached parts. A script can upload for days, and each write scans all parts."""
+"""Maximum number of parts in the upload cache.
+
+The limit is needed because each write scans all parts, and a script can upload for days.
+"""
 
 
 class UploadCache:

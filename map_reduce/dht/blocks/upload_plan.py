@@ -24,7 +24,10 @@ from map_reduce.messages import BlockParts, BlockRef, BlocksBuilt, BuildBlocks, 
 from map_reduce.messages.identifiers import Member
 
 TRIES_MAX = 2
-"""Number of upload attempts. The retry resends parts that were evicted or whose holder died."""
+"""Maximum number of attempts at an upload.
+
+The second attempt resends any parts that were evicted, or were stored on a node that died.
+"""
 
 HOLD_S = 15.0
 """Seconds without progress after which the script abandons a node that is building blocks.
@@ -63,7 +66,8 @@ class BlockUploader:
     def spread(
         self, blocks: Mapping[BlockRef, Sequence[BlockRef]], groups: Holders
     ) -> Generator[SendParts | AskAll, Any, SpreadResult]:
-        """Upload the blocks' new parts, and have each replica group build its block from them."""
+        """Upload any new parts, and ask each block's replicas to assemble the block from its
+        parts."""
         holders: Holders = {ref: [] for ref in blocks}
         unfit: set[Member] = set()
         new: set[BlockRef] = set()
@@ -92,8 +96,8 @@ class BlockUploader:
                     if member not in unfit:
                         orders[member].append(BlockParts(ref, parts))
             unfit.update((yield from self._build(orders, holders)))
-            # Only nodes that built a block count as having its parts. If none did, the parts are
-            # sent again.
+            # Assume that only the nodes that have assembled a block hold its parts. If there are no
+            # such nodes, the parts are uploaded again.
             for ref in lacking:
                 self._keepers.update(dict.fromkeys(blocks[ref], tuple(holders[ref])))
         return SpreadResult(holders, sum(part.size_bytes for part in new))
@@ -101,7 +105,10 @@ class BlockUploader:
     def _build(
         self, orders: Mapping[Member, Sequence[BlockParts]], holders: Holders
     ) -> Generator[AskAll, Any, list[Member]]:
-        """Poll the builds and update ``holders``. Return the stalled or unresponsive nodes."""
+        """Ask nodes to assemble blocks, and poll them until they finish.
+
+        Update ``holders``, and return the nodes that have stalled or stopped responding.
+        """
         name = f"{self._script_id}/{next(self._turns)}"
         asked = {at: BuildBlocks(name, tuple(blocks), HOLD_S) for at, blocks in orders.items()}
         earlier: dict[Member, object] = {}

@@ -1,4 +1,4 @@
-"""Writes the data that a node receives to the appropriate store, unless it must be rejected."""
+"""Decides whether a node accepts received data, and writes it to the appropriate store."""
 
 from __future__ import annotations
 

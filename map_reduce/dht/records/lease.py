@@ -38,8 +38,8 @@ class Lease(msgspec.Struct, frozen=True, array_like=True):
 
     epoch: int = 0
     master: Member | None = None
-    # How long another node should wait after seeing this version before it takes over. This affects
-    # only liveness, not safety.
+    # The duration of the lease. Another node waits this long after seeing this version before it
+    # takes over. The value affects only liveness, not safety.
     lease_s: float = 0.0
     payload: bytes = b""
 

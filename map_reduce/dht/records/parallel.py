@@ -114,7 +114,10 @@ class ParallelRequester:
         remote: Mapping[P, tuple[Address, PeerCall]],
         timeout_s: float,
     ) -> bool:
-        """Send each request over an idle connection. Return False once a peer has none."""
+        """Send each request over an idle connection to its peer.
+
+        If a peer has no idle connection, stop and return False.
+        """
         self._read_late_replies()
         for peer, (address, _) in remote.items():
             request = self._peers.post(address, messages[peer], timeout_s)

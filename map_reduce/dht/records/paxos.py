@@ -298,7 +298,7 @@ class MembersHint(NamedTuple):
 
 
 class OwnWrite(NamedTuple):
-    """This proposer's latest committed write to a record, kept until its next write starts."""
+    """A proposer's latest committed write to a record, which is cached until the next write."""
 
     ballot: Ballot
     state: RecordState
@@ -461,7 +461,11 @@ class Proposer:
     def _move(
         self, record: Record, committed: RecordState, configs: tuple[Config, ...]
     ) -> RecordProcedure[RecordState]:
-        """Perform one step of C → (C, C') → C', from a committed epoch to the next epoch."""
+        """Advance a reconfiguration by one step, which increments the record's epoch.
+
+        A reconfiguration goes from the old members, through a joint configuration, to the new
+        members: C → (C, C') → C'.
+        """
 
         def moved(state: RecordState) -> RecordState | None:
             if state.epoch != committed.epoch:
@@ -653,8 +657,8 @@ class Proposer:
                 return True
             if not all(replica in replicas_to_ask for replica in distinct_members(configs)):
                 return True
-            # Count only conflicts as rejections. A replica that has lost its state is ignored here,
-            # because the other replicas can still reveal more members.
+            # Only conflicts count as rejections. A replica that has lost its state does not count,
+            # because the other replicas can still report additional members.
             outbid = [r for r, reply in replies.items() if isinstance(reply, RecordConflict)]
             return not may_become_quorum(outbid, configs)
 

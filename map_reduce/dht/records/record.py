@@ -66,8 +66,8 @@ class Birth(msgspec.Struct, frozen=True, array_like=True, dict=True):
         return Record(self.name, self.members, self.first)
 
     def encode(self) -> bytes:
-        # Keep the three-field encoding from the data folders of version 0.1.0, because the job's id
-        # is a hash of these bytes.
+        # Without ``first``, use the three-field encoding of version 0.1.0. The job's id is a hash
+        # of these bytes, so they must match those in old data folders.
         if self.first is None:
             return msgspec.msgpack.encode((self.about, self.nonce, self.members))
         return msgspec.msgpack.encode(self)

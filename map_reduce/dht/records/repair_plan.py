@@ -176,7 +176,8 @@ class ReconfigurationPlanner:
             self._turns.pop(held.name, None)
             return None
         turn = self._turns.get(held.name)
-        # Schedule a turn if the record is new to us, or if another member has started changing it.
+        # Schedule a new attempt if none is scheduled, or if another member has started
+        # reconfiguring the record.
         if turn is None or turn.epoch != state.epoch:
             wait_s = self._turn_s * (self._rank(state, gone) + self._draw())
             turn = self._turns[held.name] = _Turn(state.epoch, self._now_s() + wait_s)

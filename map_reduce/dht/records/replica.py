@@ -51,7 +51,9 @@ class LocalReplica:
         self._position = 0
         self._failure: OSError | None = None
         self.leaving = False
-        """Whether the node is leaving. The replica then still responds, but joins no new records.
+        """Whether the node is leaving the ring.
+
+        A leaving replica still responds, but does not become a member of new records.
         """
 
     def handle(self, message: Message) -> Message | None:

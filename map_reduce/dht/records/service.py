@@ -70,7 +70,7 @@ BACK_OFF_S = 0.005
 BACK_OFF_S_MAX = 0.5
 
 LOOKUP_AFTER_ATTEMPTS = 2
-"""Number of failed attempts after which the nodes at the record's ring position are tried too."""
+"""Number of failed attempts after which the ring is searched for a record's members."""
 
 THREADS_MAX = 32
 REPLICAS_KNOWN_MAX = 4096
@@ -312,8 +312,8 @@ class Records:
             timeout_s = min(self._request_timeout_s, left_s())
             if timeout_s <= 0:
                 return {}
-            # Send writes to all replicas. If one missed a write, the next reader might have to
-            # repeat it.
+            # Send writes to all replicas, not just to a quorum. Otherwise, the next reader might
+            # have to repeat the write.
             writes = any(isinstance(message, AcceptRecord) for message in ask.messages.values())
             return self._parallel.ask(ask.messages, timeout_s, ask.enough, for_all=writes)
 
@@ -327,7 +327,7 @@ class Records:
         return perform(procedure, execute, self._lock)
 
     def _look_up(self, record: Record) -> None:
-        """Add the replicas at the record's ring position as hints, in case the record moved."""
+        """Search the ring for replicas that might hold the record now, and add them as hints."""
         try:
             self.discover_replicas()
             nearby = self.choose_members(identifier_of(names.get_job_id(record.name)))

@@ -16,7 +16,7 @@ from map_reduce.dht.records.paxos import Held
 TOMBSTONE_KEPT_S = 24 * 3600.0
 
 DELETION_CHECK_S = 6 * 3600.0
-"""Average interval at which a node checks whether a record was deleted without its knowledge."""
+"""Average interval at which a node checks whether it has missed a record's deletion."""
 
 NAMES_KEPT_S = 30 * 24 * 3600
 

@@ -27,7 +27,7 @@ MEMBER = "member"
 
 
 class SilentMember(NamedTuple):
-    """A member that other members point to, but whose listed incarnation did not respond."""
+    """A member that its peers still list, but that did not respond as the listed incarnation."""
 
     member: Member
     why: str
@@ -57,7 +57,7 @@ class Census(NamedTuple):
         )
 
     def cut_off(self) -> tuple[Member, ...]:
-        """Return the members that own and serve nothing because none of their peers respond."""
+        """Return the members that have stopped serving because none of their peers respond."""
         return tuple(place.member for place in self.places if place.cut_off)
 
 

@@ -124,7 +124,7 @@ class FailureDetector:
         self._abstaining: dict[Member, None] = {}
         # The time of each member's last sign of life.
         self._last_contact_s: dict[Member, float] = {}
-        # The time of the first failed request since any member last showed a sign of life.
+        # The time since which all requests have failed and no member has been heard from.
         self._alone_since_s: float | None = None
         # For each address, the latest incarnation that has definitely left or been replaced.
         self._ended: dict[Address, int] = {}
@@ -214,7 +214,10 @@ class FailureDetector:
             self._suspicions[member] = _Suspicion(self._now_s())
 
     def record_local_problem(self) -> None:
-        """Lower the local health: a witness did not respond, or this member was declared dead."""
+        """Record evidence that the problem is with this member rather than with its peers.
+
+        This is called if a witness does not respond, or if this member was declared dead.
+        """
         self._lower_health()
 
     def account(self, member: Member) -> Account:
@@ -234,7 +237,7 @@ class FailureDetector:
         return self._last_contact_s.get(member)
 
     def silent_since_s(self, member: Member) -> float | None:
-        """Return the time since which the member has been suspected, or None if it is not."""
+        """Return the time at which the member became a suspect, or None if it is not suspected."""
         suspicion = self._suspicions.get(member)
         return None if suspicion is None else suspicion.since_s
 
@@ -280,7 +283,7 @@ class FailureDetector:
         return self._ticks_until_verdicts == 0 and ran_s <= self._pause_s_max
 
     def patience_s(self, suspect: Member) -> float:
-        """Return the seconds of silence after which the suspect is dead, given current evidence.
+        """Return how many seconds a suspect must be silent before it is declared dead.
 
         The timeout is infinite while responsive witnesses could confirm the death but have not.
         """
@@ -315,7 +318,8 @@ class FailureDetector:
             if gap_s > self._pause_s_max:
                 self._suspicions.clear()
                 self._alone_since_s = None
-                # Add one, because the tick that follows the pause does not count as clean.
+                # Add one, because the first tick after a pause is not counted as an undisturbed
+                # round.
                 self._ticks_until_verdicts = CLEAN_ROUNDS + 1
         self._ran_at_s = now_s
         return now_s

@@ -121,8 +121,8 @@ def principals(
     """
     by_position = {member.identifier: member for member in ring}
     ordered = sorted(by_position)
-    # Each pair skips a range of ``ordered``. ``changes`` is a difference array, whose prefix sums
-    # are the number of pairs that skip each member.
+    # Two adjacent entries of a successor list skip a range of ``ordered``. ``changes`` is a
+    # difference array, whose prefix sums count how often each member is skipped.
     changes = [0] * (len(ordered) + 1)
     lists = [(state.member, state.successors) for state in ring.values()]
     for owner, chain in (*lists, *in_flight):

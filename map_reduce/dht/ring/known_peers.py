@@ -21,7 +21,10 @@ REMEMBERED_MAX = 8
 """Maximum number of dropped members to remember. The same limit applies to seeds."""
 
 GOLDEN_RATIO = 0.6180339887498949
-"""Stride for choosing gossip partners, as a fraction of the list. It spreads visits evenly."""
+"""Distance between consecutive gossip partners, as a fraction of the member list's length.
+
+The golden ratio spreads the chosen partners evenly over the list.
+"""
 
 
 class KnownPeers:

@@ -154,7 +154,7 @@ class _Search:
         return len(self._answers) == len(self._alive) and len(self._candidates) <= SMALL_RING_MAX
 
     def _is_target_spanned(self) -> bool:
-        """Return whether any response spans the target and lists a live member beyond it."""
+        """Return whether a node before the target has listed a live member beyond the target."""
         for address, members in self._answers.items():
             for member in members:
                 if not in_arc(address.identifier, self._target, member.identifier):

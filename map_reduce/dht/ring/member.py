@@ -149,7 +149,7 @@ QUIET_ROUNDS = 8
 """Number of rounds between gossip exchanges while a member has no updates and no suspects."""
 
 QUIET_PARTNERS = 4
-"""Number of nearest successors with which a quiet member gossips in turn.
+"""Number of nearest successors that a member gossips with while it has no updates to spread.
 
 By default, these successors hold the replicas of the member's blocks. Each is contacted often
 enough to keep its connection open.
@@ -253,7 +253,10 @@ class RingState:
         return len(self.successors) == 1 and self.successors[0] == self.me
 
     def owns(self, identifier: Identifier) -> bool:
-        """Return whether the identifier is in (predecessor, me], or False with no predecessor."""
+        """Return whether this member owns the identifier, which must be in (predecessor, me].
+
+        A member that has no predecessor or is not serving owns nothing.
+        """
         if not self.serves or self.predecessor is None:
             return False
         return in_arc(self.predecessor.identifier, identifier, self.me.identifier)
@@ -600,8 +603,8 @@ class PeerMaintenance(RingState):
 
     def _witnesses(self, suspect: Member) -> list[Member]:
         """Return the nearest unsuspected members that follow the suspect on the ring."""
-        # Prefer members that can confirm a death, because the detector waits for them. A node that
-        # abstains might be waiting for this very verdict before it can join.
+        # Prefer witnesses that can confirm a death, because the failure detector waits for them. A
+        # node that cannot confirm might be unable to join until the suspect is declared dead.
         able = (
             member
             for abstains in (False, True)
@@ -754,7 +757,10 @@ class RingMember(PeerMaintenance):
         return interval_s if self.settled else interval_s / 5
 
     def stabilize(self) -> Procedure[None]:
-        """Run candidate injection and Zave's ``Stabilize``, unless they are already running."""
+        """Update this member's successors, unless an update is already running.
+
+        This runs candidate injection and Zave's ``Stabilize``.
+        """
         if self._stabilizing or not self.joined:
             return
         self._failed_this_round.clear()
@@ -901,7 +907,7 @@ class RingMember(PeerMaintenance):
             self.fingers.found(start, owner)
 
     def reunite(self) -> Procedure[None]:
-        """Look up this member's position through a remembered address, to find a separate ring.
+        """Check for a separate ring by looking up this member's position at a remembered address.
 
         If another ring responds, this member's successor in that ring becomes a candidate, and the
         two rings merge.

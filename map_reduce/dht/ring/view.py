@@ -66,7 +66,7 @@ NEAREST_SENT = 16
 """Number of nearest members to send in a gossip response if digests cannot be compared."""
 
 FRESH_TRANSMISSIONS = 4
-"""An update that was sent fewer times than this is *fresh*, and triggers extra gossip rounds."""
+"""Number of times that an update is sent before it stops triggering extra gossip rounds."""
 
 AROUND_MAX = 16
 """Maximum number of members that :meth:`MembershipView.around` returns per side of a target."""
@@ -135,7 +135,10 @@ class MembershipView:
         )
 
     def around(self, target: Identifier) -> list[Member]:
-        """Return the members on both sides of the target in ring order, not passing this member."""
+        """Return the nearest members before and after the target, in ring order.
+
+        The list does not wrap around past this member's own position.
+        """
         at = bisect_left(self._distances, distance(self._here, target))
         return self._living[max(0, at - AROUND_MAX) : at + AROUND_MAX]
 
@@ -194,7 +197,7 @@ class MembershipView:
         return version if forgotten == member else 0
 
     def _forgot_newer_version(self, address: Address, rank: tuple[int, int, bool]) -> bool:
-        """Return whether :meth:`forget` retained a newer incarnation or version than ``rank``."""
+        """Return whether a member that :meth:`forget` removed was newer than the given ``rank``."""
         if (forgotten := self._forgotten.get(address)) is None:
             return False
         member, version = forgotten
@@ -316,7 +319,8 @@ class MembershipView:
         mine = _sector(self._me)
         sightings = [Sighting(self._me, self.version, False, 0.0)] if wanted[mine] else []
         begin = 0
-        # The list starts within our own sector, so the rest of that sector comes after the loop.
+        # The list starts in the middle of this member's own sector, so the first part of that
+        # sector is handled after the loop.
         for number in range(mine + 1, mine + SECTORS + 1):
             end = bisect_left(self._distances, (number << SECTOR_BITS) - self._here)
             if wanted[(number - 1) % SECTORS]:

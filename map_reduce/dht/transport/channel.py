@@ -171,7 +171,7 @@ class Channel:
     def send(
         self, kind: int, sequence: int, head: bytes, body: bytes | memoryview, deadline: float
     ) -> int:
-        """Send ``head + body`` as one frame, and return that size after compression.
+        """Send ``head + body`` as one frame, and return the payload's size after any compression.
 
         Raises:
             TimeoutError: the frame could not be sent completely before the deadline.
@@ -273,7 +273,8 @@ class Channel:
         self._was_aborted = True
         # The shutdown fails if the socket is already disconnected.
         with contextlib.suppress(OSError):
-            # Bypass SSLSocket.shutdown(), after which the socket would continue unencrypted.
+            # Bypass SSLSocket.shutdown(), because it would leave the socket usable without
+            # encryption.
             socket.socket.shutdown(self.sock, socket.SHUT_RDWR)
 
     def close(self) -> None:

@@ -117,7 +117,7 @@ class LoadedCertificates(NamedTuple):
     expires_at_s: float  # Unix time
     server: ssl.SSLContext
     client: ssl.SSLContext
-    # The effective expiry time, which is earlier if the issuing authority expires first.
+    # The time at which the certificate or its issuing authority expires, whichever is first.
     ends_at_s: float
 
 

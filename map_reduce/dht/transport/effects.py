@@ -123,7 +123,7 @@ def translated(
     translate: Callable[[E], Generator[F, Any, object]],
     atomically: AbstractContextManager[object] = NOT_SHARED,
 ) -> Generator[F, Any, T]:
-    """Run a procedure to completion, replacing each effect with those that ``translate`` yields.
+    """Run a procedure to completion, and pass each of its effects through ``translate``.
 
     This is the equivalent of ``peers.perform`` for a caller that is itself a procedure, under
     another driver.

@@ -34,7 +34,7 @@ _SLOW_REQUESTS: tuple[type[Message], ...] = (*BULK, *HELD)
 """Bulk requests and long polls, whose response times do not reflect a node's load."""
 
 _TO_MASTERS = (ReportAttempts, AttemptsRunning)
-"""Requests that all nodes of a job send to its master, and retry until it responds."""
+"""The request types that nodes send to a job's master, and retry until the master responds."""
 
 SLOW_RESPONSE_S = 1.0
 """Response time above which network latency cannot explain the delay."""
@@ -105,7 +105,7 @@ class Peers:
         )
 
     def cut_off(self) -> None:
-        """Make all further requests to the embedded node raise Unreachable, as it is closing."""
+        """Make all further requests to the embedded node raise Unreachable. Used when it closes."""
 
         def reject(request: Request) -> Message:
             raise Unreachable(f"{self._here}: this node was closed")

@@ -82,7 +82,10 @@ log = logging.getLogger("map_reduce.transport")
 BACKLOG = 1024
 
 POSTED_BYTES_MAX = 32 << 10
-"""Maximum size of a posted request. It fits an idle socket's buffer, so sending never blocks."""
+"""Maximum size of a request that is sent without waiting for its reply.
+
+Such a request fits into an idle socket's buffer, so sending it never blocks.
+"""
 
 # Timeout for resolving the host name that the node listens on.
 LOOKUP_S_MAX = 5.0

@@ -457,8 +457,8 @@ class NodeDaemon(core.Daemon):  # type: ignore[misc]
             if not isinstance(error.__cause__, ssl.SSLError):
                 send_text(conn, message.MSG_CONNECTFAIL, error.hint, deadline)
             return False
-        # Change the stage before sending the welcome, so that a peer that has received it is never
-        # evicted as unauthenticated.
+        # Mark the connection as authenticated before sending the welcome message. Otherwise, it
+        # could be evicted as unauthenticated after the peer has received the welcome.
         conn.enter(ConnectionStage.IDLE)
         send_text(conn, message.MSG_CONNECTOK, self._welcome, deadline)
         if self._plane != CONTROL:

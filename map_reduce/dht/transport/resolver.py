@@ -30,7 +30,10 @@ class _Lookup:
 
 
 def resolve_host(host: str) -> tuple[str, ...]:
-    """Return a host's IP addresses in the system's order. Can block for long, and raise OSError."""
+    """Return a host's IP addresses, in the order that the system's resolver gives them.
+
+    This can block for a long time. Raises OSError if the lookup fails.
+    """
     entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     return tuple(dict.fromkeys(str(sockaddr[0]) for *_, sockaddr in entries))
 

@@ -189,7 +189,8 @@ class CachedAttempt:
             block = self._block_of_split()
             position: int | None = cached.first
             while position is not None and position != cached.last:
-                # Never release these records: other attempts assume that the entry covers them.
+                # Never release these records to other attempts, which assume that the cache entry
+                # covers them.
                 position = self._map(block, position, cached.last, patience_s=math.inf)
             return
         tokens = self._cache.tokens

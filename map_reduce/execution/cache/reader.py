@@ -30,7 +30,7 @@ class ResumingReader:
 
     @property
     def has_read_batches(self) -> bool:
-        """Whether :meth:`read` has been used, after which :meth:`read_text` must not be called."""
+        """Whether :meth:`read` has been called. If so, :meth:`read_text` must not be called."""
         return self._first >= 0
 
     def read_text(

@@ -19,7 +19,10 @@ from map_reduce.pickling.job_functions import JobFunctions
 
 
 def _list_keyed_parts(given: object) -> list[object]:
-    """Return the objects that determine cache keys, omitting attempt state and versioned steps."""
+    """Return the objects from which a job's cache keys are computed.
+
+    The state of attempts is omitted, and so are steps with an explicit ``version``.
+    """
     if isinstance(given, LoopFunction):
         return [] if given.has_version else [given.function]
     if not isinstance(given, PipelineProgram):

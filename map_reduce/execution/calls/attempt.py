@@ -65,7 +65,7 @@ JOURNAL_S_AFTER_FAILURE = 0.25
 """Interval at which the journal is passed to the node after an earlier attempt has failed."""
 
 TRACED_ATTEMPT = 2
-"""The first attempt number, counted from 0, at which calls run serially to trace a crash.
+"""Zero-based number of the first attempt that runs calls serially to find a crash's cause.
 
 While calls run concurrently, a crash cannot be attributed to one record. So from this attempt on,
 the calls that were in flight during the last crash run one at a time.
@@ -390,7 +390,9 @@ class AttemptCalls:
                 failure.kind = TaskTimeoutError
 
     def record_failure(self, failure: UserCodeFailure) -> None:
-        """Mark a skippable record's failure as final if it is, and update the streak of failures.
+        """Record that a skippable record has failed, and count consecutive final failures.
+
+        The failure is first marked as final if it qualifies.
 
         Raises:
             UserCodeFailure: too many consecutive calls have failed
@@ -415,10 +417,13 @@ class AttemptCalls:
             raise UserCodeFailure(BadRecordsError, "", self._streak.describe())
 
     def add_to(self, output: MapOutput) -> MapOutput:
-        """Return ``output`` with the call metrics since the last partial output. Raises OSError."""
+        """Return ``output`` with the call metrics added. Raises OSError.
+
+        The metrics cover the calls since the last partial output.
+        """
         if self._calls.limits.cache_key:
-            # Any result that the script has received must be cached, even if this process is
-            # killed.
+            # Flush the journal now, so that every result that the script receives is cached even if
+            # this process is killed.
             self._journal.flush()
         status = self._tracker.call_status()
         assert status is not None

@@ -31,7 +31,8 @@ class BatchCall(RecordCall):
         self.parts = self.missing = [RecordCall(self.number, self.origin, one) for one in self.item]
 
     def restrict_to(self, missing: list[RecordCall]) -> bool:
-        """Restrict the call to the ``missing`` parts. Return True if no call is needed."""
+        """Limit the batch to the items in ``missing``. Return True if no items remain to be
+        called."""
         self.missing = missing
         self.item = [part.item for part in missing]
         if not missing:
@@ -40,7 +41,7 @@ class BatchCall(RecordCall):
         return not missing
 
     def select(self, parts: list[RecordCall]) -> BatchCall:
-        """Return a new call for a subset of the missing parts, which get its outcome."""
+        """Return a new call for some of the batch's missing items. Its outcome applies to them."""
         call = BatchCall(self.number, self.origin, [], self.digest, set_seeds=self.set_seeds)
         call.restrict_to(parts)
         return call

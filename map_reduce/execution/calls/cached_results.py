@@ -30,7 +30,7 @@ from map_reduce.util.secret_values import reveal
 log = logging.getLogger("map_reduce.execution.calls.stored_answers")
 
 REJECTED_MAX = 8
-"""Maximum number of unusable cached results to try for an item before it is called again."""
+"""Maximum number of unusable cache hits for an item before the function is called instead."""
 
 
 class CacheQuery(NamedTuple):

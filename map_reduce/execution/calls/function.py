@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from map_reduce.execution.seeding import Seeder
 
 ITEMS, MISSING_ITEMS = "items of the estimate", "missing items of the estimate"
-"""Names of the counters in which a dry run counts all items, and the items that need a call."""
+"""Names of a dry run's two counters: one for all items, and one for items that need a call."""
 
 
 class NotCalled(NamedTuple):

@@ -24,7 +24,7 @@ from map_reduce.util.blocking import BlockingCaller
 from map_reduce.util.job_local import JobLocal
 
 _caller = JobLocal(BlockingCaller, BlockingCaller.close)
-"""Lets all ``async def`` functions of an inline job share one event loop, as in a worker."""
+"""Runs all ``async def`` functions of an inline job on one event loop, as a worker does."""
 
 
 class _RealTimeLoop(asyncio.SelectorEventLoop):

@@ -107,7 +107,10 @@ class RecordCall:
         return [self.answer_id] if self.answer_id else []
 
     def to_rows(self) -> list[JournalRow]:
-        """Return journal rows for the outcome, or [] unless it is new, final and picklable."""
+        """Return the journal rows that store this outcome.
+
+        The list is empty if the outcome was restored, is not final, or cannot be pickled.
+        """
         if self.is_restored:
             return []
         if self.error is None:

@@ -1,4 +1,4 @@
-"""Decides where an attempt with call limits ends its partial outputs, and passes them to the node.
+"""Divides the output of an attempt with call limits into partial outputs for its node.
 
 A *partial output* contains the results for the next range of a running attempt's records
 (``docs/internals/calls.md``). The calls continue while the map loop finishes one partial output and

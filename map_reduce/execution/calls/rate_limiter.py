@@ -14,13 +14,19 @@ CHECK_S = 0.05
 """Interval at which a waiting call checks for a new quota."""
 
 CATCH_UP_S = 0.02
-"""Maximum lag that later calls can catch up on. Without it, high rates would not be reached."""
+"""Maximum delay behind schedule that later calls can make up for by starting sooner.
+
+Without this catch-up, high call rates could not be reached.
+"""
 
 TURNS_MAX = 4
 
 
 class Pacer:
-    """Rate limiter for a worker's calls. It outlives attempts, so a new attempt causes no burst."""
+    """Limits the rate of a worker's calls.
+
+    It is kept between attempts, so that a new attempt does not start with a burst of calls.
+    """
 
     def __init__(self) -> None:
         # The time at which the last call was due.

@@ -9,7 +9,10 @@ from collections.abc import Callable
 from map_reduce.execution.calls.outcomes import RecordCall
 
 BUFFER_BYTES_MAX = 32 << 20
-"""Maximum size of the outcomes that can wait behind a slow record: about 60,000 small outcomes."""
+"""Maximum total size of the outcomes that are buffered while an earlier call is still running.
+
+This is enough for about 60,000 small outcomes.
+"""
 
 
 class ReorderBuffer:

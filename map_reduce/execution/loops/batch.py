@@ -61,7 +61,7 @@ class _ResultLimit:
         return self._meter.stride
 
     def record_pickled(self, size_bytes: int) -> None:
-        """Record that all results so far have been pickled, into a total of ``size_bytes``."""
+        """Record that all results so far have been pickled, with a total size of ``size_bytes``."""
         self._meter = SizeMeter()
         if size_bytes > PICKLED_BYTES_MAX:
             self._release_remaining()

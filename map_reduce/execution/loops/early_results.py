@@ -1,4 +1,4 @@
-"""Keeps the results of a batch's finished calls, so that a stuck call cannot withhold them.
+"""Makes a batch's finished results available early if a later call in the batch is stuck.
 
 The worker's watcher thread sends these results while the main thread is still in the call. They
 are also part of the attempt's output, so nothing is lost if the message is late or is never sent.
@@ -31,7 +31,10 @@ class EarlyResults:
         self._seen_s = 0.0
 
     def take_if_stuck(self, now_s: float) -> BatchProgressed | None:
-        """Return the unsent results if no call has finished recently. Runs in the watcher."""
+        """Return the unsent results if no call has finished recently, or else None.
+
+        This method runs in the worker's watcher thread.
+        """
         count = len(self.results)
         if count != self._seen:
             self._seen = count

@@ -55,7 +55,10 @@ def read_item(fed: ReceivedItem, loop: LoopFunction) -> Any:
 
 
 class LinkedCall(RecordCall):
-    """The call for a call stream's item. If ``script_digest`` is set, a link is journaled too."""
+    """The call for one item of a call stream.
+
+    If ``script_digest`` is set, the journal also gets a row that links that digest to the result.
+    """
 
     script_digest = b""
 

@@ -25,7 +25,7 @@ from map_reduce.pickling import PROCESS
 from map_reduce.util.user_warnings import warnings_so_far
 
 GROUP_S = 0.01
-"""Interval after a message during which further responses are buffered, to be sent together."""
+"""Minimum interval between ordinary messages. Responses are buffered in the meantime."""
 
 GROUP_BYTES = 256 << 10
 """Size of the buffered results above which a message is sent immediately."""

@@ -48,7 +48,9 @@ SerializedFunction = tuple[bytes | str, Buffers, bool]
 """A serialized function: its pickle or file name, its buffers, and whether it is reusable."""
 
 SerializedCall = tuple[SerializedFunction, tuple[Any, ...] | list[Any]]
-"""A serialized call: a function, and either a tuple of plain arguments or a list of three values.
+"""A serialized function together with its arguments.
+
+The arguments are either a tuple of plain values, or a list of three elements.
 
 The list contains concatenated pickles, their buffers, and whether they continue the function's
 pickle. The last pickle contains the arguments and keywords. Each pickle can refer to the objects in

@@ -39,10 +39,10 @@ FIRST_CHECK_LINES, LINES_PER_CHECK_MAX = 1 << 10, 1 << 18
 """Initial and maximum number of lines between two memory checks."""
 
 RARE_LINE_RATIO = 16
-"""A literal counts as rare if at most one in this many lines contains it."""
+"""A search string counts as rare if it occurs at most once per this many lines."""
 
 SLOW_CHUNK_S_MIN = 1.0
-"""Minimum time that a chunk's lines must take in total before they count as slow."""
+"""Minimum processing time of a text chunk before its lines can count as slow."""
 
 
 class TextCounter:

@@ -122,7 +122,10 @@ class SplitCursor:
             self._note("", -1, "", "")
 
     def _keys(self, batch: Batch) -> Iterator[Any]:
-        """Return the batch's keys plus a sentinel, which stays unread if the loop exits early."""
+        """Return an iterator over the batch's keys, followed by one sentinel.
+
+        If the sentinel is left unread, the map loop has exited early.
+        """
         # The map function is not called for scanned rows.
         if type(batch.values) is ScannedRows:
             return iter(())

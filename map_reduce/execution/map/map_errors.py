@@ -13,7 +13,10 @@ from map_reduce.execution.shuffle.key_errors import find_key_method
 from map_reduce.execution.step_failures import StepFailure
 
 PAIR_TYPES = (tuple, list)
-"""Accepted types of pairs. A str, set or dict of length 2 would unpack too, but is a mistake."""
+"""The types that are accepted as a (key, value) pair.
+
+A str, set or dict of length 2 could be unpacked too, but is rejected as a mistake.
+"""
 
 NO_PAIR: Any = object()
 """Sentinel for the most recent pair, if map has not emitted any."""

@@ -183,7 +183,10 @@ class Mapper:
         return min(pairs_max, EARLY_PAIRS_MIN) if may_combine_early else pairs_max
 
     def _add_chunk(self, pairs: Iterator[Any], limit: int) -> int:
-        """Add up to ``limit`` pairs. Return their number, or ``limit`` if they were not counted."""
+        """Add up to ``limit`` pairs to the collector, and return how many were added.
+
+        If the pairs were not counted, ``limit`` is returned.
+        """
         chunk = islice(pairs, limit)
         collector = self._collector
         pair = NO_PAIR

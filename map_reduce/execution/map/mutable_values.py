@@ -50,7 +50,10 @@ class UnfinishedPairs(NamedTuple):
 
 
 def take_from_groups(groups: Groups) -> UnfinishedPairs:
-    """Remove and return each key's values, starting at its first unfinished value."""
+    """Remove and return the values that the map function can still mutate.
+
+    All later values of the same key are removed too.
+    """
     taken = Pairs()
     values = list(chain.from_iterable(groups.values()))
     if not has_mutable_values(values):
@@ -113,7 +116,9 @@ class ChangeDetector:
         self._checksums: list[int | None] = []
 
     def watch(self, values: Iterable[Any]) -> None:
-        """Watch the objects in ``values`` that user code references, and forget released ones.
+        """Track the objects in ``values`` that user code still references.
+
+        Objects that user code no longer references are dropped.
 
         Raises:
             UserCodeFailure: see :meth:`check`.

@@ -124,7 +124,10 @@ class MapPhase:
         return self._map(collector, self._functions.map, context)
 
     def _can_count_text(self) -> bool:
-        """Whether the text fast path (pass 1) applies. It cannot trace single records."""
+        """Return whether the split can be processed by the fast path for text (pass 1).
+
+        That path cannot be used while single records are being traced.
+        """
         work = self._work
         functions = self._functions
         is_part = isinstance(work, MapWork) and (work.first > 0 or work.last is not None)

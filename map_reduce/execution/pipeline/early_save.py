@@ -37,7 +37,9 @@ RunAttempt = Callable[[StartAttempt, LocalInput, Path], tuple[Outcome, Path | No
 
 
 def find_saving_input(pipeline: plan.PipelinePlan, stage: int) -> tuple[int, int] | None:
-    """Return the number of the saving stage, and the index of its input that reads ``stage``.
+    """Find the input through which the final stage saves the output of ``stage``.
+
+    Returns the final stage's number and the input's index.
 
     Returns None if other steps run in between, or if another feed also reads the output of
     ``stage``.

@@ -22,7 +22,7 @@ from map_reduce.pickling import dumps
 EQUAL_ITEM_FAILED = "the call for an equal item failed, and dedupe is on"
 
 USE_DEFAULT = b""
-"""Placeholder result that makes an item whose call has failed use its step's default."""
+"""Marker that replaces the result of a failed call, so that the step's default is used."""
 
 
 class EqualItemError(Exception):
@@ -51,7 +51,7 @@ def make_digester(columns: plan.ItemKey) -> Callable[[Any], str]:
 def make_dedupe_function(
     operation: plan.DigestItems | plan.NumberOccurrences, locate: Callable[[], RecordSource]
 ) -> fusion.ItemFunction:
-    """Return the function for a ``dedupe`` operation that needs the record's location."""
+    """Return the item function for a ``DigestItems`` or ``NumberOccurrences`` operation."""
     if isinstance(operation, plan.DigestItems):
         digest = make_digester(operation.columns)
         return lambda item: (digest(item), locate(), item)

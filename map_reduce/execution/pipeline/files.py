@@ -11,7 +11,10 @@ from map_reduce.writers.formats import item_encoder, look_up_format, result_enco
 
 
 def make_encoder(output: plan.WriteFiles) -> Callable[[Any], Any]:
-    """Return a function that encodes an item. For ``WriteResults``, it returns (key, encoding)."""
+    """Return a function that encodes an item in the output's file format.
+
+    For ``WriteResults``, the function returns the item's key together with the encoded item.
+    """
     if not isinstance(output, plan.WriteResults):
         return item_encoder(output.format)
     encode = result_encoder(output.format)

@@ -189,7 +189,8 @@ def _select(
                 yield row
     finally:
         count.items_out += passed
-        # The steps before the join never saw the skipped rows, but would have passed them on.
+        # Count the skipped rows for the steps before the join too. Those steps never received the
+        # rows, but would have passed them on.
         for bypassed in rest.counts[: rest.join_at]:
             bypassed.items_out += skipped
 
@@ -465,7 +466,7 @@ def iterate_results(results: Any) -> Iterator[Any]:
         )
         # A string or dict instead of a list can be a service's error response, so a retry may help.
         raise error if is_table else allow_retry(error)
-    # NumPy scalars have these methods too, but are not iterable.
+    # Reject NumPy scalars too, which have ``__getitem__`` but are not iterable.
     has_methods = hasattr(results, "__iter__") or hasattr(results, "__getitem__")
     if not has_methods or getattr(results, "ndim", None) == 0:
         error = TypeError(

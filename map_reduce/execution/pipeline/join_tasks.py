@@ -121,8 +121,8 @@ class ShuffledJoin:
         lefts, rights = ([key for key, weight in read_sample(path) if weight] for path in paths)
         some = key_type_warnings.spread(lefts), key_type_warnings.spread(rights)
         self._warnings = key_type_warnings.check_join_keys(*some, keys, where)
-        # An empty key can be hot. It is then replaced by cells, and the reduce function never sees
-        # it, so check the samples too.
+        # Check the samples for empty keys too. If an empty key is hot, it is replaced by cell keys,
+        # so the reduce function cannot detect it.
         for key in islice({*filter(has_empty_cell, lefts)}.intersection(rights), 1):
             self._warnings += key_type_warnings.describe_empty_match(key, keys[0], where)
         if output.known:

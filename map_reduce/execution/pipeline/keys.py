@@ -142,7 +142,10 @@ def flattened(value: Any) -> Any:
 
 @lru_cache(maxsize=256)
 def _find_layout(names: tuple[Any, ...]) -> tuple[bytes, list[str]] | None:
-    """Return a digest of the column names and the sorted names, or None unless all are strings."""
+    """Return a digest of the column names, together with the names in sorted order.
+
+    Returns None if any name is not a string.
+    """
     if not all(isinstance(name, str) for name in names):
         return None
     ordered = sorted(names, key=str.__str__)

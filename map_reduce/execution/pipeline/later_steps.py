@@ -1,4 +1,6 @@
-"""Runs the steps that follow a shuffle inside its reduce tasks, so only their results are stored.
+"""Runs the steps that follow a shuffle directly in the shuffle's reduce tasks.
+
+Only the results of those steps then have to be stored.
 
 A reduce task cannot hand the items that it has produced over to other workers. So if the steps turn
 out to be slow, it stores its remaining items as :class:`Deferred`, and the next stage runs the
@@ -52,7 +54,7 @@ RESULTS_AT_A_TIME_MAX = 1 << 14
 
 
 class Deferred(NamedTuple):
-    """An item that the next stage still has to run through the steps after the shuffle."""
+    """An item whose post-shuffle steps have been deferred to the next stage."""
 
     item: Any
 

@@ -1,4 +1,4 @@
-"""Lets a filter or join that directly follows a table drop rows before they become dicts."""
+"""Lets a filter or join drop a table's rows before they are converted to dicts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from map_reduce.util.native import compiled
 
 
 class _WatchedRows:
-    """Proxy for lazy rows that iterates through ``watcher``, and delegates all else to the rows."""
+    """A proxy for lazy rows. Iteration uses ``watcher``, and other attributes are delegated."""
 
     def __init__(self, rows: Any, watcher: Iterator[Any]) -> None:
         self._rows = rows
@@ -27,7 +27,10 @@ class _WatchedRows:
 
 
 def keep_lazy(items: Iterator[Any], watcher: Iterator[Any]) -> Iterable[Any]:
-    """Return ``watcher``, an iterator over ``items``, wrapped so that lazy rows stay lazy."""
+    """Return an iterable that yields from ``watcher``, which is an iterator over ``items``.
+
+    If the items are lazy rows, the result exposes their attributes too.
+    """
     return _WatchedRows(items, watcher) if _is_lazy(items) else watcher
 
 

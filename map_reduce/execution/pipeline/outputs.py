@@ -39,7 +39,10 @@ TABLE_ROWS_MIN = 64
 """Minimum number of items that justifies importing the modules for columnar encoding."""
 
 _GOLDEN_RATIO = 0.6180339887498949
-"""Step for sampling. Its multiples modulo 1 are evenly spread, and match no period in the input."""
+"""Constant that varies the positions of sampled keys.
+
+Its multiples modulo 1 are evenly spread, so the sample does not follow a period in the input.
+"""
 
 
 class PairWriter(ResultWriter):

@@ -1,4 +1,4 @@
-"""Serializes rows individually, so that tasks which only forward them need not unpickle them.
+"""Serializes rows individually, so that a task can forward a row without unpickling it.
 
 A join or a sort stores its items before it shuffles them. Each simple row is *packed* into its own
 bytes object when it is stored, and is decoded only when it is needed. Items that are already bytes

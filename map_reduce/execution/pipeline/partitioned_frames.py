@@ -16,7 +16,9 @@ _DUMMY_CELL = "…"
 
 
 def pairs_by_partition(names: Sequence[str], end: ItemChain, rows: ArrowRows) -> ItemPairs:
-    """Like ``files.frame_to_pairs``, but group the rows by partition, and tag each value with it.
+    """Group a frame's rows by partition folder, and return the groups as pairs.
+
+    This works like ``files.frame_to_pairs``, but each value is tagged with its partition.
 
     Args:
         end: the chain that encodes single items. It receives one dummy row per partition, to

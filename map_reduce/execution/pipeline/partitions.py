@@ -50,7 +50,7 @@ _PARTITION_TAG = "partition"
 """Tag that marks the ``partition_by`` columns in ``OutputPart.columns``."""
 
 _LIMITS_TAG = "limits"
-"""Tag of an extra entry in ``OutputPart.columns``, whose name is the ``FileLimits`` as JSON."""
+"""Tag of the entry in ``OutputPart.columns`` that stores the ``FileLimits`` as JSON."""
 
 _LENGTH_BYTES = 8
 

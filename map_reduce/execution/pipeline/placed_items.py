@@ -108,7 +108,7 @@ def adapt(operation: plan.PlacedOperation, function: ItemFunction) -> ItemFuncti
     if isinstance(operation, plan.TryBatches):
         return partial(_retry if operation.is_retry else _try_batch, function, operation.seeder)
     is_call = isinstance(operation, plan.CallPlaced)
-    # Managed calls have already been seeded when they were made.
+    # A managed call needs no seeder here, because it was seeded when the function was called.
     seeder = None if is_call else operation.seeder
     method = operation.method if isinstance(operation, plan.CallPlaced) else ""
     if method == "filter" or isinstance(operation, plan.FilterPlaced):

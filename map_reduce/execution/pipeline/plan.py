@@ -36,7 +36,7 @@ JoinKind = Literal["inner", "left", "right", "outer", "semi", "anti"]
 FrameFormat = Literal["pandas", "arrow", "polars"]
 
 KnownColumns = tuple[tuple[Any, ...] | None, ...]
-"""The columns to assume for the left and the right side of a join if that side has no rows.
+"""The fallback column names for a join's left and right sides, used if a side has no rows.
 
 An entry is None if the side can never be missing from a pair.
 """
@@ -147,7 +147,10 @@ class CallItems(ItemOperation, frozen=True):
 
     @property
     def has_batches(self) -> bool:
-        """Whether the function receives batches. In a seeded plan, only the label reveals this."""
+        """Whether the function receives batches instead of single items.
+
+        In a seeded plan, this can be determined only from the step's label.
+        """
         return self.policy.per_item or self.label.text.partition("(")[0].endswith("map_batches")
 
     @property
@@ -195,7 +198,10 @@ class PlaceByPosition(PlaceRecords, frozen=True):
 
 
 class NumberBatches(ItemOperation, frozen=True):
-    """Pairs each item with its batch number. The items are stored first, to number them."""
+    """Pairs each item with its batch number.
+
+    The items must have been stored by an earlier stage, so that their positions are known.
+    """
 
     size: int
 
@@ -238,7 +244,10 @@ class CallOnce(CallPlaced, frozen=True):
 
 
 class DigestItems(ItemOperation, frozen=True):
-    """Turns each item into (digest, origin, item). The digest covers only ``columns``, if set."""
+    """Turns each item into a (digest, origin, item) tuple.
+
+    If ``columns`` is set, the digest is computed from those columns only.
+    """
 
     columns: ItemKey = None
 
@@ -389,7 +398,7 @@ class ProbeBroadcast(JoinOperation, frozen=True):
 
 
 class ProbeStored(ProbeBroadcast, frozen=True):
-    """A broadcast probe for a side that is stored as (key, item) pairs, so keys are not recomputed.
+    """Joins stored (key, item) pairs with the broadcast side, without recomputing their keys.
 
     If ``keeps_keys`` is true, a semi join keeps the keys. For ``is_packed``, see
     :class:`PlannedStage`.
@@ -421,7 +430,7 @@ class Feed(msgspec.Struct, frozen=True):
 
     @property
     def batch_records(self) -> int:
-        """The number of records that fill the feed's first batch, if no filter drops any.
+        """The number of input records in the feed's first batch, assuming none are filtered out.
 
         It is 1 if the feed has no batches, or if one record can contribute several items to the
         batch.

@@ -339,7 +339,7 @@ class _StageProgram:
             output.sample > 1
             and self._stages[output.sample - 2].output.label.text == output.label.text
         ):
-            # That earlier stage has selected the best items, so it has the user's key.
+            # Take the user's sort key from the earlier stage that selected the top items.
             stage = self._stages[output.sample - 2]
         keys = sorting.sampled_keys(sample)
         key = _user_key(stage)

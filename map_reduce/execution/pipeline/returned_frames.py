@@ -13,11 +13,14 @@ from map_reduce.writers.arrow_table import table_of_columns
 from map_reduce.writers.columns import split_item
 
 _WITHOUT_VIEWS = {"string_view": pa.large_string(), "binary_view": pa.large_binary()}
-"""Replacements for the view types that Polars exports, which many pyarrow functions reject."""
+"""Maps Arrow's view types to equivalent ordinary types.
+
+Polars exports view types, but many pyarrow functions reject them.
+"""
 
 
 def as_frame_or_items(result: Any) -> Any:
-    """Normalize the result of a step on frames, so that converting it to items loses no data."""
+    """Normalize what a function on data frames returns, so that it converts to items losslessly."""
     if isinstance(result, pa.Array | pa.ChunkedArray):
         return [row["value"] for row in DataFrameRows.of(pa.table({"value": result}))]
     if is_pandas(result):

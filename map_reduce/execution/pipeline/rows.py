@@ -109,7 +109,10 @@ class GroupAsRow(PlanFunction, frozen=True):
 
 
 class DirectedKey(PlanFunction, frozen=True, dict=True):
-    """Computes a sort key. The components whose ``turned`` flag is set sort descending."""
+    """Computes a sort key with a separate direction for each component.
+
+    A component sorts in descending order if its flag in ``turned`` is true.
+    """
 
     key: ItemKey
     turned: tuple[bool, ...]

@@ -33,7 +33,10 @@ BlankRow = dict[Any, None]
 
 
 class _NotedNames(NamedTuple):
-    """A key sample entry that carries column names. Its weight is 0, so it is never a hot key."""
+    """An extra entry in a key sample, which holds the column names of a join side.
+
+    Its weight is 0, so it is never mistaken for a hot key.
+    """
 
     names: tuple[Any, ...]
 
@@ -59,7 +62,10 @@ class RowSamplingWriter(SamplingWriter):
         super().flush()
 
     def sample(self) -> OutputPart:
-        """Return the sample. Its ``columns`` tell the master which samples it must keep."""
+        """Return the key sample, with the column names added.
+
+        The master uses the part's ``columns`` to decide which samples it must keep.
+        """
         part = super().sample()
         names = sorted(map(ascii, self._blank))
         if len(names) > PART_COLUMNS_MAX:

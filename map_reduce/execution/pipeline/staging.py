@@ -1,4 +1,6 @@
-"""Moves a task's files into the destination of ``save``, so the script only has to publish them.
+"""Lets tasks move their output files directly into the destination of ``save``.
+
+The script then only has to publish the files.
 
 Before the run, the script creates a hidden *staging folder* with a random name in the destination,
 and writes a token file into it (``client/results/staged_files.py``). A task writes its output as
@@ -121,7 +123,7 @@ class StagingProgram(PipelineProgram):
 
 
 class StagingWriter:
-    """Proxy for the writer that ``open_writer`` returns. It stages the files in :meth:`finish`."""
+    """A wrapper around a result writer, which moves the finished files to the staging folder."""
 
     def __init__(
         self,
@@ -227,7 +229,10 @@ def _apply_header(
 
 
 def _make_outline(path: Path, part: OutputPart) -> bytes:
-    """Return a Parquet file's footer, a CSV file's first row, or another text file's first byte."""
+    """Return a small excerpt of a file, which the script inspects instead of the whole file.
+
+    The excerpt is a Parquet file's footer, a CSV file's first row, or any other file's first byte.
+    """
     # Imported lazily, because it imports csv.
     from map_reduce.execution.reduce import csv_files
 

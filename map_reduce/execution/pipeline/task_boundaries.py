@@ -30,7 +30,7 @@ def has_user_combiner(stages: Sequence[plan.PlannedStage]) -> bool:
 
 
 def _preserves_batches(feed: plan.Feed, records_at_a_time: int) -> bool:
-    """Whether splitting a feed at multiples of ``records_at_a_time`` preserves its batches."""
+    """Return whether a feed's batches stay the same if it is split every ``records_at_a_time``."""
     if not _has_batches(feed.operations):
         return True
     step, *rest = dropwhile(lambda operation: isinstance(operation, plan.MapItems), feed.operations)

@@ -99,7 +99,7 @@ class TableCollector:
             if len(table) >= TABLE_SAMPLES * self._check_at:
                 self._switch_representation(table.packed() or table)
         elif not self._context.sorts:
-            # Keys can start to repeat late, for example if they are the ids of many sensors.
+            # Keys might repeat only after many pairs, such as the ids of a large set of sensors.
             self._switch_representation(table.to_table() or table)
         elif table.should_group():
             return self._to_lists().to_groups()
@@ -138,12 +138,13 @@ class TableCollector:
         """Move waiting pairs to the table. Return False if it will never accept the next one."""
         waiting = self._waiting
         table = self.table
-        # ``add`` returns None if it has taken all pairs, and the slice then covers the whole list.
+        # Remove the pairs that were added. ``add`` returns None if it accepted all pairs, in which
+        # case the slice covers the whole list.
         del waiting[: table.add(waiting)]
         return not waiting or (isinstance(table, PackedPairs) and table.is_waiting())
 
     def _switch_representation(self, table: GroupTable | PackedPairs) -> None:
-        """Switch to another representation. A GroupTable is then kept until it is spilled."""
+        """Replace the current table. A GroupTable is not replaced again until it is spilled."""
         self.table = table
         is_packed = isinstance(table, PackedPairs)
         self._check_at = PACKED_CHECK_GROWTH * len(table) if is_packed else sys.maxsize
