@@ -404,7 +404,7 @@ class _Attempt:
             self._bad_file.hand_over(tracker.on_entry, f"-{first}")
             submit_partial_output(partial_output, self._output, path is not None, tracker.on_entry)
             first = end
-            bytes_in = bytes_in + counts.bytes_in
+            bytes_in += counts.bytes_in
             self._work = replace(self._work, first=first)
             self._counters.clear()
             tracker.on_partial_output(first)

@@ -72,8 +72,8 @@ class TaskView(RunningTask):
                 break
             if lines < chunk.lines:
                 return skipped + len(chunk.data) - len(chunk.data.split(b"\n", lines)[-1])
-            skipped = skipped + len(chunk.data)
-            lines = lines - chunk.lines
+            skipped += len(chunk.data)
+            lines -= chunk.lines
         # Count one byte, the line ending, for each line that could not be measured.
         return skipped + lines
 

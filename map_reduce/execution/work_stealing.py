@@ -265,7 +265,7 @@ class RecordWindow:
                 return
             buffered = 0 if batch.bytes_in > bytes_in else buffered + len(batch.values)
             read = _BatchPosition(number, len(batch.values), bytes_in, batch.bytes_in, buffered)
-            number = number + read.records
+            number += read.records
             bytes_in = batch.bytes_in
             start = max(0, self._first - read.number)
             end = (

@@ -132,5 +132,5 @@ def read_range(
         if len(data) % width and len(data) > width:
             data = data[: -(len(data) % width)]
         yield start, data
-        start = start + len(data)
+        start += len(data)
         size = 4 * size

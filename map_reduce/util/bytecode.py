@@ -727,7 +727,7 @@ def _follow_value(
         if type(key := operations[at].value) not in (str, int):
             return PartUse(path)
         path = (*path, key)
-        at = at + 2
+        at += 2
         if type(key) is str:
             return PartUse(path)
     if len(path) > _POSITIONS_MAX:
@@ -772,8 +772,8 @@ def _find_argument(operations: Sequence[_Operation], at: int) -> int:
     """Return the call argument position of the top stack value, or a negative number if unknown."""
     above = 0
     while (operands := operations[at].operands) is not None and operands <= above:
-        above = above + 1 - operands
-        at = at + 1
+        above += 1 - operands
+        at += 1
     return int(operations[at].value) - 1 - above if operations[at].name == "CALL" else -1
 
 
@@ -865,7 +865,7 @@ def _find_loaded_parts(
         end = start + 1
         while (operations[end].name, operations[end + 1].name) == ("LOAD_CONST", "BINARY_SUBSCR"):
             path = (*path, operations[end].value)
-            end = end + 2
+            end += 2
         has_jumps = any(one.is_jump_target for one in operations[start + 1 : end + 1])
         if has_jumps or {*map(type, path)} - {int}:
             continue

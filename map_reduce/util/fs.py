@@ -89,7 +89,7 @@ class OsFile:
         while view:
             written = write_at(self._descriptor, view, offset)
             view = view[written:]
-            offset = offset + written
+            offset += written
 
     def sync(self) -> None:
         sync_data(self._descriptor)

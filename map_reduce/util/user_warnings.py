@@ -182,6 +182,6 @@ def _find_user_frame() -> tuple[int, FrameType]:
         frame.f_code.co_filename.startswith(PACKAGE_FOLDER)
         or frame.f_globals.get("__name__", "").partition(".")[0] in _INTERMEDIATE_PACKAGES
     ):
-        depth = depth + 1
+        depth += 1
         frame = frame.f_back
     return depth, frame

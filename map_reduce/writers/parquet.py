@@ -363,8 +363,8 @@ def _in_groups(tables: Iterable[Any]) -> Iterator[list[Any]]:
     rows = size_bytes = 0
     for table, table_bytes in chain.from_iterable(map(_split_to_group_size, tables)):
         group.append(table)
-        rows = rows + len(table)
-        size_bytes = size_bytes + table_bytes
+        rows += len(table)
+        size_bytes += table_bytes
         if _is_full(rows, size_bytes):
             yield group
             group.clear()

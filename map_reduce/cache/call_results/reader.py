@@ -171,7 +171,7 @@ class CallResultReader:
                     data = memoryview(part)
                     end = start
                 first = end
-                end = end + sizes[slot]
+                end += sizes[slot]
                 if (row := decode(data[first - start : end - start], ids[slot])) is None:
                     damaged.add(number)
                 else:

@@ -289,8 +289,8 @@ class CallDispatcher(BaseDispatcher):
                 queue.ranges.appendleft((number + capacity, calls.slice(capacity), needs))
                 calls = calls.slice(0, capacity)
             ranges.append(calls)
-            capacity = capacity - len(calls.calls)
-            queue.calls = queue.calls - len(calls.calls)
+            capacity -= len(calls.calls)
+            queue.calls -= len(calls.calls)
             size_bytes += count_call_bytes(calls.calls[0]) * len(calls.calls)
             if size_bytes > CHUNK_BYTES_TARGET:
                 break

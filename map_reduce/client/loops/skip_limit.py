@@ -42,12 +42,12 @@ class SkipLimit:
         ``outcomes`` that precede the item that exceeds it.
         """
         before = self._skipped
-        self._items = self._items + outcomes.end - outcomes.first
+        self._items += outcomes.end - outcomes.first
         if self._skip.share is not None and any(
             bad.kind == EQUAL_ITEM_ERROR for bad in outcomes.bad
         ):
             before = self._equal_skipped
-            self._equal_skipped = self._equal_skipped + 1
+            self._equal_skipped += 1
         else:
             self._skipped += len(outcomes.left_out)
         self._examples += outcomes.bad[: BAD_RECORDS_SHOWN_MAX - len(self._examples)]

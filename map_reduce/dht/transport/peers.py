@@ -192,7 +192,7 @@ class Peers:
         return self._receive_reply(posted.peer, posted.read)
 
     def _call_master(self, peer: Address, request: Request, timeout_s: float) -> Message:
-        timeout_s = timeout_s + self._slow_masters.allowance_s(peer)
+        timeout_s += self._slow_masters.allowance_s(peer)
         start_s = time.monotonic()
         try:
             reply = self._call(peer, request, timeout_s)

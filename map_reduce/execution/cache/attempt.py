@@ -268,7 +268,7 @@ class CachedAttempt:
         split = self._cache.split
         records = counts.records_in
         if piece.settled is not None:
-            records = records - 1
+            records -= 1
             tally = replace(piece.settled, counters=tally.counters, warnings=tally.warnings)
             last = first + records
         if last == first or not piece.is_storable or not all(map(is_unchanged, split.stamps)):

@@ -127,8 +127,8 @@ def prepend_frame_step(
             while start < len(rows):
                 part = rows[start : start + missing]
                 held += part if isinstance(part, list) else [part]
-                start = start + len(part)
-                missing = missing - len(part)
+                start += len(part)
+                missing -= len(part)
                 if not missing:
                     batch = held
                     held = []

@@ -146,7 +146,7 @@ class GroupTable:
                     keys[first : first + size], key_counts, values[start:end]
                 )
                 yield from encode_chunks(partition, chunks)
-                first = first + size
+                first += size
                 start = end
 
     def segment(self) -> Segment:

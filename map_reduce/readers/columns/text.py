@@ -163,7 +163,7 @@ def scan_text(
                     read = before + (bytes_in - before) * end // len(data)
                     yield range(number, number + count), ScannedRows(cells), read
                     start = end
-                    number = number + count
+                    number += count
                 if count >= PLAIN_ROWS_MIN:
                     unusual_bytes = 0
                 if start == len(data):

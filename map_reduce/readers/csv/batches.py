@@ -127,7 +127,7 @@ def _divide(
             unusual_bytes *= 4
         yield items, end, is_parsed
         start = end
-        line = line + len(items)
+        line += len(items)
     if not texts:
         lines.skip_bytes(data)
 

@@ -162,7 +162,7 @@ class TableRows(RecordKind):
                     pending = []
                     pending_bytes = 0
                 pending.append(rows)
-                pending_bytes = pending_bytes + batch_bytes(batch)
+                pending_bytes += batch_bytes(batch)
                 pending_offset = offset
                 if pending_bytes >= chunk_bytes:
                     yield _encode_frame(pending), offset - split.start

@@ -198,8 +198,8 @@ def divide_slots(shares: Sequence[JobShare], slots: float, gpus: int, now_s: flo
         wanted = min(share.count_tasks(now_s), share.job.workers_max or math.inf)
         if given[index] < wanted and share.job.gpus <= gpus:
             given[index] += 1
-            slots = slots - 1
-            gpus = gpus - share.job.gpus
+            slots -= 1
+            gpus -= share.job.gpus
             heapq.heappush(claims, claim(index))
     are_gpus_given = any(
         share.job.gpus and count for share, count in zip(shares, given, strict=True)

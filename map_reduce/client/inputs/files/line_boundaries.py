@@ -57,7 +57,7 @@ def record_starts(
     with open_split(first) as file:
         for part in parts[:-1]:
             count = known.get(part) or own[part]
-            line = line + count.lines
+            line += count.lines
             is_open = count.ends_open[is_open]
             if part.end <= starts[-1][0]:
                 # The previous boundary has already been moved past the end of this part.

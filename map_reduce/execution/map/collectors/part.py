@@ -47,8 +47,8 @@ class PartCollector:
         added = 0
         while self._missing and (pair := next(pairs, None)) is not None:
             self.add_pair(*pair)
-            added = added + 1
-            self._missing = self._missing - 1
+            added += 1
+            self._missing -= 1
         if not self._missing:
             self._on_full()
         return added
