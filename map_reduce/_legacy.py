@@ -10,7 +10,7 @@ imports. So every name that an earlier release could store or import has to stay
 
 A former name is served by the ``__getattr__`` of its former module. A module that still exists
 installs that function with :func:`serve_former_names`. For a module that no longer exists, an
-import hook creates an empty one.
+import hook creates an empty one. The former path of a moved module imports that module itself.
 """
 
 from __future__ import annotations
@@ -354,10 +354,12 @@ def original_name_of(module_name: str) -> str:
 
 
 def serve_former_names(module_name: str) -> None:
-    """Add a ``__getattr__`` to a module that resolves the module's :data:`FORMER_NAMES`."""
+    """Add a ``__getattr__`` to a module that resolves its former names and submodules."""
     locations = FORMER_NAMES.get(module_name.removeprefix(_PREFIX), {})
 
     def __getattr__(name: str) -> object:
+        if f"{module_name}.{name}".removeprefix(_PREFIX) in MOVED_MODULES:
+            return importlib.import_module(f"{module_name}.{name}")
         if name not in locations:
             raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
         module, current_name = locations[name]
@@ -367,7 +369,7 @@ def serve_former_names(module_name: str) -> None:
 
 
 def _forward_attributes(module: ModuleType, target: ModuleType) -> None:
-    """Forward attribute lookups from the stub ``module`` to the moved module ``target``."""
+    """Forward attribute lookups from the stub ``module`` to the moved package ``target``."""
 
     def __getattr__(name: str) -> object:
         if name == "__all__":
@@ -406,8 +408,14 @@ class _FormerModuleFinder:
         name = module.__name__
         if name.removeprefix(_PREFIX) in FORMER_NAMES:
             serve_former_names(name)
+            return
+        target = importlib.import_module(_translate(name, MOVED_MODULES))
+        if hasattr(target, "__path__"):
+            # An alias of a package would load second copies of its modules under the former names.
+            _forward_attributes(module, target)
         else:
-            _forward_attributes(module, importlib.import_module(_translate(name, MOVED_MODULES)))
+            # Both names refer to one module, so that patching the former path has an effect.
+            sys.modules[name] = target
 
     def _has_moved(self, name: str) -> bool:
         # This import is slow, and most processes never look for a former name.

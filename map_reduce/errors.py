@@ -374,7 +374,7 @@ def with_type_of(kind: type[Culprit], message: str, original: BaseException | No
     """
     if original is None:
         return kind(message)
-    error = _create_combined_error(kind, message, original) or kind(message)
+    error = _with_both_types(kind, message, original) or kind(message)
     for name in ("original", "__cause__"):
         # Unlike setattr(), this also works if the exception is a frozen dataclass.
         object.__setattr__(error, name, original)
@@ -391,9 +391,9 @@ def without_stop_iteration(error: UserCodeError) -> UserCodeError:
     return plain
 
 
-def _create_combined_error(
-    kind: type[Culprit], message: str, original: BaseException
-) -> Culprit | None:
+# A caught error can be the item of a cached call. The names and the code of this function's inner
+# functions are then part of the cache key, so they must not change.
+def _with_both_types(kind: type[Culprit], message: str, original: BaseException) -> Culprit | None:
     def text(self: BaseException) -> str:
         return message
 

@@ -236,7 +236,7 @@ class Walk(ValueDigester):
                 self._add_all_globals(vars(value))
             else:
                 self.packages.add(value.__name__)
-            return (value.__name__,)
+            return (original_name_of(value.__name__),)
         module = str(value.__module__)
         if is_installed(value):
             self.record_name(module, value.__name__)
@@ -449,7 +449,7 @@ class NameWalk(Walk):
 
     def describe_definition(self, value: Any) -> tuple[Any, ...]:
         if issubclass(type(value), types.ModuleType):
-            return (value.__name__,)
+            return (original_name_of(value.__name__),)
         module = str(value.__module__)
         name = _qualify(original_name_of(module), value.__qualname__)
         if type(value) is types.FunctionType and not is_installed(value):

@@ -158,7 +158,7 @@ def test_every_moved_module_keeps_its_original_name_in_cache_keys():
 def test_submodules_of_moved_package_are_importable_by_former_names():
     former = importlib.import_module("map_reduce.ring.member")
     current = importlib.import_module("map_reduce.dht.ring.member")
-    assert former.__all__ == [name for name in vars(current) if not name.startswith("_")]
+    assert former is current
     assert original_name_of(current.__name__) == former.__name__
 
 
@@ -192,3 +192,20 @@ def test_logger_names_of_last_release_still_exist(released_code):
     assert {"map_reduce.ring.service", "map_reduce.client.handle"} <= released
     missing = sorted(released - list_loggers(ROOT))
     assert not missing, "Users configure these loggers. Pass the former name to getLogger."
+
+
+def test_patching_a_former_path_patches_the_moved_module(monkeypatch):
+    monkeypatch.setattr("map_reduce.client.items.executor.ClusterExecutor", None)
+    assert importlib.import_module("map_reduce.client.executors.executor").ClusterExecutor is None
+
+
+def test_former_path_is_an_attribute_without_being_imported():
+    code = "import map_reduce.client; map_reduce.client.items.pool.ServerPool"
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_moved_module_keeps_its_former_name_in_cache_keys():
+    from map_reduce import certs
+    from map_reduce.fingerprints.walk import Walk
+
+    assert Walk().describe_definition(certs) == ("map_reduce.transport.certificates",)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import types
 from pathlib import Path
 
 import pytest
@@ -71,3 +72,20 @@ def test_trace_reports_only_names_missing_from_table(
     log = tmp_path / "names.log"
     log.write_text(f"{kind}\tmap_reduce.{module}\t{name}\t{attributes}\n")
     assert bool(list_unlisted(read_trace(log))) == is_reported
+
+
+def test_inner_functions_of_user_errors_keep_their_names_and_variables():
+    """They enter the cache key of a call whose item is a caught error."""
+    from map_reduce import errors
+
+    constants = errors._with_both_types.__code__.co_consts
+    functions = [code for code in constants if isinstance(code, types.CodeType)]
+    names = {
+        code.co_name: (code.co_varnames, code.co_freevars)
+        for code in functions
+        if not code.co_name.startswith("<")
+    }
+    assert names == {
+        "text": (("self",), ("message",)),
+        "reduced": (("self",), ("kind", "message", "original")),
+    }

@@ -63,7 +63,7 @@ LAYERS = {
         {"runner"},
     ],
     "client/": [
-        {"__init__"},
+        {"__init__", "items"},
         {"progress"},
         {"reporting"},
         {"explain"},
