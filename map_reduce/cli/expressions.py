@@ -168,17 +168,17 @@ class Inline:
             return "row" in self.names
         record = self.parameters[-1]
         return record == "row" or any(
-            isinstance(_subscript_of(node, record), str) for node in ast.walk(self.tree)
+            isinstance(_constant_subscript(node, record), str) for node in ast.walk(self.tree)
         )
 
     @property
     def returns_string(self) -> bool:
         """Whether the result is explicitly converted to a string, as in ``str(f[1])``."""
-        return _callee_name(self._result) == "str"
+        return _callee_name(self._result_node) == "str"
 
     def result_column_names(self) -> tuple[str, ...]:
         """Return a column name for each result cell, such as ``city`` for ``row["city"]``."""
-        return _name_cells(self._result)
+        return _name_cells(self._result_node)
 
     def list_numeric_fields(self, *, with_value: bool) -> list[int | str]:
         """Return the names or positions of the fields that the function reads as numbers.
@@ -192,14 +192,14 @@ class Inline:
             if isinstance(node, ast.Call) and node.args and ast.unparse(node.func) in _CONVERSIONS
         ]
         if with_value:
-            result = self._result
+            result = self._result_node
             parts += result.elts[-1:] if isinstance(result, ast.Tuple) else [result]
         records = ("f", "row", *self.parameters[-1:])
-        found = (_subscript_of(one, name) for one in _list_values(parts) for name in records)
+        found = (_constant_subscript(one, name) for one in _list_values(parts) for name in records)
         return [field for field in found if field and type(field) in (int, str)]
 
     @property
-    def _result(self) -> ast.expr:
+    def _result_node(self) -> ast.expr:
         """The syntax tree of the result, or of its first element if the result is a list."""
         if isinstance(self.tree, ast.ListComp | ast.GeneratorExp):
             return self.tree.elt
@@ -513,7 +513,7 @@ def _names_used_as_cells(tree: ast.expr) -> Iterator[str]:
     return (cell.id for cell in _list_values(cells) if isinstance(cell, ast.Name))
 
 
-def _subscript_of(node: ast.AST, name: str) -> Any:
+def _constant_subscript(node: ast.AST, name: str) -> Any:
     """Return the constant in ``name[constant]``, or None if the node has a different form."""
     if isinstance(node, ast.Subscript) and ast.unparse(node.value) == name:
         # literal_eval() fails if the subscript is not a constant.
@@ -538,9 +538,9 @@ def _string_subscripts(tree: ast.expr) -> dict[Any, str]:
 def _name_cells(node: ast.expr) -> tuple[str, ...]:
     if isinstance(node, ast.Tuple):
         return tuple(name for part in node.elts for name in _name_cells(part))
-    if (column := _subscript_of(node, "row")) is not None:
+    if (column := _constant_subscript(node, "row")) is not None:
         return (str(column),)
-    field = _subscript_of(node, "f")
+    field = _constant_subscript(node, "f")
     return (ast.unparse(node) if field is None else f"f{field}",)
 
 

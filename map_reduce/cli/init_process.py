@@ -18,9 +18,11 @@ import os
 import signal
 import sys
 
-from map_reduce.system.signals import available
+from map_reduce.system.signals import filter_supported_signals
 
-FORWARDED_SIGNALS = available("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
+FORWARDED_SIGNALS = filter_supported_signals(
+    "SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"
+)
 
 
 def fork_if_init_process() -> None:

@@ -183,8 +183,8 @@ class Printer:
     @logged_warnings(raises=True)
     def _rank(self, pairs: Iterable[tuple[Any, Any]], count: int) -> ResultPairs:
         if not self.ranks_first:
-            return largest(pairs, count)
-        ranked = largest(((pair, next(iter(pair[1].values()))) for pair in pairs), count)
+            return select_largest(pairs, count)
+        ranked = select_largest(((pair, next(iter(pair[1].values()))) for pair in pairs), count)
         return [pair for pair, _ in ranked]
 
 
@@ -236,7 +236,7 @@ def write_next_steps(job: JobControl, flags: str, out: TextIO) -> None:
     )
 
 
-def largest(results: Iterable[tuple[Any, Any]], count: int) -> ResultPairs:
+def select_largest(results: Iterable[tuple[Any, Any]], count: int) -> ResultPairs:
     """Return the ``count`` results with the largest values, in descending order.
 
     Ties are ordered by key if the keys are comparable. NaN ranks below all numbers, and None ranks

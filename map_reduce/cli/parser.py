@@ -24,7 +24,7 @@ from map_reduce.cli.flags import (
 )
 from map_reduce.cli.init_process import fork_if_init_process
 from map_reduce.cli.run_flags import add_run_command
-from map_reduce.cli.up_parser import add_up_and_down
+from map_reduce.cli.up_parser import add_up_and_down_commands
 from map_reduce.system import reject_on_windows, require_module
 from map_reduce.util.arguments import StoreOnce
 
@@ -65,7 +65,7 @@ def build_parser() -> Parser:
     add_run_command(commands).set_defaults(command=lazy_command("run", "run_job"))
     _add_job_commands(commands)
     _add_cache(commands)
-    add_up_and_down(commands)
+    add_up_and_down_commands(commands)
     _add_cluster_commands(commands)
     _add_node(commands)
     _add_dashboard(commands)

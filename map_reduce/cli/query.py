@@ -191,7 +191,11 @@ class Query:
                     paid.corrected_in = ""
         for function in self._filters:
             records = records.filter(function, **({} if self._map else limits))
-        items = self._select(records) if self._map is None else self._apply_map(records, limits)
+        items = (
+            self._add_key_value_steps(records)
+            if self._map is None
+            else self._apply_map(records, limits)
+        )
         if self._options.total:
             items = items.map(steps.without_key)
         if self._reduce is not None:
@@ -311,7 +315,7 @@ class Query:
             checked.unchecked = self._reduce
             self.functions["reduce"] = checked
 
-    def _select(self, records: Pipeline[Any]) -> Pipeline[Any]:
+    def _add_key_value_steps(self, records: Pipeline[Any]) -> Pipeline[Any]:
         """Add the steps that extract ``--key`` and ``--value`` from the records."""
         key = self._key
         value = self._value

@@ -31,7 +31,7 @@ from map_reduce.client.jobs.handle import JobHandle
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, MapError, ReduceError
 from map_reduce.job import Cache, Options
-from map_reduce.session.cluster import flags_for
+from map_reduce.session.cluster import format_cluster_flags
 from map_reduce.util.schema import UNKNOWN, Column, Schema
 from map_reduce.writers.formats import format_by_extension, look_up_format
 
@@ -113,7 +113,7 @@ def run_job(options: argparse.Namespace) -> int:
         files = choose_input(options, query)
         if query.is_plain_job:
             job = _start_job(server, files, query, options, job_options)
-            return _follow(server, job, query, printer, options)
+            return _wait_and_output_results(server, job, query, printer, options)
         # This is imported lazily, because plain jobs do not need pipelines.
         from map_reduce.client.pipeline.sources import ReadOnce
 
@@ -123,7 +123,7 @@ def run_job(options: argparse.Namespace) -> int:
         if _is_preview(options, query):
             return _preview(results, query, printer, options)
         with _start_pipeline(results, query, options) as handle:
-            return _follow(server, handle, query, printer, options)
+            return _wait_and_output_results(server, handle, query, printer, options)
 
 
 def _is_preview(options: argparse.Namespace, query: Query) -> bool:
@@ -228,7 +228,7 @@ def _preview(
     return 0
 
 
-def _follow(
+def _wait_and_output_results(
     server: ServerInterface,
     job: JobHandle | PipelineHandle[Any],
     query: Query,
@@ -238,7 +238,9 @@ def _follow(
     """Wait for a job, print or save its results, and return the exit status."""
     if options.dashboard:
         print(f"map-reduce: watch the job at {server.dashboard()}/job/{job.id}", file=sys.stderr)
-    flags = "" if server.is_embedded else flags_for(options.address, options.certs_folder)
+    flags = (
+        "" if server.is_embedded else format_cluster_flags(options.address, options.certs_folder)
+    )
     if not server.is_embedded:
         write_job_started(job, flags, sys.stderr)
     try:

@@ -13,7 +13,7 @@ from typing import Any
 from map_reduce._version import PYTHON
 from map_reduce.cli.exit_status import EXIT_FAILED
 from map_reduce.cli.ssh_flags import read_ssh_flags
-from map_reduce.cli.ssh_setup.down import take_down
+from map_reduce.cli.ssh_setup.down import stop_cluster_nodes
 from map_reduce.cli.ssh_setup.hosts import SshHost, parse_host, parse_hosts_file
 from map_reduce.cli.ssh_setup.planning import apply_flags
 from map_reduce.cli.ssh_setup.state import lock_deployment
@@ -22,7 +22,7 @@ from map_reduce.errors import ConfigError
 from map_reduce.util.user_folders import ADDRESS_VARIABLE
 
 
-def run_up(options: argparse.Namespace) -> int:
+def run_up_command(options: argparse.Namespace) -> int:
     """Set up a cluster over ssh, or update an existing one."""
     # This is imported lazily, because it needs an optional dependency that `down` does not.
     from map_reduce.cli.ssh_setup import up
@@ -40,19 +40,21 @@ def run_up(options: argparse.Namespace) -> int:
         if not named:
             changes["hosts"] = tuple(host.with_flags(*flags) for host in known.hosts)
         deployment = apply_flags(known, changes, options.env)
-        problems = up.bring_up(deployment, named, options.wait, _show)
+        problems = up.start_cluster_nodes(deployment, named, options.wait, _show)
     if os.environ.get(ADDRESS_VARIABLE):
         _show(f"{ADDRESS_VARIABLE} is set and overrides which cluster scripts use; unset it")
     return _report(problems)
 
 
-def run_down(options: argparse.Namespace) -> int:
+def run_down_command(options: argparse.Namespace) -> int:
     """Stop the cluster, or remove hosts from it."""
     names = [parse_host(text).name for text in options.names]
     with lock_deployment() as known, _explain_interruption():
         deployment = apply_flags(known, _read_common_flags(options), ())
         return _report(
-            take_down(deployment, names, options.wait, _show, delete_data=options.delete_data)
+            stop_cluster_nodes(
+                deployment, names, options.wait, _show, delete_data=options.delete_data
+            )
         )
 
 

@@ -11,7 +11,7 @@ from map_reduce.util.arguments import StoreOnce
 WAIT_S = 180.0
 
 
-def add_up_and_down(commands: Any) -> None:
+def add_up_and_down_commands(commands: Any) -> None:
     """Add the commands that set up and shut down a cluster over ssh."""
     up = commands.add_parser(
         "up",
@@ -57,14 +57,14 @@ def add_up_and_down(commands: Any) -> None:
         help="a variable for the nodes and your functions, such as MR_SLOTS=4; without a value, "
         "this machine's is used; can be repeated",
     )
-    up.set_defaults(command=lazy_command("up", "run_up", needs_posix="up"))
+    up.set_defaults(command=lazy_command("up", "run_up_command", needs_posix="up"))
 
     down = commands.add_parser("down", help="stop the cluster that map-reduce up started")
     down.add_argument("names", nargs="*", metavar="HOST", help="remove only these hosts")
     down.add_argument(
         "--delete-data", action="store_true", help="also delete data, programs and certificates"
     )
-    down.set_defaults(command=lazy_command("up", "run_down", needs_posix="down"))
+    down.set_defaults(command=lazy_command("up", "run_down_command", needs_posix="down"))
 
     for command in (up, down):
         add_ssh_flags(command)

@@ -37,7 +37,7 @@ class _Ring(NamedTuple):
 def choose_cluster(options: argparse.Namespace) -> int:
     """Write the cluster file, or remove it if ``--forget`` is given."""
     if options.forget:
-        print(_forget(options.source))
+        print(_remove_cluster_file(options.source))
     elif not options.addresses:
         raise ConfigError("specify the address of at least one node, or --forget")
     else:
@@ -162,7 +162,7 @@ def _list_members(session: Session, nodes: int | None) -> Sequence[Member]:
     return [place.member for place in report.census.places]
 
 
-def _forget(source: str) -> str:
+def _remove_cluster_file(source: str) -> str:
     """Remove the cluster file. If ``source`` is given, do so only if that source wrote the file."""
     path = cluster_file_path()
     content = read_cluster_file(path)

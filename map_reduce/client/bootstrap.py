@@ -90,7 +90,7 @@ def is_import_in_worker() -> bool:
     return find_import_site() is not None
 
 
-def can_open_later(address: Any) -> bool:
+def can_open_session_lazily(address: Any) -> bool:
     """Return whether a worker can defer :func:`open_session` until the server is first used.
 
     It cannot if the address names a cluster that may be unreachable, because the user's module

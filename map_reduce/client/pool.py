@@ -57,5 +57,5 @@ class Pool(ServerPool):
             server = ServerInterface(slots=arguments.workers_max, quiet=True)
             owned.callback(server.close)
             if not server.is_embedded:
-                server._announce()
+                server._print_cluster_notice()
             super().__init__(server._loops(), arguments, options, context, owned)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TextIO, TypeVar, cast, overload
 
 from map_reduce.client.bootstrap import (
     address_equals,
-    can_open_later,
+    can_open_session_lazily,
     is_import_in_worker,
     open_session,
 )
@@ -171,14 +171,14 @@ class ServerInterface:
         # Workers import the user's modules, but rarely use a server that is created at import time.
         # In that case, defer opening the session.
         is_imported = is_import_in_worker()
-        if is_imported and can_open_later(address):
+        if is_imported and can_open_session_lazily(address):
             self._open_later = partial(open_session, address, certs, slots)
             return
-        self._adopt(*open_session(address, certs, slots))
+        self._adopt_session(*open_session(address, certs, slots))
         if not quiet and not is_imported and not address_equals(EMBEDDED, address):
-            self._announce()
+            self._print_cluster_notice()
 
-    def _announce(self) -> None:
+    def _print_cluster_notice(self) -> None:
         """Print where the work will run, and any problems that the cluster has."""
         from map_reduce.client.reporting.progress_bar import print_notice
 
@@ -189,7 +189,7 @@ class ServerInterface:
 
             health_notice.report_initial_problems(self._session)
 
-    def _adopt(self, session: Session, where: str) -> None:
+    def _adopt_session(self, session: Session, where: str) -> None:
         """Take ownership of a session, and arrange for it to be closed eventually."""
         from map_reduce.client.reporting import task_output
 
@@ -212,7 +212,7 @@ class ServerInterface:
             if name in ("_session", "where") and "_open_later" in vars(self):
                 with self._opening:
                     if self._open_later is not None:
-                        self._adopt(*self._open_later())
+                        self._adopt_session(*self._open_later())
                 return vars(self)[name]
             from map_reduce.client.pipeline.method_hints import SERVER_METHOD_HINTS
 

@@ -114,7 +114,7 @@ from map_reduce.system.files import delete_file
 from map_reduce.util.job_local import is_in_script
 from map_reduce.util.record_clock import using_clock_pause
 from map_reduce.util.running_task import running
-from map_reduce.util.user_warnings import logged_warnings, warnings_so_far
+from map_reduce.util.user_warnings import get_collected_warnings, logged_warnings
 
 if TYPE_CHECKING:
     from map_reduce.execution.cache import attempt as cached_attempt
@@ -674,7 +674,7 @@ class _Attempt:
             watch()
         counters = tuple(sorted(self._counters.items()))
         tally = Tally(counters) if self._bad_records is None else self._bad_records.tally(counters)
-        return replace(tally, warnings=warnings_so_far())
+        return replace(tally, warnings=get_collected_warnings())
 
     def _counts(
         self, records_in: int, bytes_in: int, records_out: int, bytes_out: int, spilled_bytes: int

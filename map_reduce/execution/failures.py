@@ -61,7 +61,7 @@ from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import AttemptId, Failed, Failure
 from map_reduce.pickling import PROCESS
 from map_reduce.pickling.own_objects import link_error
-from map_reduce.util.user_warnings import warnings_so_far
+from map_reduce.util.user_warnings import get_collected_warnings
 
 WHERE_CHARACTERS_MAX = 300
 ERROR_CHARACTERS_MAX = 500
@@ -248,7 +248,7 @@ def _list_explanations(error: BaseException | None) -> list[str]:
     These are the ways in which this process differs from the script, and the attempt's warnings,
     which a failed job would otherwise not show.
     """
-    texts = [text for _, text in warnings_so_far()]
+    texts = [text for _, text in get_collected_warnings()]
     explanation = PROCESS.explain(error)
     return texts if any(explanation in text for text in texts) else [explanation, *texts]
 

@@ -24,7 +24,7 @@ def name_columns(written: Mapping[int, str]) -> dict[int, str]:
     return names | dict(zip(order, unique, strict=True))
 
 
-def name_given_columns(given: Sequence[str]) -> tuple[str, ...]:
+def deduplicate_explicit_header(given: Sequence[str]) -> tuple[str, ...]:
     """Return unique names for ``Csv(header=[…])``. As in a dict, the last duplicate wins."""
     last = {name: at for at, name in enumerate(given)}
     order = sorted(range(len(given)), key=lambda at: last[given[at]] != at)

@@ -68,9 +68,9 @@ from map_reduce.server.job_outcomes import final_value, record_unreported_outcom
 from map_reduce.server.lending import LendingParts, RingHooks, open_lending
 from map_reduce.server.stores import (
     open_blocks,
-    open_kept_parts,
     open_records,
     open_restored_jobs,
+    open_upload_cache,
 )
 from map_reduce.server.worker_pool import NodeWorkers, RemoteWorkers, open_pool, start_workers_early
 from map_reduce.system.machine import find_gpus
@@ -269,7 +269,7 @@ def _open_resources(
     disk_monitor = DiskSpaceMonitor(folders, config.disk_keep_mb, restore=scratch.restore)
     kept = None
     if not base.is_standalone:
-        kept = open_kept_parts(config.data_folder or scratch.path, disk_monitor, base.clock.now_s)
+        kept = open_upload_cache(config.data_folder or scratch.path, disk_monitor, base.clock.now_s)
         closers.callback(kept.store.close)
     if lending is None:
         take_kept = None if kept is None else kept.take
@@ -410,7 +410,7 @@ def _build_executor(
             local.store,
             ring.blocks.choose,
             digests=not base.is_standalone,
-            compresses=compression.is_wanted(config.compression, is_local=is_local),
+            compresses=compression.should_compress(config.compression, is_local=is_local),
             check_capacity=(lambda: "") if base.is_embedded else local.room.refusal,
         ),
         masters=MasterContact(

@@ -98,7 +98,7 @@ class JobHandlers(NamedTuple):
         """Return the periodic work for jobs, by name."""
         masters, watcher = self.masters, self.masters.watcher
         rounds = {
-            "signs": PeriodicWork(self._housekeeping, lambda: HEARTBEAT_INTERVAL_S),
+            "signs": PeriodicWork(self._run_periodic_maintenance, lambda: HEARTBEAT_INTERVAL_S),
             "watch": PeriodicWork(partial(as_steps, watcher.step), lambda: watcher.pause_s),
             "ticks": PeriodicWork(partial(as_steps, masters.tick), lambda: masters.tick_s),
         }
@@ -108,7 +108,7 @@ class JobHandlers(NamedTuple):
             )
         return rounds
 
-    def _housekeeping(self) -> Steps[None]:
+    def _run_periodic_maintenance(self) -> Steps[None]:
         yield from self.attempts.send_heartbeats()
         self.masters.forget_expired()
         self.masters.announce_ends()

@@ -64,7 +64,7 @@ class RingJoiner:
             ClusterError: none of the seeds could be joined.
         """
         if found:
-            join_or_create(self._address, seeds, self._join, lambda: self._create(seeds))
+            join_or_create(self._address, seeds, self._join, lambda: self._create_ring(seeds))
         elif seeds:
             try:
                 self._join(seeds, START_S_MAX)
@@ -73,7 +73,7 @@ class RingJoiner:
                     raise
         elif not self._rejoin(last):
             others = last.others(self._address, self._config.cluster_id)
-            self._create(others, last.cluster_id if others else "")
+            self._create_ring(others, last.cluster_id if others else "")
 
     def _rejoin(self, last: LastRing) -> bool:
         """Try to rejoin the node's previous ring, and return whether that succeeded."""
@@ -87,7 +87,7 @@ class RingJoiner:
                 log.info("could not rejoin the last ring: %s", error)
         return False
 
-    def _create(self, seeds: Sequence[Address] = (), cluster_id: str = "") -> None:
+    def _create_ring(self, seeds: Sequence[Address] = (), cluster_id: str = "") -> None:
         """Create a ring. If one of the ``seeds`` also creates one, the two rings merge."""
         self._peers.cluster_id = self._config.cluster_id or cluster_id or uuid.uuid4().hex
         self._ring.create(seeds)

@@ -11,7 +11,7 @@ from map_reduce.server.job_handlers import RequestTable
 from map_reduce.system.names import user_name
 
 
-def with_loops(jobs: RequestTable, lender: Lender, me: Member) -> RequestTable:
+def add_loop_handlers(jobs: RequestTable, lender: Lender, me: Member) -> RequestTable:
     """Return the job handlers, extended to cover the loops on this node."""
     board = lender.board
 

@@ -21,7 +21,7 @@ PHASES = ("map", "reduce", "whole")
 PROBLEMS = ("ring", "records", "copies", "disk", "nodes", "certificates")
 
 
-def exposition(vitals: Vitals, accept: str) -> tuple[bytes, str]:
+def render_metrics(vitals: Vitals, accept: str) -> tuple[bytes, str]:
     """Render the node's metrics, and return the response body and its content type.
 
     Args:
@@ -53,7 +53,7 @@ class _NodeCollector(Collector):
             ),
             {(word,): word in vitals.problems for word in PROBLEMS},
         )
-        yield from _gauges(vitals)
+        yield from _iter_gauge_metrics(vitals)
         yield _build_labelled_metric(
             GaugeMetricFamily(
                 "map_reduce_jobs", "Jobs whose master is on this node, by state", labels=["state"]
@@ -63,7 +63,7 @@ class _NodeCollector(Collector):
         yield from _counters(vitals)
 
 
-def _gauges(vitals: Vitals) -> Iterator[Metric]:
+def _iter_gauge_metrics(vitals: Vitals) -> Iterator[Metric]:
     values: dict[str, tuple[str, float]] = {
         "nodes": ("Nodes that this node sees, including itself", vitals.nodes),
         "nodes_expected": ("Nodes that the cluster should have", vitals.nodes_wanted),

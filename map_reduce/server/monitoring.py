@@ -167,7 +167,7 @@ def _describe_missing_client() -> str:
 
 def _metrics(vitals: Vitals | None, accept: str) -> MonitoringResponse:
     try:
-        from map_reduce.server.metrics import exposition
+        from map_reduce.server.metrics import render_metrics
     except ImportError:
         reason = f"{_describe_missing_client()}\n"
         return MonitoringResponse(HTTPStatus.NOT_IMPLEMENTED, TEXT, reason.encode())
@@ -175,7 +175,7 @@ def _metrics(vitals: Vitals | None, accept: str) -> MonitoringResponse:
         return MonitoringResponse(
             HTTPStatus.SERVICE_UNAVAILABLE, TEXT, b"the node does not answer\n"
         )
-    text, content_type = exposition(vitals, accept)
+    text, content_type = render_metrics(vitals, accept)
     return MonitoringResponse(HTTPStatus.OK, content_type, text)
 
 

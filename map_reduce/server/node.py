@@ -84,7 +84,7 @@ from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.handlers import block_handlers, record_handlers
 from map_reduce.server.job_handlers import HEARTBEAT_INTERVAL_S, RequestTable
 from map_reduce.server.lending import LendingParts
-from map_reduce.server.loop_handlers import with_loops
+from map_reduce.server.loop_handlers import add_loop_handlers
 from map_reduce.server.stores import resolve_data_folder
 from map_reduce.server.worker_pool import NodeWorkers
 from map_reduce.system.machine_load import LoadMeter
@@ -369,7 +369,7 @@ class Node:
 
     def _build_handlers(self) -> RequestTable:
         return {
-            **with_loops(self._parts.jobs.handlers(), self._lender, self.peers.member),
+            **add_loop_handlers(self._parts.jobs.handlers(), self._lender, self.peers.member),
             **block_handlers(
                 self._writer,
                 self.repair,

@@ -196,10 +196,10 @@ class StatusFileWriter:
             if isinstance(status, JobStatus):
                 status = msgspec.structs.replace(status, parts=())
                 jobs.append(ReportedJob(status, tasks if isinstance(tasks, JobTasks) else None))
-        prints = tuple(self._prints())
+        prints = tuple(self._iter_printed_lines())
         return ScriptJobs(os.getpid(), current_command(), node, tuple(jobs), prints, ended)
 
-    def _prints(self) -> Iterator[JobPrints]:
+    def _iter_printed_lines(self) -> Iterator[JobPrints]:
         """Yield each job's latest printed lines, newest job first, up to a total size limit."""
         characters_left = CHARACTERS_MAX
         for job_id, latest, count in self._outputs.latest(JOBS_MAX, LINES_MAX):

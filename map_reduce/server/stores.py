@@ -53,7 +53,7 @@ def open_blocks(config: NodeConfig, scratch: ScratchFolder, *, alone: bool) -> B
     return TieredBlockStore(disk, memory_bytes_max=config.memory_blocks_mb_max << 20)
 
 
-def open_kept_parts(
+def open_upload_cache(
     folder: Path, room: DiskSpaceMonitor, now_s: Callable[[], float]
 ) -> UploadCache:
     """Open the cache for scripts' uploads. ``folder`` is on the same disk as the node's blocks."""

@@ -146,7 +146,7 @@ class Session:
         self.peers = peers
         self.python = python
         self.flags = ""
-        """The command-line flags that select this cluster; see :func:`flags_for`."""
+        """The command-line flags that select this cluster; see :func:`format_cluster_flags`."""
         self.is_tunnelled = False
         """Whether the session goes through ssh, so loopback addresses refer to another machine."""
         self.compresses = False
@@ -695,7 +695,7 @@ class Session:
         self.close()
 
 
-def flags_for(address: str | None, certs: str | Path | None) -> str:
+def format_cluster_flags(address: str | None, certs: str | Path | None) -> str:
     """Return the ``map-reduce`` flags that select the same cluster, or "" if it was discovered."""
     flags = "" if address is None else f" --address {address}"
     if certs is not None:
@@ -730,7 +730,7 @@ def connect_to_location(
     from map_reduce.dht.transport.pyro import PyroTransport
     from map_reduce.server.discovery import certs_in_use
     from map_reduce.server.tokens import credentials
-    from map_reduce.util.compression import is_wanted
+    from map_reduce.util.compression import should_compress
     from map_reduce.util.user_folders import CERTS_VARIABLE
 
     own_credentials = credentials(certs or location.certs_folder, location.token_file)
@@ -756,10 +756,10 @@ def connect_to_location(
         return connect_to_location(
             location, address, folder, compression=compression, silent_s_max=silent_s_max
         )
-    session.flags = flags_for(address, certs)
+    session.flags = format_cluster_flags(address, certs)
     session.is_tunnelled = login is not None
     is_local = login is None and all(entry.is_loopback for entry in location.addresses)
-    session.compresses = is_wanted(compression, is_local=is_local)
+    session.compresses = should_compress(compression, is_local=is_local)
     if isinstance(own_credentials, Certificates):
         session.certificate_name = own_credentials.loaded.own.name
     return session

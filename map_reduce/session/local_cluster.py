@@ -104,7 +104,7 @@ class LocalCluster:
                 ring = perform(census([self.nodes[0].address]), session.peers.ask).ring()
                 successors = session.cluster.successors
                 is_ring = len(ring) == len(self.nodes) and is_ideal(ring, successors)
-                if is_ring and self._all_nodes_know_each_other(session):
+                if is_ring and self._has_membership_converged(session):
                     return session.cluster_id
                 if time.monotonic() > deadline_s:
                     raise NoNodeError(
@@ -115,7 +115,7 @@ class LocalCluster:
         finally:
             session.close()
 
-    def _all_nodes_know_each_other(self, session: Session) -> bool:
+    def _has_membership_converged(self, session: Session) -> bool:
         try:
             statuses = [session.peers.request(n.address, GetNode(), NodeStatus) for n in self.nodes]
         except Unreachable:

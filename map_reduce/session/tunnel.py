@@ -228,7 +228,7 @@ class Tunnel:
             with self._changed:
                 pause_s = self._failed_s + SEARCH_PAUSE_S - time.monotonic()
                 self._changed.wait_for(lambda: self._is_closed, max(0.0, pause_s))
-            way = self._race()
+            way = self._find_first_working_path()
             with self._changed:
                 self._searches += 1
             self._close_masters(but=way)
@@ -256,7 +256,7 @@ class Tunnel:
             self._reported.add(problems)
             log.warning("the cluster cannot be reached through ssh: %s", problems)
 
-    def _race(self) -> NetworkPath | None:
+    def _find_first_working_path(self) -> NetworkPath | None:
         """Try direct connections and ssh hosts concurrently, and return the first working path."""
         outcomes: queue.SimpleQueue[NetworkPath | None] = queue.SimpleQueue()
 

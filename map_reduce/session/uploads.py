@@ -53,11 +53,13 @@ class Uploads:
         with suppress(Unreachable):
             groups = {ref: self._blocks.group(ref) for ref in blocks}
             parts = {ref: self._split(blocks[ref], ref.digest, are_functions) for ref in blocks}
-            spread = self._spread(parts, groups)
+            spread = self._distribute_blocks(parts, groups)
         self._blocks.put_all(blocks, spread.holders)
         return spread.sent_bytes
 
-    def offer(self, data: bytes, *, are_functions: bool) -> Callable[[Member], str | None]:
+    def make_upload_callback(
+        self, data: bytes, *, are_functions: bool
+    ) -> Callable[[Member], str | None]:
         """Return a thread-safe function that delivers a loop's data to a given node.
 
         The function returns a name for ``UploadCache.take``, or None if the node did not receive
@@ -74,7 +76,7 @@ class Uploads:
         def spread(member: Member) -> str | None:
             digest, parts = split()
             ref = BlockRef(names.kept(self._script_id, os.urandom(DIGEST_BYTES)), len(data), digest)
-            if not self._spread({ref: parts}, {ref: [member]}).holders[ref]:
+            if not self._distribute_blocks({ref: parts}, {ref: [member]}).holders[ref]:
                 return None
             has_holder.set()
             return ref.name
@@ -105,7 +107,7 @@ class Uploads:
             parts.append((BlockRef(names.kept(self._script_id, own), len(content), own), content))
         return parts
 
-    def _spread(
+    def _distribute_blocks(
         self, blocks: Mapping[BlockRef, _Parts], groups: Mapping[BlockRef, Sequence[Member]]
     ) -> SpreadResult:
         parts = {ref: [part for part, _ in own] for ref, own in blocks.items()}

@@ -97,7 +97,7 @@ MUTATING_METHODS = frozenset(
 )
 _CONTAINERS = (list, dict, set)
 
-_SIGNALS = signals.available("SIGALRM", "SIGVTALRM", "SIGPROF", "SIGUSR1", "SIGUSR2")
+_SIGNALS = signals.filter_supported_signals("SIGALRM", "SIGVTALRM", "SIGPROF", "SIGUSR1", "SIGUSR2")
 """Signals that user functions might send to their own process to implement timeouts."""
 
 _CONSTANTS = ("None", "True", "False", "Ellipsis", "NotImplemented", "IOError", "EnvironmentError")

@@ -98,7 +98,7 @@ def processors(groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> in
     return max(1, min([count, *quotas]))
 
 
-def processor_share(workers: int) -> int:
+def processors_per_worker(workers: int) -> int:
     """Return the number of processors per worker, which is at least one."""
     return max(1, processors() // max(1, workers))
 
@@ -368,7 +368,7 @@ class _NodeProcesses(NamedTuple):
         children = _list_children(self.pid)
         return [self.pid, *children, *(pid for child in children for pid in _list_children(child))]
 
-    def look(self) -> MemoryHeadroom:
+    def measure_headroom(self) -> MemoryHeadroom:
         """Measure the free memory under the node's limit.
 
         The fast estimate counts shared pages once per process. The exact measurement takes
@@ -419,9 +419,9 @@ class CgroupMemory:
         limits = [self._machine, *(group.number(group.limit) for group in self._groups)]
         self._node = node if node and node.limit_bytes < min(limits) else None
 
-    def look(self) -> MemoryHeadroom | None:
+    def measure_headroom(self) -> MemoryHeadroom | None:
         """Return the smallest headroom of all cgroups, or None if no cgroup has a limit."""
-        headrooms = [self._node.look()] if self._node else []
+        headrooms = [self._node.measure_headroom()] if self._node else []
         for group in self._groups:
             limit = group.number(group.limit)
             if limit < self._machine:
@@ -441,7 +441,7 @@ class CgroupMemory:
 
 def is_memory_tight(room: CgroupMemory) -> bool:
     """Return whether free memory is so low that idle workers should be terminated."""
-    headroom = room.look()
+    headroom = room.measure_headroom()
     if headroom is None:
         return is_machine_low_on_memory()
     return headroom.left_bytes < min(
@@ -454,7 +454,7 @@ def has_memory_for(size_bytes: int, room: CgroupMemory) -> bool:
 
     The result is always False while memory is tight.
     """
-    headroom = room.look()
+    headroom = room.measure_headroom()
     left_bytes = min(
         read_machine_memory()[0], math.inf if headroom is None else headroom.left_bytes
     )
@@ -484,9 +484,9 @@ class _CgroupV2:
             int(line.split()[1]) for line in statistics if line.startswith(self.file_cache)
         )
         left = limit - self.number(self.used, 0) + file_cache
-        return left + min(_free_swap(), max(0, self.swap_left(limit)))
+        return left + min(_free_swap(), max(0, self.free_swap_bytes(limit)))
 
-    def swap_left(self, limit: float) -> float:
+    def free_swap_bytes(self, limit: float) -> float:
         return self.number("memory.swap.max") - self.number("memory.swap.current", 0)
 
 
@@ -497,7 +497,7 @@ class _CgroupV1(_CgroupV2):
     used = "memory.usage_in_bytes"
     file_cache = "total_active_file ", "total_inactive_file "
 
-    def swap_left(self, limit: float) -> float:
+    def free_swap_bytes(self, limit: float) -> float:
         both = self.number("memory.memsw.limit_in_bytes")
         swap_used = self.number("memory.memsw.usage_in_bytes", 0) - self.number(self.used, 0)
         return both - limit - swap_used

@@ -71,7 +71,7 @@ def _read_ticks(stat: Path) -> tuple[int, int] | None:
 
 def _measure_memory() -> tuple[int, int]:
     """Return the used and total bytes of the container, or of the machine if it has no limit."""
-    if (headroom := CgroupMemory().look()) is not None:
+    if (headroom := CgroupMemory().measure_headroom()) is not None:
         return max(0, headroom.limit_bytes - headroom.left_bytes), headroom.limit_bytes
     available, total = read_machine_memory()
     return (int(total - available), int(total)) if total < math.inf else (0, 0)

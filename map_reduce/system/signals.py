@@ -17,12 +17,12 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 
-def available(*names: str) -> tuple[signal.Signals, ...]:
+def filter_supported_signals(*names: str) -> tuple[signal.Signals, ...]:
     """Return the named signals, omitting any that this system does not support."""
     return tuple(getattr(signal, name) for name in names if hasattr(signal, name))
 
 
-INTERRUPT = available("SIGRTMAX", "SIGWINCH", "SIGBREAK")[0]
+INTERRUPT = filter_supported_signals("SIGRTMAX", "SIGWINCH", "SIGBREAK")[0]
 """The signal for interrupting the main thread, chosen because programs rarely use it."""
 
 if sys.platform == "win32":

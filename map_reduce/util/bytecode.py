@@ -137,7 +137,7 @@ def _has_imports(code: types.CodeType) -> bool:
     return dis.opmap["IMPORT_NAME"] in code.co_code[::2]
 
 
-def _variables_of(step: dis.Instruction) -> tuple[str, ...]:
+def _accessed_variables(step: dis.Instruction) -> tuple[str, ...]:
     """Return the variable that an instruction accesses, or both variables of a superinstruction."""
     return step.argval if type(step.argval) is tuple else (step.argval,)
 
@@ -168,7 +168,7 @@ def global_names(code: types.CodeType) -> Mapping[str, None]:
 def uses_argument(code: types.CodeType, name: str) -> bool:
     """Return whether a function, or any code nested in it, refers to the argument ``name``."""
     return name in code.co_cellvars or any(
-        name in _variables_of(step) for step in _decode(code) if "FAST" in step.opname
+        name in _accessed_variables(step) for step in _decode(code) if "FAST" in step.opname
     )
 
 
@@ -349,7 +349,7 @@ def find_imported_variables(code: types.CodeType) -> tuple[tuple[str, tuple[str,
             path = (statement.name, step.argval) if statement.names else (*path, step.argval)
         elif step.opname.startswith("STORE_") and path:
             if not statement.level:
-                variables.append((_variables_of(step)[0], path))
+                variables.append((_accessed_variables(step)[0], path))
             path = ()
     return tuple(variables)
 
@@ -398,7 +398,7 @@ def _loaded_global(step: dis.Instruction, variables: Collection[str]) -> str | N
     if step.opname in ("LOAD_NAME", "LOAD_GLOBAL"):
         return str(step.argval)
     if variables and (step.opname == "LOAD_DEREF" or "LOAD_FAST" in step.opname):
-        name = _variables_of(step)[-1]
+        name = _accessed_variables(step)[-1]
         return name if name in variables else None
     return None
 
@@ -480,7 +480,7 @@ def read_code(code: types.CodeType) -> CodeFacts:
         words.update(text for text in members if type(text) is str)
     paths = tuple(dict.fromkeys(_iter_read_globals(steps)))
     imported = tuple(_iter_imported_by_call(steps))
-    return CodeFacts(_outline(code, steps), constants, frozenset(words), paths, imported)
+    return CodeFacts(_normalize_code(code, steps), constants, frozenset(words), paths, imported)
 
 
 def _without_class_metadata(steps: list[dis.Instruction]) -> list[dis.Instruction]:
@@ -494,7 +494,7 @@ def _without_class_metadata(steps: list[dis.Instruction]) -> list[dis.Instructio
     return [step for at, step in enumerate(steps) if not {at, at + 1} & stores]
 
 
-def _outline(code: types.CodeType, steps: Sequence[dis.Instruction]) -> tuple[Any, ...]:
+def _normalize_code(code: types.CodeType, steps: Sequence[dis.Instruction]) -> tuple[Any, ...]:
     """Return the operations and signature of a code object, with offsets converted to indexes."""
     operations: list[tuple[str, Any]] = []
     offsets: list[int] = []

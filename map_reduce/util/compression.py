@@ -38,7 +38,7 @@ def import_zlib() -> Any:
     return isal_zlib
 
 
-def is_wanted(setting: int, *, is_local: bool) -> bool:
+def should_compress(setting: int, *, is_local: bool) -> bool:
     """Return whether to compress, given ``MR_COMPRESSION`` and whether the data stays local."""
     return setting >= (2 if is_local else 1)
 

@@ -16,7 +16,7 @@ from types import FrameType
 
 from map_reduce.system import signals
 
-SIGNALS = signals.available("SIGINT", "SIGTERM", "SIGALRM", "SIGHUP", "SIGBREAK")
+SIGNALS = signals.filter_supported_signals("SIGINT", "SIGTERM", "SIGALRM", "SIGHUP", "SIGBREAK")
 """Signals that are commonly used to terminate or interrupt a script."""
 
 SignalHandler = Callable[[int, FrameType | None], object]

@@ -175,7 +175,7 @@ def redact_store_error(text: str, address: str, secrets: Iterable[str]) -> str:
     text = redact_links(text)
     forms = {
         form
-        for secret in (*secrets, *_secrets_in(address))
+        for secret in (*secrets, *_iter_url_secrets(address))
         for form in (secret, unquote(secret), quote(unquote(secret), safe="", errors="replace"))
         if len(form) >= SECRET_LENGTH_MIN
     }
@@ -184,7 +184,7 @@ def redact_store_error(text: str, address: str, secrets: Iterable[str]) -> str:
     return text
 
 
-def _secrets_in(address: str) -> Iterator[str]:
+def _iter_url_secrets(address: str) -> Iterator[str]:
     _, credentials, _, query = split_url(address)
     yield from credentials.split(":", 1)
     for parameter in query[1:].split("&"):

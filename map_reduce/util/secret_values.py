@@ -150,14 +150,14 @@ def reveal(data: bytes, *, accepts_others: bool = False) -> bytes:
         end = start + int.from_bytes(data[len(MARK) : start], "big")
         whole = bytearray(memoryview(data)[end:])
         for gap in map(_Gap._make, reversed(msgspec.msgpack.decode(data[start:end]))):
-            form = _find_concealed_value(gap, accepts_others)
+            form = _resolve_redacted_secret(gap, accepts_others)
             for offset in gap.offsets:
                 whole[offset : offset + len(form)] = form
         data = bytes(whole)
     return data
 
 
-def _find_concealed_value(gap: _Gap, accepts_others: bool) -> bytes:
+def _resolve_redacted_secret(gap: _Gap, accepts_others: bool) -> bytes:
     forms = [
         _list_encodings(value)[gap.form] for name, value in known_secrets() if name == gap.name
     ]

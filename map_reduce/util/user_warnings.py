@@ -140,7 +140,7 @@ def are_warnings_shown() -> bool:
     return log is None or log.is_shown
 
 
-def warnings_so_far() -> Warnings:
+def get_collected_warnings() -> Warnings:
     """Return the warnings collected by the process and by the innermost :func:`logged_warnings`."""
     return join_warnings(*(log.as_tuple() for log in (*_process_logs, _log.get()) if log))
 

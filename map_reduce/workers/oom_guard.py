@@ -160,14 +160,14 @@ class OomGuard:
         self._stopped: set[int] = set()
         self._stopped_until_s = self._short_until_s = 0.0
         self.is_short = False
-        self.wait_s: float | None = 0.0 if room.look() else None
+        self.wait_s: float | None = 0.0 if room.measure_headroom() else None
         """Time to wait before the next check, or None if there is no memory limit to monitor."""
         self._processor = processor or ProcessorPinning()
 
     def check(self, workers: Collection[GuardedWorker]) -> None:
         """Measure the free memory, and pin, pause or kill workers (see the module docstring)."""
         by_pid = {worker.pid: worker for worker in workers if worker.pid and not worker.oom_kill}
-        if self.wait_s is None or not by_pid or (room := self._memory.look()) is None:
+        if self.wait_s is None or not by_pid or (room := self._memory.measure_headroom()) is None:
             self._left_bytes = 0
             return
         left = room.left_bytes

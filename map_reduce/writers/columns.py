@@ -345,7 +345,9 @@ class ColumnUnion:
                 _warn_of_spelling(first[1], column[1])
         self._checked_count = len(self.columns)
 
-    def selector(self, columns: Iterable[ResultColumn]) -> Callable[[list[Any]], list[Any]]:
+    def make_column_selector(
+        self, columns: Iterable[ResultColumn]
+    ) -> Callable[[list[Any]], list[Any]]:
         """Return a function that extracts the given columns from a row returned by :meth:`add`.
 
         The function also accepts rows that were returned before the union grew.

@@ -178,9 +178,9 @@ def _transpose(shape: Shape, values: list[Any]) -> Any:
         return _WholeColumn(values)
     kind, *parts = shape
     if kind in (tuple, list):
-        return kind(_transpose(part, _pick(at, values)) for at, part in enumerate(parts))
+        return kind(_transpose(part, _extract_field(at, values)) for at, part in enumerate(parts))
     if issubclass(kind, tuple):
-        return {name: _WholeColumn(_pick(at, values)) for at, name in enumerate(parts)}
+        return {name: _WholeColumn(_extract_field(at, values)) for at, name in enumerate(parts)}
     if kind is not dict:
         values = [*map(vars, values)]
         if {*map(frozenset, values)} != {frozenset(parts)}:
@@ -188,10 +188,10 @@ def _transpose(shape: Shape, values: list[Any]) -> Any:
     # Require string keys: 1 and True are equal as dict keys, but give different column names.
     if not kinds_of([*chain.from_iterable(values)]) <= {str}:
         raise _NotPackable
-    return {name: _WholeColumn(_pick(name, values)) for name in parts}
+    return {name: _WholeColumn(_extract_field(name, values)) for name in parts}
 
 
-def _pick(key: int | str, values: list[Any]) -> list[Any]:
+def _extract_field(key: int | str, values: list[Any]) -> list[Any]:
     return [*map(itemgetter(key), values)]
 
 

@@ -38,7 +38,7 @@ def to_pandas(table: Any, *, keeps_ints: bool = False) -> Any:
 
 def _is_exact_in_pandas(array: Any, keeps_ints: bool) -> bool:
     is_nested = types.is_nested(array.type)
-    for leaf in _leaves(array):
+    for leaf in _iter_leaf_arrays(array):
         kind = leaf.type
         # An extension type would be lost. For example, a UUID would become bytes.
         if isinstance(kind, pa.BaseExtensionType):
@@ -52,17 +52,17 @@ def _is_exact_in_pandas(array: Any, keeps_ints: bool) -> bool:
     return True
 
 
-def _leaves(array: Any) -> Iterator[Any]:
+def _iter_leaf_arrays(array: Any) -> Iterator[Any]:
     """Yield the scalar arrays that are nested inside an array of lists, structs or maps."""
     if types.is_struct(array.type):
         for child in array.flatten():
-            yield from _leaves(child)
+            yield from _iter_leaf_arrays(child)
     elif types.is_map(array.type):
-        yield from _leaves(array.keys)
-        yield from _leaves(array.items)
+        yield from _iter_leaf_arrays(array.keys)
+        yield from _iter_leaf_arrays(array.items)
     elif hasattr(array.type, "value_field"):
         # Every kind of list type has a value_field.
-        yield from _leaves(array.flatten())
+        yield from _iter_leaf_arrays(array.flatten())
     else:
         yield array
 

@@ -121,10 +121,10 @@ def _encode_with_decimals(plain: Any, encoder: json.JSONEncoder) -> str:
         return f"{{{comma.join(items)}}}"
     if isinstance(plain, list):
         return f"[{comma.join(_encode_with_decimals(item, encoder) for item in plain)}]"
-    return _digits(plain) if isinstance(plain, decimal.Decimal) else encode(plain)
+    return _format_decimal(plain) if isinstance(plain, decimal.Decimal) else encode(plain)
 
 
-def _digits(value: decimal.Decimal) -> str:
+def _format_decimal(value: decimal.Decimal) -> str:
     return f"{value:f}" if abs(value.adjusted()) < _DIGITS_MAX else str(value)
 
 
@@ -169,7 +169,7 @@ def _key_text(key: Any) -> str:
         return key
     plain = _to_plain(key, str)
     if isinstance(plain, decimal.Decimal):
-        return _digits(plain)
+        return _format_decimal(plain)
     return str(key) if isinstance(plain, list | dict) else json.dumps(plain).strip('"')
 
 
@@ -242,7 +242,7 @@ def to_scalar(value: Any, *, for_json: bool = False) -> Any:
         return value.isoformat() if for_json else str(value)
     if isinstance(value, decimal.Decimal):
         if not for_json:
-            return _digits(value)
+            return _format_decimal(value)
         return value if value.is_finite() else None
     if isinstance(value, fractions.Fraction | uuid.UUID | datetime.timedelta):
         return str(value)

@@ -144,7 +144,7 @@ class SimulatedLoop:
             self.judge.check_end(ledger.failure)
             self.close()
             return
-        functions, _ = BatchDependencies(self.code).refer(self.judge.job_id)
+        functions, _ = BatchDependencies(self.code).make_reference(self.judge.job_id)
         while self._added < plan.items and len(ledger.batches) < scheduler.batches_wanted:
             size = 1 if plan.limits else self.world.draw.within(1, BATCH_ITEMS_MAX)
             data = _LARGE_ITEM if self._added in plan.large_items else b""

@@ -238,7 +238,7 @@ def test_staged_files_are_renamed_and_only_saved_files_are_overwritten(
     monkeypatch.setattr(LocalHadoop, "folder", str(tmp_path))
     monkeypatch.setattr(LocalHadoop, "open_output_stream", create, raising=False)
     address, session = "hdfs://node:8020/out", Mock()
-    with saving.staging_in(address, None, SaveOptions(), None, bool) as staging:
+    with saving.open_staging_area(address, None, SaveOptions(), None, bool) as staging:
         for letter in b"a", b"b":  # only the second attempt counts
             writer = StagingWriter(
                 staging, lambda path, _: TextWriter(path, "lines"), tmp_path / "output", False

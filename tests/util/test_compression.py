@@ -51,5 +51,5 @@ def test_decompression_rejects_wrong_size_and_writes_no_excess_data(data):
 
 
 def test_local_data_is_compressed_only_at_compression_setting_2():
-    assert [n for n in range(3) if compression.is_wanted(n, is_local=True)] == [2]
-    assert [n for n in range(3) if compression.is_wanted(n, is_local=False)] == [1, 2]
+    assert [n for n in range(3) if compression.should_compress(n, is_local=True)] == [2]
+    assert [n for n in range(3) if compression.should_compress(n, is_local=False)] == [1, 2]

@@ -90,14 +90,14 @@ def test_cgroup_v2_headroom_comes_from_fullest_group(
     monkeypatch.setattr(machine, "MEMINFO", groups.folder / "meminfo")
     groups.write("meminfo", "SwapTotal: 0 kB\nSwapFree: 0 kB")
     room = CgroupMemory(groups.folder, groups.cgroup_file)
-    assert room.look() == MemoryHeadroom(6 * MIB, 64 * MIB), "files count as free"
+    assert room.measure_headroom() == MemoryHeadroom(6 * MIB, 64 * MIB), "files count as free"
     groups.write("pod/memory.swap.max", 8 * MIB)
     groups.write("pod/memory.swap.current", 5 * MIB)
     groups.write("meminfo", "SwapTotal: 9999 kB\nSwapFree: 9999 kB")
-    assert room.look() == MemoryHeadroom(9 * MIB, 64 * MIB)
+    assert room.measure_headroom() == MemoryHeadroom(9 * MIB, 64 * MIB)
     groups.write("pod/memory.max", "max")
     groups.write("pod/container/memory.max", "max")
-    assert room.look() is None
+    assert room.measure_headroom() is None
 
 
 def test_cgroup_v1_headroom_includes_page_cache_and_swap(
@@ -115,7 +115,7 @@ def test_cgroup_v1_headroom_includes_page_cache_and_swap(
     monkeypatch.setattr(machine, "MEMINFO", groups.folder / "meminfo")
     for free_mb, left_mb in ((0, 5), (2, 7), (100, 8)):
         groups.write("meminfo", f"SwapFree: {free_mb << 10} kB")
-        assert room.look() == MemoryHeadroom(left_mb * MIB, 64 * MIB)
+        assert room.measure_headroom() == MemoryHeadroom(left_mb * MIB, 64 * MIB)
 
 
 def test_cgroup_without_usage_statistics_is_not_monitored(groups: Groups) -> None:
@@ -123,7 +123,7 @@ def test_cgroup_without_usage_statistics_is_not_monitored(groups: Groups) -> Non
     groups.write("cgroup.controllers", "memory")
     groups.write("pod/memory.max", 64 * MIB)
     room = CgroupMemory(groups.folder, groups.cgroup_file)
-    assert room.look() is None
+    assert room.measure_headroom() is None
     assert room.processes() == []
 
 
@@ -169,12 +169,12 @@ def test_node_memory_usage_includes_its_workers(monkeypatch, tmp_path):
     monkeypatch.setenv(machine.NODE_MEMORY_VARIABLE, f"{os.getpid()} {2 * used_mb + 500}")
     assert machine.memory_bytes(*no_groups) == (2 * used_mb + 500) << 20
     room = machine.CgroupMemory(*no_groups)
-    before = room.look().left_bytes
+    before = room.measure_headroom().left_bytes
     code = "data = b'x' * (100 << 20); print(flush=True); input()"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-c", code], **pipes) as worker:
         worker.stdout.readline()
-        processes, taken = room.processes(), before - room.look().left_bytes
+        processes, taken = room.processes(), before - room.measure_headroom().left_bytes
         worker.communicate(b"\n")
     assert worker.pid in processes
     assert taken > 50 << 20

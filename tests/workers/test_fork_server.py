@@ -281,7 +281,7 @@ def test_exit_status_of_spawned_worker_is_reported_as_for_forked_worker(
 class Filling(CgroupMemory):
     """A container in which this test's workers are."""
 
-    def look(self) -> MemoryHeadroom:
+    def measure_headroom(self) -> MemoryHeadroom:
         used = sum(read_process_memory(worker.pid) for worker in workers_of())
         return MemoryHeadroom((300 << 20) - used, 300 << 20)
 

@@ -64,7 +64,7 @@ class Crowd(CgroupMemory, ProcessorPinning):
     def ended(self) -> int:
         return next(copy(self.numbers)) - 1 - len(self.workers)
 
-    def look(self) -> MemoryHeadroom:
+    def measure_headroom(self) -> MemoryHeadroom:
         used = sum(worker.used_bytes for worker in self.workers) + self.other_bytes
         return MemoryHeadroom(int(self.limit_bytes - used), self.limit_bytes)
 
@@ -84,7 +84,7 @@ class Crowd(CgroupMemory, ProcessorPinning):
             guard.check(self.workers)
             assert guard.wait_s is not None
             self._pass(guard.wait_s + (SLICE_S if self.is_shared else self.late_s))
-            self.least_left_mb = min(self.least_left_mb, self.look().left_bytes / MIB)
+            self.least_left_mb = min(self.least_left_mb, self.measure_headroom().left_bytes / MIB)
         return self
 
     def _pass(self, seconds: float) -> None:

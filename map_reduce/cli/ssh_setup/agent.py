@@ -157,7 +157,7 @@ def _list_processes() -> list[int]:
     return [int(name) for name in os.listdir("/proc") if name.isdigit()]
 
 
-def _kill_earlier_agents(title: str) -> None:
+def _kill_stale_agents(title: str) -> None:
     """Kill agents left over from interrupted commands, so they cannot undo this agent's work.
 
     An agent is identified by the process name that it sets.
@@ -227,7 +227,7 @@ class HostAgent:
         """
         if not Path("/proc/self/environ").exists():
             raise StepError("does not run Linux; start its node with map-reduce node")
-        _kill_earlier_agents(f"{cluster_id} {name}")
+        _kill_stale_agents(f"{cluster_id} {name}")
         connection = os.environ.get("SSH_CONNECTION", "").split()
         self._address = address or (connection[2] if len(connection) == 4 else "")
         if not self._address:
@@ -293,7 +293,7 @@ class HostAgent:
                         size -= file.write(chunk)
                 unpack_wheel(prefix / name, prefix, packages)
                 (prefix / name).unlink()
-            is_compiled = self._check(prefix) or self._compile(prefix, packages)
+            is_compiled = self._check(prefix) or self._build_c_extension(prefix, packages)
         except BaseException:
             shutil.rmtree(prefix, ignore_errors=True)
             raise
@@ -312,7 +312,7 @@ class HostAgent:
             )
         return done.stdout.split()[-1:] == [b"True"]
 
-    def _compile(self, prefix: Path, packages: Path) -> bool:
+    def _build_c_extension(self, prefix: Path, packages: Path) -> bool:
         """Build the C extension, if its sources were sent and this host has a compiler."""
         sources = sorted(packages.glob(f"{KERNEL_SOURCES}/*.c"))
         compiler = shutil.which("cc") or shutil.which("gcc") or shutil.which("clang")

@@ -25,7 +25,7 @@ from map_reduce.server.discovery import read_cluster_file, remove_cluster_file
 from map_reduce.util.user_folders import cluster_file_path
 
 
-def take_down(
+def stop_cluster_nodes(
     deployment: Deployment,
     names: Sequence[str],
     wait_s: float,
@@ -55,23 +55,25 @@ def take_down(
     with contextlib.closing(Fleet(deployment, hosts, show)) as fleet:
 
         def stop(name: str) -> None:
-            fleet.say(name, "stopping its node")
+            fleet.report_progress(name, "stopping its node")
             fleet.request(name, "stop")
             fleet.running.discard(name)
             if delete_data:
                 fleet.request(name, "delete")
             kept = f"its data stays in {fleet.facts[name].folder}"
-            fleet.say(name, f"is down; {'its data was deleted' if delete_data else kept}")
+            fleet.report_progress(
+                name, f"is down; {'its data was deleted' if delete_data else kept}"
+            )
 
         fleet.connect()
         for name in {*names} & {*fleet.failures} - fleet.running:
             del fleet.failures[name]
             advice = f"if it returns, run map-reduce up {name}"
-            fleet.say(name, f"was removed, but keeps its files; {advice}")
+            fleet.report_progress(name, f"was removed, but keeps its files; {advice}")
         if len(hosts) < len(known):
             problems = _remove_hosts(deployment, fleet, stop, wait_s, show)
         else:
-            fleet.for_each([name for name in fleet.usable if name in fleet.facts], stop)
+            fleet.for_each([name for name in fleet.usable_hosts if name in fleet.facts], stop)
             problems = []
             _record_shutdown(deployment, fleet, forget=delete_data or bool(names))
             if delete_data and not fleet.failures:
@@ -88,7 +90,7 @@ def _remove_hosts(
 ) -> list[str]:
     """Remove hosts one at a time, since nodes that leave together cannot hand over their data."""
     # Unreachable hosts are removed first.
-    for name in sorted(fleet.usable, key=lambda name: name in fleet.facts):
+    for name in sorted(fleet.usable_hosts, key=lambda name: name in fleet.facts):
         if name in fleet.facts:
             fleet.for_each([name], stop)
         if name in fleet.failures:

@@ -47,20 +47,20 @@ class Fleet:
         self._is_closed = False
 
     @property
-    def usable(self) -> list[str]:
+    def usable_hosts(self) -> list[str]:
         """The names of the hosts that have not failed."""
         return [name for name in self.hosts if name not in self.failures]
 
     def connect(self) -> None:
         """Connect to all hosts, and collect their ``HostFacts``."""
-        self.for_each(self.usable, self._connect, CONCURRENT_LOGINS_MAX)
+        self.for_each(self.usable_hosts, self._connect, CONCURRENT_LOGINS_MAX)
         self.running = {name for name, facts in self.facts.items() if facts.running}
         failed = [host for host in self._deployment.hosts if host.name in self.failures]
         listening = find_listening_hosts(self._deployment, failed, self.failures)
         self.running |= {host.name for host in listening}
 
     def _connect(self, name: str) -> None:
-        self.say(name, "connecting")
+        self.report_progress(name, "connecting")
         facts = self.facts[name] = self.log_in(self.hosts[name])
         self.hosts[name] = msgspec.structs.replace(self.hosts[name], address=facts.address)
 
@@ -121,7 +121,7 @@ class Fleet:
     def fail(self, name: str, error: HostError) -> None:
         """Mark a host as failed, and show the reason."""
         self.failures[name] = error
-        self.say(name, f"FAILED: {error}")
+        self.report_progress(name, f"FAILED: {error}")
 
     def describe_failures(self) -> list[str]:
         """Return one message for each distinct failure, with the names of the affected hosts."""
@@ -135,7 +135,7 @@ class Fleet:
             names.setdefault(text, []).append(name)
         return [f"{', '.join(same)}: {text}" for text, same in names.items()]
 
-    def say(self, name: str, text: str) -> None:
+    def report_progress(self, name: str, text: str) -> None:
         """Show a progress message, prefixed with the host's name."""
         with self._lock:
             # After close(), steps fail only because they were interrupted, so nothing is shown.

@@ -31,7 +31,7 @@ from map_reduce.errors import ConfigError
 from map_reduce.messages.identifiers import Address
 
 
-def bring_up(
+def start_cluster_nodes(
     deployment: Deployment, named: Sequence[SshHost], wait_s: float, show: Callable[[str], None]
 ) -> list[str]:
     """Ensure that a node runs on every known and named host, and return the remaining problems.
@@ -72,9 +72,13 @@ class Rollout:
             return ["nothing was changed"]
         self._check_addresses()
         self._check_ports()
-        client_certs = issue_certificates((fleet.hosts[name] for name in fleet.usable), self._show)
+        client_certs = issue_certificates(
+            (fleet.hosts[name] for name in fleet.usable_hosts), self._show
+        )
         self._prepare_all(known)
-        fleet.for_each([name for name in fleet.usable if self._plans[name].start], self._start)
+        fleet.for_each(
+            [name for name in fleet.usable_hosts if self._plans[name].start], self._start
+        )
         if not fleet.running:
             return ["no node is running"]
         self._forget_replaced(named, added=len(fleet.running - known))
@@ -98,7 +102,7 @@ class Rollout:
         """Exclude the hosts whose port another cluster uses, and return whether there are any."""
         fleet = self._fleet
         errors = dict[str, HostError]()
-        for name in fleet.usable:
+        for name in fleet.usable_hosts:
             if other := (facts := fleet.facts[name]).other_cluster:
                 text = planning.describe_other_cluster(name, facts, self._deployment.port)
                 fleet.failures[name] = errors.setdefault(other, HostError(text))
@@ -142,12 +146,12 @@ class Rollout:
             for address, port, why in fleet.request(name, "try_ports", targets=targets):
                 closed.append(ClosedPort(name, others[address], port, why))
 
-        fleet.for_each(fleet.usable, probe_ports_locally)
-        listening = fleet.usable
+        fleet.for_each(fleet.usable_hosts, probe_ports_locally)
+        listening = fleet.usable_hosts
         fleet.for_each(listening, probe_ports_from_host)
         for name, text in planning.choose_hosts_to_exclude(sorted(closed), fleet.running).items():
             fleet.fail(name, HostError(text))
-        self._choose_route({name: closed_here[name] for name in fleet.usable})
+        self._choose_route({name: closed_here[name] for name in fleet.usable_hosts})
 
     def _choose_route(self, closed: dict[str, list[tuple[str, int, str]]]) -> None:
         """Switch to an ssh tunnel if this machine cannot reach some of the nodes' ports.
@@ -179,10 +183,10 @@ class Rollout:
         with tempfile.TemporaryDirectory(prefix="map-reduce-up-") as folder:
             self._build_releases(Path(folder))
             # Save the hosts first, so that `down` finds all of them after Ctrl-C.
-            self._save_hosts({*known, *fleet.usable})
-            fleet.for_each(fleet.usable, self._prepare)
-        if fleet.usable:
-            self._save_hosts({*known, *fleet.usable})
+            self._save_hosts({*known, *fleet.usable_hosts})
+            fleet.for_each(fleet.usable_hosts, self._prepare)
+        if fleet.usable_hosts:
+            self._save_hosts({*known, *fleet.usable_hosts})
         else:
             # No host was changed, so restore the saved state to let the user correct the flags.
             save_deployment(earlier)
@@ -190,8 +194,8 @@ class Rollout:
     def _build_releases(self, folder: Path) -> None:
         fleet = self._fleet
         path = self._deployment.requirements
-        for platform in {fleet.facts[name].platform for name in fleet.usable}:
-            names = [name for name in fleet.usable if fleet.facts[name].platform == platform]
+        for platform in {fleet.facts[name].platform for name in fleet.usable_hosts}:
+            names = [name for name in fleet.usable_hosts if fleet.facts[name].platform == platform]
             self._show(f"collecting the packages for {platform.machine}")
             try:
                 release = self._releases[platform] = build_release(
@@ -201,7 +205,7 @@ class Rollout:
                     deployment_folder() / "wheels",
                 )
             except HostError as error:
-                if names == fleet.usable:
+                if names == fleet.usable_hosts:
                     raise ConfigError(f"{error}. No host was changed") from error
                 for name in names:
                     fleet.fail(name, error)
@@ -230,19 +234,19 @@ class Rollout:
         if plan.install:
             if problem := planning.describe_disk_shortage(facts, release.installed_bytes):
                 raise HostError(problem)
-            fleet.say(name, f"installing map-reduce {describe_this_build()}")
+            fleet.report_progress(name, f"installing map-reduce {describe_this_build()}")
             wheels = self._wheels[facts.platform]
             if not fleet.request(name, "install", wheels, release=setup.release):
-                fleet.say(
+                fleet.report_progress(
                     name,
                     "has no compiled extension, so jobs are slower there; install a C compiler "
                     "and Python's headers on the host before the next upgrade",
                 )
         if plan.copy_certificates:
-            fleet.say(name, "copying certificates")
+            fleet.report_progress(name, "copying certificates")
             fleet.request(name, "write_certificates", certificates=certificates)
         if not any(plan):
-            fleet.say(name, "is up to date")
+            fleet.report_progress(name, "is up to date")
 
     def _save_hosts(self, names: set[str]) -> None:
         """Save the deployment with the named hosts.
@@ -264,13 +268,13 @@ class Rollout:
         fleet = self._fleet
         replaced = planning.choose_replaced_hosts(filter(fleet.is_lost, fleet.hosts), named, added)
         for name in replaced:
-            fleet.say(name, "is lost, and a new host has replaced it")
+            fleet.report_progress(name, "is lost, and a new host has replaced it")
             del fleet.failures[name], fleet.hosts[name]
         if replaced:
             self._save_hosts({host.name for host in self._deployment.hosts} - {*replaced})
 
     def _start(self, name: str) -> None:
-        self._fleet.say(name, "starting its node")
+        self._fleet.report_progress(name, "starting its node")
         self._start_node(name, setup := self._setup(name))
         self._fleet.request(name, "remove_other_releases", release=setup.release)
 
@@ -290,12 +294,12 @@ class Rollout:
         ]
         fleet.request(name, "start", setup=msgspec.to_builtins(setup), own=own, seeds=seeds)
         fleet.running.add(name)
-        fleet.say(name, f"runs a node at {deployment.node_address(fleet.hosts[name])}")
+        fleet.report_progress(name, f"runs a node at {deployment.node_address(fleet.hosts[name])}")
 
     def _restart_outdated(self) -> list[str]:
         """Restart outdated nodes one at a time, waiting for a healthy ring before each restart."""
         fleet = self._fleet
-        outdated = [name for name in fleet.usable if self._plans[name].restart]
+        outdated = [name for name in fleet.usable_hosts if self._plans[name].restart]
         for done, name in enumerate(outdated):
             problems = self._await_health(complete=True)
             if not problems:
@@ -306,14 +310,14 @@ class Rollout:
         return []
 
     def _restart(self, name: str) -> None:
-        self._fleet.say(name, "stopping its node for the upgrade")
+        self._fleet.report_progress(name, "stopping its node for the upgrade")
         self._fleet.request(name, "stop")
         self._fleet.running.discard(name)
         try:
             self._start(name)
         except HostError as error:
             if (earlier := self._fleet.facts[name].running) and name not in self._fleet.running:
-                self._fleet.say(name, "rolling back to its previous setup")
+                self._fleet.report_progress(name, "rolling back to its previous setup")
                 try:
                     if earlier.init != self._setup(name).init:
                         self._fleet.log_in(self._fleet.hosts[name].with_flags(init=earlier.init))

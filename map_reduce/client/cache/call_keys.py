@@ -19,7 +19,13 @@ from map_reduce.client.cache.code_warnings import (
     warn_about_invalidated_results,
 )
 from map_reduce.client.cache.feeds import ENTRY_FORMAT, CachedFeed
-from map_reduce.client.cache.last_run import FeedRun, load_last_run, load_note, save_note, save_run
+from map_reduce.client.cache.last_run import (
+    FeedRun,
+    load_last_run,
+    load_run_metadata,
+    save_run,
+    save_run_metadata,
+)
 from map_reduce.client.cache.lookup import CacheLookup
 from map_reduce.client.cache.plan_fingerprints import Fingerprinter
 from map_reduce.client.cache.renamed_functions import Namesake
@@ -102,7 +108,7 @@ class CachedCalls(NamedTuple):
         # The job's name depends on its action and its input length, so the last run may have had
         # another name. Fall back to the record that is stored for the function.
         if last is None:
-            last = load_note(store, self._function_key, FeedRun)
+            last = load_run_metadata(store, self._function_key, FeedRun)
         if last is None or store.find([self.key]):
             return
         last_keys = last.keys or [self._derive_key(last)]
@@ -140,7 +146,7 @@ class CachedCalls(NamedTuple):
         run = FeedRun.of(self.feed, [self.key])
         save_run(store, owner, self.feed, run)
         if self.function_name:
-            save_note(store, owner, self._function_key, LAST_RUN_NOTE, run)
+            save_run_metadata(store, owner, self._function_key, LAST_RUN_NOTE, run)
 
     def record_columns(self, store: CacheStore, owner: EntryOwner, columns: Iterable[Any]) -> None:
         """Record the columns of the rows that the function receives.
@@ -149,7 +155,7 @@ class CachedCalls(NamedTuple):
         """
         key = derive_key(ENTRY_FORMAT, "columns", self.key)
         names = [repr(name) for name in columns if type(name) is str]
-        earlier = load_note(store, key, list[list[str]]) or []
+        earlier = load_run_metadata(store, key, list[list[str]]) or []
         if not names or names in earlier:
             return
         if earlier and store.find([self.key]):
@@ -160,7 +166,7 @@ class CachedCalls(NamedTuple):
                 "run and restore the columns. With a step such as "
                 'with_column("label", function, "text"), only the named columns count'
             )
-        save_note(store, owner, key, LAST_RUN_NOTE, [*earlier, names])
+        save_run_metadata(store, owner, key, LAST_RUN_NOTE, [*earlier, names])
 
 
 def _list_unexpected_changes(

@@ -16,7 +16,7 @@ import msgspec
 
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.client.cache.feeds import ENTRY_FORMAT
-from map_reduce.client.cache.last_run import load_note, save_note
+from map_reduce.client.cache.last_run import load_run_metadata, save_run_metadata
 from map_reduce.fingerprints import Fingerprint, describe_change, describe_unknown
 from map_reduce.fingerprints.process import VARIABLE_PART
 from map_reduce.messages import derive_key
@@ -115,7 +115,7 @@ def _describe_code_change(store: CacheStore, owner: EntryOwner, code: CachedCode
     # The user has accepted the earlier changes with take_over, so start a new note.
     if name is not None and code.fingerprint.is_taken_over:
         key = derive_key(key, name.digest)
-    note = load_note(store, key, _Note)
+    note = load_run_metadata(store, key, _Note)
     if note is not None and store.find(note.keys):
         # Release 0.4.0 included the values of secrets in its notes, so convert such parts.
         recorded = {
@@ -123,11 +123,11 @@ def _describe_code_change(store: CacheStore, owner: EntryOwner, code: CachedCode
             for label, digest in note.parts.items()
         }
         if recorded != note.parts:
-            save_note(store, owner, key, MADE_BY_NOTE, _Note(recorded, note.keys))
+            save_run_metadata(store, owner, key, MADE_BY_NOTE, _Note(recorded, note.keys))
         return describe_change(recorded, parts)
     keys = set(sample_keys(code.keys))
     # Write the note only if this run can store new results. That requires an unused key, except for
     # managed calls, which also add results to existing keys.
     if code.kind == "calls" or keys - store.find(keys).keys():
-        save_note(store, owner, key, MADE_BY_NOTE, _Note(dict(parts), sorted(keys)))
+        save_run_metadata(store, owner, key, MADE_BY_NOTE, _Note(dict(parts), sorted(keys)))
     return ""

@@ -67,12 +67,12 @@ def encode_name(name: str) -> bytes:
 
 def load_last_run(store: CacheStore, job_name: str, feed: CachedFeed) -> FeedRun | None:
     """Return the feed's record from the last run of a job with this name, or None if unknown."""
-    return load_note(store, _key(job_name, feed), FeedRun)
+    return load_run_metadata(store, _key(job_name, feed), FeedRun)
 
 
 def save_run(store: CacheStore, owner: EntryOwner, feed: CachedFeed, run: FeedRun) -> None:
     """Store ``run`` as the record of the feed's last run."""
-    save_note(store, owner, _key(owner.label, feed), LAST_RUN_NOTE, run)
+    save_run_metadata(store, owner, _key(owner.label, feed), LAST_RUN_NOTE, run)
 
 
 def warn_of_changed_limits(store: CacheStore, owner: EntryOwner, feed: CachedFeed) -> None:
@@ -100,13 +100,13 @@ def warn_of_changed_limits(store: CacheStore, owner: EntryOwner, feed: CachedFee
         save_run(store, owner, other, msgspec.structs.replace(last, is_passed_over=True))
 
 
-def load_note(store: CacheStore, key: str, kind: type[Note]) -> Note | None:
-    """Return the note that :func:`save_note` stored under a key, or None if missing or corrupt."""
+def load_run_metadata(store: CacheStore, key: str, kind: type[Note]) -> Note | None:
+    """Return the data that :func:`save_run_metadata` stored, or None if missing or corrupt."""
     entries = store.find([key]).get(key)
-    return read_note(store, entries[0], kind) if entries else None
+    return decode_run_metadata(store, entries[0], kind) if entries else None
 
 
-def read_note(store: CacheStore, entry: CacheEntry, kind: type[Note]) -> Note | None:
+def decode_run_metadata(store: CacheStore, entry: CacheEntry, kind: type[Note]) -> Note | None:
     """Decode the note in a cache entry. Return None if the entry is missing or unreadable."""
     try:
         if (data := store.read(entry)) is not None:
@@ -116,7 +116,9 @@ def read_note(store: CacheStore, entry: CacheEntry, kind: type[Note]) -> Note | 
     return None
 
 
-def save_note(store: CacheStore, owner: EntryOwner, key: str, name: str, note: object) -> None:
+def save_run_metadata(
+    store: CacheStore, owner: EntryOwner, key: str, name: str, note: object
+) -> None:
     """Store a note with metadata about this run as a cache entry, with secrets removed."""
     try:
         with tempfile.TemporaryDirectory(prefix="map-reduce-") as folder:

@@ -34,7 +34,7 @@ from msgspec.structs import replace
 from map_reduce.cache.store import CacheStore, EntryOwner
 from map_reduce.client.cache.code_warnings import CachedCode, sample_keys
 from map_reduce.client.cache.feeds import ENTRY_FORMAT
-from map_reduce.client.cache.last_run import encode_name, read_note, save_note
+from map_reduce.client.cache.last_run import decode_run_metadata, encode_name, save_run_metadata
 from map_reduce.fingerprints import Fingerprint, Name, describe_change
 from map_reduce.fingerprints.walk import ROLE_PART
 from map_reduce.job import Cache
@@ -108,7 +108,7 @@ class NameResolver:
         """
         new = [pair for pair in _list_names(codes) if pair[0].exact not in self._choices]
         for name, keys in new:
-            self._choices[name.exact] = self._choose(name, keys, unlisted)
+            self._choices[name.exact] = self._choose_previous_function(name, keys, unlisted)
         return any(self._choices[name.exact].digest != name.exact for name, _ in new)
 
     def apply(self, fingerprint: Fingerprint) -> Fingerprint:
@@ -117,7 +117,7 @@ class NameResolver:
             return fingerprint
         return fingerprint._replace(digest=choice.digest, is_taken_over=choice.is_taken_over)
 
-    def offer(self) -> list[str]:
+    def suggest_reusable_results(self) -> list[str]:
         """Warn about the cached results that this run could take over, and return the messages."""
         in_use = {choice.digest for choice in self._choices.values()}
         texts = []
@@ -144,17 +144,21 @@ class NameResolver:
                 member = _describe(name, choice.digest, sample_keys(keys))
                 member = replace(member, is_taken_over=choice.is_taken_over)
                 self._save(owner, name, name.exact, member)
-        self.offer()
+        self.suggest_reusable_results()
 
-    def _choose(self, name: Name, keys: list[str], unlisted: Iterable[Namesake]) -> _Choice:
+    def _choose_previous_function(
+        self, name: Name, keys: list[str], unlisted: Iterable[Namesake]
+    ) -> _Choice:
         family = _family_key(name)
         entries = {entry.name: entry for entry in self._store.find([family]).get(family, ())}
         entry = entries.pop(name.exact.hex(), None)
-        own = None if entry is None else read_note(self._store, entry, Namesake)
+        own = None if entry is None else decode_run_metadata(self._store, entry, Namesake)
 
         @functools.cache
         def list_others() -> list[Namesake]:
-            notes = (read_note(self._store, entry, Namesake) for entry in entries.values())
+            notes = (
+                decode_run_metadata(self._store, entry, Namesake) for entry in entries.values()
+            )
             listed = [*filter(None, notes)]
             digests = {member.digest for member in listed}
             listed += (member for member in unlisted if member.digest not in digests)
@@ -174,7 +178,7 @@ class NameResolver:
         return member is not None and bool(self._store.find(member.keys))
 
     def _save(self, owner: EntryOwner, name: Name, digest: bytes, member: Namesake) -> None:
-        save_note(self._store, owner, _family_key(name), digest.hex(), member)
+        save_run_metadata(self._store, owner, _family_key(name), digest.hex(), member)
 
 
 def _list_names(codes: Iterable[CachedCode]) -> list[tuple[Name, list[str]]]:

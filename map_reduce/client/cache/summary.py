@@ -96,7 +96,9 @@ def _count_files(
             reused += 1
         else:
             in_part += any(split.ranges for split in own)
-            reasons[history.find_obstacle(own) or _reason(encode_name(name), history)] += 1
+            reasons[
+                history.find_obstacle(own) or _cache_miss_reason(encode_name(name), history)
+            ] += 1
     return _Reuse("file", reused, reasons, in_part)
 
 
@@ -118,7 +120,7 @@ def _count_items(
     return _Reuse("item", reused, +reasons)
 
 
-def _reason(name: bytes, history: FeedHistory) -> str:
+def _cache_miss_reason(name: bytes, history: FeedHistory) -> str:
     """Return the reason why a file is not completely cached."""
     run, last, _ = history
     if last is None or name not in last.files:

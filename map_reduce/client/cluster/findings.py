@@ -206,10 +206,12 @@ def _diagnose_unresponsive_nodes(silent: Sequence[SilentMember]) -> Iterator[Fin
     """
     for node in silent:
         if node.is_untrusted:
-            yield Finding("ring", str(node.member), _reason(node))
+            yield Finding("ring", str(node.member), _unreachable_reason(node))
     if unreachable := [node for node in silent if not node.is_untrusted]:
         first, *others = unreachable
-        text = f"{first.member} does not answer{': ' if first.why else ''}{_reason(first)}"
+        text = (
+            f"{first.member} does not answer{': ' if first.why else ''}{_unreachable_reason(first)}"
+        )
         if others:
             text += (
                 f"; {len(others)} more {'is' if len(others) == 1 else 'are'} not answering either"
@@ -217,7 +219,7 @@ def _diagnose_unresponsive_nodes(silent: Sequence[SilentMember]) -> Iterator[Fin
         yield Finding("ring", "", text, silent=tuple(str(node.member) for node in unreachable))
 
 
-def _reason(node: SilentMember) -> str:
+def _unreachable_reason(node: SilentMember) -> str:
     return node.why.removeprefix(f"{node.member}: ")
 
 

@@ -103,7 +103,7 @@ class JobPoller:
         problems: list[str] = []
         answered = busy = silent = False
         named_masters: list[Address] = []
-        for address in self._candidates(named_masters):
+        for address in self._iter_candidate_nodes(named_masters):
             try:
                 reply = self._query_node(address, message)
             except ClusterError as error:
@@ -172,7 +172,7 @@ class JobPoller:
         """
         problems = []
         answered = False
-        for address in self._candidates([]):
+        for address in self._iter_candidate_nodes([]):
             try:
                 reply = self._session.peers.request(address, message, Done, NoJob)
             except ClusterError as error:
@@ -185,7 +185,7 @@ class JobPoller:
             raise Unreachable(f"job {self._job_id}: no node answers; {'; '.join(problems)}")
         return False
 
-    def _candidates(self, named_masters: list[Address]) -> Iterator[Address]:
+    def _iter_candidate_nodes(self, named_masters: list[Address]) -> Iterator[Address]:
         """Yield each node that might know the job, without duplicates.
 
         Addresses that the caller adds to ``named_masters`` during the iteration are yielded next.

@@ -72,7 +72,7 @@ class Outage:
         self._failed_s = time.monotonic()
         if not self._session.is_open or self.length_s > CUT_OFF_S_MAX:
             return False
-        if is_silent and self.length_s > PROBE_AFTER_S and _is_cut_off(self._session):
+        if is_silent and self.length_s > PROBE_AFTER_S and _is_network_unreachable(self._session):
             if self._cut_off_s is None:
                 self._warn(
                     "no node of the cluster answers; has this machine lost its network? Jobs keep "
@@ -163,7 +163,7 @@ def _is_remote(session: Session) -> bool:
     return session.is_tunnelled or not is_local
 
 
-def _is_cut_off(session: Session) -> bool:
+def _is_network_unreachable(session: Session) -> bool:
     """Return whether the nodes' machines are unreachable, and do not even refuse connections."""
     if not _is_remote(session):
         return False

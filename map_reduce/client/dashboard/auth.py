@@ -53,14 +53,14 @@ class SessionStore:
 
     def new_key(self) -> str:
         """Issue a one-time key for a link."""
-        return self._issue(self._links)
+        return self._issue_key(self._links)
 
-    def redeem(self, key: str) -> str | None:
+    def exchange_key_for_token(self, key: str) -> str | None:
         """Exchange a link's key for a session token. Return None if the key is invalid or used."""
         with self._lock:
             if self._links.pop(_digest(key), key) is not None:
                 return None
-        return self._issue(self._sessions)
+        return self._issue_key(self._sessions)
 
     def is_valid(self, session: str) -> bool:
         with self._lock:
@@ -69,7 +69,7 @@ class SessionStore:
                 self._sessions.move_to_end(_digest(session))
             return is_known
 
-    def _issue(self, keys: OrderedDict[bytes, None]) -> str:
+    def _issue_key(self, keys: OrderedDict[bytes, None]) -> str:
         key = secrets.token_urlsafe(KEY_BYTES)
         with self._lock:
             keys[_digest(key)] = None

@@ -43,7 +43,7 @@ class ScriptSource:
             return self._all_jobs()
         if kind == "job" and (view := self._job(job_id)) is not None:
             return {**view, "health": None, "runs": self._past.other_runs(view)}
-        if kind == "prints" and (view := self._prints(job_id)) is not None:
+        if kind == "prints" and (view := self._read_printed_lines(job_id)) is not None:
             return view
         if self._cluster is not None:
             return self._cluster.get_data(question)
@@ -100,7 +100,7 @@ class ScriptSource:
         )
         return {**view, "where": where}
 
-    def _prints(self, job_id: str) -> dict[str, Any] | None:
+    def _read_printed_lines(self, job_id: str) -> dict[str, Any] | None:
         """Return a job's latest printed lines, or None if no local script has run the job."""
         self._scan()
         with self._lock:

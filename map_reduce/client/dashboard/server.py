@@ -198,12 +198,12 @@ class _Handler(BaseHTTPRequestHandler):
         ``/enter`` exchanges a link's key for a session token. ``/link`` returns the key for a new
         link. ``/cancel`` cancels the job whose id is in the body.
         """
-        body = self._body()
+        body = self._read_request_body()
         refusal = self._sessions.rejection_reason(self.headers, opens_page=False)
         if refusal is not None:
             self._send_text(HTTPStatus.FORBIDDEN, refusal)
         elif self.path == "/enter":
-            session = None if body is None else self._sessions.redeem(body)
+            session = None if body is None else self._sessions.exchange_key_for_token(body)
             if session is None:
                 self._send_text(
                     HTTPStatus.FORBIDDEN,
@@ -238,7 +238,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._send_text(HTTPStatus.UNAUTHORIZED, "open the page with its link")
         return is_known
 
-    def _body(self) -> str | None:
+    def _read_request_body(self) -> str | None:
         """Return the request body, or None if it is too long or has no Content-Length."""
         length = self.headers.get("Content-Length", "")
         if not length.isdecimal() or int(length) > BODY_BYTES_MAX:

@@ -150,7 +150,7 @@ class NodeStatusCache:
                     del known[member]
             peers = self._session.long_timeout_peers
             start_s = time.monotonic()
-            for member in sorted(members, key=self._priority)[:QUERIED_MAX]:
+            for member in sorted(members, key=self._polling_sort_key)[:QUERIED_MAX]:
                 if time.monotonic() - start_s > ROUND_S_MAX:
                     break
                 try:
@@ -168,7 +168,7 @@ class NodeStatusCache:
         with self._lock:
             return self.members, dict(self.nodes), dict(self.silent)
 
-    def _priority(self, member: Member) -> tuple[float, Address]:
+    def _polling_sort_key(self, member: Member) -> tuple[float, Address]:
         """Sort by last query time, then by address, to spread early rounds over the ring."""
         return self._queried_s.get(member, 0.0), member.address
 

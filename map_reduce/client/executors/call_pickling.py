@@ -197,7 +197,7 @@ class CallSerializer:
     def _store_function(self, data: bytes, bytes_max: int, shared: dict[SharedBytes, None]) -> Any:
         if len(data) <= bytes_max:
             return self._store_inline([data])
-        shared[kept := self._share(data)] = None
+        shared[kept := self._get_shared_bytes(data)] = None
         return kept.name
 
     def _store_inline(self, parts: Sequence[bytes | memoryview]) -> bytes | _JoinedBytes:
@@ -205,7 +205,10 @@ class CallSerializer:
         if max(map(len, parts)) < COMPARED_BYTES_MIN:
             return b"".join(parts)
         return _JoinedBytes(
-            [bytes(part) if len(part) < COMPARED_BYTES_MIN else self._share(part) for part in parts]
+            [
+                bytes(part) if len(part) < COMPARED_BYTES_MIN else self._get_shared_bytes(part)
+                for part in parts
+            ]
         )
 
     def _store_buffers(self, pickler: CallPickler, shared: dict[SharedBytes, None]) -> Buffers:
@@ -214,7 +217,7 @@ class CallSerializer:
             if buffer.nbytes < SHARED_BYTES_MIN or len(shared) >= SHARED_PER_CALL_MAX:
                 buffers.append(self._store_inline([buffer]))
             else:
-                shared[kept := self._share(buffer)] = None
+                shared[kept := self._get_shared_bytes(buffer)] = None
                 buffers.append(kept.name)
         return buffers
 
@@ -224,7 +227,7 @@ class CallSerializer:
         self._latest = tuple(shared) or self._latest
         return BatchDependencies(self._find_bundle(definitions, function).code, tuple(shared))
 
-    def _share(self, buffer: bytes | memoryview) -> SharedBytes:
+    def _get_shared_bytes(self, buffer: bytes | memoryview) -> SharedBytes:
         """Return a ``SharedBytes`` with the buffer's content, reusing an existing one if possible.
 
         The lookup first tries the latest object with the same sampled bytes. If its content
@@ -244,7 +247,7 @@ class CallSerializer:
     def _find_bundle(self, needed: Definitions, function: object) -> CallBundle:
         first = next(iter(needed), None)
         bundle = self._bundles.pop(first, None)
-        if bundle is None or not bundle.serves(needed):
+        if bundle is None or not bundle.covers_definitions(needed):
             if bundle is not None and len(bundle.definitions) < DEFINITIONS_MAX:
                 needed = {**bundle.definitions, **needed}
             bundle = self._create_bundle(needed, function)
@@ -271,7 +274,7 @@ class CallBundle:
             for name in global_names(function.__code__)
         ]
 
-    def serves(self, needed: Definitions) -> bool:
+    def covers_definitions(self, needed: Definitions) -> bool:
         return needed.keys() <= self.definitions.keys() and all(
             namespace.get(name) is value for namespace, name, value in self.globals
         )
@@ -421,10 +424,10 @@ def _dump_or_explain(
         raise
     except Exception as error:
         # A user's __reduce__ can raise any exception.
-        raise InputTypeError(_explain(call, error)) from error
+        raise InputTypeError(_describe_pickling_error(call, error)) from error
 
 
-def _explain(call: tuple[Any, ...], error: Exception) -> str:
+def _describe_pickling_error(call: tuple[Any, ...], error: Exception) -> str:
     from map_reduce.shipping.unpicklable import find_unpicklable, hint_for_item
 
     function, arguments, keywords = call

@@ -151,7 +151,7 @@ class CallDispatcher(BaseDispatcher):
         _DISPATCHERS.add(self)
 
     @property
-    def has_seen_ctrl_c(self) -> bool:
+    def was_interrupted(self) -> bool:
         """Whether Ctrl-C was pressed after the latest call was added."""
         return interrupts.CTRL_C.count() > self._ctrl_c_count and interrupts.has_default_handler()
 

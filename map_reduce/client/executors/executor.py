@@ -213,7 +213,7 @@ class ClusterExecutor(concurrent.futures.Executor):
         """
         dispatcher = self._dispatcher
         follows_ctrl_c = interrupts.is_handling_interrupt() or (
-            cancel_futures and dispatcher.has_seen_ctrl_c
+            cancel_futures and dispatcher.was_interrupted
         )
         if follows_ctrl_c and not self._pool.handles_ctrl_c:
             if cancel_futures:

@@ -27,7 +27,7 @@ class InlineDispatcher(BaseDispatcher):
     runs.
     """
 
-    has_seen_ctrl_c = False
+    was_interrupted = False
 
     def __init__(self, context: LoopContext, job: Job) -> None:
         self._context = context

@@ -120,9 +120,9 @@ class PoolCallSerializer(CallSerializer):
         large = {}
         for number in numbers[:LARGE_FILES_MAX]:
             if remaining[number].nbytes >= SHARED_BYTES_MIN:
-                large[number] = self._share(remaining[number])
+                large[number] = self._get_shared_bytes(remaining[number])
                 remaining[number] = memoryview(b"")
-        small = self._share(buffers.pack(b"", remaining, separate.first))
+        small = self._get_shared_bytes(buffers.pack(b"", remaining, separate.first))
         code.buffer_files = small, *large.values()
         return small.name, {number: file.name for number, file in large.items()}
 

@@ -162,7 +162,7 @@ def format_job_list(
 
 def _format_table(jobs: Sequence[JobInfo], width: int) -> str:
     """Format a row for each job with details below it, truncating names to fit ``width``."""
-    cells = [_cells(job) for job in jobs]
+    cells = [_format_job_cells(job) for job in jobs]
     widths = {head: max(len(head), *(len(row[head]) for row in cells)) for head in cells[0]}
     for head, width_min in TRUNCATED_WIDTHS:
         excess = sum(widths.values()) + len(COLUMN_GAP) * (len(widths) - 1) - width
@@ -170,12 +170,14 @@ def _format_table(jobs: Sequence[JobInfo], width: int) -> str:
     lines = [_format_row({head: head for head in widths}, widths)]
     for job, row in zip(jobs, cells, strict=True):
         lines.append(_format_row(row, widths))
-        details = textwrap.wrap(_details(job), max(40, width - 4), break_on_hyphens=False)
+        details = textwrap.wrap(
+            _format_job_details(job), max(40, width - 4), break_on_hyphens=False
+        )
         lines += [f"    {line}" for line in details]
     return "\n".join(lines)
 
 
-def _cells(job: JobInfo) -> dict[str, str]:
+def _format_job_cells(job: JobInfo) -> dict[str, str]:
     results = ""
     if job.phase == "done":
         results = "kept" if job.kept else "gone"
@@ -199,7 +201,7 @@ def _format_row(cells: dict[str, str], widths: dict[str, int]) -> str:
     return COLUMN_GAP.join(fitted).rstrip()
 
 
-def _details(job: JobInfo) -> str:
+def _format_job_details(job: JobInfo) -> str:
     details = [
         ""
         if job.fraction is None

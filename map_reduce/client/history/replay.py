@@ -96,7 +96,7 @@ def replay_call(call: FailedCall, map: Any, reduce: Any, *, pdb: bool) -> Any:
         JobError: the arguments contain a secret that is not available in this process.
         Exception: any exception that the function raises.
     """
-    phase, arguments = unpickle(_reveal(call.pickled, "the record"))
+    phase, arguments = unpickle(_restore_secrets(call.pickled, "the record"))
     function = map if phase == "map" else reduce
     try:
         result = call_and_wait(function, *arguments)
@@ -111,7 +111,7 @@ def replay_call(call: FailedCall, map: Any, reduce: Any, *, pdb: bool) -> Any:
         return None
 
 
-def _reveal(data: bytes, what: str) -> bytes:
+def _restore_secrets(data: bytes, what: str) -> bytes:
     try:
         return reveal(data, accepts_others=True)
     except ConfigError as error:
@@ -174,7 +174,7 @@ def load_stored_functions(job_id: str, *, alone: bool = False) -> tuple[Any, Any
             f"the functions of job {job_id} are not on this machine. Replay the job on the "
             "machine that started it, or call job.replay() in the program that started it"
         ) from None
-    data = _reveal(data, f"the functions of job {job_id}")
+    data = _restore_secrets(data, f"the functions of job {job_id}")
     if alone:
         PROCESS.become_worker()
     try:

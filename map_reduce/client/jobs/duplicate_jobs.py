@@ -79,7 +79,7 @@ def await_equal_jobs(session: Session, work_key: str, job_id: str) -> bool:
     outage: Outage | None = None
     while predecessors:
         claim.renew(session.last_members)
-        _announce(session, predecessors, announced)
+        _print_waiting_notices(session, predecessors, announced)
         time.sleep(POLL_S)
         silences = session.peers.silences
         try:
@@ -151,7 +151,9 @@ def _parse_claims(names: Iterable[str], work_key: str) -> dict[str, int]:
     return {job_id: int(ticket) for *_, job_id, ticket in fields}
 
 
-def _announce(session: Session, predecessors: Mapping[str, bool], announced: set[str]) -> None:
+def _print_waiting_notices(
+    session: Session, predecessors: Mapping[str, bool], announced: set[str]
+) -> None:
     """Print which runs we are waiting for. ``announced`` tracks the notices already printed."""
     notices = {
         f"waiting for job {short_id(job_id)}, which an earlier run of the same work left "

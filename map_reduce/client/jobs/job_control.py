@@ -31,7 +31,7 @@ from map_reduce.job import Job
 from map_reduce.messages import BlockRef, JobStatus, Tally
 from map_reduce.messages.tally import BAD_RECORDS_KEPT_MAX
 from map_reduce.session.cluster import Session
-from map_reduce.util.user_warnings import warn, warnings_so_far
+from map_reduce.util.user_warnings import get_collected_warnings, warn
 
 if TYPE_CHECKING:
     from map_reduce.client.explain import Explanation, JobReport
@@ -121,7 +121,7 @@ class JobControl(StoredInput):
         # Replaces the default summary if the job is only one part of a larger run.
         self._summarize: Callable[[JobStatus, float], None] | None = None
         # The subjects of warnings that were already issued, starting with any from the submission.
-        self._warned_subjects = {subject for subject, _ in warnings_so_far()}
+        self._warned_subjects = {subject for subject, _ in get_collected_warnings()}
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name} {self.id}>"

@@ -94,7 +94,7 @@ from map_reduce.shipping.functions import gather_functions, pickle_functions
 from map_reduce.shipping.modules import UsedModules
 from map_reduce.system.names import user_name
 from map_reduce.util.compression import compress
-from map_reduce.util.user_warnings import warnings_so_far
+from map_reduce.util.user_warnings import get_collected_warnings
 
 if TYPE_CHECKING:
     from map_reduce.client.cache.evictions import EvictionWatch
@@ -410,7 +410,7 @@ class _Submission:
         if packages := self._used.installed:
             from map_reduce.client.checks import package_check
 
-            self._avoid(package_check.check_packages(self._session, packages, policy))
+            self._add_avoided_nodes(package_check.check_packages(self._session, packages, policy))
         return self._avoided
 
     def check_readers(self, split_input: SplitInput) -> frozenset[Member]:
@@ -425,9 +425,9 @@ class _Submission:
         if needs:
             from map_reduce.client.checks import package_check
 
-            self._avoid(package_check.require_modules(self._session, needs))
+            self._add_avoided_nodes(package_check.require_modules(self._session, needs))
 
-    def _avoid(self, nodes: frozenset[Member]) -> None:
+    def _add_avoided_nodes(self, nodes: frozenset[Member]) -> None:
         """Add ``nodes`` to the avoided nodes, unless that would exclude the whole cluster."""
         if not (self._avoided | nodes).issuperset(self._session.last_members):
             self._avoided |= nodes
@@ -490,7 +490,7 @@ class _Submission:
             cache=cache,
             owner=self._user,
             title=make_title(self._job.name, splits, plan.source_names if plan else ()),
-            warnings=warnings_so_far(),
+            warnings=get_collected_warnings(),
             dataset=self.dataset_splits,
             input_ends=() if plan or self._job.options.seed is None else split_input.ends,
             uploaded_bytes=self.pending.uploaded_bytes,

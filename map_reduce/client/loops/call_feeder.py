@@ -86,7 +86,7 @@ class CallFeeder:
             if copied_bytes > READ_BYTES_MAX:
                 break
             handled += 1
-            if self._equal_items is not None and self._equal_items.is_called(first):
+            if self._equal_items is not None and self._equal_items.is_group_dispatched(first):
                 for copy in self._equal_items.copy(first, number):
                     copies.append(copy)
                     copied_bytes += len(copy.results)
@@ -109,7 +109,7 @@ class CallFeeder:
             if index:
                 self._run.end_call_range()
             self._send(calls)
-        return *self._reuse(reused), *self._count_copies(copies), *uncalled
+        return *self._reuse_cached_results(reused), *self._count_copies(copies), *uncalled
 
     def record_outcomes(self, outcomes: ItemOutcomes) -> Iterable[Outcomes]:
         if self._cache is not None:
@@ -183,7 +183,9 @@ class CallFeeder:
                 self._input.truncate_at(calls[0].number, error)
                 self._group = []
 
-    def _reuse(self, reused: Sequence[tuple[int, int, FoundCallResult]]) -> list[ReusedResults]:
+    def _reuse_cached_results(
+        self, reused: Sequence[tuple[int, int, FoundCallResult]]
+    ) -> list[ReusedResults]:
         """Report the items with cached results to the run, and merge adjacent ones into ranges."""
         counters: Counter[str] = Counter()
         runs: list[list[tuple[int, FoundCallResult]]] = []

@@ -49,7 +49,7 @@ class EqualItems:
         """Return the id of an item's group, starting a new group if the item is the first."""
         return self._firsts.setdefault(self._digester.digest([item]), number)
 
-    def is_called(self, group: int) -> bool:
+    def is_group_dispatched(self, group: int) -> bool:
         """Return whether this loop has already sent one of the group's items to a worker."""
         return group in self._waiting or group in self._outcomes
 

@@ -21,8 +21,8 @@ class SharedBytes:
     Tasks find the data's file by ``name`` (see ``RunningTask``).
 
     Attributes:
-        give: the upload function from ``Uploads.offer``, if a cluster's nodes should forward the
-            data to each other.
+        give: the upload function from ``Uploads.make_upload_callback``, if a cluster's nodes
+            should forward the data to each other.
         avoided: the nodes that are missing a package needed to load the data.
     """
 
@@ -33,7 +33,7 @@ class SharedBytes:
         self.data = data
         self.name = os.urandom(NAME_BYTES).hex()
 
-    def refer(self, job_id: str) -> BlockRef:
+    def make_reference(self, job_id: str) -> BlockRef:
         return BlockRef(names.loop_data(job_id, self.name), len(self.data), UNCHECKED)
 
 
@@ -74,10 +74,15 @@ class BatchDependencies(NamedTuple):
     shared: tuple[SharedBytes, ...] = ()
     bundle_files: int = 0
 
-    def refer(self, job_id: str) -> tuple[Functions, tuple[SideInput, ...]]:
+    def make_reference(self, job_id: str) -> tuple[Functions, tuple[SideInput, ...]]:
         """Return the references by which an attempt identifies the functions and shared data."""
         code = self.code
         functions = Functions(
-            b"", code.refer(job_id), code.name.encode(), code.imports, code.secrets, code.modules
+            b"",
+            code.make_reference(job_id),
+            code.name.encode(),
+            code.imports,
+            code.secrets,
+            code.modules,
         )
-        return functions, tuple(SideInput(0, block.refer(job_id)) for block in self.shared)
+        return functions, tuple(SideInput(0, block.make_reference(job_id)) for block in self.shared)

@@ -71,7 +71,8 @@ class LoopInput:
         self._start_singly = start_singly
         # The items that the current or next read will return.
         self._batch: list[Any] = []
-        # Holds one reference to the iterator for each item that is still to be read. See _take().
+        # Holds one reference to the iterator for each item that is still to be read.
+        # See _append_items().
         self._pending_reads: list[Iterator[Any]] = []
         self._since_s = math.inf  # start time of the current read
 
@@ -116,14 +117,14 @@ class LoopInput:
         """Extend ``items`` to ``size`` items. For speed, only one item per stride is measured."""
         meter = SizeMeter(STRIDE_MAX if self.can_change else COLLECTION_STRIDE_MAX)
         while size - len(items) > meter.stride:
-            if not self._take(items, meter.stride):
+            if not self._append_items(items, meter.stride):
                 return
             meter.add(items[-1])
             if meter.size_bytes > READ_BYTES_MAX:
                 return
-        self._take(items, size - len(items))
+        self._append_items(items, size - len(items))
 
-    def _take(self, items: list[Any], count: int) -> bool:
+    def _append_items(self, items: list[Any], count: int) -> bool:
         """Append ``count`` items. Return False if the input ends or the read is interrupted."""
         end = len(items) + count
         if self.can_change:
@@ -146,7 +147,7 @@ class LoopInput:
         return max(0.0, time.monotonic() - self._since_s)
 
     @property
-    def count_so_far(self) -> int:
+    def current_item_count(self) -> int:
         """The number of items read, including those of a :meth:`read` in progress. Thread-safe."""
         return self.count + len(self._batch)
 

@@ -120,7 +120,7 @@ class MapLoop:
         """
         items = self._input
         items.interrupt_slow_read()
-        is_blocking = self._run.has_outcomes or items.count_so_far > self._items_fed
+        is_blocking = self._run.has_outcomes or items.current_item_count > self._items_fed
         if is_blocking and items.reading_s > INPUT_WAIT_S_MAX and self._warn_of_input:
             warn = self._warn_of_input
             self._warn_of_input = None
@@ -138,7 +138,7 @@ class MapLoop:
         has_default = self._default is not ...
         next_number = 0
         while items.has_more or self._items_done < items.count:
-            self._advance()
+            self._feed_and_wait()
             while waiting and (next_number in waiting or not ordered):
                 outcomes = waiting.pop(next_number) if ordered else waiting.pop(next(iter(waiting)))
                 next_number = outcomes.end
@@ -181,7 +181,7 @@ class MapLoop:
                 results.insert(number - outcomes.first, self._default)
         return results
 
-    def _advance(self) -> None:
+    def _feed_and_wait(self) -> None:
         """Add items, and wait for outcomes."""
         # The ledger counts consumed results against the memory limit until they are reported. It
         # could therefore hold back the very task that this thread is about to wait for.

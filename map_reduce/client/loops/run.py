@@ -262,7 +262,7 @@ class LoopRun:
         tokens: ObjectTokens = (),
     ) -> None:
         """Pass each chunk to the scheduler as a batch, with the data that it must keep alive."""
-        functions, side_inputs = needs.refer(self.id)
+        functions, side_inputs = needs.make_reference(self.id)
         common = (needs.code, *needs.shared)
         avoided = frozenset(member for shared in common for member in shared.avoided)
         batches = []
@@ -276,7 +276,7 @@ class LoopRun:
             if len(chunk.data) > INLINE_BYTES_MAX:
                 own = SharedBytes(chunk.data)
                 self._data[own.name] = own
-                split = chunk.in_block(own.refer(self.id))
+                split = chunk.in_block(own.make_reference(self.id))
                 data = (*common, own)
             batches.append(
                 LoopBatch(split, functions, side_inputs, item_s, data, digest, tokens, avoided)
@@ -291,7 +291,9 @@ class LoopRun:
         is_new_argument = self._batches_added and not is_code and shared.name not in self._data
         kept_bytes_min = NEW_ARGUMENT_BYTES_MIN if is_new_argument else LARGE_BYTES_MIN
         if len(shared.data) >= kept_bytes_min:
-            shared.give = self._session.uploads.offer(shared.data, are_functions=is_code)
+            shared.give = self._session.uploads.make_upload_callback(
+                shared.data, are_functions=is_code
+            )
 
     def receive(self, timeout_s: float | None) -> list[ItemOutcomes]:
         """Wait for an update, and return the new outcomes.

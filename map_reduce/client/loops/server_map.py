@@ -39,7 +39,7 @@ from map_reduce.execution.step_failures import StepLabel
 from map_reduce.job import Job, Options, Skip
 from map_reduce.messages.calls import CallLimits
 from map_reduce.session.cluster import Session
-from map_reduce.util.user_warnings import warning_scope, warnings_so_far
+from map_reduce.util.user_warnings import get_collected_warnings, warning_scope
 
 REPEATED_BYTES_MIN = 1 << 20
 """Minimum size at which a repeated array is sent only once, instead of with every batch."""
@@ -185,7 +185,7 @@ def _start(
             from map_reduce.client.loops.loop_cache import LoopCache
 
             cache = LoopCache(session, job, loop, policy)
-        warned = {subject for subject, _ in warnings_so_far()}
+        warned = {subject for subject, _ in get_collected_warnings()}
     start_run = partial(
         LoopRun,
         session,

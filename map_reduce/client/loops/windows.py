@@ -247,7 +247,7 @@ class WindowLoop:
         skip = self._options.skip
         is_whole = not (self._has_more or bar.window.start)
         if skip is not None and skip.share != 1 and not is_whole:
-            options = replace(options, on_bad_record=Skip(up_to=self._skips_left(skip)))
+            options = replace(options, on_bad_record=Skip(up_to=self._remaining_skip_count(skip)))
         data = ItemInput((), keyed=False, length=len(bar.window), chunks=window)
         handle = self._start(data, options, self._had_gpus)
         handle._share_warnings(self._warned)
@@ -269,7 +269,7 @@ class WindowLoop:
         finally:
             handle.release()
 
-    def _skips_left(self, skip: Skip) -> int:
+    def _remaining_skip_count(self, skip: Skip) -> int:
         """Return how many more items the loop can skip.
 
         A fractional limit applies to all items or, if their number is unknown, to those read so

@@ -407,7 +407,7 @@ class Actions(Generic[T_co]):
         from map_reduce.client.pipeline import estimate
 
         with warning_scope():
-            runs = not estimate.has_earlier_calls(self._step)
+            runs = not estimate.has_upstream_calls(self._step)
             planned = self._plan("estimate()", plan.StoreItems(), runs=runs)
             return estimate.estimate_calls(self._runner, planned, self._options)
 
@@ -436,7 +436,9 @@ class Actions(Generic[T_co]):
         def job_continues() -> bool:
             return handle is not None and not session.is_embedded
 
-        with saving.staging_in(folder, storage_options, options, header, job_continues) as staging:
+        with saving.open_staging_area(
+            folder, storage_options, options, header, job_continues
+        ) as staging:
             limits = options.limits.reserve_header(header)
             is_url = is_address(destinations.locate_folder(folder))
             handle = self._run_to_write(

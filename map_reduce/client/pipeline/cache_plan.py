@@ -173,7 +173,7 @@ class PipelineCache:
             groups_splits=True,
         )
 
-    def forecast(self, slots: int) -> list[str]:
+    def describe_expected_reuse(self, slots: int) -> list[str]:
         """Describe what a run would reuse, in sentences. Raises InputError or ClusterError."""
         lineage, feeds = self._look_ahead(self._split_sources(slots))
         sentences = _summarize(lineage, feeds, is_forecast=True)
@@ -186,7 +186,9 @@ class PipelineCache:
         return sentences or [NOTHING_REUSED]
 
     def measure_reuse(self, slots: int) -> tuple[dict[str, float], float]:
-        """Return how much work a run would reuse. Raises the same exceptions as :meth:`forecast`.
+        """Return how much work a run would reuse.
+
+        Raises the same exceptions as :meth:`describe_expected_reuse`.
 
         Returns:
             The reusable fraction of each step, by label, and the fraction of the stages that have

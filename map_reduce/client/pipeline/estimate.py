@@ -143,10 +143,10 @@ def _offer_cached_results(
     name = name_plan(planned.plan, cast("PipelineSource", planned.sources[0]).name)
     lookup = CacheLookup(runner.session, name, options)
     describe_steps(planned.plan, lookup)
-    return lookup.names.offer()
+    return lookup.names.suggest_reusable_results()
 
 
-def has_earlier_calls(last: steps.Step) -> bool:
+def has_upstream_calls(last: steps.Step) -> bool:
     """Return whether a ``limit`` or ``persist`` would make calls if it ran as a separate job."""
     after_calls: set[steps.Step] = set()
     for step in steps.topological_order(last):

@@ -15,7 +15,7 @@ from map_reduce.client.jobs.result_reader import PREVIEW_BYTES_MAX
 from map_reduce.client.reporting.progress_bar import ProgressBar
 from map_reduce.client.reporting.tracebacks import ShortTraceback, with_short_tracebacks
 from map_reduce.client.results.fetch import prefetch_parts, read_part_lists, saved_format
-from map_reduce.client.results.ready_parts import PartOrder, take_ready
+from map_reduce.client.results.ready_parts import PartOrder, pop_ready_parts
 from map_reduce.errors import ConfigError, JobError
 from map_reduce.messages import ENDED, JobStatus, OutputPart, StreamPosition, parts_to_splits
 from map_reduce.shipping.items import unpickle_next
@@ -304,7 +304,7 @@ class PipelineHandle(JobControl, Generic[T]):
                     yield from order.add(self._reader.parts(status))
                 if status.progress.phase in ENDED:
                     break
-                position, ready = take_ready(status, position)
+                position, ready = pop_ready_parts(status, position)
                 yield from prefetch_parts(order.add(ready), self._session)
         with self._waiting(timeout_s) as start_s:
             status = self._await_items(start_s, timeout_s)

@@ -637,10 +637,10 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
                 not a function of two values.
             combine: as for ``startup``.
         """
-        from map_reduce.client.pipeline.reducing import check_not_a_fold
+        from map_reduce.client.pipeline.reducing import reject_fold_function
 
-        check_not_a_fold(reduce)
-        check_not_a_fold(combine)
+        reject_fold_function(reduce)
+        reject_fold_function(combine)
         name = name_call("reduce_by_key", reduce)
         reduce = check_function("reduce_by_key", reducers.as_reducer(reduce))
         if combine is not None:
@@ -699,7 +699,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
                 each key column, or for each element of the tuples that a key function returns.
         """
         by = check_key("sort", key)
-        _warn_if_not_a_direction(key, reverse)
+        _warn_if_invalid_sort_direction(key, reverse)
         if isinstance(reverse, list | tuple):
             from map_reduce.client.pipeline import row_steps
 
@@ -863,7 +863,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         return Pipeline(self._runner, with_table_inputs(step, self._runner.open_source), options)
 
 
-def _warn_if_not_a_direction(key: object, reverse: object) -> None:
+def _warn_if_invalid_sort_direction(key: object, reverse: object) -> None:
     """Warn if ``reverse`` is a non-empty string other than "desc" or "descending"."""
     if isinstance(reverse, str) and reverse.lower() not in ("", "desc", "descending"):
         warn(

@@ -141,7 +141,7 @@ class _Preview:
         self._tallies: dict[tuple[int, int], tuple[str, Tally]] = {}  # keyed by (stage, round)
         self._keeps_jobs = keeps_jobs
         self._jobs: dict[tuple[int, int], EarlierJob] = {}
-        self._rest = {number: self._compute(number) for number in self._stages}
+        self._rest = {number: self._iter_stage_items(number) for number in self._stages}
 
     def set_head(self, number: int, handle: PipelineHandle[Any]) -> None:
         """Take the items of stage ``number`` from a job that has run that stage in full."""
@@ -194,7 +194,7 @@ class _Preview:
     def _count_missing(self, number: int) -> int:
         return self._wanted[number] - len(self._known[number])
 
-    def _compute(self, number: int) -> Iterator[Any]:
+    def _iter_stage_items(self, number: int) -> Iterator[Any]:
         """Yield a stage's items, running rounds as needed.
 
         A round without calls stops as soon as it has the missing items, and is repeated if more are
@@ -232,7 +232,7 @@ class _Preview:
         calling = replace(stage, feeds=(feed,), output=StoreItems())
         digester = equal_items.make_digester(call.columns)
         call_results: dict[str, bytes | None] = {}
-        for taken, origins, items in self._read_earlier(number, feed.input.stage):
+        for taken, origins, items in self._read_upstream_stage(number, feed.input.stage):
             origins = origins or [("", "", taken + at) for at in range(len(items))]
             digests = [*map(digester, items)]
             requests = []
@@ -282,7 +282,7 @@ class _Preview:
         stage = self._stages[number]
         for feed in stage.feeds:
             if feed.input.stage:
-                parts = self._read_earlier(number, feed.input.stage)
+                parts = self._read_upstream_stage(number, feed.input.stage)
                 yield from (_Round(feed, (_as_split(*part),)) for part in parts)
             else:
                 source = self._sources[feed.input.source]
@@ -291,7 +291,7 @@ class _Preview:
                 feed, data = with_record_batches(
                     *detect_feed_format(self._runner.session, feed, data)
                 )
-                for pieces in _rounds(_read_chunks(data, stage.batch_size)):
+                for pieces in _iter_growing_batches(_read_chunks(data, stage.batch_size)):
                     if isinstance(data, FileInput) and data.pipes:
                         # Pipes were not sampled in advance, so report their detected format now.
                         self._report_guesses(pieces)
@@ -302,7 +302,7 @@ class _Preview:
             if isinstance(piece, text_splits.TextBlock):
                 report_findings(self._runner.session, piece.path, describe_guesses(piece.format))
 
-    def _read_earlier(
+    def _read_upstream_stage(
         self, number: int, earlier: int
     ) -> Iterator[tuple[int, list[Any], list[Any]]]:
         """Yield the items of an earlier stage in growing batches, as (offset, origins, items).
@@ -392,7 +392,7 @@ def _with_remaining_skips(options: Options, skipped: int) -> Options:
     return replace(options, on_bad_record=Skip(up_to=options.skip.up_to - skipped))
 
 
-def _rounds(pieces: Iterator[Any]) -> Iterator[tuple[Any, ...]]:
+def _iter_growing_batches(pieces: Iterator[Any]) -> Iterator[tuple[Any, ...]]:
     count = 1
     while chunks := tuple(islice(pieces, count)):
         yield chunks

@@ -66,7 +66,7 @@ def get_folded(handle: PipelineHandle[tuple[str, Any]], initial: tuple[Any, ...]
     return copy.deepcopy(initial[0])
 
 
-def check_not_a_fold(function: Any) -> None:
+def reject_fold_function(function: Any) -> None:
     """Warn if a function for ``reduce_by_key`` appears to take two values, as in Spark.
 
     Raises:

@@ -146,7 +146,7 @@ def aggregate(
     last: steps.Step, by: Any, given: Mapping[str, Any], open_source: OpenSource
 ) -> steps.Step:
     """Return the last step of ``aggregate(by, **given)``."""
-    key_names, key = _check_by(by)
+    key_names, key = _parse_key_columns(by)
     if key == () and not given:
         raise ConfigError(
             f'aggregate needs a key or a reducer, as in aggregate("city", {_EXAMPLE})'
@@ -155,7 +155,7 @@ def aggregate(
     sources: list[ValueSource] = []
     aggregates = tuple(_check_aggregate(name, spec, sources) for name, spec in given.items())
     if isinstance(last, steps.GroupStep) and key == ():
-        _warn_of_group_by(last, sources)
+        _warn_about_aggregate_after_group_by(last, sources)
 
     name = name_call("aggregate", key_names or None)
     place = find_user_line()
@@ -194,7 +194,9 @@ def sort(
     return steps.SortStep(name, find_user_line(), (last,), key, reverse)
 
 
-def _warn_of_group_by(group: steps.GroupStep, sources: Sequence[ValueSource]) -> None:
+def _warn_about_aggregate_after_group_by(
+    group: steps.GroupStep, sources: Sequence[ValueSource]
+) -> None:
     """Warn about ``group_by(...).aggregate(...)``, which aggregates all groups into one row.
 
     An aggregate that uses a function or an index shows that this is intended, so there is no
@@ -245,7 +247,9 @@ def _check_source(method: str, name: str, source: Any, takes_position: bool = Tr
     )
 
 
-def _check_by(by: Any) -> tuple[str | tuple[str, ...], ValueSource | tuple[ValueSource, ...]]:
+def _parse_key_columns(
+    by: Any,
+) -> tuple[str | tuple[str, ...], ValueSource | tuple[ValueSource, ...]]:
     """Return the name and source of the key column, or two tuples if there are several columns."""
     if by is None or (isinstance(by, list | tuple) and not by):
         return (), ()

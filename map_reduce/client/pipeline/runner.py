@@ -92,7 +92,7 @@ class PipelineRunner:
         source = PipelineSource(data, store_and_track, has_cluster=not self.session.is_embedded)
         # The finalizer references only the list, because a reference to the source would keep the
         # source alive.
-        weakref.finalize(source, release_in_a_thread, datasets).atexit = False
+        weakref.finalize(source, release_in_background, datasets).atexit = False
         return source
 
     def start(
@@ -160,7 +160,7 @@ class PipelineRunner:
         """Describe what a run would reuse from the cache. Can raise like :meth:`start`."""
         if (source := find_unknown_source(planned)) is not None:
             return [f"only a run can tell what is reused, because it reads {source.name}"]
-        return self.open_cache(planned, options).forecast(self.session.capacity()[0])
+        return self.open_cache(planned, options).describe_expected_reuse(self.session.capacity()[0])
 
     def open_cache(self, planned: PlanWithSources, options: Options) -> PipelineCache:
         """Return the cache as a run would see it. Raises the same exceptions as :meth:`start`."""
@@ -337,7 +337,7 @@ def _name_unpicklable_step(plan: PipelinePlan) -> None:
             check_picklable(function, f"the function of {part.label.text}")
 
 
-def release_in_a_thread(inputs: Sequence[StoredInput]) -> None:
+def release_in_background(inputs: Sequence[StoredInput]) -> None:
     """Release stored inputs without waiting.
 
     This is called from a finalizer. The garbage collector can run in any thread, including the

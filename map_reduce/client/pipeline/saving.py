@@ -52,7 +52,7 @@ BATCH_BYTES_TARGET = 16 << 20
 
 
 @contextmanager
-def staging_in(
+def open_staging_area(
     folder: str | os.PathLike[str],
     storage_options: Mapping[str, Any] | None,
     options: SaveOptions,
@@ -169,7 +169,7 @@ def save_items(
                 _add_partitions(files, output)
         else:
             name = files.new_part()
-            with files.writing(name, schema) as writer:
+            with files.open_part_writer(name, schema) as writer:
                 _write(chain(first, items), item_encoder(format), writer)
         return files.publish()
 

@@ -69,20 +69,24 @@ def _fit_terminal(columns: list[TableColumn], names: list[str]) -> list[str]:
     if not (omitted := names[len(columns) :]):
         return []
     note = f"… {format_count(len(omitted), 'more column')}: {', '.join(omitted)}"
-    return [_fit(shortened(note, width), width)]
+    return [_truncate_to_width(shortened(note, width), width)]
 
 
 def _join_cells(columns: list[TableColumn], texts: list[str]) -> str:
-    return join_aligned(columns, map(_fit, texts, (column.width for column in columns)))
+    return join_aligned(
+        columns, map(_truncate_to_width, texts, (column.width for column in columns))
+    )
 
 
 def _format_cell(cell: Any) -> str:
     return (
-        "None" if cell is None else _fit(shortened(readable_text(cell), PADDING_MAX), PADDING_MAX)
+        "None"
+        if cell is None
+        else _truncate_to_width(shortened(readable_text(cell), PADDING_MAX), PADDING_MAX)
     )
 
 
-def _fit(text: str, width: int) -> str:
+def _truncate_to_width(text: str, width: int) -> str:
     """Truncate a string to a display width. Some characters occupy two terminal cells."""
     while text_width(text) > width:
         text = shortened(text, len(text) - 1)

@@ -51,16 +51,16 @@ def read_schema(data: Any, *, with_types: bool) -> Schema:
         with_types: whether to determine the column types too, which can require sampling files.
     """
     if isinstance(data, list | tuple):
-        return _untyped(data[0]) if data and isinstance(data[0], Mapping) else UNKNOWN
+        return _make_untyped_schema(data[0]) if data and isinstance(data[0], Mapping) else UNKNOWN
     names = getattr(data, "column_names" if hasattr(type(data), "column_names") else "columns", ())
     # In a user-defined class, this attribute can have any type.
-    given = _untyped(names) if isinstance(names, Collection) else UNKNOWN
+    given = _make_untyped_schema(names) if isinstance(names, Collection) else UNKNOWN
     if given and isinstance(data, Files) and not isinstance(data, Parquet):
-        given = _untyped(dict.fromkeys([*given.names, *dict(data.partitions or ())]))
+        given = _make_untyped_schema(dict.fromkeys([*given.names, *dict(data.partitions or ())]))
     if given and not with_types:
         return given
     if not isinstance(data, Files):
-        return _with_types_of(given, _read_frame(data)) if given else given
+        return _copy_column_types(given, _read_frame(data)) if given else given
     # Ignore errors and warnings here, because the job reports them when it reads the files.
     with no_warnings(), suppress(InputError, OSError):
         files = describe_input(data, skip_unreadable=True)
@@ -68,11 +68,11 @@ def read_schema(data: Any, *, with_types: bool) -> Schema:
         for path in files.paths[:FILES_MAX]:
             if path not in files.pipes and (found := _read_file(files, path, with_types)):
                 found = _with_partitions(found, files)
-                return _with_types_of(given, found) if given else found
+                return _copy_column_types(given, found) if given else found
     return given
 
 
-def has_one_schema(data: Files[Any, Any]) -> bool:
+def has_uniform_schema(data: Files[Any, Any]) -> bool:
     """Return whether all files are known to have the same columns and types.
 
     The result is False if there are too many files to compare.
@@ -92,7 +92,7 @@ def has_same_columns(data: Any) -> bool:
     files to compare, and for the members of archives.
     """
     if not isinstance(data, Csv):
-        return isinstance(data, Files) and has_one_schema(data)
+        return isinstance(data, Files) and has_uniform_schema(data)
     with no_warnings(), suppress(InputError, OSError):
         files = describe_input(data, skip_unreadable=True)
         assert isinstance(files, FileInput)
@@ -112,11 +112,11 @@ def _read_header(files: FileInput, path: str) -> tuple[str, ...]:
         return text.format.rows.columns if text and text.path == whole.path else ()
 
 
-def _untyped(names: Iterable[Any]) -> Schema:
+def _make_untyped_schema(names: Iterable[Any]) -> Schema:
     return Schema(tuple(map(Column, names)))
 
 
-def _with_types_of(wanted: Schema, typed: Schema) -> Schema:
+def _copy_column_types(wanted: Schema, typed: Schema) -> Schema:
     """Return the ``wanted`` columns with types from ``typed``, matching other spellings too."""
     known = typed.by_name
     found = (known.get(find_name(column.name, known), column) for column in wanted.columns)
@@ -150,7 +150,7 @@ def _read_file(files: FileInput, path: str, with_types: bool) -> Schema:
         for text in texts:
             if names := text.format.rows.columns:
                 is_typed = with_types and text.format.rows.kind == "csv"
-                return _read_csv(files, names) if is_typed else _untyped(names)
+                return _read_csv(files, names) if is_typed else _make_untyped_schema(names)
             for block in to_blocks((text,)):
                 records = [record for _, record, *_ in block.records(len(block.data))]
                 return read_schema(records, with_types=False)

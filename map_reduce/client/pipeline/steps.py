@@ -100,7 +100,7 @@ class Step(_Numbered, frozen=True, eq=False):
         return isinstance(operation, plan.FilterItems)
 
     @property
-    def called_columns(self) -> ItemKey:
+    def argument_columns(self) -> ItemKey:
         """The columns that a ``with_column`` step passes to its function; None for other steps."""
         operation = self.item_operation
         return operation.columns if isinstance(operation, plan.CallItems) else None

@@ -20,7 +20,7 @@ from map_reduce.client.jobs.job_control import EarlierJob
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.planning.planner import BEST_ITEMS_MAX, STREAMING
-from map_reduce.client.pipeline.runner import release_in_a_thread
+from map_reduce.client.pipeline.runner import release_in_background
 from map_reduce.client.pipeline.sources import ITEM_BYTES
 from map_reduce.messages import get_split_bytes
 from map_reduce.util.schema import UNKNOWN, Schema
@@ -69,7 +69,7 @@ class PersistedJob:
         self._lock = threading.Lock()
         # The list holds at most one handle.
         self._handles: list[PipelineHandle[Any]] = []
-        weakref.finalize(self, release_in_a_thread, self._handles).atexit = False
+        weakref.finalize(self, release_in_background, self._handles).atexit = False
 
     @property
     def handle(self) -> PipelineHandle[Any] | None:
@@ -104,7 +104,7 @@ class PersistedJob:
                 self._handles.pop().release()
 
 
-def with_earlier_runs(
+def substitute_upstream_results(
     last: steps.Step, get_items: Callable[[Any], list[Any] | PipelineHandle[Any] | None]
 ) -> steps.Step:
     """Run the upstream jobs of a pipeline, and replace their steps with the resulting items.

@@ -69,7 +69,7 @@ class JobCard:
         if display is None:
             raise NotImplementedError
         html, running = self.html()
-        card = display(self._bundle(html), raw=True, display_id=True)
+        card = display(self._make_mime_bundle(html), raw=True, display_id=True)
         if running:
             name = "map-reduce-notebook"
             threading.Thread(target=self._update, args=(card,), name=name, daemon=True).start()
@@ -80,9 +80,9 @@ class JobCard:
         while running:
             never_set.wait(UPDATE_S)
             html, running = self.html()
-            card.update(self._bundle(html), raw=True)
+            card.update(self._make_mime_bundle(html), raw=True)
 
-    def _bundle(self, html: str) -> dict[str, str]:
+    def _make_mime_bundle(self, html: str) -> dict[str, str]:
         return {"text/html": html, "text/plain": self._text}
 
     def html(self) -> tuple[str, bool]:
@@ -127,7 +127,7 @@ def split_into_columns(items: Iterable[Any]) -> tuple[Sequence[str], list[Any]]:
     union = ColumnUnion()
     rows = [union.add(split_item(item)) for item in items]
     named = name_columns(union.columns, PIPELINE)
-    return [*named.values()], [*map(union.selector(named), rows)]
+    return [*named.values()], [*map(union.make_column_selector(named), rows)]
 
 
 def table_html(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:

@@ -21,7 +21,7 @@ def make_title(name: str, splits: Sequence[Split], source_names: Sequence[str] =
             one.
     """
     data = _describe_input(splits)
-    script = _script()
+    script = _script_file_name()
     if data and source_names:
         name = name.removeprefix(f"{source_names[0]}: ")
     title = _truncate_middle(_shorten(name), NAME_LENGTH_MAX)
@@ -60,7 +60,7 @@ def _path(split: Split) -> str:
     return split.path if isinstance(split, BlockText) else get_split_path(split)
 
 
-def _script() -> str:
+def _script_file_name() -> str:
     """Return the running script's file name, or "" in a notebook, REPL or installed tool."""
     main = sys.modules.get("__main__")
     path = getattr(main, "__file__", None) or ""

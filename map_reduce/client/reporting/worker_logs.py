@@ -44,7 +44,7 @@ class RecordEmitter:
         """Emit the log record contained in ``line``, unless it is a duplicate."""
         assert line.record is not None
         packed = SerializedLogRecord.from_bytes(line.record.data)
-        if not self._is_new(_identify(job_id, line, packed), line.record.run):
+        if not self._is_new(_hash_log_record(job_id, line, packed), line.record.run):
             return
         record = packed.unpack(WorkerTraceback)
         for handler in packed.receivers.find():
@@ -97,7 +97,7 @@ class RecordEmitter:
                 handler.handle(record)
 
 
-def _identify(job_id: str, line: WrittenLine, packed: SerializedLogRecord) -> int:
+def _hash_log_record(job_id: str, line: WrittenLine, packed: SerializedLogRecord) -> int:
     """Return a hash that identifies a log message together with the work that logged it."""
     assert line.record is not None
     work: object

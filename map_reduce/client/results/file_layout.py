@@ -80,7 +80,7 @@ class ArrangingDestination:
 
     def new(self, name: str) -> Path:
         path = self._paths[name] = self._location.scratch()
-        self._files.append((_folder_of(name), path))
+        self._files.append((_folder_prefix(name), path))
         return path
 
     def complete(
@@ -99,7 +99,7 @@ class ArrangingDestination:
             self._location.lock()
             self._check_extensions()
         try:
-            files, replaced = self._arrange()
+            files, replaced = self._plan_file_changes()
             for name, (_, path) in zip(self._name(files, replaced), files, strict=True):
                 path.replace(self._location.new(name))
                 self._location.complete(name, staged=self._outlines.get(path))
@@ -109,7 +109,7 @@ class ArrangingDestination:
             ) from error
         return self._location.publish(replaced)
 
-    def _arrange(self) -> tuple[PendingFiles, Sequence[str]]:
+    def _plan_file_changes(self) -> tuple[PendingFiles, Sequence[str]]:
         """Return the files to publish, and the names of the existing files to delete."""
         if self._options.single_file:
             return [("", self._join_all())], ()
@@ -117,7 +117,9 @@ class ArrangingDestination:
             folders = {path: folder for folder, path in self._files}
             is_exact = can_join_exactly(self._format) and not is_address(str(self._location))
             joins = choose_joins(self._describe_files(), self._limits, joins_large=is_exact)
-            self._files = [(folders[paths[0]], one) for paths in joins for one in self._join(paths)]
+            self._files = [
+                (folders[paths[0]], one) for paths in joins for one in self._merge_files(paths)
+            ]
         if self._options.mode == "append" and self._location.earlier:
             try:
                 return self._append()
@@ -146,7 +148,7 @@ class ArrangingDestination:
         )
         return joined
 
-    def _join(self, paths: list[Path]) -> list[Path]:
+    def _merge_files(self, paths: list[Path]) -> list[Path]:
         """Merge the files into one, but return the originals if that exceeds the size limit."""
         if len(paths) == 1:
             return paths
@@ -191,7 +193,7 @@ class ArrangingDestination:
     ) -> tuple[PendingFiles, Sequence[str]]:
         """Adapt the new files to the columns of ``model``, a copy of the existing file ``name``."""
         format = self._format
-        if (old := _partitions_of(name)) != (new := _partitions_of(files[0][0])):
+        if (old := _partition_column_names(name)) != (new := _partition_column_names(files[0][0])):
             raise OutputError(f"its files have partition_by={old}, not {new}")
         if look_up_format(format).kind == "parquet":
             return self._append_parquet(files, model)
@@ -220,7 +222,7 @@ class ArrangingDestination:
             file_merging.check_partition_types(paths, earlier())
         schema, is_wider = file_merging.common_schema(paths, model, earlier, self._outlines.fetch)
         replaced = self._location.earlier if is_wider else ()
-        files = [*((_folder_of(name), self._location.fetch(name)) for name in replaced), *files]
+        files = [*((_folder_prefix(name), self._location.fetch(name)) for name in replaced), *files]
         file_merging.cast_parquet_files([path for _, path in files], schema, self._outlines.fetch)
         return files, replaced
 
@@ -261,9 +263,9 @@ class ArrangingDestination:
         )
 
 
-def _folder_of(name: str) -> str:
+def _folder_prefix(name: str) -> str:
     return name[: name.rfind("/") + 1]
 
 
-def _partitions_of(name: str) -> list[str]:
+def _partition_column_names(name: str) -> list[str]:
     return [folder.partition("=")[0] for folder in name.split("/")[:-1]]

@@ -147,7 +147,7 @@ class StoreDestination(SaveLocation):
             with contextlib.suppress(FileNotFoundError, PermissionError, ValueError):
                 return dict(
                     json.loads(
-                        self._store.call("cat_file", save_markers.marker_path_of(self._path))
+                        self._store.call("cat_file", save_markers.marker_path_for(self._path))
                     )
                 )
         return {}
@@ -167,7 +167,7 @@ class StoreDestination(SaveLocation):
             if stamps and "/" in self._path:
                 self._store.call(
                     "pipe_file",
-                    save_markers.marker_path_of(self._path),
+                    save_markers.marker_path_for(self._path),
                     json.dumps(stamps).encode(),
                 )
         except Exception as error:  # noqa: BLE001

@@ -164,7 +164,7 @@ class SaveLocation(Destination):
                 time.sleep(0.2)
             self._is_locked = True
             self._cleanup.callback(self._unlock)
-            self._find_existing_files(self._repair())
+            self._find_existing_files(self._clean_up_interrupted_save())
 
     def list_reserved_names(self) -> list[str]:
         """Return the names that new files must avoid."""
@@ -187,11 +187,11 @@ class SaveLocation(Destination):
                 "the results are saved in {}, but deleting the replaced files is left to the next "
                 "save there"
             ):
-                self._repair()
+                self._clean_up_interrupted_save()
         with self._translating_errors():
             return self._finish(replaced)
 
-    def _repair(self) -> set[str]:
+    def _clean_up_interrupted_save(self) -> set[str]:
         """Delete unfinished files and the files in the manifest, and return the remaining names."""
         listed = self._manifest.read()
         names = {*self._list()} - {MANIFEST}
@@ -204,7 +204,7 @@ class SaveLocation(Destination):
     def _unlock(self) -> None:
         self._is_locked = False
         with self._guard_cleanup(), contextlib.closing(self._manifest):
-            self._repair()
+            self._clean_up_interrupted_save()
             self._manifest.delete()
 
     def _find_existing_files(self, names: Iterable[str]) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from map_reduce.messages import JobStatus, OutputPart, StreamPosition
 
 
-def take_ready(
+def pop_ready_parts(
     status: JobStatus, position: StreamPosition
 ) -> tuple[StreamPosition, tuple[OutputPart, ...]]:
     """Return the new stream position, and the parts that ``status`` reports as ready."""

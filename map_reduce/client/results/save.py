@@ -77,7 +77,7 @@ def save(
     kind = look_up_format(format).kind
 
     def write(name: str, batches: Iterable[ResultPairs]) -> None:
-        with files.writing(name) as writer:
+        with files.open_part_writer(name) as writer:
             for pairs in batches:
                 add_pairs(writer, pairs)
 
@@ -174,7 +174,7 @@ class NewFiles:
             self._complete(name, has_header=False)
 
     @contextmanager
-    def writing(self, name: str, schema: Schema = UNKNOWN) -> Iterator[ResultWriter]:
+    def open_part_writer(self, name: str, schema: Schema = UNKNOWN) -> Iterator[ResultWriter]:
         """Yield a writer for the file ``name``, and add the file when the block exits."""
         path = self.paths[name]
         rule = self._rule

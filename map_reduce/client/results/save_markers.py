@@ -29,7 +29,7 @@ METADATA = {"writer": "map-reduce"}
 _ATTRIBUTE = "user.map-reduce.saved"
 
 
-def marker_path_of(path: str) -> str:
+def marker_path_for(path: str) -> str:
     """Return the path of the hidden marker file for an output file or folder."""
     parent, _, name = path.rpartition("/")
     return f"{parent}/.{name}.saved"
@@ -39,10 +39,12 @@ def mark(target: Path, written: Iterable[Path], earlier: Iterable[Path]) -> None
     """Mark new local files, and preserve the markers of the ``earlier`` files. Raises OSError."""
     stamps = set()
     for path in written:
-        if not write_attribute(path, _ATTRIBUTE, _stamp(path)):
-            stamps.add(_stamp(path))
+        if not write_attribute(path, _ATTRIBUTE, _encode_size_and_mtime(path)):
+            stamps.add(_encode_size_and_mtime(path))
     if stamps:
-        stamps |= _read_marker_file(target) & {_stamp(path) for path in earlier if path.exists()}
+        stamps |= _read_marker_file(target) & {
+            _encode_size_and_mtime(path) for path in earlier if path.exists()
+        }
         marker_path = _marker_file(target)
         try:
             write_file(new := Path(f"{marker_path}.new"), b" ".join(stamps))
@@ -56,13 +58,15 @@ def find_unmarked(target: Path, paths: Iterable[Path]) -> Path | None:
     """Return the first local file without a valid save marker, or None. Raises OSError."""
     recorded = _read_marker_file(target)
     for path in paths:
-        if (stamp := _stamp(path)) not in recorded and stamp != read_attribute(path, _ATTRIBUTE):
+        if (stamp := _encode_size_and_mtime(path)) not in recorded and stamp != read_attribute(
+            path, _ATTRIBUTE
+        ):
             return path
     return None
 
 
 def _marker_file(target: Path) -> Path:
-    return Path(to_extended_folder_path(marker_path_of(real_path(target))))
+    return Path(to_extended_folder_path(marker_path_for(real_path(target))))
 
 
 def _read_marker_file(target: Path) -> set[bytes]:
@@ -72,7 +76,7 @@ def _read_marker_file(target: Path) -> set[bytes]:
         return set()
 
 
-def _stamp(path: Path) -> bytes:
+def _encode_size_and_mtime(path: Path) -> bytes:
     """Return the file's size and modification time, which change if a program writes to it."""
     status = path.stat()
     return f"{status.st_size}:{status.st_mtime_ns}".encode()

@@ -22,7 +22,7 @@ from map_reduce.messages.call_streams import ItemAnswer, ItemOutcome, LaneAnswer
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import AttemptId, Counts, Failed
 from map_reduce.pickling import PROCESS
-from map_reduce.util.user_warnings import warnings_so_far
+from map_reduce.util.user_warnings import get_collected_warnings
 
 GROUP_S = 0.01
 """Minimum interval between ordinary messages. Responses are buffered in the meantime."""
@@ -150,7 +150,7 @@ class CallStreamOutbox:
             watch()
         while self._thread_counters:
             self._counters.update(dict([self._thread_counters.popitem()]))
-        tally = Tally(tuple(sorted(self._counters.items())), warnings=warnings_so_far())
+        tally = Tally(tuple(sorted(self._counters.items())), warnings=get_collected_warnings())
         updates = tuple(self._answers), tuple(self._given_back)
         self._answers = []
         self._given_back = []

@@ -74,7 +74,7 @@ def rewrite_csv(
     """
     old_rows = read_rows(path, split_format(format)[1])
     below_header = islice(old_rows, int(has_header), None)
-    selectors = [ColumnUnion(layout).selector(columns) for layout in written.layouts]
+    selectors = [ColumnUnion(layout).make_column_selector(columns) for layout in written.layouts]
     rows = chain.from_iterable(
         map(selectors[layout], islice(below_header, count)) for layout, count in written.runs()
     )

@@ -61,7 +61,7 @@ def read_csv_batches(
     before = 0
     for data, bytes_in in lines.whole(chunks):
         start = 0
-        for items, end, is_parsed in _divide(lines, data, parser, is_in_row):
+        for items, end, is_parsed in _split_into_parsed_runs(lines, data, parser, is_in_row):
             for first in range(0, len(items), BATCH_LINES):
                 batch = items if len(items) <= BATCH_LINES else items[first : first + BATCH_LINES]
                 position = start + (end - start) * (first + len(batch)) // len(items)
@@ -102,7 +102,7 @@ def create_parser(
         return None
 
 
-def _divide(
+def _split_into_parsed_runs(
     lines: Lines, data: bytes, parser: CompiledCsvParser | None, is_in_row: Callable[[], bool]
 ) -> Iterator[tuple[list[Any], int, bool]]:
     """Divide complete lines into runs of parsed rows and runs of unparsed strings.

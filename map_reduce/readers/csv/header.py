@@ -31,7 +31,7 @@ from map_reduce.readers.csv.title import Title, find_title
 from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.line_endings import has_unambiguous_line_end, line_ends
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines, decode_leniently
-from map_reduce.readers.unique_names import name_columns, name_given_columns
+from map_reduce.readers.unique_names import deduplicate_explicit_header, name_columns
 from map_reduce.util.user_warnings import warn
 
 AMBIGUOUS_TITLE = "title or names"
@@ -169,7 +169,7 @@ def detect_header(
                 "KiB of the file; pass Csv(…, header=False)"
             )
     else:
-        columns = name_given_columns(rows.columns)
+        columns = deduplicate_explicit_header(rows.columns)
         # The first row was only inspected. It is data, so it must not be skipped.
         line_sizes.pop()
     size_bytes = sum(line_sizes)

@@ -78,7 +78,7 @@ class _Row(NamedTuple):
         return _LABEL.match(self.cells[0]) is not None
 
     @property
-    def is_marked(self) -> bool:
+    def is_comment_or_label(self) -> bool:
         return self.is_comment or self.is_label
 
     @property
@@ -127,7 +127,7 @@ def detect_sheet_title(sample: Sequence[tuple[int, list[str]]], index: int) -> T
     first = rows[0].line
     wide = [row for row in above if len(row.cells) > 1]
     filled = names._replace(cells=[*filter(str.strip, names.cells)])
-    if names.has_number and any(not (row.is_marked or row.has_number) for row in wide):
+    if names.has_number and any(not (row.is_comment_or_label or row.has_number) for row in wide):
         return Title(first, names.line)
     if not _has_table(wide, filled, names.follows_gap):
         return Title(names.line)
@@ -284,7 +284,7 @@ def _has_table(above: list[_Row], names: _Row, is_apart: bool) -> bool:
     for cells, group in groupby(above, key=lambda row: len(row.cells)):
         run = [*group]
         may_be_prose = len(run) <= HEADING_LINES_MAX and not names.is_prose
-        remarks = [row.is_marked or (row.is_prose and may_be_prose) for row in run]
+        remarks = [row.is_comment_or_label or (row.is_prose and may_be_prose) for row in run]
         # Below a header, a row such as "#tag,5" is data rather than a comment.
         if cells == 1 or remarks[0]:
             run = [row for row, is_remark in zip(run, remarks, strict=True) if not is_remark]
@@ -322,7 +322,7 @@ def _classify_title(above: list[_Row], names: _Row, below: list[_Row], is_apart:
         if len(row.cells) >= len(names.cells)
         or (len(row.cells) > 1 and _is_majority(one.width <= len(row.cells) for one in below))
     ]
-    unmarked = [row for row in above if not row.is_marked]
+    unmarked = [row for row in above if not row.is_comment_or_label]
     is_heading = all(len(row.cells) == 1 or (is_apart and row.is_prose) for row in unmarked)
     is_clear = not unmarked or (is_apart and is_heading)
     if is_clear and not rivals and names.cells[0].strip():

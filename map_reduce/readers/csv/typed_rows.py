@@ -179,7 +179,7 @@ class TypedRows:
         rules = self._rules
         reason = f"has {shown(text)} in column {name!r}, {misfit.reason}"
         if rules.infers(column.name):
-            wider = _widen(column, text)
+            wider = _widen_column_type(column, text)
             types = format_types(wider if one is column else one for one in rules.types)
             reason += f". To read it as {wider.type}, pass Csv(…, {types})"
         if {*text}.isdisjoint("123456789"):
@@ -229,7 +229,7 @@ def _find_function(column: ColumnType) -> Callable[[str], Any] | None:
     return function
 
 
-def _widen(column: ColumnType, text: str) -> ColumnType:
+def _widen_column_type(column: ColumnType, text: str) -> ColumnType:
     """Return a wider type for an inferred column that also accepts the cell ``text``."""
     own = infer_type(column.name, [text], EITHER if column.form != "," else ",", ()).type
     kinds = {own, column.type}

@@ -144,7 +144,9 @@ class _SheetText(ConvertedText):
             written = number + 1
             total_bytes += len(line)
             if total_bytes > bytes_max:
-                raise self._sheet.parts.too_large(f"its rows take more than {bytes_max:,} bytes")
+                raise self._sheet.parts.make_size_error(
+                    f"its rows take more than {bytes_max:,} bytes"
+                )
             if len(chunk) >= CHUNK_BYTES:
                 yield bytes(chunk), self._size_bytes
                 chunk.clear()

@@ -60,8 +60,8 @@ class WorkbookCells:
 
     def __init__(self, parts: WorkbookParts) -> None:
         self._parts = parts
-        main = dict(parts.related("").values()).get("officeDocument", "xl/workbook.xml")
-        related = parts.related(main)
+        main = dict(parts.get_relationships("").values()).get("officeDocument", "xl/workbook.xml")
+        related = parts.get_relationships(main)
         self._epoch = WINDOWS_EPOCH
         self.sheets: dict[str, tuple[str, bool]] = {}
         for parent, tag, attributes, _ in parts.elements(main):
@@ -98,9 +98,11 @@ class WorkbookCells:
                 if kind == "inlineStr":
                     value = "".join(runs)
                 else:
-                    value = self._value(saved, kind, attributes.get("s")) if saved else ""
+                    value = (
+                        self._parse_cell_value(saved, kind, attributes.get("s")) if saved else ""
+                    )
                 if formula:
-                    formulas.remember(*formula, address)
+                    formulas.record_shared_formula(*formula, address)
                     # A formula that was never calculated must not be read as an empty cell.
                     if not saved and kind == "n":
                         value = formulas.text(*formula, address)
@@ -111,7 +113,7 @@ class WorkbookCells:
                 formula = None
                 runs = []
                 if column >= COLUMNS_MAX or characters > TEXT_BYTES_MAX:
-                    raise self._parts.too_large(
+                    raise self._parts.make_size_error(
                         f"a row has more than {COLUMNS_MAX:,} columns or {TEXT_BYTES_MAX:,} "
                         "characters"
                     )
@@ -123,14 +125,14 @@ class WorkbookCells:
             elif tag == "row" and parent == "sheetData":
                 number = max(number + 1, int(float(attributes.get("r", 0))) - 1)
                 if number >= ROWS_MAX:
-                    raise self._parts.too_large(f"a sheet has more than {ROWS_MAX:,} rows")
+                    raise self._parts.make_size_error(f"a sheet has more than {ROWS_MAX:,} rows")
                 if row:
                     yield number, row
                 row = {}
                 column = -1
                 characters = 0
 
-    def _value(self, saved: str, kind: str, style: str | None) -> Any:
+    def _parse_cell_value(self, saved: str, kind: str, style: str | None) -> Any:
         """Convert a cell's stored string to a Python value.
 
         Excel has a single type for all numbers, and a single type for dates and times, so the
@@ -160,7 +162,7 @@ class WorkbookCells:
     def _read_strings(self, part: str) -> Iterator[str]:
         """Yield the shared strings, which cells in all sheets refer to by index."""
         if self._parts.size_bytes(part) > SHARED_STRINGS_BYTES_MAX:
-            raise self._parts.too_large(
+            raise self._parts.make_size_error(
                 f"its shared strings unpack to more than {SHARED_STRINGS_BYTES_MAX >> 20:,} MiB"
             )
         runs: list[str] = []
@@ -192,7 +194,9 @@ class _Formulas:
         self._shared: dict[str | None, tuple[str, str]] = {}
         self._characters = 0
 
-    def remember(self, attributes: dict[str, str], text: str, cell: str | None) -> None:
+    def record_shared_formula(
+        self, attributes: dict[str, str], text: str, cell: str | None
+    ) -> None:
         if attributes.get("t") == "shared" and cell and 0 < len(text) <= _FORMULA_CHARACTERS_MAX:
             self._shared.setdefault(attributes.get("si"), (f"={unescape(text)}", cell))
 
@@ -203,7 +207,9 @@ class _Formulas:
         formula, origin = self._shared[attributes.get("si")]
         self._characters += len(formula)
         if self._characters > self._parts.bytes_max:
-            raise self._parts.too_large(f"its formulas take over {self._parts.bytes_max:,} bytes")
+            raise self._parts.make_size_error(
+                f"its formulas take over {self._parts.bytes_max:,} bytes"
+            )
         return str(Translator(formula, origin).translate_formula(cell))
 
 

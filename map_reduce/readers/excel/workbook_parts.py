@@ -66,14 +66,14 @@ class WorkbookParts:
     def size_bytes(self, name: str) -> int:
         return self._parts[name.lower()].file_size if name in self else 0
 
-    def too_large(self, problem: str) -> InputUnreadableError:
+    def make_size_error(self, problem: str) -> InputUnreadableError:
         """Return the error for a workbook that exceeds a limit."""
         return InputUnreadableError(
             f"{self._path!r} exceeds the limit for workbooks: {problem}. If you trust the file, "
             "open it in a spreadsheet, and save the sheet as CSV"
         )
 
-    def related(self, name: str) -> dict[str, tuple[str, str]]:
+    def get_relationships(self, name: str) -> dict[str, tuple[str, str]]:
         """Return the type and name of each part that a part refers to, keyed by relationship ID.
 
         The name "" stands for the workbook file as a whole.
@@ -103,7 +103,7 @@ class WorkbookParts:
                 parser.Parse(chunk, False)
                 bytes_in_element = 0 if completed else bytes_in_element + len(chunk)
                 if bytes_in_element > TEXT_BYTES_MAX:
-                    raise self.too_large(
+                    raise self.make_size_error(
                         f"{name} has a string longer than {TEXT_BYTES_MAX >> 20} MiB"
                     )
                 yield from completed
@@ -118,13 +118,15 @@ class WorkbookParts:
             with self._archive.open(part) as file:
                 chunks = iter(lambda: file.read(_CHUNK_BYTES), b"")
                 if sum(chunk.count(b"<") for chunk in chunks) > tags_max:
-                    raise self.too_large(f"{part.filename} has more than {tags_max:,} XML tags")
+                    raise self.make_size_error(
+                        f"{part.filename} has more than {tags_max:,} XML tags"
+                    )
 
     def _check_size(self, unpacked_bytes: int, packed_bytes: int) -> int:
         """Check the compression ratio, and return the maximum allowed decompressed size."""
         bytes_max = max(ALWAYS_UNPACKED_BYTES, UNPACKED_RATIO_MAX * packed_bytes)
         if unpacked_bytes > bytes_max:
-            raise self.too_large(
+            raise self.make_size_error(
                 f"{packed_bytes:,} bytes unpack to {unpacked_bytes:,}, which is more than "
                 f"{ALWAYS_UNPACKED_BYTES >> 20} MiB and over {UNPACKED_RATIO_MAX} times as much"
             )

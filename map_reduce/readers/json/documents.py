@@ -136,10 +136,10 @@ class JsonItems(ConvertedText):
         if len(filled) > 1:
             raise self._ambiguity_error([*filled])
         for key, items in filled.items():
-            self._choose(key)
+            self._select_key(key)
             yield "".join(f"{json.dumps(item)}\n" for item in items)
         if self._others and not filled:
-            self._choose(next(iter(self._others)))
+            self._select_key(next(iter(self._others)))
         if not self._others:
             yield "".join(passed).translate(LINE_ENDS) + "\n"
 
@@ -168,7 +168,7 @@ class JsonItems(ConvertedText):
             elif text.peek() != "[":
                 passed.append(text.value())
             elif key == self._array or (not self._array and text.peek(after=1) in ("{", "[")):
-                self._choose(key)
+                self._select_key(key)
                 yield from text.array_lines()
             elif self._array:
                 self._others[key] = ""
@@ -179,7 +179,7 @@ class JsonItems(ConvertedText):
                 self._others[key] = text.value()
         passed.append(text.expect("}"))
 
-    def _choose(self, key: str) -> None:
+    def _select_key(self, key: str) -> None:
         if self._chosen is not None:
             raise self._ambiguity_error([self._chosen, key])
         self._chosen = key
@@ -214,7 +214,7 @@ class _JsonText:
             try:
                 text = decoder.decode(data, bytes_in < 0)
             except UnicodeError as error:
-                raise lines.undecodable(error) from error
+                raise lines.make_decode_error(error) from error
             lines.skip_bytes(data)
             self.bytes_in = max(self.bytes_in, bytes_in)
             if text:

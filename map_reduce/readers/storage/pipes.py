@@ -26,7 +26,7 @@ _peeked_pipes: dict[tuple[int, int], _PeekedPipe] = {}
 
 def peek_pipe(path: str) -> bytes:
     """Return a pipe's first bytes, which :func:`open_pipe` later replays. Raises OSError."""
-    identity = _identify(path)
+    identity = _device_and_inode(path)
     if identity not in _peeked_pipes:
         with ExitStack() as undo:
             file = undo.enter_context(_open(path))
@@ -38,7 +38,7 @@ def peek_pipe(path: str) -> bytes:
 @contextmanager
 def open_pipe(path: str) -> Iterator[Stream]:
     """Open a pipe for reading, including any bytes that were only peeked at. Raises OSError."""
-    peeked = _peeked_pipes.pop(_identify(path), None)
+    peeked = _peeked_pipes.pop(_device_and_inode(path), None)
     first, file = _PeekedPipe(b"", _open(path)) if peeked is None else peeked
     with file:
         yield file if peeked is None else _ReplayingPipe(first, file)
@@ -61,6 +61,6 @@ def _open(path: str) -> BinaryIO:
     return os.fdopen(os.dup(0), "rb") if path == STANDARD_INPUT else open(path, "rb")
 
 
-def _identify(path: str) -> tuple[int, int]:
+def _device_and_inode(path: str) -> tuple[int, int]:
     status = os.fstat(0) if path == STANDARD_INPUT else os.stat(path)
     return status.st_dev, status.st_ino

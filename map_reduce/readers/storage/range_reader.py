@@ -79,14 +79,14 @@ class RemoteFile:
         while self._position < end:
             at = self._position - self._data_start
             if not 0 <= at < len(self._data):
-                self._advance()
+                self._fetch_next_range()
                 at = 0
             chunk = self._data[at : at + end - self._position]
             self._position += len(chunk)
             chunks.append(chunk)
         return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
-    def _advance(self) -> None:
+    def _fetch_next_range(self) -> None:
         """Fetch the range at the current position. For sequential reads, request the next too."""
         start = self._position
         in_order = bool(self._data) and start == self._data_start + len(self._data)

@@ -44,10 +44,12 @@ def describe_store_error(error: BaseException, storage: Storage, address: str = 
     # The requests library wraps the real reason in a long message.
     if "Max retries exceeded" in text and (reason := _REASON.search(text)):
         return reason[0]
-    return shortened(redact_store_error(text, address, _secrets(decode_options(storage))), 300)
+    return shortened(
+        redact_store_error(text, address, _iter_option_secrets(decode_options(storage))), 300
+    )
 
 
-def _secrets(options: Any) -> Iterator[str]:
+def _iter_option_secrets(options: Any) -> Iterator[str]:
     if isinstance(options, str):
         yield options
         # Also redact the bare token of a header such as "Bearer …".
@@ -55,10 +57,10 @@ def _secrets(options: Any) -> Iterator[str]:
     elif isinstance(options, Mapping):
         for name, value in options.items():
             if name not in _PUBLIC_OPTIONS:
-                yield from _secrets(value)
+                yield from _iter_option_secrets(value)
     elif isinstance(options, list):
         for value in options:
-            yield from _secrets(value)
+            yield from _iter_option_secrets(value)
 
 
 class FolderError(InputUnreadableError):

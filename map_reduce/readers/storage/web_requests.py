@@ -66,14 +66,14 @@ def with_credentials(link: str, address: str) -> str:
     credentials, at, _ = own.netloc.rpartition("@")
     if (
         "@" in url.netloc
-        or server_of(url) != server_of(own)
+        or host_and_port(url) != host_and_port(own)
         or url.scheme not in (own.scheme, "https")
     ):
         return link
     return url._replace(netloc=f"{credentials}{at}{url.netloc}").geturl()
 
 
-def server_of(url: SplitResult) -> tuple[str | None, int | None]:
+def host_and_port(url: SplitResult) -> tuple[str | None, int | None]:
     """Return a URL's host and port. The default HTTP and HTTPS ports are both returned as None."""
     return url.hostname, None if url.port in (80, 443) else url.port
 

@@ -93,7 +93,7 @@ class WebStore(RemoteStore):
                 redirect.
         """
         return self.retry(
-            lambda: PendingRequest(self.run(self._page(address, base)), timeouts.LIST_S_MAX),
+            lambda: PendingRequest(self.run(self._fetch_page(address, base)), timeouts.LIST_S_MAX),
             address=address,
         )
 
@@ -103,7 +103,7 @@ class WebStore(RemoteStore):
         The request is not retried, because servers report missing pages with all kinds of errors.
         """
         try:
-            return PendingRequest(self.run(self._page(address))).wait()
+            return PendingRequest(self.run(self._fetch_page(address))).wait()
         except Exception as error:  # noqa: BLE001  aiohttp raises many error types
             log.debug(
                 "no page %s: %s",
@@ -112,7 +112,7 @@ class WebStore(RemoteStore):
             )
             return WebPage(address)
 
-    async def _page(self, address: str, base: str = "") -> WebPage:
+    async def _fetch_page(self, address: str, base: str = "") -> WebPage:
         response, redirect = await self._request(address)
         async with response:
             page_address = redirect or base or address

@@ -71,7 +71,7 @@ def column_values(
         try:
             return _to_list(column) if convert is None else [*map(convert, column)]
         except _VALUE_ERRORS:
-            return [*_convert_one_by_one(name, column, convert or _as_py, problems)]
+            return [*_convert_elementwise(name, column, convert or _as_py, problems)]
     except KeyError as error:
         # zoneinfo and pytz raise KeyError for an unknown time zone.
         raise ConfigError(
@@ -129,7 +129,7 @@ def _parse_as_text(column: Any, parse: Callable[[str], Any]) -> list[Any]:
     return [None if text is None else parse(text) for text in texts]
 
 
-def _convert_one_by_one(
+def _convert_elementwise(
     name: Any, column: Any, convert: Converter, problems: dict[int, str]
 ) -> Iterator[Any]:
     for row, scalar in enumerate(column):

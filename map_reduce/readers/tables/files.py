@@ -330,13 +330,19 @@ class _ParquetTable(TableFile):
         batches: Iterator[Any] = self._file.iter_batches(columns=self._columns, **options)
         if not self._int96:
             rows_max = min(rows_max, chunk_bytes // row_bytes)
-            return self._resize(batches, chunk_bytes, rows_max) if self._first_bytes else batches
+            return (
+                self._iter_adaptive_batches(batches, chunk_bytes, rows_max)
+                if self._first_bytes
+                else batches
+            )
         from map_reduce.readers.tables.int96 import is_from_pyarrow, repair_overflows
 
         coarse = self._coarse.iter_batches(columns=self._int96, **options)
         return repair_overflows(batches, coarse, from_pyarrow=is_from_pyarrow(self._file))
 
-    def _resize(self, batches: Iterator[Any], chunk_bytes: int, rows_max: int) -> Iterator[Any]:
+    def _iter_adaptive_batches(
+        self, batches: Iterator[Any], chunk_bytes: int, rows_max: int
+    ) -> Iterator[Any]:
         """Yield the batches, using the size of each to choose the length of the next."""
         for batch in batches:
             rows = chunk_bytes * batch.num_rows // (batch_bytes(batch) + 1)

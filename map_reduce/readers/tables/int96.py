@@ -83,7 +83,7 @@ def _repair(batch: Any, coarse: Any, from_pyarrow: bool) -> Iterator[Any]:
         at = batch.schema.get_field_index(field.name)
         needs = [
             _find_required_time_units(*pair, from_pyarrow)
-            for pair in _timestamps(columns[at], column)
+            for pair in _iter_timestamp_arrays(columns[at], column)
         ]
         if not any(microseconds for microseconds, _ in needs):
             continue
@@ -97,7 +97,7 @@ def _repair(batch: Any, coarse: Any, from_pyarrow: bool) -> Iterator[Any]:
     yield pa.RecordBatch.from_arrays(columns, schema=pa.schema(fields, batch.schema.metadata))
 
 
-def _timestamps(fine: Any, coarse: Any) -> Iterator[tuple[Any, Any]]:
+def _iter_timestamp_arrays(fine: Any, coarse: Any) -> Iterator[tuple[Any, Any]]:
     """Yield each INT96 array nested in a column, as integer nanoseconds and microseconds."""
     kind = fine.type
     if kind == coarse.type:
@@ -105,11 +105,11 @@ def _timestamps(fine: Any, coarse: Any) -> Iterator[tuple[Any, Any]]:
     if types.is_timestamp(kind):
         yield fine.view(pa.int64()), coarse.view(pa.int64())
     else:
-        for pair in zip(_children(fine), _children(coarse), strict=True):
-            yield from _timestamps(*pair)
+        for pair in zip(_child_arrays(fine), _child_arrays(coarse), strict=True):
+            yield from _iter_timestamp_arrays(*pair)
 
 
-def _children(array: Any) -> list[Any]:
+def _child_arrays(array: Any) -> list[Any]:
     if isinstance(array.type, pa.BaseExtensionType):
         return [array.storage]
     if types.is_struct(array.type):

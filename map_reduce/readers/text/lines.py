@@ -121,7 +121,7 @@ class Lines:
             lines = self._split(data)
         except UnicodeError as error:
             if not self.keep_bad:
-                raise self.undecodable(error) from error
+                raise self.make_decode_error(error) from error
             if self._decoder and before:
                 self._decoder.setstate(before)
             lines = [self._decode_line(line) for line in self.ends.lines(data)]
@@ -161,7 +161,7 @@ class Lines:
         """Advance the offset past bytes that were decoded elsewhere."""
         self._offset += len(data)
 
-    def undecodable(self, error: UnicodeError) -> InputError:
+    def make_decode_error(self, error: UnicodeError) -> InputError:
         """Return the error to raise if the next chunk cannot be decoded."""
         encoding = self.format.encoding
         if not isinstance(error, UnicodeDecodeError):

@@ -96,7 +96,7 @@ class MultilineRecords(RecordKind):
             keys: list[int] = []
             values: list[Any] = []
             at = 0
-            for mark in self._marks(lines, texts):
+            for mark in self._find_delimiter_lines(lines, texts):
                 if pending or mark > at:
                     keys.append(first if pending else numbers[at])
                     values.append(_join_lines(pending + texts[at:mark]))
@@ -125,7 +125,7 @@ class MultilineRecords(RecordKind):
                 break
         return size_bytes, skipped
 
-    def _marks(self, lines: Lines, texts: list[Any]) -> list[int]:
+    def _find_delimiter_lines(self, lines: Lines, texts: list[Any]) -> list[int]:
         """Return the indexes of the lines that start or separate records."""
         match = self._match
         if lines.keep_bad:

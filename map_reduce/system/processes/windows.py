@@ -221,7 +221,7 @@ def exit_with_parent(lifeline: int) -> None:
 @contextmanager
 def in_parents_folder() -> Iterator[None]:
     outside = os.getcwd()
-    _enter(os.environ[_WORKING_FOLDER_VARIABLE])
+    _change_directory(os.environ[_WORKING_FOLDER_VARIABLE])
     try:
         yield
     finally:
@@ -229,10 +229,10 @@ def in_parents_folder() -> Iterator[None]:
 
 
 def enter_parents_folder() -> None:
-    _enter(os.environ.pop(_WORKING_FOLDER_VARIABLE))
+    _change_directory(os.environ.pop(_WORKING_FOLDER_VARIABLE))
 
 
-def _enter(folder: str) -> None:
+def _change_directory(folder: str) -> None:
     # The folder may have been deleted. If the job's functions need it, a warning is shown later.
     with suppress(OSError):
         os.chdir(folder)

@@ -26,7 +26,7 @@ from typing import NoReturn
 
 import msgspec
 
-from map_reduce.system.machine import CgroupMemory, processor_share, read_process_memory
+from map_reduce.system.machine import CgroupMemory, processors_per_worker, read_process_memory
 from map_reduce.system.processes.posix import exit_with_parent, signal_group
 from map_reduce.util.environment import set_variables, set_worker_resources
 from map_reduce.workers.child.preload import (
@@ -322,7 +322,7 @@ def main() -> None:
     preloaded_bytes = 0
     if packages:
         # Packages read their thread limits at import time.
-        set_worker_resources(processor_share(options.limits.slots))
+        set_worker_resources(processors_per_worker(options.limits.slots))
         set_variables(msgspec.json.decode(variables), whole=False)
         preloaded_bytes = _import_packages(packages)
     ForkServerLoop(

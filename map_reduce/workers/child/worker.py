@@ -64,7 +64,7 @@ from map_reduce.messages.work import (
 from map_reduce.pickling import PROCESS, arrival
 from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.system import processes, signals
-from map_reduce.system.machine import processor_share, raise_oom_score
+from map_reduce.system.machine import processors_per_worker, raise_oom_score
 from map_reduce.system.memory_limits import MemoryBound, lower_limit
 from map_reduce.util.environment import set_worker_resources
 from map_reduce.util.gc_pause import get_thread_frame
@@ -637,7 +637,7 @@ def main() -> None:
 
         del sys.argv[1:]
         # Packages read their thread limits at import time.
-        set_worker_resources(processor_share(options.limits.slots))
+        set_worker_resources(processors_per_worker(options.limits.slots))
         # Some packages, such as matplotlib, read their settings from the working folder.
         with processes.in_parents_folder():
             preloaded_bytes = preload_modules(packages.split())

@@ -203,7 +203,7 @@ class WorkerSpawner:
 
     def _watch_memory(self) -> None:
         """Run the OOM guard for non-forked workers. Fork servers guard their own children."""
-        if (room := CgroupMemory()).look() is None:
+        if (room := CgroupMemory()).measure_headroom() is None:
             return
         # Imported lazily, because few nodes run the guard in their own process.
         from map_reduce.workers.oom_guard import OomGuard

@@ -257,7 +257,7 @@ def test_package_scripts_and_data_files_work_on_host(laptop, tmp_path):
 def test_package_scope_persists_until_flag_changes_it(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(
-        "map_reduce.cli.ssh_setup.up.bring_up",
+        "map_reduce.cli.ssh_setup.up.start_cluster_nodes",
         lambda wanted, *_: state.save_deployment(wanted) or [],
     )
     scopes = []

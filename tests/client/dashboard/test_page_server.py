@@ -124,12 +124,15 @@ def test_login_key_and_session_token_are_not_interchangeable(page: DashboardServ
 def test_number_of_login_keys_and_sessions_is_bounded() -> None:
     sessions = SessionStore()
     keys = [sessions.new_key() for _ in range(KEYS_MAX + 1)]
-    assert sessions.redeem(keys[0]) is None
-    first, second = sessions.redeem(keys[1]), sessions.redeem(keys[2])
+    assert sessions.exchange_key_for_token(keys[0]) is None
+    first, second = (
+        sessions.exchange_key_for_token(keys[1]),
+        sessions.exchange_key_for_token(keys[2]),
+    )
     assert first is not None
     assert second is not None
     for _ in range(KEYS_MAX):
-        sessions.redeem(sessions.new_key())
+        sessions.exchange_key_for_token(sessions.new_key())
         assert sessions.is_valid(second)  # a session in use stays
     assert not sessions.is_valid(first)
 

@@ -125,7 +125,7 @@ def test_large_model_is_uploaded_once_until_it_changes(cluster, sent):
 @pytest.mark.parametrize("kept", [None, "freed"])
 def test_model_is_sent_directly_if_nodes_do_not_cache_it(cluster, monkeypatch, kept):
     model = b"m" * MODEL_BYTES
-    monkeypatch.setattr(Uploads, "offer", lambda *_, **__: lambda member: kept)
+    monkeypatch.setattr(Uploads, "make_upload_callback", lambda *_, **__: lambda member: kept)
     with cluster.server() as server:
         assert [*server.map(lambda byte: model.count(byte), [b"m", b"n"])] == [MODEL_BYTES, 0]
 

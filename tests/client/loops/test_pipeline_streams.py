@@ -5,7 +5,7 @@ import threading
 import pytest
 from waiting import eventually
 
-from map_reduce.client.results.ready_parts import PartOrder, take_ready
+from map_reduce.client.results.ready_parts import PartOrder, pop_ready_parts
 from map_reduce.errors import BadPairError, JobTimeoutError, MapError
 from map_reduce.messages import JobStatus, OutputPart, PartSpan, Progress, StreamPosition
 
@@ -108,6 +108,6 @@ def test_parts_are_not_yielded_twice_after_master_takeover(ordered):
 @pytest.mark.parametrize(("epoch", "expected"), [(1, (2, 7)), (2, (2, 8)), (3, (3, 1))])
 def test_stream_position_is_valid_only_for_one_master_epoch(epoch, expected):
     status = JobStatus("job", "", Progress(), (), 0, None, None, epoch=epoch, ready=(part(0),))
-    position, parts = take_ready(status, StreamPosition(2, 7))
+    position, parts = pop_ready_parts(status, StreamPosition(2, 7))
     assert position == StreamPosition(*expected)
     assert parts == (() if epoch == 1 else status.ready)

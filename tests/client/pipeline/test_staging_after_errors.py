@@ -2,7 +2,7 @@
 
 import pytest
 
-from map_reduce.client.pipeline.saving import staging_in
+from map_reduce.client.pipeline.saving import open_staging_area
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.errors import JobLostError, Unreachable
 
@@ -11,6 +11,9 @@ from map_reduce.errors import JobLostError, Unreachable
     ("cause", "is_kept"), [(Unreachable("no network"), True), (JobLostError("expired"), False)]
 )
 def test_staging_folder_is_kept_only_if_the_job_can_still_exist(tmp_path, cause, is_kept):
-    with pytest.raises(JobLostError), staging_in(tmp_path, None, SaveOptions(), None, lambda: True):
+    with (
+        pytest.raises(JobLostError),
+        open_staging_area(tmp_path, None, SaveOptions(), None, lambda: True),
+    ):
         raise JobLostError("the job could not be reached") from cause
     assert any(tmp_path.iterdir()) == is_kept

@@ -42,7 +42,7 @@ def test_job_list_shows_owner_and_accepts_old_entries_without_owner():
 
 
 def test_long_title_parts_are_truncated_in_the_middle(monkeypatch):
-    monkeypatch.setattr(titles, "_script", lambda: "report.py")
+    monkeypatch.setattr(titles, "_script_file_name", lambda: "report.py")
     monkeypatch.setattr(titles, "_describe_input", lambda _: f"access{'-' * 200}12.log")
     assert re.fullmatch(
         r"n+\.\.\.n+ on access-+\.\.\.-+12.log \(report.py\)", make_title("n" * 300, [])

@@ -19,7 +19,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from map_reduce.cli import output
-from map_reduce.cli.output import largest
+from map_reduce.cli.output import select_largest
 from map_reduce.client.results import folder
 from map_reduce.client.results.destinations import open_destination
 from map_reduce.client.results.save import file_name, save
@@ -109,13 +109,13 @@ def test_largest_returns_top_results_in_sorted_order(values, many):
     expected = sorted(results, key=order)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(output, "RESULTS_PER_BATCH", 3)
-        assert repr(largest(results, many)) == repr(expected[:many])
+        assert repr(select_largest(results, many)) == repr(expected[:many])
 
 
 def test_largest_raises_for_incomparable_values():
-    assert largest([("a", [1]), (2, [3])], 1) == [(2, [3])]
+    assert select_largest([("a", [1]), (2, [3])], 1) == [(2, [3])]
     with pytest.raises(OutputError, match=r"1 and 'x' cannot be compared.*without --top"):
-        largest([("a", 1), ("b", "x")], 1)
+        select_largest([("a", 1), ("b", "x")], 1)
 
 
 PAIRS = st.lists(st.tuples(st.text(), st.none() | st.integers() | st.text() | st.lists(st.text())))

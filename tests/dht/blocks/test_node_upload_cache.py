@@ -10,7 +10,7 @@ from map_reduce.errors import Refused
 from map_reduce.messages import BlockRef, names
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.timeouts import SCRIPT_ABSENT_S
-from map_reduce.server.stores import open_kept_parts
+from map_reduce.server.stores import open_upload_cache
 
 SCRIPT, OTHER = "a" * 64, "b" * 64
 
@@ -22,7 +22,7 @@ class Keeper:
         self.now_s = 0.0
         self.used_bytes = 0
         self.room = DiskSpaceMonitor([folder], 0, self._measure)
-        self.kept = open_kept_parts(folder, self.room, lambda: self.now_s)
+        self.kept = open_upload_cache(folder, self.room, lambda: self.now_s)
 
     def _measure(self, folder):
         return DiskSpace(1000, 1000 - self.used_bytes - self.kept.store.usage()[1])

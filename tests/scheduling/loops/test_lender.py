@@ -149,7 +149,7 @@ def id_of(task):
 
 
 def start(task, work=BATCH):
-    functions, _ = BatchDependencies(CODE).refer(JOB)
+    functions, _ = BatchDependencies(CODE).make_reference(JOB)
     return StartAttempt(id_of(task), 1, NO_MASTER, functions, work, TaskRules(), False)
 
 
@@ -212,7 +212,7 @@ def test_only_queued_attempt_can_be_withdrawn(node):
 
 
 def test_large_stream_results_are_deleted_after_acknowledgement(node):
-    feed = FeedLane(id_of(0), (LaneItem(ITEMS.in_block(CODE.refer(JOB))),))
+    feed = FeedLane(id_of(0), (LaneItem(ITEMS.in_block(CODE.make_reference(JOB))),))
     node.order(0, PUT_CODE, start(0, LANE), AllowCalls(id_of(0), 1, Allowance(5)), feed)
     [task] = node.pool.tasks
     [(fed, [path])] = task.calls.feeds

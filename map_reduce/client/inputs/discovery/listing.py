@@ -185,17 +185,21 @@ def _without_overlap(groups: list[_PathMatches]) -> Iterator[Sequence[str | Stor
         yield from (group.files for group in groups)
         return
     owners = {
-        _identity(file): "" for group in groups if not group.is_listed for file in group.files
+        _canonical_location(file): ""
+        for group in groups
+        if not group.is_listed
+        for file in group.files
     }
     for group in groups:
         yield [
             file
             for file in group.files
-            if not group.is_listed or owners.setdefault(_identity(file), group.path) == group.path
+            if not group.is_listed
+            or owners.setdefault(_canonical_location(file), group.path) == group.path
         ]
 
 
-def _identity(file: str | StoredFile) -> str:
+def _canonical_location(file: str | StoredFile) -> str:
     """Return a string that is equal for all spellings of a file's path or URL."""
     if isinstance(file, str):
         return real_path(file)

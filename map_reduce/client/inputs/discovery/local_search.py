@@ -149,7 +149,7 @@ class LocalSearch(FileSearch[str]):
         except OSError:
             return None
 
-    def _distinct(self, files: dict[str, str]) -> dict[str, str]:
+    def _sort_and_deduplicate(self, files: dict[str, str]) -> dict[str, str]:
         return {path: path for path in unique_files(sorted(files))}
 
     def _check_versions(self, paths: list[str], table: Rows) -> None:

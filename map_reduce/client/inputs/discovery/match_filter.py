@@ -18,7 +18,7 @@ def choose_matches(
     pattern: str, files: Sequence[str | StoredFile], kind: str
 ) -> Sequence[str | StoredFile]:
     """Return the files that can contain records of this kind, and warn about the others."""
-    if kind not in RECORD_KINDS or have_same_format(names := [*map(_name_of, files)]):
+    if kind not in RECORD_KINDS or have_same_format(names := [*map(_file_name, files)]):
         return files
     choice = FileChoice(kind)
     chosen = [
@@ -35,7 +35,7 @@ def choose_matches(
     return chosen
 
 
-def _name_of(file: str | StoredFile) -> str:
+def _file_name(file: str | StoredFile) -> str:
     return file if isinstance(file, str) else public_name(file.address).partition("?")[0]
 
 

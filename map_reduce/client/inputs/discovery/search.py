@@ -87,7 +87,7 @@ class FileSearch(ABC, Generic[File]):
 
     def matches(self, table: Rows | None = None) -> list[File]:
         """Return the sorted files that match the pattern. Raises InputMissingError if none does."""
-        files = self._distinct(self._find())
+        files = self._sort_and_deduplicate(self._find())
         paths = drop_temporary_paths(self._given, [*files], self.warnings)
         if table:
             paths = [path for path in paths if path.rpartition("/")[2] not in SUMMARIES]
@@ -104,7 +104,7 @@ class FileSearch(ABC, Generic[File]):
         # Imported lazily, because few jobs need it.
         from map_reduce.client.inputs.discovery import table_folders
 
-        files = self._distinct(self._find())
+        files = self._sort_and_deduplicate(self._find())
         paths = table_folders.table_files(
             self._given,
             [*files],
@@ -226,7 +226,7 @@ class FileSearch(ABC, Generic[File]):
         """Return the names in an arbitrary folder, or None if it is missing or inaccessible."""
 
     @abstractmethod
-    def _distinct(self, files: dict[str, File]) -> dict[str, File]:
+    def _sort_and_deduplicate(self, files: dict[str, File]) -> dict[str, File]:
         """Return the files in sorted order, removing duplicates caused by links or redirects."""
 
     @abstractmethod

@@ -63,7 +63,7 @@ class RemoteSearch(FileSearch[StoredFile]):
                 f"{timeouts.LIST_S_MAX:g} s; pass several narrower patterns"
             )
 
-    def _distinct(self, files: dict[str, StoredFile]) -> dict[str, StoredFile]:
+    def _sort_and_deduplicate(self, files: dict[str, StoredFile]) -> dict[str, StoredFile]:
         return dict(sorted(files.items(), key=lambda item: item[1].address))
 
     def _read(self, path: str) -> bytes:

@@ -141,7 +141,7 @@ def reject_mixed_versions(files: set[str]) -> None:
         InputUnreadableError: the files come from different versions.
     """
     for root in list_parents(files):
-        if os.path.isdir(f"{root}/_delta_log") and not _are_one_delta_version(root, files):
+        if os.path.isdir(f"{root}/_delta_log") and not _belong_to_same_delta_version(root, files):
             raise _versioned_error(repr(root), "a Delta", table_logs.DELTA_HINT)
         if os.path.isdir(f"{root}/.hoodie"):
             matches = map(table_logs.HUDI_FILE.fullmatch, list_paths_in_folder(root, files))
@@ -150,7 +150,7 @@ def reject_mixed_versions(files: set[str]) -> None:
                 raise _versioned_error(repr(root), "a Hudi", _HUDI_HINT)
 
 
-def _are_one_delta_version(root: str, files: set[str]) -> bool:
+def _belong_to_same_delta_version(root: str, files: set[str]) -> bool:
     """Return whether, according to the Delta log, one table version can contain all these files."""
     seen: set[str] = set()
     absent: set[str] = set()

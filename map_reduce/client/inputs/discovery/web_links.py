@@ -7,7 +7,7 @@ from html.parser import HTMLParser
 from typing import NamedTuple
 from urllib.parse import SplitResult, parse_qsl, unquote, urljoin, urlsplit
 
-from map_reduce.readers.storage.web_requests import server_of
+from map_reduce.readers.storage.web_requests import host_and_port
 
 _URL_IN_TEXT = re.compile(r"https?://[-\w@:%+.~#?&/=]*[-\w/=]", re.ASCII)
 _OTHER_SCHEME = re.compile(r"(?i)(mailto|javascript|tel|data|magnet|about):|\w+://")
@@ -89,7 +89,7 @@ def parse_links(page: str, address: str) -> PageLinks:
 
 
 def _is_page(link: _Link, url: SplitResult, here: SplitResult) -> bool:
-    if server_of(url) != server_of(here):
+    if host_and_port(url) != host_and_port(here):
         return False
     names = _names(url)
     own = _names(here)
@@ -111,7 +111,7 @@ def path_below(folder: str, link: str) -> tuple[str, ...] | None:
     url = urlsplit(link)
     start = _names(top)
     names = _names(url)
-    if server_of(top) != server_of(url) or names[: len(start)] != start:
+    if host_and_port(top) != host_and_port(url) or names[: len(start)] != start:
         return None
     return names[len(start) :]
 

@@ -50,8 +50,8 @@ class WebSearch(RemoteSearch):
         self._web = store
         self._query = mark + query
 
-    def _distinct(self, files: dict[str, StoredFile]) -> dict[str, StoredFile]:
-        links = super()._distinct(files)
+    def _sort_and_deduplicate(self, files: dict[str, StoredFile]) -> dict[str, StoredFile]:
+        links = super()._sort_and_deduplicate(files)
         files = dict(zip(links, map_in_threads(self._stat, list(links.values())), strict=True))
         listed = {self._key(file.address) for file in files.values() if not file.redirect}
         return {
@@ -128,7 +128,7 @@ class WebSearch(RemoteSearch):
             seen.add(page)
             self._check_time()
             try:
-                more = self._parse(self._web.page(self._authorise(page)))
+                more = self._parse(self._web.page(self._add_credentials(page)))
             except InputError as error:
                 raise store_errors.transient_error(
                     f"a page of the file listing is missing: {error}"
@@ -148,7 +148,7 @@ class WebSearch(RemoteSearch):
             links.pages.append(page.next_page)
         return links
 
-    def _authorise(self, link: str) -> str:
+    def _add_credentials(self, link: str) -> str:
         """Add the pattern's credentials and query to a link on the same server."""
         link = with_credentials(link, self._address)
         is_here = link.startswith("/".join(self._address.split("/")[:3]) + "/")
@@ -159,7 +159,7 @@ class WebSearch(RemoteSearch):
     def _choose_link(self, links: list[str], *, is_folder: bool) -> StoredFile:
         """Choose one of several links to the same name, preferring a link without a query."""
         link = min(links, key=lambda link: "?" in link)
-        file = StoredFile(self._authorise(link), None, 0)
+        file = StoredFile(self._add_credentials(link), None, 0)
         if is_folder or "?" not in link or len({other.partition("?")[2] for other in links}) == 1:
             return file
         error = InputUnreadableError(

@@ -105,6 +105,6 @@ def recognise_inputs(
     if not (has_findings or needs_mark):
         return [*sources], function
     # Imported lazily, because few jobs need it.
-    from map_reduce.client.inputs.inference.samples import recognise
+    from map_reduce.client.inputs.inference.samples import adapt_inputs_to_samples
 
-    return recognise(session, sources, function)
+    return adapt_inputs_to_samples(session, sources, function)

@@ -85,7 +85,7 @@ class FileSample(NamedTuple):
     """Messages about what the reader has detected in the file."""
 
 
-def recognise(
+def adapt_inputs_to_samples(
     session: Session | None, sources: Sequence[AnyInput], function: Any = None
 ) -> tuple[list[AnyInput], Any]:
     """Return the inputs and the map function, adjusted to the samples. Report the findings."""
@@ -104,7 +104,7 @@ def recognise(
         if fields is None:
             findings["names that other files spell differently (header=, --header)"] = differing
     if fields is not None and needs_mark:
-        mark = _find_given_mark(sources) or _choose_mark(samples, [fields], findings)
+        mark = _find_explicit_decimal_mark(sources) or _choose_mark(samples, [fields], findings)
         mark = mark or (EITHER if _has_stored_semicolons(sources) else UNKNOWN)
         function = fields.with_decimal(mark) if mark else fields
     _report(session, findings)
@@ -114,7 +114,8 @@ def recognise(
 def detect_decimal_mark(session: Session, files: FileInput, columns: Sequence[Fields]) -> str:
     """Return a common decimal mark for the values that several ``Fields`` functions select.
 
-    The findings are reported as part of the notice that the next :func:`recognise` call prints.
+    The findings are reported as part of the notice that the next
+    :func:`adapt_inputs_to_samples` call prints.
     """
     if files.format.rows.kind not in _SAMPLED_KINDS:
         return UNKNOWN
@@ -291,7 +292,7 @@ def _allow_any_spelling(source: AnyInput) -> AnyInput:
     return source.with_rows(any_spelling=True)
 
 
-def _find_given_mark(sources: Sequence[AnyInput]) -> str:
+def _find_explicit_decimal_mark(sources: Sequence[AnyInput]) -> str:
     """Return the decimal mark that the user specified for the inputs, or EITHER if they differ."""
     marks = set()
     for source in sources:

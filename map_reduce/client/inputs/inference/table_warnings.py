@@ -86,7 +86,7 @@ def _check_csv_rows(path: str, files: FileInput) -> str:
     numbered = [(number, row) for number, row, *_ in block.records(INSPECTED_BYTES)]
     if len(numbered) < 3:
         return ""
-    rows = [_cells(row) for _, row in numbered]
+    rows = [_row_values(row) for _, row in numbered]
     number = numbered[0][0]
     columns = block.format.rows.columns
     written = [name.strip() for name in (block.format.rows.header or columns)[: len(columns)]]
@@ -143,7 +143,7 @@ def _check_total(last: list[str], columns: Sequence[str], path: str) -> str:
     )
 
 
-def _cells(row: Any) -> list[str]:
+def _row_values(row: Any) -> list[str]:
     return [*row.values()] if isinstance(row, dict) else row
 
 
@@ -203,4 +203,4 @@ def _last_row(whole: FileText, block: TextBlock) -> list[str]:
     skipped = line_endings.line_ends(block.format).first(data)
     tail = text_splits.TextBlock(data[skipped:], whole.path, start + skipped, 1, block.format)
     rows = tail.records(len(data))
-    return _cells(rows[-1][1]) if rows else []
+    return _row_values(rows[-1][1]) if rows else []

@@ -44,7 +44,7 @@ def as_table(data: Any, columns: Collection[str] = ()) -> Any:
     try:
         # Suppress warnings, because the job lists the files again.
         with no_warnings():
-            format = _detect(files, columns)
+            format = _detect_input_format(files, columns)
     except (InputError, OSError):
         return data
     if format == "lines":
@@ -89,7 +89,7 @@ def _as_files(data: Any) -> Files | None:
     return Files(*data) if is_list and all(isinstance(item, os.PathLike) for item in data) else None
 
 
-def _detect(files: Files, columns: Collection[str]) -> str:
+def _detect_input_format(files: Files, columns: Collection[str]) -> str:
     """Return the files' format as a key of ``INPUT_FORMATS``, or "" for a pipe."""
     named = format_of_name(re.sub(r"(?<=\w)\?\w+=.*", "", files.paths[0])) if files.paths else ""
     if named not in ("", "json", "jsonl"):

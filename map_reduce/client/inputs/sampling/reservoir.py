@@ -45,7 +45,7 @@ class ItemReservoir:
         records = stable_items(self._source.records)
         index = 0
         for record in records:
-            self._keep(record, index)
+            self._add_to_sample(record, index)
             yield record
             every = self._every
             yield from islice(records, every - 1)
@@ -60,7 +60,7 @@ class ItemReservoir:
         key, value = record if self._source.keyed else (index, record)
         return key, value, "", index
 
-    def _keep(self, record: Any, index: int) -> None:
+    def _add_to_sample(self, record: Any, index: int) -> None:
         size = pickled_size(self._to_sample_record(record, index))
         self._kept.append((record, index, size))
         self._kept_bytes += size

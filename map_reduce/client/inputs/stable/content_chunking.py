@@ -153,13 +153,13 @@ def _restore(data: bytes, path: str, files: FileInput) -> FileScan | None:
     except (msgspec.DecodeError, InputError, OSError):
         # A new scan will report any problem with the file.
         return None
-    stamp = _stamp_of(path, status)
+    stamp = _make_file_stamp(path, status)
     if (replace(stamp, path=""), changed_at_ns(status)) != (scan.stamp, scan.changed_ns):
         return None
     return replace(scan, parts=tuple(replace(part, path=path) for part in scan.parts), stamp=stamp)
 
 
-def _stamp_of(path: str, status: os.stat_result) -> FileStamp:
+def _make_file_stamp(path: str, status: os.stat_result) -> FileStamp:
     return FileStamp(path, *file_identity(status), status.st_size, status.st_mtime_ns)
 
 
@@ -261,7 +261,7 @@ class _Scanner:
             _is_old_enough_to_cache(changed_at_ns(before), now_ns)
             and changed_at_ns(before) == changed_at_ns(after)
             # The stamps differ if an incomplete last line was omitted.
-            and stamp == _stamp_of(path, after)
+            and stamp == _make_file_stamp(path, after)
         )
         changed_ns = changed_at_ns(before) if is_trusted else 0
         found = stamp, changed_ns, is_archive, *title

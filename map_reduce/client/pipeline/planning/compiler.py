@@ -91,16 +91,17 @@ def compile_plan(
     (``client/pipeline/detected_formats.py``).
 
     Args:
-        get_items: see :func:`~map_reduce.client.pipeline.upstream_runs.with_earlier_runs`.
+        get_items: see
+            :func:`~map_reduce.client.pipeline.upstream_runs.substitute_upstream_results`.
         runs: false if the plan is only displayed.
         persists: whether the action is a ``persist``.
         is_earlier_job: whether the action is a ``persist`` or a ``limit`` that other steps follow.
     """
     last = with_frame_types(last)
     if has_limit_or_persist(last):
-        from map_reduce.client.pipeline.upstream_runs import with_earlier_runs
+        from map_reduce.client.pipeline.upstream_runs import substitute_upstream_results
 
-        last = with_earlier_runs(last, get_items)
+        last = substitute_upstream_results(last, get_items)
     if runs:
         warn_of_changed_variables(last)
     # make(reason) returns the stable plan, and make("") returns the tuned plan.
@@ -196,9 +197,9 @@ def _run_passes(
 
         stages = prune_feeds(planned, pruned, stores_whole=bool(whole_for))
     if any(stage.rebatches for stage in stages.stages):
-        from map_reduce.client.pipeline.planning.legacy_batches import keep_old_batches
+        from map_reduce.client.pipeline.planning.legacy_batches import preserve_legacy_batching
 
-        stages = keep_old_batches(runner.session, stages, options)
+        stages = preserve_legacy_batching(runner.session, stages, options)
     if skips:
         from map_reduce.client.pipeline.planning.skip_boundaries import mark_boundaries
 

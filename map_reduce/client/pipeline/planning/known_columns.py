@@ -72,7 +72,7 @@ def find_schema(
             return _union_schemas([source.schema(with_types=with_types) for source in step.sources])
         if isinstance(step, steps.ConcatStep):
             return _union_schemas([find_step_schema(earlier, depth) for earlier in step.inputs])
-        if step.called_columns is not None:
+        if step.argument_columns is not None:
             # In with_column, the preceding step has already declared the new column.
             return find_step_schema(step.inputs[0], depth)
         if isinstance(function, MergeRows):
@@ -81,7 +81,7 @@ def find_schema(
         if isinstance(function, rows.SelectColumns):
             before = find_input_types(step.inputs[0], depth)
             pairs = zip(function.names, function.sources, strict=True)
-            return Schema(tuple(_copy(name, source, before) for name, source in pairs))
+            return Schema(tuple(_copy_column(name, source, before) for name, source in pairs))
         if isinstance(function, rows.AssignColumns):
             earlier = find_step_schema(step.inputs[0], depth)
             return _assign(earlier, function) if earlier else UNKNOWN
@@ -130,7 +130,7 @@ def _keeps_items(step: steps.Step) -> bool:
     return isinstance(step, _KEEPING_STEPS) or step.is_filter or step.join_kind in ("semi", "anti")
 
 
-def _copy(name: Any, source: Any, columns: dict[Any, Column]) -> Column:
+def _copy_column(name: Any, source: Any, columns: dict[Any, Column]) -> Column:
     """Return a new column ``name`` with the type of the column ``source``, if that is known."""
     found = find_name(source, columns)
     return Column(name) if found is None else replace(columns[found], name=name)
@@ -140,11 +140,11 @@ def _union_schemas(parts: list[Schema]) -> Schema:
     """Return the union of several schemas."""
     columns: dict[Any, Column] = {}
     for column in (column for part in parts for column in part.columns):
-        columns[column.name] = _widen(columns.get(column.name, column), column)
+        columns[column.name] = _widen_column_type(columns.get(column.name, column), column)
     return Schema(tuple(columns.values() if all(parts) else map(Column, columns)))
 
 
-def _widen(one: Column, other: Column) -> Column:
+def _widen_column_type(one: Column, other: Column) -> Column:
     """Return a column whose type can hold the values of both columns."""
     if one == other:
         return one
@@ -163,7 +163,7 @@ def _merge(left: Schema, right: Schema, shared: ColumnNames) -> Schema:
 def _assign(earlier: Schema, assign: rows.AssignColumns) -> Schema:
     columns = earlier.by_name
     for name, source in zip(assign.names, assign.sources, strict=True):
-        columns[name] = _copy(name, source, columns)
+        columns[name] = _copy_column(name, source, columns)
     return Schema(tuple(columns.values()))
 
 
@@ -183,9 +183,11 @@ def _aggregate(
 ) -> Iterator[Column]:
     key = None if pairing is None else pairing.key
     for index, name in enumerate((names,) if isinstance(names, str) else names):
-        yield _copy(name, key[index] if isinstance(key, tuple) else key, columns)
+        yield _copy_column(name, key[index] if isinstance(key, tuple) else key, columns)
     for aggregate in aggregates:
-        yield _reduce(aggregate.reducer, _copy(aggregate.name, aggregate.column or None, columns))
+        yield _reduce(
+            aggregate.reducer, _copy_column(aggregate.name, aggregate.column or None, columns)
+        )
 
 
 def _reduce(reducer: Any, values: Column) -> Column:

@@ -15,7 +15,9 @@ from map_reduce.messages.entry_names import has_results_from_0_3
 from map_reduce.session.cluster import Session
 
 
-def keep_old_batches(session: Session, pipeline: PipelinePlan, options: Options) -> PipelinePlan:
+def preserve_legacy_batching(
+    session: Session, pipeline: PipelinePlan, options: Options
+) -> PipelinePlan:
     """Disable content-based batching for functions that have cached results from version 0.3."""
     session.check_usable()
     stages = list(pipeline.stages)

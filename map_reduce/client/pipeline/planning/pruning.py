@@ -160,7 +160,7 @@ class _Pruner:
         return {step: find_schema(step, known, with_types=False).names for step in self._steps}
 
     @cached_property
-    def _unions(self) -> dict[Step, RowUnion]:
+    def _row_union_steps(self) -> dict[Step, RowUnion]:
         """The map steps that merge rows into a new row, and so pass their columns through."""
         operations = (step.item_operation for step in self._steps)
         if any(isinstance(op, plan.CallItems) and op.policy.dedupe for op in operations):
@@ -221,8 +221,8 @@ class _Pruner:
             # Keep any column that already has one of the new names, so that rename can report the
             # conflict.
             need = {**{(name,): (step.name, "") for name in function.new_names}, **need}
-        if step in self._unions or isinstance(function, _KEEPING_COLUMNS):
-            parts = self._unions[step].parts if step in self._unions else [()]
+        if step in self._row_union_steps or isinstance(function, _KEEPING_COLUMNS):
+            parts = self._row_union_steps[step].parts if step in self._row_union_steps else [()]
             columns = {path if _is_column(path) else (): by for path, by in need.items()}
             return [{(*part, *path): by for part in parts for path, by in columns.items()}]
         return [need if _keeps_items(step) else {} for _ in step.inputs]
@@ -231,8 +231,8 @@ class _Pruner:
         """Return the paths that a step itself reads from one of its inputs."""
         function = step.function
         keys = self._list_keys(step, side)
-        if step in self._unions:
-            paths = self._functions.find(function, self._unions[step])
+        if step in self._row_union_steps:
+            paths = self._functions.find(function, self._row_union_steps[step])
         else:
             paths = {path for key in keys for path in self._find_paths(key)}
         where = f"{step.name} at {step.place}"
@@ -253,15 +253,15 @@ class _Pruner:
         if isinstance(step, steps.CountStep | steps.SortStep | steps.DistinctStep):
             return [step.key]
         if isinstance(step, _KEEPING_STEPS):
-            return [None] if self._runs_earlier(step) else []
-        if step.called_columns is not None:
-            return [step.called_columns]
+            return [None] if self._runs_in_upstream_job(step) else []
+        if step.argument_columns is not None:
+            return [step.argument_columns]
         operation = step.item_operation
         is_call = type(operation) is plan.CallItems and not operation.batch_size
         takes_items = type(operation) in (plan.MapItems, plan.FilterItems, plan.FlatMapItems)
         return [step.function if is_call or takes_items else None]
 
-    def _runs_earlier(self, step: Step) -> bool:
+    def _runs_in_upstream_job(self, step: Step) -> bool:
         """Return whether a step runs in a separate job, and is here only for ``explain``.
 
         Such a step receives whole items.
@@ -376,7 +376,7 @@ def _find_union(step: Step) -> RowUnion | None:
 def _keeps_items(step: Step) -> bool:
     """Return whether a non-join step leaves items unchanged, or only fills a declared column."""
     is_keeping = isinstance(step, (*_KEEPING_STEPS, *_STORING_STEPS))
-    return is_keeping or step.is_filter or step.called_columns is not None
+    return is_keeping or step.is_filter or step.argument_columns is not None
 
 
 def _is_table(source: steps.SourceFacts) -> bool:
@@ -407,13 +407,15 @@ def _choose_unused(names: Iterable[Any], need: Need) -> tuple[str, ...]:
     """
     stems = _find_stems(need)
     names = [*names]
-    unseen = tuple(name for name in names if isinstance(name, str) and _stem(name) not in stems)
+    unseen = tuple(
+        name for name in names if isinstance(name, str) and _column_name_stem(name) not in stems
+    )
     return unseen[len(unseen) == len(names) :]
 
 
 def _find_stems(need: Need) -> set[str]:
     wanted = (path[0] for path in need if isinstance(path[0], str))
-    return {_stem(part) for name in wanted for part in _list_prefixes(name)}
+    return {_column_name_stem(part) for name in wanted for part in _list_prefixes(name)}
 
 
 def _list_prefixes(name: str) -> list[str]:
@@ -421,7 +423,7 @@ def _list_prefixes(name: str) -> list[str]:
 
 
 @lru_cache(maxsize=1 << 12)
-def _stem(name: str) -> str:
+def _column_name_stem(name: str) -> str:
     return re.sub(r"(?:right|[_\s])+$", "", fold_name(name))
 
 

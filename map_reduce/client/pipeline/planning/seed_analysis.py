@@ -21,7 +21,7 @@ from msgspec.structs import astuple
 from map_reduce import files, reducers
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning.known_columns import find_schema
-from map_reduce.client.pipeline.source_columns import has_one_schema, read_schema
+from map_reduce.client.pipeline.source_columns import has_uniform_schema, read_schema
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.pipeline.steps import Step
 from map_reduce.counters import counter
@@ -92,7 +92,7 @@ class SeedAnalysis:
             all(part in _COUNTING + _ADDING for part in parts)
             and self._has_identical_keys(step, earlier)
             and (all(part in _COUNTING for part in parts) or self._gives_exact_sums(earlier))
-            and all(map(has_one_schema, filter(_has_stored_types, _list_data(earlier))))
+            and all(map(has_uniform_schema, filter(_has_stored_types, _list_data(earlier))))
         )
 
     def _has_identical_keys(self, step: steps.ReduceStep, earlier: list[Step]) -> bool:

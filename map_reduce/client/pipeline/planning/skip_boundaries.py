@@ -86,7 +86,7 @@ def _is_boundary(operation: plan.ItemOperation) -> bool:
 def _choose_rule(stages: _Stages, number: int, in_reduce: bool) -> BoundaryRule:
     stage = stages[number - 1]
     output = stage.output
-    risks = [*filter(_can_reject, _list_later_parts(stages, number))]
+    risks = [*filter(_can_reject, _iter_downstream_parts(stages, number))]
     if isinstance(output, _TOTALS):
         if isinstance(output, plan.CountGroups) and not risks:
             return "open"
@@ -101,7 +101,7 @@ def _choose_rule(stages: _Stages, number: int, in_reduce: bool) -> BoundaryRule:
     return "checked" if only_saves and stores_items else "closed"
 
 
-def _list_later_parts(stages: _Stages, number: int) -> Iterator[_Part]:
+def _iter_downstream_parts(stages: _Stages, number: int) -> Iterator[_Part]:
     """Yield the operations and outputs that the items of a stage can reach."""
     call = stages[number - 1].call
     # With dedupe, the next stages only copy the call results to the duplicate items.
