@@ -159,7 +159,7 @@ def test_submodules_of_moved_package_are_importable_by_former_names():
     former = importlib.import_module("map_reduce.ring.member")
     current = importlib.import_module("map_reduce.dht.ring.member")
     assert former is current
-    assert original_name_of(current.__name__) == former.__name__
+    assert original_name_of(current.__name__) == "map_reduce.ring.member"
 
 
 @pytest.fixture(scope="module")
