@@ -29,7 +29,7 @@ from map_reduce.dht.records.paxos import Acceptor, Persist, Proposer, ReplicaEff
 from map_reduce.dht.records.record import Birth
 from map_reduce.dht.records.repair import RecordRepair
 from map_reduce.dht.ring.lookup import lookup
-from map_reduce.dht.transport import Ask, Procedure, refusal, translated
+from map_reduce.dht.transport import Ask, Procedure, refusal, translate_effects
 from map_reduce.dht.transport.effects import AskAll, Sleep
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import (
@@ -214,7 +214,9 @@ class WholeNode(BlockProcess):
     def fetch_block(self, ref: BlockRef) -> VirtualProcess[bytes]:
         user = BlockUser(b"", self)
         line = self.ring.lookup(identifier_of(ref.name))
-        yield from translated(read_from_ring(self.world, line, ref, self.ring.me), user.grant)
+        yield from translate_effects(
+            read_from_ring(self.world, line, ref, self.ring.me), user.grant
+        )
         return user.data
 
     def store_block(self, name: str, data: bytes) -> VirtualProcess[BlockRef]:

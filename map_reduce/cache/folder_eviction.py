@@ -154,7 +154,7 @@ class FolderSpace:
         except OSError:
             return 0
 
-    def correct(self) -> None:
+    def recompute_size(self) -> None:
         """Recompute the size estimate after entries were deleted. Raises OSError."""
         with self._lock, open(self._usage, "ab", opener=open_descriptor) as usage:
             self._evict(usage.fileno(), None)

@@ -226,13 +226,13 @@ class FolderStore:
         self._prepare()
         folder = self._keys / key
         self._space.reserve(HEADER_BYTES + path.stat().st_size, is_new_key=not folder.exists())
-        with self._writing(key, name, path, label) as new:
+        with self._write_temporary_entry(key, name, path, label) as new:
             folder.mkdir(mode=0o700, exist_ok=True)
             replace_equal_file(new, folder / name)
         self._sync.add(folder / name, folder, self._keys)
 
     @contextmanager
-    def _writing(self, key: str, name: str, path: Path, label: str) -> Iterator[Path]:
+    def _write_temporary_entry(self, key: str, name: str, path: Path, label: str) -> Iterator[Path]:
         """Write an entry to a temporary file, and yield its path for the caller to rename.
 
         The file is closed first, so that other hosts see its contents.
@@ -265,7 +265,7 @@ class FolderStore:
         target = Path(self._path_of(CacheEntry(key, name, 0)))
         with open(paths[0], "rb", opener=DELETABLE) as file:
             label = read_label(file)
-        with self._writing(key, name, path, label) as new:
+        with self._write_temporary_entry(key, name, path, label) as new:
             sync_path(new)
             # This raises an error if one of the input files has been deleted.
             sizes = [os.stat(part).st_size for part in paths]
@@ -352,7 +352,7 @@ class FolderStore:
                     # The folder is kept if it contains other entries.
                     with suppress(OSError):
                         os.rmdir(key.path)
-            self._space.correct()
+            self._space.recompute_size()
 
     def _labelled_entries(self) -> Iterator[tuple[StoredKey, str, JobUsage]]:
         self._check_private()

@@ -161,7 +161,7 @@ def _check_disks(config: NodeConfig) -> Iterator[CheckResult]:
         if not os.access(folder, os.W_OK | os.X_OK):
             advice = "choose another folder with TMPDIR or MR_DATA_FOLDER"
             yield CheckResult(f"the {kind} folder {folder} is not writable", 1, advice)
-        elif shortage := DiskSpaceMonitor([folder], config.disk_keep_mb).shortage():
+        elif shortage := DiskSpaceMonitor([folder], config.disk_keep_mb).describe_shortage():
             yield CheckResult(shortage, EXIT_STATUSES["disk"], "free some space in it")
         else:
             yield CheckResult(f"the {kind} folder {folder} has enough free space")

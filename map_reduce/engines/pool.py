@@ -505,7 +505,7 @@ class EnginePool:
         """Pass an attempt's output, skipped records, printed lines and outcome to the node."""
         output = None
         if hosted.result is not None:
-            output = task.delivery(self._scratch)
+            output = task.delivery_path(self._scratch)
             output.write_bytes(hosted.result)
         if hosted.bad_records:
             path = entry_path(self._scratch, task.number, BAD_RECORDS_FILE)

@@ -23,7 +23,7 @@ from map_reduce.engines import Engine, EngineCall, Returned, host
 from map_reduce.errors import ClusterError
 from map_reduce.messages import Failed, MapWork, WholeWork
 from map_reduce.messages.base import msgpack_decoder
-from map_reduce.messages.tally import furthest
+from map_reduce.messages.tally import find_furthest_record
 
 WAVES_MAX = 30
 SURVEY_WAVES_MAX = 5
@@ -151,7 +151,7 @@ def _merge_failures(failures: Sequence[Failed]) -> Failed:
         crashes = {
             failed.suspect: failed for failed in failures if failed.suspect and failed.suspect.sure
         }
-        return crashes[furthest(*crashes)] if crashes else failures[0]
+        return crashes[find_furthest_record(*crashes)] if crashes else failures[0]
     first, *others = unconfirmed
     common = set(first.doubtful).intersection(*(failed.doubtful for failed in others))
     return replace(first, doubtful=tuple(common))

@@ -612,7 +612,7 @@ class _Attempt:
         # that the first pass released to other attempts.
         if not tracker.partitions.last:
             tracker.partitions = PartitionWindow(
-                sources.filled, work.last_partition, is_divisible=work.is_divisible
+                sources.nonempty_partitions, work.last_partition, is_divisible=work.is_divisible
             )
         with self._reduce_task() as task:
             for partition in tracker.partitions:

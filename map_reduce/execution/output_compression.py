@@ -39,14 +39,14 @@ def _compress_part(part: OutputPart, path: Path | None, tracker: ProgressTracker
         return part
     digest = new_digest()
 
-    def digested(chunk: bytes) -> bytes:
+    def iter_with_digest(chunk: bytes) -> bytes:
         digest.update(chunk)
         return chunk
 
     with open(path, "rb") as file:
         if not is_compressible(file):
             return part
-        compressed = _write_sibling_file(path, map(digested, compress_file(file)), tracker)
+        compressed = _write_sibling_file(path, map(iter_with_digest, compress_file(file)), tracker)
     replace_file(compressed, path)
     return replace(part, ref=BlockRef("", path.stat().st_size, digest.digest(), part.size_bytes))
 

@@ -164,7 +164,7 @@ class ProgressTracker:
         self._batch = _NO_BATCH
         self._earlier = (records, bytes_in)
 
-    def allow(self, allowance: Allowance) -> None:
+    def update_quota(self, allowance: Allowance) -> None:
         """Accept a new or renewed quota, unless a newer version has already been received."""
         if self.allowance is None or allowance.version >= self.allowance[0].version:
             self.allowance = allowance, time.monotonic()

@@ -102,7 +102,7 @@ class ItemDigester:
             walk = self._make_walk()
             walk.reuse_lookups(self._lookups)
             parts = walk.digest_first_part(ITEMS_PART, values)
-            for remembered in self._recall(walk.summarize()):
+            for remembered in self._look_up_memoized(walk.summarize()):
                 others = remembered and remembered.variants.get(
                     walk.list_digested_objects(remembered.reached)
                 )
@@ -133,7 +133,7 @@ class ItemDigester:
     def _make_walk(self) -> Walk:
         return (Walk if self.with_code else ContentWalk)(is_input=True)
 
-    def _recall(self, summary: Hashable) -> list[MemoizedParts | None]:
+    def _look_up_memoized(self, summary: Hashable) -> list[MemoizedParts | None]:
         return [self._remembered.get(summary)]
 
     def _forget(self) -> None:

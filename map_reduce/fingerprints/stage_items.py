@@ -78,8 +78,8 @@ class StageDigester(ItemDigester):
     def _make_walk(self) -> Walk:
         return _FirstValueWalk(self._first_values)
 
-    def _recall(self, summary: Hashable) -> list[MemoizedParts | None]:
-        return [self._oldest.get(summary), *super()._recall(summary)]
+    def _look_up_memoized(self, summary: Hashable) -> list[MemoizedParts | None]:
+        return [self._oldest.get(summary), *super()._look_up_memoized(summary)]
 
     def _forget(self) -> None:
         # Keep the oldest entries. They predate the calls, so they cannot be recomputed.

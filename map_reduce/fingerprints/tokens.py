@@ -51,7 +51,7 @@ class TokenList:
         if type(value) is object or (name is not None and markers.is_marker(value)):
             markers.register(value)
         else:
-            self._registrar.consider(value)
+            self._registrar.register_if_marker(value)
         if (token := markers.get_token(value)) is not None:
             self._tokens[f"marker {name or place}"] = token
 

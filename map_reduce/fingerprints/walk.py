@@ -246,7 +246,7 @@ class Walk(ValueDigester):
             self._record_module(module)
         else:
             self._record_generated_class(module)
-        name = self._make_name(_qualify(module, value.__qualname__))
+        name = self._make_name(_qualified_name(module, value.__qualname__))
         self._docstrings.append(value.__doc__ if type(value.__doc__) is str else None)
         if type(value) is types.FunctionType:
             self._todo.append((name, lambda: self._describe_function(value)))
@@ -392,7 +392,7 @@ class Walk(ValueDigester):
             return (value,)
         key = id(namespace), name
         if key not in self._variables:
-            part = self._make_name(_qualify(str(namespace.get("__name__")), name))
+            part = self._make_name(_qualified_name(str(namespace.get("__name__")), name))
             self._variables[key] = part
             self.add_part(part, reseed_generator(value) or value)
         return self._variables[key]
@@ -420,7 +420,7 @@ class ContentWalk(Walk):
 
     def describe_definition(self, value: Any) -> tuple[Any, ...]:
         if issubclass(type(value), type):
-            return (_qualify(original_name_of(str(value.__module__)), value.__qualname__),)
+            return (_qualified_name(original_name_of(str(value.__module__)), value.__qualname__),)
         return super().describe_definition(value)
 
 
@@ -451,7 +451,7 @@ class NameWalk(Walk):
         if issubclass(type(value), types.ModuleType):
             return (original_name_of(value.__name__),)
         module = str(value.__module__)
-        name = _qualify(original_name_of(module), value.__qualname__)
+        name = _qualified_name(original_name_of(module), value.__qualname__)
         if type(value) is types.FunctionType and not is_installed(value):
             part = self._make_name(name)
             self._todo.append((part, lambda: self._describe_function(value)))
@@ -528,7 +528,7 @@ def _describe_struct(kind: Any) -> Iterator[Any]:
     yield {name: getattr(config, name) for name in dir(config) if not name.startswith("_")}
 
 
-def _qualify(module: str, name: str) -> str:
+def _qualified_name(module: str, name: str) -> str:
     return name if module in MAIN_NAMES else f"{module}.{name}"
 
 

@@ -41,12 +41,12 @@ __all__ = [
     "Address",
     "Identifier",
     "Member",
-    "between",
     "blake2b",
     "digest_of",
     "distance",
     "identifier_of",
     "in_arc",
+    "in_open_arc",
     "new_digest",
     "sha1",
     "sha256",
@@ -87,7 +87,7 @@ def identifier_of(name: str) -> Identifier:
 _address_identifier = lru_cache(maxsize=1 << 18)(identifier_of)
 
 
-def between(after: Identifier, x: Identifier, before: Identifier) -> bool:
+def in_open_arc(after: Identifier, x: Identifier, before: Identifier) -> bool:
     """Return whether x lies strictly inside the clockwise arc from ``after`` to ``before``.
 
     If both ends are equal, the arc is the whole circle except for that point (Zave's ``btw``).
@@ -99,7 +99,7 @@ def between(after: Identifier, x: Identifier, before: Identifier) -> bool:
 
 def in_arc(after: Identifier, x: Identifier, upto: Identifier) -> bool:
     """Return whether x lies in the half-open arc (after, upto], which ``upto`` owns."""
-    return x == upto or between(after, x, upto)
+    return x == upto or in_open_arc(after, x, upto)
 
 
 def distance(start: Identifier, end: Identifier) -> int:

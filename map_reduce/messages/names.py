@@ -130,7 +130,7 @@ def kept(script_id: str, digest: bytes) -> str:
     return f"{script_id}/kept/{digest[:20].hex()}"
 
 
-def is_kept(name: str) -> bool:
+def is_cached_upload(name: str) -> bool:
     return name.startswith(f"{get_job_id(name)}/kept/")
 
 

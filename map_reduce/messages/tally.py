@@ -118,7 +118,7 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True):
     sure: bool = False
 
 
-def furthest(*suspects: Suspect) -> Suspect:
+def find_furthest_record(*suspects: Suspect) -> Suspect:
     """Return the suspected record that is furthest into the input.
 
     Each suspect is a record at which an attempt has crashed on a different node. The earlier

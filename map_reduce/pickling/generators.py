@@ -243,16 +243,16 @@ def _recover_seed(state: Sequence[int]) -> list[int]:
     This reverses the algorithm's ``init_by_array`` function.
     """
 
-    def mixed(word: int, factor: int) -> int:
+    def mix_word(word: int, factor: int) -> int:
         return (word ^ word >> 30) * factor & _MASK
 
     words = []
     initial = 19650218
     before = 0
     for at in range(1, _SEED_WORDS_MAX + 6):
-        initial = mixed(initial, 1812433253) + at & _MASK
-        first_pass = (state[at] + at & _MASK) ^ mixed(state[at - 1], 1566083941)
-        words.append(first_pass - (initial ^ mixed(before, 1664525)) & _MASK)
+        initial = mix_word(initial, 1812433253) + at & _MASK
+        first_pass = (state[at] + at & _MASK) ^ mix_word(state[at - 1], 1566083941)
+        words.append(first_pass - (initial ^ mix_word(before, 1664525)) & _MASK)
         before = first_pass
     return words[3:]
 

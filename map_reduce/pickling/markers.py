@@ -85,7 +85,7 @@ class MarkerRegistrar:
     def __init__(self) -> None:
         self._counts: dict[type, int] = {}
 
-    def consider(self, value: Any) -> None:
+    def register_if_marker(self, value: Any) -> None:
         """Register an object as a marker if it qualifies and compares by identity."""
         kind: Any = type(value)
         if is_marker_class(kind) and (count := self._counts.get(kind, 0)) < INSTANCES_MAX:

@@ -357,7 +357,7 @@ def _build_cache(
         local.store,
         requests,
         delete=delete,
-        shortage=local.room.shortage,
+        shortage=local.room.describe_shortage,
         limit_mb=config.cache_mb_max,
         data_folder=config.data_folder,
     )

@@ -120,7 +120,7 @@ class NodeHealth:
             "ring": self._check_loops() or self._cut_off_message(),
             "records": self._check_records(),
             "copies": self._repair.describe_delay(),
-            "disk": self._disk_monitor.shortage(),
+            "disk": self._disk_monitor.describe_shortage(),
             "nodes": _describe_count(count, missing),
             "certificates": self._check_certificates(),
         }

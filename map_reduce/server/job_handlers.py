@@ -82,7 +82,7 @@ class JobHandlers(NamedTuple):
             ReportAttempts: lambda m: handle_each(m.reports, receive),
             AttemptsRunning: receive,
             OrderAttempts: attempts.handle_orders,
-            WatchJobs: masters.watched,
+            WatchJobs: masters.report_epochs,
             AdoptJob: attempts.adopt,
             GetRestoredWork: attempts.restored_work,
             DeleteStageData: attempts.delete_stage_data,

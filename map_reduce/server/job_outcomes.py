@@ -17,7 +17,7 @@ def record_unreported_outcome(history: History, own: LocalReplica, job_id: str) 
 
     This is needed because the master may have died before it reported the outcome.
     """
-    if history.knows(job_id):
+    if history.has_final_outcome(job_id):
         return
     try:
         past = entry_from_record(job_id, own.value_of(job_id))

@@ -95,7 +95,7 @@ def open_lending(
         open_writer,
         open_reader,
         None if ring is None else ring.take_kept,
-        printed.has_unseen,
+        printed.has_unseen_lines,
     )
     gpus = len(find_gpus(config.gpus))
     folder = workers.scratch.path / "fetched"

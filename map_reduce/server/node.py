@@ -281,11 +281,11 @@ class Node:
                 (services.health.step, lambda: HEALTH_INTERVAL_S),
                 (self._load.measure, lambda: LOAD_INTERVAL_S),
                 (
-                    partial(self._lender.clear_absent, holds.is_held),
+                    partial(self._lender.clear_disconnected_clients, holds.is_held),
                     lambda: HEALTH_INTERVAL_S,
                 ),
                 (
-                    partial(kept.clear_absent, holds.is_held),
+                    partial(kept.clear_disconnected_clients, holds.is_held),
                     lambda: HEALTH_INTERVAL_S,
                 ),
             )
@@ -331,7 +331,7 @@ class Node:
     def _start_serving(self) -> None:
         # This can be called twice, if a node fails to join a ring and then creates its own.
         if not self._is_serving:
-            to_hold = None if self._holds is None else self._holds.to_hold
+            to_hold = None if self._holds is None else self._holds.try_hold
             self._transport.serve(self.handle, to_hold)
             self._is_serving = True
 
@@ -419,7 +419,7 @@ class Node:
         predecessor, successors = ring.service.view()
         blocks, block_bytes = local.store.usage()
         load = self._load.measure()
-        disk = local.room.fullest()
+        disk = local.room.measure_fullest_disk()
         job_bytes = local.store.bytes_by_job().most_common(SIZED_JOBS_MAX) if with_job_bytes else []
         return NodeStatus(
             member=self.peers.member,

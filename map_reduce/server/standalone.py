@@ -111,7 +111,7 @@ class StandaloneRepair:
 
     def problems(self) -> tuple[HealthProblem, ...]:
         """Return the node's health problems. The only possible one is low disk space."""
-        shortage = self._disk_monitor.shortage()
+        shortage = self._disk_monitor.describe_shortage()
         return (HealthProblem("disk", shortage),) if shortage else ()
 
 

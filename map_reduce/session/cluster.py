@@ -631,10 +631,10 @@ class Session:
         if self._node is None:
             yield ChangeWaiter(threading.Event(), is_notified=False)
         elif (pool := self.inline) is None:
-            with self.changes.hearing(name) as event:
+            with self.changes.subscribe(name) as event:
                 yield ChangeWaiter(event, is_notified=True)
         else:
-            with self.changes.hearing(name) as event, pool.hearing(name, event.set):
+            with self.changes.subscribe(name) as event, pool.subscribe(name, event.set):
                 yield ChangeWaiter(event, is_notified=True, work=partial(pool.run_next, name))
 
     @property

@@ -478,7 +478,9 @@ class BundleBuilder:
         digests: dict[str, dict[tuple[str, ...], int]] = {}
         for command in script.running_commands():
             names = (
-                self._names if self._snapshot is None else self._snapshot.reached(self._names)[0]
+                self._names
+                if self._snapshot is None
+                else self._snapshot.find_reachable(self._names)[0]
             )
             pickled = [value for _, value in self._memo.copy().values()] if self._memo else []
             definitions = (value for value in pickled if issubclass(type(value), _DEFINITIONS))
@@ -561,7 +563,9 @@ class BundleBuilder:
 
     def _dynamically_used_modules(self) -> Iterator[types.ModuleType]:
         """Yield the modules that the job's code can access without an import statement."""
-        names = self._names if self._snapshot is None else self._snapshot.reached(self._names)[0]
+        names = (
+            self._names if self._snapshot is None else self._snapshot.find_reachable(self._names)[0]
+        )
         if not _ANY_MODULE.isdisjoint(names) or {"sys", "modules"} <= names:
             yield from script.modules_of_script(names - self._sources.sourceless.keys())
         is_any = not _ANY_ATTRIBUTE.isdisjoint(names)
@@ -579,7 +583,7 @@ class BundleBuilder:
         while True:
             references = zip(pickled, map(self._snapshot.reference_to, pickled), strict=True)
             self.sharing = [pair for pair in references if pair[1] is not None]
-            names, reached = self._snapshot.reached(self._names)
+            names, reached = self._snapshot.find_reachable(self._names)
             with self._snapshot_context():
                 if not self._snapshot.add_tables(reached):
                     break
@@ -890,7 +894,7 @@ class _TrackingPickler(ArrayPickler):
 
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
-        self._builder.markers.consider(value)
+        self._builder.markers.register_if_marker(value)
         self._builder.named_modules.add(_get_module_name(value))
         if issubclass(kind, self._generator_types):
             self._builder.generator_flags.add("copied")

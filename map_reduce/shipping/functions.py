@@ -73,7 +73,7 @@ def gather_functions(job: Job, converters: Mapping[int, Any] | None = None) -> J
         registrar = markers.MarkerRegistrar()
         for module in list_own_modules():
             for _, value in markers.iter_members(module):
-                registrar.consider(value)
+                registrar.register_if_marker(value)
     return mark_sums(functions_of(job)._replace(converters=converters))
 
 

@@ -45,7 +45,7 @@ class _MarkingPickler(ValuePickler):
     def reducer_override(self, value: Any) -> Any:
         if markers.has_containers(value):
             return NotImplemented
-        self._markers.consider(value)
+        self._markers.register_if_marker(value)
         return super().reducer_override(value)
 
 

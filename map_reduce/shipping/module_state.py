@@ -200,7 +200,7 @@ class Snapshot:
         self._shared.add(reference)
         return reference
 
-    def reached(self, names: set[str]) -> tuple[set[str], set[int]]:
+    def find_reachable(self, names: set[str]) -> tuple[set[str], set[int]]:
         """Return the names and graph nodes that are reachable from code that uses these names."""
         names = {*names}
         variables: dict[Any, list[Any]] = defaultdict(list)

@@ -41,7 +41,7 @@ class CallLink:
         self._status = CallStatus(allowance)
         self._on_change: Callable[[], None] | None = None
 
-    def allow(self, allowance: Allowance) -> None:
+    def update_quota(self, allowance: Allowance) -> None:
         """Set a new or renewed quota, unless a newer version has already been received."""
         with self._lock:
             if allowance.version < self._quota.version:

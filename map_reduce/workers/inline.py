@@ -102,7 +102,7 @@ class InlinePool:
         self._guards: dict[str, StateGuard] = {}
         self._is_closed = False
 
-    def lend(self, functions: JobFunctions, cache: Cache | None) -> InlineFunctions:
+    def register_functions(self, functions: JobFunctions, cache: Cache | None) -> InlineFunctions:
         """Register a job's functions, so that a token can be sent instead of their pickle."""
         lent = InlineFunctions(functions, cache)
         self._lent[lent.token] = lent
@@ -114,7 +114,7 @@ class InlinePool:
             self._kept[job_id] = lent
 
     @contextmanager
-    def hearing(self, job_id: str, wake: Callable[[], None]) -> Iterator[None]:
+    def subscribe(self, job_id: str, wake: Callable[[], None]) -> Iterator[None]:
         """Call ``wake`` whenever an attempt of the job is queued. ``wake`` must not block."""
         listener = job_id, wake
         with self._lock:
@@ -262,7 +262,7 @@ class InlinePool:
         with _run_watcher_thread(task, tracker):
             outcome, data = run_order(*arguments, inline.create_gauge(), answer)
         if isinstance(data, Path):
-            replace_file(output, data := task.delivery(self._scratch))
+            replace_file(output, data := task.delivery_path(self._scratch))
         return outcome, data
 
     def _find_functions(self, task: Assignment) -> InlineFunctions:
@@ -318,7 +318,7 @@ def _forward_to_attempt(link: CallLink, tracker: ProgressTracker, lock: threadin
     """
     with lock:
         if (latest := link.take()) is not None:
-            tracker.allow(latest[0])
+            tracker.update_quota(latest[0])
         while link.reply_parts:
             tracker.reply_parts.put(link.reply_parts.popleft())
         if isinstance(link, CallStreamLink):

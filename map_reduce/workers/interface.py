@@ -198,7 +198,7 @@ class Assignment(msgspec.Struct, eq=False):
         search = "" if self.order.search is None else f"-{self.order.search.first}"
         return scratch / f"attempt-{self.number}{search}"
 
-    def delivery(self, scratch: Path) -> Path:
+    def delivery_path(self, scratch: Path) -> Path:
         """Return the path to which the attempt's completed output is moved."""
         return scratch / f"output-{self.number}"
 

@@ -205,9 +205,9 @@ class OomGuard:
                 return
             # The workers are not what filled the memory, so killing one would not help.
             self.wait_s = CHECK_S_MAX
-        self._continue(by_pid)
+        self._resume_paused_workers(by_pid)
 
-    def _continue(self, by_pid: Mapping[int, GuardedWorker]) -> None:
+    def _resume_paused_workers(self, by_pid: Mapping[int, GuardedWorker]) -> None:
         """Resume paused workers. While memory is short, resume only one per check.
 
         If all of them resume together, Linux lets each one catch up before it schedules the guard

@@ -94,7 +94,7 @@ class NeverRepairs(RepairPlanner):
 class KeepsStrays(RepairPlanner):
     """A mutant that keeps blocks whose replica group does not include this member."""
 
-    def _plan_strays(self) -> BlockProcedure[HandoffPlan]:
+    def _plan_misplaced_blocks(self) -> BlockProcedure[HandoffPlan]:
         yield from ()
         return HandoffPlan()
 
@@ -114,8 +114,8 @@ class NeverFetches(RepairPlanner):
 class DeletesEarly(RepairPlanner):
     """A mutant that deletes a surplus copy as soon as a majority of the group has the block."""
 
-    def _plan_strays(self) -> BlockProcedure[HandoffPlan]:
-        plan = yield from super()._plan_strays()
+    def _plan_misplaced_blocks(self) -> BlockProcedure[HandoffPlan]:
+        plan = yield from super()._plan_misplaced_blocks()
         few = yield from plan_misplaced_blocks(
             self.me, self._inventory, self.deletions, set(), replicas=majority(self._replicas)
         )
@@ -159,7 +159,7 @@ class NeverChecks(RepairPlanner):
 class LeavesWithoutHandover(RepairPlanner):
     """A mutant that leaves the ring without handing over its blocks."""
 
-    def _hand_over(self) -> BlockProcedure[tuple[str, ...]]:
+    def _hand_off_blocks(self) -> BlockProcedure[tuple[str, ...]]:
         yield from ()
         return ()
 
@@ -167,10 +167,10 @@ class LeavesWithoutHandover(RepairPlanner):
 class AcceptsAfterHandOver(RepairPlanner):
     """A mutant that still accepts new blocks after its handover."""
 
-    def admit(self, ref: BlockRef) -> No | None:
+    def find_rejection_reason(self, ref: BlockRef) -> No | None:
         has_handed_over = self._has_handed_over
         self._has_handed_over = False
-        refusal = super().admit(ref)
+        refusal = super().find_rejection_reason(ref)
         self._has_handed_over = has_handed_over
         return refusal
 

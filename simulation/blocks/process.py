@@ -14,7 +14,7 @@ from map_reduce.dht.blocks.repair_plan import RepairPlanner
 from map_reduce.dht.blocks.store import BlockStore, MemoryBlockStore
 from map_reduce.dht.blocks.upload_cache import UploadCache
 from map_reduce.dht.blocks.writer import BlockWriter
-from map_reduce.dht.transport import Ask, translated
+from map_reduce.dht.transport import Ask, translate_effects
 from map_reduce.dht.transport.effects import Sleep
 from map_reduce.errors import Refused
 from map_reduce.messages import (
@@ -107,14 +107,16 @@ class BlockProcess(MemberProcess):
         self._builder = BlockBuilder(
             writer,
             lambda member: True,
-            lambda steps: self.run(translated(steps, self._grant), lambda result, error: None),
+            lambda steps: self.run(
+                translate_effects(steps, self._grant), lambda result, error: None
+            ),
             lambda name: None,
             world.piece_bytes,
         )
         self._answers = block_handlers(
             writer,
             self.repair,
-            lambda steps: translated(steps, self._grant),
+            lambda steps: translate_effects(steps, self._grant),
             submit=self._submit,
         )
         self.leaving = False
@@ -136,13 +138,17 @@ class BlockProcess(MemberProcess):
             return reply
         if isinstance(message, BuildBlocks):
             return self._await_build(message)
-        if isinstance(message, GetPiece) and names.is_kept(message.name) and self.world.on_relay:
+        if (
+            isinstance(message, GetPiece)
+            and names.is_cached_upload(message.name)
+            and self.world.on_relay
+        ):
             self.world.on_relay(self.number)
         acknowledges_early = not self.world.mutant.writes_before_ack
         if (
             acknowledges_early
             and isinstance(message, PutPiece)
-            and not names.is_kept(message.ref.name)
+            and not names.is_cached_upload(message.ref.name)
         ):
             return self.repair.refuses(message.ref) or self._acknowledge_early(message)
         handler = self._answers.get(type(message))
@@ -185,10 +191,10 @@ class BlockProcess(MemberProcess):
             yield self._pause(SECOND_US)
             if not self.leaving:
                 self._stepping_since_us = world.now_us
-                report = yield from translated(self.repair.steps(), self._grant)
+                report = yield from translate_effects(self.repair.steps(), self._grant)
                 if report.repair_pass is not None:
                     world.log(f"{name} looked: {report.repair_pass}")
-        problems = yield from translated(self.repair.leaving_steps(), self._grant)
+        problems = yield from translate_effects(self.repair.leaving_steps(), self._grant)
         world.log(f"{name} handed over: {problems}")
         # A node that is alone in its ring hands nothing over, so its departure is not graceful.
         self._in_order = self.planner.leaving and not problems

@@ -10,7 +10,7 @@ from map_reduce.dht.blocks.effects import BlockProcedure
 from map_reduce.dht.blocks.transfer import StoreResult, request
 from map_reduce.dht.ring.lookup import lookup
 from map_reduce.dht.ring.survey import survey
-from map_reduce.dht.transport import Ask, Procedure, translated
+from map_reduce.dht.transport import Ask, Procedure, translate_effects
 from map_reduce.errors import ClusterError
 from map_reduce.messages import AttemptId, BlockRef, Done, EndJob, names
 from map_reduce.messages.identifiers import Address, Member, digest_of, identifier_of
@@ -237,7 +237,7 @@ class BlockRun:
             return
         user = BlockUser(content, requester if isinstance(requester, BlockProcess) else None)
         storing = store_on_ring(world, line, ref, requester.sender)
-        requester.run(translated(storing, user.grant), on_stored)
+        requester.run(translate_effects(storing, user.grant), on_stored)
 
     def _read(self, node: int, number: int, *, own: bool, failed: list[str] | None = None) -> None:
         world = self.world
@@ -257,7 +257,7 @@ class BlockRun:
                 failed.append(str(error))
 
         reading = read_from_ring(world, line, ref, requester.sender)
-        requester.run(translated(reading, user.grant), on_read)
+        requester.run(translate_effects(reading, user.grant), on_read)
 
     def _end_job(self, node: int, job_id: str, blocks: bool) -> None:
         self.world.blocks.job_ends(job_id, blocks)
@@ -266,7 +266,7 @@ class BlockRun:
             self.world.log(f"end of {job_id}: {count} told, {error}")
 
         announcing = _announce_end(self._entry_addresses(node), job_id, blocks)
-        Host(self.world).run(translated(announcing, BlockUser().grant), on_announced)
+        Host(self.world).run(translate_effects(announcing, BlockUser().grant), on_announced)
 
     def _after_quiet(self) -> None:
         """After the last event, restart all persistent nodes and check the final state."""
@@ -289,7 +289,7 @@ class BlockRun:
 
     def _no_node_serves(self) -> bool:
         """Return whether no node is serving, because too few remain to recover on their own."""
-        return not any(process.ring.serves for process in self.world.nodes())
+        return not any(process.ring.is_serving for process in self.world.nodes())
 
     def _start_all(self) -> None:
         seeds = tuple(range(self._plan.nodes))

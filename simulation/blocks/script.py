@@ -8,7 +8,7 @@ from functools import partial
 from map_reduce.dht.blocks.transfer import StoreResult, is_acknowledged, send, too_few_copies
 from map_reduce.dht.blocks.upload_plan import HOLD_S, BlockUploader, SendParts
 from map_reduce.dht.ring.placement import replica_group
-from map_reduce.dht.transport import Procedure, translated
+from map_reduce.dht.transport import Procedure, translate_effects
 from map_reduce.dht.transport.effects import AskAll
 from map_reduce.errors import ClusterError
 from map_reduce.messages import BlockRef, names
@@ -39,7 +39,9 @@ class UploadingScript:
             for content in contents
         ]
         grant = partial(self._grant, dict(zip(parts, contents, strict=True)))
-        spread = yield from translated(self._spreader.spread({ref: parts}, {ref: [*group]}), grant)
+        spread = yield from translate_effects(
+            self._spreader.spread({ref: parts}, {ref: [*group]}), grant
+        )
         holders = spread.holders[ref]
         self.reused += len(holders) == len(group) and not spread.sent_bytes
         for member in group:
@@ -63,7 +65,7 @@ class UploadingScript:
     def _send(self, ref: BlockRef, data: bytes, member: Member) -> VirtualProcess[bool]:
         sending = send(ref, member, piece_bytes=self._rules.piece_bytes)
         try:
-            yield from translated(sending, BlockUser(data).grant)
+            yield from translate_effects(sending, BlockUser(data).grant)
         except ClusterError:
             return False
         return True

@@ -8,7 +8,7 @@ from typing import cast
 
 from map_reduce.dht.blocks.repair import RepairPace
 from map_reduce.dht.blocks.service import STORE_RETRY_S, STORE_S_MAX
-from map_reduce.dht.transport import Procedure, translated
+from map_reduce.dht.transport import Procedure, translate_effects
 from map_reduce.dht.transport.effects import Sleep
 from map_reduce.errors import Unreachable
 from map_reduce.messages import BlockRef
@@ -79,7 +79,7 @@ class BlockWorld(DiskWorld):
             line = look_up(identifier_of(name))
             try:
                 procedure = store_on_ring(self, line, ref, None)
-                stored = yield from translated(procedure, BlockUser(data).grant)
+                stored = yield from translate_effects(procedure, BlockUser(data).grant)
             except Unreachable:
                 if self.now_us >= deadline_us:
                     raise

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from map_reduce.dht.transport import Ask, Procedure, T, translated
+from map_reduce.dht.transport import Ask, Procedure, T, translate_effects
 from map_reduce.errors import ClusterError
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address
@@ -40,4 +40,4 @@ def count_cost(procedure: Procedure[T], cost: Cost, asker: Address | None = None
         cost.answers += is_remote
         return reply
 
-    return translated(procedure, counting)
+    return translate_effects(procedure, counting)

@@ -197,7 +197,7 @@ def _check_slots_used(scheduler: JobScheduler) -> None:
     if scheduler.calls is not None and scheduler.calls.shares.is_limited:
         # With call limits, a task can also be waiting for a quota.
         return
-    for node in scheduler.nodes.awake():
+    for node in scheduler.nodes.list_active_nodes():
         if node.queued < 0:
             for task in queue:
                 needs = NodeConstraints.of(task)

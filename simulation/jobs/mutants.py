@@ -125,7 +125,7 @@ MUTANTS: dict[str, JobMutant] = {
     "only-the-first-of-a-batch-goes": JobMutant(
         batching.Outbox, "take", _first_only(batching.Outbox.take)
     ),
-    "old-masters-write": JobMutant(journal, "fenced", _unfenced),
+    "old-masters-write": JobMutant(journal, "make_fenced_update", _unfenced),
     "attempts-of-no-epoch": JobMutant(
         scheduler,
         "AttemptId",

@@ -191,7 +191,7 @@ class LendingNode:
 
     def _clear_absent(self) -> None:
         if self.is_alive:
-            self.lender.clear_absent(lambda name: self.attendances.get(name, bool)())
+            self.lender.clear_disconnected_clients(lambda name: self.attendances.get(name, bool)())
             self.pool.time.after(HEALTH_INTERVAL_S, self._clear_absent)
 
 

@@ -122,7 +122,7 @@ def bootstrap(members: int, killed_at_ms: Sequence[int], seed: int) -> Table:
         perform_act(world, PlanEvent(world.now_us, RingActKind.CRASH, (0,)))
         world.run_until(world.now_us + 120 * SECOND_US)
         inside = [process for process in world.processes() if process.ring.joined]
-        serving = [process for process in inside if process.ring.serves]
+        serving = [process for process in inside if process.ring.is_serving]
         rings = world.judge.number_of_rings()
         outcome = "ideal" if world.judge.ideal_among_serving() else f"{rings} rings"
         if not serving:

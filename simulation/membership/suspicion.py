@@ -36,7 +36,7 @@ class PlainSwim(FailureDetector):
     def patience_s(self, suspect: Member) -> float:
         return 4.0 * max(1.0, math.log10(len(self._others()) + 1))
 
-    def isolated(self) -> bool:
+    def is_isolated(self) -> bool:
         return False
 
 

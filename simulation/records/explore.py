@@ -63,7 +63,7 @@ def with_hint(epoch: int, numbers: tuple[int, ...], call: Call) -> Call:
     """Wrap a call so that it starts with a possibly wrong hint of the epoch and the replicas."""
 
     def hinted(proposer: Proposer, record: Record) -> RecordProcedure[Any]:
-        proposer._remember(record, MembersHint(epoch, _replicas(numbers)))
+        proposer._cache_members_hint(record, MembersHint(epoch, _replicas(numbers)))
         return call(proposer, record)
 
     return hinted

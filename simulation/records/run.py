@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from map_reduce.dht.records.health import round_down_to_odd
-from map_reduce.dht.records.lease import Lease, fenced, take_over_lease
+from map_reduce.dht.records.lease import Lease, make_fenced_update, take_over_lease
 from map_reduce.dht.records.paxos import ChangeOutcome, RecordProcedure
 from map_reduce.dht.records.record import Record
 from map_reduce.errors import ClusterError, Refused, Undecided
@@ -321,7 +321,7 @@ class RecordRun:
             settling = process.driver.settle(proposer.compare_and_set(record, change))
         else:
             payload = _bytes(STEP * act.number)
-            change = fenced(epoch, lambda old: old[-400:] + b" " + payload)
+            change = make_fenced_update(epoch, lambda old: old[-400:] + b" " + payload)
             settling = process.driver.settle(proposer.compare_and_set(record, change))
         process.run(settling, on_done)
 

@@ -26,16 +26,16 @@ class PerfectDetector(FailureDetector):
 
     def record_witness_report(self, by: Member, account: Account) -> None: ...
 
-    def refuted(self, member: Member) -> None: ...
+    def record_refutation(self, member: Member) -> None: ...
 
     def record_abstention(self, by: Member) -> None: ...
 
-    def abstains(self, witness: Member) -> bool:
+    def has_abstained(self, witness: Member) -> bool:
         return False
 
     def record_local_problem(self) -> None: ...
 
-    def account(self, member: Member) -> Account:
+    def get_witness_report(self, member: Member) -> Account:
         return Account(member, None, failing=False, refused=False, ended=self.ended(member))
 
     def heard_s(self, member: Member) -> float | None:
@@ -44,7 +44,7 @@ class PerfectDetector(FailureDetector):
     def silent_since_s(self, member: Member) -> float | None:
         return None
 
-    def isolated(self) -> bool:
+    def is_isolated(self) -> bool:
         return False
 
     def list_suspects(self) -> tuple[Member, ...]:
@@ -54,13 +54,13 @@ class PerfectDetector(FailureDetector):
         """Return whether the member is known to be down."""
         raise NotImplementedError
 
-    def suspects(self, member: Member) -> bool:
+    def is_suspected(self, member: Member) -> bool:
         return self.ended(member)
 
     def dead(self, member: Member) -> bool:
         return self.ended(member)
 
-    def living(self, members: Iterable[Member]) -> list[Member]:
+    def filter_live_members(self, members: Iterable[Member]) -> list[Member]:
         return [member for member in members if not self.dead(member)]
 
 

@@ -245,7 +245,9 @@ class RingJudge:
 
     def ideal_among_serving(self) -> bool:
         """Return whether the serving members form one ideal ring, ignoring all other processes."""
-        serving = [neighbours_snapshot(p.ring) for p in self._world.processes() if p.ring.serves]
+        serving = [
+            neighbours_snapshot(p.ring) for p in self._world.processes() if p.ring.is_serving
+        ]
         return not compare_with_ideal(index_by_member(serving), self._world.settings.successors_max)
 
     def has_right_neighbours(self) -> bool:
@@ -283,9 +285,9 @@ class RingJudge:
 def _view_problems(ring: RingMember, circle: Circle) -> list[str]:
     """Describe the missing and the stale members in a membership view, unless the view is full."""
     view = ring.acquaintances.members
-    if view.is_full or ring.alone or view.living() == circle.behind(ring.me):
+    if view.is_full or ring.alone or view.list_live_members() == circle.behind(ring.me):
         return []
-    named = {ring.me, *view.living()}
+    named = {ring.me, *view.list_live_members()}
     alive = set(circle.members)
     missed = sorted(alive - named)
     gone = sorted(named - alive)

@@ -14,13 +14,13 @@ from map_reduce.dht.ring.failure_detector import FailureDetector
 from map_reduce.dht.ring.member import RingMember
 from map_reduce.dht.transport import Procedure
 from map_reduce.messages import Done, Message, Sighting
-from map_reduce.messages.identifiers import Member, between
+from map_reduce.messages.identifiers import Member, in_open_arc
 
 
 class UntruncatedLists(RingMember):
     """A mutant whose successor list wraps past its owner, as in the published protocol."""
 
-    def _list_from(self, head: Member, rest: Sequence[Member]) -> tuple[Member, ...]:
+    def _build_successor_list(self, head: Member, rest: Sequence[Member]) -> tuple[Member, ...]:
         return (head, *rest)[: self._successors_max]
 
 
@@ -28,7 +28,7 @@ class AdoptsUnasked(RingMember):
     """A mutant that adopts its successor's predecessor without querying it (Chord, 2001)."""
 
     def _adopt(self, nearer: Member) -> Procedure[bool]:
-        self.successors = self._list_from(nearer, self.successors)
+        self.successors = self._build_successor_list(nearer, self.successors)
         yield from self._notify_successor()
         return True
 
@@ -37,7 +37,7 @@ class KeepsDeadPredecessor(RingMember):
     """A mutant that never replaces a dead predecessor with a more distant notifier."""
 
     def _rectify(self, notifier: Member) -> Message:
-        if self.predecessor is None or between(
+        if self.predecessor is None or in_open_arc(
             self.predecessor.identifier, notifier.identifier, self.me.identifier
         ):
             return super()._rectify(notifier)
@@ -65,7 +65,7 @@ class DeadAfterOneFailure(RingMember):
 class NoViewCandidates(RingMember):
     """A mutant that never takes successor candidates from its membership view."""
 
-    def _candidate(self) -> Member | None:
+    def _find_successor_candidate(self) -> Member | None:
         return None
 
 
@@ -83,7 +83,7 @@ class NeverBusy(RingMember):
 class UnconfirmedDeaths(RingMember):
     """A mutant that declares peers dead without querying other members for confirmation."""
 
-    def _inquire(self) -> Procedure[None]:
+    def _query_witnesses(self) -> Procedure[None]:
         yield from ()
 
     def __init__(self, me: Member, *, now_s: Callable[[], float], **rest: Any) -> None:

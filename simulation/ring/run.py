@@ -114,7 +114,7 @@ def _await_ideal(world: RingWorld, outcome: Verdict) -> bool:
             return True
         world.run_until(world.now_us + QUIET_STEP_S * SECOND_US)
     if sum(process.ring.joined for process in world.processes()) <= 1 and not any(
-        process.ring.serves for process in world.processes()
+        process.ring.is_serving for process in world.processes()
     ):
         outcome.work["ended in refusal"] = 1
         return False

@@ -93,7 +93,7 @@ def fill_fingers(fingers: FingerTable, last_successor: Member, circle: Circle) -
     """Point each finger beyond the successor list at the true owner of its start."""
     covered = last_successor.identifier
     while (start := fingers.next_start(covered)) is not None:
-        fingers.found(start, circle.owner(start))
+        fingers.record_owner(start, circle.owner(start))
 
 
 def direct_transport(

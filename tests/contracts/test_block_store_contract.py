@@ -64,7 +64,7 @@ def test_overlong_block_name_fails_and_leaves_no_entry(tmp_path):
     ref = block("n" * 300, b"abcd")
     with pytest.raises(OSError, match="too long"):
         store.put_chunk(ref, 0, b"ab")
-    assert not store.knows(ref.name)
+    assert not store.has_block(ref.name)
     store.close()
 
 

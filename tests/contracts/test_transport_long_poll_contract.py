@@ -35,8 +35,8 @@ class Waiting:
     def answer(self, request: Request) -> Message:
         return No("news" if self.news else "none")
 
-    def to_hold(self, request: Request) -> LongPoll | None:
-        hold = self.holds.to_hold(request)
+    def try_hold(self, request: Request) -> LongPoll | None:
+        hold = self.holds.try_hold(request)
         if hold is not None:
             self.held.release()
         return hold
@@ -65,7 +65,7 @@ def test_long_poll_returns_when_state_changes(
     world: World, threads: ThreadPoolExecutor, body: Message
 ) -> None:
     node = Waiting()
-    _, address = world.node(node.answer, to_hold=node.to_hold)
+    _, address = world.node(node.answer, to_hold=node.try_hold)
     call = threads.submit(world.transport().call, address, ask(body), PATIENCE_S)
     node.await_held()
     assert not call.done()
@@ -76,7 +76,7 @@ def test_long_poll_returns_when_state_changes(
 
 def test_long_poll_returns_after_timeout(world: World) -> None:
     node = Waiting()
-    _, address = world.node(node.answer, to_hold=node.to_hold)
+    _, address = world.node(node.answer, to_hold=node.try_hold)
     caller = world.transport()
     for _ in range(2):
         body = GetJob("a job", hold_s=BRIEF_S)
@@ -89,7 +89,7 @@ def test_long_poll_returns_after_timeout(world: World) -> None:
 def test_long_polls_do_not_delay_other_requests(world: World, threads: ThreadPoolExecutor) -> None:
     """More than the transport in memory has threads."""
     node, count = Waiting(), 80
-    _, address = world.node(node.answer, to_hold=node.to_hold)
+    _, address = world.node(node.answer, to_hold=node.try_hold)
     caller = world.transport()
     calls = [threads.submit(caller.call, address, ask(HELD), PATIENCE_S) for _ in range(count)]
     node.await_held(count)
@@ -102,7 +102,7 @@ def test_closing_long_polls_releases_callers_and_node_keeps_serving(
     world: World, threads: ThreadPoolExecutor
 ) -> None:
     node = Waiting()
-    _, address = world.node(node.answer, to_hold=node.to_hold)
+    _, address = world.node(node.answer, to_hold=node.try_hold)
     caller = world.transport()
     call = threads.submit(caller.call, address, ask(HELD), PATIENCE_S)
     node.await_held()
@@ -122,7 +122,7 @@ def test_closing_caller_or_node_aborts_long_poll(
     """At once, or at the latest when the node next looks whether its caller is there."""
     monkeypatch.setattr(pyro_server, "HOLD_HEARTBEAT_S", sign_s)
     node = Waiting()
-    answering, address = world.node(node.answer, to_hold=node.to_hold)
+    answering, address = world.node(node.answer, to_hold=node.try_hold)
     caller = world.transport()
     call = threads.submit(caller.call, address, ask(HELD), PATIENCE_S)
     node.await_held()

@@ -50,14 +50,14 @@ def test_merging_sorted_runs_equals_sorting_all_pairs(runs: list[list[Any]], eve
             for key, value in pairs:
                 expected.setdefault(key, []).append(value)
         assert len(list(here.iterdir())) <= 6
-        merged = sorted_runs.merged()
+        merged = sorted_runs.iter_merged_pairs()
         got = [
             (key, list(values))
             for keys, lists, _ in group_merged_blocks(merged, Tight(every), ValueFile(here))
             for key, values in zip(keys, lists, strict=True)
         ]
         held = sorted_runs.held_bytes
-        assert sum(read for _, read in sorted_runs.merged()) <= held
+        assert sum(read for _, read in sorted_runs.iter_merged_pairs()) <= held
     assert repr(got) == repr(sorted(expected.items(), key=first))
 
 

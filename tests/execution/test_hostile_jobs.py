@@ -363,7 +363,7 @@ def run_tasks(job, records, draw, again=False):
 
 FORMS = [
     (spill.Spiller, "spill"),
-    (external_sort.SortedRuns, "merged"),
+    (external_sort.SortedRuns, "iter_merged_pairs"),
     (overflow.PartitionOverflow, "_write_parts"),
     (disk_list.DiskValuesBuilder, "view"),
     (disk_list.DiskValues, "sort_with"),
@@ -376,7 +376,7 @@ COMPILED_FORMS = [
     (tables.GroupTable, "encode"),
     (tables.GroupTable, "packed"),
     (tables.PackedPairs, "encode"),
-    (tables.PackedPairs, "grouped"),
+    (tables.PackedPairs, "group_by_key"),
 ]
 
 

@@ -234,7 +234,7 @@ def taken(monkeypatch):
     spy(Spiller, "segments", lambda _, held, **__: seen["map"].append(type(held)))
     spy(MapPhase, "_map_with_general_collector", lambda _: count("restarts"))
     spy(grouping, "group_block", lambda _: count("reduce"))
-    spy(PackedPairs, "grouped", lambda _, in_order: count("reduce", in_order))
+    spy(PackedPairs, "group_by_key", lambda _, in_order: count("reduce", in_order))
     return seen
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator
 
 import pytest
 
-from map_reduce.dht.transport import translated
+from map_reduce.dht.transport import translate_effects
 from map_reduce.dht.transport.peers import perform
 
 Steps = Generator[str, int, int]
@@ -20,7 +20,9 @@ def granted(wanted: str) -> Steps:
     return (yield wanted)
 
 
-@pytest.mark.parametrize("wrap", [lambda steps: steps, lambda steps: translated(steps, granted)])
+@pytest.mark.parametrize(
+    "wrap", [lambda steps: steps, lambda steps: translate_effects(steps, granted)]
+)
 def test_request_error_is_thrown_into_procedure_and_propagates(
     wrap: Callable[[Steps], Steps],
 ) -> None:

@@ -267,7 +267,7 @@ def test_long_polls_per_node_are_limited() -> None:
     )
     question = Request("", None, GetJob("a job", hold_s=1.0))
     with in_use_at_most(20):
-        held = [holds.to_hold(question) for _ in range(10 * HOLDS_MAX)]
+        held = [holds.try_hold(question) for _ in range(10 * HOLDS_MAX)]
     assert [hold is not None for hold in held].count(True) == HOLDS_MAX
 
 
@@ -276,5 +276,5 @@ def test_membership_view_size_is_limited() -> None:
     view = MembershipView(Member(Address("node", 1), 1))
     with in_use_at_most(20):
         view.learn(Member(Address("node", port), 1) for port in range(2, 20 * MEMBERS_MAX))
-    assert len(view.living()) == MEMBERS_MAX
+    assert len(view.list_live_members()) == MEMBERS_MAX
     assert view.is_full

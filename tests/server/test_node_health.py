@@ -189,10 +189,10 @@ def test_node_count_file_without_addresses_is_readable(tmp_path: Path) -> None:
 def test_full_disk_rejects_data_until_enough_space_is_free() -> None:
     disk = DiskSpace(100_000 * MIB, 50_000 * MIB)
     room = DiskSpaceMonitor([Path("data")], 256, lambda folder: disk)
-    assert (room.refusal(), room.shortage()) == ("", "")
+    assert (room.refusal(), room.describe_shortage()) == ("", "")
     disk = disk._replace(free_bytes=2000 * MIB)
     assert not room.refusal()
-    assert room.shortage() == "the disk of data is nearly full: 2,000 MiB are free"
+    assert room.describe_shortage() == "the disk of data is nearly full: 2,000 MiB are free"
     disk = disk._replace(free_bytes=255 * MIB)
     assert "255 MiB are free, and the node accepts no new data below 256 MiB" in room.refusal()
     with pytest.raises(OSError, match="disk of data is full"):
@@ -210,7 +210,7 @@ def test_vanished_data_folder_rejects_data(tmp_path: Path) -> None:
     assert not room.refusal()
     folder.rmdir()
     assert "check that its disk is mounted" in room.refusal()
-    assert room.shortage() == room.refusal()
+    assert room.describe_shortage() == room.refusal()
     folder.mkdir()
     room.check()
 
@@ -293,7 +293,7 @@ def test_expiring_certificates_are_reported_again_on_expiry(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     clock, ends_at_s = Clock(), [time.time() + 3600]
-    nothing = SimpleNamespace(failure="", describe_delay=lambda: "", shortage=lambda: "")
+    nothing = SimpleNamespace(failure="", describe_delay=lambda: "", describe_shortage=lambda: "")
     health = NodeHealth(
         own=nothing,  # type: ignore[arg-type]
         repair=nothing,  # type: ignore[arg-type]

@@ -27,7 +27,7 @@ class Event(threading.Event):
 
 def test_notification_just_before_pause_is_not_missed() -> None:
     changes = ChangeListeners()
-    with changes.hearing("a job") as event:
+    with changes.subscribe("a job") as event:
         hearing = ChangeWaiter(event, is_notified=True)
         hearing.listen(LONG_S)
         changes.notify("a job")
@@ -71,7 +71,11 @@ def test_expired_long_poll_is_repeated_immediately() -> None:
 
 def test_change_wakes_only_matching_listeners() -> None:
     changes = ChangeListeners()
-    with changes.hearing("a") as first, changes.hearing("b") as other, changes.hearing("a") as same:
+    with (
+        changes.subscribe("a") as first,
+        changes.subscribe("b") as other,
+        changes.subscribe("a") as same,
+    ):
         changes.notify("a")
         received = [event.is_set() for event in (first, other, same)]
     assert received == [True, False, True]

@@ -122,7 +122,9 @@ def test_simulator_detects_mutants(kind: type[RingMember], settings: RingRunSett
 def test_failure_prints_reproduction_command(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(RingMember, "_list_from", mutants.UntruncatedLists._list_from)
+    monkeypatch.setattr(
+        RingMember, "_build_successor_list", mutants.UntruncatedLists._build_successor_list
+    )
     flags = ["--seed", "1", "--members", "4", "--seconds", "5", "--faults", "2", "--accurate"]
     assert main(flags) == 1
     output = capsys.readouterr().out

@@ -84,7 +84,7 @@ def test_prebuilt_ring_is_stable() -> None:
 
 def test_comparison_detects_missing_fingers(monkeypatch: pytest.MonkeyPatch) -> None:
     grown = known_after_joining(40, 3, 8)
-    monkeypatch.setattr(FingerTable, "found", lambda self, start, owner: self.skip(start))
+    monkeypatch.setattr(FingerTable, "record_owner", lambda self, start, owner: self.skip(start))
     assert known(settled(40, 3, 8)) != grown
 
 

@@ -99,7 +99,7 @@ def test_preloaded_packages_do_not_count_against_memory_limit(
 
     with process_pool(scratch, in_script=True) as pool:
         for _ in range(2):
-            pool._spawner.learn(JobKey(next(jobs), b""), Imported(("bulky",), {}))
+            pool._spawner.record_slow_imports(JobKey(next(jobs), b""), Imported(("bulky",), {}))
         eventually(lambda: run(pool, load, [0], job_id=next(jobs))["is ahead"] == [True])
         assert result_of(outcome_of_filling(60)) == {"size": [60]}
         assert "MemoryError" in str(outcome_of_filling(300))
@@ -207,7 +207,7 @@ def test_preloading_new_packages_keeps_previously_preloaded_packages(
     make_preloadable(monkeypatch, "pytest")
     worker_spawner = spawner.WorkerSpawner(LaunchSettings("", 0, scratch), in_script=True)
     for job, module in enumerate(["numpy", "numpy", "pytest", "pytest", "numpy"]):
-        worker_spawner.learn(JobKey(f"job {job}", b""), Imported((module,), {}))
+        worker_spawner.record_slow_imports(JobKey(f"job {job}", b""), Imported((module,), {}))
         worker_spawner._preloaded_server(b"")
     fork_server: Any = worker_spawner._preloaded_server(b"")
     assert [*fork_server.modules] == ["numpy", "pytest"]
@@ -229,7 +229,7 @@ def test_repeated_jobs_preload_only_listed_modules(scratch: Path, in_script: boo
     assert {*imported.names} <= sys.modules.keys()
     with process_pool(scratch, warm=0, in_script=in_script) as pool:
         for job in ("first", "second"):
-            pool._spawner.learn(JobKey(job, b"", b"digest"), imported)
+            pool._spawner.record_slow_imports(JobKey(job, b"", b"digest"), imported)
         (server,) = pool._spawner._servers_with_packages()
         assert [*server.modules] == ["numpy", "numpy.random"]
 

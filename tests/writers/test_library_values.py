@@ -4,7 +4,7 @@ import pytest
 from pydantic import BaseModel, Field, RootModel
 
 from map_reduce.errors import OutputError
-from map_reduce.execution.pipeline.keys import frozen
+from map_reduce.execution.pipeline.keys import make_hashable
 from map_reduce.writers.arrow_table import array_of_cells
 from map_reduce.writers.columns import split_all
 from map_reduce.writers.items import items_to_table
@@ -34,7 +34,7 @@ def test_model_with_to_list_method_is_encoded_as_json_list():
 
 
 def test_only_equal_models_are_duplicates():
-    assert len({frozen(Label(tags=["a"], secret=secret)) for secret in "xxy"}) == 2
+    assert len({make_hashable(Label(tags=["a"], secret=secret)) for secret in "xxy"}) == 2
 
 
 @pytest.mark.parametrize("shape", [(), (2,), (2, 3)])

@@ -106,7 +106,7 @@ class CallResultIndex:
             if len(slots) == 1 and self.sizes[slots[0]] and not (key.occurrence or key.rejected):
                 return slots[0]
             slots = self._sort_slots(slots, value, self._origin_groups)
-        slot = self._pick(slots, key.occurrence, key.rejected)
+        slot = self._pick_slot(slots, key.occurrence, key.rejected)
         return slot if slot >= 0 else self._select_from_any_origin(key)
 
     def _select_from_any_origin(self, key: AnswerKey) -> int:
@@ -117,7 +117,7 @@ class CallResultIndex:
         slots: Sequence[int] | None = groups.get(value)
         if slots is None:
             slots = self._sort_slots(self._by_item.find(value), value, groups)
-        return self._pick(slots, 0, key.rejected)
+        return self._pick_slot(slots, 0, key.rejected)
 
     def _sort_slots(
         self, slots: Sequence[int], value: int, groups: dict[int, array[int]]
@@ -141,7 +141,7 @@ class CallResultIndex:
         is_last_choice = is_in_journal and self._item_hashes[slot] != NEEDS_ORIGIN
         return is_last_choice, self._numbers[slot], is_in_journal, self.ids[slot]
 
-    def _pick(self, slots: Sequence[int], start: int, rejected: Collection[int]) -> int:
+    def _pick_slot(self, slots: Sequence[int], start: int, rejected: Collection[int]) -> int:
         for slot in slots[start : start + len(rejected) + 1]:
             if self.ids[slot] not in rejected:
                 return slot

@@ -175,7 +175,7 @@ def without_new_blocks(
         return report
     if any(finding.word != "copies" for finding in diagnose_ring(earlier, nodes, complete=True)):
         return report
-    return replace(report, health=report.health.since(earlier.health))
+    return replace(report, health=report.health.intersect_with_earlier(earlier.health))
 
 
 def diagnose_nodes(

@@ -12,14 +12,14 @@ from map_reduce.client.reporting.formatting import format_duration
 from map_reduce.job import Job
 from map_reduce.messages import Figures
 from map_reduce.scheduling.jobs.partitioning import partitions_for
-from map_reduce.scheduling.jobs.stats import spread
+from map_reduce.scheduling.jobs.stats import summarize_distribution
 
 
 def extrapolate_job_metrics(
     figures: Figures, sample: SampleInput, *, combines: bool
 ) -> Explanation:
     """Extrapolate the metrics of a job that ran on a sample to the whole input."""
-    splits = spread(sample.split_bytes)
+    splits = summarize_distribution(sample.split_bytes)
     total = int(splits.total)
     return build_explanation(
         "estimated",

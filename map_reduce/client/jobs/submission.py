@@ -365,7 +365,9 @@ class _Submission:
                 converters=converters,
             )
         else:
-            self._lent = session.inline.lend(gather_functions(job, converters), job.options.caching)
+            self._lent = session.inline.register_functions(
+                gather_functions(job, converters), job.options.caching
+            )
             self.pickled = self._lent.token
         self._secrets = find_embedded_secrets(self.pickled, session.is_private)
         self._imports = self._modules = b""

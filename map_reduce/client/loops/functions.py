@@ -39,7 +39,7 @@ def pickle_code(
     """
     if session.inline is not None:
         # Inline mode calls the script's own objects, so a token replaces the pickle.
-        lent = session.inline.lend(gather_functions(job), job.options.caching)
+        lent = session.inline.register_functions(gather_functions(job), job.options.caching)
         code = CodeBytes(lent.token, b"", ())
         code.lent = lent
         return code, set()

@@ -82,7 +82,7 @@ def describe_loop(
         title=identity.title,
     )
     if progress.phase != "map":
-        job = replace(job, timeline=timeline.brief(now_s))
+        job = replace(job, timeline=timeline.condensed_snapshot(now_s))
     running = [attempt for attempt in scheduler.attempts.values() if not attempt.waits]
     oldest = heapq.nsmallest(SLOW_TASKS_MAX, running, key=attrgetter("since_s"))
     slow = tuple(_describe_slow(attempt, now_s) for attempt in oldest)

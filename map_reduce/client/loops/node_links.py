@@ -317,7 +317,7 @@ class LocalLink(NodeLink):
             self._run_and_report_errors(lambda: self._order([*self._take_orders()]))
 
     def close(self, *, ends_loop: bool) -> None:
-        self._session.changes.unlisten(self._job_id, self._wake)
+        self._session.changes.remove_listener(self._job_id, self._wake)
         super().close(ends_loop=ends_loop)
         self.flush()
 

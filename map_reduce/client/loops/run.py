@@ -333,7 +333,7 @@ class LoopRun:
         updates = self._driver.updates
         if (pool := self._session.inline) is None:
             return updates.get(timeout=timeout_s)
-        with pool.hearing(self.id, self.wake):
+        with pool.subscribe(self.id, self.wake):
             pool.run_next(self.id, unless=lambda: self.has_outcomes)
             return updates.get(timeout=timeout_s)
 

@@ -19,7 +19,7 @@ from map_reduce.dht.blocks.effects import StorePiece, TransferEffect, UseDisk
 from map_reduce.dht.blocks.store import BlockStore
 from map_reduce.dht.blocks.transfer import fetch
 from map_reduce.dht.blocks.writer import BlockWriter
-from map_reduce.dht.transport import Ask, T, translated
+from map_reduce.dht.transport import Ask, T, translate_effects
 from map_reduce.errors import MapReduceError
 from map_reduce.messages import BlockParts, BlockRef, BlocksBuilt, BuildBlocks, StillBuilding
 from map_reduce.messages.identifiers import CHUNK_BYTES, Member
@@ -88,7 +88,7 @@ class BlockBuilder:
         silent: set[Member] = set()
         for block in order.blocks:
             try:
-                if (yield from self._build(block, silent)):
+                if (yield from self._assemble_block(block, silent)):
                     built.append(block.ref)
             except (MapReduceError, OSError) as error:
                 log.info("block %s has to be sent again: %s", block.ref.name, error)
@@ -96,7 +96,7 @@ class BlockBuilder:
             self._outcomes[order.name] = BlocksBuilt(tuple(built))
         self._on_end(order.name)
 
-    def _build(self, block: BlockParts, silent: set[Member]) -> BuildSteps[bool]:
+    def _assemble_block(self, block: BlockParts, silent: set[Member]) -> BuildSteps[bool]:
         ref = block.ref
         offset = 0
         is_whole = False
@@ -106,7 +106,7 @@ class BlockBuilder:
             if self._parts.ref_of(part.name) != part:
                 sources = [*filter(self._is_member, keepers)]
                 fetching = fetch(part, sources, silent, piece_bytes=self._chunk_bytes)
-                yield from translated(fetching, self._translate)
+                yield from translate_effects(fetching, self._translate)
             is_all = (part.size_bytes, part.digest) == (ref.size_bytes, ref.digest)
             if is_all and (yield from self._writer.write(ref, 0, partial(self._link, part, ref))):
                 return True

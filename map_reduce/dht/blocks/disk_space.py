@@ -106,7 +106,7 @@ class DiskSpaceMonitor:
             self._full -= {folder}
         return ""
 
-    def shortage(self) -> str:
+    def describe_shortage(self) -> str:
         """Return a warning about disks that are full or nearly full, or ""."""
         if refusal := self.refusal():
             return refusal
@@ -123,9 +123,9 @@ class DiskSpaceMonitor:
 
     def free_bytes(self) -> int:
         """Return the number of free bytes on the fullest disk."""
-        return self.fullest().free_bytes
+        return self.measure_fullest_disk().free_bytes
 
-    def fullest(self) -> DiskSpace:
+    def measure_fullest_disk(self) -> DiskSpace:
         """Return the total and free space of the disk with the fewest free bytes."""
         disks = map(self._disk, self._folders)
         return min(disks, key=lambda disk: disk.free_bytes, default=DiskSpace(0, 0))

@@ -231,7 +231,7 @@ class DiskBlockStore(BlockStoreBase):
             ref = self._refs.get(name)
         return None if ref is None else self._path(ref)
 
-    def knows(self, name: str) -> bool:
+    def has_block(self, name: str) -> bool:
         """Return whether the store has the block, either complete or partially received."""
         with self._lock:
             return name in self._refs or name in self._partial

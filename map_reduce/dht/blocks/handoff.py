@@ -257,7 +257,7 @@ def _group_blocks_by_arc(
 ) -> Procedure[list[_ArcBlocks]]:
     """Group the local blocks by arc, in clockwise order. Errors are appended to ``problems``."""
     holdings = []
-    waiting = deque(inventory.clockwise(me.identifier))
+    waiting = deque(inventory.list_clockwise(me.identifier))
     while waiting:
         position = waiting[0][0]
         try:

@@ -12,7 +12,7 @@ Members also differ while a pipeline has intermediate blocks, which only some of
 
 The result can be slightly stale, because blocks come and go. A single count cannot distinguish a
 lost copy from a block that is being written or deleted, but two counts can: see
-:meth:`BlocksHealth.since`.
+:meth:`BlocksHealth.intersect_with_earlier`.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class BlocksHealth(NamedTuple):
         """A lower bound on the number of under-replicated blocks."""
         return sum(arc.short for arc in self.arcs)
 
-    def since(self, earlier: BlocksHealth) -> BlocksHealth:
+    def intersect_with_earlier(self, earlier: BlocksHealth) -> BlocksHealth:
         """Return this status, counting only blocks that were also under-replicated in ``earlier``.
 
         Nothing is filtered out if the members have changed, or if the blocks' names are unknown.
@@ -112,11 +112,11 @@ def handle_get_arcs(inventory: Inventory, message: GetArcs) -> Message:
         arc = Arc.read(ends.after, ends.upto)
         if arc is None:
             return No("an identifier must have 20 bytes")
-        summaries.append(_summary(inventory, arc))
+        summaries.append(_summarize_arc(inventory, arc))
     return ArcSummaries(tuple(summaries))
 
 
-def _summary(inventory: Inventory, arc: Arc) -> ArcSummary:
+def _summarize_arc(inventory: Inventory, arc: Arc) -> ArcSummary:
     refs = inventory.refs(arc)
     size_bytes = sum(ref.size_bytes for ref in refs)
     intermediate = sum(names.is_intermediate(ref.name) for ref in refs)
@@ -133,7 +133,7 @@ def count_block_copies(members: Sequence[Member], *, replicas: int) -> Procedure
     problems: list[str] = []
     for member in members:
         try:
-            summaries_by_member[member] = yield from _summaries(member, arcs)
+            summaries_by_member[member] = yield from _fetch_arc_summaries(member, arcs)
         except ClusterError as error:
             problems.append(str(error))
     listed = 0
@@ -168,7 +168,7 @@ def count_block_copies(members: Sequence[Member], *, replicas: int) -> Procedure
     return BlocksHealth(tuple(arc_healths), tuple(problems))
 
 
-def _summaries(member: Member, arcs: Sequence[Arc]) -> Procedure[tuple[ArcSummary, ...]]:
+def _fetch_arc_summaries(member: Member, arcs: Sequence[Arc]) -> Procedure[tuple[ArcSummary, ...]]:
     summaries: list[ArcSummary] = []
     for first in range(0, len(arcs), ARCS_MAX):
         batch = arcs[first : first + ARCS_MAX]

@@ -111,7 +111,7 @@ class Inventory:
         """Return the blocks in the arc, in clockwise order."""
         return tuple(map(self._refs.__getitem__, self._positions_in(arc)))
 
-    def clockwise(self, start: Identifier) -> list[tuple[Identifier, BlockRef]]:
+    def list_clockwise(self, start: Identifier) -> list[tuple[Identifier, BlockRef]]:
         """Return all blocks with their ring positions, in clockwise order after ``start``."""
         return [
             (position, self._refs[position]) for position in self._positions_in(Arc(start, start))

@@ -37,7 +37,7 @@ from map_reduce.dht.blocks.effects import (
 from map_reduce.dht.blocks.inventory import Inventory
 from map_reduce.dht.blocks.repair_plan import RepairPlanner, RepairReport
 from map_reduce.dht.blocks.store import BlockStore
-from map_reduce.dht.transport import Ask, Clock, translated
+from map_reduce.dht.transport import Ask, Clock, translate_effects
 from map_reduce.dht.transport.effects import Sleep
 from map_reduce.dht.transport.peers import perform
 from map_reduce.errors import BlockMissingError, Refused, Unreachable
@@ -169,7 +169,7 @@ class BlockRepair:
     def refuses(self, ref: BlockRef) -> No | None:
         """Return the reason why this node must reject a block, or None if it can be stored."""
         with self._inventory as inventory:
-            refusal = self._planner.admit(ref)
+            refusal = self._planner.find_rejection_reason(ref)
             is_stored = inventory.named(ref.name) == ref
         if refusal is None and not is_stored and (full := self._disk_full_reason()):
             return No(full)
@@ -249,7 +249,7 @@ class BlockRepair:
         return problems
 
     def _translate_procedure(self, procedure: BlockProcedure[T]) -> RepairSteps[T]:
-        return translated(procedure, self._translate, self._inventory)
+        return translate_effects(procedure, self._translate, self._inventory)
 
     def _translate(self, effect: TransferEffect) -> RepairSteps[object]:
         match effect:

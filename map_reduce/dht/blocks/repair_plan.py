@@ -41,7 +41,7 @@ from map_reduce.dht.blocks.repair_schedule import RepairSchedule, RingPosition
 from map_reduce.dht.blocks.scrubbing import ROUND_S, ScrubQueue
 from map_reduce.dht.blocks.transfer import fetch, request, send
 from map_reduce.dht.ring.lookup import lookup
-from map_reduce.dht.transport import Ask, translated
+from map_reduce.dht.transport import Ask, translate_effects
 from map_reduce.dht.transport.effects import Sleep
 from map_reduce.errors import BlockMissingError, ClusterError, Refused, Unreachable
 from map_reduce.messages import (
@@ -151,7 +151,7 @@ class RepairPlanner:
             self._schedule.schedule_soon(self._now_s())
         return reply
 
-    def admit(self, ref: BlockRef) -> No | None:
+    def find_rejection_reason(self, ref: BlockRef) -> No | None:
         """Return the reason why this member must reject a block, or None if it can be stored."""
         refusal = self.deletions.refusal(ref, self._inventory.named(ref.name), self.me)
         if refusal is None and self._has_handed_over:
@@ -170,7 +170,7 @@ class RepairPlanner:
         replaced, not_replaced = yield from self._check_blocks()
         repair_pass = None
         position = self._get_position()
-        if self._schedule.due(position, self._now_s()):
+        if self._schedule.claim_due_pass(position, self._now_s()):
             repair_pass = yield from self._run_pass(*position)
             failed = bool(repair_pass.problems)
             self._schedule.ended(busy=repair_pass.busy, failed=failed, now_s=self._now_s())
@@ -203,7 +203,7 @@ class RepairPlanner:
             yield from _collect_problem(problems, fetching)
         problems += yield from self._send(plan.sends)
         try:
-            strays = yield from self._plan_strays()
+            strays = yield from self._plan_misplaced_blocks()
             for ref in strays.discards:
                 yield DiscardBlock(ref)
         finally:
@@ -227,7 +227,7 @@ class RepairPlanner:
             replicas=self._replicas,
         )
 
-    def _plan_strays(self) -> BlockProcedure[HandoffPlan]:
+    def _plan_misplaced_blocks(self) -> BlockProcedure[HandoffPlan]:
         return plan_misplaced_blocks(
             self.me, self._inventory, self.deletions, self._surplus, replicas=self._replicas
         )
@@ -331,14 +331,16 @@ class RepairPlanner:
             self.leaving = True
             end_s = self._now_s() + seconds_max
             reason = f"the time limit was reached: {seconds_max:g} s"
-            problems = yield from _with_deadline(end_s, self._now_s, reason, self._hand_over())
+            problems = yield from _with_deadline(
+                end_s, self._now_s, reason, self._hand_off_blocks()
+            )
         self._has_handed_over = True
         return problems
 
     def _is_alone(self) -> bool:
         return self._get_position()[1] in ((), (self.me,))
 
-    def _hand_over(self) -> BlockProcedure[tuple[str, ...]]:
+    def _hand_off_blocks(self) -> BlockProcedure[tuple[str, ...]]:
         problems: list[str] = []
         whole_ring = Arc(self.me.identifier, self.me.identifier)
         # Repeat the handover, because new blocks can be received and the ring can still be
@@ -383,7 +385,7 @@ def _with_deadline(
             raise Unreachable(reason)
         return (yield effect)
 
-    return translated(procedure, translate)
+    return translate_effects(procedure, translate)
 
 
 def _batches(sends: Sequence[PlannedSend], count: int) -> Iterator[list[PlannedSend]]:

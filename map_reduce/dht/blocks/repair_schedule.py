@@ -44,7 +44,7 @@ class RepairSchedule:
         """Schedule a repair pass for no later than ``settle_s`` from now."""
         self._next_s = min(self._next_s, now_s + self._settle_s)
 
-    def due(self, place: RingPosition, now_s: float) -> bool:
+    def claim_due_pass(self, place: RingPosition, now_s: float) -> bool:
         """Return whether a repair pass is due, and if so, schedule the following pass."""
         if place != self._seen:
             if now_s - self._changed_s > self._settle_s:

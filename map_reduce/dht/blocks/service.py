@@ -218,7 +218,7 @@ class RingBlocks:
             return {}
         sources = (min(route, key=lambda at: self._peers.is_silent(at.address)) for route in routes)
         fetched = download(self._peers, dict(zip(refs, sources, strict=True)))
-        return {ref: _content_of(ref, data) for ref, data in fetched.items()}
+        return {ref: _decompress_block(ref, data) for ref, data in fetched.items()}
 
     def get(self, ref: BlockRef) -> bytes:
         """Return a block's contents, decompressed if necessary.
@@ -228,7 +228,7 @@ class RingBlocks:
         """
         buffer = _MemoryBuffer()
         self._read(ref.stored, buffer)
-        return _content_of(ref, buffer.data)
+        return _decompress_block(ref, buffer.data)
 
     def fetch(self, ref: BlockRef, path: Path) -> Path:
         """Write a block's contents to ``path``, and return the path. The caller owns the file.
@@ -304,7 +304,7 @@ class RingBlocks:
         raise AssertionError(f"{effect} is not asked for in storing and reading")
 
 
-def _content_of(ref: BlockRef, data: bytes) -> bytes:
+def _decompress_block(ref: BlockRef, data: bytes) -> bytes:
     return decompress(data, ref.plain_bytes, f"block {ref.name}") if ref.plain_bytes else data
 
 

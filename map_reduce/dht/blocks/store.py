@@ -213,7 +213,7 @@ class MemoryBlockStore(BlockStoreBase):
             data = self._whole.get(name)
             return None if data is None else (self._refs[name], data)
 
-    def knows(self, name: str) -> bool:
+    def has_block(self, name: str) -> bool:
         """Return whether the store has the block, either complete or partially received."""
         with self._lock:
             return name in self._whole or name in self._partial

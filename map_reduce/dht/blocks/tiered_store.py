@@ -31,10 +31,10 @@ class TieredBlockStore:
     def put_chunk(self, ref: BlockRef, offset: int, data: bytes) -> bool:
         # All chunks of a block go to the tier that received its first chunk.
         with self._demotion:
-            if not self._memory.knows(ref.name):
+            if not self._memory.has_block(ref.name):
                 free_bytes = self._memory_bytes_max - self._memory.held_bytes
                 small = ref.size_bytes <= min(SMALL_BYTES_MAX, free_bytes)
-                if not small or self._disk.knows(ref.name):
+                if not small or self._disk.has_block(ref.name):
                     return self._disk.put_chunk(ref, offset, data)
             return self._memory.put_chunk(ref, offset, data)
 

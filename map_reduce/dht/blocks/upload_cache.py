@@ -52,7 +52,7 @@ class UploadCache:
 
         Raises Refused if the block is itself an upload part and does not fit.
         """
-        if not names.is_kept(ref.name):
+        if not names.is_cached_upload(ref.name):
             self.make_room(missing_bytes)
             return
         # Require twice the space, so that an equal amount remains free after the write.
@@ -73,7 +73,7 @@ class UploadCache:
             count -= 1
             kept_bytes -= ref.size_bytes
 
-    def clear_absent(self, is_attending: Callable[[str], bool]) -> None:
+    def clear_disconnected_clients(self, is_attending: Callable[[str], bool]) -> None:
         """Evict the parts of scripts that have been disconnected for ``SCRIPT_ABSENT_S``."""
         with self._lock:
             for script_id, seen_s in [*self._seen_s.items()]:

@@ -27,7 +27,7 @@ class BlockWriter(NamedTuple):
     kept: UploadCache | None
 
     def store_of(self, name: str) -> BlockStore:
-        return self.kept.store if self.kept and names.is_kept(name) else self.store
+        return self.kept.store if self.kept and names.is_cached_upload(name) else self.store
 
     def put_chunk(self, ref: BlockRef, offset: int, data: bytes) -> Generator[UseDisk, Any, bool]:
         """Store a chunk, and return whether the block is complete. Raises Refused on failure."""

@@ -9,10 +9,11 @@ depends on the time.
   saw. If two candidates compete, one wins and the other finds a different epoch. Any node can take
   over at any time, and ``lease_s`` only says how long it should wait. Clock drift can cause a
   needless takeover, but never two masters that both commit.
-- **Fencing.** A master writes through :func:`fenced` with its epoch, which has no effect if the
-  record has a different epoch. A paused master that resumes after a takeover can still compute and
-  send messages, but none of its commits are accepted. The same rule applies outside records: every
-  message from a master carries its epoch, and a node rejects epochs below the highest it has seen.
+- **Fencing.** A master writes through :func:`make_fenced_update` with its epoch, which has no
+  effect if the record has a different epoch. A paused master that resumes after a takeover can
+  still compute and send messages, but none of its commits are accepted. The same rule applies
+  outside records: every message from a master carries its epoch, and a node rejects epochs below
+  the highest it has seen.
 - **The job's other records** (the shards of its ledger) use the same epoch. Before a new master
   reads a shard, it *seals* the shard with :func:`seal_record`, which writes the new epoch to it. No
   earlier master can then write to the shard, so the value that the new master reads is final.
@@ -86,7 +87,7 @@ def take_over_lease(seen_epoch: int, me: Member, lease_s: Callable[[float], floa
     return _wrap_lease_update(change)
 
 
-def fenced(
+def make_fenced_update(
     epoch: int, payload: Callable[[bytes], bytes], lease_s: float | None = None
 ) -> ValueChange:
     """Return a change that updates the payload and renews the lease, if ``epoch`` is current."""

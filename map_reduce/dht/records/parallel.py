@@ -139,8 +139,8 @@ class ParallelRequester:
         senders = {request.fileno(): peer for peer, request in posted.items()}
         for number in senders:
             poller.register(number, select.POLLIN)
-        while senders and not collector.over and collector.left_s:
-            for number, _ in poller.poll(math.ceil(1000 * collector.left_s)):
+        while senders and not collector.over and collector.remaining_s:
+            for number, _ in poller.poll(math.ceil(1000 * collector.remaining_s)):
                 poller.unregister(number)
                 peer = senders.pop(number)
                 if not self._take(collector, peer, posted.pop(peer)):
@@ -251,7 +251,7 @@ class _Replies(Generic[P]):
         self.over = asked == 0
 
     @property
-    def left_s(self) -> float:
+    def remaining_s(self) -> float:
         return max(0.0, self._until_s - time.monotonic())
 
     @property

@@ -363,12 +363,12 @@ class Proposer:
             Refused: the record was deleted.
         """
 
-        def replaced(state: RecordState) -> RecordState | None:
+        def with_new_value(state: RecordState) -> RecordState | None:
             value = None if state.deleted else change(state.value)
             return None if value is None else msgspec.structs.replace(state, value=value)
 
         try:
-            outcome = yield from self._change(record, replaced)
+            outcome = yield from self._change(record, with_new_value)
         except RecordWasBuried as end:
             if not end.wrote:
                 raise _make_deleted_error(record) from None
@@ -428,13 +428,13 @@ class Proposer:
     def hint(self, record: Record, members: Config) -> None:
         """Suggest members to contact first if none are cached. A wrong hint is harmless."""
         known = self._known.get(record.name) or MembersHint()
-        self._remember(record, known._replace(members=known.members or members))
+        self._cache_members_hint(record, known._replace(members=known.members or members))
 
     def add_hints(self, record: Record, replicas: Config) -> None:
         """Add replicas to contact if the known members do not respond. A wrong hint is harmless."""
         known = self.known(record)
         both = distinct_members([replicas, known.members])
-        self._remember(record, known._replace(members=both[:ASKED_MAX]))
+        self._cache_members_hint(record, known._replace(members=both[:ASKED_MAX]))
 
     def forget(self, record: Record) -> None:
         """Discard the cached state of a record that this process no longer uses."""
@@ -467,12 +467,12 @@ class Proposer:
         members: C → (C, C') → C'.
         """
 
-        def moved(state: RecordState) -> RecordState | None:
+        def with_next_config(state: RecordState) -> RecordState | None:
             if state.epoch != committed.epoch:
                 return None
             return msgspec.structs.replace(state, configs=configs, epoch=state.epoch + 1)
 
-        outcome = yield from self._change(record, moved)
+        outcome = yield from self._change(record, with_next_config)
         if not outcome.changed and outcome.state.configs != configs:
             raise Refused(
                 f"the members of record {record.name} were changed by another node: it is at "
@@ -617,7 +617,7 @@ class Proposer:
         accepting = [r for r, reply in replies.items() if isinstance(reply, RecordAccepted)]
         if not self._is_quorum(accepting, configs):
             return False
-        self._learn(record, new)
+        self._update_members_hint(record, new)
         self._record_own_write(record, OwnWrite(ballot, new))
         return True
 
@@ -643,7 +643,7 @@ class Proposer:
         has a stale epoch, or if too few replicas responded.
         """
 
-        def deciding(known: HeldReplies) -> tuple[Config, ...]:
+        def get_deciding_configs(known: HeldReplies) -> tuple[Config, ...]:
             return (
                 self._quorum_configs(self._find_latest_accepted(record, known)[1]) + extra_configs
             )
@@ -652,7 +652,7 @@ class Proposer:
             if _any_buried(replies):
                 return True
             known = answers | _filter_held_replies(replies)
-            configs = deciding(known)
+            configs = get_deciding_configs(known)
             if self._is_quorum(known, configs) or self._is_stale(record, ballot, known):
                 return True
             if not all(replica in replicas_to_ask for replica in distinct_members(configs)):
@@ -664,7 +664,9 @@ class Proposer:
 
         replicas_to_ask: dict[Replica, None] = dict.fromkeys(self.known(record).members)
         while True:
-            replicas_to_ask |= dict.fromkeys(distinct_members(deciding(answers)) if answers else ())
+            replicas_to_ask |= dict.fromkeys(
+                distinct_members(get_deciding_configs(answers)) if answers else ()
+            )
             unanswered = [replica for replica in replicas_to_ask if replica not in answers]
             replies = yield AskAll(
                 {r: _request(record, r, ballot) for r in unanswered}, enough=enough
@@ -672,9 +674,9 @@ class Proposer:
             _check_buried(replies)
             answers |= _filter_held_replies(replies)
             self._learn_conflicts(record, replies)
-            configs = deciding(answers)
+            configs = get_deciding_configs(answers)
             if self._is_stale(record, ballot, answers):
-                self._learn(record, self._find_latest_accepted(record, answers)[1])
+                self._update_members_hint(record, self._find_latest_accepted(record, answers)[1])
                 return False
             if self._is_quorum(answers, configs):
                 return True
@@ -714,10 +716,10 @@ class Proposer:
     def _next_step(self, ballot: Ballot) -> Ballot:
         return msgspec.structs.replace(ballot, step=ballot.step + 1)
 
-    def _learn(self, record: Record, state: RecordState) -> None:
+    def _update_members_hint(self, record: Record, state: RecordState) -> None:
         if state.epoch >= self.known(record).epoch:
             members = distinct_members(state.configs[::-1])
-            self._remember(record, MembersHint(state.epoch, members))
+            self._cache_members_hint(record, MembersHint(state.epoch, members))
 
     def _learn_conflicts(self, record: Record, replies: Replies) -> None:
         """Record competing proposers' ballots, so that the next ballot outbids them."""
@@ -726,9 +728,9 @@ class Proposer:
                 self._number = max(self._number, reply.promised.number)
                 known = self.known(record)
                 if reply.promised.epoch > known.epoch:
-                    self._remember(record, known._replace(epoch=reply.promised.epoch))
+                    self._cache_members_hint(record, known._replace(epoch=reply.promised.epoch))
 
-    def _remember(self, record: Record, known: MembersHint) -> None:
+    def _cache_members_hint(self, record: Record, known: MembersHint) -> None:
         self._known.pop(record.name, None)
         self._known[record.name] = known
         self._names.add(record.name)

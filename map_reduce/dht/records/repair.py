@@ -149,11 +149,13 @@ class RecordRepair:
                 break
             configs = () if entry.state is None else entry.state.configs
             if configs not in needed:
-                needed[configs] = self._planner.needed(entry, self._tracker.gone, len(ring))
+                needed[configs] = self._planner.may_need_change(
+                    entry, self._tracker.gone, len(ring)
+                )
             if needed[configs]:
                 yield from self._move(entry, ring)
-            elif self._tombstones.due(entry):
-                yield from self._bury(entry)
+            elif self._tombstones.is_check_due(entry):
+                yield from self._write_tombstone(entry)
         if self._clock.now_s() >= self._next_forget_s:
             self._next_forget_s = self._clock.now_s() + FORGET_INTERVAL_S
             forget_expired_names(self._own, self._buried_max)
@@ -178,7 +180,7 @@ class RecordRepair:
                 co_members.update(dict.fromkeys(members))
         co_members.pop(me, None)
         self._tracker.keep([*(replica.address for replica in co_members), me.address])
-        self._tracker.saw(me, away=self._resolve_address(me) != me.address)
+        self._tracker.record_response(me, away=self._resolve_address(me) != me.address)
         unsure = [replica for replica in co_members if not self._is_fresh(replica, ring, now_s)]
         self._rng.shuffle(unsure)
         responders = yield ProbeReplicas(unsure[:PROBES_MAX])
@@ -187,19 +189,19 @@ class RecordRepair:
             address = self._resolve_address(replica)
             responder = responders.get(replica)
             if responder is not None and responder.identity == replica.identity:
-                self._tracker.saw(replica, away=address != replica.address)
+                self._tracker.record_response(replica, away=address != replica.address)
             elif responder is not None and responder.address == replica.address:
                 # A new replica has started at this address, so the old replica has either lost its
                 # state or moved.
-                self._tracker.saw(responder)
+                self._tracker.record_response(responder)
                 displaced = True
             elif responder is not None:
                 # Another node has taken over the replica's address.
-                self._tracker.missed(replica.address)
+                self._tracker.record_absence(replica.address)
                 displaced = True
             elif address not in ring or replica in responders:
                 # The replica's node has left the ring, or reports that it stores no records.
-                self._tracker.missed(replica.address)
+                self._tracker.record_absence(replica.address)
                 displaced = displaced or address not in ring
             if responder is not None and address in ring:
                 self._last_probes[replica] = ring[address], now_s
@@ -229,7 +231,7 @@ class RecordRepair:
         if members is None:
             return
         if (yield from self._reconfigure(held, members)):
-            self._planner.moved(held.name)
+            self._planner.record_success(held.name)
         else:
             self._planner.failed(held.name)
 
@@ -296,7 +298,7 @@ class RecordRepair:
                 # The other nodes are leaving too, or there is no majority.
                 return
 
-    def _bury(self, held: Held) -> RecordSteps[None]:
+    def _write_tombstone(self, held: Held) -> RecordSteps[None]:
         assert held.state is not None
         try:
             record = Record(held.name, held.state.born)

@@ -72,7 +72,7 @@ class ReplicaTracker:
             self._unseen_since_s.clear()
         self._round_started_s = now_s
 
-    def saw(self, replica: Replica, *, away: bool = False) -> None:
+    def record_response(self, replica: Replica, *, away: bool = False) -> None:
         """Record a replica's response. ``away`` means that it came from a different address."""
         if away:
             self._away.add(replica)
@@ -80,7 +80,7 @@ class ReplicaTracker:
         self._identities[replica.address] = replica.identity
         self._unseen_since_s.pop(replica.address, None)
 
-    def missed(self, address: Address) -> None:
+    def record_absence(self, address: Address) -> None:
         """Record that the replica at this address is absent or stores no records."""
         self._away = {replica for replica in self._away if replica.address != address}
         self._unseen_since_s.setdefault(address, self._now_s())
@@ -104,7 +104,7 @@ class ReplicaTracker:
         return since_s is not None and self._now_s() - since_s >= self._gone_after_s
 
 
-class _Turn(msgspec.Struct):
+class _ScheduledAttempt(msgspec.Struct):
     """The scheduled time of this node's next attempt to change a record's members."""
 
     epoch: int
@@ -136,9 +136,9 @@ class ReconfigurationPlanner:
         self._draw = draw
         self._members_max = members_max
         self._turn_s = turn_s
-        self._turns: dict[str, _Turn] = {}
+        self._turns: dict[str, _ScheduledAttempt] = {}
 
-    def needed(self, held: Held, gone: Callable[[Replica], bool], nodes: int) -> bool:
+    def may_need_change(self, held: Held, gone: Callable[[Replica], bool], nodes: int) -> bool:
         """Return whether the record might need different members in a ring of ``nodes`` nodes."""
         state = held.state
         if state is None or self._me not in distinct_members(state.configs):
@@ -180,10 +180,10 @@ class ReconfigurationPlanner:
         # reconfiguring the record.
         if turn is None or turn.epoch != state.epoch:
             wait_s = self._turn_s * (self._rank(state, gone) + self._draw())
-            turn = self._turns[held.name] = _Turn(state.epoch, self._now_s() + wait_s)
+            turn = self._turns[held.name] = _ScheduledAttempt(state.epoch, self._now_s() + wait_s)
         return target if self._now_s() >= turn.due_s else None
 
-    def moved(self, name: str) -> None:
+    def record_success(self, name: str) -> None:
         """Clear the scheduled turn of a record whose members were changed successfully."""
         self._turns.pop(name, None)
 

@@ -302,14 +302,14 @@ class Records:
         """
         until_s = math.inf if self._alone else self._clock.now_s() + within_s
 
-        def left_s() -> float:
+        def remaining_s() -> float:
             return 0.0 if self._closing.is_set() else until_s - self._clock.now_s()
 
         def execute(effect: AskAll | BackOff) -> Replies:
             return ask_all(effect) if isinstance(effect, AskAll) else back_off(effect)
 
         def ask_all(ask: AskAll) -> Replies:
-            timeout_s = min(self._request_timeout_s, left_s())
+            timeout_s = min(self._request_timeout_s, remaining_s())
             if timeout_s <= 0:
                 return {}
             # Send writes to all replicas, not just to a quorum. Otherwise, the next reader might
@@ -318,10 +318,10 @@ class Records:
             return self._parallel.ask(ask.messages, timeout_s, ask.enough, for_all=writes)
 
         def back_off(wait: BackOff) -> Replies:
-            if wait.attempt == LOOKUP_AFTER_ATTEMPTS and left_s() > 0:
+            if wait.attempt == LOOKUP_AFTER_ATTEMPTS and remaining_s() > 0:
                 self._look_up(record)
             delay_s_max = min(BACK_OFF_S * 2.0**wait.attempt, BACK_OFF_S_MAX)
-            self._closing.wait(max(0.0, min(self._rng.uniform(0, delay_s_max), left_s())))
+            self._closing.wait(max(0.0, min(self._rng.uniform(0, delay_s_max), remaining_s())))
             return {}
 
         return perform(procedure, execute, self._lock)

@@ -37,7 +37,7 @@ class TombstoneChecks:
         self._draw = draw
         self._due_s: dict[str, tuple[bool, float]] = {}
 
-    def due(self, held: Held) -> bool:
+    def is_check_due(self, held: Held) -> bool:
         """Return whether it is time to read the record, and to bury it if it was deleted."""
         if held.state is None:
             return False

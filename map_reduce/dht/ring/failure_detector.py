@@ -20,10 +20,10 @@ the member announces that it is leaving.
 
 **Indirect probes** (SWIM, Das et al. 2002, section 3.1). In SWIM, a helper pings the suspect and
 relays the response. Our handlers never make remote calls, so the observer instead asks a few
-*witnesses* when they last heard from the suspect (:meth:`account`). A witness replies immediately
-from memory and pings the suspect in its next round, so it has fresh evidence one round later.
-Witnesses report only messages that they received themselves, so rumours cannot circulate. A report
-of life restarts the timeout, and a report of failure is a **confirmation**.
+*witnesses* when they last heard from the suspect (:meth:`get_witness_report`). A witness replies
+immediately from memory and pings the suspect in its next round, so it has fresh evidence one round
+later. Witnesses report only messages that they received themselves, so rumours cannot circulate. A
+report of life restarts the timeout, and a report of failure is a **confirmation**.
 
 **Timeouts** (Lifeguard, Dadgar et al. 2018). If the observer and all confirming witnesses get
 "connection refused", no process is listening, and ``dead_after_s`` is enough. A member that is
@@ -204,11 +204,11 @@ class FailureDetector:
         _evict_oldest(self._abstaining)
         self._abstaining[witness] = None
 
-    def abstains(self, witness: Member) -> bool:
+    def has_abstained(self, witness: Member) -> bool:
         """Return whether the witness was unable to report when last asked about a suspect."""
         return witness in self._abstaining
 
-    def refuted(self, member: Member) -> None:
+    def record_refutation(self, member: Member) -> None:
         """Restart a suspect's timeout, because other members have refuted its death."""
         if member in self._suspicions:
             self._suspicions[member] = _Suspicion(self._now_s())
@@ -220,7 +220,7 @@ class FailureDetector:
         """
         self._lower_health()
 
-    def account(self, member: Member) -> Account:
+    def get_witness_report(self, member: Member) -> Account:
         """Return this node's first-hand evidence about a member, for reporting to other members."""
         heard_s = self._last_contact_s.get(member)
         suspicion = self._suspicions.get(member)
@@ -245,7 +245,7 @@ class FailureDetector:
         """Return the members that are suspected but not yet dead, oldest suspicion first."""
         return tuple(member for member, suspicion in self._suspicions.items() if not suspicion.dead)
 
-    def isolated(self) -> bool:
+    def is_isolated(self) -> bool:
         """Return whether all peers have been silent for so long that this member is cut off."""
         since_s = self._alone_since_s
         timeout_s = ISOLATED_FACTOR * self._dead_after_s * (1 + self._ill_health)
@@ -255,7 +255,7 @@ class FailureDetector:
         """Return whether the member has definitely left or been restarted."""
         return self._ended.get(member.address, -1) >= member.incarnation
 
-    def suspects(self, member: Member) -> bool:
+    def is_suspected(self, member: Member) -> bool:
         """Return whether routing should avoid the member, because it is suspected or dead."""
         if member in self._suspicions:
             return True
@@ -271,7 +271,7 @@ class FailureDetector:
         suspicion = self._suspicions.get(member)
         return suspicion is not None and suspicion.dead and self.can_declare_deaths()
 
-    def living(self, members: Iterable[Member]) -> list[Member]:
+    def filter_live_members(self, members: Iterable[Member]) -> list[Member]:
         if self._suspicions:
             return [member for member in members if not self.dead(member)]
         ended = self._ended

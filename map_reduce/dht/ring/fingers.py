@@ -43,7 +43,7 @@ class FingerTable:
             return None
         return Identifier((self._here + (1 << exponent)) % RING_SIZE)
 
-    def found(self, start: Identifier, owner: Member) -> None:
+    def record_owner(self, start: Identifier, owner: Member) -> None:
         """Record the owner of a finger start that :meth:`next_start` returned."""
         exponent = distance(self._here, start).bit_length() - 1
         self._owners[exponent] = owner

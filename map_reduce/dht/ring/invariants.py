@@ -31,7 +31,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import accumulate, pairwise
 
 from map_reduce.messages import Neighbours
-from map_reduce.messages.identifiers import RING_BITS, Member, between, distance
+from map_reduce.messages.identifiers import RING_BITS, Member, distance, in_open_arc
 
 RingStates = Mapping[Member, Neighbours]
 """The predecessor and successors of each live member that has joined the ring."""
@@ -58,7 +58,9 @@ def check_successor_order(ring: RingStates) -> list[str]:
             continue
         chain = [state.member, *state.successors]
         steps = pairwise(chain[1:])
-        ordered = all(between(chain[0].identifier, a.identifier, b.identifier) for a, b in steps)
+        ordered = all(
+            in_open_arc(chain[0].identifier, a.identifier, b.identifier) for a, b in steps
+        )
         if not ordered or any(m.identifier == chain[0].identifier for m in chain[1:]):
             violations.append(
                 f"R2: the list of {state.member} is disordered: {_format_members(chain[1:])}"

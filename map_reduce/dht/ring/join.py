@@ -19,7 +19,7 @@ from map_reduce.dht.ring.lookup import lookup
 from map_reduce.dht.transport import Ask, Procedure
 from map_reduce.errors import ClusterError, Refused, Unreachable
 from map_reduce.messages import Busy, GetNeighbours, Neighbours
-from map_reduce.messages.identifiers import Address, Member, between
+from map_reduce.messages.identifiers import Address, Member, in_open_arc
 
 STEPS_MAX = 64
 """Maximum number of members to query while searching for the join position."""
@@ -55,7 +55,7 @@ def find_join_position(me: Member, seeds: Sequence[Address]) -> Procedure[JoinPo
     for _ in range(STEPS_MAX):
         successors = tuple(s for s in at.successors if s.address != me.address)
         head = successors[0] if successors else at.member
-        if between(at.member.identifier, me.identifier, head.identifier):
+        if in_open_arc(at.member.identifier, me.identifier, head.identifier):
             return JoinPosition(at.member, successors or (at.member,))
         at = yield from _ask_neighbours(head)
     raise Refused(

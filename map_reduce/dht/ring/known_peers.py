@@ -41,7 +41,7 @@ class KnownPeers:
 
     def view(self) -> tuple[Member, ...]:
         """Return the live members of the view, in clockwise order from this member."""
-        return self.members.living()
+        return self.members.list_live_members()
 
     def learn(self, members: Iterable[Member]) -> None:
         """Add members that a peer has reported. The latest incarnation of each address wins."""
@@ -52,20 +52,20 @@ class KnownPeers:
 
     def next_partner(self) -> Member | None:
         """Return the next member to gossip with, in a pseudo-random order."""
-        if not (living := self.members.living()):
+        if not (living := self.members.list_live_members()):
             return None
         self._step += 1
         return living[int(self._step * GOLDEN_RATIO * len(living)) % len(living)]
 
     def remember_dropped(self, member: Member) -> None:
-        _remember(self._dropped, member.address)
+        _add_recent_address(self._dropped, member.address)
 
     def remember_seeds(self, seeds: Iterable[Address]) -> None:
         for seed in seeds:
             if seed != self._me.address:
-                _remember(self._seeds, seed)
+                _add_recent_address(self._seeds, seed)
 
-    def remembered(self) -> tuple[Address, ...]:
+    def list_remembered_addresses(self) -> tuple[Address, ...]:
         return tuple(dict.fromkeys((*self._dropped, *self._seeds)))
 
     def are_remembered_in_view(self) -> bool:
@@ -73,16 +73,16 @@ class KnownPeers:
 
         If so, these addresses cannot lead to any ring that candidate injection would miss.
         """
-        return set(self.remembered()) <= {member.address for member in self.view()}
+        return set(self.list_remembered_addresses()) <= {member.address for member in self.view()}
 
     def next_remembered_address(self) -> Address | None:
-        if not (remembered := self.remembered()):
+        if not (remembered := self.list_remembered_addresses()):
             return None
         self._remembered_index += 1
         return remembered[self._remembered_index % len(remembered)]
 
 
-def _remember(addresses: dict[Address, None], address: Address) -> None:
+def _add_recent_address(addresses: dict[Address, None], address: Address) -> None:
     addresses.pop(address, None)
     addresses[address] = None
     if len(addresses) > REMEMBERED_MAX:

@@ -29,7 +29,7 @@ Real clusters start with one node and sometimes misjudge failures, so we deviate
 - **Candidate injection**: before stabilize queries the successor, it queries the nearest known
   member that precedes the successor, and adopts that member if it responds. This restores every
   member that was dropped by mistake, and merges two rings that discover each other
-  (:meth:`RingMember.reunite`).
+  (:meth:`RingMember.merge_separate_rings`).
 - Rectify does not ping, because handlers never block. Instead, :meth:`RingMember.probe` pings a
   silent predecessor. The notifier retries every round, and is accepted once the old predecessor is
   declared dead.
@@ -46,8 +46,8 @@ the first response restores it to the ring.
 
 One exception keeps small rings usable. A member continues alone if all but at most one member of
 the last ring that it knew *completely* have definitely left or been restarted. If that one member
-is alive after all, :meth:`RingMember.reunite` merges the two rings. In a ring of two, either node
-can therefore continue without the other.
+is alive after all, :meth:`RingMember.merge_separate_rings` merges the two rings. In a ring of two,
+either node can therefore continue without the other.
 
 **Failure detection.** In addition to stabilize's requests to the successor, each round of
 :meth:`PeerMaintenance.probe` does the following::
@@ -83,7 +83,7 @@ from map_reduce.dht.ring.known_peers import KnownPeers
 from map_reduce.dht.ring.lookup import lookup
 from map_reduce.dht.ring.successors import covers_whole_ring, truncate_successors
 from map_reduce.dht.ring.view import MEMBERS_MAX
-from map_reduce.dht.transport import Ask, Procedure, T, translated
+from map_reduce.dht.transport import Ask, Procedure, T, translate_effects
 from map_reduce.errors import ClusterError, NotListening
 from map_reduce.messages import (
     Account,
@@ -112,9 +112,9 @@ from map_reduce.messages.identifiers import (
     Address,
     Identifier,
     Member,
-    between,
     distance,
     in_arc,
+    in_open_arc,
 )
 from map_reduce.messages.timeouts import DEAD_AFTER_S, PAUSE_S_MIN, SILENT_AFTER_S
 
@@ -239,7 +239,7 @@ class RingState:
         return self.standing is MemberStatus.MEMBER
 
     @property
-    def serves(self) -> bool:
+    def is_serving(self) -> bool:
         """Whether this member has joined and is not cut off, so it can serve lookups and keys."""
         return self.joined and not self.cut_off
 
@@ -257,7 +257,7 @@ class RingState:
 
         A member that has no predecessor or is not serving owns nothing.
         """
-        if not self.serves or self.predecessor is None:
+        if not self.is_serving or self.predecessor is None:
             return False
         return in_arc(self.predecessor.identifier, identifier, self.me.identifier)
 
@@ -278,15 +278,15 @@ class RingState:
     def is_believed_dead(self, member: Member) -> bool:
         return self.detector.dead(member)
 
-    def suspects(self, member: Member) -> bool:
-        return self.detector.suspects(member)
+    def is_suspected(self, member: Member) -> bool:
+        return self.detector.is_suspected(member)
 
     def members(self) -> tuple[Member, ...] | None:
         """Return all known members of the ring, clockwise from and including this member.
 
         Return None if the ring might be larger than the view, or if this member is cut off.
         """
-        if not self.serves or self.acquaintances.members.is_full:
+        if not self.is_serving or self.acquaintances.members.is_full:
             return None
         others = {*self.acquaintances.view(), *self.successors} - {self.me}
         others = {member for member in others if not self.is_believed_dead(member)}
@@ -296,7 +296,7 @@ class RingState:
     def contacts(self) -> tuple[Address, ...]:
         """Return addresses through which this node can rejoin the ring after a restart."""
         known = [member.address for member in (*self.successors, *self.acquaintances.view())]
-        return tuple(dict.fromkeys([*known, *self.acquaintances.remembered()]))
+        return tuple(dict.fromkeys([*known, *self.acquaintances.list_remembered_addresses()]))
 
     def record_contact(self, member: Member) -> None:
         """Record that a request or reply of any kind was received from this incarnation."""
@@ -343,7 +343,7 @@ class RingState:
             if member == self.me:
                 self.detector.record_local_problem()
             else:
-                self.detector.refuted(member)
+                self.detector.record_refutation(member)
 
     def handle(self, message: Message, sender: Member | None = None) -> Message | None:
         """Return the response to a ring protocol message, or None for any other message."""
@@ -383,7 +383,7 @@ class RingState:
             self.cut_off,
             self.predecessor,
             self.successors,
-            suspects=tuple(m for m in others if self.suspects(m)),
+            suspects=tuple(m for m in others if self.is_suspected(m)),
             dead=tuple(m for m in others if self.is_believed_dead(m)),
             contacts=self.contacts(),
         )
@@ -422,7 +422,7 @@ class RingState:
         self.acquaintances.learn([notifier])
         if (
             self.predecessor is None
-            or between(self.predecessor.identifier, notifier.identifier, self.me.identifier)
+            or in_open_arc(self.predecessor.identifier, notifier.identifier, self.me.identifier)
             or self.is_believed_dead(self.predecessor)
         ):
             self.predecessor = notifier
@@ -433,7 +433,7 @@ class RingState:
         self.detector.left(message.member)
         self._mark_gone(message.member)
         named = (*message.successors, *([message.predecessor] if message.predecessor else []))
-        self._learn(named)
+        self._add_known_peers(named)
         return Done()
 
     def _handle_inquiry(self, members: Iterable[Member]) -> Accounts:
@@ -450,7 +450,7 @@ class RingState:
                 continue
             if not self.joined:
                 continue
-            accounts.append(self.detector.account(member))
+            accounts.append(self.detector.get_witness_report(member))
             if len(self._witness_pings) < WITNESS_PINGS_MAX:
                 self._witness_pings[member] = None
         return Accounts(tuple(accounts))
@@ -459,7 +459,7 @@ class RingState:
         """Merge the sender's membership updates, and return those it is missing (``view.py``)."""
         now_s = self._now_s()
         members = self.acquaintances.members
-        rest = members.differing(message.digests, asker, now_s)
+        rest = members.find_differing_sightings(message.digests, asker, now_s)
         self._views_differ = self._views_differ or bool(rest)
         self._merge(message.news, news=True)
         return Gossiped(members.news(now_s), rest)
@@ -470,19 +470,21 @@ class RingState:
         Suspects are avoided as next hops. However, a suspect is listed if it might be the owner,
         because a wrongly suspected member must not lose its keys to its successor.
         """
-        listed = [m for m in self.detector.living(self.successors) if m != self.me]
+        listed = [m for m in self.detector.filter_live_members(self.successors) if m != self.me]
         here = self.me.identifier
         if self.owns(target):
             view = self.acquaintances.view()
             if len(listed) < min(self._successors_max, len(view)):
                 # Complete the successor list from the membership view. The list only grows when the
                 # successor responds, so a frozen successor would keep it short.
-                near = self.detector.living(view[: self._successors_max])
+                near = self.detector.filter_live_members(view[: self._successors_max])
                 listed = sorted({*listed, *near}, key=lambda m: distance(here, m.identifier))
             return Route(True, (self.me, *listed[: self._successors_max]))
         seen: list[Member] = []
         if self._view_is_complete:
-            seen = self.detector.living(self.acquaintances.members.around(target))
+            seen = self.detector.filter_live_members(
+                self.acquaintances.members.list_members_around(target)
+            )
         by_distance = sorted(((m.identifier - here) % RING_SIZE, m) for m in {*listed, *seen})
         known = [member for _, member in by_distance]
         at = bisect_left(by_distance, (distance(here, target),))
@@ -491,7 +493,7 @@ class RingState:
         if at < len(known):
             members = [*known[at : at + NAMED_MAX], *known[max(0, at - NAMED_MAX) : at][::-1]]
         else:
-            suspects = self.detector.suspects
+            suspects = self.detector.is_suspected
             next_hops = {m for m in (*known, *self.fingers.members()) if not suspects(m)}
             next_hops = next_hops or set(listed)
             nearest = sorted(((target - m.identifier) % RING_SIZE, m) for m in next_hops)
@@ -500,8 +502,8 @@ class RingState:
                 members.append(before)
         return Route(False, tuple(dict.fromkeys(members)))
 
-    def _learn(self, members: Iterable[Member]) -> None:
-        self.acquaintances.learn(self.detector.living(members))
+    def _add_known_peers(self, members: Iterable[Member]) -> None:
+        self.acquaintances.learn(self.detector.filter_live_members(members))
 
 
 class PeerMaintenance(RingState):
@@ -531,11 +533,11 @@ class PeerMaintenance(RingState):
         for peer in asked_about:
             yield from self._ping_unless_failed(peer)
         for peer in self.successors[:PROBES_MAX]:
-            if not self.suspects(peer):
+            if not self.is_suspected(peer):
                 break
             yield from self._ping_unless_failed(peer)
         yield from self._gossip()
-        yield from self._inquire()
+        yield from self._query_witnesses()
 
     def _ping_silent_predecessor(self) -> Procedure[None]:
         """Ping the predecessor if it has been silent since the previous round.
@@ -576,7 +578,7 @@ class PeerMaintenance(RingState):
             self._merge(reply.news, news=True)
             self._merge(reply.rest, news=False)
 
-    def _inquire(self) -> Procedure[None]:
+    def _query_witnesses(self) -> Procedure[None]:
         """Query the witnesses of each suspect, sending a single request to each witness."""
         suspects = [
             member for member in self.detector.list_suspects() if not self.is_believed_dead(member)
@@ -609,14 +611,14 @@ class PeerMaintenance(RingState):
             member
             for abstains in (False, True)
             for member in self.acquaintances.members.clockwise_from(suspect.identifier)
-            if member != suspect and not self.suspects(member)
-            if self.detector.abstains(member) == abstains
+            if member != suspect and not self.is_suspected(member)
+            if self.detector.has_abstained(member) == abstains
         )
         return list(islice(able, WITNESSES))
 
     def _track_contacts(self, procedure: Procedure[T]) -> Procedure[T]:
         """Run a procedure, serving requests to this member locally and tracking who responds."""
-        return translated(procedure, self._ask_and_track)
+        return translate_effects(procedure, self._ask_and_track)
 
     def _ask_and_track(self, ask: Ask) -> Procedure[Message]:
         own = self.handle(ask.message) if ask.address == self.me.address else None
@@ -661,9 +663,9 @@ class PeerMaintenance(RingState):
             if peer in self.successors:
                 self.detector.left(peer)
             return None
-        self._learn([peer, *reply.successors])
+        self._add_known_peers([peer, *reply.successors])
         if reply.predecessor is not None:
-            self._learn([reply.predecessor])
+            self._add_known_peers([reply.predecessor])
         return reply
 
     def _send(self, peer: Member, message: Message) -> Procedure[None]:
@@ -722,8 +724,8 @@ class RingMember(PeerMaintenance):
         position = yield from find_join_position(self.me, seeds)
         head, *rest = position.successors
         self.record_contact(position.predecessor)
-        self._enter(position.predecessor, self._list_from(head, rest))
-        self._learn([position.predecessor, *position.successors])
+        self._enter(position.predecessor, self._build_successor_list(head, rest))
+        self._add_known_peers([position.predecessor, *position.successors])
 
     def leave(self) -> Procedure[None]:
         """Leave the ring gracefully, so that the predecessor drops this member immediately.
@@ -750,7 +752,7 @@ class RingMember(PeerMaintenance):
             self._reunite_s = min(REUNITE_S_MAX, REUNITE_GROWTH * self._reunite_s)
             self._next_reunion_s = self._now_s() + self._reunite_s
             if not (self._is_quiet and self.acquaintances.are_remembered_in_view()):
-                yield from self.reunite()
+                yield from self.merge_separate_rings()
 
     def pause_s(self, interval_s: float) -> float:
         """Return the delay until the next round, which is shorter while neighbours are changing."""
@@ -772,7 +774,7 @@ class RingMember(PeerMaintenance):
             yield from self._stabilize()
         finally:
             self._stabilizing = False
-        if not self.alone and self.detector.isolated():
+        if not self.alone and self.detector.is_isolated():
             self.cut_off = True
         elif self.cut_off and not self.is_believed_dead(self.successor):
             self.cut_off = False
@@ -784,7 +786,7 @@ class RingMember(PeerMaintenance):
         if not self.alone and self.is_believed_dead(self.successor):
             yield from self._drop_successor()
             return
-        candidate = self._candidate()
+        candidate = self._find_successor_candidate()
         if candidate is not None and (yield from self._adopt(candidate)):
             return
         view = (
@@ -795,7 +797,7 @@ class RingMember(PeerMaintenance):
                 yield from self._drop_successor()
             return
         if not self.alone:
-            self._follow(view)
+            self._adopt_successor_list(view)
         nearer = view.predecessor
         if nearer is not None and self._is_nearer(nearer) and (yield from self._adopt(nearer)):
             return
@@ -807,35 +809,35 @@ class RingMember(PeerMaintenance):
         view = yield from self._ask_neighbours(nearer)
         if view is None:
             return False
-        self._follow(view)
+        self._adopt_successor_list(view)
         yield from self._notify_successor()
         return True
 
-    def _follow(self, view: Neighbours) -> None:
+    def _adopt_successor_list(self, view: Neighbours) -> None:
         """Set the successor list to the responding member, followed by that member's own list."""
-        self.successors = self._list_from(view.member, view.successors)
+        self.successors = self._build_successor_list(view.member, view.successors)
         self.cut_off = False
         whole = covers_whole_ring(self.me, view.member, view.successors)
         self._whole_ring = self.successors if whole else ()
 
-    def _list_from(self, head: Member, rest: Sequence[Member]) -> tuple[Member, ...]:
+    def _build_successor_list(self, head: Member, rest: Sequence[Member]) -> tuple[Member, ...]:
         return truncate_successors(self.me, head, rest, self._successors_max)
 
-    def _candidate(self) -> Member | None:
+    def _find_successor_candidate(self) -> Member | None:
         """Return the nearest unsuspected member before the successor, for candidate injection."""
         here = self.me.identifier
         reach = distance(here, self.successor.identifier) or RING_SIZE
         for member in self.acquaintances.view():
             if distance(here, member.identifier) >= reach:
                 return None
-            if not self.suspects(member):
+            if not self.is_suspected(member):
                 return member
         return None
 
     def _is_nearer(self, member: Member) -> bool:
-        return between(
+        return in_open_arc(
             self.me.identifier, member.identifier, self.successor.identifier
-        ) and not self.suspects(member)
+        ) and not self.is_suspected(member)
 
     def _drop_successor(self) -> Procedure[None]:
         """Drop the dead first successor. If none remain, fall back on other known members."""
@@ -859,7 +861,7 @@ class RingMember(PeerMaintenance):
         """Search for a responsive member through which this cut-off member can rejoin the ring."""
         view = yield from self._ask_neighbours(self.successor)
         if view is not None:
-            self._follow(view)
+            self._adopt_successor_list(view)
             yield from self._notify_successor()
             return
         others = self._whole_ring or self.successors
@@ -872,7 +874,7 @@ class RingMember(PeerMaintenance):
         known = {*self.acquaintances.view(), *self.fingers.members()}
         if self.predecessor is not None:
             known.add(self.predecessor)
-        alive = [m for m in known if m != self.me and not self.suspects(m)]
+        alive = [m for m in known if m != self.me and not self.is_suspected(m)]
         return nsmallest(
             FALLBACK_MEMBERS_MAX, alive, key=lambda m: distance(self.me.identifier, m.identifier)
         )
@@ -904,9 +906,9 @@ class RingMember(PeerMaintenance):
         except ClusterError:
             self.fingers.skip(start)
         else:
-            self.fingers.found(start, owner)
+            self.fingers.record_owner(start, owner)
 
-    def reunite(self) -> Procedure[None]:
+    def merge_separate_rings(self) -> Procedure[None]:
         """Check for a separate ring by looking up this member's position at a remembered address.
 
         If another ring responds, this member's successor in that ring becomes a candidate, and the
@@ -927,13 +929,13 @@ class RingMember(PeerMaintenance):
         # Add the responder to the view, because it might have been dropped by mistake.
         if isinstance(pong, Pong):
             self.record_contact(pong.member)
-            self._learn([pong.member])
+            self._add_known_peers([pong.member])
         yield from self._ping_candidate(members[0])
 
     def _ping_candidate(self, member: Member) -> Procedure[None]:
         """Ping a member, and make it a successor candidate if it responds, even if thought dead."""
         if (yield from self._ping(member)):
-            self._learn([member])
+            self._add_known_peers([member])
 
     def lookup(self, target: Identifier) -> Procedure[tuple[Member, ...]]:
         """Return the target's owner and the owner's successors, starting the search at this member.

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from map_reduce.messages.identifiers import Member, between
+from map_reduce.messages.identifiers import Member, in_open_arc
 
 
 def truncate_successors(
@@ -35,7 +35,7 @@ def truncate_successors(
     end = owner.identifier
     for member in rest:
         identifier = member.identifier
-        if len(chain) == length_max or identifier == end or not between(end, last, identifier):
+        if len(chain) == length_max or identifier == end or not in_open_arc(end, last, identifier):
             break
         chain.append(member)
         last = identifier
@@ -48,7 +48,7 @@ def covers_whole_ring(owner: Member, head: Member, rest: Iterable[Member]) -> bo
     for member in rest:
         if member.identifier == owner.identifier:
             return True
-        if not between(owner.identifier, last, member.identifier):
+        if not in_open_arc(owner.identifier, last, member.identifier):
             return False
         last = member.identifier
     return False

@@ -14,7 +14,7 @@ from map_reduce.dht.ring.lookup import describe_unexpected_reply, format_failure
 from map_reduce.dht.transport import Ask, Procedure
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import FindSuccessor, Route, identifier_bytes
-from map_reduce.messages.identifiers import Address, Member, between, distance
+from map_reduce.messages.identifiers import Address, Member, distance, in_open_arc
 
 SURVEY_REQUESTS_MAX = 10_000
 """Maximum number of members to query in one survey of the ring."""
@@ -68,7 +68,7 @@ def _walk_ring(first_list: tuple[Member, ...]) -> Procedure[tuple[Member, ...]]:
 
 def _select_ahead(first: Member, at: Member, members: Sequence[Member]) -> list[Member]:
     """Return the ``members`` that lie clockwise between ``at`` and ``first``, nearest first."""
-    ahead = [m for m in members if between(at.identifier, m.identifier, first.identifier)]
+    ahead = [m for m in members if in_open_arc(at.identifier, m.identifier, first.identifier)]
     return sorted(ahead, key=lambda m: distance(at.identifier, m.identifier))
 
 

@@ -69,7 +69,7 @@ FRESH_TRANSMISSIONS = 4
 """Number of times that an update is sent before it stops triggering extra gossip rounds."""
 
 AROUND_MAX = 16
-"""Maximum number of members that :meth:`MembershipView.around` returns per side of a target."""
+"""Maximum number of members per side of a target in :meth:`MembershipView.list_members_around`."""
 
 
 class _Tombstone(NamedTuple):
@@ -113,7 +113,7 @@ class MembershipView:
         """This member's gossip version, which increases whenever it refutes a report of its death.
         """
 
-    def living(self) -> tuple[Member, ...]:
+    def list_live_members(self) -> tuple[Member, ...]:
         """Return the members that are not known to be gone, in clockwise order from this member."""
         if self._living_tuple is None:
             self._living_tuple = tuple(self._living)
@@ -134,7 +134,7 @@ class MembershipView:
             transmissions < FRESH_TRANSMISSIONS for transmissions in reversed(self._news.values())
         )
 
-    def around(self, target: Identifier) -> list[Member]:
+    def list_members_around(self, target: Identifier) -> list[Member]:
         """Return the nearest members before and after the target, in ring order.
 
         The list does not wrap around past this member's own position.
@@ -281,10 +281,10 @@ class MembershipView:
         if self.is_full:
             return ()
         digests = list(self._digests)
-        digests[_sector(self._me)] ^= _digest(self._me, self.version)
+        digests[_sector_index(self._me)] ^= _digest(self._me, self.version)
         return tuple(digests)
 
-    def differing(
+    def find_differing_sightings(
         self, digests: Sequence[int], asker: Member | None, now_s: float
     ) -> tuple[Sighting, ...]:
         """Return the sightings that the sender of a gossip message might be missing.
@@ -316,7 +316,7 @@ class MembershipView:
 
         Tombstones are added only if there are fewer than ``RESPONSE_SIGHTINGS_MAX`` live sightings.
         """
-        mine = _sector(self._me)
+        mine = _sector_index(self._me)
         sightings = [Sighting(self._me, self.version, False, 0.0)] if wanted[mine] else []
         begin = 0
         # The list starts in the middle of this member's own sector, so the first part of that
@@ -329,7 +329,7 @@ class MembershipView:
         if wanted[mine]:
             sightings += self._sightings[begin:]
         if len(sightings) < RESPONSE_SIGHTINGS_MAX:
-            gone = (t for t in self._tombstones.values() if wanted[_sector(t.member)])
+            gone = (t for t in self._tombstones.values() if wanted[_sector_index(t.member)])
             sightings += (_make_gone_sighting(tombstone, now_s) for tombstone in gone)
         return sightings
 
@@ -391,7 +391,7 @@ class MembershipView:
 
     def _toggle_digest(self, member: Member, version: int) -> None:
         """Add the member to its sector's digest, or remove it. XOR does both."""
-        self._digests[_sector(member)] ^= _digest(member, version)
+        self._digests[_sector_index(member)] ^= _digest(member, version)
         self._living_tuple = None
 
 
@@ -411,7 +411,7 @@ def _rank(sighting: Sighting) -> tuple[int, int, bool]:
     return sighting.member.incarnation, sighting.version, sighting.gone
 
 
-def _sector(member: Member) -> int:
+def _sector_index(member: Member) -> int:
     return member.identifier >> SECTOR_BITS
 
 

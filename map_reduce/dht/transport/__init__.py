@@ -27,7 +27,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from map_reduce.dht.transport.effects import NOT_SHARED, Ask, Procedure, T, refusal, translated
+from map_reduce.dht.transport.effects import (
+    NOT_SHARED,
+    Ask,
+    Procedure,
+    T,
+    refusal,
+    translate_effects,
+)
 from map_reduce.messages import Message, Request
 from map_reduce.messages.identifiers import Address
 
@@ -43,7 +50,7 @@ __all__ = [
     "ToHold",
     "Transport",
     "refusal",
-    "translated",
+    "translate_effects",
 ]
 
 Handler = Callable[[Request], Message]

@@ -118,7 +118,7 @@ def refusal(ask: Ask, reply: Message) -> ClusterError:
     return ProtocolError(f"{ask.address} answered {request} with {type(reply).__name__}")
 
 
-def translated(
+def translate_effects(
     procedure: Generator[E, Any, T],
     translate: Callable[[E], Generator[F, Any, object]],
     atomically: AbstractContextManager[object] = NOT_SHARED,

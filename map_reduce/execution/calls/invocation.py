@@ -75,7 +75,7 @@ class _CallClock:
             self._pauses.pop()
 
     @property
-    def left_s(self) -> float:
+    def remaining_s(self) -> float:
         return self.limit_s - (0.0 if self._pauses else time.monotonic() - self._since_s)
 
 
@@ -92,7 +92,7 @@ class _RunningCalls:
     def begin(self, clock: _CallClock) -> _Outcome:
         outcome: _Outcome = asyncio.get_running_loop().create_future()
         self._clocks[outcome] = clock
-        self._schedule_timeout_check(outcome.get_loop(), clock.left_s)
+        self._schedule_timeout_check(outcome.get_loop(), clock.remaining_s)
         return outcome
 
     def conclude(self, outcome: _Outcome, returned: ResultOrError) -> None:
@@ -111,7 +111,7 @@ class _RunningCalls:
     def _check_clocks(self) -> None:
         self._timer = None
         for outcome, clock in [*self._clocks.items()]:
-            if (left_s := clock.left_s) > 0 and not outcome.done():
+            if (left_s := clock.remaining_s) > 0 and not outcome.done():
                 self._schedule_timeout_check(outcome.get_loop(), left_s)
                 continue
             clock.is_over = True

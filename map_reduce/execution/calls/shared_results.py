@@ -51,7 +51,7 @@ class UsedResultIds:
         """Return the ids for an attempt's tally, or None if there are no ids."""
         return AnswerIds(self._step, tuple(self._ids)) if self._ids else None
 
-    def of_job(self) -> AnswerIds:
+    def get_job_ids(self) -> AnswerIds:
         """Return the ids for a job's final tally."""
         return AnswerIds(self._step, tuple(heapq.nsmallest(JOB_IDS_MAX, self._ids)))
 

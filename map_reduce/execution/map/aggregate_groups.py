@@ -41,7 +41,9 @@ class AggregateGrouper(column_groups.ColumnGrouper):
         rows = zip(*columns, strict=True) if self._fields.values else repeat(())
         return zip(own_keys, rows, strict=False)
 
-    def _condense(self, keys: list[Any], collector: Collector) -> Iterator[tuple[Any, Any]] | None:
+    def _aggregate_to_pairs(
+        self, keys: list[Any], collector: Collector
+    ) -> Iterator[tuple[Any, Any]] | None:
         reducer = self._reducer
         merges_parts = isinstance(reducer, FiguresReducer) and reducer.merges_parts
         if not (merges_parts and self._can_condense(keys)):

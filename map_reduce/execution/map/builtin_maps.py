@@ -62,7 +62,7 @@ class TextCounter:
         self.records = self.bytes_in = 0
         self._function = unwrap_map(functions)
         self._collector = collector
-        self._sizer = spiller.sizer(FIRST_CHECK_LINES, LINES_PER_CHECK_MAX)
+        self._sizer = spiller.create_batch_sizer(FIRST_CHECK_LINES, LINES_PER_CHECK_MAX)
         self._tracker = tracker
 
     def run(self, chunks: Iterator[TextChunk | None]) -> None:

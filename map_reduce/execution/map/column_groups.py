@@ -85,7 +85,7 @@ class ColumnGrouper:
     def _take_parts(self, collector: Collector) -> Iterator[Iterator[tuple[Any, Any]]]:
         groups = self._groups
         keys = self._get_keys()
-        if (pairs := self._condense(keys, collector)) is not None:
+        if (pairs := self._aggregate_to_pairs(keys, collector)) is not None:
             yield pairs
         else:
             for start in range(0, len(groups), ROWS_AT_A_TIME):
@@ -106,7 +106,9 @@ class ColumnGrouper:
         """
         return len(self._groups) >= ROWS_PER_KEY_MIN * len(keys) and len(set(keys)) == len(keys)
 
-    def _condense(self, keys: list[Any], collector: Collector) -> Iterator[tuple[Any, Any]] | None:
+    def _aggregate_to_pairs(
+        self, keys: list[Any], collector: Collector
+    ) -> Iterator[tuple[Any, Any]] | None:
         """Return partial results as pairs, or None if condensing is incorrect or not worthwhile."""
         groups = self._groups
         if isinstance(collector, SumTableCollector | SumDictCollector):

@@ -89,10 +89,12 @@ class Mapper:
         self._changes = context.changes
         self._has_builtin_combiner = context.may_skip_combiner
         self._tracker = tracker
-        self._batch_sizer = context.spiller.sizer(FIRST_BATCH_RECORDS, BATCH_RECORDS_MAX)
+        self._batch_sizer = context.spiller.create_batch_sizer(
+            FIRST_BATCH_RECORDS, BATCH_RECORDS_MAX
+        )
         self._written_bytes = context.written_bytes
         first_chunk = FIRST_BATCH_RECORDS if self._written_bytes else FIRST_CHUNK_PAIRS
-        self._chunk_sizer = context.spiller.sizer(first_chunk, CHUNK_PAIRS_MAX)
+        self._chunk_sizer = context.spiller.create_batch_sizer(first_chunk, CHUNK_PAIRS_MAX)
 
     def run(self) -> EncodedSegments:
         """Map all records, and return the task's output.

@@ -218,7 +218,7 @@ class MapPhase:
             steps = steps._replace(head=head)
         is_bad = partial(bad_records.is_bad_file, was_read=is_remote_file(split))
         read = partial(read_batches, split, self._block, keep_bad=True, is_bad=is_bad)
-        sizer = self._spiller.sizer(BATCH_RECORDS_MAX, BATCH_RECORDS_MAX)
+        sizer = self._spiller.create_batch_sizer(BATCH_RECORDS_MAX, BATCH_RECORDS_MAX)
         context = good_records.SkipContext(
             bad_records,
             tracker,

@@ -98,7 +98,7 @@ def missing_column_error(name: str | int, names: list[str], step: str) -> KeyErr
     )
 
 
-def frozen(value: Any) -> Any:
+def make_hashable(value: Any) -> Any:
     """Return a hashable equivalent of a value, even if the value contains dicts, lists or sets.
 
     A dict or list becomes a tuple that starts with its type, so it is unlikely to equal a user's
@@ -109,35 +109,37 @@ def frozen(value: Any) -> Any:
     if type(value) is dict and FLAT.issuperset(map(type, value.values())):
         return dict, frozenset(value.items())
     if isinstance(value, tuple) and type(value).__eq__ is tuple.__eq__:
-        return tuple(map(frozen, value))
+        return tuple(map(make_hashable, value))
     if isinstance(value, list):
-        return (list, *map(frozen, value))
+        return (list, *map(make_hashable, value))
     if isinstance(value, Mapping):
-        return dict, frozenset(zip(value, map(frozen, value.values()), strict=True))
+        return dict, frozenset(zip(value, map(make_hashable, value.values()), strict=True))
     if isinstance(value, Set):
         return frozenset(value)
     if type(value).__hash__ is None and hasattr(value, "__dataclass_fields__"):
         fields = value.__dataclass_fields__.values()
-        return (type(value), *(frozen(getattr(value, f.name)) for f in fields if f.compare))
+        return (type(value), *(make_hashable(getattr(value, f.name)) for f in fields if f.compare))
     if type(value).__hash__ is None and is_model(type(value)):
-        return type(value), frozen([vars(value), value.model_extra, value.__pydantic_private__])
+        return type(value), make_hashable(
+            [vars(value), value.model_extra, value.__pydantic_private__]
+        )
     return value
 
 
-def flattened(value: Any) -> Any:
-    """Like :func:`frozen`, but convert a row to a flat tuple, which is much faster to shuffle.
+def make_flat_hashable(value: Any) -> Any:
+    """Like :func:`make_hashable`, but convert a row to a flat tuple, which shuffles much faster.
 
     The tuple has a digest of the column names, followed by the values, sorted by column name. Cache
-    entries contain keys from :func:`frozen`, so a run that uses the cache cannot use flattened
-    keys.
+    entries contain keys from :func:`make_hashable`, so a run that uses the cache cannot use
+    flattened keys.
     """
     if type(value) is not dict and not isinstance(value, Mapping):
-        return frozen(value)
+        return make_hashable(value)
     if (layout := _find_layout(tuple(value))) is None:
-        return frozen(value)
+        return make_hashable(value)
     digest, names = layout
     cells = [_NO_VALUE if (cell := value[name]) is None else cell for name in names]
-    return (digest, *(cells if FLAT.issuperset(map(type, cells)) else map(frozen, cells)))
+    return (digest, *(cells if FLAT.issuperset(map(type, cells)) else map(make_hashable, cells)))
 
 
 @lru_cache(maxsize=256)

@@ -103,7 +103,7 @@ def _call(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> Any:
     return function(placed.item)
 
 
-def adapt(operation: plan.PlacedOperation, function: ItemFunction) -> ItemFunction:
+def adapt_to_seed_paths(operation: plan.PlacedOperation, function: ItemFunction) -> ItemFunction:
     """Adapt an operation's function to items that carry seed paths."""
     if isinstance(operation, plan.TryBatches):
         return partial(_retry if operation.is_retry else _try_batch, function, operation.seeder)

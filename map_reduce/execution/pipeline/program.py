@@ -21,7 +21,12 @@ from map_reduce.execution.functions import LoadedFunctions, assemble_functions
 from map_reduce.execution.pipeline import files, fusion, joins, outputs, plan, sampling, sorting
 from map_reduce.execution.pipeline.current_step import with_step_label
 from map_reduce.execution.pipeline.fusion import ItemChain
-from map_reduce.execution.pipeline.keys import flattened, frozen, key_function, unwrap_key
+from map_reduce.execution.pipeline.keys import (
+    key_function,
+    make_flat_hashable,
+    make_hashable,
+    unwrap_key,
+)
 from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.execution.pipeline.result_rules import apply_rule, make_picker
 from map_reduce.execution.pipeline.step_meter import StepMap, StepMeter
@@ -140,7 +145,7 @@ def _function_to_replay(part: Any) -> Callable[..., Any]:
     if isinstance(part, plan.PlacedOperation):
         from map_reduce.execution.pipeline import placed_items
 
-        return placed_items.adapt(part, function)
+        return placed_items.adapt_to_seed_paths(part, function)
     return function
 
 
@@ -524,9 +529,11 @@ class _StageProgram:
             label = operation.label
             is_border = isinstance(label, BorderLabel)
             if skipper and is_border and self._can_expand_record(operations[:at], task):
-                from map_reduce.execution.pipeline.separate_items import separate
+                from map_reduce.execution.pipeline.separate_items import isolate_item_failures
 
-                chain = separate(chain, skipper, _has_expanding_operation(operations[at:]))
+                chain = isolate_item_failures(
+                    chain, skipper, _has_expanding_operation(operations[at:])
+                )
             if isinstance(operation, plan.MapBatches):
                 size = operation.size if has_batches else 1
                 function = _wrap_with_tracing(operation.function, label, task, expands=True)
@@ -549,7 +556,7 @@ class _StageProgram:
                 if isinstance(operation, plan.PlacedOperation):
                     from map_reduce.execution.pipeline import placed_items
 
-                    function = placed_items.adapt(operation, function)
+                    function = placed_items.adapt_to_seed_paths(operation, function)
                 function = _wrap_with_tracing(
                     function, label, task, expands=put_before is fusion.expand
                 )
@@ -767,7 +774,9 @@ def _pair_function(operation: plan.KeyItems) -> fusion.ItemFunction:
         return lambda placed: (get_key(placed), placed.item)
     if operation.purpose in ("group", "top"):
         return lambda item: (get_key(item), item)
-    convert = {"distinct": frozen, "unique": flattened}.get(operation.purpose, sorting.sortable)
+    convert = {"distinct": make_hashable, "unique": make_flat_hashable}.get(
+        operation.purpose, sorting.sortable
+    )
     return lambda item: (convert(get_key(item)), item)
 
 

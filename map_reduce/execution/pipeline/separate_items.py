@@ -19,7 +19,7 @@ from map_reduce.execution.skipping.record_steps import ItemSkipper, count_other_
 from map_reduce.execution.step_failures import StepFailure
 
 
-def separate(rest: ItemChain, skipper: ItemSkipper, expands: bool) -> ItemChain:
+def isolate_item_failures(rest: ItemChain, skipper: ItemSkipper, expands: bool) -> ItemChain:
     """Return a chain that continues after ``rest`` fails for an item, if the skipper allows it.
 
     Args:

@@ -119,7 +119,7 @@ class SortedRuns:
         """The total size of the runs that are currently on disk."""
         return sum(runs.bytes for runs in self._generations)
 
-    def merged(self) -> Iterator[tuple[Pairs, int]]:
+    def iter_merged_pairs(self) -> Iterator[tuple[Pairs, int]]:
         """Return the pairs of all runs in key order. See :func:`merge_runs`."""
         oldest_first = reversed(self._generations)
         return merge_runs(list(chain.from_iterable(map(_open_runs, oldest_first))))
@@ -128,7 +128,7 @@ class SortedRuns:
         """Yield the segments of all runs, one run after another, each with its length in bytes."""
         for runs in reversed(self._generations):
             for number in range(runs.runs):
-                for header, segment, _ in runs.decoded(number):
+                for header, segment, _ in runs.iter_decoded_segments(number):
                     yield header.body_bytes, segment
 
     def close(self) -> None:
@@ -177,7 +177,10 @@ class _RunReader:
 
 def _open_runs(runs: RunFile) -> list[_RunReader]:
     def read_chunks(number: int) -> Iterator[tuple[int, Segment]]:
-        return ((header.body_bytes, segment) for header, segment, _ in runs.decoded(number))
+        return (
+            (header.body_bytes, segment)
+            for header, segment, _ in runs.iter_decoded_segments(number)
+        )
 
     return [_RunReader(read_chunks(number)) for number in range(runs.runs)]
 

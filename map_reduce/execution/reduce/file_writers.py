@@ -190,7 +190,7 @@ class ParquetWriter(ResultWriter):
         path = self._path.with_name(f".{self._path.name}.parquet.unfinished")
         pickles = super().finish()
         try:
-            write_parquet(path, partial(self._tables, pickles), self._metadata)
+            write_parquet(path, partial(self._iter_arrow_tables, pickles), self._metadata)
         except MapReduceError as error:
             if not self._rule.has_keys:
                 raise
@@ -211,7 +211,7 @@ class ParquetWriter(ResultWriter):
                 digest.update(data)
         return replace(part, ref=BlockRef("", self.bytes, digest.digest()))
 
-    def _tables(self, pickles: OutputPart) -> Iterator[Any]:
+    def _iter_arrow_tables(self, pickles: OutputPart) -> Iterator[Any]:
         # Imported lazily, because few jobs write Parquet.
         from map_reduce.writers.arrow_table import TableTypes, build_table
         from map_reduce.writers.items import rows_to_table, to_tables

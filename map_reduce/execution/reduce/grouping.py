@@ -135,7 +135,7 @@ class GeneralMerger:
                     failure or UserCodeFailure(ReduceError, "while grouping keys", original=error)
                 ) from error
             if self._context.is_memory_low(size_bytes):
-                self._overflow.make_room(groups)
+                self._overflow.free_memory(groups)
         return groups
 
     def _merge_runs(self, runs: SortedRuns, groups: Groups) -> Iterator[KeyBatch]:
@@ -144,7 +144,9 @@ class GeneralMerger:
         total_bytes = max(1, runs.held_bytes)
         done_bytes = 0
         start = 0.0
-        blocks = group_merged_blocks(runs.merged(), self._context.gauge, self._overflow.values)
+        blocks = group_merged_blocks(
+            runs.iter_merged_pairs(), self._context.gauge, self._overflow.values
+        )
         for keys, lists, read_bytes in blocks:
             if others and keys:
                 for key in others[: (cut := bisect_left(others, keys[-1]))]:
@@ -170,7 +172,10 @@ class GeneralMerger:
             start = done_bytes / runs.bytes
             fraction = runs.get_partition_bytes(number) / runs.bytes
             done_bytes += runs.get_partition_bytes(number)
-            segments = ((header.body_bytes, segment) for header, segment, _ in runs.decoded(number))
+            segments = (
+                (header.body_bytes, segment)
+                for header, segment, _ in runs.iter_decoded_segments(number)
+            )
             part = PartOfPartition(overflow.level + 1, carried.get(number, {}), samples[number])
             for batch in self._merge_part(segments, self._context, part):
                 if isinstance(batch, KeyBatch):

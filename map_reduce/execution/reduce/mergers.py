@@ -93,7 +93,7 @@ def merge_packed(segments: Segments, context: MergeContext) -> Merging:
         if not pairs.take(segment) or context.is_memory_low(size_bytes):
             pairs.clear()
             return chain(drain(taken), segments)
-    groups = pairs.grouped(in_order=context.sorts)
+    groups = pairs.group_by_key(in_order=context.sorts)
     if groups is None:
         pairs.clear()
         return drain(taken)

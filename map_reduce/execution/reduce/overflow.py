@@ -110,7 +110,7 @@ class PartitionOverflow:
         merging = self._merged_bytes if self.merging is None else self.merging.bytes
         return self.runs.bytes + self.values.bytes + merging
 
-    def make_room(self, groups: Groups) -> None:
+    def free_memory(self, groups: Groups) -> None:
         """Free memory by moving data from ``groups`` to disk.
 
         Raises:
@@ -211,7 +211,7 @@ class PartitionOverflow:
         """Write sorted pairs to disk. Their keys can also occur in earlier runs.
 
         Raises:
-            UserCodeFailure: see :meth:`make_room`. Also raised if two keys cannot be compared.
+            UserCodeFailure: see :meth:`free_memory`. Also raised if two keys cannot be compared.
             OSError: a file cannot be written.
         """
         self._add_to_sample(pairs.keys)

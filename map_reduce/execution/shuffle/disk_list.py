@@ -230,7 +230,7 @@ class DiskValues:
     def __len__(self) -> int:
         return self._ends[-1] if self._ends else 0
 
-    def _lists(self, at: int = 0, read: _Read | None = None) -> Iterator[list[Any]]:
+    def _iter_batches(self, at: int = 0, read: _Read | None = None) -> Iterator[list[Any]]:
         """Yield the values in batches, starting at index ``at``."""
         while at < len(self):
             chunk = self._read_batch(at, VALUES_MAX, read)
@@ -316,13 +316,13 @@ class DiskValues:
         return runs
 
     def __contains__(self, value: object) -> bool:
-        return any(value in chunk for chunk in self._lists())
+        return any(value in chunk for chunk in self._iter_batches())
 
     def index(
         self, value: Any, start: SupportsIndex = 0, stop: SupportsIndex = sys.maxsize, /
     ) -> int:
         first, last, _ = slice(start, stop).indices(len(self))
-        for chunk in self._lists(first):
+        for chunk in self._iter_batches(first):
             if first >= last:
                 break
             with suppress(ValueError):
@@ -331,7 +331,7 @@ class DiskValues:
         raise ValueError(f"{format_value(value)} is not in list")
 
     def count(self, value: Any, /) -> int:
-        return sum(chunk.count(value) for chunk in self._lists())
+        return sum(chunk.count(value) for chunk in self._iter_batches())
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, list):
@@ -551,7 +551,7 @@ class DiskValues:
             Exception: any exception that the comparisons raise.
         """
         cache = self._file.cache
-        file = self._file.sibling()
+        file = self._file.create_sibling()
         pinned = cache.flush()
         pinned.update(
             (id(item), item) for run in self._runs if isinstance(run, list) for item in run
@@ -559,7 +559,7 @@ class DiskValues:
         runs: list[DiskValues] = []
         part: list[Any] = []
         most = self._sort_batch_size()
-        for chunk in chain(self._lists(read=cache.peek), [None]):
+        for chunk in chain(self._iter_batches(read=cache.peek), [None]):
             if chunk is not None:
                 part += chunk
             if len(part) >= most or (chunk is None and part):
@@ -568,8 +568,8 @@ class DiskValues:
         key = choose_merge_key()
         while len(runs) > 1:
             # Each merge pass writes a new file. The previous file is deleted with its last reader.
-            file = file.sibling()
-            parts = [chain.from_iterable(run._lists(read=cache.peek)) for run in runs]
+            file = file.create_sibling()
+            parts = [chain.from_iterable(run._iter_batches(read=cache.peek)) for run in runs]
             runs = [
                 _write_list(
                     file, merge(*parts[at : at + FAN_IN], key=key, reverse=descending), pinned
@@ -577,8 +577,8 @@ class DiskValues:
                 for at in range(0, len(parts), FAN_IN)
             ]
         ordered = runs[0] if runs else DiskValues(file, [])
-        for version in ordered._versions():
-            for source in self._versions():
+        for version in ordered._get_file_versions():
+            for source in self._get_file_versions():
                 version.copy_from(source)
         self._set(ordered._runs)
 
@@ -587,12 +587,12 @@ class DiskValues:
 
         The new list holds copies of the results. ``function`` must not modify or retain the values.
         """
-        converted = DiskValuesBuilder(self._file.sibling())
-        for chunk in self._lists(read=self._file.cache.peek):
+        converted = DiskValuesBuilder(self._file.create_sibling())
+        for chunk in self._iter_batches(read=self._file.cache.peek):
             converted.extend(function(chunk))
         return converted.view()
 
-    def _versions(self) -> set[ValuesVersion]:
+    def _get_file_versions(self) -> set[ValuesVersion]:
         return {run.pieces.version for run in self._runs if isinstance(run, _FileRange)}
 
     def _sort_batch_size(self) -> int:

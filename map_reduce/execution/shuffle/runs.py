@@ -61,7 +61,7 @@ class RunFile:
             assert self._file is not None
             yield read_at(self._file.fileno(), length, offset)
 
-    def decoded(self, partition: int) -> Iterator[tuple[SegmentHeader, Segment, str]]:
+    def iter_decoded_segments(self, partition: int) -> Iterator[tuple[SegmentHeader, Segment, str]]:
         """Yield a partition's decoded segments, each with a source name for error messages."""
         return map(decode_own_segment, self.segments(partition))
 

@@ -102,7 +102,7 @@ class ShuffleReader:
             self._locations[last].append(_SegmentLocation(number, header, body))
 
     @property
-    def filled(self) -> list[int]:
+    def nonempty_partitions(self) -> list[int]:
         """The numbers of the non-empty partitions, in order."""
         return [partition for partition, found in self._locations.items() if found]
 

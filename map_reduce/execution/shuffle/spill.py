@@ -44,7 +44,7 @@ class Spiller:
         # The total number of values in the segments that have been encoded so far.
         self.values = 0
 
-    def sizer(self, first: int, most: int) -> BatchSizer:
+    def create_batch_sizer(self, first: int, most: int) -> BatchSizer:
         return BatchSizer(self.gauge, first, most)
 
     def spill(self, groups: BufferedPairs, *, plain: bool = True, listed: bool = True) -> None:

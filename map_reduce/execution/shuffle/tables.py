@@ -258,7 +258,7 @@ class PackedPairs:
         """
         return self._pairs.take(segment.body)
 
-    def grouped(
+    def group_by_key(
         self, *, in_order: bool
     ) -> Iterator[tuple[int, int, list[Any], list[list[Any]]]] | None:
         """Group the pairs by key, either in sorted order or in insertion order.

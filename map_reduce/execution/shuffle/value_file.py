@@ -281,7 +281,7 @@ class ValueFile:
     def bytes(self) -> int:
         return self._storage.bytes
 
-    def sibling(self) -> ValueFile:
+    def create_sibling(self) -> ValueFile:
         """Return a new, empty file that shares this file's chunk cache."""
         file = ValueFile(self._folder)
         file.cache = self.cache
@@ -289,7 +289,7 @@ class ValueFile:
 
     def writable_file(self) -> ValueFile:
         """Return a writable file: this one, or a new one if user code has forked the process."""
-        return self if self._storage.is_writable else self.sibling()
+        return self if self._storage.is_writable else self.create_sibling()
 
     def write(
         self, values: list[Any], version: ValuesVersion, pinned: Container[int] = ()

@@ -65,14 +65,14 @@ class BadItemSearch:
             yield probe
             if probe.error is None:
                 self.failed_probes = 0
-                yield from self._halve(batch, rest)
+                yield from self._bisect_batch(batch, rest)
                 return
             self.failed_probes += 1
 
-    def _halve(self, batch: BatchCall, parts: list[RecordCall]) -> Iterator[BatchCall]:
+    def _bisect_batch(self, batch: BatchCall, parts: list[RecordCall]) -> Iterator[BatchCall]:
         middle = len(parts) // 2
         for half in filter(None, (parts[:middle], parts[middle:])):
             call = batch.select(half)
             yield call
             if len(half) > 1 and self.can_blame_item(call.raised):
-                yield from self._halve(batch, half)
+                yield from self._bisect_batch(batch, half)

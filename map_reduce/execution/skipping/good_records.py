@@ -130,7 +130,7 @@ class GoodRecords:
         self._run = _Run(0)
 
     @cached_property
-    def _rereader(self) -> Rereader:
+    def _create_rereader(self) -> Rereader:
         return self._context.new_rereader()
 
     def inputs(
@@ -228,7 +228,7 @@ class GoodRecords:
                 if len(items) < count + length:
                     if not (skipper and run.bad_items) or run.start < 0:
                         return None
-                    is_kept = skipper.keeps(items[run.start :])
+                    is_kept = skipper.should_keep_good_pairs(items[run.start :])
                     return None if is_kept else self._fail(cursor, run, run.bad_items[0])
                 length = choose_length(items[count:], start_s)
                 is_full = run.start < 0 or limit.is_reached(len(items) - run.start, items[-1])
@@ -304,7 +304,7 @@ class GoodRecords:
         inputs = iter([given])
         run = _Run(1, is_repeat=True)
         if self._context.is_narrow or has_mutable_values([given]):
-            cursor, batches = self._rereader.read(cursor.number, cursor.number + 1)
+            cursor, batches = self._create_rereader.read(cursor.number, cursor.number + 1)
             inputs = self.inputs(cursor, *next(batches))
         self._context.tracker.is_alive = True
         counted = [(count, count.items_out) for count in self._steps.counts]
@@ -334,7 +334,7 @@ class GoodRecords:
         bad_records = self._bad_records
         given = cursor.task_input()
         record = identify_record(cursor)
-        is_confirmed = is_repeated and bad_records.doubts.confirms(
+        is_confirmed = is_repeated and bad_records.doubts.is_confirmed_by_retry(
             "map", record, failure, cursor.number
         )
         bad_records.expect(failure)

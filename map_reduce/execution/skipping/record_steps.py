@@ -86,7 +86,7 @@ class ItemSkipper:
         self.counters: dict[str, int] = {}
         self.limit: int | None = None
 
-    def keeps(self, pairs: list[Any]) -> bool:
+    def should_keep_good_pairs(self, pairs: list[Any]) -> bool:
         """Return whether to keep the good pairs of a record or key that has a bad item."""
         if pairs and not self._accepts(pairs):
             self.warn_of_whole_record()

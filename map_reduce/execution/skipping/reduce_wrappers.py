@@ -130,7 +130,9 @@ class SkippingReduce:
             if failure is None:
                 self._report_items(key, values)
                 return result
-            is_confirmed = bad_records.doubts.confirms("reduce", position, failure, self._keys)
+            is_confirmed = bad_records.doubts.is_confirmed_by_retry(
+                "reduce", position, failure, self._keys
+            )
         bad_records.failed("reduce", position, failure, _task_input(key, values), is_confirmed)
         return SKIPPED
 
@@ -174,7 +176,7 @@ class SkippingReduce:
         rest = iter(self._function(key, values))
         first = [*islice(rest, FLATTEN_CHUNK_SIZE if self._streams else None)]
         has_returned = True
-        if self._bad_items and not skipper.keeps([(key, item) for item in first]):
+        if self._bad_items and not skipper.should_keep_good_pairs([(key, item) for item in first]):
             raise self._bad_items[0]
         return chain(first, rest)
 

@@ -111,7 +111,7 @@ class _BatchedMapper(_UnbatchedMapper):
         self._group: range | None = None
 
     @cached_property
-    def _rereader(self) -> Rereader:
+    def _create_rereader(self) -> Rereader:
         return self._context.new_rereader()
 
     @cached_property
@@ -246,7 +246,7 @@ class _BatchedMapper(_UnbatchedMapper):
         source = (
             _BatchedMapper(self._steps, context, True) if has_several else self._unbatched_mapper
         )
-        cursor, batches = self._rereader.read(group.start, group.stop)
+        cursor, batches = self._create_rereader.read(group.start, group.stop)
         with self._bad_records.remapping_earlier_records():
             for keys, records in batches:
                 yield from source.map(cursor, keys, records)

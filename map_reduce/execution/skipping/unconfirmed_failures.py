@@ -95,7 +95,7 @@ class UnconfirmedFailureTracker:
         self._has_results = True
         self._trailing.pop(phase, None)
 
-    def confirms(
+    def is_confirmed_by_retry(
         self, phase: str, record: int | str, failure: UserCodeFailure, number: int
     ) -> bool:
         """Return whether a second failure of this record or key is enough to confirm it as bad."""

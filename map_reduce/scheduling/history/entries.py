@@ -76,29 +76,31 @@ def redact_entry(job: PastJob) -> PastJob:
 def without_secrets(job: PastJob) -> PastJob:
     """Prepare a job for storage: redact its strings, and drop pickles that contain a secret."""
 
-    def safe(pickled: bytes) -> bytes:
+    def drop_if_secret(pickled: bytes) -> bytes:
         text = pickled.decode("latin-1")
         return pickled if redact(text) == text else b""
 
     replace = msgspec.structs.replace
     job = redact_entry(job)
     if secrets := known_secrets():
-        job = _conceal_secret_values(job, secrets)
+        job = _redact_secret_values(job, secrets)
     failure = job.failure
     if failure is not None:
-        failure = replace(failure, exception=safe(failure.exception), call=safe(failure.call))
-    skipped = tuple(replace(bad, call=safe(bad.call)) for bad in job.tally.skipped)
+        failure = replace(
+            failure, exception=drop_if_secret(failure.exception), call=drop_if_secret(failure.call)
+        )
+    skipped = tuple(replace(bad, call=drop_if_secret(bad.call)) for bad in job.tally.skipped)
     return replace(job, failure=failure, tally=replace(job.tally, skipped=skipped))
 
 
-def _conceal_secret_values(job: PastJob, secrets: Secrets) -> PastJob:
+def _redact_secret_values(job: PastJob, secrets: Secrets) -> PastJob:
     """Conceal secret values in a job's pickles, and mask them elsewhere, as in counter names."""
     # Imported lazily, because many programs have no secrets.
     from map_reduce.scheduling.jobs import redaction
     from map_reduce.util.secret_values import mask
 
-    failure = redaction.conceal_failure(job.failure, secrets)
-    tally = redaction.conceal_tally(job.tally, secrets)
+    failure = redaction.redact_failure(job.failure, secrets)
+    tally = redaction.redact_tally(job.tally, secrets)
     data = msgspec.msgpack.encode(msgspec.structs.replace(job, failure=failure, tally=tally))
     return msgpack_decoder(PastJob).decode(mask(data))
 

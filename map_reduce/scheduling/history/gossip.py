@@ -52,7 +52,9 @@ class HistoryGossip:
         peer = others[self._round % len(others)]
         cursor = self._cursors.get(peer, GossipCursor())
         try:
-            news = perform(fetch_missed(peer, cursor, self._history.knows), self._peers.ask)
+            news = perform(
+                fetch_missed(peer, cursor, self._history.has_final_outcome), self._peers.ask
+            )
         except ClusterError as error:
             log.info("%s did not send its past jobs: %s", peer.address, error)
             return

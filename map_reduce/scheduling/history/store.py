@@ -110,7 +110,7 @@ UNREAD_MAX = 1000
 T = TypeVar("T", bound=msgspec.Struct)
 
 
-class _LinePlace(msgspec.Struct, gc=False):
+class _LineLocation(msgspec.Struct, gc=False):
     """The location of a job's line in the history files."""
 
     head: bytes
@@ -138,7 +138,7 @@ class _LineKey(msgspec.Struct, array_like=True, gc=False):
     def is_provisional(self) -> bool:
         return self.failure == SCRIPT_ABSENT
 
-    def replaces(self, known: _LinePlace) -> bool:
+    def replaces(self, known: _LineLocation) -> bool:
         is_later = not self.is_provisional or self.ended_at_s > known.ended_at_s
         return known.is_provisional and is_later
 
@@ -183,7 +183,7 @@ class History:
         self._wall_s = wall_s
         self._incarnation = random.Random().getrandbits(40)
         self._lock = threading.Lock()  # guards the files and the following attributes
-        self._locations: dict[str, _LinePlace] = {}
+        self._locations: dict[str, _LineLocation] = {}
         self._order: list[tuple[float, str]] = []  # sorted (end time, job id) pairs
         self._read: dict[bytes, int] = {}  # how far each file has been read
         # Jobs whose final line was written after the index was last refreshed.
@@ -238,7 +238,7 @@ class History:
             if new:
                 self._append(new)
 
-    def knows(self, job_id: str) -> bool:
+    def has_final_outcome(self, job_id: str) -> bool:
         """Return whether a job's final outcome is stored. Always True if history is disabled."""
         if not self.jobs_max:
             return True
@@ -385,7 +385,7 @@ class History:
             del self._locations[key.job_id]
             self._order.remove((known.ended_at_s, key.job_id))
         self._number += 1
-        place = _LinePlace(
+        place = _LineLocation(
             head, offset, length_bytes, key.ended_at_s, self._number, key.is_provisional
         )
         self._locations[key.job_id] = place

@@ -51,7 +51,7 @@ class Evidence(NamedTuple):
         """Return whether each of these records is confirmed as bad, or could be by this round."""
         return (self.confirmed | self.common).issuperset(doubtful)
 
-    def concluded(self) -> Evidence:
+    def finish_round(self) -> Evidence:
         """Finish the round, and return the evidence with which the next round starts."""
         return Evidence(self.confirmed | self.common)
 

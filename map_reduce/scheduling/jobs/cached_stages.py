@@ -76,7 +76,7 @@ def add_tally(earlier: Tally, own: Tally) -> Tally:
     """Return the sum of the earlier stages' tally and a cached stage's own tally."""
     total = JobTally(earlier)
     total.add("map", (0, 0), own)
-    return total.final()
+    return total.build_final_tally()
 
 
 def list_reused_parts(cached: CachedStage, stored: StoredStage) -> tuple[OutputParts, OutputParts]:

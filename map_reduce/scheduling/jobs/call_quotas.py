@@ -54,7 +54,7 @@ PREFERRED_CALLS_MAX = 256
 VERSIONS_PER_EPOCH = 1 << 40
 
 
-class _AttemptShare(msgspec.Struct):
+class _AttemptQuota(msgspec.Struct):
     """One attempt's latest quota, the capacity that it holds, and its reported usage."""
 
     # The latest quota. None if the attempt was adopted and has not reported yet.
@@ -107,9 +107,9 @@ class CallQuotas:
         self._lease_s = lease_s
         self._can_change = can_change
         self._versions = count(epoch * VERSIONS_PER_EPOCH)
-        self._quotas: dict[AttemptId, _AttemptShare] = {}
+        self._quotas: dict[AttemptId, _AttemptQuota] = {}
         # The quotas of abandoned attempts, each with the time at which it expires.
-        self._abandoned: list[tuple[float, _AttemptShare]] = []
+        self._abandoned: list[tuple[float, _AttemptQuota]] = []
         self._closed_until_s = -math.inf
         # Whether attempts that are no longer tracked may have made calls.
         self._has_history = False
@@ -128,7 +128,7 @@ class CallQuotas:
         shares = [*self._quotas.values(), *(share for _, share in self._abandoned)]
         return sum(share.held_calls for share in shares), sum(share.held_rate for share in shares)
 
-    def openings(self, wanted: int, now_s: float) -> int:
+    def count_startable(self, wanted: int, now_s: float) -> int:
         """Return how many of the ``wanted`` new attempts can get a useful quota now."""
         if not (wanted and self.is_limited):
             return wanted
@@ -159,7 +159,7 @@ class CallQuotas:
         allowance = Allowance(
             next(self._versions), calls, rate, self._lease_s, delay_s, total, self._rate_per_record
         )
-        self._quotas[attempt] = _AttemptShare(
+        self._quotas[attempt] = _AttemptQuota(
             allowance, calls, rate, lane, now_s, now_s, now_s, total=total
         )
         return allowance
@@ -169,7 +169,7 @@ class CallQuotas:
         self._closed_until_s = self._expiry_s(now_s, now_s)
         self._has_history = True
         for lane, attempt in enumerate(adopted):
-            self._quotas[attempt] = _AttemptShare(
+            self._quotas[attempt] = _AttemptQuota(
                 None, 0, 0.0, lane, now_s, now_s, now_s, is_known=False
             )
 
@@ -238,7 +238,9 @@ class CallQuotas:
         if not (self._can_change and self.is_limited and self._quotas) or self._is_closed(now_s):
             return
         free_calls, free_rate = self._free(now_s)
-        targets = self._targets(waiting, now_s, self._claims() if in_order and not waiting else {})
+        targets = self._compute_target_quotas(
+            waiting, now_s, self._compute_priority_fractions() if in_order and not waiting else {}
+        )
         for (attempt, share), (calls, rate) in zip(self._quotas.items(), targets, strict=False):
             current = share.allowance
             assert current is not None
@@ -253,7 +255,7 @@ class CallQuotas:
                     free_rate = max(0.0, free_rate - max(0.0, rate - share.held_rate))
                 yield attempt, self._grant_quota(share, calls, rate, now_s)
 
-    def _claims(self) -> dict[int, float]:
+    def _compute_priority_fractions(self) -> dict[int, float]:
         """Return the fraction of the stage's call limits for which each attempt has priority.
 
         The keys are positions in ``_quotas``, and are ordered by the attempts' input.
@@ -272,7 +274,7 @@ class CallQuotas:
             if share.status is not None
         }
 
-    def _targets(
+    def _compute_target_quotas(
         self, waiting: int, now_s: float, claims: Mapping[int, float]
     ) -> Iterator[tuple[int, float]]:
         """Return the target concurrency and rate of each attempt."""
@@ -292,7 +294,7 @@ class CallQuotas:
             rates = divide_by_claims(rate, wanted + newcomers, claims, rate / max(1, concurrency))
         return zip(calls, rates, strict=True)
 
-    def _confirm_adopted(self, share: _AttemptShare, status: CallStatus, now_s: float) -> Allowance:
+    def _confirm_adopted(self, share: _AttemptQuota, status: CallStatus, now_s: float) -> Allowance:
         """Let an adopted attempt keep its reported quota, as far as the limits permit."""
         calls = 1
         rate = math.inf
@@ -305,7 +307,7 @@ class CallQuotas:
         return self._grant_quota(share, calls, rate, now_s)
 
     def _grant_quota(
-        self, share: _AttemptShare, calls: int, rate: float, now_s: float
+        self, share: _AttemptQuota, calls: int, rate: float, now_s: float
     ) -> Allowance:
         delay_s = 0.0 if share.allowance is None else share.allowance.delay_s
         share.allowance = Allowance(
@@ -346,7 +348,7 @@ class CallQuotas:
         return end_s + QUOTA_TRANSIT_S
 
 
-def _measure(share: _AttemptShare, status: CallStatus, now_s: float) -> None:
+def _measure(share: _AttemptQuota, status: CallStatus, now_s: float) -> None:
     if share.allowance is None:
         share.paced_s, share.paced_calls = now_s, status.started
     elif now_s - share.paced_s >= RATE_WINDOW_S:

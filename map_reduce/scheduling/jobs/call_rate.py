@@ -61,7 +61,7 @@ class AdaptiveRate:
         if round_s < (ROUND_S_MIN if counts["started"] >= ROUND_CALLS else ROUND_S_MAX):
             return False
         if now_s >= self._suspended_until_s:
-            self._adjust(round_s, **counts)
+            self._adjust_rate(round_s, **counts)
         if self._decreases >= FUTILE_DECREASES_MAX:
             self.per_s = math.inf
             self._decreases = 0
@@ -70,7 +70,7 @@ class AdaptiveRate:
         self._began_s = now_s
         return True
 
-    def _adjust(
+    def _adjust_rate(
         self, round_s: float, started: int, retried: int, refused: int, refused_retries: int
     ) -> None:
         # Retries are also checked separately, since a token limit can repeatedly reject a few long

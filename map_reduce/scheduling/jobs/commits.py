@@ -77,7 +77,7 @@ class CommitBatcher:
         """The number of committed outputs that are neither stored nor being written."""
         return len(self._maps) + len(self._finals)
 
-    def won(self, task: Task, now_s: float) -> None:
+    def add_committed_task(self, task: Task, now_s: float) -> None:
         self._start_batch_timer(now_s)
         (self._maps if isinstance(task, MapTask) else self._finals)[task] = None
 
@@ -90,7 +90,7 @@ class CommitBatcher:
         if not (self._maps or self._finals or self._failed_tasks):
             self._since_s = now_s
 
-    def lost(self, task: MapTask) -> None:
+    def remove_lost_task(self, task: MapTask) -> None:
         """Remove a task whose output was lost. Its next commit overwrites its stored entry."""
         self._maps.pop(task, None)
 

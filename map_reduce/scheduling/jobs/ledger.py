@@ -139,7 +139,7 @@ class Ledger:
         return bool(self._parts)
 
     @property
-    def is_single(self) -> bool:
+    def is_single_task(self) -> bool:
         """Whether a single task maps the entire input and also reduces it."""
         must_shuffle = self.reduces_per_slot or self.reduce_planned or self.stage.number
         return self.maps_total == 1 and not must_shuffle and self._cache is None
@@ -237,7 +237,7 @@ class Ledger:
         ]
         self.replaced = cuts.count(0)
         for task in self.finals[: self.replaced]:
-            task.replaced()
+            task.mark_replaced()
         self.finals_missing = len(self.finals) - self.replaced
         self.reduce_planned = True
 
@@ -277,7 +277,7 @@ class Ledger:
         assert isinstance(task, MapTask)
         split = self.splits[task.index]
         input_ = bisect_right(self.stage.input_ends or self._input_ends, task.index)
-        if self.is_single:
+        if self.is_single_task:
             return WholeWork(split, patience_s, self.partitions, input_)
         part = task.first, task.last, patience_s, task.settled
         # The cache treats all inputs of a plain job as a single feed.
@@ -293,7 +293,7 @@ class Ledger:
 
     def final_tally(self, parts: Sequence[OutputPart] | None) -> Tally:
         """Return the stage's final tally. ``parts`` is its output, or None if the stage failed."""
-        tally = self.tally.final()
+        tally = self.tally.build_final_tally()
         earlier = self.stage.earlier
         records_skipped = tally.records_skipped - earlier.records_skipped
         if self.stage.has_default:
@@ -320,7 +320,7 @@ class Ledger:
             return sum(self.partition_bytes[task.first : task.last])
         return task.size_bytes if isinstance(task, MapTask) else 0
 
-    def fits(self, task: Task, outcome: Outcome) -> bool:
+    def is_valid_outcome(self, task: Task, outcome: Outcome) -> bool:
         """Return whether an outcome has the right type and shape for a task."""
         if isinstance(task, MapTask) and isinstance(outcome, MapOutput):
             if (outcome.kept is not None) != self.stage.is_map_only:
@@ -328,13 +328,13 @@ class Ledger:
             if len(outcome.stored_sizes) not in (0, self.partitions):
                 return False
             return len(outcome.sizes) == self.partitions and min(outcome.sizes) >= 0
-        may_reduce = self.is_single or not isinstance(task, MapTask)
+        may_reduce = self.is_single_task or not isinstance(task, MapTask)
         return may_reduce and isinstance(outcome, ReduceOutput)
 
     def commit(
         self, task: Task, winner: AttemptId, node: Member, output: MapOutput | ReduceOutput
     ) -> Task:
-        """Commit an attempt's output, which must have been validated with :meth:`fits`.
+        """Commit an attempt's output, which must have been validated with :meth:`is_valid_outcome`.
 
         Return the task, or the task that replaces it if a map task has also reduced.
         """

@@ -64,7 +64,9 @@ class LossTracker:
         others = f", nor {more} more" if more else ""
         return f"{member} could not fetch or use {first.name} from {first.node}{others}"
 
-    def unusable(self, sources: Iterable[Source]) -> Iterator[tuple[NodeState, list[MapTask]]]:
+    def find_unusable_sources(
+        self, sources: Iterable[Source]
+    ) -> Iterator[tuple[NodeState, list[MapTask]]]:
         """Yield a (node, lost map tasks) pair for each node that holds any of these failed sources.
 
         Sources that have already been abandoned are ignored.
@@ -88,7 +90,7 @@ class LossTracker:
         for task in tasks:
             if self._ledger.needs(task):
                 output = self._ledger.lose_output(task)
-                self._commits.lost(task)
+                self._commits.remove_lost_task(task)
                 del node.outputs[task]
                 self._progress.subtract(output.counts)
                 if self._nodes.get(node.member):
@@ -118,5 +120,5 @@ class LossTracker:
         self._ledger.commit(task, winner, node.member, output)
         node.outputs[task] = None
         node.restored[lost.name] = False
-        self._commits.won(task, now_s)
+        self._commits.add_committed_task(task, now_s)
         self._progress.add(lost.counts)

@@ -1,7 +1,7 @@
 """Tracks the nodes that a job can use, grouped by their free capacity.
 
-Each node is in at most one of the following groups. :meth:`NodeTable.regroup` moves it whenever its
-state changes, so finding a free slot never requires scanning all nodes::
+Each node is in at most one of the following groups. :meth:`NodeTable.update_node_group` moves it
+whenever its state changes, so finding a free slot never requires scanning all nodes::
 
     free      has fewer attempts in flight than slots
     spare     has no free slot, but can queue another attempt
@@ -98,16 +98,16 @@ class NodeTable:
                 known = NodeState(member, slots, reader=True, heard_s=now_s)
                 self._members[member] = known
             known.slots = slots
-            self.regroup(known)
+            self.update_node_group(known)
         self.slots_total = sum(node.slots for node in self)
         self._ring = sorted(member.identifier for member in current)
         return gone
 
     @property
     def has_readers(self) -> bool:
-        return any(self.able(readers_only=True))
+        return any(self.list_eligible_nodes(readers_only=True))
 
-    def holds(self, node: NodeState, block: str) -> bool:
+    def has_replica(self, node: NodeState, block: str) -> bool:
         """Return whether a node should have a replica of a block. The replica can be missing."""
         ring = self._ring
         steps = bisect_left(ring, node.member.identifier) - bisect_left(ring, identifier_of(block))
@@ -123,13 +123,13 @@ class NodeTable:
         if are_short != self.has_short_tasks:
             self.has_short_tasks = are_short
             for node in self:
-                self.regroup(node)
+                self.update_node_group(node)
 
     def queued_max(self, node: NodeState) -> int:
         """Return the maximum number of attempts to queue on a node."""
         return QUEUED_PER_SLOT_MAX * node.slots if self.has_short_tasks else QUEUED_MAX
 
-    def regroup(self, node: NodeState) -> None:
+    def update_node_group(self, node: NodeState) -> None:
         """Move a node to the group that matches its current state."""
         if node.group == _IN_BACKOFF:
             return
@@ -150,7 +150,7 @@ class NodeTable:
     def wake(self, node: NodeState) -> None:
         """End a node's backoff, because it has expired or the node has capacity again."""
         self._move(node, _NOWHERE)
-        self.regroup(node)
+        self.update_node_group(node)
 
     def end_expired_backoffs(self, now_s: float) -> None:
         for node in [node for node in self._groups[_IN_BACKOFF] if node.rest_until_s <= now_s]:
@@ -167,11 +167,11 @@ class NodeTable:
                 candidates += self._groups[_SPARE]
         return candidates
 
-    def awake(self) -> Iterator[NodeState]:
+    def list_active_nodes(self) -> Iterator[NodeState]:
         """Return all nodes that have slots and are not in backoff, even if they are full."""
         return (node for node in self if node.slots > 0 and node.group != _IN_BACKOFF)
 
-    def able(self, readers_only: bool) -> Iterator[NodeState]:
+    def list_eligible_nodes(self, readers_only: bool) -> Iterator[NodeState]:
         """Return all nodes that could run a task, even if they are full or in backoff."""
         return (node for node in self if node.slots > 0 and (node.reader or not readers_only))
 

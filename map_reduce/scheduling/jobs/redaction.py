@@ -9,7 +9,7 @@ from map_reduce.util.environment import Secrets
 from map_reduce.util.secret_values import conceal, hide
 
 
-def conceal_failure(failure: Failure | None, secrets: Secrets) -> Failure | None:
+def redact_failure(failure: Failure | None, secrets: Secrets) -> Failure | None:
     """Return a copy of a failure in which secrets are hidden.
 
     Its pickles can only be loaded by a program that has the same secret variables.
@@ -25,7 +25,7 @@ def conceal_failure(failure: Failure | None, secrets: Secrets) -> Failure | None
     )
 
 
-def conceal_tally(tally: Tally, secrets: Secrets) -> Tally:
+def redact_tally(tally: Tally, secrets: Secrets) -> Tally:
     """Return a copy of a tally with secrets hidden. Workers already redact bad records' strings."""
     return replace(
         tally,

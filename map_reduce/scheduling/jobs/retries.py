@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Protocol
 from map_reduce.errors import TaskTimeoutError
 from map_reduce.messages import BadRecord, Failed, Failure, Skipping, Suspect, TaskRules
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.tally import UNCONFIRMED_FAILURES_MAX, Failures, furthest
+from map_reduce.messages.tally import UNCONFIRMED_FAILURES_MAX, Failures, find_furthest_record
 from map_reduce.messages.work import Probed
 from map_reduce.scheduling.jobs.job_failures import (
     append_earlier_skips,
@@ -63,7 +63,7 @@ class HasTally(Protocol):
 class EligibleNodes(Protocol):
     """The interface through which the retry policy lists a job's or loop's nodes."""
 
-    def able(self, readers_only: bool) -> Iterable[NodeState]:
+    def list_eligible_nodes(self, readers_only: bool) -> Iterable[NodeState]:
         """Return the nodes that can run a task."""
 
 
@@ -102,7 +102,9 @@ class RetryPolicy:
             task.avoid |= {node}
             task.unfit |= {node}
             if suspect is not None and suspect.sure:
-                task.last_crash = suspect = furthest(suspect, task.last_crash or suspect)
+                task.last_crash = suspect = find_furthest_record(
+                    suspect, task.last_crash or suspect
+                )
             if self._list_suitable_nodes(task):
                 return None
         if self._rules.skips and suspect is not None and should_skip(task, suspect):
@@ -119,7 +121,7 @@ class RetryPolicy:
 
     def _list_suitable_nodes(self, task: Task) -> list[Member]:
         """Return the nodes that can run a task, except those known to be unfit for it."""
-        able = self._nodes.able(task.readers_only)
+        able = self._nodes.list_eligible_nodes(task.readers_only)
         return [node.member for node in able if node.member not in task.unfit]
 
     def record_unconfirmed_failures(self, attempt: Attempt, failed: Failed | Probed) -> bool:
@@ -135,7 +137,7 @@ class RetryPolicy:
         task.evidence = evidence = task.evidence.after(node, failed.doubtful, failed.is_local)
         if not evidence.is_complete(self._list_suitable_nodes(task)):
             return True
-        task.evidence = evidence.concluded()
+        task.evidence = evidence.finish_round()
         return len(evidence.confirmed) < len(task.evidence.confirmed) <= UNCONFIRMED_FAILURES_MAX
 
     def _skip_record(self, task: Task, suspect: Suspect) -> Failure | None:
@@ -168,10 +170,10 @@ class RetryPolicy:
             max(0, left - self._ledger.tally.skipped) if left >= 0 else -1,
             task.known_bad,
             tuple(sorted(confirmed)),
-            any(other is not node for other in self._nodes.able(task.readers_only)),
+            any(other is not node for other in self._nodes.list_eligible_nodes(task.readers_only)),
         )
 
-    def excess(self, ledger: Ledger) -> Failure | None:
+    def check_limits(self, ledger: Ledger) -> Failure | None:
         """Return a failure if the job has exceeded its limits on counters or skips, or else None.
 
         A fractional skip limit applies to each stage of a pipeline separately. It is checked only

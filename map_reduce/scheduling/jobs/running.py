@@ -55,7 +55,7 @@ class RunningAttempts:
         if not node.attempts:
             node.heard_s = now_s
         node.attempts[id_] = self.attempts[id_] = attempt
-        self._nodes.regroup(node)
+        self._nodes.update_node_group(node)
         return attempt
 
     def find(self, attempt_id: AttemptId, member: Member) -> Attempt | None:
@@ -73,7 +73,7 @@ class RunningAttempts:
                 attempt.behind_others_s = 0.0
                 attempt.since_s = now_s
             else:
-                self.behind_others(attempt, now_s)
+                self.mark_queued_behind_others(attempt, now_s)
         if running.bytes_in > attempt.bytes_done:
             attempt.bytes_done = running.bytes_in
             attempt.progressed_s = now_s
@@ -126,11 +126,11 @@ class RunningAttempts:
         attempt.piece_items += piece.records_in + piece.extra_items
         self._count(attempt, counts.records_in - piece.records_in, counts.bytes_in - piece.bytes_in)
 
-    def behind_others(self, attempt: Attempt, now_s: float) -> None:
+    def mark_queued_behind_others(self, attempt: Attempt, now_s: float) -> None:
         """Record that an attempt is queued behind other jobs on its node."""
         attempt.behind_others_s, attempt.node.taken_until_s = now_s, now_s + OCCUPIED_S
 
-    def overdue(
+    def find_timed_out(
         self, now_s: float, silence_s_max: float, unlisted_s_max: float
     ) -> Iterator[tuple[Attempt, str]]:
         """Yield each timed-out attempt with a reason, and back off from unresponsive nodes."""
@@ -159,5 +159,5 @@ class RunningAttempts:
             successor.slot = node.free_slot()
             successor.waits = False
             successor.since_s = now_s
-        self._nodes.regroup(node)
+        self._nodes.update_node_group(node)
         return node

@@ -524,8 +524,8 @@ class JobScheduler:
             # Imported lazily, because few jobs have secrets.
             from map_reduce.scheduling.jobs import redaction
 
-            failure = redaction.conceal_failure(failure, secrets)
-            tally = redaction.conceal_tally(tally, secrets)
+            failure = redaction.redact_failure(failure, secrets)
+            tally = redaction.redact_tally(tally, secrets)
         progress = self._progress.show(phase, self.ledger, self._real_s)
         figures = self.figures()
         if failure is not None:
@@ -547,7 +547,7 @@ class JobScheduler:
             figures=figures,
             name=self.spec.name,
             submitted_at_s=self.spec.submitted_at_s,
-            timeline=self.timeline.brief(self._now_s),
+            timeline=self.timeline.condensed_snapshot(self._now_s),
             owner=self.spec.owner,
             title=self.spec.title,
         )
@@ -584,7 +584,7 @@ class JobScheduler:
                 self._start(task, node)
             return
         wanted = self.calls.count_startable(self._waiting_tasks)
-        openings = self.calls.shares.openings(wanted, self._now_s)
+        openings = self.calls.shares.count_startable(wanted, self._now_s)
         for left, (task, node) in zip(range(openings, 0, -1), assigned, strict=False):
             if self.calls.has_short_tasks:
                 self.divider.shorten(task, self.calls.task_records(), self.map_queue)
@@ -761,7 +761,7 @@ class JobScheduler:
         if not self.backups.on or not self.nodes.with_capacity(readers_only=False, queueing=False):
             return
         if isinstance(task, MapTask):
-            if not self.ledger.is_single or self.ledger.partitions == 1 or task.endings:
+            if not self.ledger.is_single_task or self.ledger.partitions == 1 or task.endings:
                 return
             self.ledger.reduces_per_slot = PARTITIONS_PER_SLOT
         elif not self.ledger.repartition_reduces(self.nodes.slots_total):
@@ -782,7 +782,7 @@ class JobScheduler:
         attempt.taken = True
         self._mark_healthy(attempt.node)
         if event.behind_others and not attempt.waits:
-            self._running.behind_others(attempt, self._now_s)
+            self._running.mark_queued_behind_others(attempt, self._now_s)
 
     def _waits_behind_others(self, member: Member) -> bool:
         """Return whether a node has just reported an attempt that is queued behind other jobs."""
@@ -815,10 +815,10 @@ class JobScheduler:
         if event.busy:
             attempt.task.withdrawn += 1
             node.heard_s = self._now_s
-            self._stall_timeout.served(self._now_s)
+            self._stall_timeout.reset_timeout(self._now_s)
         else:
-            self._stall_timeout.refused(node.member, event.reason)
-        self.nodes.rest(node, node.refused(), self._now_s)
+            self._stall_timeout.record_rejection(node.member, event.reason)
+        self.nodes.rest(node, node.record_rejection(), self._now_s)
         self._requeue(attempt.task)
 
     def _on_capacity_available(self, member: Member) -> None:
@@ -856,7 +856,9 @@ class JobScheduler:
         self.nodes.wake(attempt.node)
         if isinstance(outcome, Failed):
             self._on_attempt_failed(attempt, outcome)
-        elif isinstance(outcome, MapOutput | ReduceOutput) and self.ledger.fits(task, outcome):
+        elif isinstance(outcome, MapOutput | ReduceOutput) and self.ledger.is_valid_outcome(
+            task, outcome
+        ):
             self.backups.record_duration(attempt, self._now_s)
             self.nodes.record_task_time(self._now_s - attempt.since_s)
             if outcome.unconfirmed is None:
@@ -921,7 +923,9 @@ class JobScheduler:
         if task.evidence.confirmed.issuperset(held.doubtful):
             task.held = None
             node = held.attempt.node
-            if self.nodes.get(node.member) is node and self.ledger.fits(task, held.output):
+            if self.nodes.get(node.member) is node and self.ledger.is_valid_outcome(
+                task, held.output
+            ):
                 self._accept(task, held.attempt, held.output)
                 return
         self._requeue(task)
@@ -957,13 +961,13 @@ class JobScheduler:
         if isinstance(done, MapTask):
             attempt.node.outputs[done] = None
             counts = output.counts
-            self.divider.sizer.mapped(counts.records_in, counts.wall_s, counts.seek_s)
+            self.divider.sizer.record_finished_task(counts.records_in, counts.wall_s, counts.seek_s)
             if self.stream is not None:
                 self.stream.add(done)
-        self.commits.won(done, self._now_s)
+        self.commits.add_committed_task(done, self._now_s)
         if not isinstance(done, ReduceTask):
             self._progress.add(output.counts)
-        if (failure := self.retry_policy.excess(self.ledger)) is not None:
+        if (failure := self.retry_policy.check_limits(self.ledger)) is not None:
             self._fail(failure)
 
     def _on_attempt_failed(self, attempt: Attempt, outcome: Failed) -> None:
@@ -974,7 +978,7 @@ class JobScheduler:
         elif (failure := self.retry_policy.verdict(attempt, outcome)) is None:
             self.commits.failed(task, self._now_s)
             self._requeue(task)
-        elif self.stream and isinstance(task, MapTask) and self.stream.postpone(failure):
+        elif self.stream and isinstance(task, MapTask) and self.stream.postpone_failure(failure):
             self._abandon_remaining_tasks(task)
             if self.stream.truncate_at_failure(task, outcome, self.map_queue):
                 self._requeue(task)
@@ -1001,7 +1005,7 @@ class JobScheduler:
         if gone:
             self._reclaim_outputs()
         if not slots_before and self.nodes.slots_total:
-            self._stall_timeout.served(self._now_s)
+            self._stall_timeout.reset_timeout(self._now_s)
 
     def _on_tick(self) -> None:
         now_s = self._now_s
@@ -1010,7 +1014,7 @@ class JobScheduler:
             self._progress.sample(self.ledger, now_s)
         if self.calls is not None:
             self.calls.sample(now_s)
-        for attempt, why in self._running.overdue(
+        for attempt, why in self._running.find_timed_out(
             now_s, self._silence_s_max, self.limits.unlisted_s_max
         ):
             self._abandon_lost_attempt(attempt, why, stop=True)
@@ -1029,7 +1033,7 @@ class JobScheduler:
         """Handle a reduce attempt that could not fetch or use these map outputs."""
         self._count_loss(attempt.task, self._losses.record_lost_sources(attempt, sources))
         self._requeue(attempt.task)
-        for node, tasks in self._losses.unusable(sources):
+        for node, tasks in self._losses.find_unusable_sources(sources):
             self._lose_outputs(node, tasks)
         self._reclaim_outputs()
 
@@ -1056,7 +1060,7 @@ class JobScheduler:
     def _mark_healthy(self, node: NodeState) -> None:
         """Record that a node is healthy: it accepted or finished an attempt, or has capacity."""
         self._record_contact(node)
-        self._stall_timeout.served(self._now_s)
+        self._stall_timeout.reset_timeout(self._now_s)
         node.refusals = 0
 
     def _record_contact(self, node: NodeState) -> None:

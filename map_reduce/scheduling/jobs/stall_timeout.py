@@ -40,7 +40,7 @@ class StallTimeout:
         self._readable_s = now_s
         self._last_refusal: tuple[Member, str] | None = None
 
-    def served(self, now_s: float) -> None:
+    def reset_timeout(self, now_s: float) -> None:
         """Reset the timeout, because a node worked for the job, was merely busy, or has joined."""
         self._served_s = now_s
         self._is_new = False
@@ -50,7 +50,7 @@ class StallTimeout:
         if self._spec.rules.gpus_per_worker and nodes.slots_total:
             self.had_gpus = True
 
-    def refused(self, node: Member, reason: str) -> None:
+    def record_rejection(self, node: Member, reason: str) -> None:
         self._last_refusal = node, reason
 
     def check(

@@ -43,7 +43,7 @@ class InputMetrics(NamedTuple):
         stored_bytes = sum(ref.size_bytes for ref in refs)
         cache = "" if spec.cache is None else spec.cache.summary
         return cls(
-            spread(map(get_split_bytes, spec.splits)),
+            summarize_distribution(map(get_split_bytes, spec.splits)),
             stored_bytes,
             cache,
             _intermediate_bytes(refs),
@@ -86,8 +86,8 @@ def compute_metrics(
         partitions=partitions,
         split_bytes=input_figures.split_bytes,
         map_s=_summarize_wall_times(reading),
-        partition_bytes=spread(ledger.partition_bytes),
-        reduce_bytes=spread(map(ledger.size_bytes, reduces)),
+        partition_bytes=summarize_distribution(ledger.partition_bytes),
+        reduce_bytes=summarize_distribution(map(ledger.size_bytes, reduces)),
         reduce_s=_summarize_wall_times(finals if reduces else ()),
         cache=input_figures.cache,
         records_reused=sum(count.records_reused for count in maps),
@@ -134,7 +134,7 @@ def estimate_disk_usage(
     return input_bytes + figures.shuffle_moved_bytes / mapped + result_bytes / written
 
 
-def spread(values: Iterable[float]) -> Spread:
+def summarize_distribution(values: Iterable[float]) -> Spread:
     """Return the count, sum, median and maximum of the values, or zeros if there are none."""
     ordered = sorted(map(float, values))
     if not ordered:
@@ -143,7 +143,7 @@ def spread(values: Iterable[float]) -> Spread:
 
 
 def _summarize_wall_times(counts: Iterable[Counts]) -> Spread:
-    return spread(count.wall_s for count in counts)
+    return summarize_distribution(count.wall_s for count in counts)
 
 
 def _intermediate_bytes(refs: Sequence[BlockRef]) -> int:

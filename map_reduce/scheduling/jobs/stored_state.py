@@ -183,7 +183,7 @@ class JobEnd(msgspec.Struct, frozen=True, array_like=True):
     name: str = ""
     submitted_at_s: float = 0.0
     ended_at_s: float = 0.0
-    timeline: Timeline = Timeline()  # condensed by TimelineRecorder.brief()
+    timeline: Timeline = Timeline()  # condensed by TimelineRecorder.condensed_snapshot()
     owner: str = ""
     title: str = ""
 

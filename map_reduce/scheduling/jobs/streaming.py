@@ -61,7 +61,7 @@ class PartStream:
         self.is_read |= bool(parts)
         return parts
 
-    def postpone(self, failure: Failure) -> bool:
+    def postpone_failure(self, failure: Failure) -> bool:
         """Postpone a task's failure until all earlier records have been mapped.
 
         Return False if the failure must not be postponed, because the job may restart

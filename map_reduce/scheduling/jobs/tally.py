@@ -220,11 +220,11 @@ class JobTally:
             extra_failed=self._extra_failed,
         )
 
-    def final(self) -> Tally:
+    def build_final_tally(self) -> Tally:
         """Return the complete tally, including call result ids and the blocks of all bad records.
 
         Unlike the result of :meth:`shown`, it can be too large for a message.
         """
         blocks = chain.from_iterable(self._bad_blocks[task] for task in sorted(self._bad_blocks))
-        answers = None if self._result_ids is None else self._result_ids.of_job()
+        answers = None if self._result_ids is None else self._result_ids.get_job_ids()
         return replace(self.shown(), bad_blocks=tuple(blocks), answers=answers)

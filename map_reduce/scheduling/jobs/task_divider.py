@@ -120,7 +120,11 @@ class TaskDivider:
             return None
         ledger = self._ledger
         end = get_partial_output_span(piece).end
-        is_next = ledger.fits(task, piece) and is_next_output(task, piece) and end < (task.end or 0)
+        is_next = (
+            ledger.is_valid_outcome(task, piece)
+            and is_next_output(task, piece)
+            and end < (task.end or 0)
+        )
         # Partial outputs have no samples. The space that this saves in the ledger is available for
         # counters that were unknown when the attempt started.
         if not (is_next and ledger.count_divisions_left(task, with_samples=False)):
@@ -145,7 +149,7 @@ class TaskDivider:
             return
         # Stages with a concurrency limit keep their tasks long. See call_tasks.py.
         if stage.calls is None or not stage.calls.concurrency:
-            self.sizer.given_back(rest.record_s, rest.read_s)
+            self.sizer.record_released_records(rest.record_s, rest.read_s)
         if left.end is not None:
             self._requeue(left, queue)
             return

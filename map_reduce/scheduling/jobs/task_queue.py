@@ -49,11 +49,11 @@ class NodeConstraints(NamedTuple):
         # The avoided nodes include all unfit and tried nodes.
         if node.member not in self.avoid:
             return True
-        best = [*nodes.able(self.reader)]
+        best = [*nodes.list_eligible_nodes(self.reader)]
         for worse in (self.unfit, self.tried):
             best = [other for other in best if other.member not in worse] or best
         better = {other for other in best if other.member not in self.avoid}
-        return node in best and better.isdisjoint(nodes.awake())
+        return node in best and better.isdisjoint(nodes.list_active_nodes())
 
 
 ANY_READER = NodeConstraints(reader=True, avoid=frozenset())
@@ -118,7 +118,7 @@ class TaskQueue:
     def find_local(self, node: NodeState, nodes: NodeTable, look_ahead: int) -> int | None:
         """Return the position of the first task that needs no remote block on a node, or None."""
         for position, task in enumerate(islice(self._queue_for(node, nodes), look_ahead)):
-            if not task.block or nodes.holds(node, task.block):
+            if not task.block or nodes.has_replica(node, task.block):
                 return position
         return None
 

@@ -77,12 +77,12 @@ class TaskSizer:
         """Whether the job's input records are known to be slow."""
         return self.record_s > HEAVY_S
 
-    def given_back(self, record_s: float, read_s: float) -> None:
+    def record_released_records(self, record_s: float, read_s: float) -> None:
         """Update the estimates after an attempt released records because they are slow."""
         self.record_s = max(self.record_s, record_s)
         self._read_s = read_s
 
-    def mapped(self, records: int, seconds: float, seek_s: float = 0.0) -> None:
+    def record_finished_task(self, records: int, seconds: float, seek_s: float = 0.0) -> None:
         """Update the estimates from a finished task.
 
         ``seek_s`` is the part of ``seconds`` that the task spent on reading up to its first record.

@@ -289,7 +289,7 @@ class FinalTask(Task, eq=False):
     winner_node: Member | None = None
     counts: Counts = Counts()  # metrics of the winning attempt
 
-    def replaced(self) -> None:
+    def mark_replaced(self) -> None:
         """Mark the task as committed with no output, because other tasks took its partitions."""
         self.state, self.part = TaskState.COMMITTED, OutputPart(0, b"", None)
         self.winner = AttemptId("", self.phase, self.index, 0)
@@ -427,7 +427,7 @@ class NodeState(msgspec.Struct, eq=False):
         """Return the tasks that own the named outputs. Identical outputs can share one file."""
         return [task for task in self.outputs if task.output and task.output.name in names]
 
-    def refused(self) -> float:
+    def record_rejection(self) -> float:
         """Record a rejection or connection failure, and return the backoff delay in seconds.
 
         The delay grows exponentially. A busy node sends a notification when it has capacity again.

@@ -91,7 +91,7 @@ class TimelineRecorder:
 
     def ended(self, attempt: Attempt, kind: str, now_s: float) -> None:
         """Add an attempt that had a slot and is no longer in flight."""
-        lane = self._lane(attempt.node, attempt.slot)
+        lane = self._get_slot_spans(attempt.node, attempt.slot)
         if lane is None:
             self._hidden += 1
             return
@@ -132,7 +132,7 @@ class TimelineRecorder:
             self._stages.append((label, _to_milliseconds(now_s - self.began_s)))
         self._earlier = self._marks[-1] if self._marks else self._earlier
 
-    def _lane(self, node: NodeState, slot: int) -> list[_OpenSpan] | None:
+    def _get_slot_spans(self, node: NodeState, slot: int) -> list[_OpenSpan] | None:
         key = (node.member.address, slot)
         lane = self._lanes.get(key)
         if lane is None and len(self._lanes) < self._lanes_max:
@@ -163,7 +163,7 @@ class TimelineRecorder:
     def snapshot(self, running: list[Attempt], now_s: float) -> Timeline:
         """Return the full timeline, including the ``running`` attempts."""
         for attempt in running:
-            self._lane(attempt.node, attempt.slot)
+            self._get_slot_spans(attempt.node, attempt.slot)
         order = sorted(self._lanes, key=_make_row_sort_key)
         numbers = {key: number for number, key in enumerate(order)}
         ended = (
@@ -182,7 +182,7 @@ class TimelineRecorder:
         spans = tuple(chain(ended, active))
         return Timeline(lanes, spans, tuple(self._marks), self._hidden, tuple(self._stages))
 
-    def brief(self, now_s: float) -> Timeline:
+    def condensed_snapshot(self, now_s: float) -> Timeline:
         """Return a condensed timeline that is small enough to store on every node."""
         short = TimelineRecorder(
             self.began_s, spans_max=BRIEF_SPANS_MAX, lanes_max=BRIEF_ROWS_MAX, marks_max=0

@@ -131,7 +131,7 @@ class BatchScheduler(LoopScheduler):
             [attempt] = task.attempts
             if self._now_s() - attempt.heard_s >= URGENT_WAIT_S and self._find_blocker(attempt):
                 self._urgent = attempt
-                self._withdraw([attempt])
+                self._withdraw_attempts([attempt])
         if self._settings.rules.backups and self.ledger.peek() is None:
             self._start_backups()
 
@@ -158,7 +158,9 @@ class BatchScheduler(LoopScheduler):
         if blocker is None:
             self._requeue(task)
             return
-        self._withdraw([other for other in node.attempts.values() if other.task.place > task.place])
+        self._withdraw_attempts(
+            [other for other in node.attempts.values() if other.task.place > task.place]
+        )
         # Start the task before stopping the blocker, so that it is first in the queue when the slot
         # becomes free.
         self._start(task, node)
@@ -191,7 +193,9 @@ class BatchScheduler(LoopScheduler):
                 return
             # The reader needs early items first, so this task must not queue behind later ones.
             if node.queued >= 0:
-                self._withdraw([a for a in node.attempts.values() if a.task.place > task.place])
+                self._withdraw_attempts(
+                    [a for a in node.attempts.values() if a.task.place > task.place]
+                )
             if node.load >= BATCHES_PER_SLOT:
                 return
             self.ledger.pop()
@@ -213,9 +217,9 @@ class BatchScheduler(LoopScheduler):
         waiting = [a for a in self.attempts.values() if a.waits and not a.task.avoid]
         members = {node.member for node in free}
         movable = [a for a in waiting if members - self.ledger.batches[a.task.index].avoided]
-        self._withdraw(movable[-free_slots:])
+        self._withdraw_attempts(movable[-free_slots:])
 
-    def _withdraw(self, attempts: list[Attempt]) -> None:
+    def _withdraw_attempts(self, attempts: list[Attempt]) -> None:
         for attempt in attempts:
             if attempt.id not in self._withdrawing:
                 self._withdrawing.add(attempt.id)
@@ -309,7 +313,7 @@ class BatchScheduler(LoopScheduler):
         self._errors.add(task, None if failed.suspect is None else failed.record)
         # Keep the retry policy from waiting for failures on nodes that will never get the task.
         task.unfit |= self.ledger.batches[task.index].avoided
-        if (failure := self._judge(attempt, failed)) is None:
+        if (failure := self._apply_retry_policy(attempt, failed)) is None:
             if self._settings.sends_early_results:
                 self._split_after_skipped(task)
             self._requeue(task)

@@ -98,7 +98,7 @@ def _update_size_estimate(known_bytes: float, size_bytes: int) -> float:
     return max(known_bytes * SIZE_DECAY, size_bytes)
 
 
-class _OpenLane(msgspec.Struct, eq=False):
+class _OpenCallStream(msgspec.Struct, eq=False):
     """The script's view of an open call stream.
 
     Attributes:
@@ -146,7 +146,7 @@ class CallStreamScheduler(LoopScheduler):
         self._limits = limits
         self._quotas = CallQuotas(limits, 1, settings.lease_s, can_change=True)
         self._budget = None if limits.calls_max is None else CallBudget(limits)
-        self._streams: dict[AttemptId, _OpenLane] = {}
+        self._streams: dict[AttemptId, _OpenCallStream] = {}
         self._streams_opened = 0
         # Defer no streams if there is a rate limit or budget, since calls would then wait for the
         # unallocated part.
@@ -278,20 +278,20 @@ class CallStreamScheduler(LoopScheduler):
         task = self._errors.find_first()
         return task if task is self.ledger.peek() and not self._is_ending else None
 
-    def _withdraw_queued_streams(self, lanes: list[_OpenLane]) -> None:
+    def _withdraw_queued_streams(self, lanes: list[_OpenCallStream]) -> None:
         busy = [lane.attempt.node for lane in lanes if lane.has_begun]
         for lane in lanes:
             if lane.attempt.node in busy and not (lane.has_begun or lane.is_withdrawn):
                 lane.is_withdrawn = True
                 self._stop(lane.attempt, if_waiting=True)
 
-    def _on_withdrawal(self, lane: _OpenLane) -> None:
+    def _on_withdrawal(self, lane: _OpenCallStream) -> None:
         self._close(lane, "", may_run=False)
         if self._now_s() >= self._stop_at_s and self._find_urgent() is not None:
             lanes = (self._streams[id_] for id_ in lane.attempt.node.attempts)
             self._stop_least_loaded_stream([other for other in lanes if other.has_begun])
 
-    def _stop_least_loaded_stream(self, lanes: list[_OpenLane]) -> None:
+    def _stop_least_loaded_stream(self, lanes: list[_OpenCallStream]) -> None:
         """Stop the call stream with the fewest items, if all are busy with non-urgent items."""
         if lanes and all(map(self._has_only_later_items, lanes)):
             lane = min(reversed(lanes), key=lambda lane: len(lane.items))
@@ -299,7 +299,7 @@ class CallStreamScheduler(LoopScheduler):
             self._abandon(lane.attempt)
             self._stop_at_s = self._quotas.quotas_expire_at_s(self._now_s()) + URGENT_WAIT_S
 
-    def _has_only_later_items(self, lane: _OpenLane) -> bool:
+    def _has_only_later_items(self, lane: _OpenCallStream) -> bool:
         return bool(lane.items) and not any(map(self._errors.is_urgent, lane.items.values()))
 
     def settle_calls(self, member: Member, started: Mapping[AttemptId, int | None]) -> None:
@@ -315,7 +315,7 @@ class CallStreamScheduler(LoopScheduler):
             self._order(lane.attempt.node, FeedLane(id_, (), ends=True))
 
     def _assign(self) -> None:
-        feeds: dict[_OpenLane, list[LaneItem]] = {}
+        feeds: dict[_OpenCallStream, list[LaneItem]] = {}
         capacities = {
             lane: self._count_capacity(lane) for lane in self._streams.values() if lane.takes_items
         }
@@ -344,8 +344,8 @@ class CallStreamScheduler(LoopScheduler):
             lane.is_idle = not lane.items
 
     def _choose_stream(
-        self, task: MapTask, capacities: Mapping[_OpenLane, int]
-    ) -> _OpenLane | None:
+        self, task: MapTask, capacities: Mapping[_OpenCallStream, int]
+    ) -> _OpenCallStream | None:
         is_suspect = self._is_suspect(task)
         lanes = [
             lane
@@ -359,18 +359,18 @@ class CallStreamScheduler(LoopScheduler):
             lanes = [lane for lane in lanes if not self._would_wait_for_later_items(lane)]
         return min(lanes, key=attrgetter("load"), default=None)
 
-    def _would_wait_for_later_items(self, lane: _OpenLane) -> bool:
+    def _would_wait_for_later_items(self, lane: _OpenCallStream) -> bool:
         is_full = len(lane.items) >= lane.calls
         return is_full and not all(map(self._errors.is_urgent, lane.items.values()))
 
     def _is_suspect(self, task: MapTask) -> bool:
         return bool(self._crashes) and self._crashes[task.index] >= CRASHES_UNTRACED
 
-    def _count_capacity(self, lane: _OpenLane) -> int:
+    def _count_capacity(self, lane: _OpenCallStream) -> int:
         is_single = lane.is_isolated or self._settings.is_inline
         return 1 if is_single else 2 * max(1, lane.calls) + self._count_prefetch_items(lane)
 
-    def _count_prefetch_items(self, lane: _OpenLane) -> int:
+    def _count_prefetch_items(self, lane: _OpenCallStream) -> int:
         round_trip_s = self.round_trip_s + lane.store_s
         in_time = lane.answers_per_s * (AHEAD_S + AHEAD_ROUND_TRIPS * round_trip_s)
         return int(min(in_time, AHEAD_BYTES_MAX / (1 + self._item_bytes + self._result_bytes)))
@@ -402,7 +402,7 @@ class CallStreamScheduler(LoopScheduler):
         if task.endings or self._crashes:
             self._streams_allowed = math.inf
         for openings in range(
-            self._quotas.openings(self._count_missing_streams(task), now_s), 0, -1
+            self._quotas.count_startable(self._count_missing_streams(task), now_s), 0, -1
         ):
             if len(self._streams) + 1 > self._streams_allowed:
                 self._deferred_streams = openings
@@ -419,7 +419,7 @@ class CallStreamScheduler(LoopScheduler):
                 self._has_cached_results,
             )
             attempt = self._begin(id_, task, node, work, is_isolated=is_isolated)
-            self._streams[id_] = _OpenLane(
+            self._streams[id_] = _OpenCallStream(
                 attempt, is_isolated, CallStatus(allowance), allowance.calls
             )
 
@@ -429,7 +429,7 @@ class CallStreamScheduler(LoopScheduler):
         if self._budget is not None and (calls := self._budget.plan_reservation(lanes)):
             self._budget.reserved = calls
 
-    def _on_status(self, lane: _OpenLane, status: CallStatus) -> None:
+    def _on_status(self, lane: _OpenCallStream, status: CallStatus) -> None:
         id_ = lane.attempt.id
         total = None
         self._count_calls(lane, status.started, status.retried)
@@ -442,7 +442,7 @@ class CallStreamScheduler(LoopScheduler):
         if (allowance := self._quotas.record_status(id_, status, self._now_s(), total)) is not None:
             self._send_quota(lane, allowance)
 
-    def _count_calls(self, lane: _OpenLane, started: int, retried: int) -> None:
+    def _count_calls(self, lane: _OpenCallStream, started: int, retried: int) -> None:
         started = max(started, lane.started)
         retried = max(retried, lane.retried)
         self.metrics.calls_started += started - lane.started
@@ -465,7 +465,7 @@ class CallStreamScheduler(LoopScheduler):
             if self._settings.is_inline:
                 self.end_calls()
 
-    def _send_quota(self, lane: _OpenLane, allowance: Allowance) -> None:
+    def _send_quota(self, lane: _OpenCallStream, allowance: Allowance) -> None:
         lane.calls = allowance.calls
         self._order(lane.attempt.node, AllowCalls(lane.attempt.id, 1, allowance))
 
@@ -474,7 +474,7 @@ class CallStreamScheduler(LoopScheduler):
             if len(lane.items) > lane.calls:
                 self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), recalls=True))
 
-    def _on_results(self, lane: _OpenLane, event: LaneAnswers) -> None:
+    def _on_results(self, lane: _OpenCallStream, event: LaneAnswers) -> None:
         lane.has_begun = True
         lane.takes_items = not event.is_closing
         lane.store_s = event.store_s
@@ -527,14 +527,16 @@ class CallStreamScheduler(LoopScheduler):
         """Skip an item that made earlier attempts fail."""
         kind = suspect.cause or "Error"
         bad = replace(suspect.bad, kind=kind)
-        number = self.ledger.number_of(task)
+        number = self.ledger.first_item_index(task)
         tally = Tally(records_skipped=1, skipped=(bad,), errors=((kind, 1),), left_out=(number,))
         self._complete(task, MapOutput(name="", sizes=(), counts=Counts(records_in=1), tally=tally))
 
     def _on_failure(self, node: NodeState, task: MapTask, failed: Failed) -> None:
         id_ = AttemptId(self._settings.job_id, "map", task.index, len(task.endings))
         self.metrics.count_attempt(has_failed=True)
-        if (failure := self._judge(Attempt(id_, task, node, self._now_s()), failed)) is None:
+        if (
+            failure := self._apply_retry_policy(Attempt(id_, task, node, self._now_s()), failed)
+        ) is None:
             self._errors.add(task)
             self.ledger.put_back(task)
         else:
@@ -542,7 +544,7 @@ class CallStreamScheduler(LoopScheduler):
         if self._errors:
             self._recall()
 
-    def _on_end(self, lane: _OpenLane, outcome: MapOutput | Failed) -> None:
+    def _on_end(self, lane: _OpenCallStream, outcome: MapOutput | Failed) -> None:
         started = outcome.calls_started if isinstance(outcome, Failed) else None
         if isinstance(outcome, MapOutput):
             started = outcome.counts.calls_started
@@ -551,11 +553,13 @@ class CallStreamScheduler(LoopScheduler):
             self._budget.settle(lane.attempt.id, started)
         tasks = self._close(lane, "failed" if isinstance(outcome, Failed) else "map", may_run=False)
         if isinstance(outcome, Failed):
-            self._blame(lane, tasks, outcome)
+            self._record_failed_item(lane, tasks, outcome)
         for task in tasks:
             self.ledger.put_back(task)
 
-    def _blame(self, lane: _OpenLane, tasks: list[MapTask], outcome: Failed) -> None:
+    def _record_failed_item(
+        self, lane: _OpenCallStream, tasks: list[MapTask], outcome: Failed
+    ) -> None:
         """Determine which item caused a call stream to fail, and record the failure.
 
         If a single item is responsible, it is removed from ``tasks``.
@@ -580,7 +584,7 @@ class CallStreamScheduler(LoopScheduler):
             self.ledger.put_back(task)
         return tasks
 
-    def _close(self, lane: _OpenLane, kind: str, *, may_run: bool) -> list[MapTask]:
+    def _close(self, lane: _OpenCallStream, kind: str, *, may_run: bool) -> list[MapTask]:
         """Remove a call stream, and return its unfinished tasks in item order."""
         id_ = lane.attempt.id
         del self._streams[id_]

@@ -71,7 +71,7 @@ class LoopJournals:
             self._changed.notify()
 
     @contextmanager
-    def expecting(self) -> Iterator[None]:
+    def keep_writer_alive(self) -> Iterator[None]:
         """Keep the writer thread alive during a ``with`` block, even after :meth:`close`."""
         with self._changed:
             self._open_streams += 1
@@ -162,7 +162,7 @@ class CallStreamJournal:
         self, is_stopped: Callable[[], bool], answer: Callable[[LaneAnswers], None]
     ) -> Iterator[None]:
         """Wrap a call stream's execution. On exit, pass any unsent results to ``answer``."""
-        with self._journals.expecting():
+        with self._journals.keep_writer_alive():
             try:
                 yield
             finally:

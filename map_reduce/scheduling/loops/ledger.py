@@ -158,7 +158,7 @@ class LoopLedger:
     def is_open(self, task: MapTask) -> bool:
         return self._open.get(task.place) is task
 
-    def number_of(self, task: MapTask) -> int:
+    def first_item_index(self, task: MapTask) -> int:
         """Return the loop-wide index of an unfinished task's first item."""
         return self.batches[task.index].split.first_index + task.first
 
@@ -172,7 +172,7 @@ class LoopLedger:
 
     def _is_held_back(self, task: MapTask) -> bool:
         is_full = self.untaken_bytes >= self._untaken_bytes_max
-        return is_full and self._untaken_firsts[0] < self.number_of(task)
+        return is_full and self._untaken_firsts[0] < self.first_item_index(task)
 
     def record_taken(self, firsts: Iterable[int]) -> None:
         """Record that the reader has consumed the outcomes that start at these item indices.
@@ -239,7 +239,7 @@ class LoopLedger:
         bad: Sequence[BadRecord] = (),
     ) -> None:
         """Complete a task with the fields of :class:`ItemOutcomes`, without counting a tally."""
-        first = self.number_of(task)
+        first = self.first_item_index(task)
         count = (task.end or 0) - task.first
         self.outcomes.append(ItemOutcomes(first, first + count, results, wall_s, left_out, bad))
         if self._untaken_bytes_max < math.inf:

@@ -126,7 +126,7 @@ class LenderHooks(NamedTuple):
         open_writer: returns a writer for a loop's call results, given its id and call settings.
         open_reader: returns a reader for the call results under a cache key.
         take_kept: moves a script's earlier upload to a path, and returns whether it still existed.
-        has_unseen: returns whether a loop has printed lines that the node only stores.
+        has_unseen_lines: returns whether a loop has printed lines that the node only stores.
     """
 
     on_events: Callable[[str], None]
@@ -137,7 +137,7 @@ class LenderHooks(NamedTuple):
     open_writer: Callable[[str, CallWork], CallResultWriter]
     open_reader: Callable[[str], CallResultReader]
     take_kept: Callable[[str, Path], bool] | None = None
-    has_unseen: Callable[[str], bool] = lambda job_id: False
+    has_unseen_lines: Callable[[str], bool] = lambda job_id: False
 
 
 class Lender:
@@ -220,7 +220,7 @@ class Lender:
         if (job := self.board.end(loop.job_id, reason)) is not None:
             self._hooks.loop_ended(job, notifies_others)
 
-    def clear_absent(self, is_held: Callable[[str], bool]) -> None:
+    def clear_disconnected_clients(self, is_held: Callable[[str], bool]) -> None:
         """Free the resources of loops whose scripts have disconnected. Call this every few seconds.
 
         Args:
@@ -382,7 +382,7 @@ class Lender:
                 refs = (split.ref for split in splits if isinstance(split, BlockItems))
                 link.feed(order, tuple(_find_file(loop, ref) for ref in refs))
             case AllowCalls() if (link := loop.attempts.get(order.attempt)) is not None:
-                link.allow(order.allowance)
+                link.update_quota(order.allowance)
                 # Confirm the new quota here if no worker is connected yet to do so.
                 if not link.is_connected:
                     self._add_event(loop, LaneStatus(order.attempt, link.status))
@@ -639,7 +639,7 @@ class Lender:
             if size_bytes > EVENTS_BYTES_MAX:
                 del waiting[count:]
                 break
-        return LoopEvents(tuple(waiting), self._hooks.has_unseen(loop.job_id))
+        return LoopEvents(tuple(waiting), self._hooks.has_unseen_lines(loop.job_id))
 
     def _get_data(self, message: GetLoopData) -> Message:
         with self._lock:

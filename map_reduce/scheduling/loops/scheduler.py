@@ -137,7 +137,7 @@ class LoopScheduler:
         """Prevent any new calls from starting. Only a cached loop needs this before it finishes."""
         raise NotImplementedError
 
-    def able(self, readers_only: bool = False) -> list[NodeState]:
+    def list_eligible_nodes(self, readers_only: bool = False) -> list[NodeState]:
         return [*self.nodes.values()]
 
     def add(self, *batches: LoopBatch) -> None:
@@ -249,7 +249,7 @@ class LoopScheduler:
 
     def _choose_nodes(self, task: MapTask) -> list[NodeState]:
         """Return the nodes on which a task should run, even if they are full."""
-        nodes = self.able()
+        nodes = self.list_eligible_nodes()
         now_s = self._now_s()
         if avoided := self.ledger.batches[task.index].avoided:
             nodes = [node for node in nodes if node.member not in avoided] or nodes
@@ -305,10 +305,10 @@ class LoopScheduler:
             successor.waits = False
             successor.since_s = now_s
 
-    def _judge(self, attempt: Attempt, failed: Failed) -> Failure | None:
+    def _apply_retry_policy(self, attempt: Attempt, failed: Failed) -> Failure | None:
         """Apply the retry policy. Return the task's final failure, or None to retry it."""
         node = attempt.node
         if failed.is_local and (failed.suspect is None or failed.suspect.position < 0):
             # Back off from the node, since other tasks would fail there too.
-            node.rest_until_s = self._now_s() + node.refused()
+            node.rest_until_s = self._now_s() + node.record_rejection()
         return self._retries.verdict(attempt, failed)

@@ -34,7 +34,7 @@ class ChangeListeners:
         with self._lock:
             self._waiting.setdefault(name, []).append(wake)
 
-    def unlisten(self, name: str, wake: Callable[[], None]) -> None:
+    def remove_listener(self, name: str, wake: Callable[[], None]) -> None:
         """Unregister a listener. ``wake`` is not called again after this method returns."""
         with self._lock:
             self._waiting[name].remove(wake)
@@ -42,11 +42,11 @@ class ChangeListeners:
                 del self._waiting[name]
 
     @contextmanager
-    def hearing(self, name: str) -> Iterator[threading.Event]:
+    def subscribe(self, name: str) -> Iterator[threading.Event]:
         """Yield an event that is set whenever ``name`` changes during the ``with`` block."""
         event = signals.Event()
         self.listen(name, event.set)
         try:
             yield event
         finally:
-            self.unlisten(name, event.set)
+            self.remove_listener(name, event.set)

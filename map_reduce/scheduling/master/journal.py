@@ -31,7 +31,7 @@ from map_reduce.dht.records.effects import ChangeRecord, FindSilentMembers
 from map_reduce.dht.records.lease import (
     Lease,
     ValueChange,
-    fenced,
+    make_fenced_update,
     resign_lease,
     seal_record,
     take_over_lease,
@@ -337,7 +337,7 @@ class Journal:
             return msgspec.structs.replace(state, cancel=cancel, had_gpus=self.had_gpus).encode()
 
         lease_s = self.lease.length_s
-        lease = yield from self._change("", fenced(self.epoch, payload, lease_s))
+        lease = yield from self._change("", make_fenced_update(self.epoch, payload, lease_s))
         self._check_epoch(lease)
         self.lease_s = lease_s
         self.state = JobState.decode(lease.payload)

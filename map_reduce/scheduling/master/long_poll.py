@@ -85,7 +85,7 @@ class LongPolls:
         self._open: set[LongPoll] = set()
         self._closed = False
 
-    def to_hold(self, request: Request) -> LongPoll | None:
+    def try_hold(self, request: Request) -> LongPoll | None:
         """Hold a request that can wait for an update, or return None to respond immediately.
 
         This implements the transport's ``ToHold`` interface.
@@ -192,5 +192,5 @@ class LongPoll:
         # Unsubscribe outside this object's lock, because the listeners' lock must be acquired
         # first.
         if not over:
-            self._changes.unlisten(self.name, self.notify)
+            self._changes.remove_listener(self.name, self.notify)
             self._ended(self)

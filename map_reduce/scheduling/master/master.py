@@ -651,7 +651,7 @@ class JobMaster:
             self._orders.share(effect)
         elif isinstance(effect, Allow):
             if not self._may_be_superseded:
-                self._orders.allow(effect)
+                self._orders.update_quota(effect)
         elif isinstance(effect, Commit):
             stages = self.state.stages
             assert stages is not None

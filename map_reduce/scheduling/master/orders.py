@@ -101,7 +101,7 @@ class Orders:
         order = StopAttempt(effect.attempt, self._epoch, if_waiting=True)
         self._sender.put(effect.node.address, order, order, answered)
 
-    def allow(self, effect: Allow) -> None:
+    def update_quota(self, effect: Allow) -> None:
         """Queue a quota update for an attempt, replacing any update that has not been sent yet.
 
         The response is ignored, because heartbeats show which quota the attempt has.

@@ -164,7 +164,7 @@ class MasterRegistry:
         job.drop()
         self._context.changes.notify(job.job_id)
 
-    def watched(self, message: WatchJobs) -> Message:
+    def report_epochs(self, message: WatchJobs) -> Message:
         """Respond to a watcher with this node's epoch for each job in the request."""
         return JobsWatched(tuple(map(self.epoch_of, message.job_ids)))
 

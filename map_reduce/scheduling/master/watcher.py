@@ -425,7 +425,7 @@ class Watcher:
     def _work(self, job_id: str, job: _WatchedJob, call: _BackgroundOperation) -> Steps[None]:
         failed = False
         try:
-            birth = yield from self._birth(job_id, job)
+            birth = yield from self._load_birth_record(job_id, job)
             yield from call(job_id, job, birth)
         except MapReduceError as error:
             if not job.failed:
@@ -441,7 +441,7 @@ class Watcher:
                 job.busy = False
                 job.failed = failed
 
-    def _birth(self, job_id: str, job: _WatchedJob) -> Steps[Birth]:
+    def _load_birth_record(self, job_id: str, job: _WatchedJob) -> Steps[Birth]:
         if job.birth is None:
             spec = yield from read_specification(job.spec)
             birth = Birth.decode(spec.birth, job_id)

@@ -66,7 +66,7 @@ class EntryUploads:
             self._driver.start(ThreadGroup.STORERS, self._run(steps))
 
     @contextmanager
-    def expecting(self) -> Iterator[None]:
+    def hold_open(self) -> Iterator[None]:
         """Prevent the uploads from counting as complete while the ``with`` block can add files."""
         with self._lock:
             self._pending += 1

@@ -44,17 +44,17 @@ class ShuffleLinks:
     def bytes_max(self, node: Address) -> int:
         """Return the maximum size of the next request to the node."""
         with self._lock:
-            return self._window(node).bytes_max
+            return self._get_fetch_window(node).bytes_max
 
     def record_response(self, node: Address, length_bytes: int, seconds: float) -> None:
         """Adjust the node's window to the time that a request took."""
         with self._lock:
-            self._window(node).record_response(length_bytes, seconds)
+            self._get_fetch_window(node).record_response(length_bytes, seconds)
 
     def failed(self, node: Address, length_bytes: int) -> bool:
         """Reset the node's window after a timeout. Return whether to retry a smaller request."""
         with self._lock:
-            return self._window(node).failed(length_bytes)
+            return self._get_fetch_window(node).failed(length_bytes)
 
     def close(self) -> None:
         """Discard the queued calls, and wait for the running calls to finish."""
@@ -62,9 +62,9 @@ class ShuffleLinks:
 
     def _in_flight_max(self, node: Address) -> int:
         with self._lock:
-            return self._window(node).in_flight_max
+            return self._get_fetch_window(node).in_flight_max
 
-    def _window(self, node: Address) -> FetchWindow:
+    def _get_fetch_window(self, node: Address) -> FetchWindow:
         window = self._windows.get(node)
         if window is None:
             if len(self._windows) >= WINDOWS_KEPT_MAX:

@@ -167,7 +167,7 @@ class MasterReporter:
         if isinstance(answer, Done):
             with self._lock:
                 self._state.reported(attempt, epoch)
-            self.invite()
+            self.announce_free_capacity()
         elif isinstance(answer, JobOver):
             # Clean up in another thread, because there can be a lot of data to delete.
             ended = partial(self._end_job, attempt.job_id)
@@ -176,7 +176,7 @@ class MasterReporter:
             # For example, a master that has restarted or been superseded responds with NoJob.
             log.info("%s could not be reported yet: %s", attempt, answer)
 
-    def invite(self, *, again: bool = False) -> None:
+    def announce_free_capacity(self, *, again: bool = False) -> None:
         """Notify masters that this node has free capacity again, after it rejected their orders.
 
         A master that misses the notification retries later anyway.
@@ -210,7 +210,7 @@ class MasterReporter:
         )
         self._send_returned_records(with_rests)
         self.report_partial_outputs(with_pieces)
-        self.invite(again=True)
+        self.announce_free_capacity(again=True)
         # Remember unresponsive masters, so that each causes at most one timeout per round.
         silent: dict[Address, ClusterError] = {}
         by_job: dict[str, list[Running]] = {}

@@ -30,7 +30,7 @@ class RetainedPartialOutputs:
             self.in_order.append(following)
             self._next = get_partial_output_span(following).end
 
-    def unconfirmed(self, epoch: int) -> tuple[MapOutput, ...]:
+    def list_unacknowledged(self, epoch: int) -> tuple[MapOutput, ...]:
         """Return the partial outputs that the master of this epoch has not acknowledged."""
         return tuple(
             piece

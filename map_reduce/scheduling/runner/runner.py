@@ -187,7 +187,7 @@ class TaskRunner:
 
     def _handle_order(self, order: Order) -> Answer:
         if isinstance(order, AllowCalls):
-            return self.allow(order)
+            return self.update_quota(order)
         return self.start(order) if isinstance(order, StartAttempt) else self.stop(order)
 
     def start(self, order: StartAttempt) -> Answer:
@@ -256,12 +256,12 @@ class TaskRunner:
             self._state.forget(attempt)
         if master is not None:
             self._reporter.withdraw(master, attempt)
-        self._reporter.invite()
+        self._reporter.announce_free_capacity()
         self._fetcher.stop(attempt)
         self._pool.stop(*msgspec.structs.astuple(attempt))
         return Done()
 
-    def allow(self, order: AllowCalls) -> Answer:
+    def update_quota(self, order: AllowCalls) -> Answer:
         """Forward a quota update to its attempt, unless the attempt has finished."""
         with self._lock:
             rejection = self._state.check_epoch(order)
@@ -272,7 +272,7 @@ class TaskRunner:
         if rejection is not None:
             return rejection
         if link is not None:
-            link.allow(order.allowance)
+            link.update_quota(order.allowance)
         return Done()
 
     def end_job(self, job_id: str, *, blocks: bool) -> None:
@@ -287,7 +287,7 @@ class TaskRunner:
             self._restored.forget(job_id)
         self._outputs.delete_job(job_id, blocks=blocks)
         self._fetcher.forget_job(job_id)
-        self._reporter.invite()
+        self._reporter.announce_free_capacity()
 
     def stop_calls(self) -> None:
         """Stop all attempts that make calls, and wait until their call results are stored."""
@@ -430,7 +430,7 @@ class TaskRunner:
                     self._store_partial_output(order, piece)
                 )
                 if assignment.calls is not None:
-                    assignment.supervised = uploads.expecting
+                    assignment.supervised = uploads.hold_open
                     with self._lock:
                         self._uploads[order.attempt] = uploads
                 assignment.ended = lambda *end: uploads.when_stored(partial(ended, *end))
@@ -544,7 +544,7 @@ class TaskRunner:
             return
         outcome = yield from self._store(order, outcome, output, bad_records)
         _delete_files(bad_records)
-        if isinstance(outcome, MapOutput | ReduceOutput) and self._printed.has_unseen(
+        if isinstance(outcome, MapOutput | ReduceOutput) and self._printed.has_unseen_lines(
             order.attempt.job_id
         ):
             tally = msgspec.structs.replace(outcome.tally, has_printed=True)

@@ -324,7 +324,7 @@ class TaskRunnerState:
         """Return the master's address and the report of partial outputs, if one is due."""
         job = self._jobs.get(attempt.job_id)
         kept = self.pieces.get(attempt)
-        if job is None or kept is None or not (pieces := kept.unconfirmed(job.epoch)):
+        if job is None or kept is None or not (pieces := kept.list_unacknowledged(job.epoch)):
             return None
         return job.master, PiecesMade(attempt, job.epoch, me, pieces)
 

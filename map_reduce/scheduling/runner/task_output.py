@@ -115,7 +115,7 @@ class PrintedLines:
         if self.listener is not None:
             self.listener(job_id, lines)
 
-    def has_unseen(self, job_id: str) -> bool:
+    def has_unseen_lines(self, job_id: str) -> bool:
         """Return whether a job has printed lines that are not shown to the user automatically."""
         job = self._jobs.get(job_id)
         return self.listener is None and job is not None and job.has_printed

@@ -21,7 +21,7 @@ from map_reduce.dht.records.effects import (
     RecordSteps,
 )
 from map_reduce.dht.records.paxos import BackOff, Proposer, RecordProcedure
-from map_reduce.dht.transport import Ask, translated
+from map_reduce.dht.transport import Ask, translate_effects
 from map_reduce.dht.transport.effects import AskAll, Sleep
 from map_reduce.messages import BlockRef
 from map_reduce.messages.identifiers import Identifier, Member
@@ -94,7 +94,7 @@ class VirtualDriver:
         """Do nothing, because simulated processes terminate with their node."""
 
     def carry_out(self, steps: Steps[T] | RecordSteps[T]) -> VirtualProcess[T]:
-        return translated(steps, self._translate)
+        return translate_effects(steps, self._translate)
 
     def _translate(self, effect: StepEffect) -> VirtualProcess[Any]:
         proposer = self.proposer
@@ -156,7 +156,7 @@ class VirtualDriver:
         As in a real node (``dht/records/service.py``), no requests are sent after the deadline.
         """
         until_s = self._host.world.now_s() + within_s
-        return translated(procedure, partial(self._query_replicas, until_s))
+        return translate_effects(procedure, partial(self._query_replicas, until_s))
 
     def _query_replicas(
         self, until_s: float, effect: AskAll | BackOff

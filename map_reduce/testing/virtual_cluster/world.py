@@ -20,10 +20,10 @@ ClusterError::
     Sleep      let time pass
 
 These effects are defined in ``dht/transport/effects.py``. If a procedure also yields other effects,
-``translated`` turns it into a process, with a driver (such as ``driver.py``) that implements them
-in terms of these three. A process terminates with its host, and all its events are delayed while
-the host is paused. This module knows nothing about the protocols that the hosts run, such as the
-ring, blocks, records or jobs.
+``translate_effects`` turns it into a process, with a driver (such as ``driver.py``) that implements
+them in terms of these three. A process terminates with its host, and all its events are delayed
+while the host is paused. This module knows nothing about the protocols that the hosts run, such as
+the ring, blocks, records or jobs.
 """
 
 from __future__ import annotations

@@ -465,7 +465,7 @@ class WorkerProcess:
         if isinstance(message, SetAllowance):
             lease_s = message.allowance.lease_s - (time.monotonic() - message.arrived_s)
             tracker = self._trackers.setdefault(message.number, ProgressTracker())
-            tracker.allow(msgspec.structs.replace(message.allowance, lease_s=lease_s))
+            tracker.update_quota(msgspec.structs.replace(message.allowance, lease_s=lease_s))
         elif isinstance(message, FeedItems):
             if (receiver := self._trackers.get(message.number)) is not None:
                 receiver.inbox.put((message.feed, message.files))

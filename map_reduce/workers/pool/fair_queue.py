@@ -286,7 +286,7 @@ class FairQueue:
 
         def rank(share: JobShare) -> tuple[float, float, int]:
             is_due = not share.running and (used_s[share] < most_s or not share.ended_s)
-            quotient = 0.0 if is_due else share.quotient(len(share.running))
+            quotient = 0.0 if is_due else share.sainte_lague_quotient(len(share.running))
             return quotient, used_s[share], share.waiting[0].number
 
         return sorted(shares, key=rank)

@@ -119,7 +119,7 @@ class JobShare(msgspec.Struct, eq=False):
         """Return the job's tasks that have run for at least ``LONG_TASK_S``, oldest first."""
         return [task for task, since_s in self.running.items() if now_s - since_s >= LONG_TASK_S]
 
-    def quotient(self, slots: int) -> float:
+    def sainte_lague_quotient(self, slots: int) -> float:
         """Return the job's Sainte-Laguë rank, given that it already has ``slots`` slots.
 
         The job with the lowest value gets the next slot.
@@ -189,7 +189,12 @@ def divide_slots(shares: Sequence[JobShare], slots: float, gpus: int, now_s: flo
                 return (_Precedence.NEW, run_s, age_s, is_change), index
             if (due_s := used_s[index] + turns_s[index] * is_change) < most_s:
                 return (_Precedence.BEHIND, due_s, is_change, 0.0), index
-        return (_Precedence.WEIGHT, share.quotient(count), is_change, used_s[index]), index
+        return (
+            _Precedence.WEIGHT,
+            share.sainte_lague_quotient(count),
+            is_change,
+            used_s[index],
+        ), index
 
     claims = sorted(map(claim, range(len(shares))))
     while claims and slots:

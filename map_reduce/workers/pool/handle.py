@@ -166,7 +166,7 @@ class WorkerHandle:
         self._send_more()
 
     @property
-    def sending(self) -> bool:
+    def is_sending(self) -> bool:
         """Whether outgoing data is still waiting for the socket to become writable."""
         return bool(self._outgoing)
 
@@ -196,7 +196,7 @@ class WorkerHandle:
                 self._process.record_ready()
             elif isinstance(message, Imported):
                 if self.job is not None:
-                    self._spawner.learn(self.job, message)
+                    self._spawner.record_slow_imports(self.job, message)
             elif isinstance(message, RestartTimeout):
                 self.set_up_ended_s = processes.awake_s() + message.delay_s
             elif isinstance(message, SetUpBegan):

@@ -32,7 +32,7 @@ class WorkerReservations:
         """Return the number of processors that each of the job's workers can use."""
         by_gpus = len(self._gpus) // job.gpus if job.gpus else 0
         workers = min(limit for limit in (self._slots, job.workers_max, by_gpus) if limit)
-        return max(1, self._processors // workers)
+        return max(1, self._cpu_count // workers)
 
     def take(self, job: JobKey) -> WorkerReservation | None:
         """Reserve resources for a new worker. Return None if another worker must exit first."""
@@ -51,5 +51,5 @@ class WorkerReservations:
         return tuple(gpu for gpu in self._gpus if gpu not in taken)
 
     @functools.cached_property
-    def _processors(self) -> int:
+    def _cpu_count(self) -> int:
         return processors()

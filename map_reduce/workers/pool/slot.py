@@ -492,7 +492,7 @@ class Slot:
                 discard_file(output_path(folder, task.number))
             return None
         return self._take_file(
-            output_path(folder, task.number), task.delivery(self._launch.scratch)
+            output_path(folder, task.number), task.delivery_path(self._launch.scratch)
         )
 
     def _take_file(self, written: Path, path: Path) -> Path:
@@ -534,7 +534,7 @@ class Slot:
         """Block until the slot is woken, the worker's socket is ready, or the timeout expires."""
         worker = self._worker
         watched = worker if worker is not None and not worker.closed else None
-        wanted = watched, watched is not None and watched.sending
+        wanted = watched, watched is not None and watched.is_sending
         if wanted != self._polled:
             self._poller = self._poller_for(watched)
             self._polled = wanted
@@ -548,7 +548,7 @@ class Slot:
         poller = new_poller()
         poller.register(self._wakeup, READABLE)
         if worker is not None:
-            writing = WRITABLE if worker.sending else 0
+            writing = WRITABLE if worker.is_sending else 0
             poller.register(worker.socket, READABLE | writing)
         return poller
 

@@ -214,7 +214,7 @@ class WorkerSpawner:
                 living = [*self._interpreters]
             guard.check(living)
 
-    def learn(self, job: JobKey, imported: Imported) -> None:
+    def record_slow_imports(self, job: JobKey, imported: Imported) -> None:
         """Record the modules that a job was slow to import.
 
         If another job with the same import list has loaded them too, start a fork server that

@@ -8,7 +8,7 @@ from types import MappingProxyType
 import pytest
 
 from map_reduce import Options
-from map_reduce.execution.pipeline.keys import flattened, frozen
+from map_reduce.execution.pipeline.keys import make_flat_hashable, make_hashable
 from map_reduce.execution.shuffle import keys
 
 DAY = date(2026, 1, 1)
@@ -29,17 +29,21 @@ def test_flattened_keys_are_equal_exactly_if_rows_are_equal():
     rows += [{"a": 1, "b": 2}, {"b": 2, "a": 1}, {"b": 1, "a": 2}, {"a": {"b": None}}]
     rows += [MappingProxyType({"a": Fraction(1)})]
     for one in rows:
-        assert [flattened(one) == flattened(row) for row in rows] == [one == row for row in rows]
-    assert keys.are_plain([flattened({"a": 1, "b": None, "c": DAY})])
+        assert [make_flat_hashable(one) == make_flat_hashable(row) for row in rows] == [
+            one == row for row in rows
+        ]
+    assert keys.are_plain([make_flat_hashable({"a": 1, "b": None, "c": DAY})])
 
 
 def test_row_key_format_stays_compatible_with_cache_entries():
     row = {"a": 1, "b": None, "c": 0.5}
-    assert frozen(row) == frozen(MappingProxyType(row)) == (dict, frozenset(row.items()))
+    assert (
+        make_hashable(row) == make_hashable(MappingProxyType(row)) == (dict, frozenset(row.items()))
+    )
 
 
 def test_cells_of_simple_row_are_not_canonicalized_individually(monkeypatch):
-    key = frozen({"a": 1, "b": "x", "c": 0.5, "d": Decimal(1), "e": DAY})
+    key = make_hashable({"a": 1, "b": "x", "c": 0.5, "d": Decimal(1), "e": DAY})
     visited, form_of = [], keys.canonical_form
     monkeypatch.setattr(keys, "canonical_form", lambda part: visited.append(part) or form_of(part))
     form_of(key)

@@ -48,7 +48,7 @@ def test_large_items_from_generator_do_not_accumulate_in_memory(where):
             yield {"image": image}
 
     if where == "before a sample":
-        frames = placed_items.adapt(plan.FlatMapPlaced(frames, None), frames)
+        frames = placed_items.adapt_to_seed_paths(plan.FlatMapPlaced(frames, None), frames)
     chain = fusion.expand(frames, LABEL, fusion.AS_PAIRS)
     if where == "after a batch":
         chain = fusion.prepend_fixed_batch_step(list, 1, LABEL, chain)

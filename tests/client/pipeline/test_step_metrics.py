@@ -187,7 +187,7 @@ def test_only_slowest_steps_are_kept_if_there_are_thousands():
     for stage in range(250):
         total = JobTally(tally)
         total.add("map", (0, 0), step_tally(*range(10 * stage, 10 * stage + 10)))
-        tally = total.final()
+        tally = total.build_final_tally()
     assert [step.number for step in tally.steps[:-1]] == [*range(2501 - STEPS_MAX, 2500)]
     assert sum(step.seconds for step in tally.steps) == sum(range(2500))
     past = PastJob("id", "name", 1.0, 2.0, 1, Progress("done"), 0, tally=tally)

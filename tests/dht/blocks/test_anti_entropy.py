@@ -34,8 +34,10 @@ def test_inventory_counts_and_listings_match_plain_set(held, arc):
     inventory = Inventory(held)
     assert set(inventory.refs(arc)) == within(held, arc)
     assert inventory.count(arc) == len(within(held, arc))
-    assert {ref for _, ref in inventory.clockwise(arc.after)} == held
-    distances = [(place - arc.after - 1) % RING_SIZE for place, _ in inventory.clockwise(arc.after)]
+    assert {ref for _, ref in inventory.list_clockwise(arc.after)} == held
+    distances = [
+        (place - arc.after - 1) % RING_SIZE for place, _ in inventory.list_clockwise(arc.after)
+    ]
     assert distances == sorted(distances)
 
 

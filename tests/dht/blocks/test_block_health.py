@@ -101,13 +101,17 @@ def test_recount_ignores_blocks_being_written_or_deleted(monkeypatch):
         world.held[member].add(written)
     holder.remove(deleted)
     holder.add(new)
-    assert {name for arc in count().since(first).arcs for name in arc.under_replicated_names} == {
-        lost.name
-    }
-    assert count().since(first).short == 1
-    assert count(world.ring[:4]).since(first).short == 2, "the members have changed"
+    assert {
+        name
+        for arc in count().intersect_with_earlier(first).arcs
+        for name in arc.under_replicated_names
+    } == {lost.name}
+    assert count().intersect_with_earlier(first).short == 1
+    assert count(world.ring[:4]).intersect_with_earlier(first).short == 2, (
+        "the members have changed"
+    )
     monkeypatch.setattr(blocks_health, "COUNTED_MAX", 0)
-    assert count().since(first).short == 2, "the names are unknown"
+    assert count().intersect_with_earlier(first).short == 2, "the names are unknown"
 
 
 def test_unresponsive_member_counts_as_holding_no_blocks():

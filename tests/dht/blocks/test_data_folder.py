@@ -161,7 +161,7 @@ def test_incomplete_uploads_reserve_disk_space_until_timeout(
     free_bytes -= 20
     with pytest.raises(OSError, match="do not fit on the disk"):
         blocks.put_chunk(second, 0, bytes(20))
-    assert not blocks.knows("b")
+    assert not blocks.has_block("b")
     blocks.discard("a")
     blocks.put_chunk(second, 0, bytes(20))
     with pytest.raises(OSError, match="do not fit on the disk"):

@@ -47,9 +47,9 @@ def node(tmp_path):
 
 def test_cached_uploads_are_evicted_only_if_their_script_is_gone(node):
     node.now_s += SCRIPT_ABSENT_S + 1
-    node.kept.clear_absent(lambda script: script == OTHER)
+    node.kept.clear_disconnected_clients(lambda script: script == OTHER)
     node.now_s += 1
-    node.kept.clear_absent(lambda script: False)
+    node.kept.clear_disconnected_clients(lambda script: False)
     assert node.sizes() == [200]
 
 
@@ -65,7 +65,7 @@ def test_cached_parts_are_evicted_to_fit_block(node):
 
 def test_cached_parts_are_evicted_before_reporting_low_disk_space(node):
     node.used_bytes = 690
-    assert not node.room.shortage()
+    assert not node.room.describe_shortage()
     assert not node.sizes()
 
 

@@ -29,7 +29,7 @@ def test_repair_waits_for_stable_neighbours_for_bounded_time(story):
         if what == "soon":
             times.schedule_soon(now_s)
         restless_s = restless_s + after_s if changed else 0.0
-        due = times.due(PLACES[place], now_s)
+        due = times.claim_due_pass(PLACES[place], now_s)
         if due:
             looked_s = now_s
             times.ended(busy=what == "busy", failed=what == "failed", now_s=now_s)
@@ -43,14 +43,14 @@ def test_failed_repairs_are_retried_with_exponential_backoff():
     now_s, gaps = 0.0, []
     for _ in range(7):
         began_s = now_s
-        while not times.due(PLACES[0], now_s):
+        while not times.claim_due_pass(PLACES[0], now_s):
             now_s += 0.25
         gaps.append(now_s - began_s)
         times.ended(busy=False, failed=True, now_s=now_s)
     assert gaps == [1.0, 2.0, 4.0, 8.0, 16.0, 30.0, 30.0]
     times.ended(busy=True, failed=False, now_s=now_s)
-    assert not times.due(PLACES[0], now_s + 0.5)
-    assert times.due(PLACES[0], now_s + 1.0)
+    assert not times.claim_due_pass(PLACES[0], now_s + 0.5)
+    assert times.claim_due_pass(PLACES[0], now_s + 1.0)
 
 
 def test_scrubbing_checks_suspect_blocks_before_other_blocks():

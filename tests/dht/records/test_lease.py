@@ -6,7 +6,7 @@ from register_cluster import Cluster, member, proposer
 from map_reduce.dht.records.lease import (
     Lease,
     change_payload,
-    fenced,
+    make_fenced_update,
     resign_lease,
     seal_record,
     take_over_lease,
@@ -32,19 +32,21 @@ def test_only_one_of_two_candidates_becomes_master():
 
 def test_old_master_cannot_write_after_takeover():
     value = take_over_lease(0, A, lambda _: 1.0)(None)
-    value = fenced(1, lambda old: old + b"a", 2.0)(value)
+    value = make_fenced_update(1, lambda old: old + b"a", 2.0)(value)
     assert Lease.decode(value) == Lease(1, A, 2.0, b"a")
     value = take_over_lease(1, B, lambda _: 5.0)(value)
-    assert fenced(1, lambda old: b"late")(value) is None
-    assert Lease.decode(fenced(2, lambda old: old + b"b")(value)) == Lease(2, B, 5.0, b"ab")
+    assert make_fenced_update(1, lambda old: b"late")(value) is None
+    assert Lease.decode(make_fenced_update(2, lambda old: old + b"b")(value)) == Lease(
+        2, B, 5.0, b"ab"
+    )
 
 
 def test_sealed_shard_rejects_older_masters():
     value = seal_record(1, A)(None)
-    value = fenced(1, lambda old: b"a")(value)
+    value = make_fenced_update(1, lambda old: b"a")(value)
     value = seal_record(2, B)(value)
     assert Lease.decode(value).payload == b"a"
-    assert fenced(1, lambda old: b"late")(value) is None
+    assert make_fenced_update(1, lambda old: b"late")(value) is None
     assert seal_record(1, A)(value) is None
     assert seal_record(2, B)(value) is None
 

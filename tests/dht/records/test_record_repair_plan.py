@@ -40,22 +40,22 @@ def test_replica_counts_as_gone_after_timeout_until_seen_again():
     assert not fellows.gone(N[1])  # never looked for
     for _ in range(4):
         fellows.start_round()
-        fellows.missed(N[1].address)
+        fellows.record_absence(N[1].address)
         assert not fellows.gone(N[1])
         clock.s += 9
     assert fellows.gone(N[1])
-    fellows.saw(N[1])
+    fellows.record_response(N[1])
     assert not fellows.gone(N[1])
-    fellows.missed(N[1].address)
+    fellows.record_absence(N[1].address)
     assert not fellows.gone(N[1])
 
 
 def test_replica_with_changed_identity_counts_as_gone_immediately():
     fellows = ReplicaTracker(Clock().now_s)
-    fellows.saw(replica(1, identity=77))
+    fellows.record_response(replica(1, identity=77))
     assert fellows.gone(N[1])
     assert not fellows.gone(replica(1, identity=77))
-    fellows.saw(N[1])  # the disk was merely not mounted
+    fellows.record_response(N[1])  # the disk was merely not mounted
     assert not fellows.gone(N[1])
 
 
@@ -63,18 +63,18 @@ def test_local_pause_does_not_count_toward_replica_timeout():
     clock = Clock()
     fellows = ReplicaTracker(clock.now_s, gone_after_s=30, pause_s_max=10)
     fellows.start_round()
-    fellows.missed(N[1].address)
+    fellows.record_absence(N[1].address)
     clock.s += 1000
     fellows.start_round()
-    fellows.missed(N[1].address)
+    fellows.record_absence(N[1].address)
     assert not fellows.gone(N[1])
 
 
 def test_tracker_forgets_replicas_that_are_no_longer_relevant():
     clock = Clock()
     fellows = ReplicaTracker(clock.now_s, gone_after_s=0)
-    fellows.saw(replica(1, identity=77))
-    fellows.missed(N[2].address)
+    fellows.record_response(replica(1, identity=77))
+    fellows.record_absence(N[2].address)
     fellows.keep([N[3].address])
     assert not fellows.gone(N[1])
     assert not fellows.gone(N[2])
@@ -86,17 +86,17 @@ def test_tracker_forgets_replicas_that_are_no_longer_relevant():
 def test_only_members_repair_an_incomplete_record():
     care_of = make_care()
     nobody, ring_members = (lambda one: False), (lambda one: True)
-    assert not care_of.needed(holding(N[:3]), nobody, nodes=8)
-    assert care_of.needed(holding(N[:3]), ring_members, nodes=8)
-    assert not care_of.needed(holding(N[3:6]), ring_members, nodes=8)  # not a member
-    assert not care_of.needed(Held("r", Ballot(0, 1, None)), ring_members, nodes=8)
-    assert care_of.needed(holding(N[:3], N[1:4], epoch=1), nobody, nodes=8)  # half done
+    assert not care_of.may_need_change(holding(N[:3]), nobody, nodes=8)
+    assert care_of.may_need_change(holding(N[:3]), ring_members, nodes=8)
+    assert not care_of.may_need_change(holding(N[3:6]), ring_members, nodes=8)  # not a member
+    assert not care_of.may_need_change(Held("r", Ballot(0, 1, None)), ring_members, nodes=8)
+    assert care_of.may_need_change(holding(N[:3], N[1:4], epoch=1), nobody, nodes=8)  # half done
 
 
 def test_record_grows_to_largest_possible_odd_member_count():
     care_of, nobody = make_care(members_max=5), lambda one: False
     for nodes, wanted in ((1, 1), (2, 1), (3, 3), (4, 3), (5, 5), (6, 5)):
-        assert care_of.needed(holding(N[1:2]), nobody, nodes) == (wanted > 1)
+        assert care_of.may_need_change(holding(N[1:2]), nobody, nodes) == (wanted > 1)
         there = N[1 : nodes + 1]
         target = make_care(members_max=5).wanted(holding(N[1:2]), nobody, there)
         assert target == (tuple(there[:wanted]) if wanted > 1 else None)
@@ -104,7 +104,7 @@ def test_record_grows_to_largest_possible_odd_member_count():
 
 def test_even_member_count_does_not_trigger_repair():
     care_of = make_care(members_max=5)
-    assert not care_of.needed(holding(N[1:3]), lambda one: False, nodes=2)
+    assert not care_of.may_need_change(holding(N[1:3]), lambda one: False, nodes=2)
     wanted = care_of.wanted(holding(N[1:5]), {N[2]}.__contains__, [*N[:2], *N[3:6]])
     assert wanted == (N[1], N[3], N[4], N[0], N[5])  # of six nodes, five
     wanted = care_of.wanted(holding(N[1:5]), {N[2]}.__contains__, [*N[1:2], *N[3:6]])
@@ -139,7 +139,7 @@ def test_members_attempt_repair_in_turn():
     assert second.wanted(held, gone, N[3:]) is None
     clock.s += 10
     assert second.wanted(held, gone, N[3:]) is not None
-    second.moved("r")
+    second.record_success("r")
     # somebody has got on with it: a new turn
     assert second.wanted(holding(N[:3], N[1:4], epoch=1), gone, N[3:]) is None
 
@@ -166,17 +166,17 @@ def test_tombstones_and_live_records_are_checked_on_schedule():
     clock = Clock()
     burials = TombstoneChecks(clock.now_s, lambda: 0.5)
     dead, alive = holding(N[:3], deleted=True, name="dead"), holding(N[:3], name="alive")
-    assert not burials.due(dead)
-    assert not burials.due(alive)
+    assert not burials.is_check_due(dead)
+    assert not burials.is_check_due(alive)
     clock.s += tombstones.DELETION_CHECK_S / 2
-    assert burials.due(alive)
-    assert not burials.due(alive)
-    assert not burials.due(dead)
+    assert burials.is_check_due(alive)
+    assert not burials.is_check_due(alive)
+    assert not burials.is_check_due(dead)
     clock.s += tombstones.TOMBSTONE_KEPT_S
-    assert burials.due(dead)
+    assert burials.is_check_due(dead)
     burials.keep([])
-    assert not burials.due(dead)
-    assert not burials.due(Held("promised", Ballot(0, 1, None)))
+    assert not burials.is_check_due(dead)
+    assert not burials.is_check_due(Held("promised", Ballot(0, 1, None)))
 
 
 def test_names_of_deleted_records_expire_when_too_old_or_too_many():

@@ -65,7 +65,7 @@ class SmallRing:
                 for step in (member.stabilize, member.probe, member.fix_finger):
                     perform(step(), self.ask)
                 if reunite:
-                    perform(member.reunite(), self.ask)
+                    perform(member.merge_separate_rings(), self.ask)
 
     def state(self) -> RingStates:
         return index_by_member(

@@ -110,7 +110,7 @@ def test_peer_reachable_by_witness_is_never_declared_dead() -> None:
         times.record_witness_report(OTHERS[1])
         times.record_witness_report(OTHERS[2])
         assert not times.detector.dead(PEER)
-        assert times.detector.suspects(PEER), "and ways round it are taken"
+        assert times.detector.is_suspected(PEER), "and ways round it are taken"
 
 
 def test_stale_witness_report_does_not_keep_peer_alive() -> None:
@@ -161,11 +161,11 @@ def test_node_counts_as_isolated_until_any_member_responds() -> None:
     times = Times(members=6)
     times.detector.record_alive(PEER)
     times.silent(9)
-    assert not times.detector.isolated()
+    assert not times.detector.is_isolated()
     times.silent(1)
-    assert times.detector.isolated()
+    assert times.detector.is_isolated()
     times.detector.record_alive(OTHERS[0])
-    assert not times.detector.isolated()
+    assert not times.detector.is_isolated()
 
 
 def test_local_health_problems_temporarily_extend_timeout() -> None:
@@ -214,7 +214,7 @@ def test_timeout_restarts_when_peer_refutes_its_death() -> None:
     times = Times(members=2)
     times.silent(11)
     assert times.detector.dead(PEER)
-    times.detector.refuted(PEER)
+    times.detector.record_refutation(PEER)
     assert not times.detector.dead(PEER)
     times.silent(9)
     assert not times.detector.dead(PEER)
@@ -225,12 +225,12 @@ def test_timeout_restarts_when_peer_refutes_its_death() -> None:
 def test_witness_report_includes_only_direct_contact() -> None:
     times = Times(members=4)
     other = OTHERS[0]
-    assert times.detector.account(other) == Account(other, None, False, False, False)
+    assert times.detector.get_witness_report(other) == Account(other, None, False, False, False)
     times.detector.record_alive(other)
     times.now += 2
     times.detector.tick()
-    assert times.detector.account(other) == Account(other, 2.0, False, False, False)
+    assert times.detector.get_witness_report(other) == Account(other, 2.0, False, False, False)
     times.record_witness_report(PEER, ago_s=0.0)
-    assert times.detector.account(PEER).ago_s is None, "hearsay is not passed on"
+    assert times.detector.get_witness_report(PEER).ago_s is None, "hearsay is not passed on"
     times.detector.failed(other, refused=True)
-    assert times.detector.account(other) == Account(other, 2.0, True, True, False)
+    assert times.detector.get_witness_report(other) == Account(other, 2.0, True, True, False)

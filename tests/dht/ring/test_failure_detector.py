@@ -33,7 +33,7 @@ def times() -> Times:
 def test_single_failure_marks_peer_suspected_but_not_dead(times: Times) -> None:
     times.detector.failed(PEER, refused=True)
     times.pass_s(60)
-    assert times.detector.suspects(PEER)
+    assert times.detector.is_suspected(PEER)
     assert not times.detector.dead(PEER)
 
 
@@ -55,7 +55,7 @@ def test_message_from_peer_clears_suspected_and_dead_status(times: Times) -> Non
     assert times.detector.dead(PEER)
     times.detector.record_alive(PEER)
     assert not times.detector.dead(PEER)
-    assert not times.detector.suspects(PEER)
+    assert not times.detector.is_suspected(PEER)
 
 
 def test_message_from_peer_resets_failure_timer(times: Times) -> None:
@@ -82,8 +82,8 @@ def test_departed_member_stays_dead_but_new_incarnation_is_accepted(times: Times
     times.detector.left(PEER)
     times.detector.record_alive(PEER)
     assert times.detector.dead(PEER)
-    assert times.detector.suspects(PEER)
-    assert not times.detector.suspects(LATER)
+    assert times.detector.is_suspected(PEER)
+    assert not times.detector.is_suspected(LATER)
 
 
 def test_local_pause_does_not_mark_peer_dead(times: Times) -> None:

@@ -23,7 +23,7 @@ def test_refresh_finds_every_finger_beyond_successor_list(chosen: set[Member], l
     fingers = FingerTable(me)
     lookups = 0
     while (start := fingers.next_start(covered)) is not None:
-        fingers.found(start, owner_of(start, members))
+        fingers.record_owner(start, owner_of(start, members))
         lookups += 1
     reach = distance(me.identifier, covered)
     expected = {
@@ -48,7 +48,7 @@ def test_forgotten_member_is_removed_from_finger_table() -> None:
     fingers = FingerTable(CROWD[0])
     start = fingers.next_start(Identifier((CROWD[0].identifier + 1) % RING_SIZE))
     assert start is not None
-    fingers.found(start, CROWD[1])
+    fingers.record_owner(start, CROWD[1])
     assert fingers.members() == (CROWD[1],)
     fingers.forget(CROWD[1])
     assert fingers.members() == ()

@@ -55,7 +55,7 @@ def test_unresponsive_predecessor_is_pinged_and_suspected() -> None:
     assert member.predecessor is not None
     del ring.up[member.predecessor.address]
     assert Ask(member.predecessor, Ping()) in run_round(ring)[member]
-    assert member.suspects(member.predecessor)
+    assert member.is_suspected(member.predecessor)
 
 
 def test_idle_gossip_restores_member_missing_from_view() -> None:

@@ -15,7 +15,7 @@ from map_reduce.dht.ring.invariants import (
     principals,
 )
 from map_reduce.messages import Neighbours
-from map_reduce.messages.identifiers import Address, Member, between
+from map_reduce.messages.identifiers import Address, Member, in_open_arc
 from simulation.ring.judge import lost_principals, unverified_pointers
 from simulation.ring.world import in_ring_order
 
@@ -126,5 +126,5 @@ def test_principals_match_brute_force_definition(lists: dict[Member, list[Member
         now = [m for m in named[:-1] if taken.get(m.address, m) == m]
         chain = [member, *now, *named[-1:]]
         for a, b in pairwise(chain):
-            skipped |= {m for m in states if between(a.identifier, m.identifier, b.identifier)}
+            skipped |= {m for m in states if in_open_arc(a.identifier, m.identifier, b.identifier)}
     assert principals(states) == states.keys() - skipped

@@ -54,6 +54,6 @@ def test_remembered_addresses_are_bounded_and_rotate() -> None:
     seed = Address("seed", 1)
     acquaintances.remember_seeds([seed])
     last = [member.address for member in CROWD[::2][-REMEMBERED_MAX:]]
-    assert acquaintances.remembered() == (*last, seed)
+    assert acquaintances.list_remembered_addresses() == (*last, seed)
     turns = {acquaintances.next_remembered_address() for _ in range(REMEMBERED_MAX + 1)}
     assert turns == {*last, seed}

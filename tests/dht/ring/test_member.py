@@ -136,7 +136,7 @@ def test_survivor_of_three_member_ring_stops_serving_if_both_peers_vanish() -> N
     ring.rounds(40)
     last = ring.up[A]
     assert last.cut_off
-    assert not last.serves
+    assert not last.is_serving
     assert not last.owns(A.identifier)
     with pytest.raises(Unreachable, match=f"cut off.* Start {B} and {C} again"):
         ring.join(D, A)
@@ -200,7 +200,7 @@ def test_member_that_discovers_other_ring_learns_successor_immediately() -> None
     successor = ring.join(B, C).me
     ring.rounds(4)
     assert successor not in away.acquaintances.view()
-    perform(away.reunite(), ring.ask)
+    perform(away.merge_separate_rings(), ring.ask)
     assert successor in away.acquaintances.view()
 
 
@@ -269,4 +269,4 @@ def test_probe_pings_suspected_successor_and_clears_suspicion() -> None:
     ring.asked.clear()
     perform(member.probe(), ring.ask)
     assert Ask(suspect, Ping()) in ring.asked
-    assert not member.suspects(suspect)
+    assert not member.is_suspected(suspect)

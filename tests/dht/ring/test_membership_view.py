@@ -51,7 +51,7 @@ def test_view_is_independent_of_update_order(sightings: list[Sighting], random: 
         best[reported.member.address] = max(known, reported, key=rank)
     alive = [reported.member for reported in best.values() if not reported.gone]
     expected = sorted(alive, key=lambda m: distance(ME.identifier, m.identifier))
-    assert view.living() == other.living() == tuple(expected)
+    assert view.list_live_members() == other.list_live_members() == tuple(expected)
     assert view.digests() == other.digests()
 
 
@@ -87,12 +87,12 @@ def test_one_exchange_in_each_direction_synchronizes_two_views(
     merged(other, *theirs, living(ME))
     exchange(view, other, ME)
     exchange(other, view, peer)
-    assert set(view.living()) - {peer} == set(other.living()) - {ME}
+    assert set(view.list_live_members()) - {peer} == set(other.list_live_members()) - {ME}
     assert view.digests() == other.digests()
 
 
 def exchange(asker: MembershipView, asked: MembershipView, me: Member) -> None:
-    rest = asked.differing(asker.digests(), me, 100.0)
+    rest = asked.find_differing_sightings(asker.digests(), me, 100.0)
     merged(asked, *asker.news(100.0))
     merged(asker, *asked.news(100.0), *rest)
 
@@ -101,7 +101,7 @@ def test_stale_gossip_does_not_revive_dead_member() -> None:
     view = MembershipView(ME)
     merged(view, living(A), gone(A), living(A))
     view.learn([A])
-    assert view.living() == ()
+    assert view.list_live_members() == ()
     assert view.is_gone(A)
 
 
@@ -109,20 +109,20 @@ def test_higher_version_or_newer_incarnation_takes_precedence() -> None:
     view = MembershipView(ME)
     merged(view, gone(A, 3))
     assert merged(view, living(A, 4)) == [A]
-    assert view.living() == (A,)
+    assert view.list_live_members() == (A,)
     merged(view, gone(A, 3))
-    assert view.living() == (A,)
+    assert view.list_live_members() == (A,)
     merged(view, gone(A, 9), living(A_AGAIN))
-    assert view.living() == (A_AGAIN,)
+    assert view.list_live_members() == (A_AGAIN,)
     merged(view, gone(A, 10))
-    assert view.living() == (A_AGAIN,)
+    assert view.list_live_members() == (A_AGAIN,)
 
 
 def test_stale_gossip_about_forgotten_member_is_ignored() -> None:
     view = MembershipView(ME)
     merged(view, living(A, 2))
     view.forget(A)
-    assert view.living() == ()
+    assert view.list_live_members() == ()
     merged(view, gone(A, 1))
     assert not view.is_gone(A)
     view.gone(A, since_s=90.0)
@@ -133,7 +133,7 @@ def test_stale_gossip_about_forgotten_member_is_ignored() -> None:
     view.learn([A])
     assert view.sighting(A.address, 100.0) is None
     view.learn([A_AGAIN])
-    assert view.living() == (A_AGAIN,)
+    assert view.list_live_members() == (A_AGAIN,)
 
 
 def test_member_refutes_report_of_its_own_death() -> None:
@@ -158,7 +158,7 @@ def test_message_from_member_clears_its_dead_status() -> None:
     view = MembershipView(ME)
     merged(view, living(A))
     view.gone(A, since_s=90.0)
-    assert view.living() == ()
+    assert view.list_live_members() == ()
     view.record_alive(A, 100.0)
     assert view.sighting(A.address, 100.0) == living(A, 1)
 
@@ -166,7 +166,7 @@ def test_message_from_member_clears_its_dead_status() -> None:
 def test_gossip_response_informs_requester_that_it_was_declared_dead() -> None:
     view = MembershipView(ME)
     view.gone(A, since_s=90.0)
-    assert view.differing((), A, 100.0) == (gone(A, 0, 10.0),)
+    assert view.find_differing_sightings((), A, 100.0) == (gone(A, 0, 10.0),)
 
 
 def test_updates_are_gossiped_newest_first_and_limited_number_of_times() -> None:
@@ -188,8 +188,8 @@ def test_single_update_changes_only_one_sector_digest() -> None:
     merged(other, living(A, 1))
     differ = [mine != theirs for mine, theirs in zip(view.digests(), other.digests(), strict=True)]
     assert differ.count(True) == 1
-    assert living(A, 1) in other.differing(view.digests(), None, 100.0)
-    assert len(other.differing(view.digests(), None, 100.0)) < len(CROWD) // 2
+    assert living(A, 1) in other.find_differing_sightings(view.digests(), None, 100.0)
+    assert len(other.find_differing_sightings(view.digests(), None, 100.0)) < len(CROWD) // 2
 
 
 def test_number_of_tombstones_is_bounded() -> None:
@@ -204,10 +204,12 @@ def test_view_at_capacity_keeps_only_nearest_members() -> None:
     view = MembershipView(ME, members_max=5)
     merged(view, *map(living, CROWD[::2]))
     nearest = sorted(CROWD[::2], key=lambda m: distance(ME.identifier, m.identifier))
-    assert view.living() == tuple(nearest[:5])
+    assert view.list_live_members() == tuple(nearest[:5])
     assert view.is_full
     assert view.digests() == ()
-    assert members_of(view.differing((0,) * SECTORS, None, 100.0)) == set(nearest[:5])
+    assert members_of(view.find_differing_sightings((0,) * SECTORS, None, 100.0)) == set(
+        nearest[:5]
+    )
 
 
 def members_of(sightings: Iterable[Sighting]) -> set[Member]:
@@ -230,8 +232,8 @@ def test_gossip_response_lists_members_of_sectors_that_differ(
     asked = list(view.digests())
     for sector in range(other, SECTORS, 3):
         asked[sector] ^= 1
-    reported = view.differing(asked, None, 1000.0)
-    known = [me, *view.living(), *(m for m in buried if view.is_gone(m))]
+    reported = view.find_differing_sightings(asked, None, 1000.0)
+    known = [me, *view.list_live_members(), *(m for m in buried if view.is_gone(m))]
     wanted = [m for m in known if m.identifier * SECTORS >> 160 in range(other, SECTORS, 3)]
     assert [sighting.member for sighting in reported] == wanted
     assert all(view.sighting(t.member.address, 1000.0) == t for t in reported)

@@ -52,7 +52,7 @@ class HoldingNode:
         self.holds = LongPolls(self.changes, lambda message: False, lambda name: False, holds_max=9)
         self.transport = PyroTransport(TOKEN)
         self.address = self.transport.listen(Address("127.0.0.1", 0))
-        self.transport.serve(lambda request: Done(), self.holds.to_hold)
+        self.transport.serve(lambda request: Done(), self.holds.try_hold)
 
 
 @pytest.fixture
@@ -126,7 +126,7 @@ def test_long_polls_do_not_count_toward_connection_limit_and_are_not_evicted(
         hand.send(frame)
         return hand
 
-    node.serve(handle, holds.to_hold)
+    node.serve(handle, holds.try_hold)
     held = [asking(ASKED) for _ in range(FEW)]
     eventually(lambda: len(holds._open) == FEW)
     held += [asking(ASKED) for _ in range(FEW)]

@@ -313,14 +313,14 @@ def test_returning_node_fetches_each_missed_entry_once(tmp_path: Path) -> None:
     cursor = GossipCursor()
     (peer,) = members(1)
     for new in (499, 500, 200, 0):  # of the first 500 one was known
-        news = perform(fetch_missed(peer, cursor, here.knows), answer)
+        news = perform(fetch_missed(peer, cursor, here.has_final_outcome), answer)
         cursor = news.cursor
         here.add(news.lines)
         assert len(news.lines) == new
     assert numbers(here) == numbers(there)
     assert len(asked) == len(set(asked)) == 1199
     there.record(job(2000))
-    assert perform(fetch_missed(peer, cursor, here.knows), answer).lines == (
+    assert perform(fetch_missed(peer, cursor, here.has_final_outcome), answer).lines == (
         encode_entry(job(2000)),
     )
 
@@ -407,10 +407,14 @@ def test_only_provisional_entry_can_be_replaced(tmp_path):
     store, job_id = history(tmp_path), job(1).job_id
     for at_s in (5, 7, 6):
         store.record(end_at(at_s, SCRIPT_ABSENT))
-    assert (read(store), store.knows(job_id)) == ([end_at(7, SCRIPT_ABSENT)], False)
+    assert (read(store), store.has_final_outcome(job_id)) == ([end_at(7, SCRIPT_ABSENT)], False)
     seen = store.news(NewPastJobs(0, 0))
     for later in (end_at(2), end_at(8, SCRIPT_ABSENT), end_at(9)):
         store.record(later)
     assert store.news(NewPastJobs(seen.life, seen.upto)).job_ids == (job_id,)
     for reader in (store, history(tmp_path)):
-        assert (read(reader), reader.knows(job_id), pages(reader)) == ([end_at(2)], True, [[1]])
+        assert (read(reader), reader.has_final_outcome(job_id), pages(reader)) == (
+            [end_at(2)],
+            True,
+            [[1]],
+        )

@@ -19,7 +19,7 @@ from map_reduce.messages import (
     Spread,
 )
 from map_reduce.scheduling.jobs.events import AttemptRefused
-from map_reduce.scheduling.jobs.stats import estimate_disk_usage, spread
+from map_reduce.scheduling.jobs.stats import estimate_disk_usage, summarize_distribution
 from map_reduce.util.hints import describe_full_disk
 
 
@@ -63,7 +63,7 @@ def test_final_stats_aggregate_committed_tasks():
     partitions = cluster.scheduler.ledger.partitions
     written = [sizes_of(task, partitions) for task in range(4)]
     assert result.shuffled_bytes == sum(map(sum, written)) == result.reduce_bytes.total
-    assert result.partition_bytes == spread(map(sum, zip(*written, strict=True)))
+    assert result.partition_bytes == summarize_distribution(map(sum, zip(*written, strict=True)))
     assert result.map_s == Spread(4, 10.0, 3.0, 4.0)
     assert (
         result.reduce_s.count == result.reduce_bytes.count == len(cluster.scheduler.ledger.finals)
@@ -143,7 +143,7 @@ def test_full_disk_failure_reports_required_space(is_full):
 
 @given(st.lists(st.integers(0, 10**12)))
 def test_spread_reports_count_total_median_and_maximum(values):
-    result = spread(values)
+    result = summarize_distribution(values)
     assert (result.count, result.total) == (len(values), sum(values))
     if values:
         assert result.largest == max(values)

@@ -148,8 +148,8 @@ def test_streaming_gives_most_of_quota_to_earliest_records(has_loop, expected):
 def test_unacknowledged_partial_outputs_are_reported_in_order_to_each_master():
     kept = RetainedPartialOutputs(0)
     kept.add(piece(3, 5))
-    assert kept.unconfirmed(1) == ()
+    assert kept.list_unacknowledged(1) == ()
     kept.add(piece(0, 3))
     kept.confirm(1, piece(0, 3))
-    assert kept.unconfirmed(1) == (piece(3, 5),)
-    assert kept.unconfirmed(2) == (piece(0, 3), piece(3, 5))
+    assert kept.list_unacknowledged(1) == (piece(3, 5),)
+    assert kept.list_unacknowledged(2) == (piece(0, 3), piece(3, 5))

@@ -73,7 +73,7 @@ class Story:
             if draw() < trouble:
                 self.disturb(id_, worker)
         waiting = max(0, lanes - len(self.workers))
-        for left in range(self.shares.openings(waiting, now_s), 0, -1):
+        for left in range(self.shares.count_startable(waiting, now_s), 0, -1):
             self.number += 1
             id_ = AttemptId("job", "map", self.number, 0)
             self.workers[id_] = Worker(self.shares.start_attempt(id_, left, now_s), now_s)
@@ -142,11 +142,11 @@ def test_new_master_grants_no_new_quotas_until_old_leases_expire():
     renewed = shares.record_status(adopted, CallStatus(old, 10, 10, 0, 99), 0.5)
     assert renewed.version > old.version
     assert (renewed.calls, renewed.rate_per_s) == (10, 50)
-    assert not shares.openings(1, 2 * LEASE_S), "it has not confirmed"
+    assert not shares.count_startable(1, 2 * LEASE_S), "it has not confirmed"
     shares.record_status(adopted, CallStatus(renewed, 10, 10, 0, 99), 1.0)
-    assert not shares.openings(1, LEASE_S)
+    assert not shares.count_startable(1, LEASE_S)
     assert not [*shares.rebalance(0, LEASE_S)]
-    assert shares.openings(1, 2 * LEASE_S)
+    assert shares.count_startable(1, 2 * LEASE_S)
 
 
 def test_quota_from_master_with_high_epoch_round_trips():
@@ -182,11 +182,11 @@ def test_quota_change_takes_effect_only_after_worker_confirms_it():
     now_s, changes = 0.0, []
     first, second, third = (Allowance(number, 5, 1.0, LEASE_S) for number in range(3))
     link = CallLink(first, lambda: now_s)
-    link.allow(second)
-    link.allow(first)
+    link.update_quota(second)
+    link.update_quota(first)
     assert link.status.allowance == second
     link.connect(lambda: changes.append(link.take()))
-    link.allow(third)
+    link.update_quota(third)
     assert (link.status.allowance, changes, link.take()) == (second, [(third, 0.0)], None)
     assert [link.record_status(CallStatus(third, beats=beats)) for beats in (1, 1, 2)] == [
         True,

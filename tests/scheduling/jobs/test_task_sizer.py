@@ -343,7 +343,7 @@ def test_all_lines_are_mapped_if_split_length_is_unknown():
 
 def test_tasks_grow_if_seeking_to_first_record_is_slow():
     sizer = TaskSizer()
-    sizer.given_back(record_s=0.005, read_s=0.0)
-    sizer.mapped(records=6, seconds=0.13, seek_s=0.1)
+    sizer.record_released_records(record_s=0.005, read_s=0.0)
+    sizer.record_finished_task(records=6, seconds=0.13, seek_s=0.1)
     assert sizer.record_s == pytest.approx(0.005)
     assert sizer.records(100, waiting=1, slots=2) == 100

@@ -113,7 +113,7 @@ def test_brief_timeline_is_small_and_counts_all_attempts() -> None:
     for number in range(3000):
         keeper.ended(attempt(number * 0.1, number % 150), "map", number * 0.1 + 5.0)
         keeper.mark(number * 0.1, number, number, 0, 1)
-    timeline = keeper.brief(305.0)
+    timeline = keeper.condensed_snapshot(305.0)
     assert attempts_of(timeline) == 3000
     assert timeline.marks[-1].records == 2999
     assert len(msgspec.json.encode(timeline)) < 5000

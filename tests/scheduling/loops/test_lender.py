@@ -287,14 +287,16 @@ def leave(node, monkeypatch):
     def sweep(*links):
         with monkeypatch.context() as patch:
             patch.setattr(lender_module, "SCRIPT_ABSENT_S", -1)
-            node.lender.clear_absent({keep_alive_name(JOB, link) for link in links}.__contains__)
+            node.lender.clear_disconnected_clients(
+                {keep_alive_name(JOB, link) for link in links}.__contains__
+            )
 
     return sweep
 
 
 def test_idle_script_keeps_its_attempts_while_connection_is_open(node, leave):
     node.order(0, PUT_CODE, start(0), show("map"), link=2)
-    node.lender.clear_absent(lambda name: False)
+    node.lender.clear_disconnected_clients(lambda name: False)
     leave(2)
     assert (node.tasks, node.files, node.history) == ([0], [b"code"], [])
     leave(1)

@@ -32,7 +32,7 @@ class Board:
         self.woken: list[str] = []
 
     def hold(self, body: Message) -> LongPoll | None:
-        return self.holds.to_hold(Request("", None, body))
+        return self.holds.try_hold(Request("", None, body))
 
     def held(self, name: str, hold_s: float = 1.0) -> LongPoll:
         hold = self.hold(GetJob(name, hold_s=hold_s))
@@ -89,7 +89,7 @@ def test_change_during_initial_check_is_not_missed() -> None:
         board.changes.notify(message.job_id)  # after the look, before the wait
         return False
 
-    hold = LongPolls(board.changes, look, bool, holds_max=1).to_hold(
+    hold = LongPolls(board.changes, look, bool, holds_max=1).try_hold(
         Request("", None, GetJob("a", hold_s=1.0))
     )
     assert hold is not None
@@ -129,7 +129,7 @@ def test_error_in_initial_check_leaks_no_long_poll() -> None:
 
     holds = LongPolls(board.changes, faulty, bool, holds_max=1)
     with pytest.raises(ValueError, match="a defect"):
-        holds.to_hold(Request("", None, GetJob("a", hold_s=1.0)))
+        holds.try_hold(Request("", None, GetJob("a", hold_s=1.0)))
     assert not holds._open
     assert board.is_empty()
 
