@@ -192,7 +192,9 @@ class FolderSpace:
     def _delete(self, keys: Iterable[StoredKey], wanted_bytes: int, used_bytes: int) -> int:
         """Evict at least ``wanted_bytes`` of entries, and return the number of bytes freed."""
         freed_bytes = 0
-        for (key, name), kind, size_bytes in _list_units(keys).sort(time.time(), used_bytes):
+        for (key, name), kind, size_bytes in _list_eviction_units(keys).sort(
+            time.time(), used_bytes
+        ):
             if freed_bytes >= wanted_bytes:
                 break
             freed_bytes += size_bytes
@@ -203,7 +205,7 @@ class FolderSpace:
         return freed_bytes
 
 
-def _list_units(keys: Iterable[StoredKey]) -> EvictionOrder[tuple[StoredKey, str]]:
+def _list_eviction_units(keys: Iterable[StoredKey]) -> EvictionOrder[tuple[StoredKey, str]]:
     """Return the units of eviction for the given cache keys.
 
     Each file of call results is a separate unit. A key without call results is a single unit.

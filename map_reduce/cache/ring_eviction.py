@@ -10,7 +10,7 @@ from map_reduce.messages import BlockRef, CacheGroup, names
 from map_reduce.messages.entry_names import EntryKind, call_results_age, entry_kind
 
 
-def list_units(
+def list_ring_eviction_units(
     groups: Sequence[CacheGroup],
     entries: Sequence[tuple[BlockRef, names.CacheEntryName]],
     elsewhere: Iterable[CacheGroup],

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.cache.ring_eviction import list_units
+from map_reduce.cache.ring_eviction import list_ring_eviction_units
 from map_reduce.cache.ring_index import CacheIndex
 from map_reduce.cache.ring_requests import CacheRequests
 from map_reduce.cache.store import FRACTION_AFTER_EVICTION
@@ -68,7 +68,7 @@ class CacheService:
         self._shortage = shortage
         self._limit_mb = limit_mb
         self._uses_file = None if data_folder is None else data_folder / USES_FILE
-        self._index = CacheIndex(store, self._load_uses())
+        self._index = CacheIndex(store, self._load_access_times())
         self._saved_uses = 0
         # This is the highest eviction count that this node has seen.
         self._answer_evictions = 0
@@ -94,7 +94,7 @@ class CacheService:
             self._evict()
         if self._saved_uses != self._index.uses:
             self._saved_uses = self._index.uses
-            self._save_uses()
+            self._save_access_times()
 
     def _find_journals(self, message: FindJournals) -> CachedBlocks:
         rest = list_blocks(self._store, message.prefix)[message.skip :]
@@ -138,7 +138,9 @@ class CacheService:
         counts = [state.answer_evictions for state in self._requests.states().values()]
         next_count = max([self._answer_evictions, *counts]) + 1
         now_s = time.time()
-        units = list_units(self._index.groups(), self._index.entries(), elsewhere, now_s)
+        units = list_ring_eviction_units(
+            self._index.groups(), self._index.entries(), elsewhere, now_s
+        )
         groups = []
         blocks = []
         for name, kind, _ in units.sort(now_s, self._index.size_bytes()):
@@ -156,7 +158,7 @@ class CacheService:
         self._requests.delete(groups)
         log.info("evicted %d groups and %d single entries from the cache", len(groups), len(blocks))
 
-    def _load_uses(self) -> dict[str, float]:
+    def _load_access_times(self) -> dict[str, float]:
         if self._uses_file is None:
             return {}
         try:
@@ -165,7 +167,7 @@ class CacheService:
             # Without saved times, each group counts as last used when it was stored.
             return {}
 
-    def _save_uses(self) -> None:
+    def _save_access_times(self) -> None:
         if self._uses_file is None:
             return
         uses = {group.id: group.used_at_s for group in self._index.groups()}

@@ -37,7 +37,10 @@ def format_command_groups(summaries: dict[str, str], width: int = 78) -> str:
     return "\n\n".join(paragraphs)
 
 
-def list_in_groups(parser: argparse.ArgumentParser, commands: argparse._SubParsersAction) -> None:  # type: ignore[type-arg]
+def group_commands_in_help(
+    parser: argparse.ArgumentParser,
+    commands: argparse._SubParsersAction,  # type: ignore[type-arg]
+) -> None:
     """Replace argparse's flat list of commands with a grouped list in the parser's help."""
     summaries = {choice.dest: choice.help or "" for choice in commands._choices_actions}
     commands.help = argparse.SUPPRESS

@@ -109,7 +109,7 @@ def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
     except ConfigError as error:
         yield CheckResult(str(error), EXIT_USAGE, "correct the variable, or unset it")
         return
-    yield from _check_spelling(os.environ)
+    yield from _check_env_var_typos(os.environ)
     memory_mb = memory_bytes() >> 20
     users = "1 worker has" if config.slots == 1 else f"{config.slots} workers share"
     workers = f"{users} {memory_mb:,} MiB of memory"
@@ -139,7 +139,7 @@ def _check_bytecode(module: Path) -> Iterator[CheckResult]:
         )
 
 
-def _check_spelling(environ: Mapping[str, str]) -> Iterator[CheckResult]:
+def _check_env_var_typos(environ: Mapping[str, str]) -> Iterator[CheckResult]:
     """Report environment variables that look like misspelled settings, which a node ignores."""
     fields = (*dataclasses.fields(ClusterConfig), *dataclasses.fields(NodeConfig))
     settings = [field.metadata["variable"] for field in fields]

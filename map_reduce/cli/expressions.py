@@ -178,7 +178,7 @@ class Inline:
 
     def result_column_names(self) -> tuple[str, ...]:
         """Return a column name for each result cell, such as ``city`` for ``row["city"]``."""
-        return _name_cells(self._result_node)
+        return _derive_column_names(self._result_node)
 
     def list_numeric_fields(self, *, with_value: bool) -> list[int | str]:
         """Return the names or positions of the fields that the function reads as numbers.
@@ -535,9 +535,9 @@ def _string_subscripts(tree: ast.expr) -> dict[Any, str]:
     }
 
 
-def _name_cells(node: ast.expr) -> tuple[str, ...]:
+def _derive_column_names(node: ast.expr) -> tuple[str, ...]:
     if isinstance(node, ast.Tuple):
-        return tuple(name for part in node.elts for name in _name_cells(part))
+        return tuple(name for part in node.elts for name in _derive_column_names(part))
     if (column := _constant_subscript(node, "row")) is not None:
         return (str(column),)
     field = _constant_subscript(node, "f")

@@ -29,7 +29,7 @@ from map_reduce.client.cluster.jobs import find_job
 from map_reduce.client.history.records import find_job_to_cancel
 from map_reduce.client.jobs.attached_dataset import attach_dataset
 from map_reduce.client.jobs.handle import JobHandle
-from map_reduce.client.jobs.launch import find_submitted
+from map_reduce.client.jobs.launch import find_submitted_job
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.reporting.formatting import format_missing_nodes, printable, short_id
 from map_reduce.errors import ClusterError, ConfigError, JobError, JobLostError
@@ -171,7 +171,7 @@ def _open_results(
                 f"the cluster runs Python {session.python}, but this is Python {PYTHON}; results "
                 "can only be read with the same minor version"
             )
-        submitted, status = find_submitted(session, status.job_id)
+        submitted, status = find_submitted_job(session, status.job_id)
         handle_type = PipelineHandle if status.progress.stages else JobHandle
         job: JobHandle | PipelineHandle[Any]
         job = attach_dataset(session, submitted, status) or handle_type(

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from map_reduce._version import describe_this_build
-from map_reduce.cli.command_groups import list_in_groups
+from map_reduce.cli.command_groups import group_commands_in_help
 from map_reduce.cli.flags import (
     NETWORK_HOSTS_MAX,
     Parser,
@@ -70,7 +70,7 @@ def build_parser() -> Parser:
     _add_node(commands)
     _add_dashboard(commands)
     _add_certs(commands)
-    list_in_groups(parser, commands)
+    group_commands_in_help(parser, commands)
     return parser
 
 

@@ -23,7 +23,7 @@ from map_reduce.cli.functions import REFERENCE, load_functions, load_record_func
 from map_reduce.cli.tables import Layout
 from map_reduce.cli.text_checks import TextChecks
 from map_reduce.errors import ConfigError, FunctionError, shortened
-from map_reduce.readers.detection.names import format_of_name
+from map_reduce.readers.detection.names import detect_format_from_name
 from map_reduce.reducers.quantiles import Quantile
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class Query:
         Unlike a plain job, such a query can have a ``--where`` filter.
         """
         has_functions = self._map is not None and self._reduce is not None
-        return has_functions and not (self._options.total or self._has_values_as_text)
+        return has_functions and not (self._options.total or self._has_string_values)
 
     @property
     def needs_all_input(self) -> bool:
@@ -118,7 +118,7 @@ class Query:
         return len(self._reducer_names) > 1
 
     @property
-    def passes_records(self) -> bool:
+    def is_passthrough(self) -> bool:
         """Whether the query passes records through without calling any function on them."""
         return not self._record_functions
 
@@ -227,7 +227,7 @@ class Query:
         return isinstance(self._map, Inline) and len(self._map.parameters) < 2
 
     @property
-    def _has_values_as_text(self) -> bool:
+    def _has_string_values(self) -> bool:
         if self._map is not None:
             return self._map_takes_only_record or isinstance(self._map, maps.MatchedGroups)
         if isinstance(self._value, maps.Fields):
@@ -270,18 +270,18 @@ class Query:
     def _apply_reducers(self, pairs: Pipeline[Any]) -> Pipeline[Any]:
         """Reduce the pairs. Counting and numeric reducers do not receive missing values."""
         combine = self.functions.get("combine")
-        are_texts = self._has_values_as_text
+        are_texts = self._has_string_values
         counts = (self._map or self._value) and any(r in _COUNTING for r in self._reducers.values())
         # aggregate() does not accept a combiner.
         if combine or not (are_texts and (self._convert or counts)):
             pairs = self._read_values(pairs) if are_texts and self._convert else pairs
             return pairs.reduce_by_key(self.functions["reduce"], combine)
         # This is imported lazily, because plain jobs do not need it.
-        from map_reduce.reducers.figures import FigureWithNone
+        from map_reduce.reducers.figures import AggregateIncludingNone
 
         aggregates: dict[str, Any] = {
             f"--reduce {name or self._options.reduce}": (
-                (2, part) if part in _COUNTING else FigureWithNone(1, part)
+                (2, part) if part in _COUNTING else AggregateIncludingNone(1, part)
             )
             for name, part in self._reducers.items()
         }
@@ -362,7 +362,7 @@ class Query:
                 names = split_reducers(text) if flag == "key" else [text.strip()]
         first_words = {re.split(r"[ .-]", name)[0] for name in names}
         is_column = has_rows and "line" in first_words
-        named_format = format_of_name(self._options.files[0])
+        named_format = detect_format_from_name(self._options.files[0])
         if "row" in first_words and (self._options.input_format or named_format) in _TABLE_FORMATS:
             is_column |= self.needs_all_input if flag == "key" else bool(self._convert)
         if not (is_column or first_words.isdisjoint(RECORD_NAMES)):
@@ -401,20 +401,20 @@ class Query:
 
     def _choose_layout(self) -> Layout:
         function = self._map or self._key
-        names: tuple[str, ...] = () if function is None else _name_keys(function)
+        names: tuple[str, ...] = () if function is None else _key_column_names(function)
         value_name = None
         if self._map_takes_only_record:
             if len(names) > 1 and self.needs_all_input:
                 names, value_name = names[:-1], names[-1]
         elif self._value is not None:
-            value_name = _name_keys(self._value)[0]
+            value_name = _key_column_names(self._value)[0]
         elif isinstance(function, maps.Fields | maps.MatchedGroups) and function.value is not None:
-            value_name = _name_field(function.value, function)
+            value_name = _field_column_name(function.value, function)
         elif self._map is not None and self._map_has_values:
             value_name = "value"
         if self._reduce is not None:
             is_flat = self.has_several_reducers or self._map is None or self._map_takes_only_record
-            reducer_names = tuple(map(_name_reducer, self._reducer_names))
+            reducer_names = tuple(map(_reducer_column_name, self._reducer_names))
             return Layout(() if self._is_total else names, reducer_names, is_flat or self._is_total)
         if function is None:
             return Layout((value_name or "line",), None, is_flat=True)
@@ -465,9 +465,9 @@ def _take_pair_element(records: Pipeline[Any], function: Any, half: int) -> Pipe
     return records.flat_map(steps.ItemsOf(function))
 
 
-def _name_keys(function: Function) -> tuple[str, ...]:
+def _key_column_names(function: Function) -> tuple[str, ...]:
     if isinstance(function, maps.Fields | maps.MatchedGroups):
-        return tuple(_name_field(field, function) for field in function.fields)
+        return tuple(_field_column_name(field, function) for field in function.fields)
     if isinstance(function, Inline) and len(function.parameters) < 2:
         return function.result_column_names()
     if function in (maps.words, maps.lower_words):
@@ -475,7 +475,7 @@ def _name_keys(function: Function) -> tuple[str, ...]:
     return ("line",) if maps.is_ready_made(function) else ("key",)
 
 
-def _name_field(field: int | str, function: Function) -> str:
+def _field_column_name(field: int | str, function: Function) -> str:
     if isinstance(field, str):
         return field
     if isinstance(function, maps.MatchedGroups):
@@ -484,5 +484,5 @@ def _name_field(field: int | str, function: Function) -> str:
     return f"f{field}"
 
 
-def _name_reducer(text: str) -> str:
+def _reducer_column_name(text: str) -> str:
     return "value" if text.startswith("lambda ") else re.sub(r"^[^(\[]*:", "", text)

@@ -200,7 +200,7 @@ def _start_pipeline(
     convert = query.layout.to_row if options.partition_by else query.layout.converter(format)
     saving = choose_save_options(options)
     schema = _find_columns(results, query) if look_up_format(format).kind != "text" else UNKNOWN
-    return results.map(convert)._start_to_save(
+    return results.map(convert)._start_save_run(
         options.output, format, saving, options.write_header, schema=schema
     )
 

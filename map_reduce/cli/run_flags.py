@@ -49,10 +49,10 @@ def add_run_command(commands: Any) -> argparse.ArgumentParser:
     _add_functions(run.add_argument_group("what to compute").add_argument)
     _add_input(run.add_argument_group("input").add_argument)
     output = run.add_argument_group("output")
-    _add_order(output.add_argument)
+    _add_ordering_flags(output.add_argument)
     add_output_flags(output)
     _add_job_options(run.add_argument_group("bad records, limits and reports").add_argument)
-    _add_calls(run.add_argument_group("slow calls, such as to a web service").add_argument)
+    _add_call_flags(run.add_argument_group("slow calls, such as to a web service").add_argument)
     _add_cache(run.add_argument_group("cache").add_argument)
     _add_shell_commands(run.add_argument_group("shell commands as functions").add_argument)
     cluster = run.add_argument_group("where it runs")
@@ -108,7 +108,7 @@ def _add_functions(add: Any) -> None:
     )
 
 
-def _add_order(add: Any) -> None:
+def _add_ordering_flags(add: Any) -> None:
     add("--sort", action="store_true", help="sort the results by key")
     add(
         "--head",
@@ -232,7 +232,7 @@ def _add_shell_commands(add: Any) -> None:
     )
 
 
-def _add_calls(add: Any) -> None:
+def _add_call_flags(add: Any) -> None:
     add("--concurrency", type=int, metavar="N", help="maximum number of concurrent map calls")
     add("--rate", metavar="N/TIME", help="maximum rate of map calls, such as 600/min")
     add("--calls-max", type=int, metavar="N", help="maximum number of map calls, with retries")

@@ -12,7 +12,7 @@ from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import ConfigError
 from map_reduce.files import INPUT_FORMATS
-from map_reduce.readers.detection.names import format_of_name
+from map_reduce.readers.detection.names import detect_format_from_name
 from map_reduce.session.cluster import Session
 from map_reduce.util.user_warnings import no_warnings
 from map_reduce.util.written_numbers import UNKNOWN
@@ -64,7 +64,7 @@ def choose_input(options: argparse.Namespace, query: Query) -> Any:
             format = formats.get(type(table), "csv")
     elif format == "lines" and query.splits_lines:
         flags["separator"] = None
-    if format != "csv" and not query.passes_records:
+    if format != "csv" and not query.is_passthrough:
         # The query applies the decimal mark itself.
         flags["decimal"] = None
     return files_from_flags(format, paths, options.encoding, flags)
@@ -72,10 +72,10 @@ def choose_input(options: argparse.Namespace, query: Query) -> Any:
 
 def _needs_rows(options: argparse.Namespace, query: Query) -> bool:
     """Return whether a query that only prints or counts records must read rows instead of lines."""
-    if not query.passes_records:
+    if not query.is_passthrough:
         return False
     wants_rows = options.table or options.tsv or options.csv or options.json or options.format
-    format = format_of_name(options.files[0])
+    format = detect_format_from_name(options.files[0])
     return format in ("parquet", "excel") or (
         format not in ("", "lines") and bool(wants_rows or options.reduce or options.partition_by)
     )

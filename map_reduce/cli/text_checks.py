@@ -14,7 +14,7 @@ from typing import Any
 
 from map_reduce.errors import shown
 from map_reduce.util.user_warnings import warn
-from map_reduce.util.written_numbers import NULL_STRINGS, parse_with_each_mark
+from map_reduce.util.written_numbers import NULL_STRINGS, parse_with_each_decimal_mark
 
 MISSING = NULL_STRINGS | {"-"}
 """Strings that tables and logs use for a missing number."""
@@ -106,7 +106,7 @@ class TextChecks:
         for value in values:
             if type(value) is str and _MAY_BE_NUMBER.fullmatch(value):
                 is_plain = value.isdecimal() and len(value) < 20
-                readings.append(int(value) if is_plain else parse_with_each_mark(value))
+                readings.append(int(value) if is_plain else parse_with_each_decimal_mark(value))
             elif isinstance(value, int | float):
                 readings.append(value)
             else:

@@ -79,7 +79,7 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
     return session, f"{reason}this process runs its own node with {workers}{ignored}"
 
 
-def is_import_in_worker() -> bool:
+def is_worker_importing_module() -> bool:
     """Return whether this is a worker process that is currently importing a module."""
     # Every worker has already imported this module, so there is no need to import it here.
     state = sys.modules.get("map_reduce.pickling.process_state")
@@ -168,7 +168,7 @@ def _start_embedded(slots: int | None) -> tuple[Session, int]:
 
 def _is_recursive_import() -> bool:
     """Return whether this worker is importing the module that started its job at import time."""
-    if not is_import_in_worker():
+    if not is_worker_importing_module():
         return False
     from map_reduce.pickling.ownership import find_import_site
     from map_reduce.pickling.process_state import PROCESS

@@ -434,7 +434,7 @@ class Explanation:
         return rows
 
 
-def explain_measured(
+def explain_from_metrics(
     figures: Figures,
     progress: Progress,
     *,

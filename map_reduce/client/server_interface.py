@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TextIO, TypeVar, cast, overload
 from map_reduce.client.bootstrap import (
     address_equals,
     can_open_session_lazily,
-    is_import_in_worker,
+    is_worker_importing_module,
     open_session,
 )
 from map_reduce.client.bootstrap import is_of_an_engine as is_of_an_engine
@@ -170,7 +170,7 @@ class ServerInterface:
         self._open_later: Callable[[], tuple[Session, str]] | None = None
         # Workers import the user's modules, but rarely use a server that is created at import time.
         # In that case, defer opening the session.
-        is_imported = is_import_in_worker()
+        is_imported = is_worker_importing_module()
         if is_imported and can_open_session_lazily(address):
             self._open_later = partial(open_session, address, certs, slots)
             return
@@ -453,7 +453,7 @@ class ServerInterface:
                 results, which an SQLite cursor requires.
         """
         from map_reduce.client.loops import server_map
-        from map_reduce.client.loops.results import present_results
+        from map_reduce.client.loops.results import wrap_results_generator
 
         limits = {
             "concurrency": concurrency,
@@ -474,7 +474,7 @@ class ServerInterface:
             read_in_thread=read_in_thread,
         )
         can_skip = options is not None and options.skip is not None and default is ...
-        return present_results(
+        return wrap_results_generator(
             iterate_while_open(self._session, results), iterables, can_skip=can_skip
         )
 
@@ -673,7 +673,7 @@ class ServerInterface:
         session = self._flushed_session()
         session.with_retries(session.members)
         job_id = cluster_jobs.find_job(session, job_id)
-        submitted, status = launch.find_submitted(session, job_id)
+        submitted, status = launch.find_submitted_job(session, job_id)
         if status.progress.stages:
             return cast("JobHandle", self._pipelines().attach(submitted, status.name))
         return attached_dataset.attach_dataset(
@@ -817,7 +817,7 @@ class ServerInterface:
         # Executors also run loops. Stop them first, so that their calls are reported only once.
         had_calls = self._finish_executors(aborts=True)
         if not is_failing:
-            _warn_of_unfinished(self._session, self._started)
+            _warn_about_unfinished_jobs(self._session, self._started)
             _warn_of_unfinished_loops(self._session, self._started)
         _release_and_close(self._session, self._pipeline_inputs)
         self._finalizer.detach()
@@ -924,7 +924,7 @@ def _at_exit(
         if isinstance(interrupt, KeyboardInterrupt) and not session.is_embedded and session.is_open:
             _on_interrupt(session, interrupt, started)
         elif interrupt is None:
-            _warn_of_unfinished(session, started)
+            _warn_about_unfinished_jobs(session, started)
     finally:
         _release_and_close(session, inputs)
 
@@ -953,7 +953,7 @@ def _on_interrupt(
     interrupts.handle_interrupt(session, interrupt, running)
 
 
-def _warn_of_unfinished(session: Session, started: Iterable[JobControl]) -> None:
+def _warn_about_unfinished_jobs(session: Session, started: Iterable[JobControl]) -> None:
     """Warn about an embedded node's unfinished jobs, which stop when the node does."""
     jobs = session.open_jobs.copy()
     for job in list(started):
@@ -963,7 +963,7 @@ def _warn_of_unfinished(session: Session, started: Iterable[JobControl]) -> None
     if session.is_embedded and session.is_open and jobs:
         from map_reduce.client.jobs import interrupts
 
-        interrupts.warn_of_unfinished(session, jobs)
+        interrupts.warn_about_unfinished_jobs(session, jobs)
 
 
 def _warn_of_unfinished_loops(session: Session, started: Iterable[JobControl]) -> None:

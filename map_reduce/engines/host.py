@@ -240,7 +240,7 @@ class AttemptHost:
                 ).start()
             self._idle_since_s = time.monotonic()
             config = NodeConfig.from_environment()
-            if not _slots_max():
+            if not _configured_slot_limit():
                 slots = min(SLOTS_MAX, max(config.slots, hosted.slots))
                 config = dataclasses.replace(config, slots=slots)
             cluster = ClusterConfig(hash_seed=hosted.hash_seed)
@@ -272,7 +272,7 @@ class AttemptHost:
         self._changed.notify_all()
 
 
-def _slots_max() -> int:
+def _configured_slot_limit() -> int:
     """Return the slot limit that the user set for this process with ``MR_SLOTS``, or 0."""
     return NodeConfig.from_environment().slots if os.environ.get("MR_SLOTS") else 0
 
@@ -396,7 +396,7 @@ def keep(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
 
 def greet(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
     """Return this process's versions as an encoded ``WorkerVersions``."""
-    return msgspec.msgpack.encode(WorkerVersions(VERSION, PYTHON, _slots_max())), b""
+    return msgspec.msgpack.encode(WorkerVersions(VERSION, PYTHON, _configured_slot_limit())), b""
 
 
 def identify(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:

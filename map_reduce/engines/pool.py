@@ -404,7 +404,7 @@ class EnginePool:
             else:
                 self._report_engine_error(task, error)
             return
-        _log.info("%s is sent to the engine again: %r", task.order.shown_attempt, error)
+        _log.info("%s is sent to the engine again: %r", task.order.display_attempt_id, error)
         read = {id(span.kept) for span in slices}
         suspects = {
             name: each
@@ -517,7 +517,7 @@ class EnginePool:
 
     def _report_engine_error(self, task: Assignment, error: BaseException) -> None:
         reason = str(error) or "it was cancelled or lost"
-        attempt = task.order.shown_attempt
+        attempt = task.order.display_attempt_id
         message = f"the engine could not run {attempt}: {type(error).__name__}: {reason}"
         self._report(task, Failed(Failure(ClusterError.__name__, message), retry=True), None)
 

@@ -113,7 +113,8 @@ def _rename_part(part: OutputPart, name: str) -> OutputPart:
 def make_lost_part_failure(order: StartAttempt) -> Failed:
     """Return the failure that restarts a job because all copies of a required part are lost."""
     message = (
-        f"{order.shown_attempt} needs output of an earlier stage that the engine has lost. A job "
+        f"{order.display_attempt_id} needs output of an earlier stage that the engine has lost. "
+        "A job "
         "cannot restart once a loop has items from its handle: loop over the pipeline itself, "
         "without start()"
     )

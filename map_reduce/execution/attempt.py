@@ -159,7 +159,7 @@ def run_attempt(
         attempt leaves no file. The name of a MapOutput, or of the BlockRef of large results, is
         empty until the node fills it in.
     """
-    attempt = order.shown_attempt
+    attempt = order.display_attempt_id
     if isinstance(order.work, MapWork | WholeWork) and order.work.checks_files:
         from map_reduce.readers.storage.local import has_split_files
 
@@ -187,7 +187,7 @@ def run_attempt(
             providing_origins(tracker.query_origin),
             using_clock_pause(lambda: tracker.window.paused()),
             running(TaskView(order, local, tracker)),
-            _providing_converters(functions),
+            _bind_converters(functions),
         ):
             functions = select_functions(functions, order, local, tracker)
             prepare_functions(functions, output.parent)
@@ -305,7 +305,7 @@ class _Attempt:
         small = self._buffer
         with closing(self._bad_file):
             if self._calls is not None:
-                result = self._run_with_calls(self._calls)
+                result = self._map_with_call_limits(self._calls)
             elif isinstance(work, MapWork) and work.cache is not None:
                 result = self._run_cached()
             else:
@@ -350,7 +350,9 @@ class _Attempt:
             return output
         return replace(output, tally=replace(output.tally, steps=steps.finish(output.counts)))
 
-    def _run_with_calls(self, calls: call_attempt.AttemptCalls) -> tuple[Outcome, Path | None]:
+    def _map_with_call_limits(
+        self, calls: call_attempt.AttemptCalls
+    ) -> tuple[Outcome, Path | None]:
         """Map a split whose map function has call limits.
 
         There is only one pass, because the outcomes of the calls can be read only once.
@@ -704,7 +706,7 @@ def _is_unrecoverable(failure: UserCodeFailure) -> bool:
     return failure.affects_whole_job and not (is_from_pair and failure.fault is not Fault.NODE)
 
 
-def _providing_converters(functions: LoadedFunctions) -> AbstractContextManager[object]:
+def _bind_converters(functions: LoadedFunctions) -> AbstractContextManager[object]:
     """Return a context in which CSV readers can look up the user's column converters."""
     if not functions.converters:
         return nullcontext()

@@ -28,7 +28,7 @@ from map_reduce.messages.splits import (
     SplitGroup,
     UnreadFiles,
 )
-from map_reduce.readers.columns.cells import WantedCells
+from map_reduce.readers.columns.cells import CellSelection
 from map_reduce.system.files import DELETABLE
 from map_reduce.util.native import compiled
 
@@ -39,7 +39,7 @@ def read_batches(
     *,
     keep_bad: bool = False,
     is_bad: BadFileTest = lambda path, error: True,
-    wanted: WantedCells | None = None,
+    wanted: CellSelection | None = None,
 ) -> Iterator[Batch]:
     """Yield the records of a split in batches.
 

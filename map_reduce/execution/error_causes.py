@@ -105,7 +105,7 @@ class SetUpAborted(BaseException):
         self.text = text
 
 
-def interrupts_script(error: BaseException | None) -> bool:
+def is_inline_interruption(error: BaseException | None) -> bool:
     """Return whether the error is an interruption, such as Ctrl-C, of an inline attempt."""
     return error is not None and is_in_script() and is_interruption(error)
 
@@ -177,7 +177,7 @@ def _classify_one(error: BaseException) -> Fault:
         message = str(error.strerror)
         if error.errno in _NODE_ERRNOS:
             return Fault.NODE
-    if _reports_os_errors(error) and _NODE_MESSAGES.search(message):
+    if _can_wrap_os_error(error) and _NODE_MESSAGES.search(message):
         return Fault.NODE
     if isinstance(error, _RESOURCE_ERRORS):
         return Fault.RESOURCE
@@ -198,7 +198,7 @@ def _classify_one(error: BaseException) -> Fault:
     return Fault.RESOURCE if is_missing else Fault.RECORD
 
 
-def _reports_os_errors(error: BaseException) -> bool:
+def _can_wrap_os_error(error: BaseException) -> bool:
     """Return whether libraries use this error's class to report operating system errors."""
     return isinstance(error, OSError | RuntimeError) or type(error).__name__ == "OperationalError"
 

@@ -56,7 +56,7 @@ _SIGNATURE_HINTS: dict[type[MapReduceError], str] = {
 }
 
 
-def has_binary_parameter_names(code: CodeType) -> bool:
+def has_operand_parameter_names(code: CodeType) -> bool:
     """Return whether a function's parameters are named like two operands, such as ``a, b``."""
     return re.fullmatch(_TWO_VALUES, " ".join(code.co_varnames[: code.co_argcount])) is not None
 
@@ -80,7 +80,7 @@ def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]
     if kind not in _SIGNATURE_HINTS or not files or is_step:
         return
     called = [code for code in codes if not code.co_filename.startswith(_EXECUTION_FOLDER)]
-    if kind is not MapError and called and has_binary_parameter_names(called[0]):
+    if kind is not MapError and called and has_operand_parameter_names(called[0]):
         yield (
             f"  {_SIGNATURE_HINTS[kind]}. For a function of two values, write lambda key, values: "
             "functools.reduce(function, values)"

@@ -40,7 +40,7 @@ from map_reduce.execution.error_causes import (
     Fault,
     SetUpAborted,
     classify,
-    interrupts_script,
+    is_inline_interruption,
     is_rejection,
     may_signal_failure,
 )
@@ -166,7 +166,7 @@ class UserCodeFailure(Exception):
         """Whether skipping a record or key would not help."""
         if isinstance(self.original, CounterError) or self.fault is Fault.NODE:
             return True
-        if isinstance(self.original, SetUpAborted) or interrupts_script(self.original):
+        if isinstance(self.original, SetUpAborted) or is_inline_interruption(self.original):
             return True
         # The function used a value that could not be sent to the worker.
         if isinstance(self.original, FunctionError):

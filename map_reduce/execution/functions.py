@@ -27,7 +27,7 @@ from map_reduce.messages.work import StartAttempt
 from map_reduce.pickling import PROCESS, arrival, buffers
 from map_reduce.pickling.cloudpickle_internals import find_module_level_classes
 from map_reduce.pickling.job_functions import JobFunctions
-from map_reduce.pickling.module_loader import find_endless_import
+from map_reduce.pickling.module_loader import extract_import_loop_error
 from map_reduce.util.environment import known_secrets, receive_secrets
 
 if TYPE_CHECKING:
@@ -113,12 +113,12 @@ def load_functions(
             module is missing, or they do not fit in memory.
     """
     try:
-        with script_imports.loading_functions():
+        with script_imports.function_loading_scope():
             loaded = load(pickled, "the functions of the job", buffers=own_buffers)
     except FunctionError as error:
         # If importing a module starts this job, skip the diagnosis below, which would repeat the
         # import and start the job again.
-        if find_endless_import(str(error)):
+        if extract_import_loop_error(str(error)):
             raise
         if not isinstance(pickled, bytes):
             pickled.seek(0)
@@ -244,7 +244,7 @@ def sums_values(functions: LoadedFunctions) -> bool:
     """Return whether the job sums its values, so that they can be added as they are produced."""
     reduce = unwrap_reduce(functions.reduce)
     function = reduce if functions.combine is None else functions.combine
-    return function == reducers.sum.combine or reduces_by_adding(function)
+    return function == reducers.sum.combine or is_sum_reducer(function)
 
 
 def has_optional_combiner(functions: LoadedFunctions) -> bool:
@@ -253,6 +253,6 @@ def has_optional_combiner(functions: LoadedFunctions) -> bool:
     return isinstance(reduce, reducers.Reducer) and functions.combine == reduce.combine
 
 
-def reduces_by_adding(function: Any) -> bool:
+def is_sum_reducer(function: Any) -> bool:
     """Return whether a reducer is known to return the sum of its values if they are all ints."""
     return function is reducers.sum or isinstance(function, PlainSum)

@@ -38,7 +38,7 @@ def add_pending(compressed_names: bytes) -> None:
 
 
 @contextlib.contextmanager
-def loading_functions() -> Iterator[None]:
+def function_loading_scope() -> Iterator[None]:
     """Import the pending modules before and after the ``with`` block, which loads the functions.
 
     This runs steps 1 and 3 of the module docstring, and also step 5 unless an initializer can

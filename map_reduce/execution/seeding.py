@@ -159,7 +159,7 @@ class HarmlessSeeder(Seeder, frozen=True):
 
 
 @contextmanager
-def watching_concurrent_calls(seeder: Seeder, function: Any) -> Iterator[None]:
+def warn_on_concurrent_random_use(seeder: Seeder, function: Any) -> Iterator[None]:
     """Warn if the concurrent calls in the ``with`` block draw random numbers in a seeded job.
 
     The generators get a random seed, so that no two workers draw the same numbers.

@@ -26,7 +26,7 @@ from map_reduce.messages.splits import (
 )
 from map_reduce.readers import split_reader
 from map_reduce.readers.columns import read_columns
-from map_reduce.readers.columns.cells import WantedCells
+from map_reduce.readers.columns.cells import CellSelection
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.split_reader import files_in_split, read_text_streams
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines
@@ -43,7 +43,7 @@ def read_text_batches(
     block: Path | None,
     keep_bad: bool,
     is_bad: BadFileTest,
-    wanted: WantedCells | None,
+    wanted: CellSelection | None,
 ) -> Iterator[Batch]:
     """Yield the records of files or of a text block. ``read_batches`` describes the arguments."""
     if isinstance(split, FileTexts):
@@ -139,7 +139,7 @@ def _try_lazy_lines(data: bytes) -> LazyLines | None:
 
 
 def _read_records(
-    lines: Lines, pieces: Iterable[ChunkWithProgress], number: int, wanted: WantedCells | None
+    lines: Lines, pieces: Iterable[ChunkWithProgress], number: int, wanted: CellSelection | None
 ) -> Iterator[tuple[Sequence[int], Sequence[Any], int]]:
     """Yield ``(record numbers, records, bytes read so far)`` for each batch of a text stream."""
     if wanted is not None and (columns := read_columns(lines, pieces, number, wanted)):
@@ -164,7 +164,7 @@ def _read_files(
     position: int,
     keep_bad: bool,
     is_bad: BadFileTest,
-    wanted: WantedCells | None,
+    wanted: CellSelection | None,
 ) -> Iterator[Batch]:
     """Read several files in turn. Record numbers restart in each file, but positions continue."""
     bytes_before = 0
@@ -193,7 +193,7 @@ def _read_files(
                     next_line = numbers[-1] + 1
                     position = positions.stop
             except InputError as error:
-                if not keep_bad or _breaks_next_split(split):
+                if not keep_bad or _error_affects_next_split(split):
                     raise
                 if not is_bad(path, error):
                     # This attempt will fail, and another attempt will retry the file.
@@ -222,11 +222,13 @@ def _read_files(
         bytes_before = end
 
 
-def _open_text_streams(split: FileText, wanted: WantedCells | None) -> Iterator[split_reader.Text]:
+def _open_text_streams(
+    split: FileText, wanted: CellSelection | None
+) -> Iterator[split_reader.Text]:
     if wanted is None:
         return read_text_streams(split)
     if get_record_kind(split.format).is_table:
-        return read_text_streams(split, needed=wanted.exclusive_names if wanted.names else None)
+        return read_text_streams(split, needed=wanted.projected_columns if wanted.names else None)
     return read_text_streams(split, split_reader.CHUNK_BYTES * (SCAN_FACTOR if wanted.scans else 1))
 
 
@@ -244,13 +246,13 @@ def _new_batch(
     return Batch(positions, [path], records, bytes_in, path, 0, unit)
 
 
-def _breaks_next_split(split: FileText) -> bool:
+def _error_affects_next_split(split: FileText) -> bool:
     """Return whether a read error in this split makes the next split's CSV rows unreadable."""
     return split.format.rows.kind == "csv" and split.end < split.file_size
 
 
 def _read_block(
-    split: BlockText, block: Path, keep_bad: bool, wanted: WantedCells | None
+    split: BlockText, block: Path, keep_bad: bool, wanted: CellSelection | None
 ) -> Iterator[Batch]:
     position = split.first_line
     lines = Lines(split.path, split.format, split.start, keep_bad=keep_bad)

@@ -85,7 +85,9 @@ def _find_django_changes(walk: Walk) -> dict[tuple[str, ...], Any]:
 
     def select(settings: dict[str, Any]) -> dict[str, Any]:
         named = settings.keys() & walk.words
-        return {name: settings[name] for name in named if not _is_read_from_copy(name, walk)}
+        return {
+            name: settings[name] for name in named if not _is_read_via_script_settings(name, walk)
+        }
 
     changes, containers = map(
         select, (django_settings.find_assigned_settings(), django_settings.find_containers())
@@ -114,7 +116,7 @@ def _read_django_containers(module: str) -> dict[str, Any] | None:
     return call_in_new_process(functools.partial(read_containers, module), module)
 
 
-def _is_read_from_copy(setting: str, walk: Walk) -> bool:
+def _is_read_via_script_settings(setting: str, walk: Walk) -> bool:
     """Return whether a setting is read only through the script's own ``settings`` global.
 
     That object is sent by value, so it is already part of the cache key, including the keys of

@@ -145,7 +145,7 @@ def _read_statement(statement: ast.stmt) -> _Statement:
     return _Statement(
         digest_literal([item for node in nodes for item in _flatten(node)]),
         _get_plain_function(statement),
-        frozenset(word for node in nodes if (word := _get_word(node)) is not None),
+        frozenset(word for node in nodes if (word := _get_identifier_or_string(node)) is not None),
         tuple(item for item in imports if item is not None),
         None in imports,
     )
@@ -168,7 +168,7 @@ def _get_plain_function(node: ast.stmt) -> str:
     return "" if any(isinstance(part, ast.Call) for part in ast.walk(node.args)) else node.name
 
 
-def _get_word(node: ast.AST) -> str | None:
+def _get_identifier_or_string(node: ast.AST) -> str | None:
     if isinstance(node, ast.Name):
         return node.id
     if isinstance(node, ast.Attribute):
@@ -190,7 +190,7 @@ def _iter_imports(node: ast.AST) -> Iterator[ImportStatement | None]:
         yield from (ImportStatement(0, alias.name, ()) for alias in node.names)
     elif isinstance(node, ast.ImportFrom):
         yield ImportStatement(node.level, node.module or "", tuple(a.name for a in node.names))
-    elif isinstance(node, ast.Call) and _get_word(node.func) in IMPORTING_FUNCTIONS:
+    elif isinstance(node, ast.Call) and _get_identifier_or_string(node.func) in IMPORTING_FUNCTIONS:
         is_literal = len(node.args) == 1 and isinstance(node.args[0], ast.Constant)
-        name = _get_word(node.args[0]) if is_literal and not node.keywords else None
+        name = _get_identifier_or_string(node.args[0]) if is_literal and not node.keywords else None
         yield None if name is None else ImportStatement(0, name, ())

@@ -99,12 +99,14 @@ class _FirstValueWalk(Walk):
 
     def _read_global(self, namespace: dict[str, Any], name: str) -> Any:
         read = partial(_read_variable, namespace, name)
-        return self._read_first((id(namespace), name), read)[name]
+        return self._read_initial_values((id(namespace), name), read)[name]
 
     def _read_attributes(self, kind: type) -> _Variables:
-        return self._read_first((id(kind), ""), partial(read_attributes, kind))
+        return self._read_initial_values((id(kind), ""), partial(read_attributes, kind))
 
-    def _read_first(self, key: tuple[int, str], read: Callable[[], _Variables]) -> _Variables:
+    def _read_initial_values(
+        self, key: tuple[int, str], read: Callable[[], _Variables]
+    ) -> _Variables:
         if key in self._first_values:
             return self._first_values[key][0]
         # Copy empty containers, because calls can fill them in place, for example as a memo.

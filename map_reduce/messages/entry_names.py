@@ -123,7 +123,7 @@ def call_results_age(name: str) -> int:
     return journal_records(name)[0]
 
 
-def has_results_from_0_3(name: str) -> bool:
+def has_v0_3_call_results(name: str) -> bool:
     """Return whether an entry contains call results that version 0.3 stored.
 
     The names of that version's journals end in 12 digits, and those of later versions in 16.

@@ -258,7 +258,7 @@ class FileText(msgspec.Struct, frozen=True, tag=True, array_like=True):
     fingerprint: int = 0
 
     @property
-    def is_part_of_compressed(self) -> bool:
+    def is_compressed_file_part(self) -> bool:
         """Whether this split is one of several parts of a compressed file."""
         return self.text_start > 0 or self.text_end > 0
 
@@ -413,7 +413,7 @@ def get_split_chunks(split: Split) -> tuple[bytes | BlockRef, ...]:
     return split.pieces if isinstance(split, PartItems) else ()
 
 
-def name_largest_block(split: Split) -> str:
+def get_largest_block_name(split: Split) -> str:
     """Return the name of the largest block that a split needs, or "" if it needs none."""
     chunks = get_split_block(split), *get_split_chunks(split)
     blocks = [chunk for chunk in chunks if isinstance(chunk, BlockRef)]

@@ -531,7 +531,7 @@ class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
     search: BatchSearch | None = None
 
     @property
-    def shown_attempt(self) -> AttemptId:
+    def display_attempt_id(self) -> AttemptId:
         """The attempt's id with the stage number that users see, for use in error messages."""
         return msgspec.structs.replace(self.attempt, stage=self.stage_label)
 

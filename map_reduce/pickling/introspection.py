@@ -69,7 +69,7 @@ def get_static_attribute(kind: type, name: str) -> Any:
 
 
 @contextlib.contextmanager
-def replacing_namespaces(copies: Mapping[int, dict[str, Any]]) -> Iterator[None]:
+def override_namespaces(copies: Mapping[int, dict[str, Any]]) -> Iterator[None]:
     """Send copies of certain namespaces instead of the originals, inside the ``with`` block.
 
     ``copies`` maps the ``id`` of each namespace to its copy. Only the current thread is affected.

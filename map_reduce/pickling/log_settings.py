@@ -72,7 +72,9 @@ class _ScriptHandler(NamedTuple):
     format_state: int = 0
 
 
-def get_logging(dumps: Callable[[Any], bytes], *, forwards: bool = False) -> dict[str, Any]:
+def get_logging_settings(
+    dumps: Callable[[Any], bytes], *, forwards: bool = False
+) -> dict[str, Any]:
     """Return the settings of the root logger, and of every other configured logger.
 
     Args:
@@ -155,14 +157,14 @@ def _describe_handler(
     return described._replace(
         id=id(handler) if len(filters) == len(handler.filters) else None,
         has_file=bool(find_log_file(handler)),
-        kind=_describe_kind(handler),
+        kind=_describe_type_and_target(handler),
         format_kind=format_kind,
         formatter=encode_options({_FORMATTER: formatter}, dumps) if is_sent else {},
         record_factory=_get_record_factory_name(),
     )
 
 
-def _describe_kind(handler: logging.Handler) -> str:
+def _describe_type_and_target(handler: logging.Handler) -> str:
     return repr((type(handler), getattr(handler, "baseFilename", _writes_to_memory(handler))))
 
 
@@ -201,7 +203,7 @@ def _describe_filters(owner: logging.Filterer, dumps: Callable[[Any], bytes]) ->
     )
 
 
-def set_logging(settings: Mapping[str, Any]) -> None:
+def apply_logging_settings(settings: Mapping[str, Any]) -> None:
     """Apply the script's logging configuration to this process."""
     import logging
 
@@ -309,7 +311,9 @@ def _make_stand_ins(
     others = []
     separate: tuple[int, ...] = ()
     for handler in handlers:
-        twin = next((added for added in imported if _describe_kind(added) == handler.kind), None)
+        twin = next(
+            (added for added in imported if _describe_type_and_target(added) == handler.kind), None
+        )
         imported = [added for added in imported if added is not twin]
         if twin is not None and _writes_to_memory(twin):
             # Keep an in-memory handler. A call might read its contents, and nothing else sees them.

@@ -140,14 +140,14 @@ class BundleLoader(importlib.machinery.SourceFileLoader):
                 self._record_failure(statement.lineno, failure)
 
     def _record_failure(self, line: int, error: BaseException) -> None:
-        if isinstance(error, FunctionError) and (message := find_endless_import(str(error))):
+        if isinstance(error, FunctionError) and (message := extract_import_loop_error(str(error))):
             # Do not continue, because later statements would be missing the job's results.
             raise FunctionError(message) from None
         file = os.path.basename(self._source.file or self._source.name)
         PROCESS.problems.append(ImportFailure(file, line, PROCESS.describe(error)))
 
 
-def find_endless_import(message: str) -> str:
+def extract_import_loop_error(message: str) -> str:
     """Extract the :data:`ENDLESS_IMPORT` error from a message, or return "".
 
     This searches the text because errors from nested jobs are received as strings.

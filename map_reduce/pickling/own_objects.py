@@ -19,7 +19,7 @@ _errors: dict[bytes, BaseException] = {}
 
 
 @contextmanager
-def using_own_objects() -> Iterator[list[BaseException]]:
+def tracking_original_errors() -> Iterator[list[BaseException]]:
     """Wrap an attempt that runs in the script, and yield a list that collects its errors."""
     raised: list[BaseException] = []
     token = _raised.set(raised)
@@ -31,7 +31,7 @@ def using_own_objects() -> Iterator[list[BaseException]]:
 
 def link_error(error: BaseException, pickled: bytes) -> bytes:
     """Return an exception's pickle, followed in an inline attempt by a token for
-    :func:`take_error`.
+    :func:`pop_original_error`.
 
     Unpickling ignores the token, because it comes after the end of the pickle.
     """
@@ -46,7 +46,7 @@ def link_error(error: BaseException, pickled: bytes) -> bytes:
     return pickled + token
 
 
-def take_error(pickled: bytes) -> BaseException | None:
+def pop_original_error(pickled: bytes) -> BaseException | None:
     """Return the original exception for a pickle, including its traceback.
 
     Returns None if the exception was raised in another process, or has already been taken.

@@ -100,9 +100,9 @@ def capture_settings(
         "logging": {},
     }
     if _is_logging_configured():
-        from map_reduce.pickling.log_settings import get_logging
+        from map_reduce.pickling.log_settings import get_logging_settings
 
-        settings["logging"] = get_logging(dumps, forwards=private)
+        settings["logging"] = get_logging_settings(dumps, forwards=private)
     if "django.conf" in sys.modules:
         from map_reduce.pickling import django_settings
 
@@ -181,9 +181,9 @@ def apply_remaining_settings(settings: Mapping[str, Any]) -> None:
         elif name in settings:
             apply()
     if settings["logging"]:
-        from map_reduce.pickling.log_settings import set_logging
+        from map_reduce.pickling.log_settings import apply_logging_settings
 
-        set_logging(settings["logging"])
+        apply_logging_settings(settings["logging"])
     # This library has to compare keys of arbitrary types, including str with bytes.
     if sys.flags.bytes_warning:
         warnings.filterwarnings("ignore", category=BytesWarning, module=r"map_reduce\.")
@@ -217,7 +217,7 @@ def preserve_randomness(*, has_run_user_code: bool = False) -> Iterator[None]:
                 numpy_random.set_state(numpy_state)
 
 
-def _get_decimal() -> tuple[Any, ...] | None:
+def _get_decimal_contexts() -> tuple[Any, ...] | None:
     if "decimal" not in sys.modules:
         return None
     import decimal
@@ -233,7 +233,7 @@ def _describe_context(context: Any) -> tuple[Any, ...]:
     return (*plain, context.capitals, context.clamp, tuple(traps))
 
 
-def _set_decimal(setting: tuple[Any, ...] | None) -> None:
+def _set_decimal_contexts(setting: tuple[Any, ...] | None) -> None:
     import decimal
 
     make: Callable[..., decimal.Context] = decimal.Context
@@ -275,7 +275,7 @@ def _set_dialects(dialects: dict[str, dict[str, Any]]) -> None:
         csv.register_dialect(name, **options)
 
 
-def _get_digits() -> int:
+def _get_int_digit_limit() -> int:
     return sys.get_int_max_str_digits() if hasattr(sys, "get_int_max_str_digits") else 0
 
 
@@ -423,8 +423,13 @@ _SETTINGS: Mapping[str, Setting] = {
         _RECURSION_LIMIT,
         lambda limit: sys.setrecursionlimit(limit + LIBRARY_FRAMES_MAX),
     ),
-    "digits": ("sys", _get_digits, 4300, lambda digits: sys.set_int_max_str_digits(digits)),
-    "decimal": ("decimal", _get_decimal, None, _set_decimal),
+    "digits": (
+        "sys",
+        _get_int_digit_limit,
+        4300,
+        lambda digits: sys.set_int_max_str_digits(digits),
+    ),
+    "decimal": ("decimal", _get_decimal_contexts, None, _set_decimal_contexts),
     "csv": ("csv", _get_csv, _CSV_FIELD_MAX, _set_csv),
     "locale": ("locale", _get_locale, "", _set_locale),
     "dialects": ("csv", _get_dialects, {}, _set_dialects),

@@ -198,13 +198,13 @@ class ProcessState:
         if isinstance(error, ModuleNotFoundError) and hints.current_cluster_origin() != "embedded":
             hint = hints.package_versions_hint(hints.current_cluster_origin())
             return f"if your script has this package, {hint}"
-        return self.explain_folder(error)
+        return self.working_folder_hint(error)
 
     def describe(self, error: BaseException) -> str:
         """Format an error's type and message, plus the working folder if that could be the
         cause."""
         text = f"{type(error).__name__}: {error}"
-        folder = self.explain_folder(error)
+        folder = self.working_folder_hint(error)
         return f"{text} ({folder})" if folder else text
 
     def explain_node_folder(self) -> str:
@@ -216,7 +216,7 @@ class ProcessState:
             "the file in the script"
         )
 
-    def explain_folder(self, error: BaseException | None) -> str:
+    def working_folder_hint(self, error: BaseException | None) -> str:
         """Return a hint about the working folder if an error might involve a relative path, or
         ""."""
         folder = current_folder()

@@ -262,7 +262,7 @@ class Restorer:
             self._adopt(number, value)
         return self._objects[number]
 
-    def _filled_value(self, part: Any, levels: int = _NESTING_MAX) -> Any:
+    def _get_populated_value(self, part: Any, levels: int = _NESTING_MAX) -> Any:
         """Like :meth:`_get_value`, but also restore the contents, up to ``levels`` deep."""
         value = self._get_value(part)
         is_data = type(part) is tuple and self._nodes[part[0]].form >= state.INSTANCE
@@ -299,7 +299,7 @@ class Restorer:
         return self._make_empty(node)
 
     def _make_composite(self, node: ObjectNode, current: Any) -> Any:
-        parts = [self._filled_value(part) for _, part in node.parts]
+        parts = [self._get_populated_value(part) for _, part in node.parts]
         if current is not _ABSENT:
             present = [value for _, value in state.get_entries(node.form, current)]
             if len(present) == len(parts) and all(map(_is_same, present, parts)):
@@ -395,11 +395,11 @@ class Restorer:
 
     def resolve(self, reference: int | ChunkReference) -> Any:
         if isinstance(reference, int):
-            value = self._filled_value((reference,))
+            value = self._get_populated_value((reference,))
         else:
             piece, index = reference
             if piece not in self._loaded:
-                self._filled_value((self._chunk_nodes[piece],))
+                self._get_populated_value((self._chunk_nodes[piece],))
             if piece not in self._loaded:
                 self._load(piece)
             value = self._loaded[piece][index]
@@ -433,11 +433,11 @@ class Restorer:
         present = {k: v for k, v in state.get_entries(node.form, target) if type(k) in ATOMS}
         entries = []
         for key, part in node.parts:
-            value = _ABSENT if part == KEEP else self._filled_value(part, levels)
+            value = _ABSENT if part == KEEP else self._get_populated_value(part, levels)
             if value is _ABSENT or self._keeps_imported_value(part, value):
                 value = present.get(key, _ABSENT)
             if value is not _ABSENT:
-                entries.append((self._filled_value(key), value))
+                entries.append((self._get_populated_value(key), value))
         return entries
 
     def _keeps_imported_value(self, part: Any, value: Any) -> bool:

@@ -31,7 +31,7 @@ def current_folder() -> str:
         return ""
 
 
-def stamp_folder() -> FolderStamp:
+def get_folder_stamp() -> FolderStamp:
     """Return the stamp that identifies this process's working folder."""
     try:
         status = os.stat(os.curdir)

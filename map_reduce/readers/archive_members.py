@@ -14,7 +14,7 @@ from typing import Any
 
 from map_reduce.errors import InputError, InputUnreadableError
 from map_reduce.messages.splits import TextFormat
-from map_reduce.readers.detection.file_choice import NAMES_SHOWN, FileChoice
+from map_reduce.readers.detection.file_choice import NAMES_SHOWN, FileSelectionTracker
 from map_reduce.readers.detection.names import (
     is_accidental_match,
     is_hidden_name,
@@ -49,7 +49,7 @@ def choose_members(
         InputUnreadableError: the archive is corrupt, or none of its files is selected.
     """
     members = open_members(source, packing, path)
-    choice = FileChoice(format.rows.kind)
+    choice = FileSelectionTracker(format.rows.kind)
     if pattern:
         yield from _matching_members(members, pattern, path, choice)
     else:
@@ -58,7 +58,7 @@ def choose_members(
 
 
 def _members_with_data(
-    members: _Members, format: TextFormat, path: str, choice: FileChoice
+    members: _Members, format: TextFormat, path: str, choice: FileSelectionTracker
 ) -> Iterator[tuple[str, Stream]]:
     """Yield the archive members that might contain data. Report skipped members to ``choice``."""
     has_data = False
@@ -120,7 +120,7 @@ def _is_text(head: bytes | _CorruptMember, format: TextFormat, name: str) -> boo
 
 
 def _matching_members(
-    members: _Members, pattern: str, path: str, choice: FileChoice
+    members: _Members, pattern: str, path: str, choice: FileSelectionTracker
 ) -> Iterator[tuple[str, Stream]]:
     """Yield the members whose names match a glob pattern.
 

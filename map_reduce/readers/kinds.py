@@ -23,7 +23,7 @@ from map_reduce.util import hints
 
 def get_record_kind(format: TextFormat) -> RecordKind:
     """Return the reader for the records of a format."""
-    return _create_kind(format.rows)
+    return _create_record_kind(format.rows)
 
 
 def detect_format(first: bytes, format: TextFormat, path: str) -> tuple[TextFormat, int, int]:
@@ -137,7 +137,7 @@ def _create_sheet_reader(rows: Rows) -> RecordKind:
 def _create_detecting_reader(rows: Rows) -> RecordKind:
     from map_reduce.readers.detection.contents import DetectedRows
 
-    return DetectedRows(rows, _create_kind)
+    return DetectedRows(rows, _create_record_kind)
 
 
 _KINDS: dict[str, Callable[[Rows], RecordKind]] = {
@@ -161,7 +161,7 @@ _KINDS: dict[str, Callable[[Rows], RecordKind]] = {
 
 
 @lru_cache(maxsize=64)
-def _create_kind(rows: Rows) -> RecordKind:
+def _create_record_kind(rows: Rows) -> RecordKind:
     if rows.kind not in _KINDS:
         raise ClusterError(
             f"this version of map-reduce cannot read records of the kind {rows.kind!r}; a newer "

@@ -58,7 +58,7 @@ def count_lines(
     def count(part: FileText) -> LineCount:
         try:
             with open_split(part) as file:
-                return _count_part(file, part, checkpoint)
+                return _count_lines_in_split(file, part, checkpoint)
         except OSError as error:
             raise unreadable_error(part.path, error) from error
 
@@ -80,7 +80,7 @@ def count_lines(
     return [*map(count, parts)]
 
 
-def _count_part(
+def _count_lines_in_split(
     file: OpenFile | RemoteFile, part: FileText, checkpoint: Callable[[], None]
 ) -> LineCount:
     kind = get_record_kind(part.format)

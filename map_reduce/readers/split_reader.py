@@ -82,29 +82,29 @@ def read_text_streams(
         file.check_unchanged(split)
         size = chunk_bytes or CHUNK_BYTES
         if not isinstance(file, OpenFile) and file.is_encoded:
-            if split.end - split.start < split.file_size or split.is_part_of_compressed:
+            if split.end - split.start < split.file_size or split.is_compressed_file_part:
                 raise InputUnreadableError(
                     f"{split.path!r} has a Content-Encoding, so it cannot be read in parts; pass "
                     "its exact address instead of a pattern"
                 )
-            yield from read_downloaded_texts(split, size)
+            yield from read_downloaded_streams(split, size)
             return
         if get_record_kind(split.format).is_table:
             if split.end:
-                yield _table_text(file, split, size, needed, may_grow=not chunk_bytes)
+                yield _read_table_stream(file, split, size, needed, may_grow=not chunk_bytes)
             file.check_unchanged(split)
             return
         whole = msgspec.structs.replace(split, start=0, end=split.file_size)
-        source = SplitStream(file, whole if split.is_part_of_compressed else split)
-        if split.is_part_of_compressed:
-            for text in _unpack_texts(source, split.path, split.format, source, size):
+        source = SplitStream(file, whole if split.is_compressed_file_part else split)
+        if split.is_compressed_file_part:
+            for text in _extract_text_streams(source, split.path, split.format, source, size):
                 yield _restrict_to_split(text, split)
         elif split.start:
             # The format was already detected when the file was split.
             chunks = _read_chunks(source, source, size)
             yield Text(split.path, split.format, split.start, split.first_line, chunks, False)
         else:
-            for text in _unpack_texts(source, split.path, split.format, source, size):
+            for text in _extract_text_streams(source, split.path, split.format, source, size):
                 # Apply the split's line offset only to the file itself. Archive members number
                 # their own lines.
                 if split.first_line and text.path == split.path:
@@ -113,7 +113,7 @@ def read_text_streams(
         file.check_unchanged(split)
 
 
-def read_pipe_texts(path: str, format: TextFormat, chunk_bytes: int) -> Iterator[Text]:
+def read_pipe_streams(path: str, format: TextFormat, chunk_bytes: int) -> Iterator[Text]:
     """Yield the text streams of a source that can be read only once, such as standard input.
 
     Raises (also while the chunks are read):
@@ -125,21 +125,24 @@ def read_pipe_texts(path: str, format: TextFormat, chunk_bytes: int) -> Iterator
                 yield from _read_piped_table(path, file, format, chunk_bytes)
                 return
             source = PipeStream(file)
-            yield from _unpack_texts(source, path, format, source, chunk_bytes)
+            yield from _extract_text_streams(source, path, format, source, chunk_bytes)
     except OSError as error:
         raise unreadable_error(path, error) from error
 
 
-def peek_pipe_texts(path: str, format: TextFormat, chunk_bytes: int) -> Generator[Text, None, None]:
+def peek_pipe_streams(
+    path: str, format: TextFormat, chunk_bytes: int
+) -> Generator[Text, None, None]:
     """Yield the text streams at the start of a pipe, without consuming the data.
 
-    :func:`read_pipe_texts` can still read the whole pipe afterwards. Raises InputError or OSError.
+    :func:`read_pipe_streams` can still read the whole pipe afterwards. Raises InputError or
+    OSError.
     """
     source = PipeStream(io.BytesIO(peek_pipe(path)))
-    yield from _unpack_texts(source, path, format, source, chunk_bytes)
+    yield from _extract_text_streams(source, path, format, source, chunk_bytes)
 
 
-def read_downloaded_texts(split: FileText, chunk_bytes: int) -> Generator[Text, None, None]:
+def read_downloaded_streams(split: FileText, chunk_bytes: int) -> Generator[Text, None, None]:
     """Yield the text streams of a remote file that can only be downloaded as a whole.
 
     Raises (also while the chunks are read):
@@ -152,13 +155,13 @@ def read_downloaded_texts(split: FileText, chunk_bytes: int) -> Generator[Text, 
         size = os.fstat(file.fileno()).st_size
         split = msgspec.structs.replace(split, end=size, file_size=size)
         if get_record_kind(split.format).is_table:
-            yield _table_text(file, split, chunk_bytes)
+            yield _read_table_stream(file, split, chunk_bytes)
             return
         source = SplitStream(file, split)
-        yield from _unpack_texts(source, split.path, split.format, source, chunk_bytes)
+        yield from _extract_text_streams(source, split.path, split.format, source, chunk_bytes)
 
 
-def _table_text(
+def _read_table_stream(
     file: OpenFile | RemoteFile,
     split: FileText,
     chunk_bytes: int,
@@ -183,10 +186,10 @@ def _read_piped_table(
         stored.flush()
         size = stored.tell()
         with OpenFile(stored.name) as file:
-            yield _table_text(file, FileText(path, 0, size, 0, size, 0, format), chunk_bytes)
+            yield _read_table_stream(file, FileText(path, 0, size, 0, size, 0, format), chunk_bytes)
 
 
-def _unpack_texts(
+def _extract_text_streams(
     stream: Stream,
     path: str,
     format: TextFormat,
@@ -229,7 +232,9 @@ def _unpack_texts(
             packed = PushbackStream(first, stream)
         if packing not in ARCHIVE_READERS:
             text = decompress(packed, packing, path)
-            yield from _unpack_texts(text, path, format, source, chunk_bytes, depth + 1, is_member)
+            yield from _extract_text_streams(
+                text, path, format, source, chunk_bytes, depth + 1, is_member
+            )
             return
         # Imported lazily, because few jobs read archives.
         from map_reduce.readers.archive_members import choose_members
@@ -237,11 +242,13 @@ def _unpack_texts(
         pattern = "" if is_member else format.rows.members
         for own_name, member in choose_members(packed, packing, path, format, pattern):
             name = f"{path}/{own_name}"
-            texts = _unpack_texts(member, name, format, source, chunk_bytes, depth + 1, True)
-            yield from _member_texts(texts, name, format)
+            texts = _extract_text_streams(
+                member, name, format, source, chunk_bytes, depth + 1, True
+            )
+            yield from _iter_member_streams(texts, name, format)
 
 
-def _member_texts(texts: Iterator[Text], path: str, format: TextFormat) -> Iterator[Text]:
+def _iter_member_streams(texts: Iterator[Text], path: str, format: TextFormat) -> Iterator[Text]:
     """Yield the text streams of an archive member.
 
     If the member is corrupt, the error is deferred until its stream is read, so that the archive's
@@ -395,6 +402,6 @@ def open_split(split: FileText) -> OpenFile | RemoteFile:
     from map_reduce.readers.storage.range_reader import open_remote_file
 
     # A compressed file must be read from its start, wherever the split begins.
-    if split.is_part_of_compressed:
+    if split.is_compressed_file_part:
         split = msgspec.structs.replace(split, start=0, end=split.file_size)
     return open_remote_file(split)

@@ -28,7 +28,7 @@ def condense(reducer: Reducer, keys: list[Any], groups: CompiledGroups) -> list[
             return list(map(_to_counted_total, groups.totals(), groups.counts()))
         case ready_made._Count():
             return [[ready_made._CountPart(count)] for count in groups.counts()]
-        case ready_made._Extreme():
+        case ready_made._MinMaxReducer():
             return groups.best(1, reducer.name == "max")
         case ready_made._Top(key=None):
             return groups.best(min(reducer.k, sys.maxsize), reducer.name == "top")

@@ -116,7 +116,7 @@ def add_unrounded(numbers: list[Decimal]) -> Decimal | None:
         flags[decimal.Rounded] = was_rounded
 
 
-def add_each(lists: list[list[Decimal]]) -> list[Decimal]:
+def sum_each_list(lists: list[list[Decimal]]) -> list[Decimal]:
     """Return the sum of each list of Decimals. Raise ``decimal.Rounded`` if any sum is inexact."""
     with decimal.localcontext() as context:
         context.traps[decimal.Rounded] = True
@@ -128,7 +128,7 @@ def unpack_runs(values: tuple[Any, ...] | LazyValues, start: Any) -> LazyValues:
 
     Each run is replaced by its sum, or by its individual Decimals if any addition might be rounded.
     """
-    is_exact = _is_never_rounded(values, start)
+    is_exact = _can_sum_without_rounding(values, start)
 
     def read() -> Iterator[Any]:
         for value in values:
@@ -148,7 +148,7 @@ def to_decimal(units: int, places: int) -> Decimal:
     return Decimal(f"{units}E-{places}")
 
 
-def _is_never_rounded(values: tuple[Any, ...] | LazyValues, start: Any) -> bool:
+def _can_sum_without_rounding(values: tuple[Any, ...] | LazyValues, start: Any) -> bool:
     """Return whether all values are Decimals whose absolute values sum without rounding."""
     context = decimal.getcontext().copy()
     # With ROUND_FLOOR, 1 + -1 is -0, which the precomputed sum of a run would not reproduce.

@@ -28,15 +28,15 @@ from types import NoneType
 from typing import Any, NamedTuple
 
 from map_reduce.reducers.batching import in_batches
-from map_reduce.reducers.decimal_runs import add_each
+from map_reduce.reducers.decimal_runs import sum_each_list
 from map_reduce.reducers.ready_made import (
     COUNT,
     COUNT_DISTINCT,
     MEAN,
     SUM,
+    MultiValueResult,
     Part,
     Reducer,
-    SeveralValues,
     _CountPart,
 )
 from map_reduce.util import key_type_warnings
@@ -100,7 +100,7 @@ class Figure(NamedTuple):
         return name in ("min", "max", "top", "bottom") and not getattr(self.reducer, "key", None)
 
 
-class FigureWithNone(NamedTuple):
+class AggregateIncludingNone(NamedTuple):
     """A (column, reducer) argument for ``aggregate`` whose reducer also receives None values."""
 
     source: Any
@@ -243,17 +243,17 @@ class FiguresReducer(Reducer):
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
         if len(values) < ROWS_PER_PART_MIN and kinds_of(values) == _ROWS:
-            return SeveralValues(values)
+            return MultiValueResult(values)
         if self.merges_parts:
-            return self._make_part(key, list(values))
-        parts = SeveralValues()
+            return self._make_partial_aggregate(key, list(values))
+        parts = MultiValueResult()
         for kind, run in groupby(values, type):
             for batch in in_batches(run, ROWS_PER_PART_MAX):
                 is_worth_it = kind is tuple and len(batch) >= ROWS_PER_PART_MIN
-                parts += [self._make_part(key, batch)] if is_worth_it else batch
+                parts += [self._make_partial_aggregate(key, batch)] if is_worth_it else batch
         return parts
 
-    def _make_part(self, key: Any, values: list[Any]) -> _FiguresPart:
+    def _make_partial_aggregate(self, key: Any, values: list[Any]) -> _FiguresPart:
         lists = []
         # Aggregates with the same input and combiner share a list, which is built and pickled only
         # once.
@@ -283,7 +283,7 @@ def _compute(
     empty_result = figure.empty_result
     try:
         if figure.reducer is SUM and kinds in ({int}, {Decimal}):
-            return [*map(sum, lists)] if int in kinds else add_each(lists)
+            return [*map(sum, lists)] if int in kinds else sum_each_list(lists)
         pairs = zip(keys, lists, strict=True)
         return [compute(key, own) if own else empty_result for key, own in pairs]
     except (TypeError, ValueError, ArithmeticError):

@@ -78,7 +78,7 @@ class Left(Part):
     """Values left uncombined because the combiner failed. The reducer reports the error."""
 
 
-class SeveralValues(list[Any]):
+class MultiValueResult(list[Any]):
     """A combiner result that replaces a key's values with several values instead of one."""
 
 
@@ -473,7 +473,7 @@ class _CountPart(Part):
     """
 
 
-class _Extreme(Reducer):
+class _MinMaxReducer(Reducer):
     """The base class of the :data:`min` and :data:`max` reducers."""
 
     plain = True
@@ -508,7 +508,7 @@ class _Extreme(Reducer):
         return self(key, values)
 
 
-class _Min(_Extreme):
+class _Min(_MinMaxReducer):
     """The smallest of a key's values, or NaN if any value is NaN. In a tie, the first wins.
 
     Raises:
@@ -518,7 +518,7 @@ class _Min(_Extreme):
     _extreme = staticmethod(min)
 
 
-class _Max(_Extreme):
+class _Max(_MinMaxReducer):
     """The largest of a key's values, or NaN if any value is NaN. In a tie, the first wins.
 
     Raises:

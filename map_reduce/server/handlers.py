@@ -73,7 +73,10 @@ def block_handlers(
 
     def get_piece(message: GetPiece) -> DiskSteps:
         read = partial(
-            writer.store_of(message.name).read, message.name, message.offset, message.length_bytes
+            writer.store_for_block(message.name).read,
+            message.name,
+            message.offset,
+            message.length_bytes,
         )
         try:
             return Piece(*(yield UseDisk(read)))

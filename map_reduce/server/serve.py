@@ -163,10 +163,10 @@ def serve(
         if current_cluster_origin() == "slurm":
             for name in LOSS_LOGGERS:
                 logging.getLogger(f"map_reduce.{name}").setLevel(logging.ERROR)
-        exit_within(stop_s_max(config))
+        exit_within(shutdown_timeout_s(config))
 
 
-def stop_s_max(config: NodeConfig) -> float:
+def shutdown_timeout_s(config: NodeConfig) -> float:
     """Return a node's shutdown timeout: the time to hand over records and blocks, and exit."""
     return 2 * config.handover_s_max + END_S_MAX
 

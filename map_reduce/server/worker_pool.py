@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.shipping.installed_imports import list_packages_of_script
+from map_reduce.shipping.installed_imports import list_preloadable_packages
 from map_reduce.system import reject_on_windows
 from map_reduce.system.machine import find_gpus
 from map_reduce.util.data_folder import make_private
@@ -102,7 +102,7 @@ def start_workers_early(
         raise
     spawner.prepare(prestarted)
     if in_script:
-        spawner.preload(list_packages_of_script())
+        spawner.preload(list_preloadable_packages())
     return StartingWorkers(scratch, spawner)
 
 

@@ -495,10 +495,10 @@ class Session:
         Both values can be a second old.
         """
         if time.monotonic() >= self._capacity_expires_s:
-            self._renew_capacity()
+            self._refresh_capacity()
         return self._capacity
 
-    def _renew_capacity(self) -> None:
+    def _refresh_capacity(self) -> None:
         """Refresh the member list and the nodes' capacities.
 
         Members rarely change, so the known members are queried concurrently with the survey.

@@ -282,7 +282,7 @@ class Tunnel:
         running = 0
         next_s = now_s + HEAD_START_S
         for address in () if self._route.is_required else nodes:
-            start_attempt(partial(self._try_directly, address))
+            start_attempt(partial(self._try_direct_connection, address))
             running += 1
         while (running or hosts) and not self._is_closed:
             if hosts and (not running or time.monotonic() >= next_s):
@@ -297,7 +297,7 @@ class Tunnel:
                 running -= 1
         return None
 
-    def _try_directly(self, address: Address) -> NetworkPath:
+    def _try_direct_connection(self, address: Address) -> NetworkPath:
         self._direct.connect(address, time.monotonic() + CONNECT_S_MAX).close()
         return self._direct
 

@@ -45,7 +45,7 @@ from map_reduce.pickling.ownership import MAIN_NAMES, find_import_site, is_user_
 from map_reduce.pickling.pickler import BY_VALUE, DeferredCall
 from map_reduce.pickling.process_state import PROCESS
 from map_reduce.pickling.stand_ins import installed_stand_ins
-from map_reduce.pickling.working_folder import stamp_folder
+from map_reduce.pickling.working_folder import get_folder_stamp
 from map_reduce.shipping import monkeypatches, script
 from map_reduce.shipping.installed_imports import select_packages
 from map_reduce.shipping.modules import ModuleSources, UsedModules
@@ -427,7 +427,7 @@ class BundleBuilder:
     def build(self, private: bool) -> arrival.CodeBundle:
         """Return the code bundle with all dependencies of the values pickled so far."""
         main = vars(sys.modules["__main__"])
-        rest = self._add_earlier_classes(main) if self._chained else []
+        rest = self._add_previously_sent_classes(main) if self._chained else []
         self._walk_all()
         rest += self._pickle_main_globals(get_sent_globals(main)) if self._main_by_name else ()
         # Determine the required packages now, because the settings and monkeypatches below can
@@ -437,7 +437,7 @@ class BundleBuilder:
         for (module, *path), value in monkeypatches.find_script_changes():
             self._add_change(module, path, value)
         settings = process_settings.capture_settings(self.pickle_value, private=private)
-        settings["folder"] = stamp_folder()
+        settings["folder"] = get_folder_stamp()
         if "django" in settings:
             from map_reduce.pickling.django_settings import capture_changes
 
@@ -493,7 +493,7 @@ class BundleBuilder:
                     digests.setdefault(variable[0], {})[variable[1:]] = digest
         return digests
 
-    def _add_earlier_classes(self, main: Mapping[str, Any]) -> list[bytes]:
+    def _add_previously_sent_classes(self, main: Mapping[str, Any]) -> list[bytes]:
         """Add up-to-date definitions of classes that were sent with earlier jobs.
 
         The cluster may still store instances of these classes. The stored data contains only their
@@ -567,7 +567,7 @@ class BundleBuilder:
             self._names if self._snapshot is None else self._snapshot.find_reachable(self._names)[0]
         )
         if not _ANY_MODULE.isdisjoint(names) or {"sys", "modules"} <= names:
-            yield from script.modules_of_script(names - self._sources.sourceless.keys())
+            yield from script.list_script_modules(names - self._sources.sourceless.keys())
         is_any = not _ANY_ATTRIBUTE.isdisjoint(names)
         for package in self._sources.loaded():
             for name, value in [*vars(package).items()] if "__path__" in vars(package) else ():

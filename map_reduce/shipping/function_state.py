@@ -42,7 +42,7 @@ def keeps_state(work: object, *, counts_per_worker: bool = False) -> bool:
         if (key := (id(function), id(owner))) in seen:
             continue
         seen[key] = value
-        if counts_per_worker and _can_call_per_worker(function):
+        if counts_per_worker and _may_call_per_worker_function(function):
             return True
         if type(function) is FunctionType and _is_user_defined(function):
             variables = _list_variables(function, owner)
@@ -53,7 +53,7 @@ def keeps_state(work: object, *, counts_per_worker: bool = False) -> bool:
     return False
 
 
-def _can_call_per_worker(value: Any) -> bool:
+def _may_call_per_worker_function(value: Any) -> bool:
     """Return whether a value is a ``per_worker`` function, or a function that might call one.
 
     All of a function's globals count, since it can reach them through a class or a container.

@@ -49,7 +49,7 @@ def pickle_functions(
         FunctionError: the functions are too large, or one of them cannot be pickled. In the latter
             case, the message names the offending object and the path to it.
     """
-    return _pickle_or_explain(
+    return _pickle_with_diagnostics(
         functions_of(job)._replace(converters=converters),
         functools.partial(
             pickle_with_bundle,
@@ -82,10 +82,10 @@ def pickle_functions_by_value(job: Job) -> bytes:
 
     Each unpickled copy has its own global variables.
     """
-    return _pickle_or_explain(functions_of(job), pickle_by_value)
+    return _pickle_with_diagnostics(functions_of(job), pickle_by_value)
 
 
-def _pickle_or_explain(functions: JobFunctions, dumps: Callable[[Any], bytes]) -> bytes:
+def _pickle_with_diagnostics(functions: JobFunctions, dumps: Callable[[Any], bytes]) -> bytes:
     try:
         return dumps(tuple(mark_sums(functions)))
     except (MemoryError, FunctionError, MapReduceWarning):

@@ -70,7 +70,7 @@ def digest_of_imports() -> bytes:
     return digest_of(repr((sorted(packages), sorted(own), sorted(variables.items()))).encode())
 
 
-def find_packages_of_job(functions: bytes, installed: set[str], own: set[str]) -> set[str]:
+def find_job_packages(functions: bytes, installed: set[str], own: set[str]) -> set[str]:
     """Return the installed packages that the pickled functions and their modules refer to.
 
     Args:
@@ -96,7 +96,7 @@ def list_modules_for_workers(job_packages: set[str]) -> list[str]:
     sizes = Counter(loaded.values())
     large = {
         root
-        for root in (roots | _find_packages_of_script()) - _ALWAYS_IMPORTED - _THREADED_PACKAGES
+        for root in (roots | _find_script_packages()) - _ALWAYS_IMPORTED - _THREADED_PACKAGES
         if (sizes[root] >= LARGE_PACKAGE_MODULES or root in PRELOADABLE_MODULES)
         and not is_user_module(sys.modules.get(root))
     }
@@ -108,25 +108,25 @@ def list_modules_for_workers(job_packages: set[str]) -> list[str]:
     size_max = sum(sizes[root] for root in needed)
     candidates = {root for root in large - needed - PRELOADABLE_MODULES if sizes[root] <= size_max}
     for name, root in loaded.items():
-        if root in candidates and _can_extend(sys.modules.get(name), hosts):
+        if root in candidates and _may_extend_packages(sys.modules.get(name), hosts):
             candidates.remove(root)
             needed.add(root)
     return [name for name, root in loaded.items() if root in needed]
 
 
-def _can_extend(module: types.ModuleType | None, hosts: set[str]) -> bool:
+def _may_extend_packages(module: types.ModuleType | None, hosts: set[str]) -> bool:
     """Return whether a module imports one of the ``hosts`` packages or registers a codec."""
     named = _find_named_packages(module)
     lines = linecache.getlines(getattr(module, "__file__", None) or "") if "codecs" in named else []
     return bool(hosts & named) or any("codecs.register(" in line for line in lines)
 
 
-def list_packages_of_script() -> list[str]:
+def list_preloadable_packages() -> list[str]:
     """Return the preloadable packages whose modules, functions or classes the script refers to."""
-    return select_preloadable(_find_packages_of_script())
+    return select_preloadable(_find_script_packages())
 
 
-def _find_packages_of_script() -> set[str]:
+def _find_script_packages() -> set[str]:
     main = sys.modules.get("__main__")
     if main is None or _is_installed_program(main):
         # The main module is a tool such as pytest, not the user's script.

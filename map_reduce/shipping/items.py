@@ -136,12 +136,12 @@ class _ClassPreservingUnpickler(pickle.Unpickler):
         if target is rebuild.find_or_define:
             return functools.partial(target, load=unpickle)
         if target in _CLASS_FACTORIES or name in ("_make_skeleton_class", "_make_skeleton_enum"):
-            return functools.partial(self._find_or_make, target)
+            return functools.partial(self._get_or_create_class, target)
         if target in (rebuild.begin_class, rebuild.fill_class) or name == "_class_setstate":
             return functools.partial(self._fill, target)
         return target
 
-    def _find_or_make(self, make: Any, *arguments: Any) -> type:
+    def _get_or_create_class(self, make: Any, *arguments: Any) -> type:
         known: type | None = cloudpickle_internals.find_tracked(aliases.resolve(arguments[-2]))
         if known is None:
             return make(*arguments)  # type: ignore[no-any-return]

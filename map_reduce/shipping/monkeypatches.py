@@ -305,13 +305,13 @@ def _containers_used_by(function: Any, depth: int = 2) -> Iterator[tuple[Attribu
 
 def _get_codecs() -> tuple[list[Any], dict[str, Any]]:
     """Return the custom codec search functions, and the custom error handlers by name."""
-    searches, handlers = _registries_of_codecs()
+    searches, handlers = _find_codec_registries()
     usual = type(codecs.strict_errors)
     return searches[1:], {k: v for k, v in [*handlers.items()] if type(v) is not usual}
 
 
 @functools.cache
-def _registries_of_codecs() -> tuple[list[Any], dict[str, Any]]:
+def _find_codec_registries() -> tuple[list[Any], dict[str, Any]]:
     """Return the interpreter's list of codec search functions and its dict of error handlers.
 
     Python does not expose them, so they are found through the garbage collector. That is slow if

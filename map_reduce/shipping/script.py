@@ -212,7 +212,7 @@ def find_script_assignments() -> set[str]:
     }
 
 
-def modules_of_script(names: Iterable[str] = ()) -> list[types.ModuleType]:
+def list_script_modules(names: Iterable[str] = ()) -> list[types.ModuleType]:
     """Return the loaded user modules that the script refers to, plus those listed in ``names``.
 
     The script refers to a module if it imports it, holds it in a global variable, or mentions it in

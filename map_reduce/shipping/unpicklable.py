@@ -63,7 +63,7 @@ def find_unpicklable(value: Any, dumps: Callable[[Any], bytes]) -> str | None:
             seen.add(id(part))
             failure = pickling_error(part, dumps)
             if failure is not None:
-                if _is_too_deep(failure) and _is_linked(culprit, part):
+                if _is_too_deep(failure) and _are_linked_nodes(culprit, part):
                     # Do not descend along a linked structure, since naming one element is enough.
                     continue
                 culprit = part
@@ -138,7 +138,7 @@ def _is_too_deep(error: BaseException) -> bool:
     return isinstance(error, RecursionError) or isinstance(error.__cause__, RecursionError)
 
 
-def _is_linked(value: Any, part: Any) -> bool:
+def _are_linked_nodes(value: Any, part: Any) -> bool:
     """Return whether ``value`` and ``part`` look like adjacent nodes of a linked list or tree."""
     return type(part) is type(value) and hasattr(part, "__dict__") and not callable(part)
 

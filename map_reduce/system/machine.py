@@ -267,11 +267,11 @@ def _count_children(interval: float) -> int:
 def identity() -> str:
     """Return an identifier that is unique to this machine and unaffected by network changes."""
     boot_id = _read_system_file(f"{PROC}/sys/kernel/random/boot_id").strip()
-    return boot_id or _read_boot_id_of_macos() or host_name()
+    return boot_id or _read_macos_boot_id() or host_name()
 
 
 @functools.cache
-def _read_boot_id_of_macos() -> str:
+def _read_macos_boot_id() -> str:
     """Return the macOS boot session UUID, or "" if it is unavailable or this is another system."""
     if IS_MACOS:
         with suppress(ImportError, AttributeError, OSError):

@@ -25,11 +25,11 @@ def find_written_pages(array: Any) -> Any:
 
     The offset of the array's first page can be negative.
     """
-    return _read_pagemap(array) if _reports_writes() else None
+    return _read_pagemap(array) if _pagemap_tracks_writes() else None
 
 
 @functools.cache
-def _reports_writes() -> bool:
+def _pagemap_tracks_writes() -> bool:
     """Return whether the page map reflects writes. Linux emulators may provide it without data."""
     offsets = _read_pagemap(numpy.ones(1, "u1"))
     return offsets is not None and len(offsets) == 1

@@ -271,7 +271,7 @@ def find_leading_imports(code: types.CodeType) -> Iterator[str]:
 
     These come from the absolute imports at the start of its body, outside any ``try`` block.
     """
-    steps = _decode_leading(code) if _has_imports(code) else []
+    steps = _decode_leading_instructions(code) if _has_imports(code) else []
     for at, step in enumerate(steps):
         if not step.opname.startswith(_PROLOGUE_AND_IMPORT_OPS):
             return
@@ -286,7 +286,7 @@ def find_leading_globals(code: types.CodeType) -> Iterator[tuple[tuple[str, ...]
 
     Each name is paired with a flag that says whether the function is certain to call it.
     """
-    steps = _decode_leading(code)
+    steps = _decode_leading_instructions(code)
     for start, step in enumerate(steps):
         if step.opname == "LOAD_GLOBAL":
             end = _skip_attributes(steps, start + 1)
@@ -312,7 +312,7 @@ def _find_call(steps: Sequence[dis.Instruction], start: int, end: int) -> int | 
     return None
 
 
-def _decode_leading(code: types.CodeType) -> Sequence[dis.Instruction]:
+def _decode_leading_instructions(code: types.CodeType) -> Sequence[dis.Instruction]:
     """Return the instructions before the first branch, loop, ``try``, ``with`` or ``yield``."""
     steps = _decode(code)
     # Since Python 3.11, `try` compiles to an exception table entry instead of an instruction.
@@ -479,7 +479,7 @@ def read_code(code: types.CodeType) -> CodeFacts:
         members = constant if type(constant) in (tuple, frozenset) else (constant,)
         words.update(text for text in members if type(text) is str)
     paths = tuple(dict.fromkeys(_iter_read_globals(steps)))
-    imported = tuple(_iter_imported_by_call(steps))
+    imported = tuple(_iter_dynamic_imports(steps))
     return CodeFacts(_normalize_code(code, steps), constants, frozenset(words), paths, imported)
 
 
@@ -535,7 +535,7 @@ def _iter_read_globals(steps: Sequence[dis.Instruction]) -> Iterator[tuple[str, 
         path = [step.argval] if is_global else []
 
 
-def _iter_imported_by_call(steps: Sequence[dis.Instruction]) -> Iterator[str | None]:
+def _iter_dynamic_imports(steps: Sequence[dis.Instruction]) -> Iterator[str | None]:
     steps = [step for step in steps if step.opname != "PUSH_NULL"]
     for at, step in enumerate(steps):
         is_load = step.opname.startswith("LOAD_") and step.opcode not in dis.hasconst
@@ -736,7 +736,7 @@ def _follow_value(
     if first.name in ("STORE_FAST", "STORE_DEREF", "UNPACK_SEQUENCE"):
         is_unpacked = first.name == "UNPACK_SEQUENCE"
         stores = operations[at + 1 : at + 1 + first.value] if is_unpacked else [first]
-        if not (stores and all(_stores_own_variable(code, store) for store in stores)):
+        if not (stores and all(_stores_local_variable(code, store) for store in stores)):
             return PartUse(path)
         paths = [(*path, number) for number in range(len(stores))] if is_unpacked else [path]
         aliases += zip((store.value for store in stores), paths, strict=True)
@@ -762,7 +762,7 @@ def _is_string_constant(operation: _Operation) -> bool:
     return operation.name == "LOAD_CONST" and type(operation.value) is str
 
 
-def _stores_own_variable(code: types.CodeType, store: _Operation) -> bool:
+def _stores_local_variable(code: types.CodeType, store: _Operation) -> bool:
     if store.value in code.co_freevars:
         return False
     return store.name == ("STORE_DEREF" if store.value in code.co_cellvars else "STORE_FAST")
@@ -827,7 +827,7 @@ def find_row_union(code: types.CodeType) -> RowUnion | None:
         taker = operations[end]
         is_unpacked = (taker.name, taker.value) == ("DICT_UPDATE", 1)
         is_added = is_unpacked or (taker.name == "BINARY_OR" and start in dict_ends)
-        if returns := _follow_to_returns(operations, end + is_added, dict_ends):
+        if returns := _trace_dict_to_returns(operations, end + is_added, dict_ends):
             united[start] = path, is_unpacked
             unreached -= returns
     if unreached or not united:
@@ -880,7 +880,7 @@ def _find_loaded_parts(
     return loaded
 
 
-def _follow_to_returns(
+def _trace_dict_to_returns(
     operations: Sequence[_Operation], start: int, dict_ends: Collection[int]
 ) -> set[int]:
     """Follow the dict on top of the stack at ``start`` to the operations that return it.

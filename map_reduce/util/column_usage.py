@@ -92,7 +92,7 @@ class ColumnUsageAnalysis:
         """Return whether any code can reassign a variable or attribute that ``function`` uses."""
         namespace = function.__globals__
         if id(namespace) not in self._codes:
-            self._codes[id(namespace)] = _list_codes(self._sent, namespace)
+            self._codes[id(namespace)] = _list_reachable_code(self._sent, namespace)
         codes = self._codes[id(namespace)]
         return codes is None or any(_can_rebind_names(one, name) for one in codes)
 
@@ -150,15 +150,15 @@ def _can_rebind_names(code: CodeType, name: str) -> bool:
     names = _list_names(code)
     if (name in names or name in code.co_freevars) and name in bytecode.find_rebound_names(code):
         return True
-    return not _REBINDING_NAMES.isdisjoint(names) and name in _list_string_words(code)
+    return not _REBINDING_NAMES.isdisjoint(names) and name in _iter_words_in_literals(code)
 
 
-def _list_string_words(code: CodeType) -> Iterator[str]:
+def _iter_words_in_literals(code: CodeType) -> Iterator[str]:
     constants = (value for part in bytecode.inner_code(code) for value in part.co_consts)
     return (word for text in constants if type(text) is str for word in text.split())
 
 
-def _list_codes(sent: list[object], namespace: dict[str, Any]) -> list[CodeType] | None:
+def _list_reachable_code(sent: list[object], namespace: dict[str, Any]) -> list[CodeType] | None:
     """Return the code objects of all functions that are reachable in a worker.
 
     The search starts from ``sent`` and from the functions and classes defined in ``namespace``.

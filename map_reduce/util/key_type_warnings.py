@@ -16,7 +16,7 @@ from typing import Any
 
 from map_reduce.errors import shown
 from map_reduce.util.user_warnings import Warnings, warn
-from map_reduce.util.written_numbers import UNKNOWN_VALUE, parse_with_each_mark
+from map_reduce.util.written_numbers import UNKNOWN_VALUE, parse_with_each_decimal_mark
 
 KEYS_MAX = 256
 """Approximate maximum number of keys that one check samples."""
@@ -95,7 +95,7 @@ def check_join_keys(
                 f"the same type, with Csv(…, {argument}) or with assign()"
             )
             return ((f"types of keys in {where}", text),)
-        if left.keys() == right.keys() == {_TEXT} and (pair := _find_other_notation(*sides)):
+        if left.keys() == right.keys() == {_TEXT} and (pair := _find_notation_mismatch(*sides)):
             names = dict.fromkeys(_name_column(key, at) for key in keys)
             kind = "int" if float(pair[0]).is_integer() else "float"
             argument = " and ".join(f"types={{{name}: {kind}}}" for name in names)
@@ -108,7 +108,7 @@ def check_join_keys(
     return ()
 
 
-def _find_other_notation(lefts: Iterable[Any], rights: Iterable[Any]) -> tuple[str, str] | None:
+def _find_notation_mismatch(lefts: Iterable[Any], rights: Iterable[Any]) -> tuple[str, str] | None:
     """Return an example key from each side of a join whose numbers differ only in notation.
 
     For example, one side has "1" and the other has "1.0". Otherwise return None.
@@ -283,8 +283,8 @@ def _parse_numeric_strings(cells: Iterable[Any]) -> dict[str, float]:
         elif re.fullmatch(_NUMERAL, cell):
             # Skip version numbers and IP addresses.
             if "," in cell or cell.count(".") < 2:
-                readings[cell] = parse_with_each_mark(cell)
-        elif re.search(_CURRENCY, cell) and (amounts := parse_with_each_mark(cell)):
+                readings[cell] = parse_with_each_decimal_mark(cell)
+        elif re.search(_CURRENCY, cell) and (amounts := parse_with_each_decimal_mark(cell)):
             readings[cell] = amounts
         elif not re.fullmatch(UNKNOWN_VALUE, cell):
             return {}

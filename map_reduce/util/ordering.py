@@ -213,11 +213,11 @@ def rank(value: Any) -> Any:
             kind = type(part)
             if kind in PLAIN:
                 ranks += (_VALUE, part)
-            elif kind is tuple or _uses_comparison_of_type(tuple, part):
+            elif kind is tuple or _inherits_comparison(tuple, part):
                 ranks += (_VALUE, ())
                 levels.append(iter(part))
                 break
-            elif kind is list or _uses_comparison_of_type(list, part):
+            elif kind is list or _inherits_comparison(list, part):
                 ranks += (_VALUE, [])
                 levels.append(iter(part))
                 break
@@ -236,7 +236,7 @@ def _rank_scalar(value: Any) -> tuple[Any, ...]:
     if is_missing(value):
         return (_NONE if value is None else _NA,)
     kind: Any = type(value)
-    if not _has_ranks(kind):
+    if not _is_rankable_type(kind):
         raise TypeError(f"values of type {kind.__name__} cannot be ranked")
     if is_nan(value):
         return (_VALUE, math.inf, _NAN) if _is_number(value) else (_NAT,)
@@ -248,7 +248,7 @@ def _make_nesting_error() -> RecursionError:
 
 
 @lru_cache(maxsize=1024)
-def _has_ranks(kind: Any) -> bool:
+def _is_rankable_type(kind: Any) -> bool:
     """Return whether :func:`rank` supports a type. Elements of tuples and lists are not checked."""
     if issubclass(kind, Real | Decimal | type(None)):
         return True
@@ -286,7 +286,7 @@ def choose_sort_key(values: Sequence[Any], scalars: frozenset[type] = _SCALARS) 
 
 
 def _sort_key_for_types(kinds: set[type]) -> Key:
-    return rank if all(map(_has_ranks, kinds)) else Ranked
+    return rank if all(map(_is_rankable_type, kinds)) else Ranked
 
 
 def in_order(
@@ -350,12 +350,12 @@ def _make_incomparable_error(one: Any, other: Any) -> IncomparableError:
 
 def _are_same_sequence_type(one: Any, other: Any) -> bool:
     """Return whether both values are tuples or both are lists, which compare element-wise."""
-    return (_uses_comparison_of_type(tuple, one) and _uses_comparison_of_type(tuple, other)) or (
-        _uses_comparison_of_type(list, one) and _uses_comparison_of_type(list, other)
+    return (_inherits_comparison(tuple, one) and _inherits_comparison(tuple, other)) or (
+        _inherits_comparison(list, one) and _inherits_comparison(list, other)
     )
 
 
-def _uses_comparison_of_type(kind: type, value: Any) -> bool:
+def _inherits_comparison(kind: type, value: Any) -> bool:
     return isinstance(value, kind) and type(value).__lt__ is kind.__lt__  # type: ignore[operator]
 
 

@@ -62,7 +62,7 @@ def parse_number(text: str, mark: str = UNKNOWN, read: Callable[[str], Any] | No
         except ValueError:
             # The string might still be a number with separators or a currency, so try that next.
             pass
-    values = parse_with_each_mark(text, read or parse_plain_number)
+    values = parse_with_each_decimal_mark(text, read or parse_plain_number)
     if not values:
         raise ValueError("it is not a number")
     if mark in values:
@@ -92,7 +92,7 @@ def parse_plain_number(text: str | bytes | bytearray) -> int | float:
     return number
 
 
-def parse_with_each_mark(
+def parse_with_each_decimal_mark(
     text: str, read: Callable[[str], Any] = parse_plain_number
 ) -> dict[str, Any]:
     """Parse a string with each decimal mark, and map every mark that works to the value."""

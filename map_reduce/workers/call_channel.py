@@ -124,7 +124,7 @@ class CallStreamLink(CallLink):
         self._reported_s = now_s()
 
     @property
-    def final_calls(self) -> int | None:
+    def final_call_count(self) -> int | None:
         """The number of calls that the stream started before its quota expired.
 
         None until the count is final, which is when the worker has reported after the lease

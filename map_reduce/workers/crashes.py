@@ -78,13 +78,13 @@ def describe_timeout(
         TaskTimeoutError,
         summary,
         position.describe(),
-        format_attempt(node, order.shown_attempt),
+        format_attempt(node, order.display_attempt_id),
         "if this work needs more time, raise the limit for the job, as in Options(timeout_s=600), "
         "or for all jobs with MAX_TASK_TIMEOUT (environment variable MR_MAX_TASK_TIMEOUT, in "
         "seconds)",
         retry=True,
         suspect=suspect,
-        record=_number_in_split(order, suspect),
+        record=_record_number_in_split(order, suspect),
     )
 
 
@@ -99,14 +99,14 @@ def describe_crash(
             the cause.
     """
     summary = f"the worker process died: {cause_of_exit}"
-    where = (position.describe(), format_attempt(node, order.shown_attempt))
+    where = (position.describe(), format_attempt(node, order.display_attempt_id))
     # SIGILL means that this node's processor does not support an instruction.
     if "SIGILL" in cause_of_exit:
         return _make_failed_outcome(WorkerDiedError, summary, *where, retry=True, is_local=True)
     suspect = position.suspect(summary, WorkerDiedError.__name__, sure=not killed)
     # Try a suspected record on another node before it is skipped.
     is_local = suspect is not None and order.skipping is not None
-    record = _number_in_split(order, suspect)
+    record = _record_number_in_split(order, suspect)
     return _make_failed_outcome(
         WorkerDiedError,
         summary,
@@ -140,7 +140,7 @@ def plan_bad_record_search(
     return replace(order, work=work, search=search)
 
 
-def _number_in_split(order: StartAttempt, suspect: Suspect | None) -> int:
+def _record_number_in_split(order: StartAttempt, suspect: Suspect | None) -> int:
     """Return the suspect's record number within its split, for ``Failed.record``, or 0 if unknown.
 
     The number can be derived from the position of an item, but not from the position of a line.
@@ -155,7 +155,7 @@ def describe_start_failure(order: StartAttempt, node: str, tries: int, reason: s
     """Return the outcome of an attempt for which no worker process could be started."""
     summary = f"no worker process could be started in {tries} tries: {reason}"
     return _make_failed_outcome(
-        JobError, summary, format_attempt(node, order.shown_attempt), retry=True, is_local=True
+        JobError, summary, format_attempt(node, order.display_attempt_id), retry=True, is_local=True
     )
 
 

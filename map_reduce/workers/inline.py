@@ -37,7 +37,7 @@ from map_reduce.messages.work import (
     Running,
 )
 from map_reduce.pickling.job_functions import JobFunctions
-from map_reduce.pickling.own_objects import TOKEN_BYTES, using_own_objects
+from map_reduce.pickling.own_objects import TOKEN_BYTES, tracking_original_errors
 from map_reduce.system.files import remove_tree, replace_file
 from map_reduce.workers.attempts import add_started_call_count, find_call_status, run_order
 from map_reduce.workers.call_channel import CallLink, CallStreamLink
@@ -144,7 +144,7 @@ class InlinePool:
             self._running[task] = tracker = ProgressTracker()
             self._started_jobs.add(task.job.job_id)
         try:
-            with task.supervised(), using_own_objects() as raised:
+            with task.supervised(), tracking_original_errors() as raised:
                 outcome, output = self._run(task, tracker, raised)
         finally:
             with self._lock:
@@ -232,7 +232,7 @@ class InlinePool:
                 outcome, output = self._run_in_folder(folder, task, tracker)
         except BaseException as error:  # noqa: BLE001  every attempt must report an outcome
             raised.append(error)
-            outcome = describe_exception(error, task.order.shown_attempt, self._node)
+            outcome = describe_exception(error, task.order.display_attempt_id, self._node)
             output = None
         finally:
             remove_tree(folder)

@@ -26,7 +26,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from map_reduce.errors import FunctionError
-from map_reduce.execution.error_causes import SetUpAborted, classify, interrupts_script
+from map_reduce.execution.error_causes import SetUpAborted, classify, is_inline_interruption
 from map_reduce.execution.error_text import (
     explain_limit,
     format_causes,
@@ -104,7 +104,7 @@ class _Value:
                 timer.start()
             yield
         except (Exception, SystemExit) as error:
-            if interrupts_script(error):
+            if is_inline_interruption(error):
                 raise
             self._cause = error
             text = _describe(f"{self.name} failed", error)
@@ -216,7 +216,7 @@ def _claim(maker: PerWorkerFunction, loop: asyncio.AbstractEventLoop | None) -> 
 def _set_up(value: _Value) -> None:
     thread = threading.get_ident()
     with value.setting_up(lambda: traceback.extract_stack(sys._current_frames().get(thread))):
-        with _seeded_set_up(value.name) as results:
+        with _set_up_seeding_context(value.name) as results:
             made = value.maker.__wrapped__()
             results.append(
                 _check_yielded_value(next(made, _NONE)) if inspect.isgenerator(made) else made
@@ -224,7 +224,7 @@ def _set_up(value: _Value) -> None:
         value.keep(results[0], partial(_finish, value, made) if inspect.isgenerator(made) else None)
 
 
-def _seeded_set_up(name: str) -> AbstractContextManager[list[Any]]:
+def _set_up_seeding_context(name: str) -> AbstractContextManager[list[Any]]:
     # Only jobs with a seed import this module.
     seeding = sys.modules.get("map_reduce.execution.seeding")
     return nullcontext([]) if seeding is None else seeding.seeded_set_up(name)
@@ -261,11 +261,11 @@ async def _hold_async_value(value: _Value) -> None:
 
     made: Any = None
     ended = threading.Event()
-    with value.setting_up(lambda: _awaited_stack(made)):
+    with value.setting_up(lambda: _extract_coroutine_stack(made)):
         made = value.maker.__wrapped__()
         try:
             yields = inspect.isasyncgen(made)
-            with _seeded_set_up(value.name) as results:
+            with _set_up_seeding_context(value.name) as results:
                 results.append(
                     _check_yielded_value(await anext(made, _NONE)) if yields else await made
                 )
@@ -305,7 +305,7 @@ def _cancel(value: _Value, ended: threading.Event) -> None:
             loop.run_until_complete(asyncio.wait([task], timeout=CLEAN_UP_S_MAX))
 
 
-def _awaited_stack(awaitable: Any) -> traceback.StackSummary:
+def _extract_coroutine_stack(awaitable: Any) -> traceback.StackSummary:
     """Return the stack of a coroutine or async generator, following its chain of awaits."""
     frames = []
     while frame := getattr(awaitable, "cr_frame", None) or getattr(awaitable, "ag_frame", None):

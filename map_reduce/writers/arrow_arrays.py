@@ -59,7 +59,7 @@ def exact_array(values: Sequence[Any]) -> Any:
     if {float, Decimal} <= kinds_of(values):
         values = _floats_as_decimals(values)
     array = pa.array(values)
-    if _are_safe(values):
+    if _are_safe_to_convert(values):
         return array
     if _has_nanoseconds(values):
         array = pa.array(values, _to_nanosecond_type(array.type))
@@ -115,17 +115,18 @@ def _floats_as_decimals(values: Sequence[Any]) -> list[Any]:
     return [Decimal.from_float(value) if type(value) is float else value for value in values]
 
 
-def _are_safe(values: Sequence[Any]) -> bool:
+def _are_safe_to_convert(values: Sequence[Any]) -> bool:
     kinds = kinds_of(values) - {type(None)}
     if any(kinds <= safe for safe in _SAFE_TOGETHER):
         return True
     present = [value for value in values if value is not None]
     if kinds <= {list, tuple, set}:
-        return _are_safe([*chain.from_iterable(present)])
+        return _are_safe_to_convert([*chain.from_iterable(present)])
     if kinds == {dict}:
         keys = set(chain.from_iterable(present))
         return all(
-            type(key) is str and _are_safe([row.get(key) for row in present]) for key in keys
+            type(key) is str and _are_safe_to_convert([row.get(key) for row in present])
+            for key in keys
         )
     if kinds == {datetime}:
         return len({value.utcoffset() is None for value in present}) == 1

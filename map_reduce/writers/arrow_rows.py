@@ -14,7 +14,7 @@ from map_reduce.writers.columns import (
     PIPELINE,
     ColumnUnion,
     ResultRow,
-    columns_of_names,
+    columns_from_names,
     name_columns,
 )
 
@@ -58,7 +58,7 @@ def add_to_union(union: ColumnUnion, rows: ResultRow | ArrowRows) -> list[Any] |
     if not isinstance(rows, ArrowRows):
         return union.add(rows)
     names = rows.table.column_names
-    union.add((columns_of_names(names), names))
+    union.add((columns_from_names(names), names))
     return rows
 
 
@@ -66,7 +66,7 @@ def add_missing_columns(table: Any, union: ColumnUnion, types: TableTypes) -> An
     """Return a table with all columns of ``union``, using nulls for those that ``table`` omits."""
     pa = require_pyarrow()
     known = types.schema.by_name
-    positions = {column: at for at, column in enumerate(columns_of_names(table.column_names))}
+    positions = {column: at for at, column in enumerate(columns_from_names(table.column_names))}
     fields = []
     arrays = []
     for column, name in name_columns(union.columns, PIPELINE).items():

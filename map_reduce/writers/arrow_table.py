@@ -12,7 +12,7 @@ from map_reduce.util import hints
 from map_reduce.util.plurals import format_count
 from map_reduce.util.schema import UNKNOWN, Schema
 from map_reduce.writers.columns import JOB_TABLE, TableUse, name_columns, split_all
-from map_reduce.writers.text import valid_text
+from map_reduce.writers.text import replace_invalid_unicode
 from map_reduce.writers.unwritable import unwritable_error
 
 _PLAIN = frozenset((str, float, bool, bytes, date, type(None)))
@@ -74,7 +74,7 @@ def build_table(
     columns = {name: cells[column] for column, name in name_columns(cells, JOB_TABLE).items()}
     if names and not keys:
         columns = {str(at): () for at in range(len(names))}
-    return table_of_columns(
+    return build_table_from_columns(
         columns,
         names,
         lambda row, reason: unwritable_error("a table row", keys[row], values[row], reason),
@@ -82,7 +82,7 @@ def build_table(
     )
 
 
-def table_of_columns(
+def build_table_from_columns(
     columns: dict[str, Sequence[Any]],
     names: Sequence[str] | None,
     row_error: Callable[[int, str], OutputError],
@@ -112,7 +112,7 @@ def table_of_columns(
     arrays = []
     for (name, cells), column in zip(columns.items(), known, strict=True):
         try:
-            array: Any = cells if is_converted(cells) else array_of_cells(cells)
+            array: Any = cells if is_converted(cells) else cells_to_array(cells)
         except CONVERSION_ERRORS as error:
             raise row_error(*_find_incompatible_row(name, cells, error)) from error
         own = array.type
@@ -129,7 +129,7 @@ def is_converted(cells: Sequence[Any]) -> bool:
     return isinstance(cells, require_pyarrow().ChunkedArray)
 
 
-def array_of_cells(cells: Sequence[Any]) -> Any:
+def cells_to_array(cells: Sequence[Any]) -> Any:
     """Convert cells to an Arrow array, changing their types only if pyarrow requires it."""
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
     from map_reduce.writers.arrow_cells import to_arrow_cell
@@ -152,7 +152,9 @@ def _array_of_valid_text(cells: Sequence[Any]) -> Any:
         return exact_array(cells)
     except UnicodeEncodeError:
         # A string contains a lone surrogate, possibly from an undecodable byte.
-        return exact_array([valid_text(cell) if isinstance(cell, str) else cell for cell in cells])
+        return exact_array(
+            [replace_invalid_unicode(cell) if isinstance(cell, str) else cell for cell in cells]
+        )
 
 
 def _find_incompatible_row(name: str, cells: Sequence[Any], error: Exception) -> tuple[int, str]:
@@ -164,7 +166,7 @@ def _find_incompatible_row(name: str, cells: Sequence[Any], error: Exception) ->
     while unfit_from - fit > 1:
         half = (fit + unfit_from) // 2
         try:
-            array_of_cells(cells[:half])
+            cells_to_array(cells[:half])
             fit = half
         except CONVERSION_ERRORS as earlier:
             unfit_from = half

@@ -28,7 +28,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Literal
 
 from map_reduce.util.library_values import is_model, record_fields
-from map_reduce.writers.text import valid_text
+from map_reduce.writers.text import replace_invalid_unicode
 from map_reduce.writers.unwritable import unwritable_item_error
 
 if TYPE_CHECKING:
@@ -132,7 +132,7 @@ def split(value: Any, side: str, name: str, divided: tuple[type, ...] = (tuple,)
 
 @lru_cache(maxsize=256, typed=True)
 def _named_columns(side: str, *keys: Any) -> tuple[ResultColumn, ...]:
-    fields = [valid_text(key if isinstance(key, str) else str(key)) for key in keys]
+    fields = [replace_invalid_unicode(key if isinstance(key, str) else str(key)) for key in keys]
     if len(set(fields)) < len(fields):
         raise ValueError(f"several columns would be named {max(fields, key=fields.count)!r}")
     return tuple((side, field) for field in fields)
@@ -264,17 +264,19 @@ def distinct_names(columns: Sequence[ResultColumn], rule: ColumnRule) -> list[st
     return names
 
 
-def columns_of_names(names: Iterable[str]) -> tuple[ResultColumn, ...]:
+def columns_from_names(names: Iterable[str]) -> tuple[ResultColumn, ...]:
     """Return the columns of pipeline items that have the given fields and are not pairs."""
     return tuple((_LEFT, name) for name in names)
 
 
-def columns_of_schema(schema: Schema) -> tuple[ResultColumn, ...]:
+def columns_from_schema(schema: Schema) -> tuple[ResultColumn, ...]:
     """Return a schema's columns, for a result without rows. Return () if they are unknown."""
-    return columns_of_names(dict.fromkeys(valid_text(str(name)) for name in schema.names))
+    return columns_from_names(
+        dict.fromkeys(replace_invalid_unicode(str(name)) for name in schema.names)
+    )
 
 
-def warn_of_spellings(layouts: Iterable[tuple[ResultColumn, ...]]) -> None:
+def warn_if_spellings_differ(layouts: Iterable[tuple[ResultColumn, ...]]) -> None:
     """Warn if different rows spell the same column name differently.
 
     If any row contains both spellings, they are treated as two separate columns.
@@ -286,7 +288,7 @@ def warn_of_spellings(layouts: Iterable[tuple[ResultColumn, ...]]) -> None:
     for column in dict.fromkeys(chain.from_iterable(layouts)):
         first = spellings.setdefault(_fold_column_name(column), column)
         if first != column and not any(first in one and column in one for one in layouts):
-            _warn_of_spelling(first[1], column[1])
+            _warn_spelling_mismatch(first[1], column[1])
 
 
 def _fold_column_name(column: ResultColumn) -> ResultColumn:
@@ -296,7 +298,7 @@ def _fold_column_name(column: ResultColumn) -> ResultColumn:
     return column[0], fold_name(column[1])
 
 
-def _warn_of_spelling(first: str, other: str) -> None:
+def _warn_spelling_mismatch(first: str, other: str) -> None:
     from map_reduce.util.user_warnings import warn
 
     warn(
@@ -342,7 +344,7 @@ class ColumnUnion:
         for column in self.columns[self._checked_count :]:
             first = self._spellings.setdefault(_fold_column_name(column), column)
             if first != column and column in own and first not in own:
-                _warn_of_spelling(first[1], column[1])
+                _warn_spelling_mismatch(first[1], column[1])
         self._checked_count = len(self.columns)
 
     def make_column_selector(

@@ -171,7 +171,7 @@ class FileColumns:
         """Iterate over the runs of rows, as pairs of an index into ``layouts`` and a row count."""
         return zip(self._runs[::2], self._runs[1::2], strict=True)
 
-    def find_common(self) -> tuple[ResultColumn, ...]:
+    def find_common_layout(self) -> tuple[ResultColumn, ...]:
         """Return the widest layout if every other layout is a prefix of it, and otherwise ()."""
         widest = max(self.layouts, key=len, default=())
         return widest if all(widest[: len(other)] == other for other in self.layouts) else ()

@@ -94,7 +94,7 @@ def look_up_format(format: str) -> FileFormat:
     return FORMATS[split_format(format)[0]]
 
 
-def can_join_exactly(format: str) -> bool:
+def is_join_byte_identical(format: str) -> bool:
     """Return whether joining files in this format gives the same bytes as writing a single file.
 
     Parquet pages and isal's gzip output depend on how many rows were written at a time.

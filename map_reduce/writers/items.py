@@ -13,13 +13,18 @@ from map_reduce.errors import OutputError
 from map_reduce.util.library_values import tensor_to_array
 from map_reduce.util.native import compiled
 from map_reduce.writers.arrow_rows import ArrowRows, add_missing_columns, add_to_union
-from map_reduce.writers.arrow_table import BY_VALUES, TableTypes, is_converted, table_of_columns
+from map_reduce.writers.arrow_table import (
+    BY_VALUES,
+    TableTypes,
+    build_table_from_columns,
+    is_converted,
+)
 from map_reduce.writers.columns import (
     PIPELINE,
     ColumnUnion,
     ResultColumn,
     ResultRow,
-    columns_of_schema,
+    columns_from_schema,
     fields_of,
     name_columns,
     split_item,
@@ -43,14 +48,14 @@ def item_to_table_row(item: Any) -> ResultRow:
     if compiled is not None and compiled.are_scalars(row[1]):
         return row
     columns, cells = row = _copy_cells(row, item)
-    if not all(map(_always_fits, cells)):
+    if not all(map(_is_known_to_fit_arrow, cells)):
         unusual = {
             column: [cell]
             for column, cell in zip(columns, cells, strict=True)
-            if not _always_fits(cell)
+            if not _is_known_to_fit_arrow(cell)
         }
         names = name_columns(columns, PIPELINE)
-        table_of_columns(
+        build_table_from_columns(
             {names[column]: cell for column, cell in unusual.items()},
             None,
             lambda _, reason: _table_error(item, reason),
@@ -58,16 +63,18 @@ def item_to_table_row(item: Any) -> ResultRow:
     return row
 
 
-def _always_fits(cell: Any) -> bool:
+def _is_known_to_fit_arrow(cell: Any) -> bool:
     """Return whether a copied cell is certain to fit Arrow, so that a slow trial can be skipped."""
     # The precision that a Decimal needs is at most its written digits plus the zeros that its
     # exponent implies.
     if type(cell) is Decimal:
         return cell.is_finite() and len(str(cell)) + abs(cell.adjusted()) <= _DIGITS_MAX
-    return type(cell) in _TABLE_SCALARS or _fits_nested(cell) or is_number_or_vector(cell)
+    return (
+        type(cell) in _TABLE_SCALARS or _fits_arrow_when_nested(cell) or is_number_or_vector(cell)
+    )
 
 
-def _fits_nested(value: Any) -> bool:
+def _fits_arrow_when_nested(value: Any) -> bool:
     """Return whether a value is certain to fit an Arrow type, even inside a list or dict."""
     kind = type(value)
     if kind is int:
@@ -77,18 +84,22 @@ def _fits_nested(value: Any) -> bool:
         return bool(value.isascii() or value.isprintable())
     if kind is dict:
         return all(
-            type(key) is str and _fits_nested(key) and _fits_nested(item)
+            type(key) is str and _fits_arrow_when_nested(key) and _fits_arrow_when_nested(item)
             for key, item in value.items()
         )
     if kind is tuple:
-        return all(map(_fits_nested, value))
+        return all(map(_fits_arrow_when_nested, value))
     if kind is list:
         kinds = set(map(type, value))
         if kinds == {tuple}:
             layouts = {tuple(map(type, item)) for item in value}
             is_flat = len(layouts) == 1 and {str, int, float}.issuperset(*layouts)
-            return is_flat and all(map(_fits_nested, value))
-        return len(kinds) <= 1 and kinds <= {str, int, float} and all(map(_fits_nested, value))
+            return is_flat and all(map(_fits_arrow_when_nested, value))
+        return (
+            len(kinds) <= 1
+            and kinds <= {str, int, float}
+            and all(map(_fits_arrow_when_nested, value))
+        )
     return kind in _TABLE_SCALARS
 
 
@@ -143,7 +154,7 @@ def items_to_table(
         for item in items
     ]
     if not added and (names is None or len(names) == len(types.schema.columns)):
-        union = ColumnUnion(columns_of_schema(types.schema))
+        union = ColumnUnion(columns_from_schema(types.schema))
     if ArrowRows not in map(type, added):
         return rows_to_table(added, union, names, types)
     # Imported lazily, because only data frames need it.
@@ -227,7 +238,7 @@ def _columns_to_table(
         }
         return _table_error(cells, reason)
 
-    return table_of_columns(columns, names, row_error, types)
+    return build_table_from_columns(columns, names, row_error, types)
 
 
 def _table_error(item: Any, reason: str) -> OutputError:

@@ -22,7 +22,7 @@ def to_pandas(table: Any, *, keeps_ints: bool = False) -> Any:
 
     exact_columns = {}
     for at, (name, column) in enumerate(zip(table.column_names, table.columns, strict=True)):
-        if all(_is_exact_in_pandas(chunk, keeps_ints) for chunk in column.chunks):
+        if all(_is_lossless_in_pandas(chunk, keeps_ints) for chunk in column.chunks):
             continue
         if types.is_integer(column.type):
             dtype = pandas.UInt64Dtype() if types.is_uint64(column.type) else pandas.Int64Dtype()
@@ -36,7 +36,7 @@ def to_pandas(table: Any, *, keeps_ints: bool = False) -> Any:
     return frame
 
 
-def _is_exact_in_pandas(array: Any, keeps_ints: bool) -> bool:
+def _is_lossless_in_pandas(array: Any, keeps_ints: bool) -> bool:
     is_nested = types.is_nested(array.type)
     for leaf in _iter_leaf_arrays(array):
         kind = leaf.type

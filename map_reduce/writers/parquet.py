@@ -17,7 +17,7 @@ from typing import Any
 
 from map_reduce.errors import OutputError, shortened
 from map_reduce.system.files import delete_file, replace_file
-from map_reduce.writers.arrow_table import array_of_cells, build_table, require_pyarrow
+from map_reduce.writers.arrow_table import build_table, cells_to_array, require_pyarrow
 
 GROUP_ROWS_MIN = 1 << 17
 """Number of rows at which a Parquet row group is full. Readers load a row group as a unit."""
@@ -260,7 +260,7 @@ def field_for_values(name: str, tables: Iterable[Any]) -> Any:
     for table in tables:
         if name in table.column_names:
             try:
-                kind = array_of_cells(table[name].to_pylist()).type
+                kind = cells_to_array(table[name].to_pylist()).type
             except CONVERSION_ERRORS as error:
                 raise _schema_error(name, error) from error
             common = _promote([common, pa.field(name, kind)])
@@ -344,7 +344,7 @@ def _write(
     stored = pa.schema(map(to_stored_field, schema), metadata or schema.metadata)
     file = None
     with ExitStack() as opened:
-        for group in _in_groups(tables):
+        for group in _iter_row_groups(tables):
             if any(table.schema != schema for table in group):
                 return False
             if file is None:
@@ -357,7 +357,7 @@ def _write(
     return True
 
 
-def _in_groups(tables: Iterable[Any]) -> Iterator[list[Any]]:
+def _iter_row_groups(tables: Iterable[Any]) -> Iterator[list[Any]]:
     """Yield a list of tables for each row group. The last group can be small or empty."""
     group: list[Any] = []
     rows = size_bytes = 0

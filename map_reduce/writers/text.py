@@ -114,7 +114,7 @@ def encode_lines(lines: list[str]) -> bytes:
         return re.sub(_LONE_SURROGATES, "\ufffd", text).encode("utf-8", "surrogateescape")
 
 
-def valid_text(text: str) -> str:
+def replace_invalid_unicode(text: str) -> str:
     """Return an exact ``str`` in which invalid Unicode is replaced with U+FFFD."""
     if type(text) is str and text.isascii():
         return text

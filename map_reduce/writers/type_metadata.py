@@ -104,9 +104,11 @@ class OriginalTypes:
 
     def annotate_schema(self, schema: Any) -> Any:
         """Return the schema with each column's common original type recorded in its metadata."""
-        return pa.schema(with_original_type(field, self._find_common(field)) for field in schema)
+        return pa.schema(
+            with_original_type(field, self._find_common_type(field)) for field in schema
+        )
 
-    def _find_common(self, field: Any) -> Any:
+    def _find_common_type(self, field: Any) -> Any:
         kinds = sorted(self._by_name[field.name], key=str) or [field.type]
         if len(kinds) == 1:
             return kinds[0]

@@ -194,7 +194,7 @@ class BlockProcess(MemberProcess):
                 report = yield from translate_effects(self.repair.steps(), self._grant)
                 if report.repair_pass is not None:
                     world.log(f"{name} looked: {report.repair_pass}")
-        problems = yield from translate_effects(self.repair.leaving_steps(), self._grant)
+        problems = yield from translate_effects(self.repair.handover_procedure(), self._grant)
         world.log(f"{name} handed over: {problems}")
         # A node that is alone in its ring hands nothing over, so its departure is not graceful.
         self._in_order = self.planner.leaving and not problems

@@ -5,7 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from map_reduce.dht.blocks.transfer import StoreResult, is_acknowledged, send, too_few_copies
+from map_reduce.dht.blocks.transfer import (
+    StoreResult,
+    is_acknowledged,
+    make_too_few_copies_error,
+    send,
+)
 from map_reduce.dht.blocks.upload_plan import HOLD_S, BlockUploader, SendParts
 from map_reduce.dht.ring.placement import replica_group
 from map_reduce.dht.transport import Procedure, translate_effects
@@ -48,7 +53,7 @@ class UploadingScript:
             if member not in holders and (yield from self._send(ref, data, member)):
                 holders.append(member)
         if not is_acknowledged(group, holders):
-            raise too_few_copies(ref, holders, group, [])
+            raise make_too_few_copies_error(ref, holders, group, [])
         return StoreResult(group, tuple(holders))
 
     def _grant(

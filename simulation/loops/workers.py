@@ -252,7 +252,7 @@ class SimulatedCallStream(LoopWorker):
 
     def _take_feeds(self) -> bool:
         """Process the script's pending messages, and return whether the stream must close."""
-        if self.pool.queue.keeps_others_waiting(self.task.job):
+        if self.pool.queue.are_other_jobs_waiting(self.task.job):
             self._link.end_if_idle()
         is_ending = False
         while self._link.feeds:

@@ -24,7 +24,7 @@ from map_reduce.errors import MapReduceWarning
 from map_reduce.execution.calls.journal import JournalRow, JournalWriter, make_result_id
 from map_reduce.messages.cache import CacheEntry, derive_key
 from map_reduce.messages.call_cache import AnswerKey
-from map_reduce.messages.entry_names import has_results_from_0_3
+from map_reduce.messages.entry_names import has_v0_3_call_results
 from map_reduce.messages.identifiers import digest_of
 
 KEY, OTHER_KEY = derive_key("ask"), derive_key("other")
@@ -261,7 +261,7 @@ class TestMerging:
         converted = max(folder.iterdir())
         converted.rename(f"{converted}.v3")
         assert merge_all(store, tmp_path)
-        assert [*map(has_results_from_0_3, os.listdir(folder))] == [True]
+        assert [*map(has_v0_3_call_results, os.listdir(folder))] == [True]
         assert found(store, 2) == [0, 1]
 
     def test_merge_interrupted_at_any_point_loses_no_results(

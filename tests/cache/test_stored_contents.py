@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from map_reduce.client.inputs.kinds import RingInput
-from map_reduce.client.inputs.stable.stored_contents import describe_stored
+from map_reduce.client.inputs.stable.stored_contents import describe_stored_splits
 from map_reduce.execution.pipeline.packing import PackedItems, pack_items
 from map_reduce.execution.shuffle.serialization import dumps
 from map_reduce.messages import PartItems
@@ -14,7 +14,7 @@ from map_reduce.messages import PartItems
 
 def describe(*pieces):
     split = PartItems(b"".join(map(dumps, pieces)), None, 2)
-    [content] = describe_stored(RingInput((split,), ()))
+    [content] = describe_stored_splits(RingInput((split,), ()))
     return content and content.digest
 
 

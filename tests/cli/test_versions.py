@@ -32,7 +32,9 @@ def test_version_flag_prints_version_and_code_digest(capsys: pytest.CaptureFixtu
 
 @pytest.mark.long
 def test_wheel_built_by_up_has_same_digest_as_checkout(tmp_path: Path) -> None:
-    with zipfile.ZipFile(wheels._write_wheel(tmp_path / "a.whl", wheels._list_library())) as wheel:
+    with zipfile.ZipFile(
+        wheels._write_wheel(tmp_path / "a.whl", wheels._list_library_files())
+    ) as wheel:
         wheel.extractall(tmp_path)
     assert digest_in(tmp_path / "map_reduce") == digest_code()
 

@@ -6,7 +6,7 @@ import pickle
 
 import pytest
 
-from map_reduce.client.explain import explain_measured
+from map_reduce.client.explain import explain_from_metrics
 from map_reduce.client.progress import JobProgress, format_position, list_stages
 from map_reduce.client.reporting.progress_bar import bar_html
 from map_reduce.client.reporting.stage_table import format_stage_lines
@@ -80,7 +80,7 @@ def test_hints_do_not_compare_tasks_of_different_stages():
     figures = Figures(map_s=Spread(10, 20.0, 0.1, 15.0), partition_bytes=Spread(16, 1e8, 1e3, 9e7))
 
     def advice(*stages):
-        return explain_measured(figures, Progress("done", stages=stages), combines=None).advice
+        return explain_from_metrics(figures, Progress("done", stages=stages), combines=None).advice
 
     assert len(advice()) == len(advice(SHUFFLED)) == 2
     assert advice(SHUFFLED, SHUFFLED) == ()
@@ -91,10 +91,10 @@ def test_hints_do_not_compare_tasks_of_different_stages():
 
 def test_few_splits_are_not_blamed_on_compression():
     figures = Figures(input_bytes=2 << 20, split_bytes=Spread(1, 2e6, 2e6, 2e6), slots=8)
-    assert explain_measured(figures, Progress("done"), combines=None).advice == ()
+    assert explain_from_metrics(figures, Progress("done"), combines=None).advice == ()
 
 
 def test_explanation_sums_uploaded_copied_and_shuffled_bytes():
     figures = Figures(uploaded_bytes=1000, copied_bytes=4000, shuffle_moved_bytes=500)
-    text = " ".join(str(explain_measured(figures, Progress("done"), combines=None)).split())
+    text = " ".join(str(explain_from_metrics(figures, Progress("done"), combines=None)).split())
     assert "moved 5.5 kB uploaded 1 kB, copied 4 kB, shuffled 500 B" in text

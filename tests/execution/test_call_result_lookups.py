@@ -13,7 +13,7 @@ from map_reduce.execution.calls.batch_calls import BatchCall
 from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.lookup_channel import LookupChannel, build_reply
 from map_reduce.execution.calls.outcomes import RecordCall
-from map_reduce.execution.calls.previous_outcomes import EarlierCalls
+from map_reduce.execution.calls.previous_outcomes import CallOutcomeRestorer
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.messages.call_cache import AnswerKey, StoredAnswer
 
@@ -33,7 +33,7 @@ def channel_to(find):
 
 
 def earlier_calls(find):
-    return EarlierCalls(ManagedFunction(str, None), None, find, (), has_cache=True)
+    return CallOutcomeRestorer(ManagedFunction(str, None), None, find, (), has_cache=True)
 
 
 def test_lookup_reply_is_reassembled_from_multiple_parts(monkeypatch):

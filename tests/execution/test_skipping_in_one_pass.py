@@ -16,7 +16,7 @@ from map_reduce.counters import counting
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.pipeline import fusion
 from map_reduce.execution.skipping import buffer_limit
-from map_reduce.execution.skipping.record_steps import DividedMap, DivisibleMap
+from map_reduce.execution.skipping.record_steps import DivisibleMap, MapSections
 from map_reduce.execution.skipping.unconfirmed_failures import STREAK_MAX
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages import Failed, Skipping, WholeWork
@@ -43,7 +43,7 @@ class Steps(DivisibleMap):
                 chain = fusion.expand(function, label, chain)
             if number == first:
                 batched, chain = chain.many, fusion.make_terminal_chain(chain)
-        return DividedMap(chain.many, False, tuple, batched, tuple(batchers), None, chain.counts)
+        return MapSections(chain.many, False, tuple, batched, tuple(batchers), None, chain.counts)
 
 
 def run(function, records, reduce=lambda key, values: values):

@@ -67,7 +67,7 @@ def test_package_logger_is_configured_after_package_creates_it(tmp_path, monkeyp
         "root": (logging.root.level, *usual, ""),
         "stars": (logging.ERROR, *usual, "stars"),
     }
-    log_settings.set_logging({"disabled": 0, "loggers": loggers})
+    log_settings.apply_logging_settings({"disabled": 0, "loggers": loggers})
     try:
         assert importlib.import_module("stars").log.level == logging.ERROR
     finally:
@@ -85,7 +85,7 @@ def test_a_package_that_adds_handlers_to_its_logger_logs_each_line_once(tmp_path
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "meta_path", [*sys.meta_path])
     told = logging.ERROR, True, False, [("stderr", 0, {}, None, None)], {}, ""
-    log_settings.set_logging({"disabled": 0, "loggers": {"loud": told}})
+    log_settings.apply_logging_settings({"disabled": 0, "loggers": {"loud": told}})
     try:
         assert len(logging.getLogger("loud").handlers) == 1
         loud = importlib.import_module("loud")
@@ -190,7 +190,9 @@ def test_log_forwarding_replaces_handlers_added_on_import(tmp_path, monkeypatch)
     lines = []
     monkeypatch.setattr(log_settings.PROCESS, "send_log_record", lambda _, line: lines.append(line))
     told = logging.INFO, False, False, [("stderr", 0, {}, "> %(message)s", None)], {}, ""
-    log_settings.set_logging({"disabled": 0, "loggers": {"late": told}, "forwards": True})
+    log_settings.apply_logging_settings(
+        {"disabled": 0, "loggers": {"late": told}, "forwards": True}
+    )
     try:
         importlib.import_module("late")
         logging.getLogger("late").info("once")
@@ -202,7 +204,7 @@ def test_log_forwarding_replaces_handlers_added_on_import(tmp_path, monkeypatch)
 
 def test_log_file_handler_in_stored_pickle_is_ignored():
     told = logging.INFO, True, False, [("/var/log/old.log", 0, {}, None, None)], {}, ""
-    log_settings.set_logging({"disabled": 0, "loggers": {"stored": told}})
+    log_settings.apply_logging_settings({"disabled": 0, "loggers": {"stored": told}})
     logger = logging.root.manager.loggerDict.pop("stored")
     assert (logger.level, logger.handlers) == (logging.INFO, [])
 
@@ -238,7 +240,7 @@ def test_restoring_package_log_filter_does_not_import_the_package(tmp_path, monk
     logger.filters.clear()
     logger.setLevel(logging.NOTSET)
     try:
-        log_settings.set_logging(settings)
+        log_settings.apply_logging_settings(settings)
         assert "chat" not in sys.modules
         chat = importlib.import_module("chat")
         assert (logger.level, [*map(type, logger.filters)]) == (logging.DEBUG, [chat.Redact])

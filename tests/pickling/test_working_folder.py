@@ -9,7 +9,7 @@ from urllib.error import HTTPError
 import pytest
 
 from map_reduce.pickling.process_state import ProcessState
-from map_reduce.pickling.working_folder import enter_folder, stamp_folder
+from map_reduce.pickling.working_folder import enter_folder, get_folder_stamp
 from map_reduce.system import machine
 
 
@@ -33,7 +33,7 @@ def become_machine(monkeypatch, boot, file_system):
 
 
 def test_worker_enters_working_folder_even_if_its_files_changed(project):
-    stamp = stamp_folder()
+    stamp = get_folder_stamp()
     (project / "new").touch()
     os.chdir("/")
     assert enter_folder(stamp) == ""
@@ -41,7 +41,7 @@ def test_worker_enters_working_folder_even_if_its_files_changed(project):
 
 
 def test_different_folder_at_same_path_is_not_entered(project):
-    stamp = stamp_folder()
+    stamp = get_folder_stamp()
     os.chdir("/")
     project.rename(project.with_name("moved"))
     assert enter_folder(stamp) == f"it does not see the script's folder {project}"
@@ -64,7 +64,7 @@ def test_remote_worker_enters_working_folder_only_if_it_is_on_shared_storage(
     project, monkeypatch, here, there, is_shared
 ):
     become_machine(monkeypatch, "one", here)
-    stamp = stamp_folder()
+    stamp = get_folder_stamp()
     become_machine(monkeypatch, "another", there)
     os.chdir(project.parent)
     assert (enter_folder(stamp) == "") is is_shared
@@ -72,7 +72,7 @@ def test_remote_worker_enters_working_folder_only_if_it_is_on_shared_storage(
 
 
 def test_folder_without_permission_is_not_entered(project):
-    stamp, user = stamp_folder(), os.geteuid()
+    stamp, user = get_folder_stamp(), os.geteuid()
     os.chdir("/")
     project.chmod(0)
     os.seteuid(user or 65534)
@@ -87,7 +87,7 @@ def test_folder_without_permission_is_not_entered(project):
 
 def test_deleted_folder_is_usable_only_if_process_is_already_in_it(project):
     project.rmdir()
-    stamp = stamp_folder()
+    stamp = get_folder_stamp()
     assert enter_folder(stamp) == ""
     os.chdir("/")
     assert enter_folder(stamp) == "the script's working folder was deleted"

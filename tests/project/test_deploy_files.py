@@ -13,7 +13,7 @@ import yaml
 
 from map_reduce.cli.parser import build_parser
 from map_reduce.server.configs import ClusterConfig, NodeConfig
-from map_reduce.server.serve import stop_s_max
+from map_reduce.server.serve import shutdown_timeout_s
 
 FOLDER = Path(__file__).parents[2] / "deploy"
 OTHER_VARIABLES = {"POD_NAME", "MR_LOG_FORMAT", "MR_LOG_LEVEL"}
@@ -64,7 +64,7 @@ def test_supervisor_grace_period_exceeds_node_shutdown_time(nodes: dict[str, Any
         matches = re.findall(setting, (root / file).read_text())
         assert matches, file
         given_s += map(int, matches)
-    assert min(given_s) >= stop_s_max(NodeConfig()) + 3
+    assert min(given_s) >= shutdown_timeout_s(NodeConfig()) + 3
 
 
 def test_locally_loaded_image_is_used_without_pulling(nodes: dict[str, Any]) -> None:

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from map_reduce.client.inputs.stable.contents import format_for_keys
+from map_reduce.client.inputs.stable.contents import get_format_key_fields
 from map_reduce.messages.splits import ColumnType, Rows, TextFormat
 from map_reduce.readers.csv.cell_types import CellReader, TypeMismatch, encode_type, infer_type
 from map_reduce.util.native import compiled
@@ -117,7 +117,7 @@ def test_only_unambiguous_types_are_inferred(texts: list[str], kind: str) -> Non
 
 def test_untyped_csv_keeps_cache_key_of_earlier_releases() -> None:
     rows = ["csv", "", [], True, 0, "", "", True, [], [], False, 0, False, False, False, "", "", ""]
-    encoded = msgspec.msgpack.encode(format_for_keys(TextFormat(rows=Rows("csv"))))
+    encoded = msgspec.msgpack.encode(get_format_key_fields(TextFormat(rows=Rows("csv"))))
     assert encoded == msgspec.msgpack.encode(["utf-8", "strict", "", "\n", rows])
 
 

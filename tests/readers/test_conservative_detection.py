@@ -12,7 +12,7 @@ from map_reduce import Csv, JsonArray, JsonLines, maps, reducers
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.errors import InputEncodingError, InputUnreadableError, MapReduceWarning
-from map_reduce.readers.detection.contents import format_of_text
+from map_reduce.readers.detection.contents import detect_format_from_text
 from map_reduce.testing import sequential
 from map_reduce.testing.input_records import recognise_map
 from map_reduce.util.written_numbers import EITHER, UNKNOWN
@@ -198,14 +198,16 @@ def test_decimal_mark_inferred_from_single_cell_causes_warning(save):
 )
 def test_json_lines_are_detected_despite_corrupt_first_line(save, first):
     text = "\n".join([first, '{"n": 1}', '{"n', *(json.dumps({"n": n}) for n in range(2, 9))])
-    assert {format_of_text(text, name, ["n"]) for name in ("a", "a.json")} == {"jsonl"}
+    assert {detect_format_from_text(text, name, ["n"]) for name in ("a", "a.json")} == {"jsonl"}
     splits = plan_file_splits(describe_input(JsonLines(save(text))), 1).splits
     found = records_of(((split, None) for split in splits), keep_bad=True)
     assert [value["n"] for _, value in found if type(value) is dict] == [*range(1, 9)]
 
 
 def test_json_array_with_commas_on_separate_lines_is_detected():
-    assert format_of_text("[\n" + "\n,\n".join(['{"n": 1}'] * 60) + "\n]", "a.json") == "json"
+    assert (
+        detect_format_from_text("[\n" + "\n,\n".join(['{"n": 1}'] * 60) + "\n]", "a.json") == "json"
+    )
 
 
 def test_skipping_remainder_of_corrupt_file_causes_warning(save):

@@ -30,7 +30,7 @@ from map_reduce.pickling import arrival
 from map_reduce.pickling.pickler import ValuePickler, dump_bytes
 from map_reduce.shipping import functions as shipping
 from map_reduce.shipping.functions import pickle_functions
-from map_reduce.shipping.installed_imports import digest_of_imports, find_packages_of_job
+from map_reduce.shipping.installed_imports import digest_of_imports, find_job_packages
 from map_reduce.shipping.items import pickle_items, unpickle
 from map_reduce.util.user_warnings import logged_warnings
 
@@ -288,10 +288,10 @@ def test_packages_used_by_job_functions_are_detected(monkeypatch):
     helper = type(sys)("helper")
     helper.np = pytest.importorskip("numpy")
     monkeypatch.setitem(sys.modules, "helper", helper)
-    assert find_packages_of_job(b"numpy.array", {"numpy"}, set()) == {"numpy"}
-    assert find_packages_of_job(b"helper", {"numpy"}, {"helper"}) == {"numpy"}
-    assert find_packages_of_job(b"json", {"numpy"}, set()) == set()
-    assert find_packages_of_job(b"PATH=/envs/numpy/bin", set(), set()) == set()
+    assert find_job_packages(b"numpy.array", {"numpy"}, set()) == {"numpy"}
+    assert find_job_packages(b"helper", {"numpy"}, {"helper"}) == {"numpy"}
+    assert find_job_packages(b"json", {"numpy"}, set()) == set()
+    assert find_job_packages(b"PATH=/envs/numpy/bin", set(), set()) == set()
 
 
 class Connection(threading.local):

@@ -44,7 +44,7 @@ MUTANTS = {
     "events wake their request": (lender.Lender, "has_events", do_nothing, "L9", 2),
     "batches make room": (BatchScheduler, "_find_blocker", do_nothing, "L10", 15),
     "lanes make room": (CallStreamScheduler, "_preempt_if_urgent", do_nothing, "L10", 17),
-    "idle lanes end": (FairQueue, "keeps_others_waiting", do_nothing, "L11", 28),
+    "idle lanes end": (FairQueue, "are_other_jobs_waiting", do_nothing, "L11", 28),
 }
 
 

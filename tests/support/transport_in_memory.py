@@ -17,7 +17,7 @@ from functools import partial
 from map_reduce.dht.transport import Handler, ToHold, wire
 from map_reduce.dht.transport.roles import Caller, Role
 from map_reduce.dht.transport.threads import DaemonThreadPool
-from map_reduce.dht.transport.wire import answer, request_hold
+from map_reduce.dht.transport.wire import answer, get_pending_long_poll
 from map_reduce.errors import ConfigError, NotListening, PortTakenError, Unreachable
 from map_reduce.messages import Message, Request
 from map_reduce.messages.identifiers import Address
@@ -183,7 +183,7 @@ class MemoryTransport:
     def await_news(self, request: Request, exchange: _Exchange) -> float:
         """Wait while the request is held, or until either transport is closed; return the seconds.
         The asking transport calls this."""
-        hold = request_hold(self._to_hold, request)
+        hold = get_pending_long_poll(self._to_hold, request)
         if hold is None:
             return 0.0
         start_s = time.monotonic()

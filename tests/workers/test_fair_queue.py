@@ -211,6 +211,6 @@ def test_own_queued_tasks_do_not_count_as_other_jobs_waiting():
     slots = Slots(1)
     slots.add("loop", 2)
     job = slots.queue.take().job
-    assert not slots.queue.keeps_others_waiting(job)
+    assert not slots.queue.are_other_jobs_waiting(job)
     slots.add("other", 1)
-    assert slots.queue.keeps_others_waiting(job)
+    assert slots.queue.are_other_jobs_waiting(job)

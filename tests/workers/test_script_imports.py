@@ -87,7 +87,7 @@ def test_submodules_are_imported_early_only_if_their_package_is_loaded(
     importlib.import_module("preloaded")
     monkeypatch.setattr(PROCESS, "defers_imports", True)
     queue("preloaded.extra named.extra named other.extra other")
-    with script_imports.loading_functions():
+    with script_imports.function_loading_scope():
         assert names & sys.modules.keys() == {"preloaded.extra"}
         importlib.import_module("named")
     assert names & sys.modules.keys() == {"preloaded.extra", "named.extra"}

@@ -101,7 +101,7 @@ def sent(value):
 
 
 def outcome(make_table, *arguments):
-    with mock.patch.object(columns, "_warn_of_spelling") as warn:
+    with mock.patch.object(columns, "_warn_spelling_mismatch") as warn:
         try:
             table = make_table(*arguments)
         except (ConfigError, OutputError) as error:

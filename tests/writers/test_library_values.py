@@ -5,7 +5,7 @@ from pydantic import BaseModel, Field, RootModel
 
 from map_reduce.errors import OutputError
 from map_reduce.execution.pipeline.keys import make_hashable
-from map_reduce.writers.arrow_table import array_of_cells
+from map_reduce.writers.arrow_table import cells_to_array
 from map_reduce.writers.columns import split_all
 from map_reduce.writers.items import items_to_table
 from map_reduce.writers.values import json_encoder
@@ -43,7 +43,7 @@ def test_torch_tensor_is_written_like_numpy_array(shape, dtype):
     torch = pytest.importorskip("torch")
     tensor = torch.ones(shape, dtype=getattr(torch, dtype), requires_grad=True)
     assert items_to_table([{"v": tensor}]) == items_to_table([{"v": torch.ones(shape).numpy()}])
-    assert array_of_cells([tensor]).to_pylist() == [tensor.tolist()]
+    assert cells_to_array([tensor]).to_pylist() == [tensor.tolist()]
 
 
 def test_a_sqlalchemy_row_loses_no_column():

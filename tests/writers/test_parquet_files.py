@@ -70,7 +70,7 @@ def test_numpy_values_are_accepted_without_a_trial_arrow_conversion(code, monkey
     vector = np.array([0, 1, -1]).astype(code)
     row = {"vector": vector[::2], "empty": vector[:0], "number": vector[-1]}
     assert items_to_table([row])["vector"].to_pylist() == [vector[::2].tolist()]
-    monkeypatch.delattr("map_reduce.writers.items.table_of_columns")
+    monkeypatch.delattr("map_reduce.writers.items.build_table_from_columns")
     assert len(item_to_table_row(row)[1]) == 3
 
 
@@ -78,7 +78,7 @@ def test_numpy_values_are_accepted_without_a_trial_arrow_conversion(code, monkey
 def test_common_decimals_skip_trial_conversion(text, monkeypatch):
     row = {"price": Decimal(text)}
     assert items_to_table([row]).to_pylist() == [row]
-    monkeypatch.delattr("map_reduce.writers.items.table_of_columns")
+    monkeypatch.delattr("map_reduce.writers.items.build_table_from_columns")
     assert item_to_table_row(row)[1] == [Decimal(text)]
 
 

@@ -43,7 +43,7 @@ class ResultFile(NamedTuple):
         return decode_row(data) if self.journal is None else self.journal.decode(data, answer_id)
 
 
-def choose_file_bytes_max(store: CacheStore) -> int:
+def max_result_file_size(store: CacheStore) -> int:
     """Return the maximum size of a result file. A file with a single result can be larger."""
     return min(FILE_BYTES_MAX, store.limit_bytes() // FILES_IN_LIMIT_MIN)
 

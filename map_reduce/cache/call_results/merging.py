@@ -13,10 +13,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from map_reduce.cache.call_results.file_format import FileIndex, IndexRow, is_intact
-from map_reduce.cache.call_results.files import FileBuilder, choose_file_bytes_max, read_indexes
+from map_reduce.cache.call_results.files import FileBuilder, max_result_file_size, read_indexes
 from map_reduce.cache.store import CacheStore
 from map_reduce.messages.cache import CacheEntry, derive_key
-from map_reduce.messages.entry_names import ResultFileName, call_results_age, has_results_from_0_3
+from map_reduce.messages.entry_names import ResultFileName, call_results_age, has_v0_3_call_results
 
 log = logging.getLogger("map_reduce.cache.answers.merging")
 
@@ -40,7 +40,7 @@ class Merger:
 
     def merge_tiers(self, entries: Sequence[CacheEntry]) -> int:
         """Merge each tier that has at least ``FAN_IN`` files, and return the number of merges."""
-        bytes_max = choose_file_bytes_max(self._store)
+        bytes_max = max_result_file_size(self._store)
         tiers: defaultdict[int | None, list[CacheEntry]] = defaultdict(list)
         for entry in entries:
             tiers[_find_tier(entry, bytes_max)].append(entry)
@@ -96,7 +96,7 @@ class Merger:
             index_bytes,
             # The names are in row order, so equal file names imply equal contents.
             derive_key(*names)[:16],
-            any(map(has_results_from_0_3, names)),
+            any(map(has_v0_3_call_results, names)),
         )
         return self._store.replace(parts, str(name), path)
 

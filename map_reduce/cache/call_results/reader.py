@@ -60,12 +60,12 @@ class CallResultReader:
             index = self._load()
             if not index.ids:
                 return [None] * len(keys)
-            answers, repeats = self._find_once(index, keys)
+            answers, repeats = self._try_lookup(index, keys)
             for _ in range(READS_MAX - 1):
                 if not repeats:
                     break
                 positions = [*repeats]
-                found, again = self._find_once(index, [*repeats.values()])
+                found, again = self._try_lookup(index, [*repeats.values()])
                 if len(found) < len(positions):
                     del answers[positions[len(found)] :]
                 for position, answer in zip(positions, found, strict=False):
@@ -90,7 +90,7 @@ class CallResultReader:
                 if index is not None:
                     yield file, index
 
-    def _find_once(
+    def _try_lookup(
         self, index: CallResultIndex, keys: Sequence[AnswerKey]
     ) -> tuple[list[StoredAnswer | None], dict[int, AnswerKey]]:
         """Look up the leading keys, until their results reach ``FOUND_BYTES_MAX``.
@@ -133,7 +133,7 @@ class CallResultReader:
             if not failed:
                 index.drop(slot for slot in own if slot not in intact)
         if unread:
-            self._follow_merges(index)
+            self._relocate_merged_results(index)
         return rows
 
     def _read_slots(
@@ -178,7 +178,7 @@ class CallResultReader:
                     rows[slot] = row
         return rows, unread, damaged
 
-    def _follow_merges(self, index: CallResultIndex) -> None:
+    def _relocate_merged_results(self, index: CallResultIndex) -> None:
         """Relocate the results of deleted files to the merged files that replaced them."""
         listed = {entry.name for entry in list_files(self._store, self._key)}
         if not listed:

@@ -15,7 +15,7 @@ from map_reduce.cache.call_results.file_format import (
     to_row,
     token_set_id,
 )
-from map_reduce.cache.call_results.files import FileBuilder, choose_file_bytes_max, list_files
+from map_reduce.cache.call_results.files import FileBuilder, list_files, max_result_file_size
 from map_reduce.cache.call_results.legacy_journals import UndecodedJournal
 from map_reduce.cache.call_results.merging import FAN_IN, Merger
 from map_reduce.cache.store import CacheStore, EntryOwner
@@ -46,7 +46,7 @@ class CallResultWriter:
 
     def add(self, tokens: ObjectTokens, rows: Sequence[JournalRow]) -> None:
         """Store the successful calls in ``rows``. After this returns, they survive a kill."""
-        files = [*map(self._put, self._fill_files(tokens, rows))]
+        files = [*map(self._put, self._pack_rows_into_files(tokens, rows))]
         # Merge at random instead of after a fixed count. This keeps the number of files low even if
         # there are many writers that each add only a few.
         is_due = any(is_stored and os.urandom(1)[0] % FAN_IN == 0 for is_stored in files)
@@ -78,9 +78,11 @@ class CallResultWriter:
         while self._merger.merge_tiers(list_files(self._store, self._key)):
             log.debug("merged small files of answers")
 
-    def _fill_files(self, tokens: ObjectTokens, rows: Iterable[JournalRow]) -> list[FileBuilder]:
+    def _pack_rows_into_files(
+        self, tokens: ObjectTokens, rows: Iterable[JournalRow]
+    ) -> list[FileBuilder]:
         token_set = token_set_id(tokens)
-        bytes_max = choose_file_bytes_max(self._store)
+        bytes_max = max_result_file_size(self._store)
         builders: list[FileBuilder] = []
         for row in rows:
             if row.has_failed:

@@ -393,7 +393,7 @@ class HostAgent:
         if node := self._read_node("leaving.json"):
             handover_s = float(node["setup"]["environment"].get("MR_HANDOVER_S_MAX", HANDOVER_S))
             _send_signal(node["pid"], signal.SIGTERM)
-            _wait_until(lambda: not self._is_own(node["pid"]), 2 * handover_s + EXIT_S_MAX)
+            _wait_until(lambda: not self._owns_process(node["pid"]), 2 * handover_s + EXIT_S_MAX)
         self._kill_processes()
         (self._folder / "leaving.json").unlink(missing_ok=True)
 
@@ -412,14 +412,14 @@ class HostAgent:
         except (FileNotFoundError, ValueError):
             # A power failure can leave the file empty.
             return None
-        return node if self._is_own(node["pid"]) else None
+        return node if self._owns_process(node["pid"]) else None
 
-    def _is_own(self, pid: int) -> bool:
+    def _owns_process(self, pid: int) -> bool:
         return os.fsencode(f"{OWNER_VARIABLE}={self._folder}") in _read_process(pid, "environ")
 
     def _kill_processes(self) -> None:
         def kill() -> bool:
-            found = [*filter(self._is_own, _list_processes())]
+            found = [*filter(self._owns_process, _list_processes())]
             for pid in found:
                 _send_signal(pid, signal.SIGKILL)
             return not found

@@ -11,7 +11,7 @@ import msgspec
 
 from map_reduce.cli.ssh_setup.fleet import Fleet
 from map_reduce.cli.ssh_setup.membership import accept_nodes, await_health, use_cluster
-from map_reduce.cli.ssh_setup.planning import describe_other_protocol
+from map_reduce.cli.ssh_setup.planning import describe_incompatible_nodes
 from map_reduce.cli.ssh_setup.route import find_listening_hosts
 from map_reduce.cli.ssh_setup.state import (
     STATE_NAME,
@@ -51,7 +51,7 @@ def stop_cluster_nodes(
     others = [host for host in deployment.hosts if host not in hosts]
     if deployment.protocol != PROTOCOL_NUMBER and find_listening_hosts(deployment, others):
         # The remaining nodes could not be asked whether they have taken over the data.
-        raise ConfigError(describe_other_protocol(deployment.protocol))
+        raise ConfigError(describe_incompatible_nodes(deployment.protocol))
     with contextlib.closing(Fleet(deployment, hosts, show)) as fleet:
 
         def stop(name: str) -> None:

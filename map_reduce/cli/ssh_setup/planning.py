@@ -130,7 +130,7 @@ def describe_disk_shortage(facts: HostFacts, installed_bytes: int) -> str:
     )
 
 
-def describe_other_cluster(name: str, facts: HostFacts, port: int) -> str:
+def describe_cluster_conflict(name: str, facts: HostFacts, port: int) -> str:
     """Return the message for a host whose port belongs to another cluster."""
     return (
         f"port {port} belongs to a cluster that is already there ({facts.other_cluster}). To use "
@@ -156,7 +156,7 @@ def apply_flags(
     if not 1024 <= changed.port < 65535:
         raise ConfigError(f"--port must be between 1024 and 65534, got {changed.port}")
     if deployment.is_up and changed.protocol != deployment.protocol:
-        raise ConfigError(describe_other_protocol(deployment.protocol))
+        raise ConfigError(describe_incompatible_nodes(deployment.protocol))
     before = _get_immutable_settings(deployment)
     after = _get_immutable_settings(changed)
     for title in before:
@@ -203,7 +203,7 @@ def expose_to_workers(environment: Mapping[str, str]) -> dict[str, str]:
     return {**environment, WORKER_VARIABLES: " ".join(names)}
 
 
-def describe_other_protocol(protocol: int) -> str:
+def describe_incompatible_nodes(protocol: int) -> str:
     """Return the error message for nodes with a different protocol, including how to upgrade."""
     text = f"the nodes run {describe_mismatch(protocol)}. No host was changed"
     if protocol > PROTOCOL_NUMBER:

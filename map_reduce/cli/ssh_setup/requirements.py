@@ -127,7 +127,7 @@ def fetch_one_wheel(platform: HostPlatform, name: str, version: str, downloads: 
     Raises:
         HostError: pip cannot find such a wheel.
     """
-    kept = downloads / f"single-{PYTHON}-{_name_platform(platform)}" / name / version
+    kept = downloads / f"single-{PYTHON}-{_format_platform_name(platform)}" / name / version
     if not kept.exists():
         kept.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=downloads) as scratch:
@@ -164,7 +164,7 @@ def fetch_wheels(
     text = read_requirements(requirements) if requirements else ""
     wanted = repr((PYTHON, sorted(pins), text, sorted(installed.items())))
     key = hashlib.sha256(wanted.encode()).hexdigest()[:16]
-    kept = downloads / _name_platform(platform) / key
+    kept = downloads / _format_platform_name(platform) / key
     if not kept.exists() or _LOCAL_PACKAGE.search(text):
         kept.parent.mkdir(parents=True, exist_ok=True)
         arguments = [*pins, *(("--requirement", str(requirements)) if requirements else ())]
@@ -179,7 +179,7 @@ def fetch_wheels(
     return found
 
 
-def _name_platform(platform: HostPlatform) -> str:
+def _format_platform_name(platform: HostPlatform) -> str:
     return "-".join(map(str, (*platform[:2], *platform.glibc)))
 
 

@@ -81,7 +81,7 @@ class Rollout:
         )
         if not fleet.running:
             return ["no node is running"]
-        self._forget_replaced(named, added=len(fleet.running - known))
+        self._remove_replaced_hosts(named, added=len(fleet.running - known))
         use_cluster(self._deployment, client_certs)
         self._show("waiting until the ring is healthy")
         if problems := self._restart_outdated():
@@ -104,7 +104,7 @@ class Rollout:
         errors = dict[str, HostError]()
         for name in fleet.usable_hosts:
             if other := (facts := fleet.facts[name]).other_cluster:
-                text = planning.describe_other_cluster(name, facts, self._deployment.port)
+                text = planning.describe_cluster_conflict(name, facts, self._deployment.port)
                 fleet.failures[name] = errors.setdefault(other, HostError(text))
         return bool(errors)
 
@@ -264,7 +264,7 @@ class Rollout:
         self._deployment = msgspec.structs.replace(self._deployment, hosts=hosts, is_up=True)
         save_deployment(self._deployment)
 
-    def _forget_replaced(self, named: Sequence[str], added: int) -> None:
+    def _remove_replaced_hosts(self, named: Sequence[str], added: int) -> None:
         fleet = self._fleet
         replaced = planning.choose_replaced_hosts(filter(fleet.is_lost, fleet.hosts), named, added)
         for name in replaced:

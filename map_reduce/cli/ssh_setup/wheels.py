@@ -71,9 +71,9 @@ def build_release(
         choice.add_extras()
     elif scope == "all":
         choice.add_all()
-    packages: dict[str, Path | Contents] = {OWN_NAME: _list_library()}
+    packages: dict[str, Path | Contents] = {OWN_NAME: _list_library_files()}
     for name, source in {**needed, **choice.chosen, **fetched}.items():
-        packages[name] = source if isinstance(source, Path) else _list_package(name, source)
+        packages[name] = source if isinstance(source, Path) else _list_package_files(name, source)
     checksum = hashlib.sha256(PYTHON.encode())
     installed_bytes = 0
     for name in sorted(packages):
@@ -110,7 +110,7 @@ def _compare_versions(wheels: Mapping[str, Path]) -> tuple[str, ...]:
     )
 
 
-def _list_package(name: str, package: Distribution) -> Contents:
+def _list_package_files(name: str, package: Distribution) -> Contents:
     """Return an installed package's files, including scripts and data outside site-packages."""
     files: Contents = {}
     made_on_host = {f"bin/{entry.name}" for entry in package.entry_points}
@@ -134,7 +134,7 @@ def _reset_shebang(program: Path) -> Path | bytes:
         return b"#!python\n" + file.read() if first[:2] == b"#!" and b"python" in first else program
 
 
-def _list_library() -> Contents:
+def _list_library_files() -> Contents:
     """Return the files of the running copy of this library.
 
     In a clone, these files can be newer than those that pip has recorded.

@@ -10,11 +10,11 @@ import msgspec
 from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.combiners import describe_combining
 from map_reduce.client.cache.feeds import CachedFeed, add_fingerprint_part
-from map_reduce.client.cache.lookup import CacheLookup, CacheUse
+from map_reduce.client.cache.lookup import CacheLookup, JobLookupResult
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.inputs.seeding import describe_job_seed_paths
 from map_reduce.client.inputs.splitter import InputSplitter, SplitInput
-from map_reduce.client.inputs.stable.contents import format_for_keys
+from map_reduce.client.inputs.stable.contents import get_format_key_fields
 from map_reduce.fingerprints import fingerprint_code
 from map_reduce.job import Job
 from map_reduce.messages import BlockRef
@@ -29,7 +29,7 @@ def open_lookup(session: Session, job: Job) -> CacheLookup:
 
 def look_up_job(
     lookup: CacheLookup, job: Job, sources: Sequence[object], split_input: SplitInput
-) -> CacheUse:
+) -> JobLookupResult:
     """Look up a job's only feed in the cache. Raises ConfigError for a missing dependency."""
     cache = job.options.caching
     assert cache is not None
@@ -75,7 +75,7 @@ def _with_seed(
 def digest_formats(sources: Iterable[object]) -> bytes:
     """Return a digest of the formats in which the file inputs among ``sources`` are read."""
     formats = [
-        format_for_keys(source.format) for source in sources if isinstance(source, FileInput)
+        get_format_key_fields(source.format) for source in sources if isinstance(source, FileInput)
     ]
     return digest_of(msgspec.msgpack.encode(formats))
 

@@ -77,7 +77,7 @@ change the key. The cache handles the other fields separately.
 """
 
 
-def describe_form(part: PlanPart) -> tuple[str, list[Any]]:
+def get_cache_key_fields(part: PlanPart) -> tuple[str, list[Any]]:
     """Return the name and the field values with which a plan part enters a cache key.
 
     A field that is not listed in ``FORMS`` is preceded by its name.

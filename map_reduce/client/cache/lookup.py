@@ -36,7 +36,7 @@ FEWER_PARTITIONS_MAX = 4
 """Maximum factor by which a job reduces its partition count to match its cached entries."""
 
 
-class FoundFeed(NamedTuple):
+class FeedLookupResult(NamedTuple):
     """The result of looking up one feed: its cached entries, and the record of its last run.
 
     Attributes:
@@ -68,10 +68,10 @@ class FoundFeed(NamedTuple):
             yield from () if source is None else source.tokens
 
 
-class CacheUse(NamedTuple):
+class JobLookupResult(NamedTuple):
     """The cache lookup results for all feeds of one job."""
 
-    feeds: tuple[FoundFeed, ...]
+    feeds: tuple[FeedLookupResult, ...]
 
     def summary(self, *, is_forecast: bool = False) -> str:
         """Describe what is reused from the cache, and why the rest is not."""
@@ -122,10 +122,12 @@ class CacheLookup:
         self.job_name = job_name
         self._skips = options.skip is not None
 
-    def look_up(self, feeds: Sequence[CachedFeed]) -> CacheUse:
-        return CacheUse(tuple(map(self._look_up_feed, feeds)))
+    def look_up(self, feeds: Sequence[CachedFeed]) -> JobLookupResult:
+        return JobLookupResult(tuple(map(self._look_up_feed, feeds)))
 
-    def record_run(self, use: CacheUse, job_id: str, others: Iterable[CachedCode] = ()) -> None:
+    def record_run(
+        self, use: JobLookupResult, job_id: str, others: Iterable[CachedCode] = ()
+    ) -> None:
         """Record the feeds, so that the next run can report what has changed.
 
         This also emits any warnings about the code of the feeds and of ``others``.
@@ -136,10 +138,10 @@ class CacheLookup:
         warn_about_uncacheable_code(self.store, owner, codes)
         for found in use.feeds:
             if found.run != found.last_run:
-                self._warn_of_variables(found)
+                self._warn_about_changed_env_vars(found)
                 save_run(self.store, owner, found.feed, found.run)
 
-    def _warn_of_variables(self, found: FoundFeed) -> None:
+    def _warn_about_changed_env_vars(self, found: FeedLookupResult) -> None:
         """Warn if changed environment variables are the only reason why nothing is reused.
 
         Other changes, such as code edits, need no warning: the user knows about them, and the
@@ -155,7 +157,7 @@ class CacheLookup:
             hint = 'To keep results across such changes, pass Options(cache=Cache(version="1"))'
             warn_about_invalidated_results(self.job_name, last.parts, run.parts, changed, hint)
 
-    def _look_up_feed(self, feed: CachedFeed) -> FoundFeed:
+    def _look_up_feed(self, feed: CachedFeed) -> FeedLookupResult:
         keys = feed.list_keys()
         entries = self.store.find({key for own in keys for key in own})
         others: set[str] = set()
@@ -191,4 +193,4 @@ class CacheLookup:
         cached = CachedInput(feed.stage, feed.input, tuple(splits), combiner=feed.combining.tag)
         last_run = load_last_run(self.store, self.job_name, feed)
         run = FeedRun.of(feed, sample_keys([split.key for split in filter(None, splits)]))
-        return FoundFeed(feed, cached, run, last_run, obstacles)
+        return FeedLookupResult(feed, cached, run, last_run, obstacles)

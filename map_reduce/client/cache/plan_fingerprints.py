@@ -15,7 +15,7 @@ from msgspec.structs import asdict, astuple, replace
 from map_reduce import reducers
 from map_reduce.client.cache.combiners import CombinerSettings, describe_combining
 from map_reduce.client.cache.feeds import add_fingerprint_part
-from map_reduce.client.cache.key_forms import PlanPart, describe_form
+from map_reduce.client.cache.key_forms import PlanPart, get_cache_key_fields
 from map_reduce.client.cache.last_run import STEPS_PART
 from map_reduce.client.cache.lookup import CacheLookup
 from map_reduce.execution.pipeline import plan
@@ -118,7 +118,7 @@ class Fingerprinter:
                 if version is not None:
                     function = self.fingerprint_functions([function], version).digest
                 part = replace(part, function=function)
-            name, values = describe_form(part)
+            name, values = get_cache_key_fields(part)
             # With a version, two lambdas can be distinguished only by their step numbers.
             number = None if self._version is None else part.label.number
             for form, has_types in (untyped, False), (typed, True):

@@ -123,7 +123,7 @@ class NameResolver:
         texts = []
         for choice in self._choices.values():
             if others := [other for other in choice.others if other.digest not in in_use]:
-                texts.append(_describe_offer(choice.name, others))
+                texts.append(_format_reuse_suggestion(choice.name, others))
                 warn(texts[-1], subject=f"earlier results for {choice.name.digest.hex()}")
         return texts
 
@@ -155,7 +155,7 @@ class NameResolver:
         own = None if entry is None else decode_run_metadata(self._store, entry, Namesake)
 
         @functools.cache
-        def list_others() -> list[Namesake]:
+        def list_reuse_candidates() -> list[Namesake]:
             notes = (
                 decode_run_metadata(self._store, entry, Namesake) for entry in entries.values()
             )
@@ -164,14 +164,14 @@ class NameResolver:
             listed += (member for member in unlisted if member.digest not in digests)
             return [*filter(self._has_results, listed)]
 
-        for other in list_others() if self._accepted else ():
-            if _derive_take_over_code(name, other) in self._accepted:
+        for other in list_reuse_candidates() if self._accepted else ():
+            if _derive_takeover_code(name, other) in self._accepted:
                 return _Choice(name, other.digest, True, own)
         if own is not None and own.is_taken_over:
             return _Choice(name, own.digest, True, own)
         if self._store.find(set(keys)) or self._has_results(own):
             return _Choice(name, name.exact, False, own)
-        others = [other for other in list_others() if other.digest != name.exact]
+        others = [other for other in list_reuse_candidates() if other.digest != name.exact]
         return _Choice(name, name.exact, False, own, others)
 
     def _has_results(self, member: Namesake | None) -> bool:
@@ -196,7 +196,7 @@ def _family_key(name: Name) -> str:
     return derive_key(ENTRY_FORMAT, "family", name.family)
 
 
-def _derive_take_over_code(name: Name, other: Namesake) -> str:
+def _derive_takeover_code(name: Name, other: Namesake) -> str:
     return derive_key(name.exact, other.digest)[:CODE_DIGITS]
 
 
@@ -207,12 +207,12 @@ def _describe(name: Name, digest: bytes, keys: list[str]) -> Namesake:
     )
 
 
-def _describe_offer(name: Name, others: Sequence[Namesake]) -> str:
+def _format_reuse_suggestion(name: Name, others: Sequence[Namesake]) -> str:
     """Return the warning that offers to take over the results of the most similar members."""
     own = _describe(name, name.exact, [])
     differences: dict[str, list[str]] = {}
     pairs = (
-        (_list_differences(other, own), _derive_take_over_code(name, other)) for other in others
+        (_list_differences(other, own), _derive_takeover_code(name, other)) for other in others
     )
     for found, code in sorted(pairs, key=lambda pair: len(pair[0]) or math.inf):
         # Several names can share the same results, so keep only the closest match.

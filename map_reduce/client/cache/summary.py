@@ -24,7 +24,7 @@ class FeedHistory(NamedTuple):
     last: FeedRun | None
     obstacles: Mapping[str, str]
 
-    def find_obstacle(self, splits: Iterable[CachedSplit]) -> str:
+    def find_unusable_entry_reason(self, splits: Iterable[CachedSplit]) -> str:
         return next(filter(None, (self.obstacles.get(split.key) for split in splits)), "")
 
 
@@ -55,7 +55,7 @@ def summarize_reuse(
         return "mapping everything: a later run cannot recognise this input"
     run, last, _ = history
     if not any(split.ranges for split in filter(None, splits)):
-        if obstacle := history.find_obstacle(filter(None, splits)):
+        if obstacle := history.find_unusable_entry_reason(filter(None, splits)):
             return f"mapping everything again: it was {obstacle}"
         if last is None or last.files.keys().isdisjoint(run.files):
             return "mapping everything: it is not in the cache yet"
@@ -97,7 +97,8 @@ def _count_files(
         else:
             in_part += any(split.ranges for split in own)
             reasons[
-                history.find_obstacle(own) or _cache_miss_reason(encode_name(name), history)
+                history.find_unusable_entry_reason(own)
+                or _cache_miss_reason(encode_name(name), history)
             ] += 1
     return _Reuse("file", reused, reasons, in_part)
 
@@ -116,7 +117,7 @@ def _count_items(
         own = sum((count if part.last is None else part.last) - part.first for part in split.ranges)
         reused += own
         reason = UNFINISHED if content.digest in known else "new or changed, or near such items"
-        reasons[history.find_obstacle([split]) or reason] += count - own
+        reasons[history.find_unusable_entry_reason([split]) or reason] += count - own
     return _Reuse("item", reused, +reasons)
 
 

@@ -53,7 +53,7 @@ def check_packages(session: Session, modules: Collection[str], policy: str) -> f
         return frozenset()
 
     own = find_versions(modules)
-    stamps = tuple((module, stamp) for module in own if (stamp := _stamp_if_on_path(module)))
+    stamps = tuple((module, stamp) for module in own if (stamp := _get_module_file_stamp(module)))
     responses = query_packages(session, members, GetPackages(tuple(sorted(modules)), stamps))
     nodes = {member: response for member, response in responses.items() if response.has_slots}
     missing = _find_missing(modules, own, nodes)
@@ -134,7 +134,7 @@ def _has_module(name: str) -> bool:
     return bool(find_paths(name.partition(".")[0]))
 
 
-def _stamp_if_on_path(module: str) -> FileStamp | None:
+def _get_module_file_stamp(module: str) -> FileStamp | None:
     """Return the stamp of one of a module's files, or None if the module is not on the import path.
 
     Workers that see this file can import the module, because they search the script's import path

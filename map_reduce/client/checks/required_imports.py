@@ -33,7 +33,7 @@ from map_reduce.util.bytecode import find_leading_globals, find_leading_imports
 _FALSE_IN_WORKERS = ("__name__ == '__main__'", "TYPE_CHECKING", "typing.TYPE_CHECKING")
 
 
-def find_certain_imports(function: object, used: UsedModules) -> Iterator[tuple[str, str]]:
+def find_required_imports(function: object, used: UsedModules) -> Iterator[tuple[str, str]]:
     """Yield each installed top-level module that ``function`` needs, with the import's location."""
     while isinstance(function, partial | types.MethodType):
         if isinstance(function, types.MethodType):

@@ -83,9 +83,9 @@ def list_function_modules(function: object, used: UsedModules) -> Iterator[Neede
     """Yield the modules that every call of a user's function needs."""
     if used.installed:
         # Imported lazily, because many scripts use no installed packages.
-        from map_reduce.client.checks.required_imports import find_certain_imports
+        from map_reduce.client.checks.required_imports import find_required_imports
 
-        for module, location in find_certain_imports(function, used):
+        for module, location in find_required_imports(function, used):
             yield NeededModule(module, "", f"for the import in {location}")
 
 

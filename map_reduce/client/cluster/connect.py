@@ -44,6 +44,6 @@ def open_cluster(
         ) from error
 
 
-def no_cluster_is_named(address: str | None) -> bool:
+def is_cluster_unspecified(address: str | None) -> bool:
     """Return True if neither the command line nor the environment specifies a cluster."""
     return address is None and os.environ.get(ADDRESS_VARIABLE, "") in ("", EMBEDDED, INLINE)

@@ -12,7 +12,7 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
-from map_reduce.client.cluster.connect import no_cluster_is_named, open_cluster
+from map_reduce.client.cluster.connect import is_cluster_unspecified, open_cluster
 from map_reduce.client.dashboard.script_source import ScriptSource
 from map_reduce.client.dashboard.server import DashboardServer
 from map_reduce.client.dashboard.sources import ClusterSource
@@ -63,7 +63,7 @@ def serve(
         try:
             session = open_cluster(address, certs)
         except NoNodeError as error:
-            if error.untrusted or not no_cluster_is_named(address):
+            if error.untrusted or not is_cluster_unspecified(address):
                 raise
             print("No cluster is known here: the page shows what runs inside your scripts.")
         else:
@@ -73,13 +73,13 @@ def serve(
         cleanup.callback(server.close)
         print(f"Open the page with this one-time link (Ctrl-C to stop):\n\n    {server.link()}\n")
         sys.stdout.flush()
-        if browser and has_screen():
+        if browser and can_open_gui_browser():
             cleanup.enter_context(open_in_browser(server.link()))
         signals.Event().wait()
     return 0
 
 
-def has_screen() -> bool:
+def can_open_gui_browser() -> bool:
     """Return whether a graphical browser can be opened. A text browser would block the terminal."""
     if not sys.stdout.isatty():
         return False

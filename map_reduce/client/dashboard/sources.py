@@ -411,7 +411,7 @@ class JobViewCache:
             self._tally, self._figures = status.tally, status.figures
             self._totals_at_s = time.time()
         if wants_totals:
-            self._next_totals_s = _next_request_s(start_s, TOTALS_S_MAX)
+            self._next_totals_s = _next_request_time_s(start_s, TOTALS_S_MAX)
         status = msgspec.structs.replace(status, tally=self._tally, figures=self._figures)
         tasks = self._tasks(status)
         self._timeline = self._timeline if tasks is None else tasks.timeline
@@ -456,12 +456,12 @@ class JobViewCache:
         except ClusterError:
             # The node runs an older version, or is about to stop.
             return None
-        self._next_tasks_s = _next_request_s(start_s, LIST_S_MAX)
+        self._next_tasks_s = _next_request_time_s(start_s, LIST_S_MAX)
         self._last_tasks = reply if isinstance(reply, JobTasks) else None
         return self._last_tasks
 
 
-def _next_request_s(start_s: float, pause_s_max: float) -> float:
+def _next_request_time_s(start_s: float, pause_s_max: float) -> float:
     """Return when to repeat a request sent at ``start_s``. Slower requests are repeated later."""
     now_s = time.monotonic()
     return now_s + min(pause_s_max, (now_s - start_s) / MASTER_TIME_FRACTION_MAX)

@@ -14,7 +14,7 @@ import msgspec
 from map_reduce.client.cluster.findings import strip_rule_number
 from map_reduce.client.cluster.ring_report import RingReport
 from map_reduce.client.cluster.status import usage_fields
-from map_reduce.client.explain import Explanation, explain_measured
+from map_reduce.client.explain import Explanation, explain_from_metrics
 from map_reduce.client.history.records import build_job_report
 from map_reduce.client.progress import JobProgress, format_position, is_open, list_visible_stages
 from map_reduce.client.reporting import step_table
@@ -120,7 +120,7 @@ def job_page_view(
     progress = job.progress
     figures = job.figures
     current_timeline = timeline if tasks is None else tasks.timeline
-    explanation = explain_measured(figures, progress, combines=None, tally=job.tally)
+    explanation = explain_from_metrics(figures, progress, combines=None, tally=job.tally)
     return {
         "id": job.job_id,
         "name": job.name,

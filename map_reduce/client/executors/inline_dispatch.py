@@ -16,7 +16,7 @@ from map_reduce.client.reporting.tracebacks import remove_library_frames
 from map_reduce.errors import MapReduceError
 from map_reduce.execution.loops.submitted_calls import CallOutcome, SerializedCall
 from map_reduce.job import Job
-from map_reduce.pickling.own_objects import take_error
+from map_reduce.pickling.own_objects import pop_original_error
 from map_reduce.system import signals
 
 
@@ -43,7 +43,7 @@ class InlineDispatcher(BaseDispatcher):
             # This outcome means that the initializer has failed (``workers/preparation.py``).
             if isinstance(outcome, BrokenExecutor):
                 self._broken = outcome
-            elif type(outcome) is tuple and (own := take_error(outcome[0])) is not None:
+            elif type(outcome) is tuple and (own := pop_original_error(outcome[0])) is not None:
                 remove_library_frames(own)
                 outcome = own
             calls.recipient.take(number, [outcome])

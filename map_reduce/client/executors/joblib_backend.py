@@ -123,12 +123,12 @@ class _PerParallelBackend(AutoBatchingMixin, JoblibBackend):  # type: ignore[mis
         if callback is not None and self._context.session.inline is not None:
             # Raise any error here. joblib would discard its frames, and debuggers need them.
             future.result()
-            self._call_back(partial(callback, future))
+            self._run_or_queue_callback(partial(callback, future))
         elif callback is not None:
             future.add_done_callback(callback)
         return future
 
-    def _call_back(self, callback: Callable[[], object]) -> None:
+    def _run_or_queue_callback(self, callback: Callable[[], object]) -> None:
         """Run the callback of an already finished call, without recursion.
 
         Each callback submits the next call. Unless callbacks were queued here, the stack would grow

@@ -36,7 +36,7 @@ from map_reduce.client.loops.dependencies import BatchDependencies, CodeBytes, S
 from map_reduce.execution.loops.submitted_calls import run_call
 from map_reduce.job import Job, Options
 from map_reduce.pickling import buffers
-from map_reduce.pickling.introspection import replacing_namespaces
+from map_reduce.pickling.introspection import override_namespaces
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.bundle import list_own_modules
 from map_reduce.shipping.large_values import SeparateBuffers
@@ -58,7 +58,7 @@ class PoolCallSerializer(CallSerializer):
     """
 
     def __init__(self, session: Session, options: Options, pool: PoolArguments) -> None:
-        wrap = partial(_create_added_job, options)
+        wrap = partial(_create_job_for_definitions, options)
         self._pickle_bundle = partial(pickle_definitions, session, wrap, PoolArguments())
         super().__init__(self._pickle_bundle)
         self._call_pickler = _PoolPickler
@@ -99,7 +99,7 @@ class PoolCallSerializer(CallSerializer):
             for token, value in needed.items()
         )
         separate = SeparateBuffers()
-        with replacing_namespaces(
+        with override_namespaces(
             self._earlier | {id(self._main): present if is_later else earlier}
         ):
             code = self._pickle_bundle(needed, function, separate)
@@ -159,5 +159,5 @@ def _without_pools(namespace: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _create_added_job(options: Options, definitions: Definitions) -> Job:
+def _create_job_for_definitions(options: Options, definitions: Definitions) -> Job:
     return Job(partial(run_call, definitions), max, options=options)

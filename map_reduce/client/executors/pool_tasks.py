@@ -33,7 +33,7 @@ from map_reduce.execution.loops.submitted_calls import (
 )
 from map_reduce.job import Options
 from map_reduce.pickling.arrays import VIEW_OBSERVER
-from map_reduce.pickling.module_loader import find_endless_import
+from map_reduce.pickling.module_loader import extract_import_loop_error
 from map_reduce.pickling.ownership import find_import_site
 from map_reduce.util.user_warnings import warn
 
@@ -129,7 +129,7 @@ class PoolTasks:
             self._pickle(self._packer.pack, (function, (), {}))
         except Exception as error:
             # Any other error occurs again for each task, and becomes its result.
-            if find_endless_import(str(error)):
+            if extract_import_loop_error(str(error)):
                 raise
 
     def close(self) -> None:
@@ -151,7 +151,7 @@ class PoolTasks:
             self.changed.notify_all()
         self._dispatcher.abort()
         # A callback runs in one of the dispatcher's threads, which cannot join itself.
-        if not self._dispatcher.owns_this_thread:
+        if not self._dispatcher.in_dispatcher_thread:
             self.join()
 
     def join(self) -> None:

@@ -20,7 +20,7 @@ _SHARED_ARRAY = (
 )
 
 
-def views_shared_memory(array: Any) -> bool:
+def is_shared_memory_view(array: Any) -> bool:
     """Return whether a NumPy array is a writable view of memory that other processes can share.
 
     Memmaps do not count, because workers write their changes back to the file.
@@ -54,7 +54,7 @@ class PoolWarnings:
 
     def inspect_view(self, array: Any) -> None:
         """Record whether an array that is being pickled is a writable view of shared memory."""
-        self._has_shared_array = self._has_shared_array or views_shared_memory(array)
+        self._has_shared_array = self._has_shared_array or is_shared_memory_view(array)
 
     def report_shared_array(self) -> None:
         """Warn if a view of shared memory was pickled. Call this only after pickling succeeds."""

@@ -34,7 +34,7 @@ class BaseDispatcher:
     _broken: Exception | None = None
 
     @property
-    def owns_this_thread(self) -> bool:
+    def in_dispatcher_thread(self) -> bool:
         return threading.current_thread() in self._threads
 
     def check_open(self) -> None:

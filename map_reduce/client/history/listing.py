@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from map_reduce.client.cluster.connect import no_cluster_is_named, open_cluster
+from map_reduce.client.cluster.connect import is_cluster_unspecified, open_cluster
 from map_reduce.client.cluster.health import ClusterHealth, check_health, explain_outage_errors
 from map_reduce.client.cluster.jobs import JobInfo, list_cluster_jobs
 from map_reduce.client.history.sources import (
@@ -141,7 +141,7 @@ def format_job_list(
         except NoNodeError as error:
             jobs = (
                 past_jobs(open_script_history(), past_max)
-                if no_cluster_is_named(address) and past_max and not error.untrusted
+                if is_cluster_unspecified(address) and past_max and not error.untrusted
                 else []
             )
             if not jobs:

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from map_reduce.client.cluster.connect import no_cluster_is_named, open_cluster
+from map_reduce.client.cluster.connect import is_cluster_unspecified, open_cluster
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.history.records import find_any_job, find_script_record
 from map_reduce.client.reporting.formatting import printable
@@ -152,7 +152,7 @@ def print_logs(address: str | None, certs: str | Path | None, prefix: str, *, fo
     try:
         _print_from_cluster(address, certs, prefix, follow=follow)
     except (NoNodeError, JobLostError):
-        if not no_cluster_is_named(address) or not _print_from_script(prefix):
+        if not is_cluster_unspecified(address) or not _print_from_script(prefix):
             raise
 
 

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from map_reduce.client.cluster.connect import no_cluster_is_named, open_cluster
+from map_reduce.client.cluster.connect import is_cluster_unspecified, open_cluster
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.jobs import JobInfo, find_job, list_cluster_jobs, resolve_job_id
-from map_reduce.client.explain import Explanation, JobReport, explain_measured
+from map_reduce.client.explain import Explanation, JobReport, explain_from_metrics
 from map_reduce.client.history.replay import FailedCall, list_failed_calls
 from map_reduce.client.history.sources import (
     ClusterHistory,
@@ -133,7 +133,7 @@ class JobRecord:
 
     def explain(self) -> Explanation:
         """Return a report on how the job was split, how much data it moved, and how evenly."""
-        return explain_measured(self._figures, self._progress, combines=None, tally=self._tally)
+        return explain_from_metrics(self._figures, self._progress, combines=None, tally=self._tally)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the record as a dict of JSON-serializable values."""
@@ -273,14 +273,14 @@ def find_job_record(
     try:
         session = open_cluster(address, certs)
     except NoNodeError:
-        if not no_cluster_is_named(address):
+        if not is_cluster_unspecified(address):
             raise
         return find_script_record(prefix)
     try:
         on_connect(session)
         return find_cluster_record(session, prefix)
     except JobLostError:
-        if not no_cluster_is_named(address):
+        if not is_cluster_unspecified(address):
             raise
         return find_script_record(prefix)
     finally:

@@ -171,7 +171,7 @@ def describe_input(
         paths = _as_paths(data)
         if paths:
             return _list_files(paths, TextFormat(), skip_unreadable, names)
-        _warn_of_file_names(data)
+        _warn_if_items_are_file_names(data)
         return ItemInput(data, keyed=False, length=len(data))
     try:
         iter(data)
@@ -221,7 +221,7 @@ def _as_paths(data: list[Any] | tuple[Any, ...]) -> list[os.PathLike[str]]:
     return list(data)
 
 
-def _warn_of_file_names(data: list[Any] | tuple[Any, ...]) -> None:
+def _warn_if_items_are_file_names(data: list[Any] | tuple[Any, ...]) -> None:
     """Warn if the items are file names, for example from ``glob.glob("*.txt")``.
 
     The map function would receive the names, and not the contents of the files.

@@ -94,7 +94,7 @@ class FileInput(msgspec.Struct, frozen=True):
     If so, no result depends on the split boundaries.
     """
 
-    def as_unread(self, path: str, error: Exception) -> UnreadFile:
+    def make_unread_file(self, path: str, error: Exception) -> UnreadFile:
         """Return an ``UnreadFile`` that reports an entire file as skipped because of ``error``."""
         size_bytes = self.stored[path].end if path in self.stored else 0
         return UnreadFile(self.name_of(path), str(error), size_bytes)

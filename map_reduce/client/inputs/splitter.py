@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from map_reduce.client.inputs.inference.notices import (
     KINDS_WITH_PARTS,
-    describe_guesses,
+    describe_detected_settings,
     report_findings,
 )
 from map_reduce.client.inputs.items.chunking import SINGLE_TASK_CHUNKS, item_chunks
@@ -164,7 +164,7 @@ class InputSplitter:
         if source.format.rows.kind in KINDS_WITH_PARTS:
             from map_reduce.client.inputs.inference import selection_notices
 
-            selection_notices.report_selected_part(self._session, source)
+            selection_notices.report_selected_sheet_or_array(self._session, source)
         if not source.pipes:
             return source
         self._session.expect_work()
@@ -226,7 +226,7 @@ class InputSplitter:
             if self._stable:
                 from map_reduce.client.inputs.stable import stored_contents
 
-                contents += source.contents or stored_contents.describe_stored(source)
+                contents += source.contents or stored_contents.describe_stored_splits(source)
         elif isinstance(source, ItemInput):
             splits = tuple(self._inline_or_store(self._chunks(source, contents)))
         else:
@@ -312,7 +312,9 @@ class InputSplitter:
             else:
                 # For any other input, the detected format was reported when the job started.
                 if lasting or files.pipes:
-                    report_findings(self._session, block.path, describe_guesses(block.format))
+                    report_findings(
+                        self._session, block.path, describe_detected_settings(block.format)
+                    )
                 splits.append(self._store_text(block, lasting))
                 if self._stable:
                     contents.append(file_splits.describe_block(block))

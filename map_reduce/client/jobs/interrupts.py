@@ -170,7 +170,7 @@ def find_unfinished(jobs: Iterable[StartedJob]) -> list[StartedJob]:
     return running
 
 
-def warn_of_unfinished(session: Session, jobs: Mapping[str, str]) -> None:
+def warn_about_unfinished_jobs(session: Session, jobs: Mapping[str, str]) -> None:
     """Warn about each unfinished job before its node closes. ``jobs`` maps job ids to names."""
     for job_id, name in jobs.items():
         # The query fails if the job has expired or the node has stopped.

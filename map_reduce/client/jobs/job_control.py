@@ -23,7 +23,7 @@ from map_reduce.client.jobs.result_reader import ResultReader
 from map_reduce.client.jobs.submission import SubmittedJob
 from map_reduce.client.progress import JobProgress
 from map_reduce.client.reporting.failures import to_exception
-from map_reduce.client.reporting.task_output import notify_of_stored_output
+from map_reduce.client.reporting.task_output import print_stored_output_notice
 from map_reduce.client.reporting.tracebacks import with_short_tracebacks
 from map_reduce.client.results.fetch import fetch_result
 from map_reduce.errors import JobError, JobTimeoutError, MapReduceError
@@ -284,7 +284,7 @@ class JobControl(StoredInput):
         from map_reduce.client import explain
 
         status = self._monitor.status(tally=True)
-        return explain.explain_measured(
+        return explain.explain_from_metrics(
             status.figures, status.progress, combines=self._combines, tally=status.tally
         )._with_types(self._inferred_types)
 
@@ -428,7 +428,7 @@ class JobControl(StoredInput):
         """
         status = self._monitor.wait(start_s, timeout_s)
         if status.tally.has_printed:
-            notify_of_stored_output(self._session, self.id)
+            print_stored_output_notice(self._session, self.id)
         if self._job is not None and (status.failure is not None or status.tally.skipped):
             from map_reduce.client.history import replay
 
@@ -458,7 +458,7 @@ class JobControl(StoredInput):
     def _hide_summary(self) -> None:
         self._summarize = lambda status, time_s: None
 
-    def _wait_and_take_tally(self) -> Tally:
+    def _wait_and_get_tally(self) -> Tally:
         """Wait for the job and return its tally. The caller must warn about skipped records."""
         from map_reduce.client.reporting import job_warnings
 

@@ -24,9 +24,9 @@ from map_reduce.client.inputs.describe import (
     pin_inputs,
 )
 from map_reduce.client.inputs.inference import (
+    check_partition_column_usage,
     list_inferred_types,
     recognise_inputs,
-    warn_of_named_partitions,
     with_columns,
     with_types,
 )
@@ -99,12 +99,12 @@ def _describe(session: Session, job: Job, data: Any) -> tuple[Job, list[AnyInput
     with explain_missing_local_files(has_cluster=not session.is_embedded):
         sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
     for source in sources:
-        warn_of_named_partitions(source, (job.map, job.combine, job.reduce))
+        check_partition_column_usage(source, (job.map, job.combine, job.reduce))
     sources, function = recognise_inputs(session, sources, job.map)
     return job if function is job.map else replace(job, map=function), sources
 
 
-def find_submitted(session: Session, job_id: str) -> tuple[SubmittedJob, JobStatus]:
+def find_submitted_job(session: Session, job_id: str) -> tuple[SubmittedJob, JobStatus]:
     """Look up a job that was already submitted, and return it with its status.
 
     A new master knows neither the job's name nor its stages until it has read the specification,

@@ -16,7 +16,7 @@ from map_reduce.pickling.buffers import without_buffers
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.installed_imports import (
     digest_of_imports,
-    find_packages_of_job,
+    find_job_packages,
     list_modules_for_workers,
     select_preloadable,
 )
@@ -46,7 +46,7 @@ def describe_imports(
     """Return the values of ``Functions.imports`` and ``Functions.modules`` for a job or plan."""
     if not session.is_private or session.inline is not None:
         return (b"" if session.is_embedded else digest_of_imports()), b""
-    named = find_packages_of_job(without_buffers(pickled), used.installed, used.own)
+    named = find_job_packages(without_buffers(pickled), used.installed, used.own)
     named.update(item_packages)
     packages = set(select_preloadable(named))
     if session.reads_tables:

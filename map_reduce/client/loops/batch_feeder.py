@@ -58,7 +58,7 @@ class BatchFeeder:
         pacer = self._sizer
         # A failure discards the results of the whole batch, so its earlier items would have to be
         # processed again.
-        if items.must_send_singly or self._run.is_inline:
+        if items.must_send_individually or self._run.is_inline:
             return 1
         # If batches were shorter than a round trip, workers would sit idle waiting for the network.
         batch_s = max(choose_batch_s(now_s - self._start_s), latest.round_trip_s)

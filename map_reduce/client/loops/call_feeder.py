@@ -23,7 +23,7 @@ from map_reduce.scheduling.loops.ledger import ItemOutcomes
 from map_reduce.util.size_meter import SizeMeter
 
 if TYPE_CHECKING:
-    from map_reduce.client.loops.dedupe import EqualItems
+    from map_reduce.client.loops.dedupe import DuplicateItemTracker
     from map_reduce.client.loops.loop_cache import LoopCache
     from map_reduce.execution.calls.cached_results import CacheQuery, FoundCallResult
 
@@ -53,7 +53,7 @@ class CallFeeder:
         run: LoopRun,
         needs: BatchDependencies,
         cache: LoopCache | None,
-        equal_items: EqualItems | None,
+        equal_items: DuplicateItemTracker | None,
         stand_in: Any,
     ) -> None:
         self._stand_in = stand_in
@@ -100,7 +100,7 @@ class CallFeeder:
             else:
                 if self._cache is not None and question is not None:
                     self._cache.record_call(number, question)
-                call_ranges[-1].append(CallItem(number, item, self._digest_to_store(question)))
+                call_ranges[-1].append(CallItem(number, item, self._digest_for_caching(question)))
                 if self._equal_items is not None:
                     self._equal_items.record_call(first, number)
         self._group = group[handled:]
@@ -140,7 +140,7 @@ class CallFeeder:
         cache = self._cache
         equal_items = self._equal_items
         size = min(max(self._count_free_capacity(), 2 * self._calls_saved), GROUP_ITEMS_MAX)
-        if items.must_send_singly or (items.can_change and not (cache or equal_items)):
+        if items.must_send_individually or (items.can_change and not (cache or equal_items)):
             size = 1
         group: list[Any] = []
         deadline_s = time.monotonic() + GROUP_S_MAX
@@ -160,7 +160,7 @@ class CallFeeder:
             read_items.append((number, item, first, query))
         return read_items
 
-    def _digest_to_store(self, question: CacheQuery | None) -> bytes:
+    def _digest_for_caching(self, question: CacheQuery | None) -> bytes:
         if self._cache is None or question is None:
             return b""
         # If the item may have changed since the lookup, digest it again. A result must never be

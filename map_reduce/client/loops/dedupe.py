@@ -29,7 +29,7 @@ _SKIPPED = BadRecord(
 )
 
 
-class EqualItems:
+class DuplicateItemTracker:
     """Tracks the groups of equal items in a loop. A group's id is the index of its first item."""
 
     def __init__(self) -> None:

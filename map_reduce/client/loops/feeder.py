@@ -77,7 +77,7 @@ class LoopInput:
         self._since_s = math.inf  # start time of the current read
 
     @property
-    def must_send_singly(self) -> bool:
+    def must_send_individually(self) -> bool:
         """Whether the next item must be sent before another one is read."""
         return self._start_singly and self.count < SINGLE_ITEMS
 

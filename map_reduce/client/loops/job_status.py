@@ -85,7 +85,7 @@ def describe_loop(
         job = replace(job, timeline=timeline.condensed_snapshot(now_s))
     running = [attempt for attempt in scheduler.attempts.values() if not attempt.waits]
     oldest = heapq.nsmallest(SLOW_TASKS_MAX, running, key=attrgetter("since_s"))
-    slow = tuple(_describe_slow(attempt, now_s) for attempt in oldest)
+    slow = tuple(_make_slow_task(attempt, now_s) for attempt in oldest)
     tasks = JobTasks(
         job_id=identity.job_id,
         epoch=job.epoch,
@@ -157,7 +157,7 @@ def describe_progress(
     )
 
 
-def _describe_slow(attempt: Attempt, now_s: float) -> SlowTask:
+def _make_slow_task(attempt: Attempt, now_s: float) -> SlowTask:
     id_ = attempt.id
     node = attempt.node.member.address
     why = f"attempt {id_.number + 1}" if id_.number else ""

@@ -142,7 +142,7 @@ class MapLoop:
             while waiting and (next_number in waiting or not ordered):
                 outcomes = waiting.pop(next_number) if ordered else waiting.pop(next(iter(waiting)))
                 next_number = outcomes.end
-                self._record_taken(outcomes)
+                self._record_consumed_outcomes(outcomes)
                 self._bar.erase()
                 if skips is not None and (count := skips.count(outcomes, has_default)) is not None:
                     # Too many items were skipped. As in a plain loop, the results before the error
@@ -157,15 +157,15 @@ class MapLoop:
             if skips.is_exceeded:
                 raise run.fail(skips.describe())
 
-    def _record_taken(self, outcomes: Outcomes) -> None:
+    def _record_consumed_outcomes(self, outcomes: Outcomes) -> None:
         size_bytes = outcomes.memory_bytes
         self._waiting_bytes -= size_bytes
         self._taken_bytes += size_bytes
         self._taken.append(outcomes.first)
         if self._taken_bytes >= TAKEN_BYTES_MIN:
-            self._report_taken()
+            self._report_consumed_outcomes()
 
-    def _report_taken(self) -> None:
+    def _report_consumed_outcomes(self) -> None:
         self._run.record_taken(self._taken)
         self._taken = []
         self._taken_bytes = 0
@@ -186,7 +186,7 @@ class MapLoop:
         # The ledger counts consumed results against the memory limit until they are reported. It
         # could therefore hold back the very task that this thread is about to wait for.
         if self._taken and self._waiting_bytes + self._taken_bytes >= WAITING_BYTES_MAX:
-            self._report_taken()
+            self._report_consumed_outcomes()
         run = self._run
         timeout_s = self._feed()
         expects_update = self._items_done < self._input.count or self._input.is_awaited

@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from map_reduce.client.loops.dependencies import SharedBytes
-from map_reduce.client.reporting.task_output import notify_of_stored_output
+from map_reduce.client.reporting.task_output import print_stored_output_notice
 from map_reduce.errors import ClusterError, NotListening, NotTrusted, Refused, Unreachable
 from map_reduce.messages import names
 from map_reduce.messages.base import AMOUNT_MAX, Busy, Done, Message, msgpack_decoder
@@ -211,7 +211,7 @@ class NodeLink:
     def _send(self, message: Message) -> Message:
         return self._session.peers.send(self.member.address, message)
 
-    def _take_orders(self) -> Iterator[LoopOrder]:
+    def _drain_order_queues(self) -> Iterator[LoopOrder]:
         """Drain the queues, starting with the loop's state. Data is yielded as chunked orders."""
         while True:
             try:
@@ -261,7 +261,9 @@ class NodeLink:
         message = GetLoopEvents(self._job_id, self._number, self._received, self._ordered, hold_s)
         reply = self._request(message, LoopEvents)
         if reply.has_printed:
-            self._listener.call_soon(partial(notify_of_stored_output, self._session, self._job_id))
+            self._listener.call_soon(
+                partial(print_stored_output_notice, self._session, self._job_id)
+            )
         events = [*reply.events]
         for index, event in enumerate(events):
             if isinstance(event, BatchEnded):
@@ -314,7 +316,7 @@ class LocalLink(NodeLink):
 
     def flush(self) -> None:
         if self._queue or self._states or not self._ordered:
-            self._run_and_report_errors(lambda: self._order([*self._take_orders()]))
+            self._run_and_report_errors(lambda: self._order([*self._drain_order_queues()]))
 
     def close(self, *, ends_loop: bool) -> None:
         self._session.changes.remove_listener(self._job_id, self._wake)
@@ -392,7 +394,7 @@ class RemoteLink(NodeLink):
             self._has_orders.clear()
             orders = []
             size_bytes = 0
-            for order in self._take_orders():
+            for order in self._drain_order_queues():
                 orders.append(order)
                 data = order.data if isinstance(order, PutData) else msgspec.msgpack.encode(order)
                 size_bytes += len(data)

@@ -29,7 +29,7 @@ _NEVER_READ = (
 )
 
 
-def present_results(
+def wrap_results_generator(
     results: Generator[T, None, None], iterables: Sequence[Iterable[Any]], *, can_skip: bool
 ) -> Generator[T, None, None]:
     """Wrap the results of ``server.map`` in a generator whose repr is helpful in a notebook.
@@ -38,7 +38,7 @@ def present_results(
     produce a result.
     """
     unread = [*iterables]
-    generator = _release_at_start(results, unread)
+    generator = _release_input_and_yield(results, unread)
     generator.__qualname__ = _NAME  # type: ignore[attr-defined]
     is_counted = all(map(has_exact_length, iterables))
     # Do not warn if the input is empty, because zip([], results) legitimately reads no results.
@@ -60,7 +60,7 @@ def _warn_if_unread(find_results: Callable[[], Any], warn: Callable[[str], None]
         warn(_NEVER_READ)
 
 
-def _release_at_start(results: Iterator[T], unread: list[Any]) -> Generator[T, None, None]:
+def _release_input_and_yield(results: Iterator[T], unread: list[Any]) -> Generator[T, None, None]:
     """Yield the results, after releasing the references to the input in ``unread``.
 
     A variable that still holds the generator must not keep the input in memory.

@@ -60,7 +60,7 @@ def map_items(
     name = arguments.name_call("map", arguments.check_function("map", function, can_be_async=True))
     length = count_items(iterables)
     if len(iterables) > 1:
-        iterables, arrays = _take_repeated_arrays(iterables)
+        iterables, arrays = _extract_repeated_arrays(iterables)
         function = spreading.spread(function, arrays)
     options = arguments.check_pipeline_options(without_time_limit(options))
     has_default = default is not ...
@@ -101,7 +101,7 @@ def map_items(
     loop_input = input_class(
         stable_items(*iterables, read=read_ahead if options.cache or dedupes else iter),
         length,
-        start_singly=_must_start_singly(iterables, length),
+        start_singly=_needs_single_item_batches(iterables, length),
         can_change=not all(map(is_standard_collection, iterables)),
     )
     loop_input.on_end = watch_for_missed_items(name, iterables)
@@ -128,7 +128,7 @@ def _describe_read_in_thread_error(
     )
 
 
-def _must_start_singly(iterables: Sequence[Iterable[Any]], length: int | None) -> bool:
+def _needs_single_item_batches(iterables: Sequence[Iterable[Any]], length: int | None) -> bool:
     """Return whether each of the first items needs a batch of its own.
 
     A batch is a single pickle, so an object that occurs in several of its items or results is
@@ -200,9 +200,9 @@ def _start(
         return map_loop.StartedRun(run, BatchFeeder(items, run, BatchDependencies(code)), warned)
     equal_items = None
     if policy.dedupe:
-        from map_reduce.client.loops.dedupe import EqualItems
+        from map_reduce.client.loops.dedupe import DuplicateItemTracker
 
-        equal_items = EqualItems()
+        equal_items = DuplicateItemTracker()
     key = "" if cache is None else cache.key
     limits = CallLimits(
         policy.concurrency, policy.rate_per_s, key, policy.calls_max, step=loop.label.text
@@ -214,7 +214,7 @@ def _start(
     )
 
 
-def _take_repeated_arrays(
+def _extract_repeated_arrays(
     iterables: Sequence[Iterable[Any]],
 ) -> tuple[list[Iterable[Any]], dict[int, Any]]:
     """Extract the large arrays that are passed as ``itertools.repeat(array)``.

@@ -53,13 +53,13 @@ class SkipLimit:
         self._examples += outcomes.bad[: BAD_RECORDS_SHOWN_MAX - len(self._examples)]
         if not self.is_exceeded:
             return None
-        allowed = self._count_allowed() - before
+        allowed = self._max_allowed_skips() - before
         absent = 0 if has_default else allowed
         return outcomes.left_out[allowed] - outcomes.first - absent if allowed >= 0 else 0
 
     @property
     def is_exceeded(self) -> bool:
-        return max(self._skipped, self._equal_skipped) > self._count_allowed()
+        return max(self._skipped, self._equal_skipped) > self._max_allowed_skips()
 
     def describe(self) -> Failure:
         """Return the failure to report when the skip limit is exceeded."""
@@ -74,7 +74,7 @@ class SkipLimit:
         allowed = f"at most {100 * self._skip.share:g} % may be"
         return make_skip_limit_failure(f"{part} cannot be processed, and {allowed}", self._examples)
 
-    def _count_allowed(self) -> int:
+    def _max_allowed_skips(self) -> int:
         if self._skip.share is None:
             return self._items if self._skip.up_to is None else self._skip.up_to
         total = self.length or max(ASSUMED_ITEMS_MIN, ASSUMED_LENGTH_FACTOR * self._items)

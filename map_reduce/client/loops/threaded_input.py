@@ -55,7 +55,7 @@ class ThreadedInput(LoopInput):
             self.is_awaited = self.has_more and not (self._buffer or self._has_ended)
             if self.is_awaited and not self._is_requested:
                 self._is_requested = True
-                self._requests.put(1 if self.must_send_singly else self._batch_size)
+                self._requests.put(1 if self.must_send_individually else self._batch_size)
             return self.has_more and not self.is_awaited
 
     def read(self, size: int) -> list[Any]:

@@ -90,7 +90,7 @@ def map_in_windows(
         return pipeline.Pipeline(runner, replace(mapped._step, name=name), options)
 
     def start(data: ItemInput, options: Options, had_gpus: bool) -> PipelineHandle[Any]:
-        handle = build(data, options)._start_for_loop(name, had_gpus=had_gpus)
+        handle = build(data, options)._start_iteration_run(name, had_gpus=had_gpus)
         # Each window is a job, and would repeat the warning about idle workers.
         handle._monitor.idle_watch = None
         return handle

@@ -109,7 +109,7 @@ class Actions(Generic[T_co]):
         >>> server.read(range(3)).collect()
         [0, 1, 2]
         """
-        return self._run_for_script("collect()", plan.StoreItems()).result()
+        return self._start_script_only_run("collect()", plan.StoreItems()).result()
 
     def __iter__(self) -> Iterator[T_co]:
         return self.stream()
@@ -132,7 +132,7 @@ class Actions(Generic[T_co]):
         return iterate_while_open(self._runner.session, self._loop(ordered))
 
     def _loop(self, ordered: bool) -> Iterator[T_co]:
-        handle = self._start_for_loop()
+        handle = self._start_iteration_run()
         try:
             yield from handle.stream(ordered=ordered)
         finally:
@@ -192,7 +192,7 @@ class Actions(Generic[T_co]):
         >>> server.read(["a b", "c"]).flat_map(str.split).count()
         3
         """
-        handle = self._run_for_script("count()", plan.CountItems())
+        handle = self._start_script_only_run("count()", plan.CountItems())
         count = handle.count()
         handle._show_report()
         handle.release()
@@ -221,7 +221,7 @@ class Actions(Generic[T_co]):
         last = reducing.add_fold(self._step, function, first)
         handle = Actions(self._runner, last, self._options)._run("reduce()", plan.StoreItems())
         self._last_run = handle._monitor
-        folded: U = reducing.get_folded(handle, first)
+        folded: U = reducing.await_fold_result(handle, first)
         return folded
 
     def show(self, n: int = 10) -> None:
@@ -320,7 +320,7 @@ class Actions(Generic[T_co]):
         check_format(format, TASK_FORMATS)
         check_header(header, format)
         destinations.open_destination(folder, storage_options, options, format).check()
-        with self._start_to_save(folder, format, options, header, storage_options) as handle:
+        with self._start_save_run(folder, format, options, header, storage_options) as handle:
             return handle.save(
                 folder, format, header=header, storage_options=storage_options, **options._asdict()
             )
@@ -349,11 +349,11 @@ class Actions(Generic[T_co]):
             if not save_as:
                 raise ConfigError("partition_by is for files; also pass their format as save_as")
             check_format(save_as, TASK_FORMATS)
-            return self._run_to_write(save_as, check_partition_by(partition_by), name)
+            return self._start_file_writing_run(save_as, check_partition_by(partition_by), name)
         if not save_as:
-            return self._with_schema(self._start_to_stream("start()", name))
+            return self._with_schema(self._start_streaming_run("start()", name))
         check_format(save_as, TASK_FORMATS)
-        return self._run_to_write(save_as, (), name)
+        return self._start_file_writing_run(save_as, (), name)
 
     def schema(self) -> dict[str, type | None] | None:
         """Return a dict of column names and their types, without running the pipeline.
@@ -412,7 +412,7 @@ class Actions(Generic[T_co]):
             return estimate.estimate_calls(self._runner, planned, self._options)
 
     @contextmanager
-    def _start_to_save(
+    def _start_save_run(
         self,
         folder: str | os.PathLike[str],
         format: str,
@@ -441,7 +441,7 @@ class Actions(Generic[T_co]):
         ) as staging:
             limits = options.limits.reserve_header(header)
             is_url = is_address(destinations.locate_folder(folder))
-            handle = self._run_to_write(
+            handle = self._start_file_writing_run(
                 format,
                 options.partition_by,
                 "",
@@ -461,7 +461,7 @@ class Actions(Generic[T_co]):
             yield handle
             handle.release()
 
-    def _run_to_write(
+    def _start_file_writing_run(
         self,
         format: str,
         partition_by: tuple[str, ...],
@@ -501,7 +501,7 @@ class Actions(Generic[T_co]):
         handle._find_schema = cache(lambda: schema or _find_schema(step))
         return handle
 
-    def _start_to_stream(
+    def _start_streaming_run(
         self, action: str, name: str = "", *, has_loop: bool = False, had_gpus: bool = False
     ) -> PipelineHandle[T_co]:
         with warning_scope():
@@ -511,12 +511,14 @@ class Actions(Generic[T_co]):
             )
             return self._start(planned, name)
 
-    def _start_for_loop(self, name: str = "", *, had_gpus: bool = False) -> PipelineHandle[T_co]:
+    def _start_iteration_run(
+        self, name: str = "", *, had_gpus: bool = False
+    ) -> PipelineHandle[T_co]:
         """Start a run whose items are consumed only by iteration.
 
         The job is cancelled when the script exits, even if the iterator is never closed.
         """
-        handle = self._start_to_stream("iteration", name, has_loop=True, had_gpus=had_gpus)
+        handle = self._start_streaming_run("iteration", name, has_loop=True, had_gpus=had_gpus)
         self._runner.release_at_script_exit(handle)
         return handle
 
@@ -575,7 +577,7 @@ class Actions(Generic[T_co]):
         with warning_scope():
             return self._start(self._plan(action, output))
 
-    def _run_for_script(self, action: str, output: plan.StageOutput) -> PipelineHandle[Any]:
+    def _start_script_only_run(self, action: str, output: plan.StageOutput) -> PipelineHandle[Any]:
         with warning_scope():
             return self._start(self._plan(action, output)._replace(is_for_script=True))
 

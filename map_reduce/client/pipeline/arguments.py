@@ -28,14 +28,14 @@ NAME_CHARACTERS_MAX = 40
 def find_user_line() -> str:
     """Return the file and line of the user's code that is calling this library."""
     frame = sys._getframe()
-    while frame.f_back is not None and _is_library(frame):
+    while frame.f_back is not None and _is_library_stack_frame(frame):
         if frame.f_globals.get("__package__") == "map_reduce.cli":
             return "the command line"
         frame = frame.f_back
     return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
 
 
-def _is_library(frame: FrameType) -> bool:
+def _is_library_stack_frame(frame: FrameType) -> bool:
     """Return whether a stack frame belongs to this library.
 
     Frames of ``contextlib`` count too, because the library's context managers are entered through
@@ -47,13 +47,15 @@ def _is_library(frame: FrameType) -> bool:
 
 def name_call(method: str, *arguments: Any) -> str:
     """Return a step's display name in the form of a call, such as "filter(is_paid)"."""
-    names = ", ".join(_name_argument(argument) for argument in arguments if argument is not None)
+    names = ", ".join(
+        _format_step_argument(argument) for argument in arguments if argument is not None
+    )
     return f"{method}({shortened(names, NAME_CHARACTERS_MAX)})"
 
 
-def _name_argument(argument: Any) -> str:
+def _format_step_argument(argument: Any) -> str:
     if isinstance(argument, partial):
-        return _name_argument(argument.func)
+        return _format_step_argument(argument.func)
     if isinstance(argument, dict | tuple):
         return ", ".join(map(repr, argument))
     if isinstance(argument, maps.Fields | maps.MatchedGroups | maps.Matches):

@@ -17,7 +17,7 @@ from map_reduce.client.cache.jobs import digest_formats, split_without_storing
 from map_reduce.client.cache.key_forms import PlanPart
 from map_reduce.client.cache.last_run import warn_of_changed_limits
 from map_reduce.client.cache.lineage import Lineage, SourceSplits
-from map_reduce.client.cache.lookup import CacheLookup, CacheUse, FoundFeed
+from map_reduce.client.cache.lookup import CacheLookup, FeedLookupResult, JobLookupResult
 from map_reduce.client.cache.plan_fingerprints import FeedCode, describe_stages
 from map_reduce.client.cache.restoring import restore_bad_records, restore_output
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
@@ -50,7 +50,7 @@ class _FeedLookup(NamedTuple):
     ``is_known`` is true if the feed's splits are known before the run.
     """
 
-    found: FoundFeed
+    found: FeedLookupResult
     read: StageInput
     is_known: bool
 
@@ -150,7 +150,7 @@ class PipelineCache:
 
         lineage = self._choose_stages(sources, restore)
         feeds = self._look_up(lineage, sources)
-        use = CacheUse(tuple(feed.found for feed in feeds))
+        use = JobLookupResult(tuple(feed.found for feed in feeds))
         owner = EntryOwner(job_id, self._job_name)
         for feed in self._list_uncached_feeds(use):
             warn_of_changed_limits(self._lookup.store, owner, feed)
@@ -213,7 +213,7 @@ class PipelineCache:
         known = Lineage(self._plan, self._codes, sources, self._store, self._skip)
         return step_shares, len(known.reused) / max(1, len(known.stages))
 
-    def _list_uncached_feeds(self, use: CacheUse) -> Iterator[CachedFeed]:
+    def _list_uncached_feeds(self, use: JobLookupResult) -> Iterator[CachedFeed]:
         """Yield the feeds that have an uncached split, then the feeds whose calls are all
         uncached."""
         for found in use.feeds:
@@ -328,7 +328,9 @@ class PipelineCache:
             splits, contents = sources[read.source]
             return feed._replace(
                 splits=splits,
-                contents=[content and _with_numbers(content, code) for content in contents],
+                contents=[
+                    content and _with_derived_seed_path(content, code) for content in contents
+                ],
                 name=self._names[read.source] if len(self._names) > 1 else "",
                 reading=digest_formats([self._inputs[read.source]]),
             )
@@ -343,7 +345,7 @@ class PipelineCache:
         )
 
 
-def _with_numbers(content: SplitContent, code: FeedCode) -> SplitContent:
+def _with_derived_seed_path(content: SplitContent, code: FeedCode) -> SplitContent:
     return content._replace(place=derive_key(content.place, *code.numbers)[:SEED_PATH_DIGITS])
 
 

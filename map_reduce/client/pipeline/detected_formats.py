@@ -27,7 +27,9 @@ def detect_feed_format(session: Session, feed: Feed, data: AnyInput) -> tuple[Fe
     A built-in map is adapted only if at most filters precede it, because a sample of the source
     says nothing about items that an earlier step has changed.
     """
-    feed = replace(feed, operations=tuple(_with_folder(op, data) for op in feed.operations))
+    feed = replace(
+        feed, operations=tuple(_with_seed_path_folder(op, data) for op in feed.operations)
+    )
     steps = feed.operations
     index = next((at for at, step in enumerate(steps) if _can_change_items(step)), None)
     if index is None or not isinstance(step := steps[index], ApplyReadyMade):
@@ -37,7 +39,7 @@ def detect_feed_format(session: Session, feed: Feed, data: AnyInput) -> tuple[Fe
     return replace(feed, operations=steps), data
 
 
-def _with_folder(step: ItemOperation, data: AnyInput) -> ItemOperation:
+def _with_seed_path_folder(step: ItemOperation, data: AnyInput) -> ItemOperation:
     if not isinstance(step, PlaceRecords):
         return step
     # Imported lazily, because few pipelines use seed paths.

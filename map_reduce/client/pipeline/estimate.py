@@ -85,7 +85,7 @@ def estimate_calls(runner: PipelineRunner, planned: PlanWithSources, options: Op
 
     Raises the same exceptions as a real run.
     """
-    warnings = _offer_cached_results(runner, planned, options)
+    warnings = _list_cache_adoption_warnings(runner, planned, options)
     stages = dict(enumerate(planned.plan.stages, 1))
     needs: dict[int, set[int]] = {}
     limited: set[int] = set()
@@ -127,7 +127,7 @@ def estimate_calls(runner: PipelineRunner, planned: PlanWithSources, options: Op
     return estimate
 
 
-def _offer_cached_results(
+def _list_cache_adoption_warnings(
     runner: PipelineRunner, planned: PlanWithSources, options: Options
 ) -> list[str]:
     """Return the warnings about adoptable call results that the real run would issue.

@@ -85,9 +85,9 @@ def with_last_run(planned: PlanText, status: JobStatus | None) -> PlanText:
     """Append the metrics of the last finished run, if any, to a plan description."""
     if status is None:
         return planned
-    from map_reduce.client.explain import explain_measured
+    from map_reduce.client.explain import explain_from_metrics
 
-    run = explain_measured(status.figures, status.progress, combines=None, tally=status.tally)
+    run = explain_from_metrics(status.figures, status.progress, combines=None, tally=status.tally)
     heading = (
         f"last run, {status.progress.phase} after {format_duration(status.progress.elapsed_s)}"
     )

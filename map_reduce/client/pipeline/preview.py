@@ -21,8 +21,8 @@ from typing import Any, NamedTuple, cast
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.files import text_splits
-from map_reduce.client.inputs.inference import table_warnings, warn_of_named_partitions
-from map_reduce.client.inputs.inference.notices import describe_guesses, report_findings
+from map_reduce.client.inputs.inference import check_partition_column_usage, table_warnings
+from map_reduce.client.inputs.inference.notices import describe_detected_settings, report_findings
 from map_reduce.client.inputs.items.chunking import item_chunks
 from map_reduce.client.inputs.kinds import (
     AnyInput,
@@ -151,7 +151,7 @@ class _Preview:
     def _finish_round(self, stage: int, index: int, handle: JobControl) -> None:
         """Wait for a round's job and record its tally, replacing any from a previous attempt."""
         handle._hide_summary()
-        self._tallies[stage, index] = handle.id, handle._wait_and_take_tally()
+        self._tallies[stage, index] = handle.id, handle._wait_and_get_tally()
         if self._keeps_jobs:
             self._jobs[stage, index] = handle._as_earlier_job()
 
@@ -211,7 +211,7 @@ class _Preview:
                 handle = self._submit(stage, round_, limit)
                 self._finish_round(number, index, handle)
                 if stage.call is not None:
-                    stage = _charge_calls(stage, handle)
+                    stage = _with_spent_calls(stage, handle)
                 items = _first_items(handle, limit)
                 yield from items[yielded:]
                 if (yielded := len(items)) != limit:
@@ -253,7 +253,7 @@ class _Preview:
                 split = _as_split(taken, request_origins, records)
                 handle = self._submit(calling, _Round(feed, (split,)), None)
                 self._finish_round(number, 2 * taken, handle)
-                calling = _charge_calls(calling, handle)
+                calling = _with_spent_calls(calling, handle)
                 for response in _first_items(handle, None):
                     call_results.update(equal_items.split_answers(response) if size else [response])
                 _, tally = self._tallies[number, 2 * taken]
@@ -287,7 +287,7 @@ class _Preview:
             else:
                 source = self._sources[feed.input.source]
                 data = source.describe_beginning(self._options.skip is not None)
-                warn_of_named_partitions(data, feed, partial(self._is_copied, source))
+                check_partition_column_usage(data, feed, partial(self._is_copied, source))
                 feed, data = with_record_batches(
                     *detect_feed_format(self._runner.session, feed, data)
                 )
@@ -300,7 +300,9 @@ class _Preview:
     def _report_guesses(self, pieces: tuple[Any, ...]) -> None:
         for piece in pieces:
             if isinstance(piece, text_splits.TextBlock):
-                report_findings(self._runner.session, piece.path, describe_guesses(piece.format))
+                report_findings(
+                    self._runner.session, piece.path, describe_detected_settings(piece.format)
+                )
 
     def _read_upstream_stage(
         self, number: int, earlier: int
@@ -314,7 +316,7 @@ class _Preview:
         has_origins = self._stages[earlier].describe_for_master().keeps_origins
         taken = 0
         while True:
-            wanted = max(_guess_needed(stage, self._count_missing(number)), taken // 2)
+            wanted = max(_estimate_items_needed(stage, self._count_missing(number)), taken // 2)
             if not (items := self.first(earlier, taken + wanted)[taken:]):
                 return
             lists = (
@@ -351,7 +353,7 @@ def _as_split(first: int, origins: list[Any], items: list[Any]) -> PartItems:
     return PartItems(pickle_items([origins, items], 0), None, len(items), first, bool(origins))
 
 
-def _guess_needed(stage: PlannedStage, missing: int) -> int:
+def _estimate_items_needed(stage: PlannedStage, missing: int) -> int:
     """Estimate how many input items a stage needs at least to produce ``missing`` items."""
     for operation in stage.operations:
         if isinstance(operation, CallItems) and operation.policy.dedupe and operation.batch_size:
@@ -365,7 +367,7 @@ def _guess_needed(stage: PlannedStage, missing: int) -> int:
     return missing
 
 
-def _charge_calls(stage: PlannedStage, handle: PipelineHandle[Any]) -> PlannedStage:
+def _with_spent_calls(stage: PlannedStage, handle: PipelineHandle[Any]) -> PlannedStage:
     """Wait for a round, and return a copy of the stage that counts its calls as spent.
 
     Spent calls count against ``calls_max``.

@@ -17,7 +17,7 @@ from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.arguments import check_function, find_user_line, name_call
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.errors import FunctionError, InputError, JobError
-from map_reduce.execution.error_text import has_binary_parameter_names
+from map_reduce.execution.error_text import has_operand_parameter_names
 from map_reduce.execution.pipeline import folding, plan
 from map_reduce.util.bytecode import is_same_function
 from map_reduce.util.user_warnings import warn
@@ -50,7 +50,7 @@ def add_fold(last: steps.Step, function: Any, initial: tuple[Any, ...]) -> steps
     return steps.ReduceStep(name, place, (pairs,), whole, part, is_part=True)
 
 
-def get_folded(handle: PipelineHandle[tuple[str, Any]], initial: tuple[Any, ...]) -> Any:
+def await_fold_result(handle: PipelineHandle[tuple[str, Any]], initial: tuple[Any, ...]) -> Any:
     """Wait for the job of :func:`add_fold`, and return its value."""
     if pairs := handle.result():
         return pairs[0][1]
@@ -81,7 +81,7 @@ def reject_fold_function(function: Any) -> None:
         raise FunctionError(f"the function of {name} {hint}")
     if (
         inspect.isfunction(function)
-        and has_binary_parameter_names(function.__code__)
+        and has_operand_parameter_names(function.__code__)
         and any(is_same_function(function.__code__, fold.__code__) for fold in _SILENT_FOLDS)
     ):
         warn(

@@ -34,7 +34,7 @@ from map_reduce.errors import ConfigError, FunctionError, shown
 from map_reduce.execution.pipeline import plan, rows, spreading
 from map_reduce.execution.pipeline.rows import ValueSource
 from map_reduce.reducers.dicts import check_reducer
-from map_reduce.reducers.figures import NO_ROW, Figure, FiguresReducer, FigureWithNone
+from map_reduce.reducers.figures import NO_ROW, AggregateIncludingNone, Figure, FiguresReducer
 from map_reduce.util.user_warnings import warn
 
 _EXAMPLE = 'total=("amount", reducers.sum)'
@@ -101,7 +101,11 @@ def with_column(
     step = name_call("with_column", function)
     rule = plan.ResultRule(as_default(default), name, columns if len(columns) > 1 else columns[0])
     if len(columns) > 1:
-        function = spreading.over_lists(function) if batch_size else spreading.spread(function, {})
+        function = (
+            spreading.adapt_to_tuple_batches(function)
+            if batch_size
+            else spreading.spread(function, {})
+        )
     call = plan.CallItems(function, policy, "map", rule=rule)
     if batch_size is not None:
         size = check_count("batch_size", batch_size, 1)
@@ -297,5 +301,5 @@ def _check_aggregate(name: str, given: Any, sources: list[ValueSource]) -> Figur
     if source not in sources:
         sources.append(source)
     column = source if isinstance(source, str) else ""
-    skips_none = source is not None and not isinstance(given, FigureWithNone)
+    skips_none = source is not None and not isinstance(given, AggregateIncludingNone)
     return Figure(name, reducer, sources.index(source), skips_none, column)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 from msgspec.structs import replace
 
 from map_reduce.client.inputs.dataset import Dataset, StoredInput
-from map_reduce.client.inputs.inference import list_inferred_types, warn_of_named_partitions
+from map_reduce.client.inputs.inference import check_partition_column_usage, list_inferred_types
 from map_reduce.client.inputs.kinds import FileInput, ItemInput
 from map_reduce.client.jobs.job_control import JobControl
 from map_reduce.client.jobs.submission import PipelineStages, SubmittedJob, submit
@@ -23,7 +23,7 @@ from map_reduce.client.pipeline.detected_formats import detect_plan_formats
 from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.client.pipeline.planning.flows import NAME_CHARACTERS_MAX
 from map_reduce.client.pipeline.planning.planner import CallColumns, PlanWithSources
-from map_reduce.client.pipeline.planning.small_start import with_few_chunks
+from map_reduce.client.pipeline.planning.small_start import with_few_initial_tasks
 from map_reduce.client.pipeline.planning.task_division import Division, decide_division
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.reporting.failures import check_picklable
@@ -117,7 +117,7 @@ class PipelineRunner:
             name = name or name_plan(planned.plan, sources[0].name)
             source_names = [source.name for source in sources]
             for data, source in zip(inputs, sources, strict=True):
-                warn_of_named_partitions(data, planned.plan, partial(planned.is_copied, source))
+                check_partition_column_usage(data, planned.plan, partial(planned.is_copied, source))
             plan, inputs = detect_plan_formats(self.session, planned.plan, inputs)
             planned = planned._replace(plan=plan)
             division = decide_division(planned, options, uses_engine=self.session.uses_engine)
@@ -225,7 +225,7 @@ class PipelineRunner:
             begins_small=division.begins_small,
         )
         if division.begins_small:
-            inputs = [with_few_chunks(data) for data in inputs]
+            inputs = [with_few_initial_tasks(data) for data in inputs]
         elif streams and len(plan.stages) == 1 and stages.stages[0].is_map_only:
             inputs = [_with_quick_start(data) for data in inputs]
         inputs = [_align_to_batches(plan, number, data) for number, data in enumerate(inputs)]

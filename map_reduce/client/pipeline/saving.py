@@ -20,7 +20,7 @@ from map_reduce.client.results.save import NewFiles, finish_file
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.client.results.staged_files import (
     Outlines,
-    ReachableFile,
+    StagedFileHandle,
     open_staging,
     remove_staging,
 )
@@ -137,10 +137,10 @@ def _open_files(
     if parts[0].span is None:
         return NewFiles(destination, format, header, rule)
     # Imported lazily, because it imports csv.
-    from map_reduce.client.results.file_layout import ArrangingDestination
+    from map_reduce.client.results.file_layout import FileLayoutDestination
 
     limits = partitions.get_file_size_limits(parts)
-    joining = ArrangingDestination.for_divided_tasks(destination, format, limits)
+    joining = FileLayoutDestination.for_divided_tasks(destination, format, limits)
     files = NewFiles(joining, format, header, rule)
     files.on_add = joining.record_part
     return files
@@ -219,5 +219,5 @@ def _add_staged(
     for file in staged:
         name = files.new_part(file.partition)
         write_file(files.paths[name], file.outline)
-        outlines[files.paths[name]] = ReachableFile(file, storage)
+        outlines[files.paths[name]] = StagedFileHandle(file, storage)
         files.add(name, replace(file.part, span=span))

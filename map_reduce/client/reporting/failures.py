@@ -24,11 +24,11 @@ def to_exception(failure: Failure) -> errors.MapReduceError:
         return errors.JobError(f"{failure.kind}: {failure.message}")
     if issubclass(error_type, errors.UserCodeError):
         # Imported lazily, because only a failed job needs it.
-        from map_reduce.pickling.own_objects import take_error
+        from map_reduce.pickling.own_objects import pop_original_error
 
         # In inline mode, the original exception object is available, so a debugger can inspect its
         # frames.
-        cause = take_error(failure.exception)
+        cause = pop_original_error(failure.exception)
         if cause is None:
             cause = _unpickle_cause(failure)
         error = errors.with_type_of(

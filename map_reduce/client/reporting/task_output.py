@@ -118,7 +118,7 @@ def task_label(line: WrittenLine) -> str:
     return f"{stage}{phase} {line.task}{part}"
 
 
-def notify_of_stored_output(session: Session, job_id: str) -> None:
+def print_stored_output_notice(session: Session, job_id: str) -> None:
     """Print a notice, once per session, that explains how to view the tasks' printed output.
 
     The notice appears even in quiet mode, because that output can contain the user's results.

@@ -21,9 +21,9 @@ from map_reduce.util.user_warnings import warning_scope
 from map_reduce.writers.columns import (
     ColumnRule,
     ResultColumn,
-    columns_of_names,
+    columns_from_names,
     name_columns,
-    warn_of_spellings,
+    warn_if_spellings_differ,
 )
 from map_reduce.writers.csv_results import FileColumns
 from map_reduce.writers.formats import Header, choose_header, look_up_format
@@ -79,7 +79,7 @@ def _name_all_columns(
 ) -> dict[ResultColumn, str]:
     if not rule.has_keys:
         with warning_scope():
-            warn_of_spellings(layouts)
+            warn_if_spellings_differ(layouts)
     return name_columns(chain(*layouts, rule.least_columns), rule)
 
 
@@ -95,7 +95,7 @@ def _read_columns(path: Path, part: OutputPart, rule: ColumnRule) -> FileColumns
             f"in shape or have more than {PART_COLUMNS_MAX} columns. Have reduce return a dict for "
             "each key, or start the job without save_as"
         )
-    columns = part.columns or columns_of_names(read_csv_header(path, part.packing))
+    columns = part.columns or columns_from_names(read_csv_header(path, part.packing))
     return FileColumns([columns], [0, part.records])
 
 
@@ -110,7 +110,7 @@ def _align_parquet(files: Mapping[Path, OutputPart], rule: ColumnRule, outlines:
         align_schemas([*files])
         return
     layouts = {
-        path: part.columns or columns_of_names(parquet.read_schema(path).names)
+        path: part.columns or columns_from_names(parquet.read_schema(path).names)
         for path, part in files.items()
     }
     names = _name_all_columns(layouts.values(), rule)

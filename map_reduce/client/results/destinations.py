@@ -36,9 +36,9 @@ def open_destination(
     if options == SaveOptions():
         return place
     # Imported lazily, because the module imports csv.
-    from map_reduce.client.results.file_layout import ArrangingDestination
+    from map_reduce.client.results.file_layout import FileLayoutDestination
 
-    return ArrangingDestination(place, format, options)
+    return FileLayoutDestination(place, format, options)
 
 
 def open_location(

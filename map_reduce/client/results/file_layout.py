@@ -18,13 +18,13 @@ from map_reduce.client.results import file_merging
 from map_reduce.client.results.publishing import PART, Destination, SaveLocation
 from map_reduce.client.results.save_options import SaveOptions
 from map_reduce.client.results.small_files import TaskFile, choose_joins, group_by_source
-from map_reduce.client.results.staged_files import Outlines, ReachableFile
+from map_reduce.client.results.staged_files import Outlines, StagedFileHandle
 from map_reduce.errors import OutputError
 from map_reduce.messages import OutputPart
 from map_reduce.readers.storage.local import is_address
 from map_reduce.system.files import delete_file
 from map_reduce.writers.file_limits import FileLimits
-from map_reduce.writers.formats import can_join_exactly, file_extension, look_up_format
+from map_reduce.writers.formats import file_extension, is_join_byte_identical, look_up_format
 
 PARTS_MAX = 100_000
 """Maximum number of files per folder. Readers sort by name, so six digits would break the order."""
@@ -33,7 +33,7 @@ PendingFiles = list[tuple[str, Path]]
 """The partition folder ("" or, say, ``year=2026/``) and temporary path of each new file."""
 
 
-class ArrangingDestination:
+class FileLayoutDestination:
     """A :class:`Destination` that merges, adapts and numbers files before it publishes them."""
 
     def __init__(self, place: SaveLocation, format: str, options: SaveOptions) -> None:
@@ -51,9 +51,9 @@ class ArrangingDestination:
     @classmethod
     def for_divided_tasks(
         cls, destination: Destination, format: str, limits: FileLimits
-    ) -> ArrangingDestination:
+    ) -> FileLayoutDestination:
         """Return a destination that merges small files, without exceeding the given size limits."""
-        if not isinstance(destination, ArrangingDestination):
+        if not isinstance(destination, FileLayoutDestination):
             destination = cls(cast("SaveLocation", destination), format, SaveOptions())
         destination._limits = limits
         return destination
@@ -70,7 +70,7 @@ class ArrangingDestination:
         self._location.check()
         self._check_extensions()
 
-    def __enter__(self) -> ArrangingDestination:
+    def __enter__(self) -> FileLayoutDestination:
         self.check()
         self._location.start()
         return self
@@ -84,7 +84,7 @@ class ArrangingDestination:
         return path
 
     def complete(
-        self, name: str, *, has_header: bool = False, staged: ReachableFile | None = None
+        self, name: str, *, has_header: bool = False, staged: StagedFileHandle | None = None
     ) -> None:
         self._has_header = has_header
         if staged is not None and self._options.single_file:
@@ -112,10 +112,10 @@ class ArrangingDestination:
     def _plan_file_changes(self) -> tuple[PendingFiles, Sequence[str]]:
         """Return the files to publish, and the names of the existing files to delete."""
         if self._options.single_file:
-            return [("", self._join_all())], ()
+            return [("", self._concatenate_all_files())], ()
         if self._divided:
             folders = {path: folder for folder, path in self._files}
-            is_exact = can_join_exactly(self._format) and not is_address(str(self._location))
+            is_exact = is_join_byte_identical(self._format) and not is_address(str(self._location))
             joins = choose_joins(self._describe_files(), self._limits, joins_large=is_exact)
             self._files = [
                 (folders[paths[0]], one) for paths in joins for one in self._merge_files(paths)
@@ -140,7 +140,7 @@ class ArrangingDestination:
             size_bytes = path.stat().st_size if staged is None else staged.file.size_bytes
             yield TaskFile(path, (split, folder, frozenset(types)), rows, size_bytes)
 
-    def _join_all(self) -> Path:
+    def _concatenate_all_files(self) -> Path:
         joined = self._location.scratch()
         splits = [[file.path for file in one] for one in group_by_source(self._describe_files())]
         file_merging.join_files(

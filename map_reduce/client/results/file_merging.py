@@ -21,7 +21,7 @@ from map_reduce.readers.tables.partition_columns import TYPES_KEY
 from map_reduce.system.files import open_for_writing
 from map_reduce.util.plurals import format_count
 from map_reduce.writers import parquet as parquet_files
-from map_reduce.writers.columns import columns_of_names
+from map_reduce.writers.columns import columns_from_names
 from map_reduce.writers.compressors import make_compressor
 from map_reduce.writers.csv_results import FileColumns
 from map_reduce.writers.formats import look_up_format, split_format
@@ -112,10 +112,10 @@ def match_csv_columns(
         # The raw format leaves the column names exactly as they were written.
         raw = f"csv-raw.{packing}".rstrip(".")
         # Use a huge row count, so that this column layout applies to every row.
-        written = FileColumns([columns_of_names(new)], [0, 1 << 62])
+        written = FileColumns([columns_from_names(new)], [0, 1 << 62])
         for path in paths:
             fetch(path)
-            rewrite_csv(path, raw, written, columns_of_names(old), old, has_header=True)
+            rewrite_csv(path, raw, written, columns_from_names(old), old, has_header=True)
 
 
 def has_compatible_header(path: Path, other: Path, format: str) -> bool:

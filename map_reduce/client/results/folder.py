@@ -34,7 +34,7 @@ from map_reduce.system.paths import to_extended_folder_path
 from map_reduce.util.fs import list_missing_folders
 
 if TYPE_CHECKING:
-    from map_reduce.client.results.staged_files import ReachableFile
+    from map_reduce.client.results.staged_files import StagedFileHandle
 
 log = logging.getLogger(__name__)
 
@@ -142,12 +142,12 @@ class FolderDestination(SaveLocation):
                     f"two files in {self} would be named {name!r}, because its disk treats some "
                     "letters as equal, such as a and A; choose other names for by= or partition_by="
                 ) from None
-            self._access[name] = _describe_access(path)
+            self._access[name] = _read_owner_and_permissions(path)
         self._written[name] = path
         return path
 
     def complete(
-        self, name: str, *, has_header: bool = False, staged: ReachableFile | None = None
+        self, name: str, *, has_header: bool = False, staged: StagedFileHandle | None = None
     ) -> None:
         """Fetch the file if it is staged, and give it the destination's usual permissions.
 
@@ -156,7 +156,7 @@ class FolderDestination(SaveLocation):
         path = self._get_temporary_path(name)
         if staged is not None:
             staged.fetch(path)
-        if _describe_access(path) != self._access.pop(name):
+        if _read_owner_and_permissions(path) != self._access.pop(name):
             replace_with_copy(path)
 
     def _open(self) -> Path:
@@ -166,7 +166,7 @@ class FolderDestination(SaveLocation):
         return self._path
 
     def _list(self) -> Collection[str]:
-        return _list_partitioned(self._path)
+        return _list_partitioned_folder(self._path)
 
     def _find_unmarked(self, names: Sequence[str]) -> str | None:
         path = save_markers.find_unmarked(self._path, map(self._path.joinpath, names))
@@ -226,7 +226,7 @@ def replace_with_copy(path: Path) -> None:
         delete_file(copy)
 
 
-def _list_partitioned(folder: str | Path) -> list[str]:
+def _list_partitioned_folder(folder: str | Path) -> list[str]:
     """List a folder, descending into partition folders such as ``year=2026``.
 
     Any other subfolder is listed with a trailing slash. Staging folders and system files are
@@ -236,7 +236,7 @@ def _list_partitioned(folder: str | Path) -> list[str]:
     with os.scandir(folder) as entries:
         for entry in entries:
             if "=" in entry.name and entry.is_dir(follow_symlinks=False):
-                names += [f"{entry.name}/{name}" for name in _list_partitioned(entry.path)]
+                names += [f"{entry.name}/{name}" for name in _list_partitioned_folder(entry.path)]
             elif entry.is_dir():
                 if not STAGING.fullmatch(entry.name):
                     names.append(f"{entry.name}/")
@@ -247,7 +247,7 @@ def _list_partitioned(folder: str | Path) -> list[str]:
     return names
 
 
-def _describe_access(path: Path) -> object:
+def _read_owner_and_permissions(path: Path) -> object:
     status = path.stat()
     return status.st_uid, status.st_gid, status.st_mode, read_access_list(path)
 

@@ -31,7 +31,7 @@ from map_reduce.system.files import delete_file
 from map_reduce.util.redaction import redact_url
 
 if TYPE_CHECKING:
-    from map_reduce.client.results.staged_files import ReachableFile
+    from map_reduce.client.results.staged_files import StagedFileHandle
 
 log = logging.getLogger(__name__)
 
@@ -96,7 +96,7 @@ class StoreDestination(SaveLocation):
         return path
 
     def complete(
-        self, name: str, *, has_header: bool = False, staged: ReachableFile | None = None
+        self, name: str, *, has_header: bool = False, staged: StagedFileHandle | None = None
     ) -> None:
         """Start uploading the file in the background."""
         self._uploads[name] = self._threads.submit(
@@ -177,7 +177,7 @@ class StoreDestination(SaveLocation):
     def _key(self, name: str) -> str:
         return f"{self._path}/{name}"
 
-    def _upload(self, name: str, staged: ReachableFile | None) -> uploads.PendingFile:
+    def _upload(self, name: str, staged: StagedFileHandle | None) -> uploads.PendingFile:
         """Upload a file, or move its staged copy within the store, without committing it."""
         options = {"Metadata": save_markers.METADATA} if self._is_s3 else {}
         path = self._written[name]
@@ -191,7 +191,7 @@ class StoreDestination(SaveLocation):
                     size_bytes = staged.file.size_bytes
                     return uploads.move(self._store, source, key, size_bytes, check, **options)
                 except FileNotFoundError:
-                    raise staged.lost_error("it is missing") from None
+                    raise staged.make_lost_file_error("it is missing") from None
             staged.fetch(path)
         file = uploads.upload(self._store.files, path, key, check, **options)
         delete_file(path)

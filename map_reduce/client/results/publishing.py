@@ -30,7 +30,7 @@ from map_reduce.errors import MapReduceError, OutputError
 from map_reduce.writers.formats import COMPRESSIONS, FORMATS
 
 if TYPE_CHECKING:
-    from map_reduce.client.results.staged_files import ReachableFile
+    from map_reduce.client.results.staged_files import StagedFileHandle
 
 log = logging.getLogger(__name__)
 
@@ -68,7 +68,7 @@ class Destination(Protocol):
         """Return the path at which to write the file that will be published as ``name``."""
 
     def complete(
-        self, name: str, *, has_header: bool = False, staged: ReachableFile | None = None
+        self, name: str, *, has_header: bool = False, staged: StagedFileHandle | None = None
     ) -> None:
         """Mark a file as complete, and record whether its first row is a header.
 
@@ -175,7 +175,7 @@ class SaveLocation(Destination):
         with self._translating_errors():
             self._prepare(replaced)
             self.lock()
-            self._check_marks(replaced)
+            self._check_save_markers(replaced)
             self._manifest.write(self._written)
             self._commit_all()
         # Writing the manifest commits the save. After an error the outcome is unknown, because the
@@ -225,9 +225,9 @@ class SaveLocation(Destination):
             )
         self.earlier = found
         if self._mode == "overwrite":
-            self._check_marks(self.earlier)
+            self._check_save_markers(self.earlier)
 
-    def _check_marks(self, names: Sequence[str]) -> None:
+    def _check_save_markers(self, names: Sequence[str]) -> None:
         if names and (name := self._find_unmarked(names)):
             raise OutputError(
                 f"{self} contains {name}, which was not replaced because {UNMARKED}. Nothing was "

@@ -87,7 +87,7 @@ def save(
             for part in _ensure_one_part(parts, ()) if header or kind == "parquet" else parts:
                 write(files.new_part(), part)
         else:
-            for name, path in _divide_by_key(parts, files, by).items():
+            for name, path in _spill_by_output_file(parts, files, by).items():
                 write(name, _read_and_delete(path))
         return files.publish()
 
@@ -261,7 +261,7 @@ def _ensure_one_part(items: Iterable[T], default: T) -> Iterator[T]:
     yield from remaining
 
 
-def _divide_by_key(
+def _spill_by_output_file(
     parts: Iterable[Iterable[ResultPairs]], files: NewFiles, by: Callable[[Any], Any]
 ) -> dict[str, Path]:
     """Spill the pairs into one temporary file per output file, and return those paths by name.

@@ -50,7 +50,7 @@ files.
 """
 
 
-class ReachableFile(NamedTuple):
+class StagedFileHandle(NamedTuple):
     """A staged file, together with the storage options that are needed to access it."""
 
     file: StagedFile
@@ -66,18 +66,20 @@ class ReachableFile(NamedTuple):
             else:
                 _link_or_move(Path(to_extended_folder_path(file.folder), file.name), path)
         except (FileNotFoundError, InputError) as error:
-            raise self.lost_error(getattr(error, "strerror", None) or str(error)) from None
+            raise self.make_lost_file_error(
+                getattr(error, "strerror", None) or str(error)
+            ) from None
         if (size_bytes := path.stat().st_size) != file.size_bytes:
-            raise self.lost_error(f"it has {size_bytes} of {file.size_bytes} bytes")
+            raise self.make_lost_file_error(f"it has {size_bytes} of {file.size_bytes} bytes")
 
-    def lost_error(self, reason: str) -> OutputError:
+    def make_lost_file_error(self, reason: str) -> OutputError:
         return OutputError(
             f"a task wrote a file to {self.file.folder}, but it cannot be read there "
             f"({reason}). Another save may have deleted it. Run the pipeline again"
         )
 
 
-class Outlines(dict[Path, ReachableFile]):
+class Outlines(dict[Path, StagedFileHandle]):
     """Maps local placeholder files (outlines) to the staged files that they represent."""
 
     def fetch(self, path: Path) -> None:

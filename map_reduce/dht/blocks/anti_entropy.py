@@ -121,7 +121,7 @@ def plan_arc(
         except ClusterError as error:
             problems.append(str(error))
     plan = _plan(differences, deletions, tuple(problems))
-    return _limit_intermediate(plan, len(differences), intermediate_copies(len(group)))
+    return _cap_intermediate_copies(plan, len(differences), intermediate_copies(len(group)))
 
 
 def _plan(
@@ -147,7 +147,7 @@ def _plan(
     return ArcPlan(tuple(notices), fetches, tuple(sends), problems)
 
 
-def _limit_intermediate(plan: ArcPlan, peers: int, wanted: int) -> ArcPlan:
+def _cap_intermediate_copies(plan: ArcPlan, peers: int, wanted: int) -> ArcPlan:
     """Remove the transfers that would give an intermediate block more than ``wanted`` copies.
 
     ``peers`` is the number of other members that responded.

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from map_reduce.dht.blocks.transfer import is_acknowledged, too_few_copies
+from map_reduce.dht.blocks.transfer import is_acknowledged, make_too_few_copies_error
 from map_reduce.dht.transport import Ask, refusal
 from map_reduce.dht.transport.peers import Peers
 from map_reduce.dht.transport.threads import CONCURRENT_CALLS_MAX, map_concurrently
@@ -105,7 +105,7 @@ class Upload:
                     for member in group
                     if member not in holders
                 ]
-                errors[ref] = too_few_copies(ref, holders, group, problems)
+                errors[ref] = make_too_few_copies_error(ref, holders, group, problems)
         return errors
 
     def _send(self, members: Sequence[Member], *, begins: bool = False) -> None:

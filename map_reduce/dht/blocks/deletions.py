@@ -44,7 +44,7 @@ class DeletedJobs:
         """Record a job deletion from ``age_s`` seconds ago, and return whether it is new."""
         _, all_blocks = self._jobs.get(ended.job_id, (0.0, None))
         self._jobs[ended.job_id] = (self._now_s() - age_s, ended.blocks or bool(all_blocks))
-        self._forget_old()
+        self._evict_old_deletions()
         return all_blocks is None or (ended.blocks and not all_blocks)
 
     def of(self, name: str) -> EndedJob | None:
@@ -80,7 +80,7 @@ class DeletedJobs:
         deletions = (self.of(ref.name) for ref in refs)
         return tuple(dict.fromkeys(ended for ended in deletions if ended is not None))
 
-    def _forget_old(self) -> None:
+    def _evict_old_deletions(self) -> None:
         while self._jobs:
             job_id, (noted_s, _) = next(iter(self._jobs.items()))
             if len(self._jobs) <= self._jobs_max and self._now_s() - noted_s <= DELETION_KEPT_S:

@@ -16,8 +16,8 @@ the owner knows the group best. It then asks the group's members which blocks th
 A group cannot confirm a block if it is not full, because its owner's list is incomplete, or if one
 of its members does not respond.
 
-An intermediate block needs copies on only some members of its group (``copies_wanted``). For such a
-block, these members stand in for the whole group, both above and below.
+An intermediate block needs copies on only some members of its group (``target_copy_count``). For
+such a block, these members stand in for the whole group, both above and below.
 
 While members disagree about the ring, two members could each rely on the other's copy, and with a
 few more such members, every copy could be deleted. A member therefore marks the blocks that it
@@ -40,7 +40,7 @@ from map_reduce.dht.blocks.anti_entropy import PlannedSend, plan_sends
 from map_reduce.dht.blocks.deletions import DeletedJobs
 from map_reduce.dht.blocks.inventory import Arc, Inventory
 from map_reduce.dht.ring.lookup import lookup
-from map_reduce.dht.ring.placement import copies_wanted, replica_group
+from map_reduce.dht.ring.placement import replica_group, target_copy_count
 from map_reduce.dht.transport import Ask, Procedure
 from map_reduce.errors import ClusterError, ProtocolError, Refused
 from map_reduce.messages import (
@@ -203,7 +203,7 @@ def plan_misplaced_blocks(
             copies.update(set(refs) - missing.without_valid_copy)
             if peer == group[0]:
                 missing_on_owner = missing.refs
-        confirmed = {ref for ref in marked if copies[ref] >= copies_wanted(ref.name, replicas)}
+        confirmed = {ref for ref in marked if copies[ref] >= target_copy_count(ref.name, replicas)}
         offered = missing_on_owner - confirmed
         sends += [PlannedSend(ref, group[0]) for ref in refs if ref in offered]
         discards += [ref for ref in refs if ref in confirmed]
@@ -245,7 +245,7 @@ def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[
             for ref in refs:
                 holders[ref] += ref not in invalid
         for ref, held in holders.items():
-            planned = plan_sends(ref, lacking[ref], copies_wanted(ref.name, answered) - held)
+            planned = plan_sends(ref, lacking[ref], target_copy_count(ref.name, answered) - held)
             ranked += [(held, send) for send in planned]
     ranked.sort(key=lambda entry: entry[0])
     sends = tuple(send for _, send in ranked)

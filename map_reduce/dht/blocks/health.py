@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from map_reduce.dht.blocks.anti_entropy import compare_arc
 from map_reduce.dht.blocks.inventory import Arc, Inventory
-from map_reduce.dht.ring.placement import copies_wanted, intermediate_copies, replica_group
+from map_reduce.dht.ring.placement import intermediate_copies, replica_group, target_copy_count
 from map_reduce.dht.transport import Ask, Procedure
 from map_reduce.errors import (
     ClusterError,
@@ -219,5 +219,5 @@ def _count(
         sizes.update((ref.name, ref.size_bytes) for ref in refs)
         if member in group:
             copies.update(ref.name for ref in refs)
-    short = frozenset(name for name in sizes if copies[name] < copies_wanted(name, len(group)))
+    short = frozenset(name for name in sizes if copies[name] < target_copy_count(name, len(group)))
     return len(sizes), sum(sizes.values()), short

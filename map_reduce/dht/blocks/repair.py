@@ -205,7 +205,7 @@ class BlockRepair:
 
     def hand_over(self) -> None:
         """Hand over this node's blocks before it leaves. Call this after the last repair step."""
-        perform(self.leaving_steps(), self._execute)
+        perform(self.handover_procedure(), self._execute)
 
     def _execute(self, effect: Ask | UseDisk | Sleep) -> object:
         match effect:
@@ -232,7 +232,7 @@ class BlockRepair:
                 )
         return report
 
-    def leaving_steps(self) -> RepairSteps[tuple[str, ...]]:
+    def handover_procedure(self) -> RepairSteps[tuple[str, ...]]:
         """Hand over this node's blocks to the next members of their replica groups.
 
         Stop after ``handover_s_max``, and return the reasons why any blocks were not handed over.

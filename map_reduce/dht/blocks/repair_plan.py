@@ -194,13 +194,13 @@ class RepairPlanner:
         problems = [*plan.problems]
         for peer, job in plan.tell:
             notice = request(Ask(peer, EndJob(job.job_id, job.blocks)), Done)
-            yield from _collect_problem(problems, notice)
+            yield from _run_and_collect_error(problems, notice)
         for peer, refs in plan.inquiries:
-            yield from _collect_problem(problems, self._learn_deletions(peer, refs))
+            yield from _run_and_collect_error(problems, self._sync_deletions_from_peer(peer, refs))
         silent: set[Member] = set()
         for ref, sources in plan.fetches:
             fetching = fetch(ref, sources, silent, piece_bytes=self._chunk_bytes)
-            yield from _collect_problem(problems, fetching)
+            yield from _run_and_collect_error(problems, fetching)
         problems += yield from self._send(plan.sends)
         try:
             strays = yield from self._plan_misplaced_blocks()
@@ -232,7 +232,9 @@ class RepairPlanner:
             self.me, self._inventory, self.deletions, self._surplus, replicas=self._replicas
         )
 
-    def _learn_deletions(self, peer: Member, refs: Sequence[BlockRef]) -> BlockProcedure[None]:
+    def _sync_deletions_from_peer(
+        self, peer: Member, refs: Sequence[BlockRef]
+    ) -> BlockProcedure[None]:
         for job in (yield from query_missing(peer, refs, is_offer=False)).ended:
             yield from self._end(job)
             # Run another pass soon, to notify the other members that hold the job's blocks.
@@ -365,7 +367,7 @@ class RepairPlanner:
         return tuple(problems)
 
 
-def _collect_problem(
+def _run_and_collect_error(
     problems: list[str], procedure: BlockProcedure[object]
 ) -> BlockProcedure[None]:
     """Run a procedure, and append its error message to ``problems`` if it fails."""

@@ -277,7 +277,7 @@ def store(
             if len(holders) == 1:
                 yield NotifyFirstCopy(ref, member)
     if not is_acknowledged(group, holders):
-        raise too_few_copies(ref, holders, group, problems)
+        raise make_too_few_copies_error(ref, holders, group, problems)
     return StoreResult(group, tuple(holders))
 
 
@@ -306,11 +306,11 @@ def _store_intermediate(
         else:
             holders.append(member)
     if len(holders) < wanted:
-        raise too_few_copies(ref, holders, group, problems)
+        raise make_too_few_copies_error(ref, holders, group, problems)
     return tuple(holders)
 
 
-def too_few_copies(
+def make_too_few_copies_error(
     ref: BlockRef, holders: Sequence[Member], group: Sequence[Member], problems: Sequence[str]
 ) -> Unreachable:
     return Unreachable(

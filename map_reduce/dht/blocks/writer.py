@@ -26,7 +26,7 @@ class BlockWriter(NamedTuple):
     deletions: DeletedJobs
     kept: UploadCache | None
 
-    def store_of(self, name: str) -> BlockStore:
+    def store_for_block(self, name: str) -> BlockStore:
         return self.kept.store if self.kept and names.is_cached_upload(name) else self.store
 
     def put_chunk(self, ref: BlockRef, offset: int, data: bytes) -> Generator[UseDisk, Any, bool]:
@@ -38,7 +38,7 @@ class BlockWriter(NamedTuple):
         self, ref: BlockRef, missing_bytes: int, put: Callable[[BlockStore], bool]
     ) -> Generator[UseDisk, Any, bool]:
         """Call ``put`` with the block's store, and return its result. Raises Refused on failure."""
-        store = self.store_of(ref.name)
+        store = self.store_for_block(ref.name)
         if self.kept:
             self.kept.prepare(ref, missing_bytes)
         if store is self.store and (refusal := self.refuses(ref)):

@@ -600,7 +600,7 @@ class Proposer:
         configs = self._quorum_configs(read) + self._quorum_configs(new)
 
         def enough(replies: Replies) -> bool:
-            if _any_buried(replies):
+            if _any_reply_is_purged(replies):
                 return True
             accepting = [r for r, reply in replies.items() if isinstance(reply, RecordAccepted)]
             if self._is_quorum(accepting, configs):
@@ -612,7 +612,7 @@ class Proposer:
             for replica in distinct_members(configs)
         }
         replies = yield AskAll(messages, enough=enough)
-        _check_buried(replies)
+        _raise_if_purged(replies)
         self._learn_conflicts(record, replies)
         accepting = [r for r, reply in replies.items() if isinstance(reply, RecordAccepted)]
         if not self._is_quorum(accepting, configs):
@@ -649,9 +649,9 @@ class Proposer:
             )
 
         def enough(replies: Replies) -> bool:
-            if _any_buried(replies):
+            if _any_reply_is_purged(replies):
                 return True
-            known = answers | _filter_held_replies(replies)
+            known = answers | _select_record_state_replies(replies)
             configs = get_deciding_configs(known)
             if self._is_quorum(known, configs) or self._is_stale(record, ballot, known):
                 return True
@@ -671,8 +671,8 @@ class Proposer:
             replies = yield AskAll(
                 {r: _request(record, r, ballot) for r in unanswered}, enough=enough
             )
-            _check_buried(replies)
-            answers |= _filter_held_replies(replies)
+            _raise_if_purged(replies)
+            answers |= _select_record_state_replies(replies)
             self._learn_conflicts(record, replies)
             configs = get_deciding_configs(answers)
             if self._is_stale(record, ballot, answers):
@@ -758,16 +758,16 @@ def _request(record: Record, replica: Replica, ballot: Ballot | None) -> Message
     return PrepareRecord(record.name, replica.identity, ballot)
 
 
-def _filter_held_replies(replies: Replies) -> HeldReplies:
+def _select_record_state_replies(replies: Replies) -> HeldReplies:
     return {r: reply for r, reply in replies.items() if isinstance(reply, RecordHeld)}
 
 
-def _any_buried(replies: Replies) -> bool:
+def _any_reply_is_purged(replies: Replies) -> bool:
     return any(isinstance(reply, RecordBuried) for reply in replies.values())
 
 
-def _check_buried(replies: Replies) -> None:
-    if _any_buried(replies):
+def _raise_if_purged(replies: Replies) -> None:
+    if _any_reply_is_purged(replies):
         raise RecordWasBuried
 
 

@@ -68,7 +68,7 @@ class KnownPeers:
     def list_remembered_addresses(self) -> tuple[Address, ...]:
         return tuple(dict.fromkeys((*self._dropped, *self._seeds)))
 
-    def are_remembered_in_view(self) -> bool:
+    def all_remembered_peers_in_view(self) -> bool:
         """Return whether every remembered address belongs to a live member of the view.
 
         If so, these addresses cannot lead to any ring that candidate injection would miss.

@@ -751,7 +751,7 @@ class RingMember(PeerMaintenance):
         elif self._now_s() >= self._next_reunion_s:
             self._reunite_s = min(REUNITE_S_MAX, REUNITE_GROWTH * self._reunite_s)
             self._next_reunion_s = self._now_s() + self._reunite_s
-            if not (self._is_quiet and self.acquaintances.are_remembered_in_view()):
+            if not (self._is_quiet and self.acquaintances.all_remembered_peers_in_view()):
                 yield from self.merge_separate_rings()
 
     def pause_s(self, interval_s: float) -> float:
@@ -851,7 +851,7 @@ class RingMember(PeerMaintenance):
         for member in self._fallback_members():
             if (yield from self._adopt(member)):
                 return
-        if self._is_last_of_its_ring():
+        if self._is_last_ring_survivor():
             self._enter(self.me, (self.me,))
         else:
             self.cut_off = True
@@ -879,7 +879,7 @@ class RingMember(PeerMaintenance):
             FALLBACK_MEMBERS_MAX, alive, key=lambda m: distance(self.me.identifier, m.identifier)
         )
 
-    def _is_last_of_its_ring(self) -> bool:
+    def _is_last_ring_survivor(self) -> bool:
         """Return whether the last known ring has at most one other member that might be alive."""
         vanished = [m for m in self._whole_ring if not self.detector.ended(m)]
         return bool(self._whole_ring) and len(vanished) <= 1

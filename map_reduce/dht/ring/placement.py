@@ -83,7 +83,7 @@ def replica_group(route: Sequence[Member], replicas: int) -> tuple[Member, ...]:
     return tuple(distinct[:replicas])
 
 
-def copies_wanted(name: str, members: int) -> int:
+def target_copy_count(name: str, members: int) -> int:
     """Return how many copies a block needs in a replica group with this many members."""
     return intermediate_copies(members) if names.is_intermediate(name) else members
 

@@ -43,7 +43,7 @@ def _walk_ring(first_list: tuple[Member, ...]) -> Procedure[tuple[Member, ...]]:
     first, *rest = first_list
     known: dict[Address, Member] = {first.address: first}
     at = first
-    ahead = _select_ahead(first, first, rest)
+    ahead = _select_members_in_arc(first, first, rest)
     asks = 0
     while ahead and asks < SURVEY_REQUESTS_MAX:
         known.update((member.address, member) for member in ahead)
@@ -61,12 +61,12 @@ def _walk_ring(first_list: tuple[Member, ...]) -> Procedure[tuple[Member, ...]]:
         else:
             # None of the members ahead responded, so return the members found so far.
             break
-        ahead = _select_ahead(first, at, rest)
+        ahead = _select_members_in_arc(first, at, rest)
     here = first.identifier
     return tuple(sorted(known.values(), key=lambda m: distance(here, m.identifier)))
 
 
-def _select_ahead(first: Member, at: Member, members: Sequence[Member]) -> list[Member]:
+def _select_members_in_arc(first: Member, at: Member, members: Sequence[Member]) -> list[Member]:
     """Return the ``members`` that lie clockwise between ``at`` and ``first``, nearest first."""
     ahead = [m for m in members if in_open_arc(at.identifier, m.identifier, first.identifier)]
     return sorted(ahead, key=lambda m: distance(at.identifier, m.identifier))

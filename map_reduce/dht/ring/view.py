@@ -166,7 +166,7 @@ class MembershipView:
                 continue
             tombstone = self._tombstones.get(member.address)
             if tombstone is None or tombstone.member.incarnation < member.incarnation:
-                self._add_living(member, self._forgotten_version(member))
+                self._add_live_member(member, self._forgotten_version(member))
 
     def forget(self, member: Member) -> None:
         """Remove a member from the view without declaring it gone.
@@ -207,7 +207,7 @@ class MembershipView:
         """Record a message from the member, which refutes any earlier report that it is gone."""
         tombstone = self._tombstones.get(member.address)
         if tombstone is not None and tombstone.member == member and tombstone.since_s < now_s:
-            self._add_living(member, tombstone.version + 1)
+            self._add_live_member(member, tombstone.version + 1)
             self._queue_update(member.address)
 
     def merge(
@@ -252,7 +252,7 @@ class MembershipView:
                     _Tombstone(received.member, version, since_s, received.left)
                 )
             else:
-                changed = self._add_living(received.member, version + received.gone)
+                changed = self._add_live_member(received.member, version + received.gone)
                 if version + received.gone:
                     refuted.append(received.member)
             if changed and (news or received.gone):
@@ -295,7 +295,7 @@ class MembershipView:
         """
         wanted: list[Sighting] = []
         if asker is not None and self.is_gone(asker):
-            wanted.append(_make_gone_sighting(self._tombstones[asker.address], now_s))
+            wanted.append(_make_tombstone_sighting(self._tombstones[asker.address], now_s))
         mine = self.digests()
         if mine and len(digests) == SECTORS and digests != mine:
             differ = [theirs != ours for theirs, ours in zip(digests, mine, strict=True)]
@@ -308,7 +308,7 @@ class MembershipView:
         if address == self._me.address:
             return Sighting(self._me, self.version, False, 0.0)
         if (tombstone := self._tombstones.get(address)) is not None:
-            return _make_gone_sighting(tombstone, now_s)
+            return _make_tombstone_sighting(tombstone, now_s)
         return self._by_address.get(address)
 
     def _sightings_in(self, wanted: Sequence[bool], now_s: float) -> list[Sighting]:
@@ -330,7 +330,7 @@ class MembershipView:
             sightings += self._sightings[begin:]
         if len(sightings) < RESPONSE_SIGHTINGS_MAX:
             gone = (t for t in self._tombstones.values() if wanted[_sector_index(t.member)])
-            sightings += (_make_gone_sighting(tombstone, now_s) for tombstone in gone)
+            sightings += (_make_tombstone_sighting(tombstone, now_s) for tombstone in gone)
         return sightings
 
     def _queue_update(self, address: Address) -> None:
@@ -341,7 +341,7 @@ class MembershipView:
         """Return the index in ``_living`` that corresponds to the member's address."""
         return bisect_left(self._distances, distance(self._here, member.identifier))
 
-    def _add_living(self, member: Member, version: int) -> bool:
+    def _add_live_member(self, member: Member, version: int) -> bool:
         """Add a live member unless a newer sighting is known, and return whether it was added."""
         known = self.sighting(member.address, 0.0)
         rank = (member.incarnation, version, False)
@@ -358,7 +358,7 @@ class MembershipView:
         self._tombstones.pop(member.address, None)
         self._living.insert(at, member)
         self._distances.insert(at, away)
-        sighting = _make_living_sighting(member, version)
+        sighting = _make_live_member_sighting(member, version)
         self._sightings.insert(at, sighting)
         self._by_address[member.address] = sighting
         self._toggle_digest(member, version)
@@ -396,12 +396,12 @@ class MembershipView:
 
 
 @lru_cache(maxsize=1 << 17)
-def _make_living_sighting(member: Member, version: int) -> Sighting:
+def _make_live_member_sighting(member: Member, version: int) -> Sighting:
     """Return an interned sighting of a live member, so that views can compare it by identity."""
     return Sighting(member, version, False, 0.0)
 
 
-def _make_gone_sighting(tombstone: _Tombstone, now_s: float) -> Sighting:
+def _make_tombstone_sighting(tombstone: _Tombstone, now_s: float) -> Sighting:
     silent_s = max(0.0, now_s - tombstone.since_s)
     return Sighting(tombstone.member, tombstone.version, True, silent_s, tombstone.left)
 

@@ -25,7 +25,7 @@ from map_reduce.dht.transport.certificates import (
     issue,
     new_authority,
     now,
-    read_holder,
+    parse_certificate_holder,
 )
 from map_reduce.dht.transport.credentials import (
     AUTHORITIES_NAME,
@@ -75,7 +75,7 @@ def issue_certificate(
     authority = _read_authority(folder)
     target = folder / name
     if renew:
-        holder = _read_holder(target)
+        holder = _load_certificate_holder(target)
         role = holder.role
         hosts = hosts or holder.hosts
     elif target.exists():
@@ -102,17 +102,17 @@ def renew_expiring(folder: Path, within_days: float, days: int) -> list[Path]:
     """
     _read_authority(folder)
     due = now() + datetime.timedelta(days=within_days)
-    renewed = [member for member in members(folder) if _read_holder(member).end < due]
+    renewed = [member for member in members(folder) if _load_certificate_holder(member).end < due]
     for member in renewed:
         issue_certificate(folder, member.name, Role.NODE, (), days, renew=True)
     return renewed
 
 
-def _read_holder(member: Path) -> CertificateHolder:
+def _load_certificate_holder(member: Path) -> CertificateHolder:
     path = member / CERTIFICATE_NAME
     check_file(path, private=False)
     try:
-        return read_holder(path.read_bytes())
+        return parse_certificate_holder(path.read_bytes())
     except ConfigError as error:
         raise ConfigError(f"{path} cannot be renewed: {error}") from error
 

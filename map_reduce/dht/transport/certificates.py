@@ -106,7 +106,7 @@ class CertificateHolder(NamedTuple):
     end: datetime.datetime
 
 
-def read_holder(certificate: bytes) -> CertificateHolder:
+def parse_certificate_holder(certificate: bytes) -> CertificateHolder:
     """Parse a certificate that this module issued, without verifying it.
 
     Raises:

@@ -144,7 +144,7 @@ class Connection(Channel):
         :meth:`ask`.
         """
         if silence_s_max:
-            frame = self._receive_held(deadline + hold_s, silence_s_max)
+            frame = self._receive_long_poll_reply(deadline + hold_s, silence_s_max)
         else:
             frame = self.receive((message.MSG_RESULT,), deadline)
         self._received += 1
@@ -154,7 +154,7 @@ class Connection(Channel):
         self.used_at = time.monotonic()
         return reply
 
-    def _receive_held(self, deadline: float, silence_s_max: float) -> Frame:
+    def _receive_long_poll_reply(self, deadline: float, silence_s_max: float) -> Frame:
         while True:
             silence_deadline = time.monotonic() + silence_s_max
             frame = self.receive(_REPLY_OR_PING, min(deadline, silence_deadline))

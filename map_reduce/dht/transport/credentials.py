@@ -131,7 +131,7 @@ class Certificates:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._lock = threading.Lock()
-        self._stamp = _stamp_files(folder)
+        self._stamp = _fingerprint_certificate_files(folder)
         self._loaded = load(folder)
 
     def __repr__(self) -> str:
@@ -140,7 +140,7 @@ class Certificates:
     @property
     def loaded(self) -> LoadedCertificates:
         """The current certificates. If the files have become invalid, the last valid version."""
-        stamp = _stamp_files(self.folder)
+        stamp = _fingerprint_certificate_files(self.folder)
         with self._lock:
             if stamp != self._stamp:
                 self._stamp = stamp
@@ -179,7 +179,7 @@ class Certificates:
 Credentials = Token | Certificates
 
 
-def _stamp_files(folder: Path) -> tuple[tuple[int, int, int] | None, ...]:
+def _fingerprint_certificate_files(folder: Path) -> tuple[tuple[int, int, int] | None, ...]:
     """Return a value that changes whenever one of the certificate files changes."""
     stamps: list[tuple[int, int, int] | None] = []
     for name in (AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME):
@@ -377,7 +377,7 @@ def describe(folder: Path) -> str:
     """
     lines = _describe_authorities(folder / AUTHORITIES_NAME)
     holders = sorted(path.parent for path in folder.glob(f"**/{CERTIFICATE_NAME}"))
-    return "\n".join(lines + [_describe_holder(holder) for holder in holders])
+    return "\n".join(lines + [_describe_own_certificate(holder) for holder in holders])
 
 
 def _describe_authorities(path: Path) -> list[str]:
@@ -395,7 +395,7 @@ def _describe_authorities(path: Path) -> list[str]:
     return lines
 
 
-def _describe_holder(folder: Path) -> str:
+def _describe_own_certificate(folder: Path) -> str:
     try:
         loaded = load(folder)
     except ConfigError as error:

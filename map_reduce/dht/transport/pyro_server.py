@@ -68,7 +68,7 @@ from map_reduce.dht.transport.handshake import (
     send_text,
 )
 from map_reduce.dht.transport.roles import Caller, Role
-from map_reduce.dht.transport.wire import AwaitRequest, answer, request_hold
+from map_reduce.dht.transport.wire import AwaitRequest, answer, get_pending_long_poll
 from map_reduce.errors import ProtocolError
 from map_reduce.messages import HELD, Message, Request
 from map_reduce.messages.identifiers import Address
@@ -502,6 +502,6 @@ class NodeDaemon(core.Daemon):  # type: ignore[misc]
     def _wait(self, conn: ServedChannel, sequence: int, request: Request) -> None:
         """Block while the request is a pending long poll. Raises the errors of
         ``await_long_poll``."""
-        hold = request_hold(self._to_hold, request)
+        hold = get_pending_long_poll(self._to_hold, request)
         if hold is not None:
             await_long_poll(conn, sequence, hold, self._limits.frame_s_max)

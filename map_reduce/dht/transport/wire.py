@@ -150,7 +150,7 @@ def answer(
     return encode_reply(_internal_error(name))
 
 
-def request_hold(to_hold: ToHold | None, request: Request) -> Hold | None:
+def get_pending_long_poll(to_hold: ToHold | None, request: Request) -> Hold | None:
     """Return the node's Hold for a long poll, or None if the request should be handled now."""
     try:
         return None if to_hold is None else to_hold(request)

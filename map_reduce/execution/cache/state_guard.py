@@ -18,7 +18,7 @@ from map_reduce.job import Cache
 from map_reduce.pickling.job_functions import JobFunctions
 
 
-def _list_keyed_parts(given: object) -> list[object]:
+def _list_cache_key_inputs(given: object) -> list[object]:
     """Return the objects from which a job's cache keys are computed.
 
     The state of attempts is omitted, and so are steps with an explicit ``version``.
@@ -38,7 +38,7 @@ class StateGuard:
     """Detects changes that the script makes to a job's functions while an inline job is paused."""
 
     def __init__(self, functions: JobFunctions) -> None:
-        self._functions = [part for given in functions for part in _list_keyed_parts(given)]
+        self._functions = [part for given in functions for part in _list_cache_key_inputs(given)]
         self._parts = self._compute_digests()
         # True if no code of the user's script has run since the last check, except in attempts.
         self._is_waiting = False

@@ -29,7 +29,7 @@ from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import Batch, record_origin
 from map_reduce.execution.calls.batch_calls import BatchCall
 from map_reduce.execution.calls.dispatcher import Dispatcher, DispatchRules
-from map_reduce.execution.calls.function import FailedItem, ManagedFunction, NotCalled
+from map_reduce.execution.calls.function import DryRunPlaceholder, FailedItem, ManagedFunction
 from map_reduce.execution.calls.inline import ScriptInvoker, temporary_event_loop
 from map_reduce.execution.calls.invocation import CallTimeoutError, Invoker, get_event_loop
 from map_reduce.execution.calls.journal import JournalIndex, JournalWriter
@@ -37,13 +37,13 @@ from map_reduce.execution.calls.lookup_channel import LookupChannel
 from map_reduce.execution.calls.outages import looks_like_outage
 from map_reduce.execution.calls.outcomes import RecordCall, is_final
 from map_reduce.execution.calls.partial_outputs import PartialOutputSplitter
-from map_reduce.execution.calls.previous_outcomes import EarlierCalls
+from map_reduce.execution.calls.previous_outcomes import CallOutcomeRestorer
 from map_reduce.execution.calls.printing import divert_streams, write_printed
 from map_reduce.execution.calls.rate_limiter import Pacer
 from map_reduce.execution.calls.read_ahead import RecordGroups
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
 from map_reduce.execution.calls.shared_results import UsedResultIds
-from map_reduce.execution.error_causes import interrupts_script
+from map_reduce.execution.error_causes import is_inline_interruption
 from map_reduce.execution.error_text import format_error, sanitize_text
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.placed import without_place
@@ -178,7 +178,7 @@ class AttemptCalls:
 
                 seeder = self._managed.seeder
                 function = self._managed.function
-                stack.enter_context(seeding.watching_concurrent_calls(seeder, function))
+                stack.enter_context(seeding.warn_on_concurrent_random_use(seeder, function))
             journals = None
             if self._local.journals:
                 journals = stack.enter_context(closing(JournalIndex(self._local.journals)))
@@ -188,7 +188,7 @@ class AttemptCalls:
                 stack.enter_context(digester.attempt())
             thread = stack.enter_context(ThreadPoolExecutor(1, "read-ahead"))
             channel = stack.enter_context(closing(LookupChannel(self._tracker)))
-            earlier = EarlierCalls(
+            earlier = CallOutcomeRestorer(
                 self._managed,
                 journals,
                 channel.find if self._local.has_answers else None,
@@ -230,7 +230,7 @@ class AttemptCalls:
         parts = invoker, _state.pacer, self._journal, self._buffer, _state.search
         return Dispatcher(self._managed, rules, self._tracker, *parts)
 
-    def _restore_groups(self, earlier: EarlierCalls) -> RecordGroups:
+    def _restore_groups(self, earlier: CallOutcomeRestorer) -> RecordGroups:
         """Yield the attempt's records in groups, with any earlier outcomes restored."""
         for records in self._read_groups():
             group = []
@@ -309,7 +309,7 @@ class AttemptCalls:
             call.set_substitute_result(stand_in())
             return False
         if self._managed.is_dry:
-            call.result = NotCalled(call.item)
+            call.result = DryRunPlaceholder(call.item)
             call.is_restored = True
             return False
         self._serial_calls -= 1
@@ -326,7 +326,7 @@ class AttemptCalls:
         try:
             call = self._buffer.take(number)
         except Exception as error:
-            if interrupts_script(error):
+            if is_inline_interruption(error):
                 raise
             if isinstance(error, MapReduceError | OSError):
                 raise FunctionError(f"the calls cannot continue: {error}") from None

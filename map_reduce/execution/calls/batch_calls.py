@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from map_reduce.execution.calls.function import FailedItem, NotCalled
+from map_reduce.execution.calls.function import DryRunPlaceholder, FailedItem
 from map_reduce.execution.calls.journal import JournalRow
 from map_reduce.execution.calls.outcomes import RecordCall
 from map_reduce.util.plurals import format_count
@@ -117,7 +117,7 @@ class BatchCall(RecordCall):
         return [call.answer_id for call in (self, *self.parts) if call.answer_id]
 
     def to_rows(self) -> list[JournalRow]:
-        if type(self.result) is NotCalled:
+        if type(self.result) is DryRunPlaceholder:
             return []
         # A failed batch, or a batch without a digest, is not cached, so journal it as one row.
         if self.error is not None or not self.digest:

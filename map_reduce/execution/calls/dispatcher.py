@@ -167,7 +167,7 @@ class Dispatcher(CallRunner):
             # Do not search for the bad item if ``calls_max`` is set, because the search could use
             # up the calls that later batches need.
             if self._rules.allowance.total is None:
-                for subset in self._search.choose_calls(call):
+                for subset in self._search.iter_subset_calls(call):
                     # Do not retry a bad item, because the whole batch has already been retried.
                     if not await self._call(subset, self._search.can_blame_item):
                         return False

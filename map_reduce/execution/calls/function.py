@@ -17,7 +17,7 @@ ITEMS, MISSING_ITEMS = "items of the estimate", "missing items of the estimate"
 """Names of a dry run's two counters: one for all items, and one for items that need a call."""
 
 
-class NotCalled(NamedTuple):
+class DryRunPlaceholder(NamedTuple):
     """Placeholder result in a dry run, for a record whose ``item`` would need a call."""
 
     item: Any
@@ -80,7 +80,7 @@ class ManagedFunction:
 
     def __call__(self, record: Any) -> Any:
         assert self.take_result is not None, "its stage has no limits for calls"
-        if type(result := self.take_result()) is NotCalled:
+        if type(result := self.take_result()) is DryRunPlaceholder:
             raise FunctionError("a result was removed from the cache during estimate(); try again")
         if self.per_item:
             for item, own in zip(record, result, strict=True):
@@ -93,7 +93,7 @@ class ManagedFunction:
         """Count a record's items in a dry run, and return whether the record needs a call."""
         assert self.take_result is not None
         counter(ITEMS).add(len(without_place(record)) if is_batch else 1)
-        if type(result := self.take_result()) is not NotCalled:
+        if type(result := self.take_result()) is not DryRunPlaceholder:
             return False
         counter(MISSING_ITEMS).add(len(result.item) if is_batch else 1)
         return True

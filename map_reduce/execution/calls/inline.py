@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any
 
 from map_reduce.execution.calls.invocation import ResultOrError
-from map_reduce.execution.error_causes import interrupts_script
+from map_reduce.execution.error_causes import is_inline_interruption
 from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.system.clocks import unpatched_monotonic
 from map_reduce.util.blocking import BlockingCaller
@@ -92,5 +92,5 @@ def _make_call(
         outcome.set_result((context.run(lambda: read_iterator(call())), None))
     except BaseException as error:
         outcome.set_result((None, error))
-        if interrupts_script(error):
+        if is_inline_interruption(error):
             raise

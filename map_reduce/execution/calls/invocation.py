@@ -180,13 +180,13 @@ class Invoker:
             self._returned.append((outcome, (read_iterator(function(*arguments)), None)))
         except BaseException as error:  # noqa: BLE001  any error becomes the record's outcome
             self._returned.append((outcome, (None, error)))
-        self._count_time(began_s)
+        self._add_call_duration(began_s)
         # Calls that finish at about the same time share one wake-up of the event loop.
         if not self._has_woken_loop:
             self._has_woken_loop = True
             outcome.get_loop().call_soon_threadsafe(self._drain_finished_calls)
 
-    def _count_time(self, began_s: float) -> None:
+    def _add_call_duration(self, began_s: float) -> None:
         took_s = time.perf_counter() - began_s
         self._called_s += took_s
 
@@ -221,4 +221,4 @@ class Invoker:
             self._running.conclude(outcome, (read_iterator(result), None))
         except BaseException as error:  # noqa: BLE001  any error becomes the record's outcome
             self._running.conclude(outcome, (None, error))
-        self._count_time(began_s)
+        self._add_call_duration(began_s)

@@ -34,7 +34,7 @@ def build_reply(find: FindCallResults, request: bytes) -> list[bytes]:
     """Handle a worker's lookup request, and return the reply in chunks. The last chunk is empty."""
     try:
         keys = msgpack_decoder(list[AnswerKey]).decode(request)
-        data = msgspec.msgpack.encode(_share_tokens(find(keys)))
+        data = msgspec.msgpack.encode(_deduplicate_tokens(find(keys)))
     except Exception as error:
         # The worker is blocked until it gets a reply, so report every error to it.
         if not isinstance(error, MapReduceError | OSError):
@@ -43,7 +43,7 @@ def build_reply(find: FindCallResults, request: bytes) -> list[bytes]:
     return [*(data[at : at + PART_BYTES_MAX] for at in range(0, len(data), PART_BYTES_MAX)), b""]
 
 
-def _share_tokens(answers: list[StoredAnswer | None]) -> _Reply:
+def _deduplicate_tokens(answers: list[StoredAnswer | None]) -> _Reply:
     indexes: dict[ObjectTokens, int] = {}
     shared: list[tuple[StoredAnswer, int] | None] = [None] * len(answers)
     for position, one in enumerate(answers):

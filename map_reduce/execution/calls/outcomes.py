@@ -13,7 +13,7 @@ from map_reduce.counters import Origin
 from map_reduce.errors import CounterError, FunctionError, shown
 from map_reduce.execution.calls.journal import JournalRow, make_result_id
 from map_reduce.execution.calls.printing import Printed
-from map_reduce.execution.error_causes import Fault, classify, interrupts_script
+from map_reduce.execution.error_causes import Fault, classify, is_inline_interruption
 from map_reduce.execution.error_text import (
     RECORD_CHARACTERS_MAX,
     exception_chain,
@@ -174,7 +174,7 @@ def is_job_wide_error(error: BaseException) -> bool:
     if (
         not isinstance(error, Exception)
         or classify(error) is Fault.NODE
-        or interrupts_script(error)
+        or is_inline_interruption(error)
     ):
         return True
     kinds = FunctionError, CounterError, MemoryError

@@ -38,7 +38,7 @@ class _RecordSearch(NamedTuple):
     by_item: bool
 
 
-class EarlierCalls:
+class CallOutcomeRestorer:
     """Restores call outcomes from the journals of earlier attempts and from the cache.
 
     A record is identified by its content, the code of its classes, and its call's seed, which

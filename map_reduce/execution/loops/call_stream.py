@@ -95,7 +95,7 @@ def run_call_stream(
             # Imported lazily, because few loops have a seed.
             from map_reduce.execution import seeding
 
-            stack.enter_context(seeding.watching_concurrent_calls(loop.seeder, loop.function))
+            stack.enter_context(seeding.warn_on_concurrent_random_use(loop.seeder, loop.function))
         journal_path = output.with_name("journal") if order.work.calls.limits.cache_key else None
         outbox = CallStreamOutbox(order.attempt, tracker, journal_path, counters, answer)
         answerer = ResponseBuilder(loop, order, output, tracker, node)

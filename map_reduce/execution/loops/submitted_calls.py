@@ -20,7 +20,7 @@ from typing import Any
 
 from map_reduce import pickling
 from map_reduce.errors import UserCodeError, shown
-from map_reduce.execution.error_causes import interrupts_script
+from map_reduce.execution.error_causes import is_inline_interruption
 from map_reduce.execution.error_text import (
     RECORD_CHARACTERS_MAX,
     explain_limit,
@@ -129,7 +129,7 @@ def _make_call(definitions: Mapping[Hashable, Any], call: SerializedCall) -> Cal
         result = function(*arguments, **keywords)
     except BaseException as error:
         # Any error except an interruption of the script is delivered through the call's future.
-        if interrupts_script(error):
+        if is_inline_interruption(error):
             raise
         return _make_failed_outcome(
             error, arguments=arguments[1] if function is run_chunk else arguments

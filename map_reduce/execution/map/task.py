@@ -47,7 +47,7 @@ from map_reduce.execution.skipping.policy import BadRecordFilter, CheckLevel
 from map_reduce.maps import Fields
 from map_reduce.messages.splits import is_remote_file, without_columns
 from map_reduce.messages.work import MapWork, WholeWork
-from map_reduce.readers.columns.cells import FIELDS_MAX, AggregateFields, WantedCells
+from map_reduce.readers.columns.cells import FIELDS_MAX, AggregateFields, CellSelection
 from map_reduce.util.native import compiled
 
 if TYPE_CHECKING:
@@ -240,7 +240,7 @@ class MapPhase:
 
         return ColumnGrouper(fields, self._functions, bound_bytes)
 
-    def _find_wanted_cells(self) -> WantedCells | None:
+    def _find_wanted_cells(self) -> CellSelection | None:
         """Return the columns that a built-in map reads, or None for any other map function."""
         function = unwrap_map(self._functions)
         if type(function) not in (Fields, AggregateFields):
@@ -248,9 +248,9 @@ class MapPhase:
         checks_keys = self._checks_pairs and self._functions.sorts
         needs_records = self._note is not None or checks_keys
         scans = compiled is not None and not needs_records and len(function.all) <= FIELDS_MAX
-        return WantedCells(function, scans)
+        return CellSelection(function, scans)
 
-    def _read(self, wanted: WantedCells | None) -> Iterator[Batch]:
+    def _read(self, wanted: CellSelection | None) -> Iterator[Batch]:
         work = self._work
         bad_records = self._bad_records
         split = work.split

@@ -36,7 +36,7 @@ from map_reduce.util.user_warnings import join_warnings
 RunAttempt = Callable[[StartAttempt, LocalInput, Path], tuple[Outcome, Path | None]]
 
 
-def find_saving_input(pipeline: plan.PipelinePlan, stage: int) -> tuple[int, int] | None:
+def find_save_stage_input(pipeline: plan.PipelinePlan, stage: int) -> tuple[int, int] | None:
     """Find the input through which the final stage saves the output of ``stage``.
 
     Returns the final stage's number and the input's index.

@@ -23,7 +23,7 @@ def treat_none_as_empty(
 ) -> Callable[[Any], Any]:
     """Wrap ``call`` to return [] if the operation's function only ever returns None."""
 
-    def call_for_items(batch: Any) -> Any:
+    def call_with_none_as_empty(batch: Any) -> Any:
         results = call(batch)
         if results is not None or not returns_only_none(operation.function):
             return results
@@ -34,7 +34,7 @@ def treat_none_as_empty(
             )
         return []
 
-    return call_for_items
+    return call_with_none_as_empty
 
 
 def _is_only_counted(function: Any, stages: Sequence[plan.PlannedStage]) -> bool:

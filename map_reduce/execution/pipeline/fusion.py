@@ -95,7 +95,7 @@ AS_PLACEHOLDERS = ItemChain(
 AS_KEYS = ItemChain(lambda keys: zip(keys, repeat(1)))
 
 
-def make_keying_chain(get_key: Callable[[], Any]) -> ItemChain:
+def make_key_by_chain(get_key: Callable[[], Any]) -> ItemChain:
     """Return a terminal chain that pairs each item with a key derived from the current record."""
     return ItemChain(lambda items: ((get_key(), item) for item in items))
 

@@ -77,9 +77,9 @@ class JobProgram(StagedFunctions):
         return self.map(key, value)
 
     def for_task(self, task: StageTask) -> LoadedFunctions:
-        last = assemble_functions(JobFunctions(_stored_pairs, *self.reducing))
+        last = assemble_functions(JobFunctions(_pass_through_pairs, *self.reducing))
         if task.stage == STORE_STAGE:
-            store = _StoringMap(task, self.passes_keys, self.records_max, self.seeded)
+            store = _StoreArgumentsMap(task, self.passes_keys, self.records_max, self.seeded)
             return _map_only(store, PairWriter)
         if task.stage == CALL_STAGE:
             seeder = None if self.seeded is None else self.seeded.seeder
@@ -100,7 +100,7 @@ def _map_only(map: Callable[[Any, Any], Any], writer: type[PairWriter]) -> Loade
     )
 
 
-class _StoringMap(PerTask):
+class _StoreArgumentsMap(PerTask):
     """The first stage's map function, which emits each record's location and call arguments."""
 
     def __init__(
@@ -143,7 +143,7 @@ def _call_and_check(
     return [((path, unit if path else "", number), pairs)] if pairs else []
 
 
-def _stored_pairs(_: Any, pairs: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
+def _pass_through_pairs(_: Any, pairs: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
     return pairs
 
 

@@ -57,10 +57,12 @@ class BroadcastJoin:
             get_key = self._watch_empty_keys(get_key, operation.label.text)
         probe = joins.make_probe(operation, self._table, get_key)
         if isinstance(operation, plan.ProbeStored):
-            probe = joins.make_stored_pair_probe(operation, probe)
+            probe = joins.adapt_probe_to_keyed_items(operation, probe)
         if operation.known:
-            blanks = side_columns.choose_blanks([self._blank] * 2, operation.known, operation.label)
-            probe = side_columns.with_blanks(probe, blanks)
+            blanks = side_columns.choose_blank_rows(
+                [self._blank] * 2, operation.known, operation.label
+            )
+            probe = side_columns.with_blank_rows(probe, blanks)
             extra = (blanks,)
         lookup = None if is_stored or self._empty_keys else self._look_up(operation, extra, seen)
         return probe, lookup, partial(self._check_keys, operation, seen)
@@ -149,5 +151,5 @@ class ShuffledJoin:
 
         if not output.known:
             return join
-        blanks = side_columns.choose_blanks(self._seen, output.known, output.label)
-        return partial(side_columns.group_with_blanks, join, blanks)
+        blanks = side_columns.choose_blank_rows(self._seen, output.known, output.label)
+        return partial(side_columns.join_group_with_blank_rows, join, blanks)

@@ -231,7 +231,7 @@ def join_group(
     return ((left, right) for left in left_items for right in right_items)
 
 
-def make_stored_pair_probe(operation: ProbeStored, probe: ItemExpander) -> ItemExpander:
+def adapt_probe_to_keyed_items(operation: ProbeStored, probe: ItemExpander) -> ItemExpander:
     """Adapt a probe to stored (key, item) pairs. ``probe`` must join such pairs by their keys."""
     if operation.keeps_keys:
         return probe

@@ -32,7 +32,7 @@ from map_reduce.execution.skipping.record_steps import StepCount
 from map_reduce.execution.stages import StageTask
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.messages.work import OutputPart
-from map_reduce.reducers.ready_made import Reducer, SeveralValues
+from map_reduce.reducers.ready_made import MultiValueResult, Reducer
 from map_reduce.util.native import kinds_of
 
 SLOW_ITEM_S, CHECK_S = 200e-6, 0.05
@@ -193,7 +193,7 @@ def _combine(pairs: list[Any], combiner: Reducer) -> Iterable[Any]:
     return [
         (key, value)
         for key, result in combined
-        for value in (result if type(result) is SeveralValues else [result])
+        for value in (result if type(result) is MultiValueResult else [result])
     ]
 
 

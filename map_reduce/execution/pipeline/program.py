@@ -36,9 +36,9 @@ from map_reduce.execution.reduce.file_writers import open_file_writer
 from map_reduce.execution.reduce.output_writer import ResultWriter
 from map_reduce.execution.skipping.record_steps import (
     Batcher,
-    DividedMap,
     DivisibleMap,
     ItemSkipper,
+    MapSections,
     StepCount,
 )
 from map_reduce.execution.stages import StagedFunctions, StageTask
@@ -115,9 +115,9 @@ class PipelineProgram(StagedFunctions):
         # item.
         if not self.saves_early or task.input is not None or task.trace_step:
             return functions
-        from map_reduce.execution.pipeline.early_save import find_saving_input
+        from map_reduce.execution.pipeline.early_save import find_save_stage_input
 
-        return functions._replace(saving_input=find_saving_input(self.plan, task.stage))
+        return functions._replace(saving_input=find_save_stage_input(self.plan, task.stage))
 
     def __call__(self, step: int, arguments: Any) -> Any:
         labelled = next(part for part in list_parts(self.plan) if part.label.number == step)
@@ -158,13 +158,13 @@ class _FusedMap(DivisibleMap):
     """
 
     def __init__(
-        self, fuse: Callable[[], ItemChain], divide: Callable[[bool], DividedMap], is_keyed: bool
+        self, fuse: Callable[[], ItemChain], divide: Callable[[bool], MapSections], is_keyed: bool
     ) -> None:
         self._fuse = fuse
         self._split_into_sections = divide
         self._is_keyed = is_keyed
 
-    def start_steps(self, has_batches: bool) -> DividedMap:
+    def start_steps(self, has_batches: bool) -> MapSections:
         return self._split_into_sections(has_batches)
 
     def begin(self) -> TaskFunction:
@@ -212,7 +212,7 @@ class _StageProgram:
     def for_task(self, task: StageTask) -> LoadedFunctions:
         output = self._stage.output
         fuse = partial(self._fuse_feed, task)
-        divide = partial(self._divide_feed, task)
+        divide = partial(self._split_feed_into_sections, task)
         mapper = _FusedMap(fuse, divide, task.is_keyed)
         if isinstance(output, plan.Shuffle):
             functions = self._shuffle_functions(mapper, output, task)
@@ -323,7 +323,7 @@ class _StageProgram:
     def _sort_functions(
         self, mapper: _FusedMap, output: plan.SortGroups, task: StageTask
     ) -> LoadedFunctions:
-        reduce = sorting.in_reverse_order if output.reverse else sorting.in_order_of_input
+        reduce = sorting.in_reverse_order if output.reverse else sorting.keep_input_order
         bounds = None
         if task.input is not None:
             sample = task.samples[output.sample]
@@ -459,7 +459,7 @@ class _StageProgram:
         rest = self._fuse(feed.operations[len(later.operations) :], end, task)
         return later_steps.resume(self._fuse(later.operations, rest, task), rest)
 
-    def _divide_feed(self, task: StageTask, has_batches: bool) -> DividedMap:
+    def _split_feed_into_sections(self, task: StageTask, has_batches: bool) -> MapSections:
         """Divide a feed's operations into sections, so that each section can skip bad records.
 
         A feed that resumes deferred steps cannot fail, and is not divided.
@@ -469,7 +469,7 @@ class _StageProgram:
         resumes = earlier and self._stages[earlier - 1].later
         if resumes or isinstance(self._stage.output, plan.CountCalls):
             chain = self._fuse_feed(task)
-            return DividedMap(chain.many, task.is_keyed, chain.end)
+            return MapSections(chain.many, task.is_keyed, chain.end)
         head, batched, rest = _split_into_sections(
             self._stage.feeds[task.input].operations, has_batches
         )
@@ -494,7 +494,7 @@ class _StageProgram:
         # With dedupe, defaults are applied later, when the items receive their call results.
         if self._stage.has_default and not isinstance(self._stage.call, plan.CallOnce):
             defaults = self._fuse(head, end, task, has_failed=True).many
-        return DividedMap(
+        return MapSections(
             first.many,
             task.is_keyed,
             lambda: itertools.chain.from_iterable(end() for end in ends),
@@ -616,7 +616,7 @@ class _StageProgram:
             case plan.KeyItems():
                 return fusion.transform, _pair_function(operation)
             case plan.NumberTies():
-                numbered = sorting.number_ties(lambda: task.locate()[2], operation.reverse)
+                numbered = sorting.make_tie_breaker(lambda: task.locate()[2], operation.reverse)
                 return fusion.transform, numbered
         return fusion.expand, self._join_function(operation, task)
 
@@ -789,7 +789,7 @@ def _make_output_chain(output: plan.StageOutput, task: StageTask) -> ItemChain:
     if isinstance(output, plan.Shuffle | plan.StorePairs | plan.StoreAtOrigins):
         return fusion.AS_PAIRS
     if isinstance(output, plan.StoreItems) and output.with_origins:
-        return fusion.make_keying_chain(task.locate)
+        return fusion.make_key_by_chain(task.locate)
     if isinstance(output, plan.WriteFiles):
         end = fusion.AS_PAIRS if isinstance(output, plan.WriteResults) else fusion.AS_VALUES
         end = fusion.transform(_make_encoder(output), output.label, end)

@@ -9,7 +9,7 @@ import pyarrow as pa
 from map_reduce.errors import OutputError
 from map_reduce.readers.frames import DataFrameRows, is_pandas
 from map_reduce.writers.arrow_rows import FROM_VALUES, ArrowRows
-from map_reduce.writers.arrow_table import table_of_columns
+from map_reduce.writers.arrow_table import build_table_from_columns
 from map_reduce.writers.columns import split_item
 
 _WITHOUT_VIEWS = {"string_view": pa.large_string(), "binary_view": pa.large_binary()}
@@ -46,7 +46,9 @@ def keep_in_arrow(frame: Any) -> ArrowRows | None:
         columns, _ = split_item(dict.fromkeys(name for name, _, _ in own))
         for (_, name), (_, field, cells) in zip(columns, own, strict=True):
             if field is None:
-                table = table_of_columns({name: cells}, None, lambda _, why: OutputError(why))
+                table = build_table_from_columns(
+                    {name: cells}, None, lambda _, why: OutputError(why)
+                )
                 field, cells = table.field(0).with_metadata(FROM_VALUES), table.column(0)
             kind = _WITHOUT_VIEWS.get(str(field.type), field.type)
             fields.append(field.with_name(name).with_type(kind))

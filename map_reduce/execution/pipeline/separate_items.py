@@ -15,7 +15,7 @@ from typing import Any
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.pipeline.fusion import ITEMS_AT_FIRST, ItemChain, choose_length
 from map_reduce.execution.skipping.buffer_limit import BufferLimit
-from map_reduce.execution.skipping.record_steps import ItemSkipper, count_other_items
+from map_reduce.execution.skipping.record_steps import ItemSkipper, estimate_sibling_items
 from map_reduce.execution.step_failures import StepFailure
 
 
@@ -52,7 +52,7 @@ class _SkipBoundary:
                 # A failure in a step before the boundary is not handled here.
                 if failed.label.number not in self._steps:
                     raise
-                self._skip_or_raise(failed, count_other_items(failed, self._rest.counts))
+                self._skip_or_raise(failed, estimate_sibling_items(failed, self._rest.counts))
 
     def buffer_results(self, items: Iterable[Any]) -> Iterator[Any]:
         many = self._rest.many
@@ -67,7 +67,7 @@ class _SkipBoundary:
                 if self._skipper.check:
                     self._skipper.check(held)
             except StepFailure as failed:
-                self._skip_or_raise(failed, count_other_items(failed, self._rest.counts))
+                self._skip_or_raise(failed, estimate_sibling_items(failed, self._rest.counts))
             except UserCodeFailure as failure:
                 self._skip_or_raise(failure, 0)
             else:

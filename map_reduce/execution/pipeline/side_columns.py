@@ -26,7 +26,7 @@ from map_reduce.execution.step_failures import StepLabel
 from map_reduce.messages.work import OutputPart
 from map_reduce.util.native import kinds_of
 from map_reduce.util.user_warnings import warn
-from map_reduce.writers.columns import columns_of_names
+from map_reduce.writers.columns import columns_from_names
 
 BlankRow = dict[Any, None]
 """A row that has None for each column of a join side."""
@@ -71,7 +71,7 @@ class RowSamplingWriter(SamplingWriter):
         if len(names) > PART_COLUMNS_MAX:
             names = [digest_string(" ".join(names)).hex()]
         noted = dump_lists([_NotedNames(tuple(self._blank))], [0])
-        return replace(part, inline=part.inline + noted, columns=columns_of_names(names))
+        return replace(part, inline=part.inline + noted, columns=columns_from_names(names))
 
 
 def read_sampled_columns(sample: Path) -> BlankRow:
@@ -89,7 +89,7 @@ def read_table_and_columns(path: Path, is_packed: bool) -> tuple[JoinTable, Blan
     return table, blank
 
 
-def choose_blanks(
+def choose_blank_rows(
     seen: Iterable[BlankRow], known: KnownColumns, label: StepLabel
 ) -> tuple[BlankRow, ...]:
     """Return each side's blank row, which is empty if that side can never be missing."""
@@ -104,12 +104,12 @@ def choose_blanks(
     return tuple(blanks)
 
 
-def with_blanks(join: Callable[..., Any], blanks: tuple[BlankRow, ...]) -> Callable[..., Any]:
+def with_blank_rows(join: Callable[..., Any], blanks: tuple[BlankRow, ...]) -> Callable[..., Any]:
     """Wrap a probe so that each pair has the blank rows as a third element."""
     return lambda item: [(left, right, blanks) for left, right in join(item)]
 
 
-def group_with_blanks(
+def join_group_with_blank_rows(
     join: Callable[..., Any], blanks: tuple[BlankRow, ...], key: Any, values: list[Any]
 ) -> Iterator[Any]:
     """Join a group lazily, and add the blank rows to each pair as a third element."""

@@ -115,7 +115,7 @@ def _is_ordered_scalar(kind: Any) -> bool:
     return is_known or is_text or issubclass(kind, Real | Decimal | None)
 
 
-def number_ties(position: Callable[[], int], reverse: bool) -> Callable[[Any], Any]:
+def make_tie_breaker(position: Callable[[], int], reverse: bool) -> Callable[[Any], Any]:
     """Return a function that sets the position in each (key, item) pair's wrapped key."""
 
     def numbered(pair: Any) -> Any:
@@ -126,7 +126,7 @@ def number_ties(position: Callable[[], int], reverse: bool) -> Callable[[Any], A
     return numbered
 
 
-def in_order_of_input(key: Any, items: list[Any]) -> Iterable[Any]:
+def keep_input_order(key: Any, items: list[Any]) -> Iterable[Any]:
     """Return a key's items in input order. This is the reduce function of an ascending sort."""
     return items
 

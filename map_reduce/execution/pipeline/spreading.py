@@ -19,7 +19,7 @@ def spread(function: Callable[..., Any], arrays: Mapping[int, Any]) -> Callable[
     return partial(await_with if is_async(function) else call_with, function, arrays)
 
 
-def over_lists(function: Callable[..., Any]) -> Callable[[Any], Any]:
+def adapt_to_tuple_batches(function: Callable[..., Any]) -> Callable[[Any], Any]:
     """Adapt a function that takes one list per column to take a batch of tuples."""
     return partial(await_with_lists if is_async(function) else call_with_lists, function)
 

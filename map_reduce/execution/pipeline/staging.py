@@ -40,7 +40,7 @@ from map_reduce.system.files import copy_owner, delete_file, read_access_list
 from map_reduce.system.names import host_name
 from map_reduce.system.paths import to_extended_folder_path
 from map_reduce.util.running_task import running_task
-from map_reduce.writers.columns import PIPELINE, columns_of_names, name_columns
+from map_reduce.writers.columns import PIPELINE, columns_from_names, name_columns
 from map_reduce.writers.compressors import make_compressor
 from map_reduce.writers.formats import Header, look_up_format
 
@@ -174,7 +174,7 @@ class StagingWriter:
                 part, header = _apply_header(path, written, staging.header)
                 name = os.urandom(12).hex()
                 size_bytes = path.stat().st_size
-                outline = _make_outline(path, part)
+                outline = _make_file_excerpt(path, part)
                 destination.put(path, name)
                 delete_file(path)
                 files.append(
@@ -217,7 +217,7 @@ def _apply_header(
     from map_reduce.execution.reduce import csv_files
     from map_reduce.writers.csv_results import FileColumns
 
-    columns = part.columns or columns_of_names(csv_files.read_csv_header(path, part.packing))
+    columns = part.columns or columns_from_names(csv_files.read_csv_header(path, part.packing))
     names = name_columns(columns, PIPELINE)
     if header and len(header) != len(names):
         return part, None
@@ -228,7 +228,7 @@ def _apply_header(
     return replace(part, columns=tuple(names)), header
 
 
-def _make_outline(path: Path, part: OutputPart) -> bytes:
+def _make_file_excerpt(path: Path, part: OutputPart) -> bytes:
     """Return a small excerpt of a file, which the script inspects instead of the whole file.
 
     The excerpt is a Parquet file's footer, a CSV file's first row, or any other file's first byte.
@@ -277,7 +277,7 @@ class _LocalStagingFolder:
             delete_file(target)
             raise
 
-    def _has_right_owner(self, path: Path) -> bool:
+    def _has_expected_owner(self, path: Path) -> bool:
         status = path.stat()
         return (status.st_uid, status.st_gid) == (self._token.st_uid, self._token.st_gid)
 
@@ -287,7 +287,7 @@ class _LocalStagingFolder:
         A link keeps the owner and the access control list from the worker's folder, so they must
         already match the token's. A copy would inherit the list from the staging folder.
         """
-        if self._is_remote or not self._has_right_owner(path):
+        if self._is_remote or not self._has_expected_owner(path):
             return False
         if self._access_list is None or read_access_list(path) != self._access_list:
             return False
@@ -299,7 +299,7 @@ class _LocalStagingFolder:
 
     def _copy(self, path: Path, target: Path) -> None:
         with open(path, "rb") as source, open(target, "xb") as copy:
-            if not self._has_right_owner(target):
+            if not self._has_expected_owner(target):
                 copy_owner(self._token, copy.fileno())
             while data := source.read(CHUNK_BYTES):
                 running_task().keep_alive()

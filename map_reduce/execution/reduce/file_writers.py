@@ -34,10 +34,10 @@ from map_reduce.writers.columns import (
     ColumnRule,
     ColumnUnion,
     ResultColumn,
-    columns_of_names,
-    columns_of_schema,
+    columns_from_names,
+    columns_from_schema,
     name_columns,
-    warn_of_spellings,
+    warn_if_spellings_differ,
 )
 from map_reduce.writers.csv_cells import looks_like_formula
 from map_reduce.writers.csv_results import FileColumns
@@ -105,7 +105,7 @@ class CsvWriter(TextWriter):
         from map_reduce.execution.reduce.csv_files import prepare_csv
 
         layouts = dict.fromkeys(layouts)
-        warn_of_spellings(layouts)
+        warn_if_spellings_differ(layouts)
         names = name_columns(chain.from_iterable(layouts), self._rule)
         self._header = tuple(names)
         self._union = ColumnUnion(names)
@@ -116,7 +116,7 @@ class CsvWriter(TextWriter):
     def finish(self) -> OutputPart:
         self.flush()
         if self._schema and not self.records:
-            self._write_header([columns_of_schema(self._schema)])
+            self._write_header([columns_from_schema(self._schema)])
         # There can be too many column names for the part's metadata, so append them after the rows.
         if self.columns.has_names:
             self.add(0, self.columns.encode())
@@ -124,7 +124,7 @@ class CsvWriter(TextWriter):
         if self.columns.has_names:
             return replace(part, ends_with_columns=True)
         if not self._rule.has_header:
-            common = self.columns.find_common()
+            common = self.columns.find_common_layout()
             return replace(part, columns=common if len(common) <= PART_COLUMNS_MAX else ())
         names = name_columns(self._union.columns, self._rule)
         if self._union.columns != self._header:
@@ -219,7 +219,7 @@ class ParquetWriter(ResultWriter):
         types = TableTypes("file", self._schema)
         # Parquet readers require at least one column, even in an empty file.
         if not (self.records or self._rule.has_keys):
-            columns = columns_of_schema(self._schema) or [EMPTY_COLUMN]
+            columns = columns_from_schema(self._schema) or [EMPTY_COLUMN]
             yield rows_to_table([], ColumnUnion(columns), None, types)
         with io.BytesIO(pickles.inline) if pickles.ref is None else open(self._path, "rb") as file:
             for size_bytes in self._pickle_sizes or [pickles.size_bytes]:
@@ -238,5 +238,5 @@ def _columns_to_report(columns: Iterable[ResultColumn]) -> tuple[ResultColumn, .
     """
     columns = tuple(columns)
     fields = [field for _, field in columns]
-    is_plain = columns == columns_of_names(fields) and not any(map(looks_like_formula, fields))
+    is_plain = columns == columns_from_names(fields) and not any(map(looks_like_formula, fields))
     return () if is_plain else columns

@@ -105,7 +105,7 @@ class GeneralMerger:
         taken: list[tuple[int, Segment]] = []
         for size_bytes, segment in segments:
             taken.append((size_bytes, segment))
-            if not (_has_different_keys(segment) and pairs.take(segment)):
+            if not (_has_mostly_distinct_keys(segment) and pairs.take(segment)):
                 return None, chain(drain(taken), segments)
             if self._context.is_memory_low(size_bytes):
                 are_different = are_mostly_distinct(pairs.keys)
@@ -208,7 +208,7 @@ class GeneralMerger:
         return KeyBatch(keys, lists, 0.0, end)
 
 
-def _has_different_keys(segment: Segment) -> bool:
+def _has_mostly_distinct_keys(segment: Segment) -> bool:
     return segment.counts is None or len(segment.keys) >= DISTINCT_FRACTION_MIN * len(
         segment.values
     )

@@ -20,7 +20,7 @@ from map_reduce.counters import PlainSum
 from map_reduce.errors import ReduceError
 from map_reduce.execution.error_text import describe_key
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.functions import LoadedFunctions, reduces_by_adding
+from map_reduce.execution.functions import LoadedFunctions, is_sum_reducer
 from map_reduce.execution.lifecycle import start_task
 from map_reduce.execution.progress import BatchProgress, ProgressTracker, TraceRecord, return_none
 from map_reduce.execution.reduce.batches import KeyBatch, MergeContext, Segments, SumBatch
@@ -137,8 +137,8 @@ class ReducePhase:
         if functions.flattens:
             self._function = FlatteningReduce(self._function, results)
 
-        reduce_adds = reduces_by_adding(unwrap_reduce(functions.reduce))
-        adds = is_plain and (reduce_adds or reduces_by_adding(functions.combine))
+        reduce_adds = is_sum_reducer(unwrap_reduce(functions.reduce))
+        adds = is_plain and (reduce_adds or is_sum_reducer(functions.combine))
         self._context = MergeContext(
             gauge,
             folder,

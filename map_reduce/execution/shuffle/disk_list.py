@@ -186,7 +186,7 @@ class _FileRange:
         values: list[Any] = read(chunk, slice(first, end if end >= 0 else None, step))
         return values
 
-    def can_extend_in(self, file: ValueFile) -> bool:
+    def can_append_in_place(self, file: ValueFile) -> bool:
         """Return whether this range can be extended by appending to its chunks in ``file``."""
         is_last = self.range.step == 1 and self.range.stop == len(self.pieces)
         return is_last and self.pieces.file is file
@@ -512,7 +512,7 @@ class DiskValues:
         assert isinstance(added, list)
         pieces = _ChunkList(file := self._file.writable_file())
         first = 0
-        if runs and isinstance(before := runs[-1], _FileRange) and before.can_extend_in(file):
+        if runs and isinstance(before := runs[-1], _FileRange) and before.can_append_in_place(file):
             runs.pop()
             pieces = before.pieces
             first = before.range.start

@@ -83,7 +83,7 @@ _PLAIN_FINGERPRINTS = frozenset(probe % (1 << 64) for probe in (_PROBE, _PROBE_O
 _Rule = Callable[[Any], Any]
 
 
-class KeyStandIn:
+class SurrogateKey:
     """Replaces a key, or a part of one, whose hash or equality differs between processes."""
 
     __slots__ = ("hash", "token")
@@ -93,17 +93,17 @@ class KeyStandIn:
         self.hash = hash
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, KeyStandIn) and bool(self.token == other.token)
+        return isinstance(other, SurrogateKey) and bool(self.token == other.token)
 
     def __hash__(self) -> int:
         return self.hash
 
 
-_NAN = KeyStandIn("NaN", 0x4E614E)
+_NAN = SurrogateKey("NaN", 0x4E614E)
 _CONSTANTS = {
-    type(None): KeyStandIn("None", 0x4E6F6E65),
-    type(...): KeyStandIn("Ellipsis", 0x2E2E2E),
-    type(NotImplemented): KeyStandIn("NotImplemented", 0x4E6F74),
+    type(None): SurrogateKey("None", 0x4E6F6E65),
+    type(...): SurrogateKey("Ellipsis", 0x2E2E2E),
+    type(NotImplemented): SurrogateKey("NotImplemented", 0x4E6F74),
 }
 
 
@@ -195,8 +195,8 @@ def _choose_rule(kind: type) -> _Rule:
     return _canonicalize_other
 
 
-def _canonicalize_class(key: type) -> KeyStandIn:
-    return KeyStandIn(key, hash((key.__module__, key.__qualname__)))
+def _canonicalize_class(key: type) -> SurrogateKey:
+    return SurrogateKey(key, hash((key.__module__, key.__qualname__)))
 
 
 _DICT = _canonicalize_class(dict)
@@ -212,7 +212,7 @@ def _canonicalize_other(key: Any) -> Any:
     # The remaining keys are not equal to themselves: a complex NaN, NaT, or pandas' NA, whose
     # comparisons return NA. All such values of one type count as the same key.
     kind = type(key)
-    return KeyStandIn(kind, hash((kind.__module__, kind.__qualname__)))
+    return SurrogateKey(kind, hash((kind.__module__, kind.__qualname__)))
 
 
 def _canonicalize_tuple(key: tuple[Any, ...]) -> Any:
@@ -254,20 +254,22 @@ def _canonicalize_frozenset(key: frozenset[Any]) -> Any:
 
 
 def _canonicalize_range(key: range) -> Any:
-    return KeyStandIn(key, hash((len(key), key[:1].start if key else 0, key.step)[: 1 + len(key)]))
+    return SurrogateKey(
+        key, hash((len(key), key[:1].start if key else 0, key.step)[: 1 + len(key)])
+    )
 
 
 def _canonicalize_singleton(key: Any) -> Any:
     """Return a stand-in for an object that is unique within each process, such as a ZoneInfo."""
     if (token := get_token(key)) is not None:
-        return KeyStandIn(token, hash(token))
+        return SurrogateKey(token, hash(token))
     try:
         pickled = pickle.dumps(key)
         is_singleton = pickle.loads(pickled) is key
     except Exception:  # noqa: BLE001  a user's __reduce__ can raise anything
         is_singleton = False
     if is_singleton:
-        return KeyStandIn(pickled, hash(pickled))
+        return SurrogateKey(pickled, hash(pickled))
     kind: Any = type(key)
     hint = "use a str, a number or a tuple as key"
     if is_user_module(sys.modules.get(kind.__module__)):
@@ -303,6 +305,6 @@ def _dataclass_rule(kind: type) -> _Rule:
         if not generated:
             return _canonicalize_other(key)
         forms = _canonicalize_tuple(values)
-        return key if forms is values else KeyStandIn((kind, forms), hash(forms))
+        return key if forms is values else SurrogateKey((kind, forms), hash(forms))
 
     return canonicalize_dataclass

@@ -89,7 +89,7 @@ class RangePartitioner:
         except IncomparableError as error:
             raise UnsortableKeys(error) from error
 
-    def boundaries_of_one_type(self, ordered: IndexableSequence) -> list[int] | None:
+    def find_cuts_for_same_type_keys(self, ordered: IndexableSequence) -> list[int] | None:
         """Return the same indices as :meth:`cuts`, for keys that are all str or all int.
 
         Return None if a bound has a different type.

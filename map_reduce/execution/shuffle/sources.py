@@ -132,10 +132,10 @@ class ShuffleReader:
                 if header.is_compressed:
                     header = header._replace(body_bytes=len(segment.body))
                 if added and not header.added and not _INTS.issuperset(map(type, segment.values)):
-                    raise self._unusable_sums(self._names[added[0]], name)
+                    raise self._make_unusable_sums_error(self._names[added[0]], name)
                 yield header, segment, name
 
-    def _unusable_sums(self, added: str, others: str) -> UnusableSources:
+    def _make_unusable_sums_error(self, added: str, others: str) -> UnusableSources:
         locations = chain.from_iterable(self._locations.values())
         numbers = sorted({location.number for location in locations if location.header.added})
         reason = (

@@ -212,7 +212,7 @@ class PackedPairs:
             ends = list(accumulate(pairs.deal(partitions, PRIMES[0]), initial=0))
         else:
             pairs.sort()
-            boundaries = ranges.boundaries_of_one_type(pairs)
+            boundaries = ranges.find_cuts_for_same_type_keys(pairs)
             if boundaries is None:
                 yield from encode_sorted_pairs(self._as_lists(), ranges)
                 return

@@ -163,7 +163,7 @@ class ValueChunkCache:
         with self.lock:
             values = self._loaded.get(chunk)
             if values is None:
-                self._find_changes_of_copies(chunk.version)
+                self._mark_changed_copies(chunk.version)
             _check_not_stale(chunk.version)
             return (self._load(chunk) if values is None else values)[positions]
 
@@ -245,7 +245,7 @@ class ValueChunkCache:
                 self._set_pins(chunk, values, self._save(chunk, values))
         self._pins_max = 2 * self._pins + CACHED_CHUNKS_MAX
 
-    def _find_changes_of_copies(self, version: ValuesVersion) -> None:
+    def _mark_changed_copies(self, version: ValuesVersion) -> None:
         for chunk, values in self._loaded.items():
             if chunk.version in version.copies and has_mutable_values(values):
                 self._mark_copies_if_changed(chunk, values)

@@ -50,7 +50,7 @@ class BadItemSearch:
             isinstance(one, ConnectionError | TimeoutError) for one in exception_chain(error)
         )
 
-    def choose_calls(self, batch: BatchCall) -> Iterator[BatchCall]:
+    def iter_subset_calls(self, batch: BatchCall) -> Iterator[BatchCall]:
         """Yield calls for subsets of a failed batch. Complete each call before taking the next."""
         rest = batch.missing.copy()
         if len(rest) == 1:

@@ -33,7 +33,11 @@ from map_reduce.execution.shuffle.values_in_use import has_mutable_values
 from map_reduce.execution.skipping.buffer_limit import BufferLimit
 from map_reduce.execution.skipping.map_wrappers import trace_head
 from map_reduce.execution.skipping.policy import BadRecordFilter, CheckLevel, add_bad_item
-from map_reduce.execution.skipping.record_steps import DividedMap, ItemSkipper, count_other_items
+from map_reduce.execution.skipping.record_steps import (
+    ItemSkipper,
+    MapSections,
+    estimate_sibling_items,
+)
 from map_reduce.execution.skipping.rereading import Rereader
 from map_reduce.execution.step_failures import StepFailure
 from map_reduce.messages.tally import BadRecord
@@ -61,7 +65,7 @@ class SkipContext(NamedTuple):
 
     bad_records: BadRecordFilter
     tracker: ProgressTracker
-    begin_unbatched: Callable[[], DividedMap]
+    begin_unbatched: Callable[[], MapSections]
     new_rereader: Callable[[], Rereader]
     is_narrow: bool
     limit: int | None
@@ -118,7 +122,7 @@ class GoodRecords:
     """
 
     def __init__(
-        self, steps: DividedMap, context: SkipContext, report: Callable[[SkipReport], None]
+        self, steps: MapSections, context: SkipContext, report: Callable[[SkipReport], None]
     ) -> None:
         self.is_exhausted = False
         self._steps = steps
@@ -189,7 +193,7 @@ class GoodRecords:
             yield run.items
         if failure is None:
             self._report_bad_items(cursor, run, is_repeated=False)
-        elif self._needs_repeat(cursor, run, failure):
+        elif self._needs_rerun(cursor, run, failure):
             yield from self._repeat(cursor, run.current, rehearses, has_failed=True)
         else:
             self._report_failure(cursor, failure, is_repeated=False)
@@ -256,7 +260,7 @@ class GoodRecords:
         """Roll back the current record's items and counters, and return its failure."""
         failure = map_failure(cursor, error)
         if isinstance(error, StepFailure):
-            failure.items_lost = count_other_items(error, self._steps.counts)
+            failure.items_lost = estimate_sibling_items(error, self._steps.counts)
             # Clearing the frames closes the earlier steps' generators, which then update their item
             # counts.
             clear_frames(error.__traceback__)
@@ -282,11 +286,11 @@ class GoodRecords:
         """
         failure = map_failure(cursor, failed)
         failure.items_lost = items_lost
-        if self._needs_repeat(cursor, run, failure):
+        if self._needs_rerun(cursor, run, failure):
             return False
         return add_bad_item(skipper, run.bad_items, failure)
 
-    def _needs_repeat(self, cursor: SplitCursor, run: _Run, failure: UserCodeFailure) -> bool:
+    def _needs_rerun(self, cursor: SplitCursor, run: _Run, failure: UserCodeFailure) -> bool:
         """Return whether a failed record must be mapped again.
 
         This is necessary to confirm the error, or to report the record with all of its columns.

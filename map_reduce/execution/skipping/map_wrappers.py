@@ -17,14 +17,14 @@ from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.keys import canonical_form
 from map_reduce.execution.shuffle.ranges import compare_with_itself
 from map_reduce.execution.shuffle.serialization import SCALARS, explain_unpicklable, pickling_error
-from map_reduce.execution.skipping.record_steps import DividedMap, DivisibleMap
+from map_reduce.execution.skipping.record_steps import DivisibleMap, MapSections
 
 CHECK_CHUNK_SIZE = 1 << 8
 
 MapCallable = Callable[[Any, Any], Any]
 
 
-def start_steps(function: MapCallable, has_batches: bool) -> DividedMap:
+def start_steps(function: MapCallable, has_batches: bool) -> MapSections:
     """Start a map function for a task that skips bad records. See :class:`DivisibleMap`."""
     if isinstance(function, DivisibleMap):
         return function.start_steps(has_batches)
@@ -50,7 +50,7 @@ def start_steps(function: MapCallable, has_batches: bool) -> DividedMap:
         for pair in chain.from_iterable(call_each(inputs)):
             yield tuple(pair) if isinstance(pair, list) and len(pair) == 2 else pair
 
-    return DividedMap(head, True, end)
+    return MapSections(head, True, end)
 
 
 def check_pair(pair: Any, sorts: bool) -> tuple[Any, Any]:
@@ -88,7 +88,7 @@ def _trace_record(note: TraceRecord, cursor: SplitCursor, record: Any) -> None:
 
 
 def trace_head(
-    steps: DividedMap, cursor: SplitCursor, note: TraceRecord, inputs: Iterable[Any]
+    steps: MapSections, cursor: SplitCursor, note: TraceRecord, inputs: Iterable[Any]
 ) -> Iterator[Any]:
     """Yield the head's items, tracing each record for crash reports while it is mapped."""
     for given in inputs:
@@ -113,7 +113,7 @@ class CheckedHead:
 
     def __init__(
         self,
-        steps: DividedMap,
+        steps: MapSections,
         cursor: SplitCursor,
         groups: Groups,
         note: TraceRecord | None,

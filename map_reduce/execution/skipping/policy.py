@@ -80,7 +80,7 @@ def add_bad_item(
     if failure.is_out_of_memory or failure.affects_whole_job or len(bad_items) == BAD_ITEMS_MAX:
         return False
     if skipper.rule == "closed":
-        skipper.warn_of_whole_record()
+        skipper.warn_whole_record_skipped()
         return False
     failure.is_additional_item = bool(bad_items)
     bad_items.append(failure)

@@ -23,7 +23,7 @@ from map_reduce.execution.progress import ProgressTracker, return_none
 from map_reduce.execution.shuffle.memory import BatchSizer, SpillGauge
 from map_reduce.execution.skipping.good_records import identify_record
 from map_reduce.execution.skipping.map_wrappers import start_steps
-from map_reduce.execution.skipping.record_steps import DividedMap
+from map_reduce.execution.skipping.record_steps import MapSections
 from map_reduce.execution.work_stealing import RecordWindow
 from map_reduce.messages.splits import Split
 from map_reduce.messages.work import Probed
@@ -77,7 +77,7 @@ def _select(
 
 
 def _find_unconfirmed_cause(
-    steps: DividedMap, cursor: SplitCursor, key: Any, record: Any
+    steps: MapSections, cursor: SplitCursor, key: Any, record: Any
 ) -> Fault | None:
     """Map the current record. If it raises an error that needs confirmation, return the cause."""
     if type(record) in (Undecodable, UnreadableInput):

@@ -45,7 +45,7 @@ class StepCount:
         self.generator_s = 0.0
 
 
-def count_other_items(failed: StepFailure, counts: tuple[StepCount, ...]) -> int:
+def estimate_sibling_items(failed: StepFailure, counts: tuple[StepCount, ...]) -> int:
     """Estimate how many items the earlier steps had produced in addition to the failed item.
 
     The estimate is a lower bound.
@@ -89,11 +89,11 @@ class ItemSkipper:
     def should_keep_good_pairs(self, pairs: list[Any]) -> bool:
         """Return whether to keep the good pairs of a record or key that has a bad item."""
         if pairs and not self._accepts(pairs):
-            self.warn_of_whole_record()
+            self.warn_whole_record_skipped()
             return False
         return bool(pairs)
 
-    def warn_of_whole_record(self) -> None:
+    def warn_whole_record_skipped(self) -> None:
         assert self._border is not None
         warn(
             f"An item failed after {self._border.text}, so any other items from the same row, "
@@ -122,7 +122,7 @@ class Batcher(NamedTuple):
         return self.run(batch) if batch else ()
 
 
-class DividedMap(NamedTuple):
+class MapSections(NamedTuple):
     """The sections of a map function for one task: the head, the batched steps and the rest.
 
     Attributes:
@@ -152,9 +152,9 @@ class DividedMap(NamedTuple):
 
 
 class DivisibleMap(PerTask):
-    """A map function that consists of steps, and can be divided into a :class:`DividedMap`."""
+    """A map function that consists of steps, and can be divided into a :class:`MapSections`."""
 
-    def start_steps(self, has_batches: bool) -> DividedMap:
+    def start_steps(self, has_batches: bool) -> MapSections:
         """Return the sections of the function for the next task.
 
         If ``has_batches`` is False, each ``map_batches`` receives one item at a time and is part of

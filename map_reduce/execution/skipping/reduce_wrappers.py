@@ -124,7 +124,7 @@ class SkippingReduce:
             return result
         position = key_position(key)
         is_confirmed = False
-        if self._needs_repeat(key, original, failure):
+        if self._needs_rerun(key, original, failure):
             assert original is not None
             result, failure = self._try_reduce(key, original)
             if failure is None:
@@ -136,7 +136,7 @@ class SkippingReduce:
         bad_records.failed("reduce", position, failure, _task_input(key, values), is_confirmed)
         return SKIPPED
 
-    def _needs_repeat(self, key: Any, original: list[Any] | None, failure: UserCodeFailure) -> bool:
+    def _needs_rerun(self, key: Any, original: list[Any] | None, failure: UserCodeFailure) -> bool:
         """Return whether to call reduce again for the current key.
 
         ``original`` is a copy of the key's values. If it is None, the key cannot be retried.
@@ -164,7 +164,7 @@ class SkippingReduce:
         def skip(failed: BaseException, items_lost: int) -> bool:
             failure = reduce_failure(key, values, "", failed, self._step)
             failure.items_lost = items_lost
-            ends_try = has_returned or self._needs_repeat(key, original, failure)
+            ends_try = has_returned or self._needs_rerun(key, original, failure)
             return not ends_try and add_bad_item(skipper, self._bad_items, failure)
 
         has_returned = False

@@ -36,7 +36,7 @@ from map_reduce.execution.skipping.good_records import (
     SkipReport,
 )
 from map_reduce.execution.skipping.policy import CheckLevel
-from map_reduce.execution.skipping.record_steps import DividedMap
+from map_reduce.execution.skipping.record_steps import MapSections
 from map_reduce.execution.skipping.rereading import Rereader
 from map_reduce.execution.step_failures import StepFailure
 
@@ -44,7 +44,7 @@ WAITING_REPORTS_MAX = 100
 """Maximum number of bad-record reports to defer until their group ends, to preserve order."""
 
 
-def skip_bad_records(steps: DividedMap, cursor: SplitCursor, context: SkipContext) -> TaskFunction:
+def skip_bad_records(steps: MapSections, cursor: SplitCursor, context: SkipContext) -> TaskFunction:
     """Return the map function for a task that skips bad records.
 
     Callers should pass records to the result's ``stream``, instead of mapping them one by one.
@@ -66,7 +66,7 @@ def skip_bad_records(steps: DividedMap, cursor: SplitCursor, context: SkipContex
 class _UnbatchedMapper:
     """Produces the results of the good records, for a map function that has no batched steps."""
 
-    def __init__(self, steps: DividedMap, context: SkipContext) -> None:
+    def __init__(self, steps: MapSections, context: SkipContext) -> None:
         self._context = context
         self._good = GoodRecords(steps, context, self._report)
 
@@ -101,7 +101,7 @@ class _BatchedMapper(_UnbatchedMapper):
             other batches incomplete.
     """
 
-    def __init__(self, steps: DividedMap, context: SkipContext, ends_groups: bool = False) -> None:
+    def __init__(self, steps: MapSections, context: SkipContext, ends_groups: bool = False) -> None:
         super().__init__(steps, context)
         self._steps = steps
         self._bad_records = context.bad_records

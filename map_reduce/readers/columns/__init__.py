@@ -10,14 +10,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from map_reduce.readers.columns.cells import ColumnRecords, WantedCells
+from map_reduce.readers.columns.cells import CellSelection, ColumnRecords
 
 if TYPE_CHECKING:
     from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 
 
 def read_columns(
-    lines: Lines, chunks: Iterable[ChunkWithProgress], first_line: int, wanted: WantedCells
+    lines: Lines, chunks: Iterable[ChunkWithProgress], first_line: int, wanted: CellSelection
 ) -> Iterator[ColumnRecords] | None:
     """Read records like :meth:`RecordKind.read`, but yield simple rows as :class:`ScannedRows`.
 

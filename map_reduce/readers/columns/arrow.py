@@ -15,7 +15,7 @@ import pyarrow as pa
 from pyarrow import types
 
 from map_reduce.readers.columns import cells
-from map_reduce.readers.columns.cells import ColumnRecords, ScannedRows, WantedCells
+from map_reduce.readers.columns.cells import CellSelection, ColumnRecords, ScannedRows
 from map_reduce.readers.tables.arrow_values import has_string_dictionary, simplify
 from map_reduce.readers.tables.plain_columns import has_valid_strings, is_extension
 from map_reduce.readers.tables.rows import ROWS_MAX, read_record_batches, to_dicts
@@ -30,12 +30,16 @@ _INT_MAX = (1 << 63) - 1
 
 
 def scan_table(
-    lines: Lines, chunks: Iterable[ChunkWithProgress], number: int, wanted: WantedCells
+    lines: Lines, chunks: Iterable[ChunkWithProgress], number: int, wanted: CellSelection
 ) -> Iterator[ColumnRecords]:
     """Yield a table's rows, numbered from ``number``. Raises like the table reader."""
     for batch, bytes_in in read_record_batches(lines, chunks):
         has_all = {*wanted.names} <= {*batch.schema.names}
-        rows = batch.select(wanted.exclusive_names) if has_all and wanted.exclusive_names else batch
+        rows = (
+            batch.select(wanted.projected_columns)
+            if has_all and wanted.projected_columns
+            else batch
+        )
         scans = has_all and wanted.scans and _are_other_columns_valid(rows, wanted.names)
         columns = _describe_columns(rows, wanted) if scans else None
         start = 0
@@ -64,7 +68,7 @@ def _are_other_columns_valid(batch: Any, names: tuple[str, ...]) -> bool:
     )
 
 
-def _describe_columns(batch: Any, wanted: WantedCells) -> tuple[Any, ...] | None:
+def _describe_columns(batch: Any, wanted: CellSelection) -> tuple[Any, ...] | None:
     """Describe the requested columns for the C scanner. Return None if any is unsupported."""
     descriptions = []
     for index, name in enumerate(wanted.function.all):

@@ -64,7 +64,7 @@ class AggregateFields(NamedTuple):
         return *self.fields, *self.values
 
 
-class WantedCells(NamedTuple):
+class CellSelection(NamedTuple):
     """The cells that a task needs from each row.
 
     Attributes:
@@ -83,7 +83,7 @@ class WantedCells(NamedTuple):
         return tuple(dict.fromkeys(fields)) if all(type(name) is str for name in fields) else ()
 
     @property
-    def exclusive_names(self) -> tuple[str, ...]:
+    def projected_columns(self) -> tuple[str, ...]:
         """The only columns to read from a Parquet or Arrow file, or () if all must be validated.
 
         This is empty for an ``aggregate``, where a value in any column can make a row a bad record,

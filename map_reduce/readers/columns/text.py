@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 from map_reduce.messages.splits import ColumnType, Rows
 from map_reduce.readers.columns.cells import (
     PLAIN_ROWS_MIN,
+    CellSelection,
     ColumnRecords,
     ScannedRows,
-    WantedCells,
 )
 from map_reduce.readers.kinds import get_record_kind
 from map_reduce.readers.record_kind import NumberedRecords
@@ -47,7 +47,7 @@ class TextScanner(NamedTuple):
     find_end: Callable[[bytes, int, int], int] = _end_of_line
 
 
-def choose_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None:
+def choose_scanner(lines: Lines, wanted: CellSelection) -> TextScanner | None:
     """Return a scanner for a text stream, or None if its format or the fields are unsupported."""
     if not (wanted.scans and lines.is_plain):
         return None
@@ -76,7 +76,7 @@ def _encode(text: str) -> bytes:
     return text.encode("utf-8", "surrogatepass")
 
 
-def _find_positions(wanted: WantedCells) -> tuple[int, ...]:
+def _find_positions(wanted: CellSelection) -> tuple[int, ...]:
     """Return the fields as list indexes, or () if any field is specified by name."""
     fields: tuple[Any, ...] = wanted.function.all
     if not all(type(field) is int for field in fields):
@@ -84,7 +84,7 @@ def _find_positions(wanted: WantedCells) -> tuple[int, ...]:
     return tuple(field - 1 if field > 0 else field for field in fields)
 
 
-def _choose_csv_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None:
+def _choose_csv_scanner(lines: Lines, wanted: CellSelection) -> TextScanner | None:
     # Imported lazily, because few jobs read CSV.
     from map_reduce.readers.csv.quotes import QuotedFields
     from map_reduce.readers.csv.rows import CsvReader
@@ -126,7 +126,7 @@ def _choose_csv_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None
 
 
 def _encode_types(
-    rows: Rows, types: Mapping[str, ColumnType], wanted: WantedCells, last: int
+    rows: Rows, types: Mapping[str, ColumnType], wanted: CellSelection, last: int
 ) -> bytes | None:
     """Encode the column types for the C scanner. Return None if it does not support them.
 

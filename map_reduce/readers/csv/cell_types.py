@@ -160,7 +160,7 @@ class CellReader:
             if text.strip() in NULL_STRINGS:
                 return None
             problem = shortened(f"{type(error).__name__}: {error}", 200)
-            return TypeMismatch(f"for which {_name_function(function)} raises {problem}")
+            return TypeMismatch(f"for which {_describe_converter(function)} raises {problem}")
 
     def _read_with_c_extension(self, texts: list[str]) -> list[Any] | None:
         """Return the values if the C extension can convert all cells; otherwise None."""
@@ -230,7 +230,7 @@ def format_override(name: str, kind: str) -> str:
     return f"types={{{name!r}: {kind}, '*': 'infer'}}"
 
 
-def _name_function(function: Any) -> str:
+def _describe_converter(function: Any) -> str:
     name = getattr(function, "__qualname__", type(function).__name__)
     code = getattr(function, "__code__", None)
     return name if code is None else f"{name} ({code.co_filename}, line {code.co_firstlineno})"

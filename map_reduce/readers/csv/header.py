@@ -90,7 +90,7 @@ def detect_header(
     """
     rows = format.rows
     ends = line_ends(format)
-    if ends.is_stateful or (rows.escape and not _is_findable_as_byte(rows.escape, format)):
+    if ends.is_stateful or (rows.escape and not _is_byte_search_safe(rows.escape, format)):
         raise InputEncodingError(
             f"CSV{' with escape=' if rows.escape else ''} in {format.encoding} cannot be read; "
             f"save {path!r} in UTF-8, for example with iconv"
@@ -209,7 +209,7 @@ def _warn_if_ambiguous(title: Title, sample: Sequence[str], path: str, first: in
     )
 
 
-def _is_findable_as_byte(sign: str, format: TextFormat) -> bool:
+def _is_byte_search_safe(sign: str, format: TextFormat) -> bool:
     """Return whether a byte search reliably finds the ASCII character ``sign`` in this encoding."""
     return len(line_ends(format).mark) == 1 and has_unambiguous_line_end(
         msgspec.structs.replace(format, line_end=sign)

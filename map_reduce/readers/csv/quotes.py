@@ -44,7 +44,7 @@ class QuotedFields:
         pattern = f'"(?!{spaces}(?:{re.escape(separator[0])}|{line_start}))'
         self._find_inner_quote = re.compile(pattern).search
 
-    def is_open_after(self, blocks: Iterable[bytes], was_open: bool = False) -> bool:
+    def ends_inside_quotes(self, blocks: Iterable[bytes], was_open: bool = False) -> bool:
         """Return whether the text ends inside a quoted field.
 
         Args:
@@ -53,16 +53,17 @@ class QuotedFields:
         """
         return self.ends_open(blocks)[was_open]
 
-    def is_open_after_text(self, blocks: Iterable[str], was_open: bool = False) -> bool:
-        """Like :meth:`is_open_after`, but for decoded strings."""
-        return self._text_ends_open(blocks)[was_open]
+    def text_ends_inside_quotes(self, blocks: Iterable[str], was_open: bool = False) -> bool:
+        """Like :meth:`ends_inside_quotes`, but for decoded strings."""
+        return self._final_quote_states(blocks)[was_open]
 
     def ends_open(self, blocks: Iterable[bytes]) -> tuple[bool, bool]:
-        """Return :meth:`is_open_after` for both cases: starting outside a field, and inside one."""
+        """Return :meth:`ends_inside_quotes` for both cases: starting outside a field, and inside
+        one."""
         texts = (decode_leniently(data, self._format) for data in blocks if self._quote in data)
-        return self._text_ends_open(texts)
+        return self._final_quote_states(texts)
 
-    def _text_ends_open(self, blocks: Iterable[str]) -> tuple[bool, bool]:
+    def _final_quote_states(self, blocks: Iterable[str]) -> tuple[bool, bool]:
         switches = 0
         for text in blocks:
             # Removing pairs leaves the first quote of each odd run, and nothing of an even run.
@@ -83,19 +84,19 @@ class QuotedFields:
             return lines_backwards(lambda start, stop: data[start:stop], 0, end, self._ends)
 
         end = self._ends.last(data)
-        if not self.is_open_after(blocks_before(end), was_open):
+        if not self.ends_inside_quotes(blocks_before(end), was_open):
             return end, False
         for block in blocks_before(end):
             end -= len(block)
             if self._quote not in block:
                 # Without quotes, the whole block lies inside the open field.
                 continue
-            is_open = self.is_open_after(blocks_before(end), was_open)
+            is_open = self.ends_inside_quotes(blocks_before(end), was_open)
             position = end
             row_end = 0 if is_open else end
             for line in self._ends.lines(block):
                 position += len(line)
-                is_open = self.is_open_after([line], is_open)
+                is_open = self.ends_inside_quotes([line], is_open)
                 if not is_open:
                     row_end = position
             if row_end:

@@ -132,7 +132,7 @@ class CsvRows(RecordKind):
         size_bytes = 0
         skipped = 0
         while is_open and (line := next(lines, None)):
-            is_open = fields.is_open_after([line], was_open=True)
+            is_open = fields.ends_inside_quotes([line], was_open=True)
             size_bytes += len(line)
             skipped += 1
             if size_bytes > ROW_BYTES_MAX or skipped > ROW_LINES_MAX:
@@ -358,7 +358,9 @@ class CsvReader:
         ends = [0]
         is_open = False
         for end, text in enumerate(texts, 1):
-            is_open = self._lines.format.rows.quoted and fields.is_open_after_text([text], is_open)
+            is_open = self._lines.format.rows.quoted and fields.text_ends_inside_quotes(
+                [text], is_open
+            )
             if not is_open:
                 try:
                     rows.append(next(self._reader(["\n".join(texts[ends[-1] : end])])))

@@ -164,7 +164,7 @@ def _has_header(rows: Rows) -> bool:
     return rows.named and not rows.columns
 
 
-def _breaks_cells(sign: str, line: str) -> bool:
+def _splits_brackets_or_quotes(sign: str, line: str) -> bool:
     """Return whether splitting the line at ``sign`` would break up brackets or quotes."""
     escaped = re.escape(sign)
     quoted_cell = rf'(?:^|(?<={escaped})) ?"(?:[^"]|"")*(?:"(?={escaped}|$)|\Z)'
@@ -204,6 +204,6 @@ def _try_separator(sign: str, sample: Sequence[str], rows: Rows) -> _Candidate:
         columns,
         fit=(complete + short / 2) / max(1, len(data)),
         is_readable=complete > 0 and readable >= len(data) * FIT_RATIO_MIN,
-        splits_brackets=_breaks_cells(sign, sample[0]),
+        splits_brackets=_splits_brackets_or_quotes(sign, sample[0]),
         has_decimal_commas=bool(with_commas) and all(map(_DECIMAL_COMMA.fullmatch, with_commas)),
     )

@@ -290,7 +290,7 @@ def _has_table(above: list[_Row], names: _Row, is_apart: bool) -> bool:
             run = [row for row, is_remark in zip(run, remarks, strict=True) if not is_remark]
         words = [row.cells[0] for row in run if not row.is_phrase]
         if cells > 1:
-            is_table = len(run) > 1 and not (is_apart and _are_settings(run, names))
+            is_table = len(run) > 1 and not (is_apart and _are_key_value_rows(run, names))
         elif is_apart:
             is_table = len(words) > HEADING_LINES_MAX
         else:
@@ -300,7 +300,7 @@ def _has_table(above: list[_Row], names: _Row, is_apart: bool) -> bool:
     return False
 
 
-def _are_settings(rows: list[_Row], names: _Row) -> bool:
+def _are_key_value_rows(rows: list[_Row], names: _Row) -> bool:
     """Return whether the rows are key-value pairs, such as ``Account,123`` and ``Currency,EUR``.
 
     Unlike the cells of a column, their values have mixed types.

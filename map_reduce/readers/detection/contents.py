@@ -12,7 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from map_reduce.messages.splits import Rows, TextFormat
-from map_reduce.readers.detection.names import format_of_name, is_document, is_hidden_name
+from map_reduce.readers.detection.names import detect_format_from_name, is_document, is_hidden_name
 from map_reduce.readers.record_kind import RecordKind
 from map_reduce.util.nested import MISSING, find_nested
 
@@ -25,7 +25,7 @@ FILES_MAX = 8
 """Maximum number of files to inspect if the first files are not tables."""
 
 
-def format_of_files(files: Iterable[tuple[str, str]]) -> str:
+def detect_format_from_files(files: Iterable[tuple[str, str]]) -> str:
     """Return the format of the first data file, skipping any READMEs or notes before it.
 
     Args:
@@ -34,13 +34,13 @@ def format_of_files(files: Iterable[tuple[str, str]]) -> str:
     first = ""
     for path, format in islice(files, FILES_MAX):
         is_aside = is_hidden_name(os.path.basename(path)) or is_document(path)
-        if not format or format_of_name(path) or not (format == "lines" or is_aside):
+        if not format or detect_format_from_name(path) or not (format == "lines" or is_aside):
             return format
         first = first or format
     return first or "lines"
 
 
-def format_of_binary(first: bytes) -> str:
+def detect_binary_format(first: bytes) -> str:
     """Return the binary format that a file's first bytes indicate, or "" if it might be text."""
     if first.startswith(TABLE_MAGIC):
         return "parquet"
@@ -48,14 +48,14 @@ def format_of_binary(first: bytes) -> str:
     return "excel" if is_workbook else ""
 
 
-def format_of_text(beginning: str, path: str, columns: Collection[str] = ()) -> str:
+def detect_format_from_text(beginning: str, path: str, columns: Collection[str] = ()) -> str:
     """Detect a text file's format from its start. Return "lines" if it does not look like a table.
 
     Args:
         columns: the column names that the user has requested.
     """
     beginning = beginning.lstrip("\ufeff\x1e \t\r\n")
-    named = format_of_name(path)
+    named = detect_format_from_name(path)
     if named == "csv" or (named == "jsonl" and not re.match(r"\[\s*\{", beginning)):
         return named
     if has_object_lines(beginning):
@@ -127,7 +127,7 @@ class DetectedRows(RecordKind):
     def detect_layout(
         self, first: bytes, format: TextFormat, start: int, path: str
     ) -> tuple[TextFormat, int, int]:
-        detected = format_of_text(first[start:].decode(format.encoding, "replace"), path)
+        detected = detect_format_from_text(first[start:].decode(format.encoding, "replace"), path)
         kind = {"jsonl": "json", "json": "array"}.get(detected, "csv")
         rows = replace(format.rows, kind=kind)
         if kind == "csv":

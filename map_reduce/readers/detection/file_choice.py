@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 
 from map_reduce.readers.detection.names import (
-    format_of_name,
+    detect_format_from_name,
     is_archive_name,
     is_document,
     is_readme,
@@ -34,7 +34,7 @@ _NUMBER = re.compile(r"[.-][\d-]+(?=(\.(gz|bz2|xz|zst|lz4))?$)")
 """Matches the numeric suffix of a rotated file, as in ``a.csv.1``."""
 
 
-class FileChoice:
+class FileSelectionTracker:
     """Tracks which files in an archive or glob match are read, and which are skipped."""
 
     def __init__(self, kind: str) -> None:
@@ -69,7 +69,7 @@ class FileChoice:
 
         A README causes a warning, unless the records are plain lines.
         """
-        if self._kind in RECORD_KINDS and is_readme(name) and not format_of_name(name):
+        if self._kind in RECORD_KINDS and is_readme(name) and not detect_format_from_name(name):
             self._readmes.append(name)
 
     def describe_skipped(self) -> str:
@@ -97,7 +97,7 @@ class FileChoice:
 
 
 def _infer_format(name: str) -> str:
-    return format_of_name(_NUMBER.sub("", name))
+    return detect_format_from_name(_NUMBER.sub("", name))
 
 
 def _format_names(names: list[str]) -> str:

@@ -70,7 +70,7 @@ def is_archive_name(path: str) -> bool:
     return bool(re.search(r"(?i)\.(zip|tar|tar\.\w+|tgz|tbz2?|txz|tzst)$", path))
 
 
-def format_of_name(path: str) -> str:
+def detect_format_from_name(path: str) -> str:
     """Return the format that a file name such as ``a.csv.gz`` indicates, or ""."""
     extension = _EXTENSION.search(path.lower())
     return _FORMATS.get(extension[1], "") if extension else ""
@@ -78,4 +78,7 @@ def format_of_name(path: str) -> str:
 
 def have_same_format(paths: Iterable[str]) -> bool:
     """Return whether all the file names indicate the same type of file."""
-    return len({(format_of_name(path), is_document(path), is_readme(path)) for path in paths}) < 2
+    return (
+        len({(detect_format_from_name(path), is_document(path), is_readme(path)) for path in paths})
+        < 2
+    )

@@ -138,7 +138,7 @@ class _SheetText(ConvertedText):
             if row == self._names:
                 continue
             if not (self._has_given_names or row.keys() <= self.columns.keys()):
-                self._warn_of_other_columns(number, row)
+                self._warn_about_skipped_columns(number, row)
             line = encode([*map(row.get, self.columns)])
             chunk += b"\n" * (number - written) + f"{line}\n".encode()
             written = number + 1
@@ -153,7 +153,7 @@ class _SheetText(ConvertedText):
         if chunk:
             yield bytes(chunk), self._size_bytes
 
-    def _warn_of_other_columns(self, number: int, row: dict[int, Any]) -> None:
+    def _warn_about_skipped_columns(self, number: int, row: dict[int, Any]) -> None:
         if not self._has_warned and (others := _filled_columns(row) - self.columns.keys()):
             self._has_warned = True
             cell = f"{column_letter(min(others))}{number + 1}"

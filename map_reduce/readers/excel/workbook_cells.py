@@ -74,7 +74,7 @@ class WorkbookCells:
                     self.sheets[related[reference][1]] = unescape(attributes["name"]), is_visible
         by_kind = dict(related.values())
         self._strings = [*self._read_strings(by_kind.get("sharedStrings", "xl/sharedStrings.xml"))]
-        self._time_kinds = self._read_time_kinds(by_kind.get("styles", "xl/styles.xml"))
+        self._time_kinds = self._read_datetime_styles(by_kind.get("styles", "xl/styles.xml"))
 
     def rows(self, sheet: str) -> Iterator[NumberedRow]:
         """Yield the non-empty rows of the sheet whose part name is ``sheet``."""
@@ -173,8 +173,8 @@ class WorkbookCells:
                 yield "".join(runs)
                 runs.clear()
 
-    def _read_time_kinds(self, part: str) -> dict[int, str]:
-        """Map the index of each date or time style to its :func:`_time_kind`."""
+    def _read_datetime_styles(self, part: str) -> dict[int, str]:
+        """Map the index of each date or time style to its :func:`_classify_datetime_format`."""
         formats = dict(numbers.BUILTIN_FORMATS)
         styles: list[int] = []
         for parent, tag, attributes, _ in self._parts.elements(part) if part in self._parts else ():
@@ -182,7 +182,7 @@ class WorkbookCells:
                 formats[int(attributes["numFmtId"])] = attributes["formatCode"]
             elif (parent, tag) == ("cellXfs", "xf"):
                 styles.append(int(attributes.get("numFmtId", 0)))
-        kinds = {number: _time_kind(formats.get(number, "")) for number in {*styles}}
+        kinds = {number: _classify_datetime_format(formats.get(number, "")) for number in {*styles}}
         return {at: kinds[number] for at, number in enumerate(styles) if kinds[number]}
 
 
@@ -218,7 +218,7 @@ def _parse_column_index(letters: str) -> int:
     return int(column_index_from_string(letters.replace("$", ""))) - 1
 
 
-def _time_kind(format: str) -> str:
+def _classify_datetime_format(format: str) -> str:
     """Classify a number format as "date", "time", "datetime" or "timedelta"; otherwise ""."""
     # Apply Excel's length limit, because searching a long format string is slow.
     format = format[:255]

@@ -313,7 +313,7 @@ class _JsonText:
         return InputUnreadableError(f"{self._path!r} is not valid JSON ({reason}) {where}")
 
 
-def has_values_without_lines(beginning: str) -> bool:
+def is_concatenated_json(beginning: str) -> bool:
     """Return whether a file starts with a multi-line object, or with several objects on one line.
 
     JSON Lines whose first line is merely corrupt does not count.

@@ -45,9 +45,9 @@ class JsonLine(RecordKind):
         text = first[start:].decode(format.encoding, "replace")
         if self.rows.kind == "json" and not _parse_all([text.partition("\n")[0]]):
             # Imported lazily, because it is rarely needed.
-            from map_reduce.readers.json.documents import has_values_without_lines
+            from map_reduce.readers.json.documents import is_concatenated_json
 
-            if has_values_without_lines(text):
+            if is_concatenated_json(text):
                 rows = msgspec.structs.replace(format.rows, kind="values")
                 format = msgspec.structs.replace(format, rows=rows)
         return format, start, 0

@@ -71,7 +71,7 @@ def move(
     """
     if isinstance(store.files, S3Mixin):
         return _S3Copy(store.files, source, key, size_bytes, on_part, **options)
-    return _QuickMove(store, source, key)
+    return _SingleRequestMove(store, source, key)
 
 
 def abort_uploads(
@@ -97,7 +97,7 @@ def abort_uploads(
                         send("abort_multipart_upload", Key=one["Key"], UploadId=one["UploadId"])
 
 
-class _QuickMove:
+class _SingleRequestMove:
     """A move that takes one request: a rename in HDFS, or a copy within a Google Cloud bucket."""
 
     def __init__(self, store: RemoteStore, source: str, key: str) -> None:

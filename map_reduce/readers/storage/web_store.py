@@ -154,13 +154,13 @@ class WebStore(RemoteStore):
         async def data() -> bytes:
             position = start
             while position < end:
-                chunks.append(await self._get_unchanged(position, end, split))
+                chunks.append(await self._fetch_range_if_unchanged(position, end, split))
                 position += len(chunks[-1])
             return b"".join(chunks)
 
         return PendingRequest(self.run(data()), progress=chunks.__len__)
 
-    async def _get_unchanged(self, start: int, end: int, split: FileText) -> bytes:
+    async def _fetch_range_if_unchanged(self, start: int, end: int, split: FileText) -> bytes:
         """Download the start of a byte range, ensuring that the file's version has not changed.
 
         A different ETag means that either the file has changed or another mirror responded. The

@@ -212,7 +212,7 @@ class History:
         with self._starting:
             if self._writer is None and not self._closing.is_set():
                 name = "map-reduce-history"
-                writer = threading.Thread(target=self._write_later, name=name, daemon=True)
+                writer = threading.Thread(target=self._run_flush_loop, name=name, daemon=True)
                 if not try_start_thread(writer):
                     self._flush_queued_lines()
                     return b""
@@ -231,7 +231,7 @@ class History:
             new = []
             for line in lines:
                 key = _key(line)
-                if key is not None and self._is_wanted(key):
+                if key is not None and self._should_index_line(key):
                     new.append(line)
                     if not key.is_provisional:
                         self._unread.add(key.job_id)
@@ -243,12 +243,12 @@ class History:
         if not self.jobs_max:
             return True
         with self._lock:
-            if job_id in self._unread or self._has_final(job_id):
+            if job_id in self._unread or self._has_final_entry(job_id):
                 return True
             with self._files():
-                return self._has_final(job_id)
+                return self._has_final_entry(job_id)
 
-    def _has_final(self, job_id: str) -> bool:
+    def _has_final_entry(self, job_id: str) -> bool:
         return job_id in self._locations and not self._locations[job_id].is_provisional
 
     def has(self, job: PastJob) -> bool:
@@ -278,7 +278,7 @@ class History:
         self._flush_queued_lines()
         with self._lock, self._files() as files:
             at = bisect_left(self._order, (message.before_s, message.before_id))
-            oldest_s = self._oldest_s
+            oldest_s = self._retention_cutoff_s
             entries: list[PastJobLine] = []
             stages = 0
             for at_s, job_id in reversed(self._order[:at]):
@@ -315,15 +315,15 @@ class History:
             return PastJobIds(self._incarnation, upto, tuple(job_ids))
 
     @property
-    def _oldest_s(self) -> float:
+    def _retention_cutoff_s(self) -> float:
         return self._wall_s() - self._days_max * DAY_S
 
-    def _is_wanted(self, key: _LineKey) -> bool:
+    def _should_index_line(self, key: _LineKey) -> bool:
         if key.job_id in self._unread:
             return False
         if (known := self._locations.get(key.job_id)) is not None:
             return key.replaces(known)
-        if key.ended_at_s < self._oldest_s:
+        if key.ended_at_s < self._retention_cutoff_s:
             return False
         return len(self._order) < self.jobs_max or key.ended_at_s > self._order[0][0]
 
@@ -344,14 +344,14 @@ class History:
                     if len(head) == HEAD_BYTES:
                         files.setdefault(head, file.fileno())
                 self._unread.clear()
-                self._forget_all_but(files)
+                self._prune_deleted_files(files)
                 for head, descriptor in reversed(files.items()):
                     self._index_new_lines(head, descriptor)
             except OSError as error:
                 self._log_failure(error)
             yield files
 
-    def _forget_all_but(self, files: dict[bytes, int]) -> None:
+    def _prune_deleted_files(self, files: dict[bytes, int]) -> None:
         gone = self._read.keys() - files.keys()
         if gone:
             self._read = {head: upto for head, upto in self._read.items() if head in files}
@@ -404,7 +404,7 @@ class History:
             return None
         return line if _key(line) is not None else None
 
-    def _write_later(self) -> None:
+    def _run_flush_loop(self) -> None:
         while not self._closing.is_set():
             self._wake.wait()
             self._closing.wait(GATHER_S)
@@ -451,7 +451,7 @@ class History:
             key = _key(first[1]) if len(first) > 1 else None
             counted = _FileStats(self._wall_s() if key is None else key.ended_at_s)
             self._counted = {head: counted}
-        if counted.first_s < self._oldest_s or size_bytes > FILE_BYTES_MAX:
+        if counted.first_s < self._retention_cutoff_s or size_bytes > FILE_BYTES_MAX:
             return True
         full_bytes_min = LINE_BYTES_MIN * self.jobs_max
         # After an append, the file offset is the end of the data that this process wrote.

@@ -25,7 +25,7 @@ from map_reduce.scheduling.jobs.tally import JobTally
 OutputParts = tuple[OutputPart, ...]
 
 
-def describe_end(
+def to_stored_stage(
     cached: CachedStage, end: StageEnd, before: Progress, earlier: Tally, tokens: ObjectTokens
 ) -> StoredStage | None:
     """Convert a stage's result to its cached form. Return None if a rerun could give another

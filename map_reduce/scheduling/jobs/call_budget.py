@@ -125,7 +125,7 @@ class CallBudget:
         if account.total is None:
             account.total = account.held = account.prepaid = status.started
         if is_current:
-            self._hold(account, max(account.total, min(account.held, status.started)))
+            self._set_held_calls(account, max(account.total, min(account.held, status.started)))
         if account.status is None or status.started >= account.status.started:
             account.status = status
         if not account.has_started:
@@ -143,7 +143,7 @@ class CallBudget:
     def settle(self, attempt: AttemptId, started: int) -> None:
         """Charge a finished attempt only for the calls that it actually started."""
         account = self._accounts.pop(attempt)
-        self._hold(account, max(account.prepaid, min(account.held, started)))
+        self._set_held_calls(account, max(account.prepaid, min(account.held, started)))
 
     def forget(self, attempt: AttemptId) -> None:
         """Remove an attempt. Unless it was settled, its entire total remains charged."""
@@ -179,9 +179,9 @@ class CallBudget:
 
     def _grant(self, account: _Account, total: int) -> int:
         account.total = total
-        self._hold(account, max(account.held, total))
+        self._set_held_calls(account, max(account.held, total))
         return total
 
-    def _hold(self, account: _Account, held: int) -> None:
+    def _set_held_calls(self, account: _Account, held: int) -> None:
         self.charged += held - account.held
         account.held = held

@@ -80,12 +80,12 @@ class _AttemptQuota(msgspec.Struct):
         has_started = self.status is not None and (self.status.wanted or self.status.started)
         return not has_started and now_s - self.began_s < STARTING_S
 
-    def wanted_calls(self, now_s: float) -> float:
+    def concurrency_demand(self, now_s: float) -> float:
         if self.status is None or self.is_starting(now_s):
             return math.inf
         return max(1, self.status.wanted)
 
-    def wanted_rate(self, now_s: float) -> float:
+    def rate_demand(self, now_s: float) -> float:
         if self.is_starting(now_s) or now_s - self.waited_s < RATE_WINDOW_S:
             return math.inf
         return HEADROOM * self.pace_per_s
@@ -284,11 +284,13 @@ class CallQuotas:
         calls = [1] * attempts
         rates = [math.inf] * attempts
         if concurrency := self._limits.concurrency:
-            wanted = [share.wanted_calls(now_s) for share in shares]
-            calls = _round_parts(divide_by_claims(concurrency, wanted + newcomers, claims, 1))
+            wanted = [share.concurrency_demand(now_s) for share in shares]
+            calls = _round_preserving_sum(
+                divide_by_claims(concurrency, wanted + newcomers, claims, 1)
+            )
         if rate := self._limits.rate_per_s:
             wanted = [
-                max(RATE_FRACTION_MIN * rate / attempts, share.wanted_rate(now_s))
+                max(RATE_FRACTION_MIN * rate / attempts, share.rate_demand(now_s))
                 for share in shares
             ]
             rates = divide_by_claims(rate, wanted + newcomers, claims, rate / max(1, concurrency))
@@ -399,7 +401,7 @@ def _input_position(attempt: AttemptId) -> tuple[int, int]:
     return attempt.task, attempt.first
 
 
-def _round_parts(parts: Sequence[float]) -> list[int]:
+def _round_preserving_sum(parts: Sequence[float]) -> list[int]:
     """Round the parts to integers while preserving their sum. Earlier parts are rounded up."""
     whole = [math.floor(part + 1e-9) for part in parts]
     spare = round(sum(parts)) - sum(whole)

@@ -39,7 +39,7 @@ from map_reduce.messages import (
     get_split_path,
 )
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.splits import name_largest_block
+from map_reduce.messages.splits import get_largest_block_name
 from map_reduce.scheduling.jobs.attempt_counts import AttemptCounts
 from map_reduce.scheduling.jobs.cache_work import StageCache
 from map_reduce.scheduling.jobs.partitioning import (
@@ -122,7 +122,7 @@ class Ledger:
                 size_bytes=get_split_bytes(split),
                 records=count_split_records(split),
                 readers_only=bool(get_split_path(split)),
-                block=name_largest_block(split),
+                block=get_largest_block_name(split),
             )
             for index, split in enumerate(spec.splits)
         ]

@@ -17,7 +17,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 
-from map_reduce.dht.ring.placement import copies_wanted
+from map_reduce.dht.ring.placement import target_copy_count
 from map_reduce.messages.identifiers import Address, Identifier, Member, identifier_of
 from map_reduce.scheduling.jobs.events import NodeSlots
 from map_reduce.scheduling.jobs.tasks import NodeState
@@ -111,7 +111,7 @@ class NodeTable:
         """Return whether a node should have a replica of a block. The replica can be missing."""
         ring = self._ring
         steps = bisect_left(ring, node.member.identifier) - bisect_left(ring, identifier_of(block))
-        return steps % len(ring) < copies_wanted(block, min(self._replicas, len(ring)))
+        return steps % len(ring) < target_copy_count(block, min(self._replicas, len(ring)))
 
     def record_task_time(self, seconds: float) -> None:
         """Update the average task duration, which determines how many attempts are queued."""

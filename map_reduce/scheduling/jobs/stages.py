@@ -370,7 +370,9 @@ class StageSequence:
         if cached is None or plan is None or cached.stored is not None:
             return None
         before = self._ends[-1].progress if self._ends else Progress()
-        stored = cached_stages.describe_end(cached, end, before, self._earlier_tally, plan.tokens)
+        stored = cached_stages.to_stored_stage(
+            cached, end, before, self._earlier_tally, plan.tokens
+        )
         return None if stored is None else (cached, stored)
 
     def job_end(self, ending: JobEnd) -> JobEnd:

@@ -73,7 +73,7 @@ class LentLoop:
     def count_calls(self) -> LinkCleared:
         """Return the number of calls that each unfinished call stream has started."""
         lanes = ((id_, link) for id_, link in self.attempts.items() if link is not None)
-        return LinkCleared(tuple((id_, link.final_calls) for id_, link in lanes))
+        return LinkCleared(tuple((id_, link.final_call_count) for id_, link in lanes))
 
 
 def load_results(

@@ -219,7 +219,7 @@ class NodeInputFetcher:
     def _fetch(self, order: StartAttempt) -> LocalInput:
         side_inputs = tuple(self._fetch_side_input(order, side) for side in order.side_inputs)
         entries = tuple(self._fetch_entries(order))
-        local = self._fetch_work(order)._replace(side_inputs=side_inputs, entries=entries)
+        local = self._fetch_attempt_input(order)._replace(side_inputs=side_inputs, entries=entries)
         if self._is_remote is not None:
             local = local._replace(gaps=tuple(self._find_gaps(order, local)))
         return self._attach_journals(order, local)
@@ -324,7 +324,7 @@ class NodeInputFetcher:
         end = side.end.name.rpartition("/")[2]
         return self._job_folder(job_id) / f"side-{side.stage}-{kind}-{end}"
 
-    def _fetch_work(self, order: StartAttempt) -> LocalInput:
+    def _fetch_attempt_input(self, order: StartAttempt) -> LocalInput:
         functions = self._fetch_functions(order)
         work = order.work
         if isinstance(work, ReduceWork):
@@ -360,7 +360,7 @@ class NodeInputFetcher:
                 self._write_split(split, path)
             # If the job has finished in the meantime, nothing would ever delete the shared file.
             if not self._is_wanted(order):
-                raise MapReduceError(f"{order.shown_attempt} is no longer wanted")
+                raise MapReduceError(f"{order.display_attempt_id} is no longer wanted")
             return path
 
         return self._fetch_shared(order, self._shared_split_path(order.attempt, split), write)
@@ -422,5 +422,5 @@ def fetch_failure(node: Address, order: StartAttempt, error: Exception) -> Faile
         log.exception("%s could not be started", order.attempt)
     lost = (error.source,) if isinstance(error, LostSource) else ()
     kind = "BlockMissingError" if isinstance(error, MapReduceError) else "ClusterError"
-    message = f"node {node} could not fetch what {order.shown_attempt} needs: {error}"
+    message = f"node {node} could not fetch what {order.display_attempt_id} needs: {error}"
     return Failed(Failure(kind, message), True, lost, is_local=isinstance(error, OSError))

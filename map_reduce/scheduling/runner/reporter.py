@@ -145,7 +145,7 @@ class MasterReporter:
     ) -> None:
         if isinstance(answer, Done):
             with self._lock:
-                self._state.partial_outputs_reported(message)
+                self._state.mark_partial_outputs_reported(message)
 
     def report_outcomes(self, orders: Iterable[StartAttempt]) -> None:
         """Report the outcomes of finished attempts.

@@ -196,7 +196,7 @@ class TaskRunner:
             return No(reason)
         with self._lock:
             response, should_start = self._state.take(order)
-            if should_start and self._state.is_behind_others(order, self._pool.slots):
+            if should_start and self._state.is_blocked_by_other_jobs(order, self._pool.slots):
                 response = Queued()
         if should_start:
             if self._restored is not None:
@@ -239,9 +239,9 @@ class TaskRunner:
     def verify_restored_jobs(self) -> Steps[None]:
         """Verify the map outputs from before a restart, and delete those of finished jobs."""
         if self._restored is not None:
-            yield from self._restored.verify_and_prune(self._masters, self._is_served)
+            yield from self._restored.verify_and_prune(self._masters, self._is_serving_job)
 
-    def _is_served(self, job_id: str) -> bool:
+    def _is_serving_job(self, job_id: str) -> bool:
         with self._lock:
             return job_id in self._state.masters()
 
@@ -344,7 +344,7 @@ class TaskRunner:
             return None
         if get_split_chunks(work.split):
             return None
-        if order.side_inputs or (isinstance(work, MapWork) and _reads_earlier_work(work)):
+        if order.side_inputs or (isinstance(work, MapWork) and _may_reuse_earlier_results(work)):
             return None
         if order.functions.ref is None:
             return LocalInput()
@@ -574,7 +574,7 @@ def _delete_files(*outputs: OutputData) -> None:
             discard_file(output)
 
 
-def _reads_earlier_work(work: MapWork) -> bool:
+def _may_reuse_earlier_results(work: MapWork) -> bool:
     if work.calls is not None:
         return work.calls.is_repeat or bool(work.calls.limits.cache_key)
     return work.cache is not None and bool(work.cache.split.ranges)

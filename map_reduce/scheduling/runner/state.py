@@ -180,7 +180,7 @@ class TaskRunnerState:
         invited = sum(job_id not in self._admission for job_id in self._invited)
         return max(seats, self._slots - len(self.orders)) - invited
 
-    def is_behind_others(self, order: StartAttempt, slots: int) -> bool:
+    def is_blocked_by_other_jobs(self, order: StartAttempt, slots: int) -> bool:
         """Return whether an attempt must wait because other jobs' attempts occupy the slots."""
         if len(self.orders) <= slots or len(self._jobs) == 1:
             return False
@@ -328,7 +328,7 @@ class TaskRunnerState:
             return None
         return job.master, PiecesMade(attempt, job.epoch, me, pieces)
 
-    def partial_outputs_reported(self, message: PiecesMade) -> None:
+    def mark_partial_outputs_reported(self, message: PiecesMade) -> None:
         if (kept := self.pieces.get(message.attempt)) is not None:
             kept.confirm(message.epoch, message.pieces[-1])
 

@@ -254,11 +254,13 @@ def has_other_writer(descriptor: int) -> bool:
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
     except OSError as error:
-        return error.errno == errno.EAGAIN and not _has_own_writer(os.fstat(descriptor))
+        return error.errno == errno.EAGAIN and not _is_open_for_writing_by_self(
+            os.fstat(descriptor)
+        )
     return False
 
 
-def _has_own_writer(status: os.stat_result) -> bool:
+def _is_open_for_writing_by_self(status: os.stat_result) -> bool:
     """Return whether this process has the file open for writing, perhaps because it leaked it."""
     for descriptor in map(int, os.listdir("/proc/self/fd")):
         # The descriptor may have been closed since it was listed.

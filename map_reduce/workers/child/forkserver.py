@@ -30,8 +30,8 @@ from map_reduce.system.machine import CgroupMemory, processors_per_worker, read_
 from map_reduce.system.processes.posix import exit_with_parent, signal_group
 from map_reduce.util.environment import set_variables, set_worker_resources
 from map_reduce.workers.child.preload import (
-    import_optional_parts,
-    import_pipeline_parts,
+    import_optional_modules,
+    import_pipeline_modules,
     is_fork_safe,
     preload_modules,
     reseed_generators,
@@ -195,7 +195,7 @@ class ForkServerLoop:
             return True
         if message not in (FORK, FORK_WITH_PIPELINES):
             return False
-        self._import_parts(with_pipelines=message == FORK_WITH_PIPELINES)
+        self._import_library_modules(with_pipelines=message == FORK_WITH_PIPELINES)
         if len(os.listdir("/proc/self/task")) > 1:
             _exit_unless_fork_safe()
         handle = socket.socket(fileno=descriptors[0])
@@ -206,16 +206,16 @@ class ForkServerLoop:
             os.close(descriptor)
         return True
 
-    def _import_parts(self, *, with_pipelines: bool) -> None:
+    def _import_library_modules(self, *, with_pipelines: bool) -> None:
         """Import optional modules of this library before a fork, so that workers share them."""
         known = len(sys.modules)
         self._forks += 1
         # Defer these imports, because a small script does not need them. If packages are preloaded,
         # deferring saves comparatively little, so import before the first fork.
         if self._forks == (1 if self._has_packages else SMALL_SCRIPT_FORKS + 1):
-            import_optional_parts()
+            import_optional_modules()
         if self._forks > SMALL_SCRIPT_FORKS and with_pipelines:
-            import_pipeline_parts()
+            import_pipeline_modules()
         if len(sys.modules) > known:
             gc.freeze()
 

@@ -47,7 +47,7 @@ def stop_library_threads() -> None:
     os.waitpid(pid, 0)
 
 
-def import_optional_parts() -> None:
+def import_optional_modules() -> None:
     """Import the modules of this library that only some jobs use.
 
     All workers forked afterwards share these modules. Earlier workers import them on demand.
@@ -77,7 +77,7 @@ def import_optional_parts() -> None:
     known_secrets()
 
 
-def import_pipeline_parts() -> None:
+def import_pipeline_modules() -> None:
     """Import the modules that run pipelines and write tables, so that later workers share them."""
     import map_reduce.execution.pipeline.program
     import map_reduce.writers.item_columns

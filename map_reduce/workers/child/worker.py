@@ -303,7 +303,7 @@ class WorkerProcess:
                 watch.start(time.monotonic())
                 outcome, data = run_order(*arguments, partial(self._send_results, run))
         except BaseException as error:  # noqa: BLE001  user code can raise anything
-            outcome = describe_exception(error, run.order.shown_attempt, self._node, mb_max)
+            outcome = describe_exception(error, run.order.display_attempt_id, self._node, mb_max)
             data = None
         self._running = tracker.early_results = None
         self._trackers.pop(run.number, None)
@@ -329,7 +329,7 @@ class WorkerProcess:
             ended = Ended(run.number, outcome, isinstance(data, Path), recycle, small, written)
             self._connection.send(ended)
         except ProtocolError as error:
-            failed = describe_exception(error, run.order.shown_attempt, self._node)
+            failed = describe_exception(error, run.order.display_attempt_id, self._node)
             self._connection.send(Ended(run.number, failed, False, recycle, None, written))
         return recycle
 

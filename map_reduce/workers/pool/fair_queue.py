@@ -28,9 +28,9 @@ from map_reduce.workers.interface import Assignment, JobKey
 from map_reduce.workers.pool.fair_shares import (
     NEXT_TASK_S,
     JobShare,
+    clamp_used_time_lag,
     compete_for_gpus,
     divide_slots,
-    limit_lags,
 )
 from map_reduce.workers.pool.share_history import ShareHistory
 
@@ -101,7 +101,7 @@ class FairQueue:
         preempted_jobs = (share for share in self._shares.values() if share.was_preempted)
         return any(task.is_preempted for share in preempted_jobs for task in share.running)
 
-    def keeps_others_waiting(self, job: JobKey) -> bool:
+    def are_other_jobs_waiting(self, job: JobKey) -> bool:
         """Return whether another job that is below its worker limit has queued tasks."""
         return any(
             share.waiting and not 0 < other.workers_max <= len(share.running)
@@ -115,7 +115,7 @@ class FairQueue:
         now_s = self._now_s()
         shares = [*self._shares.values()]
         divide_slots(shares, self._slots, self._gpus, now_s)
-        limit_lags(shares, now_s)
+        clamp_used_time_lag(shares, now_s)
         self._enforces_shares = (
             self._count_blocked_slots(now_s) > 0
             or compete_for_gpus(shares)
@@ -139,7 +139,7 @@ class FairQueue:
             return False
         if share is not None and self._enforces_shares and not self._is_below_share(share):
             is_slow = share.was_preempted or share.long_tasks(self._now_s())
-            reserved = sum(other.slots_missing for other in self._shares.values())
+            reserved = sum(other.slot_deficit for other in self._shares.values())
             if is_slow and self.running + reserved >= self._slots:
                 return False
         return not job.gpus or self._has_gpus_for(job)
@@ -181,9 +181,9 @@ class FairQueue:
         """
         now_s = self._now_s()
         if self.running < self._slots:
-            share = self._share_to_continue(last, now_s) or self._next_share(now_s)
+            share = self._get_share_if_job_keeps_slot(last, now_s) or self._next_share(now_s)
         else:
-            owed = self._list_jobs_due_extra_slot(now_s)
+            owed = self._list_extra_slot_candidates(now_s)
             share = next((share for share in owed if fits(share.waiting[0])), None)
         if share is None:
             return None
@@ -199,7 +199,7 @@ class FairQueue:
         """
         if self.running > self._slots:
             return None
-        share = self._share_to_continue(job, self._now_s(), ending=1)
+        share = self._get_share_if_job_keeps_slot(job, self._now_s(), ending=1)
         if share is None or share.waiting[0].job != job:
             return None
         task = share.waiting.popleft()
@@ -243,7 +243,7 @@ class FairQueue:
                 share.unreplaced.clear()
         self._forget_idle()
 
-    def _share_to_continue(
+    def _get_share_if_job_keeps_slot(
         self, job: JobKey | None, now_s: float, ending: int = 0
     ) -> JobShare | None:
         """Return the job's ``JobShare`` if the slot should stay with this job, and otherwise None.
@@ -257,7 +257,7 @@ class FairQueue:
             return share
         if self._enforces_shares and len(share.running) - ending < share.slots:
             return share
-        if self._enforces_shares and any(other.slots_missing for other in self._shares.values()):
+        if self._enforces_shares and any(other.slot_deficit for other in self._shares.values()):
             return None
         other = self._next_share(now_s)
         if other is None:
@@ -272,9 +272,9 @@ class FairQueue:
             share for job, share in self._shares.items() if share.waiting and self.has_capacity(job)
         ]
         owed = [share for share in self._list_underserved_jobs() if share in ready]
-        return next(iter(self._sort_by_turn(owed or ready, now_s)), None)
+        return next(iter(self._sort_in_scheduling_order(owed or ready, now_s)), None)
 
-    def _sort_by_turn(self, shares: list[JobShare], now_s: float) -> list[JobShare]:
+    def _sort_in_scheduling_order(self, shares: list[JobShare], now_s: float) -> list[JobShare]:
         """Sort waiting jobs into the order in which they get slots.
 
         A job without a slot comes first, unless it has the highest used time.
@@ -299,9 +299,9 @@ class FairQueue:
         ]
 
     def _is_below_share(self, share: JobShare) -> bool:
-        return self._enforces_shares and share.slots_missing > 0
+        return self._enforces_shares and share.slot_deficit > 0
 
-    def _list_jobs_due_extra_slot(self, now_s: float) -> list[JobShare]:
+    def _list_extra_slot_candidates(self, now_s: float) -> list[JobShare]:
         """Return the jobs that are entitled to an extra slot now, in scheduling order."""
         extra = self.running - self._slots
         shares = self._shares.values()
@@ -316,7 +316,7 @@ class FairQueue:
             and extra < self._extra_slots_max - bool(share.running)
             and self.has_capacity(share.job)
         ]
-        return self._sort_by_turn(ready, now_s)
+        return self._sort_in_scheduling_order(ready, now_s)
 
     def _count_blocked_slots(self, now_s: float) -> int:
         """Count the slots occupied by long tasks of jobs that are above their share."""

@@ -74,7 +74,7 @@ class JobShare(msgspec.Struct, eq=False):
     was_preempted: bool = False
 
     @property
-    def slots_missing(self) -> int:
+    def slot_deficit(self) -> int:
         return max(0, self.slots - len(self.running))
 
     @property
@@ -90,7 +90,7 @@ class JobShare(msgspec.Struct, eq=False):
                 lead, and gets no first turn if the lead is a full turn or more. Otherwise a series
                 of small jobs could starve a long one.
         """
-        turn_s = _turns_s([self, *others])[0]
+        turn_s = _time_slices_s([self, *others])[0]
         self.level_s += min(max(0.0, debt_s), 2 * turn_s)
         if debt_s < turn_s:
             weight_max = max(share.weight for share in (self, *others))
@@ -149,12 +149,12 @@ def compete_for_gpus(shares: Sequence[JobShare]) -> bool:
     return sum(share.job.gpus > 0 for share in shares) > 1
 
 
-def _turns_s(shares: Sequence[JobShare]) -> list[float]:
+def _time_slices_s(shares: Sequence[JobShare]) -> list[float]:
     gpu_turn_s = GPU_TURN_S if compete_for_gpus(shares) else TURN_S
     return [gpu_turn_s if share.job.gpus else TURN_S for share in shares]
 
 
-def limit_lags(shares: Sequence[JobShare], now_s: float) -> None:
+def clamp_used_time_lag(shares: Sequence[JobShare], now_s: float) -> None:
     """Raise the used time of any job that is more than two turns behind the waiting jobs.
 
     A new job starts at the lowest used time of all jobs. Without the cap, that could be hours
@@ -162,7 +162,7 @@ def limit_lags(shares: Sequence[JobShare], now_s: float) -> None:
     """
     passed_over = [share for share in shares if share.waiting and not share.slots]
     next_s = min((share.used_s(now_s) for share in passed_over), default=-math.inf)
-    for share, turn_s in zip(shares, _turns_s(shares), strict=True):
+    for share, turn_s in zip(shares, _time_slices_s(shares), strict=True):
         share.level_s += max(0.0, next_s - 2 * turn_s - share.used_s(now_s))
 
 
@@ -173,7 +173,7 @@ def divide_slots(shares: Sequence[JobShare], slots: float, gpus: int, now_s: flo
     """
     used_s = [share.used_s(now_s) for share in shares]
     most_s = max(used_s, default=0.0)
-    turns_s = _turns_s(shares)
+    turns_s = _time_slices_s(shares)
     given = [0] * len(shares)
 
     def claim(index: int) -> tuple[_Claim, int]:

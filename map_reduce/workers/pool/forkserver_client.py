@@ -248,7 +248,7 @@ class ForkedProcess:
         return not self.pid and time.monotonic() - self._requested_s > wait_s
 
     def has_ended(self, within_s: float) -> bool:
-        self._await_end(within_s)
+        self._wait_for_exit_status(within_s)
         return self._status is not None
 
     def kill(self) -> None:
@@ -260,13 +260,13 @@ class ForkedProcess:
         # There is no need to wait for a server that is not ready yet. It sends SERVING before it
         # reads any request, and KILL was sent before this check, so it will skip the fork.
         if self._fork_server.is_serving:
-            self._await_end(within_s)
+            self._wait_for_exit_status(within_s)
         return self._status
 
     def close(self) -> None:
         self._handle.close()
 
-    def _await_end(self, within_s: float) -> None:
+    def _wait_for_exit_status(self, within_s: float) -> None:
         deadline_s = time.monotonic() + within_s
         poller = select.poll()
         poller.register(self._handle, select.POLLIN)

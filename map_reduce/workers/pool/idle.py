@@ -182,7 +182,7 @@ class IdleWorkers:
             OSError: the process cannot be started.
         """
         if job.is_limited:
-            return self._start_limited(job)
+            return self._start_worker_within_limits(job)
         with self._arrived:
             self._arrived.wait_for(lambda: self._spares or not self._spares_starting)
             if (worker := self.take(job)) is not None:
@@ -193,7 +193,7 @@ class IdleWorkers:
             self._assign(worker, job)
         return worker
 
-    def _start_limited(self, job: JobKey) -> WorkerHandle:
+    def _start_worker_within_limits(self, job: JobKey) -> WorkerHandle:
         """Start a worker for a job that has a worker limit or needs GPUs.
 
         If other workers hold the required resources, wait for them to exit. The queue guarantees
@@ -398,7 +398,7 @@ class IdleWorkers:
         with self._changed:
             self.release_reservation(worker)
 
-    def _has_idled(self) -> bool:
+    def _has_long_idle_worker(self) -> bool:
         """Return whether any assigned worker has been idle for at least ``MEMORY_CHECK_S``.
 
         Memory is not measured before then, because a short script would exit in less time than the
@@ -410,13 +410,13 @@ class IdleWorkers:
     def _run(self) -> None:
         closing = False
         while not closing or self._cleaning:
-            if self._has_idled():
+            if self._has_long_idle_worker():
                 self._free_memory()
             with self._changed:
                 if not self._retiring and (self._cleaning or not self._closing):
                     self._changed.wait(self._pause_s())
                 closing = self._closing
-                retiring = self._take_retiring()
+                retiring = self._take_workers_to_retire()
                 if not closing and time.monotonic() >= self._refill_at_s():
                     self._spares_starting = max(0, self._spares_wanted - len(self._spares))
                     self._refill_s = math.inf
@@ -484,7 +484,7 @@ class IdleWorkers:
             self._holding_idle_s_max if worker.holds_values else IDLE_S_MAX
         )
 
-    def _take_retiring(self) -> list[WorkerHandle]:
+    def _take_workers_to_retire(self) -> list[WorkerHandle]:
         retiring = self._retiring
         self._retiring = []
         if self._closing:

@@ -172,7 +172,7 @@ class Slot:
             while self._step():
                 pass
         finally:
-            self._end_worker()
+            self._terminate_worker()
             with self._lock:
                 self.closing = True
                 self._wakeup.close()
@@ -220,21 +220,23 @@ class Slot:
                 self._sent_ahead = None
                 # Check for cancellation now, because the previous attempt may have consumed the
                 # wake-up.
-                if self._is_unwanted(task):
+                if self._is_stopped_or_closing(task):
                     self._rescue_journals(task)
-                    self._end_worker()
+                    self._terminate_worker()
                     return None, None
             else:
                 failed = self._acquire_worker(task)
-                if failed is not None or self._is_unwanted(task):
+                if failed is not None or self._is_stopped_or_closing(task):
                     return failed, None
                 self._send_run(task)
             return self._supervise(task)
         except Exception as error:  # noqa: BLE001  every attempt must report an outcome
             from map_reduce.workers import crashes
 
-            self._end_worker()
-            failure = crashes.describe_exception(error, task.order.shown_attempt, self._launch.node)
+            self._terminate_worker()
+            failure = crashes.describe_exception(
+                error, task.order.display_attempt_id, self._launch.node
+            )
             return failure, None
 
     def _send_run(self, task: Assignment) -> None:
@@ -261,7 +263,7 @@ class Slot:
         assert self._worker is not None
         if link.idle_feed is not None:
             with self._lock:
-                is_needed = self._queue.keeps_others_waiting(task.job)
+                is_needed = self._queue.are_other_jobs_waiting(task.job)
             if is_needed:
                 link.end_if_idle()
         while link.feeds:
@@ -306,7 +308,7 @@ class Slot:
         """Recall the next attempt if it was cancelled, or if the current attempt is slow."""
         if self._sent_ahead is None or self._worker is None or self._worker.recalling:
             return
-        if is_long or self._is_unwanted(self._sent_ahead):
+        if is_long or self._is_stopped_or_closing(self._sent_ahead):
             self._worker.send(Recall(self._sent_ahead.number))
 
     def _handle_recalled(self, answer: Recalled, task: Assignment) -> bool:
@@ -396,7 +398,7 @@ class Slot:
             elif isinstance(message, Recalled):
                 is_late = self._sent_ahead is None
                 if self._handle_recalled(message, task):
-                    if self._is_unwanted(task):
+                    if self._is_stopped_or_closing(task):
                         return None, None
                     self._send_run(task)
                     began_s = awake_s()
@@ -407,7 +409,7 @@ class Slot:
             if worker.inbox:
                 continue
             self._recall(is_long=awake_s() - began_s >= SLOW_ATTEMPT_S)
-            if self._is_unwanted(task):
+            if self._is_stopped_or_closing(task):
                 self._interrupt(task)
                 return None, None
             if worker.closed:
@@ -416,7 +418,7 @@ class Slot:
                 position = _last_position(task, folder)
                 self._read_output(task, EVERYTHING, last=True)
                 self._rescue_journals(task)
-                cause_of_exit = self._end_worker()
+                cause_of_exit = self._terminate_worker()
                 task.next_order = crashes.plan_bad_record_search(task.order, position, task.rest)
                 return crashes.describe_crash(
                     task.order, self._launch.node, cause_of_exit, worker.killed, position
@@ -439,7 +441,7 @@ class Slot:
         from map_reduce.execution.failures import describe_set_up_failure
 
         self._interrupt(task)
-        attempt = task.order.shown_attempt
+        attempt = task.order.display_attempt_id
         node = self._launch.node
         return describe_set_up_failure(attempt, node, failed.text, failed.is_local)
 
@@ -451,7 +453,7 @@ class Slot:
             self._worker.kill()
             self._read_output(task, EVERYTHING, last=True)
         self._rescue_journals(task)
-        self._end_worker()
+        self._terminate_worker()
 
     def _rescue_journals(self, task: Assignment) -> None:
         """Collect the call journals from the folder of a worker that is being terminated."""
@@ -519,7 +521,7 @@ class Slot:
             moved |= task.calls.record_status(report.calls)
         return moved
 
-    def _is_unwanted(self, task: Assignment) -> bool:
+    def _is_stopped_or_closing(self, task: Assignment) -> bool:
         with self._lock:
             return task.stopped or self.closing
 
@@ -564,14 +566,14 @@ class Slot:
             wait_s = IMPORT_WAIT_S if worker.awaits_packages else START_WAIT_S
             deadline_s = awake_s() + wait_s
             while not (worker.ready or worker.closed or awake_s() >= deadline_s):
-                if self._is_unwanted(task):
+                if self._is_stopped_or_closing(task):
                     return None
                 self._wait(deadline_s - awake_s())
             if worker.ready and not worker.closed:
                 return None
             late = "" if worker.closed else f"it was not ready within {wait_s:g} s; "
             reason = late + worker.startup_output()
-            reason += f" ({self._end_worker()})"
+            reason += f" ({self._terminate_worker()})"
         from map_reduce.workers import crashes
 
         return crashes.describe_start_failure(task.order, self._launch.node, START_TRIES, reason)
@@ -595,7 +597,7 @@ class Slot:
             self._idle.release(self._worker)
             self._worker = None
 
-    def _end_worker(self) -> str:
+    def _terminate_worker(self) -> str:
         """Kill and reap the worker, if there is one, and return a description of how it exited.
 
         If the worker has to clean up first, retire it in the background and return "".

@@ -261,7 +261,7 @@ class WorkerSpawner:
         if imports in self._preloads:
             self._preloads[imports] = self._preloads.pop(imports)
         if self._in_script:
-            return self._choose_for_script(imports)
+            return self._choose_server_for_script(imports)
         if (preload := self._preloads.get(imports)) is None:
             return None
         self._refresh(preload)
@@ -288,7 +288,7 @@ class WorkerSpawner:
             if not fork_server.is_fresh():
                 self._retire(fork_server)
 
-    def _choose_for_script(self, imports: bytes) -> ForkServer | None:
+    def _choose_server_for_script(self, imports: bytes) -> ForkServer | None:
         """Return the preloading fork server for an embedded node's job with these imports.
 
         The server may still be importing, in which case it forks once it has finished.
@@ -345,7 +345,7 @@ class WorkerSpawner:
 
         while len(self._preloads) > IMPORT_SETS_MAX:
             oldest = next(iter(self._preloads))
-            self._end_preload(self._preloads[oldest])
+            self._retire_preload_servers(self._preloads[oldest])
             del self._preloads[oldest]
         while holders := [entry for entry in self._preloads.values() if entry.fork_servers()]:
             used = [
@@ -359,9 +359,9 @@ class WorkerSpawner:
             # If this is the only entry, it exceeds the budget on its own, so never preload it
             # again.
             holders[0].is_possible = len(holders) > 1
-            self._end_preload(holders[0])
+            self._retire_preload_servers(holders[0])
 
-    def _end_preload(self, preload: _Preload) -> None:
+    def _retire_preload_servers(self, preload: _Preload) -> None:
         for fork_server in preload.fork_servers():
             self._retire(fork_server)
 

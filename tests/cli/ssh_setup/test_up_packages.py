@@ -125,7 +125,9 @@ def test_library_is_sent_with_c_sources(tmp_path, monkeypatch, folder):
     source.touch()
     (package / ".DS_Store").touch()
     monkeypatch.setattr(release, "PACKAGE", package)
-    files = {name: path for name, path in release._list_library().items() if "-info/" not in name}
+    files = {
+        name: path for name, path in release._list_library_files().items() if "-info/" not in name
+    }
     assert files == {f"{KERNEL_SOURCES}/kernel.c": source}
 
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from map_reduce.client.checks.required_imports import find_certain_imports
+from map_reduce.client.checks.required_imports import find_required_imports
 from map_reduce.shipping.modules import UsedModules
 
 
@@ -48,9 +48,9 @@ def test_import_is_not_required_if_another_module_might_provide_it(
         return psutil
 
     try:
-        found = find_certain_imports(work.use, using("psutil", own=["own_work", "own_other"]))
+        found = find_required_imports(work.use, using("psutil", own=["own_work", "own_other"]))
         assert [*found] == [("psutil", "the module own_work")] * is_deterministic_failure
-        found = find_certain_imports(late, using("psutil", own=["own_other"]))
+        found = find_required_imports(late, using("psutil", own=["own_other"]))
         assert [module for module, _ in found] == ["psutil"] * is_deterministic_failure
     finally:
         del sys.modules["own_work"]
@@ -66,5 +66,5 @@ def test_lazy_import_is_not_reported_as_required(tmp_path, monkeypatch):
 
         return lazy_helper
 
-    found = find_certain_imports(use, using("psutil", "pytest"))
+    found = find_required_imports(use, using("psutil", "pytest"))
     assert [module for module, _ in found] == ["pytest"]

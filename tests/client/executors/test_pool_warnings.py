@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from map_reduce import ServerInterface
-from map_reduce.client.executors.pool_warnings import views_shared_memory
+from map_reduce.client.executors.pool_warnings import is_shared_memory_view
 from map_reduce.errors import FunctionError, InputTypeError, MapReduceWarning
 from map_reduce.pickling.shared_objects import holds_shared_object
 from map_reduce.session.local_cluster import LocalCluster
@@ -109,10 +109,10 @@ def test_writable_views_of_shared_memory_are_detected(shared_array):
         numpy.ctypeslib.as_array(multiprocessing.RawArray(ctypes.c_int * 2, 2)[1]),
         numpy.frombuffer(mmap.mmap(-1, 8)),
     ]
-    assert [*map(views_shared_memory, views)] == [True] * len(views)
+    assert [*map(is_shared_memory_view, views)] == [True] * len(views)
     memory = SharedMemory(create=True, size=8)
     try:
-        assert views_shared_memory(numpy.ndarray(1, buffer=memory.buf))
+        assert is_shared_memory_view(numpy.ndarray(1, buffer=memory.buf))
     finally:
         memory.unlink()
 
@@ -127,7 +127,7 @@ def test_safe_array_views_are_not_flagged_as_shared_memory(shared_array, tmp_pat
         numpy.memmap(tmp_path / "file", mode="w+", shape=4),
         numpy.memmap(tmp_path / "file", mode="c"),
     ]
-    assert [*map(views_shared_memory, views)] == [False] * len(views)
+    assert [*map(is_shared_memory_view, views)] == [False] * len(views)
 
 
 @pytest.mark.parametrize(

@@ -33,7 +33,8 @@ def server():
 @pytest.fixture(autouse=True)
 def many_splits(monkeypatch):
     monkeypatch.setattr(
-        "map_reduce.client.pipeline.planning.task_division.can_start_small", lambda *job: False
+        "map_reduce.client.pipeline.planning.task_division.can_start_with_few_tasks",
+        lambda *job: False,
     )
 
 

@@ -56,7 +56,7 @@ def test_flushing_memmap_copy_does_not_overwrite_other_writes(
     stored, send, monkeypatch, has_page_map
 ):
     if not has_page_map:
-        monkeypatch.setattr(pages, "_reports_writes", lambda: False)
+        monkeypatch.setattr(pages, "_pagemap_tracks_writes", lambda: False)
     expected = np.zeros(stored.shape, "i8")
     stored[1, 1] = expected[1, 1] = 9
     # The second place lies just behind the end of a block, in a page that begins in that block.

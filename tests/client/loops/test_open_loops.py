@@ -12,7 +12,7 @@ from waiting import eventually, take_time
 
 from map_reduce import Options, ServerInterface, Skip
 from map_reduce.client.dashboard.sources import JobViewCache
-from map_reduce.client.explain import explain_measured
+from map_reduce.client.explain import explain_from_metrics
 from map_reduce.client.history.sources import ClusterHistory, find_past_job
 from map_reduce.client.progress import format_percent_done
 from map_reduce.errors import JobCancelledError, JobLostError, MapError, MapReduceWarning
@@ -55,7 +55,7 @@ def test_the_explanation_of_a_loop_lists_its_steps(server, limits):
     eventually(lambda: {job.id for job in server.history()} - known)
     (job,) = (job for job in server.history() if job.id not in known)
     past = eventually(lambda: find_past_job(ClusterHistory(server._session), job.id))
-    steps = explain_measured(past.figures, past.progress, combines=None, tally=past.tally).steps
+    steps = explain_from_metrics(past.figures, past.progress, combines=None, tally=past.tally).steps
     assert [(step.items_in, step.items_out) for step in steps] == [(None, 3), (3, 2), (2, None)]
     assert steps[1].name.startswith("map(float) at test_open_loops.py:")
 

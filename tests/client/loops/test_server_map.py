@@ -265,7 +265,7 @@ def test_each_call_gets_own_copy_of_repeated_array(server, way):
     iterables = itertools.repeat(array, 5), range(9), itertools.repeat(1)
     assert list(server.map(add, *iterables, **way)) == [1, 2, 3, 4, 5]
     assert not array.any()
-    (items,), arrays = server_map._take_repeated_arrays([itertools.repeat(array, 2)])
+    (items,), arrays = server_map._extract_repeated_arrays([itertools.repeat(array, 2)])
     assert arrays[0] is array
     assert list(items) == ["<array>"] * 2
 

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from map_reduce import Cache, Options, Parquet, reducers
-from map_reduce.client.cache.key_forms import FORMS, describe_form
+from map_reduce.client.cache.key_forms import FORMS, get_cache_key_fields
 from map_reduce.client.pipeline.planning import reduce_fusion
 from map_reduce.execution.pipeline import plan
 from map_reduce.scheduling.jobs import stages
@@ -125,5 +125,5 @@ def test_second_job_on_sorted_handle_reuses_cached_calls(server, sales, calls):
 def test_new_plan_field_affects_cache_key_only_if_set(monkeypatch):
     monkeypatch.setitem(FORMS, plan.SampleItems, "Sample fraction seed")
     sample = plan.SampleItems(0.5, 1)
-    assert describe_form(sample) == ("Sample", [0.5, 1])
-    assert describe_form(replace(sample, depth=2)) == ("Sample", [0.5, 1, "depth", 2])
+    assert get_cache_key_fields(sample) == ("Sample", [0.5, 1])
+    assert get_cache_key_fields(replace(sample, depth=2)) == ("Sample", [0.5, 1, "depth", 2])

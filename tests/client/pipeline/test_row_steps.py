@@ -22,7 +22,7 @@ from map_reduce.errors import (
 from map_reduce.execution.shuffle.disk_list import DiskValuesBuilder
 from map_reduce.execution.shuffle.value_file import ValueFile
 from map_reduce.reducers.figures import NO_ROW, ROWS_PER_PART_MAX, Figure, FiguresReducer
-from map_reduce.reducers.ready_made import SeveralValues
+from map_reduce.reducers.ready_made import MultiValueResult
 from map_reduce.util.descending import descending
 from map_reduce.util.mirror_images import unmirror_key
 from map_reduce.util.ordering import less
@@ -152,7 +152,7 @@ def test_aggregates_do_not_depend_on_how_values_are_combined(parts, kind):
         start = draw.randrange(len(values))
         cut = slice(start, start + draw.choice((1, 3, 20, 200)))
         combined = reducer.combine("key", values[cut])
-        values[cut] = combined if type(combined) is SeveralValues else [combined]
+        values[cut] = combined if type(combined) is MultiValueResult else [combined]
 
 
 def test_combining_sum_and_median_produces_parts_of_bounded_size():

@@ -8,7 +8,10 @@ from map_reduce import Options, ServerInterface, reducers
 from map_reduce.client.inputs.items.chunking import item_chunks
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.client.pipeline.planning.planner import plan_pipeline
-from map_reduce.client.pipeline.planning.small_start import can_start_small, with_few_chunks
+from map_reduce.client.pipeline.planning.small_start import (
+    can_start_with_few_tasks,
+    with_few_initial_tasks,
+)
 from map_reduce.execution.pipeline.plan import StoreItems
 from map_reduce.workers.per_worker import PerWorker, per_worker
 
@@ -31,11 +34,13 @@ def add(key, values):
 )
 def test_job_starts_with_few_tasks_if_task_count_cannot_affect_results(build, options, expected):
     planned = plan_pipeline(build(read([(1, 0.1)]))._step, ACTION, StoreItems())
-    assert can_start_small(planned.plan, Options(**options)) is expected
+    assert can_start_with_few_tasks(planned.plan, Options(**options)) is expected
 
 
 def count_chunks(slots):
-    return len([*item_chunks(with_few_chunks(ItemInput(range(20_000), False, 20_000)), slots)])
+    return len(
+        [*item_chunks(with_few_initial_tasks(ItemInput(range(20_000), False, 20_000)), slots)]
+    )
 
 
 def test_short_list_gets_few_chunks_unless_per_worker_is_used(monkeypatch):

@@ -6,7 +6,7 @@ from map_reduce.dht.blocks.anti_entropy import (
     ArcPlan,
     PlannedFetch,
     PlannedSend,
-    _limit_intermediate,
+    _cap_intermediate_copies,
 )
 from map_reduce.dht.blocks.effects import AdoptBlock, LoadPiece
 from map_reduce.dht.blocks.transfer import store
@@ -58,7 +58,7 @@ def test_full_or_unresponsive_members_are_replaced_by_other_members():
 def test_repair_creates_only_missing_copies():
     def plan(*sources):
         sends = tuple(PlannedSend(REF, peer) for peer in LINE[1:5] if peer not in sources)
-        return _limit_intermediate(ArcPlan((), (PlannedFetch(REF, sources),), sends, ()), 4, 3)
+        return _cap_intermediate_copies(ArcPlan((), (PlannedFetch(REF, sources),), sends, ()), 4, 3)
 
     assert plan(*LINE[2:5]) == ArcPlan((), (), (), (), ((LINE[1], (REF,)),))
     assert plan(*LINE[3:5]).sends == ()

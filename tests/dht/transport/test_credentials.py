@@ -21,7 +21,7 @@ from map_reduce.dht.transport.credentials import (
     KEY_NAME,
     Certificates,
     Token,
-    _stamp_files,
+    _fingerprint_certificate_files,
     load,
 )
 from map_reduce.dht.transport.pyro import PyroTransport
@@ -371,12 +371,12 @@ def test_renewed_certificates_are_used_for_new_connections(
 
 
 def test_certificate_change_is_detected_despite_unchanged_mtime(tmp_path: Path) -> None:
-    former = _stamp_files(make_folder(tmp_path))
+    former = _fingerprint_certificate_files(make_folder(tmp_path))
     key = tmp_path / KEY_NAME
     status = key.stat()
     key.write_bytes(key.read_bytes()[::-1])  # as long as before, in the same place on the disk
     os.utime(key, ns=(status.st_atime_ns, status.st_mtime_ns))
-    assert _stamp_files(tmp_path) != former
+    assert _fingerprint_certificate_files(tmp_path) != former
 
 
 def test_old_certificates_stay_in_use_while_new_files_are_inconsistent(

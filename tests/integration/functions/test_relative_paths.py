@@ -51,8 +51,8 @@ def project(tmp_path, monkeypatch):
 @pytest.fixture
 def unseen(monkeypatch):
     """The script runs on another machine, where its folder has the same path and inode."""
-    path, inode, *_ = working_folder.stamp_folder()
-    monkeypatch.setattr(bundle, "stamp_folder", lambda: (path, inode, "another machine", ""))
+    path, inode, *_ = working_folder.get_folder_stamp()
+    monkeypatch.setattr(bundle, "get_folder_stamp", lambda: (path, inode, "another machine", ""))
 
 
 @pytest.fixture

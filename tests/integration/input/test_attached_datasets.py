@@ -95,7 +95,7 @@ def test_job_without_input_is_not_treated_as_dataset(owner: ServerInterface) -> 
 
 def test_job_with_lost_specification_is_not_treated_as_dataset(owner: ServerInterface) -> None:
     job = owner.startup([], lambda key, value: [], reducers.sum)
-    submitted, status = launch.find_submitted(owner._session, job.id)
+    submitted, status = launch.find_submitted_job(owner._session, job.id)
     lost = replace(status, spec=replace(status.spec, name="0" * len(job.id)))
     for phase in ("waiting", "failed"):
         unfinished = replace(lost, progress=replace(status.progress, phase=phase))

@@ -12,7 +12,7 @@ from waiting import eventually, take_time
 from map_reduce import ServerInterface, reducers
 from map_reduce.client import explain
 from map_reduce.client.cluster.jobs import list_cluster_jobs
-from map_reduce.client.explain import Sizes, explain_measured
+from map_reduce.client.explain import Sizes, explain_from_metrics
 from map_reduce.client.reporting import progress_bar
 from map_reduce.client.reporting.formatting import format_duration, format_size
 from map_reduce.errors import ConfigError, InputTypeError
@@ -106,7 +106,7 @@ def test_report_shows_fraction_of_time_in_user_code(server, tmp_path):
 def test_hint_names_the_activity_that_took_longest(server, figures, shares, advice):
     job = server.startup(["a"], words, count)
     job.result()
-    explanation = explain_measured(figures, server.record(job.id)._progress, combines=None)
+    explanation = explain_from_metrics(figures, server.record(job.id)._progress, combines=None)
     seen = explanation.reading_share, explanation.user_code_share, explanation.grouping_share
     assert seen == shares
     assert [line[: len(advice)] for line in explanation.advice] == [advice]

@@ -283,7 +283,7 @@ def test_start_order_includes_task_rules_and_stage_label(label: int, shown: str)
     orders.start(start, StageTasks(2, label=label))
     [order] = sent
     assert order.rules == TaskRules(timeout_s=60.0, gpus_per_worker=2)
-    assert str(order.shown_attempt) == f"{shown} task 0, attempt 1"
+    assert str(order.display_attempt_id) == f"{shown} task 0, attempt 1"
 
 
 @pytest.mark.slow

@@ -155,9 +155,9 @@ def test_attempt_waits_behind_other_jobs_only_if_they_fill_all_slots():
     node = services()
     for task in range(3):
         node.orders[order(task).attempt] = order(task)
-    assert node.is_behind_others(order(job="another"), slots=2)
-    assert not node.is_behind_others(order(3), slots=2)
-    assert not node.is_behind_others(order(job="another"), slots=3)
+    assert node.is_blocked_by_other_jobs(order(job="another"), slots=2)
+    assert not node.is_blocked_by_other_jobs(order(3), slots=2)
+    assert not node.is_blocked_by_other_jobs(order(job="another"), slots=3)
 
 
 def test_slow_master_gets_longer_timeout_before_job_is_abandoned():

@@ -105,7 +105,7 @@ class LocalSearch(FileSearch[str]):
             if is_folder and "**" in parts and (name == os.curdir or os.path.islink(start + name)):
                 self._pattern.links.add(below)
                 if not (is_hidden_name(name) or self._has_warned_of_link):
-                    self._warn_of_link(start + name)
+                    self._warn_about_skipped_symlink(start + name)
             yield below, start + name, is_folder
 
     def _scan(self, start: str, parts: list[str]) -> dict[str, bool]:
@@ -132,7 +132,7 @@ class LocalSearch(FileSearch[str]):
                     )
         return entries
 
-    def _warn_of_link(self, link: str) -> None:
+    def _warn_about_skipped_symlink(self, link: str) -> None:
         """Warn that a symlinked folder is not read, if it points outside the searched folder."""
         start = real_path(self._given.partition("**")[0] or ".")
         if not f"{real_path(link)}/".startswith(join_path(start, "")):

@@ -6,7 +6,7 @@ import os
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from map_reduce.readers.detection.file_choice import RECORD_KINDS, FileChoice
+from map_reduce.readers.detection.file_choice import RECORD_KINDS, FileSelectionTracker
 from map_reduce.readers.detection.names import have_same_format
 from map_reduce.util.redaction import public_name, redact_argument
 
@@ -20,7 +20,7 @@ def choose_matches(
     """Return the files that can contain records of this kind, and warn about the others."""
     if kind not in RECORD_KINDS or have_same_format(names := [*map(_file_name, files)]):
         return files
-    choice = FileChoice(kind)
+    choice = FileSelectionTracker(kind)
     chosen = [
         file
         for file, name in zip(files, names, strict=True)

@@ -194,7 +194,7 @@ class FileSearch(ABC, Generic[File]):
         for root, log in zip(roots, logs, strict=True):
             if log:
                 files = table_folders.list_paths_in_folder(root, paths)
-                table_logs.are_current_in_delta(root, files, log, read, table.partitions, warn)
+                table_logs.are_delta_files_current(root, files, log, read, table.partitions, warn)
 
     def _check_versions(self, paths: list[str], table: Rows) -> None:
         """Reject files that may contain outdated rows of a Delta, Hudi or Iceberg table."""

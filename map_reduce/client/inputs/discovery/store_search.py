@@ -46,7 +46,7 @@ class RemoteSearch(FileSearch[StoredFile]):
         """Request a folder's entries. Unlike :meth:`_list`, always raise InputError on failure."""
 
     def _list(self, path: Names, folder: StoredFile) -> list[Entry[StoredFile]]:
-        self._check_time()
+        self._check_listing_deadline()
         try:
             return self._request_entries(path, folder.address)
         except InputError as error:
@@ -56,7 +56,7 @@ class RemoteSearch(FileSearch[StoredFile]):
                 raise
             return []
 
-    def _check_time(self) -> None:
+    def _check_listing_deadline(self) -> None:
         if time.monotonic() > self._until_s:
             raise store_errors.transient_error(
                 f"the files of {redact_url(self._store.address)!r} were not listed within "

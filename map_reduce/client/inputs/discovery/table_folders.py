@@ -122,13 +122,13 @@ def reject_versioned_tables(
         files = list_paths_in_folder(root, paths)
         if log == "_delta_log":
             is_table = not names or any(map(_DELTA_LOG.fullmatch, names))
-            if is_table and not table_logs.are_current_in_delta(
+            if is_table and not table_logs.are_delta_files_current(
                 root, files, names, read, partitions, warnings.append
             ):
                 raise _versioned_error(table, "a Delta", table_logs.DELTA_HINT)
         else:
             is_table = not names or any(map(_HUDI_LOG.fullmatch, names))
-            if is_table and not table_logs.are_current_in_hudi(root, files, names, list_folders):
+            if is_table and not table_logs.are_hudi_files_current(root, files, names, list_folders):
                 raise _versioned_error(table, "a Hudi", _HUDI_HINT)
 
 

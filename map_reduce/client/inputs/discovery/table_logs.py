@@ -44,7 +44,7 @@ _FOLDER_TYPES = {"string": str, "long": int, "integer": int, "short": int, "byte
 """The Delta column types that can be read from partition folder names, with their Python types."""
 
 
-def are_current_in_delta(
+def are_delta_files_current(
     root: str,
     files: Sequence[str],
     log: Sequence[str],
@@ -147,7 +147,7 @@ def _list_ignored_metadata(
                 yield f"the type {field['type']} of the partition column {name!r}"
 
 
-def are_current_in_hudi(
+def are_hudi_files_current(
     root: str, files: Sequence[str], log: Sequence[str], list_folders: ListFolders
 ) -> bool:
     """Return whether each Hudi file is committed, is its group's only version, and has no logs.

@@ -51,7 +51,7 @@ def find_all_files(
     An InputError is stored in the result instead of being raised, except for a HalfSavedError.
     """
 
-    def find_or_error(address: str) -> FoundFiles:
+    def find_files_or_record_error(address: str) -> FoundFiles:
         try:
             return find_files(address, storage, table)
         except HalfSavedError:
@@ -60,7 +60,7 @@ def find_all_files(
             return FoundFiles([StoredFile(address, None, 0, error=error)])
 
     distinct = list(dict.fromkeys(addresses))
-    found = dict(zip(distinct, map_in_threads(find_or_error, distinct), strict=True))
+    found = dict(zip(distinct, map_in_threads(find_files_or_record_error, distinct), strict=True))
     if table and are_warnings_shown():
         named = sorted(
             address for address, one in found.items() if not (one.is_listed or one.files[0].error)

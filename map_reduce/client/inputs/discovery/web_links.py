@@ -105,7 +105,7 @@ def _is_page(link: _Link, url: SplitResult, here: SplitResult) -> bool:
     return can_be_page and not is_name and _NEXT_TEXT.fullmatch(text) is not None
 
 
-def path_below(folder: str, link: str) -> tuple[str, ...] | None:
+def relative_link_parts(folder: str, link: str) -> tuple[str, ...] | None:
     """Return a link's unescaped path components relative to a folder, or None if it is outside."""
     top = urlsplit(folder)
     url = urlsplit(link)

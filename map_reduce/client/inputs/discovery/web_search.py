@@ -12,7 +12,7 @@ from map_reduce.client.inputs.discovery.store_search import (
     map_in_threads,
     split_at_wildcard,
 )
-from map_reduce.client.inputs.discovery.web_links import PageLinks, parse_links, path_below
+from map_reduce.client.inputs.discovery.web_links import PageLinks, parse_links, relative_link_parts
 from map_reduce.errors import InputError, InputMissingError, InputUnreadableError
 from map_reduce.readers.storage import store_errors
 from map_reduce.readers.storage.file_status import StoredFile
@@ -61,7 +61,7 @@ class WebSearch(RemoteSearch):
         }
 
     def _key(self, address: str) -> tuple[Names | None, str]:
-        return path_below(self._address, address), address.partition("?")[2]
+        return relative_link_parts(self._address, address), address.partition("?")[2]
 
     def _stat(self, link: StoredFile) -> StoredFile:
         if link.error is not None:
@@ -76,7 +76,7 @@ class WebSearch(RemoteSearch):
     @staticmethod
     def _is_folder(file: StoredFile) -> bool:
         """Return whether the server redirected the URL to the same name with a trailing slash."""
-        is_same = bool(file.redirect) and path_below(file.address, file.redirect) == ()
+        is_same = bool(file.redirect) and relative_link_parts(file.address, file.redirect) == ()
         return is_same and file.redirect.partition("?")[0].endswith("/")
 
     def _request_entries(self, path: Names, address: str) -> list[Entry[StoredFile]]:
@@ -90,11 +90,11 @@ class WebSearch(RemoteSearch):
         moved_to, links = self._links(address)
         by_path: dict[tuple[Names, bool], list[str]] = {}
         for link in links:
-            below = path_below(address, link)
+            below = relative_link_parts(address, link)
             if below is None:
-                below = path_below(moved_to, link)
+                below = relative_link_parts(moved_to, link)
             if below is None:
-                self._warn_of_link(path, link)
+                self._warn_about_skipped_link(path, link)
             elif below:
                 is_folder = link.partition("?")[0].endswith("/")
                 by_path.setdefault((path + below, is_folder), []).append(link)
@@ -126,14 +126,16 @@ class WebSearch(RemoteSearch):
             if page in seen or empty_pages == EMPTY_PAGES_MAX:
                 continue
             seen.add(page)
-            self._check_time()
+            self._check_listing_deadline()
             try:
                 more = self._parse(self._web.page(self._add_credentials(page)))
             except InputError as error:
                 raise store_errors.transient_error(
                     f"a page of the file listing is missing: {error}"
                 ) from None
-            is_new = any(link not in links and path_below(moved_to, link) for link in more.entries)
+            is_new = any(
+                link not in links and relative_link_parts(moved_to, link) for link in more.entries
+            )
             links |= dict.fromkeys(more.entries)
             waiting += [(page, 0 if is_new else empty_pages + 1) for page in more.pages]
         return moved_to, [link for link in links if link not in seen or link.endswith("/")]
@@ -177,13 +179,13 @@ class WebSearch(RemoteSearch):
             raise file.error
         return path, link, self._is_folder(file)
 
-    def _warn_of_link(self, folder: Names, link: str) -> None:
+    def _warn_about_skipped_link(self, folder: Names, link: str) -> None:
         """Warn about a skipped link to another folder or server, if its name would match."""
         name = unquote(link.partition("?")[0].rpartition("/")[2])
         wanted = self._pattern.file_name
         is_alike = wanted != "*" and fnmatchcase(name, wanted)
         if is_alike and self._pattern.matches((*folder, name)):
-            if path_below(self._address, link) and "**" in self._pattern.next_parts(()):
+            if relative_link_parts(self._address, link) and "**" in self._pattern.next_parts(()):
                 # The search will find the file when it lists the file's own folder.
                 return
             self.warnings.append(
@@ -200,4 +202,4 @@ class WebSearch(RemoteSearch):
         except InputError:
             # A page that cannot be parsed is not a directory listing.
             return None
-        return [path[0] for link in links if (path := path_below(folder, link))] or None
+        return [path[0] for link in links if (path := relative_link_parts(folder, link))] or None

@@ -31,8 +31,8 @@ from map_reduce.readers.kinds import detect_format, get_record_kind
 from map_reduce.readers.split_reader import (
     Text,
     open_split,
-    read_downloaded_texts,
-    read_pipe_texts,
+    read_downloaded_streams,
+    read_pipe_streams,
     read_text_streams,
 )
 from map_reduce.readers.storage.compressed_files import detect_compression
@@ -94,7 +94,7 @@ LineCounter = Callable[[Sequence[FileText]], Mapping[FileText, LineCount]]
 """A function that counts the lines of file parts in other processes. It can omit some parts."""
 
 
-def no_line_counts(parts: Sequence[FileText]) -> dict[FileText, LineCount]:
+def skip_remote_line_counting(parts: Sequence[FileText]) -> dict[FileText, LineCount]:
     """Return no line counts, so that this process counts all lines itself."""
     return {}
 
@@ -205,7 +205,9 @@ class FileSplitPlanner:
         """Yield the parts of all files. Their lines have not been counted yet."""
         return (part for *_, parts in self._divided_files for part in parts)
 
-    def plan(self, *, numbered: bool = True, count: LineCounter = no_line_counts) -> FilePlan:
+    def plan(
+        self, *, numbered: bool = True, count: LineCounter = skip_remote_line_counting
+    ) -> FilePlan:
         """Count lines where necessary, group small files, and return the final splits.
 
         Args:
@@ -291,7 +293,7 @@ class FileSplitPlanner:
         except InputError as error:
             if not files.skip_unreadable or blames_no_file(error):
                 raise
-            self._unread[number] = files.as_unread(files.paths[number], error)
+            self._unread[number] = files.make_unread_file(files.paths[number], error)
 
 
 @contextlib.contextmanager
@@ -503,9 +505,9 @@ def read_file_blocks(
             if path in files.pipes:
                 stored = files.stored.get(path)
                 texts = (
-                    read_pipe_texts(path, files.format, block_bytes)
+                    read_pipe_streams(path, files.format, block_bytes)
                     if stored is None
-                    else read_downloaded_texts(stored, block_bytes)
+                    else read_downloaded_streams(stored, block_bytes)
                 )
             else:
                 with open_input(path, files) as (_, whole, _):
@@ -552,7 +554,7 @@ def to_blocks(texts: Iterable[Text]) -> Generator[TextBlock, None, None]:
 
 
 def sample_blocks(
-    files: FileInput, places: int, bytes_max: int, count: LineCounter = no_line_counts
+    files: FileInput, places: int, bytes_max: int, count: LineCounter = skip_remote_line_counting
 ) -> Iterator[TextBlock]:
     """Yield sample blocks of a few lines each, from about ``places`` positions in the files.
 

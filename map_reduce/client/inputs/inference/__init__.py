@@ -42,9 +42,9 @@ def with_binary_format(data: Any) -> Any:
     first = data[0] if isinstance(data, list | tuple) and data else data
     if not isinstance(first, os.PathLike) and not isinstance(data, str):
         return data
-    from map_reduce.readers.detection.names import format_of_name
+    from map_reduce.readers.detection.names import detect_format_from_name
 
-    named = format_of_name(re.sub(r"(?<=\w)\?\w+=.*|/+$", "", os.fsdecode(first)))
+    named = detect_format_from_name(re.sub(r"(?<=\w)\?\w+=.*|/+$", "", os.fsdecode(first)))
     if named not in ("parquet", "excel"):
         return data
     # Imported lazily, because it loads the file readers.
@@ -76,7 +76,7 @@ def list_inferred_types(sources: Iterable[object]) -> tuple[str, ...]:
     return tuple(found)
 
 
-def warn_of_named_partitions(
+def check_partition_column_usage(
     data: AnyInput, work: object, is_copied: Callable[[], bool] = lambda: False
 ) -> None:
     """Warn if a plan or a job's functions (``work``) use a column that needs ``partitions=``."""
@@ -84,7 +84,7 @@ def warn_of_named_partitions(
         # Imported lazily, because few jobs need it.
         from map_reduce.client.inputs.inference import partition_warnings
 
-        partition_warnings.warn_of_partitions(data, work, is_copied)
+        partition_warnings.warn_about_partition_columns(data, work, is_copied)
 
 
 def recognise_inputs(

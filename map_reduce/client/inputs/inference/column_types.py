@@ -18,8 +18,8 @@ from msgspec.structs import replace
 
 from map_reduce.client.inputs.inference.decimal_marks import (
     ColumnSample,
-    choose_evident_mark,
     choose_mark,
+    choose_unweighted_decimal_mark,
 )
 from map_reduce.client.inputs.inference.notices import report_findings
 from map_reduce.client.inputs.inference.samples import FileSample, describe_mark, sample_files
@@ -78,7 +78,7 @@ class _SampledCells:
                 count_others = partial(_count_other_cells, sample, texts)
                 self._parts.append(ColumnSample(texts, count_others, has_semicolons))
 
-    def find_mark(self) -> str:
+    def infer_decimal_mark(self) -> str:
         """Return the decimal mark that ``number=`` would use for this column."""
         return choose_mark(self._parts)
 
@@ -90,7 +90,7 @@ class _SampledCells:
         has_words = any(
             text.strip("0123456789.,eE+- ") for text in with_marks if text not in absent
         )
-        mark = given_mark or (UNKNOWN if has_words else choose_evident_mark(self._parts))
+        mark = given_mark or (UNKNOWN if has_words else choose_unweighted_decimal_mark(self._parts))
         has_lists = any(sample.format.rows.separator.startswith(",") for sample in self._samples)
         # In a comma-separated file, a cell such as "1,2" may well be a list of two numbers.
         if has_lists and not given_mark and mark == ",":
@@ -180,7 +180,7 @@ def resolve_column_types(session: Session | None, files: FileInput) -> FileInput
         cells = _SampledCells(name, names, samples)
         column = named.get(name) or cells.infer(given, rules.missing)
         if name in named and column.type in _NUMBERS:
-            column = replace(column, form=given or cells.find_mark())
+            column = replace(column, form=given or cells.infer_decimal_mark())
         if column.type in _NUMBERS and not given:
             findings += cells.describe(column.form)
         if name not in named and column.type == "str":

@@ -18,7 +18,12 @@ from functools import partial
 from typing import NamedTuple
 
 from map_reduce.util.user_warnings import warn
-from map_reduce.util.written_numbers import EITHER, MARK_NAMES, UNKNOWN, parse_with_each_mark
+from map_reduce.util.written_numbers import (
+    EITHER,
+    MARK_NAMES,
+    UNKNOWN,
+    parse_with_each_decimal_mark,
+)
 
 STRAY_FRACTION_MAX = 0.1
 
@@ -66,7 +71,7 @@ def count_marks(texts: Counter[str]) -> MarkCounts:
         # This is the fast path for the most common form of number.
         if is_plain and "." in text[-3:]:
             shown["."] += count
-        elif len(values := parse_with_each_mark(text)) == 1:
+        elif len(values := parse_with_each_decimal_mark(text)) == 1:
             shown[min(values)] += count
         elif values:
             doubtful["." if "." in text else ","] += count
@@ -76,7 +81,7 @@ def count_marks(texts: Counter[str]) -> MarkCounts:
 
 def choose_mark(columns: Sequence[ColumnSample]) -> str:
     """Return a common decimal mark for all columns, as defined in ``util/written_numbers.py``."""
-    mark = choose_evident_mark(columns)
+    mark = choose_unweighted_decimal_mark(columns)
     signs = [count_marks(column.texts) for column in columns]
     shown = {"." for one in signs if one.points} | {"," for one in signs if one.commas}
     if len(shown) != 1 or mark in shown:
@@ -84,7 +89,7 @@ def choose_mark(columns: Sequence[ColumnSample]) -> str:
     [proved] = shown
     proofs = []
     for column, own in zip(columns, signs, strict=True):
-        if own.doubtful and choose_evident_mark([column]) != proved:
+        if own.doubtful and choose_unweighted_decimal_mark([column]) != proved:
             found = [text for text in column.texts.elements() if _proves_thousands_separator(text)]
             # A single cell such as 1.250,50 is not enough evidence to reinterpret other cells that
             # are already valid numbers.
@@ -104,15 +109,15 @@ def choose_mark(columns: Sequence[ColumnSample]) -> str:
 
 
 def _proves_thousands_separator(text: str) -> bool:
-    return text.count(".") + text.count(",") > 1 and len(parse_with_each_mark(text)) == 1
+    return text.count(".") + text.count(",") > 1 and len(parse_with_each_decimal_mark(text)) == 1
 
 
-def choose_evident_mark(columns: Sequence[ColumnSample]) -> str:
+def choose_unweighted_decimal_mark(columns: Sequence[ColumnSample]) -> str:
     """Like :func:`choose_mark`, but give no extra weight to cells with thousands separators."""
     marks = set()
     for has_semicolons in {column.has_semicolons for column in columns}:
         alike = [column for column in columns if column.has_semicolons == has_semicolons]
-        joined = ColumnSample(Counter(), partial(_count_others, alike), has_semicolons)
+        joined = ColumnSample(Counter(), partial(_merge_other_cell_counts, alike), has_semicolons)
         for column in alike:
             joined.texts.update(column.texts)
         marks.add(mark := _choose_for_column(joined))
@@ -132,7 +137,7 @@ def choose_evident_mark(columns: Sequence[ColumnSample]) -> str:
     return next(iter(known), UNKNOWN)
 
 
-def _count_others(columns: Sequence[ColumnSample]) -> Counter[str]:
+def _merge_other_cell_counts(columns: Sequence[ColumnSample]) -> Counter[str]:
     others: Counter[str] = Counter()
     for column in columns:
         others.update(column.count_others())
@@ -182,7 +187,7 @@ def _choose_for_column(column: ColumnSample) -> str | None:
         and _has_enough_evidence(commas, signs.ambiguous_points)
         and (column.has_semicolons or commas >= plain)
     ):
-        return _use_commas(commas, signs)
+        return _choose_decimal_comma(commas, signs)
     return _choose_from_other_columns(column, signs)
 
 
@@ -202,11 +207,11 @@ def _choose_from_other_columns(column: ColumnSample, own: MarkCounts) -> str:
     has_commas = others.commas >= needed and _is_negligible(others.points, others.commas)
     is_enough = _has_enough_evidence(others.commas, own.ambiguous_points)
     if has_commas and is_enough and column.has_semicolons and not own.points:
-        return _use_commas(others.commas, own)
+        return _choose_decimal_comma(others.commas, own)
     return EITHER
 
 
-def _use_commas(evidence: int, own: MarkCounts) -> str:
+def _choose_decimal_comma(evidence: int, own: MarkCounts) -> str:
     if evidence == 1 and own.plain:
         warn(
             "a number such as 1.200 is read with a thousands separator, although only one other "

@@ -51,7 +51,7 @@ def describe_format(files: FileInput) -> list[str]:
     return [f"{_FORMAT_NAMES[files.found_format]} ({reader}(…), --input-format)"]
 
 
-def describe_guesses(format: TextFormat) -> list[str]:
+def describe_detected_settings(format: TextFormat) -> list[str]:
     """Return messages about the title lines and the encoding that were detected in a file."""
     findings = []
     if lines := format.rows.title_lines:

@@ -44,7 +44,9 @@ NAMES_MAX = 1000
 _READERS = {"csv": "Csv", "json": "JsonLines", "array": "JsonArray"}
 
 
-def warn_of_partitions(files: FileInput, work: object, is_copied: Callable[[], bool]) -> None:
+def warn_about_partition_columns(
+    files: FileInput, work: object, is_copied: Callable[[], bool]
+) -> None:
     """Warn once, suggesting ``partitions=``, if ``work`` uses a missing or mistyped column.
 
     Args:
@@ -70,7 +72,7 @@ def warn_of_partitions(files: FileInput, work: object, is_copied: Callable[[], b
     used = [name for name in problems if find_name(name, texts)]
     if problems and not is_table and is_copied():
         used += problems
-    if not used or rows.partitions == () or (own := _read_own_columns(files)) is None:
+    if not used or rows.partitions == () or (own := _read_non_partition_columns(files)) is None:
         return
     if not (used := [name for name in used if not find_name(name, own)]):
         return
@@ -165,7 +167,7 @@ def _list_partitions(files: FileInput) -> dict[str, set[str]]:
     return columns
 
 
-def _read_own_columns(files: FileInput) -> Collection[str] | None:
+def _read_non_partition_columns(files: FileInput) -> Collection[str] | None:
     """Return the columns that are available without ``partitions=``, or None if unknown."""
     paths = [path for path in files.paths if path not in files.pipes]
     # Ignore warnings and errors here, because the job reports them when it reads the files.

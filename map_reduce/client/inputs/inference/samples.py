@@ -22,8 +22,8 @@ from map_reduce.client.inputs.inference.decimal_marks import (
     count_marks,
 )
 from map_reduce.client.inputs.inference.notices import (
+    describe_detected_settings,
     describe_format,
-    describe_guesses,
     report_findings,
 )
 from map_reduce.client.inputs.kinds import AnyInput, FileInput, RingInput
@@ -32,8 +32,8 @@ from map_reduce.maps import Fields
 from map_reduce.messages import BlockText, TextFormat
 from map_reduce.readers.record_kind import ConvertedText
 from map_reduce.readers.split_reader import (
-    peek_pipe_texts,
-    read_downloaded_texts,
+    peek_pipe_streams,
+    read_downloaded_streams,
     read_text_streams,
 )
 from map_reduce.readers.storage.local import open_file
@@ -105,7 +105,7 @@ def adapt_inputs_to_samples(
             findings["names that other files spell differently (header=, --header)"] = differing
     if fields is not None and needs_mark:
         mark = _find_explicit_decimal_mark(sources) or _choose_mark(samples, [fields], findings)
-        mark = mark or (EITHER if _has_stored_semicolons(sources) else UNKNOWN)
+        mark = mark or (EITHER if _has_stored_semicolon_csv(sources) else UNKNOWN)
         function = fields.with_decimal(mark) if mark else fields
     _report(session, findings)
     return [*sources], function
@@ -187,11 +187,11 @@ def _sample_file(
         with open_file(path) as file:
             whole = snapshot_file(path, file, files.format)[0]
     if whole is None:
-        texts = peek_pipe_texts(path, files.format, PIPE_BYTES)
+        texts = peek_pipe_streams(path, files.format, PIPE_BYTES)
         # Use only the first half of the peeked data, because that data ends in the middle of a row.
         inferred_bytes = min(inferred_bytes, PEEK_BYTES // 2)
     elif path in files.pipes:
-        texts = read_downloaded_texts(whole, POSITION_SAMPLE_BYTES)
+        texts = read_downloaded_streams(whole, POSITION_SAMPLE_BYTES)
     else:
         texts = read_text_streams(whole, POSITION_SAMPLE_BYTES)
     with closing(texts):
@@ -201,7 +201,7 @@ def _sample_file(
         text, first = beginning
         blocks = _read_blocks(first, (block for _, block in begun), inferred_bytes)
     own, *members = blocks.values()
-    findings = describe_guesses(first.format)
+    findings = describe_detected_settings(first.format)
     if isinstance(text.pieces, ConvertedText):
         findings += text.pieces.findings
     sampled = [*own] if positions else []
@@ -306,7 +306,7 @@ def _find_explicit_decimal_mark(sources: Sequence[AnyInput]) -> str:
     return next(iter(marks), UNKNOWN)
 
 
-def _has_stored_semicolons(sources: Sequence[AnyInput]) -> bool:
+def _has_stored_semicolon_csv(sources: Sequence[AnyInput]) -> bool:
     """Return whether an input contains semicolon-separated CSV that is already stored in the DHT.
 
     Such data is not sampled, but may well have decimal commas.

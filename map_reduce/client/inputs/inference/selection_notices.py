@@ -13,7 +13,7 @@ from map_reduce.readers.split_reader import read_text_streams
 from map_reduce.session.cluster import Session
 
 
-def report_selected_part(session: Session, files: FileInput) -> None:
+def report_selected_sheet_or_array(session: Session, files: FileInput) -> None:
     """Report the sheet or array that is selected in the first file, unless that file is a pipe."""
     if session.is_quiet or not files.paths or files.paths[0] in files.pipes:
         return

@@ -100,7 +100,7 @@ def _check_csv_rows(path: str, files: FileInput) -> str:
             "the first row has no names, pass Csv(…, header=False), or a list of names as header"
         )
     others = rows[1 : 1 + ROWS_COMPARED]
-    if "" in written and _has_names(rows[0], others):
+    if "" in written and _looks_like_header_row(rows[0], others):
         shown = shortened(", ".join(rows[0]))
         return (
             f"{where} seems to name the columns, below group names: {shown!r}. To use these "
@@ -178,7 +178,7 @@ def _digit_pattern(cell: str) -> str:
     return re.sub(r"\d+", "0", cell)
 
 
-def _has_names(first: list[str], others: list[list[str]]) -> bool:
+def _looks_like_header_row(first: list[str], others: list[list[str]]) -> bool:
     """Return whether ``first`` looks like a header: all text, above at least one numeric column."""
     return all(first) and not any(map(_is_number, first)) and any(_numeric_columns(others))
 

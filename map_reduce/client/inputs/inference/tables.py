@@ -18,8 +18,12 @@ from map_reduce.client.inputs.files.text_splits import open_input
 from map_reduce.client.inputs.kinds import FileInput
 from map_reduce.errors import InputError, InputUnreadableError
 from map_reduce.files import INPUT_FORMATS, Files, Parquet, TableOfAnyKind
-from map_reduce.readers.detection.contents import format_of_binary, format_of_files, format_of_text
-from map_reduce.readers.detection.names import format_of_name
+from map_reduce.readers.detection.contents import (
+    detect_binary_format,
+    detect_format_from_files,
+    detect_format_from_text,
+)
+from map_reduce.readers.detection.names import detect_format_from_name
 from map_reduce.readers.split_reader import read_text_streams
 from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.util.user_warnings import no_warnings
@@ -91,7 +95,11 @@ def _as_files(data: Any) -> Files | None:
 
 def _detect_input_format(files: Files, columns: Collection[str]) -> str:
     """Return the files' format as a key of ``INPUT_FORMATS``, or "" for a pipe."""
-    named = format_of_name(re.sub(r"(?<=\w)\?\w+=.*", "", files.paths[0])) if files.paths else ""
+    named = (
+        detect_format_from_name(re.sub(r"(?<=\w)\?\w+=.*", "", files.paths[0]))
+        if files.paths
+        else ""
+    )
     if named not in ("", "json", "jsonl"):
         return named
     try:
@@ -102,7 +110,7 @@ def _detect_input_format(files: Files, columns: Collection[str]) -> str:
         return "parquet"
     assert isinstance(listed, FileInput)
     with closing(_detect_each(listed, columns)) as detected:
-        return format_of_files(detected)
+        return detect_format_from_files(detected)
 
 
 def _detect_each(
@@ -116,7 +124,7 @@ def _detect_each(
         with open_input(path, listed) as (file, whole, _):
             if not whole.end:
                 continue
-            format = format_of_binary(file.read_at(0, DETECTION_BYTES))
+            format = detect_binary_format(file.read_at(0, DETECTION_BYTES))
         if format:
             yield path, format
             continue
@@ -124,7 +132,7 @@ def _detect_each(
             for text in texts:
                 data = b"".join(chunk for chunk, _ in islice(text.pieces, 2))
                 if beginning := data.decode(text.format.encoding, "replace").strip():
-                    yield text.path, format_of_text(beginning, text.path, columns)
+                    yield text.path, detect_format_from_text(beginning, text.path, columns)
                     # Stop at a large file. It is unlikely to be just a README, and skipping it
                     # could be slow.
                     if len(data) >= DETECTION_BYTES:

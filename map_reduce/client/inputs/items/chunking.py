@@ -169,7 +169,7 @@ def item_chunks(
     ends = [*itertools.accumulate(sizes[:-1])]
     fitting = _UNMEASURED_ITEMS_MAX
     index = data_bytes = 0
-    for count in _first_sizes(size) if items.begins_singly else ():
+    for count in _initial_chunk_sizes(size) if items.begins_singly else ():
         if not (batch := take(_round_up(min(count, fitting), items.multiple))):
             return
         for chunk in pickle_chunks(batch, index, items.keyed):
@@ -194,7 +194,7 @@ def item_chunks(
         size = min(2 * size, fitting) if items.length is None else sizes[bisect_right(ends, index)]
 
 
-def _first_sizes(usual: int) -> list[int]:
+def _initial_chunk_sizes(usual: int) -> list[int]:
     """Return the sizes of the first chunks of a job that streams its results.
 
     The first few chunks hold one item each, and the following ones grow exponentially.
@@ -210,7 +210,7 @@ def _extend_if_small(
     first: Sequence[Any], take: Callable[[int], Sequence[Any]], single_task_items: int, keyed: bool
 ) -> Sequence[Any]:
     """Extend the first batch to at most ``single_task_items`` items, if its items are small."""
-    size_bytes = len(_pickle_restored(first, 0, keyed))
+    size_bytes = len(_restore_and_pickle(first, 0, keyed))
     if size_bytes * single_task_items > SINGLE_TASK_BYTES_MAX * len(first):
         return first
     more = take(single_task_items - len(first))
@@ -236,7 +236,7 @@ def batch_reader(items: ItemInput) -> Callable[[int], Sequence[Any]]:
 
 def pickle_chunks(batch: Sequence[Any], first_index: int, keyed: bool) -> Iterator[InlineItems]:
     """Pickle the items and yield them as one chunk, or as several if they are too large for one."""
-    data = _pickle_restored(batch, first_index, keyed)
+    data = _restore_and_pickle(batch, first_index, keyed)
     if len(data) <= CHUNK_BYTES_MAX or len(batch) == 1:
         yield InlineItems(data, len(batch), first_index, keyed)
         return
@@ -247,7 +247,7 @@ def pickle_chunks(batch: Sequence[Any], first_index: int, keyed: bool) -> Iterat
     yield from pickle_chunks(batch[half:], first_index + half, keyed)
 
 
-def _pickle_restored(batch: Sequence[Any], first_index: int, keyed: bool) -> bytes:
+def _restore_and_pickle(batch: Sequence[Any], first_index: int, keyed: bool) -> bytes:
     # Snapshots can only exist if their module is loaded. A job over a list never imports it.
     if f"{__package__}.snapshots" in sys.modules:
         from map_reduce.client.inputs.items.snapshots import restore

@@ -47,14 +47,14 @@ _SEED = 1
 
 def sample_for_sorting(
     sources: Sequence[AnyInput | SampleInput],
-    count: text_splits.LineCounter = text_splits.no_line_counts,
+    count: text_splits.LineCounter = text_splits.skip_remote_line_counting,
 ) -> tuple[Split, ...]:
     """Return records sampled from all inputs, in the form of splits.
 
     An input of items must already have been read through :func:`.reservoir.with_reservoir`.
     """
     splits = tuple(split for source in sources for split in _sample_source(source, count))
-    return _thin_splits(splits, INPUTS_MAX)
+    return _downsample_splits(splits, INPUTS_MAX)
 
 
 def _sample_source(
@@ -64,7 +64,7 @@ def _sample_source(
         return sample_file_lines(source, count)
     if isinstance(source, RingInput):
         readable = (split for split in source.splits if not isinstance(split, UnreadFiles))
-        return _thin_splits(tuple(readable))
+        return _downsample_splits(tuple(readable))
     if isinstance(source, SampleInput):
         return sample_from_chunks(source)
     if isinstance(source.records, DataFrameRows):
@@ -73,7 +73,9 @@ def _sample_source(
     return _to_split(source.records.sample())
 
 
-def _thin_splits(splits: tuple[Split, ...], count_max: int = RING_SPLITS_MAX) -> tuple[Split, ...]:
+def _downsample_splits(
+    splits: tuple[Split, ...], count_max: int = RING_SPLITS_MAX
+) -> tuple[Split, ...]:
     """Select at most ``count_max`` evenly spaced splits. The job reads the start of each."""
     return splits[:: -(-len(splits) // count_max) or 1]
 
@@ -97,11 +99,11 @@ def sample_from_chunks(sample: SampleInput) -> tuple[Split, ...]:
             records += piece.records(BYTES_MAX // POSITIONS_MIN, typed=True)
         else:
             splits.append(piece)
-    return (*splits, *(_to_split(_thin_records(records)) if records else ()))
+    return (*splits, *(_to_split(_downsample_records(records)) if records else ()))
 
 
 def sample_file_lines(
-    files: FileInput, count: text_splits.LineCounter = text_splits.no_line_counts
+    files: FileInput, count: text_splits.LineCounter = text_splits.skip_remote_line_counting
 ) -> tuple[InlineItems]:
     """Return a split with sampled lines. Read errors are ignored, since the job reports them."""
     records: list[SampledRecord] = []
@@ -110,7 +112,7 @@ def sample_file_lines(
     with contextlib.suppress(InputError, OSError):
         for block in text_splits.sample_blocks(files, positions, length, count):
             records += block.records(length, typed=True)[:: positions // POSITIONS_MIN]
-    return _to_split(_thin_records(records))
+    return _to_split(_downsample_records(records))
 
 
 def _count_positions(files: FileInput) -> int:
@@ -124,7 +126,7 @@ def _count_positions(files: FileInput) -> int:
     return max(POSITIONS_MIN, min(files.size_bytes // PARTITION_INPUT_BYTES, POSITIONS_MAX))
 
 
-def _thin_records(records: list[SampledRecord]) -> list[SampledRecord]:
+def _downsample_records(records: list[SampledRecord]) -> list[SampledRecord]:
     records = records[:: -(-len(records) // RECORDS_MAX) or 1]
     return records[:: min(pickled_size(records) // BYTES_MAX, len(records) // POSITIONS_MIN) or 1]
 

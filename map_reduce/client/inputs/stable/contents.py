@@ -52,7 +52,7 @@ def digest_values(*values: object) -> bytes:
     return digest_of(msgspec.msgpack.encode(values))
 
 
-def format_for_keys(format: TextFormat) -> tuple[object, ...]:
+def get_format_key_fields(format: TextFormat) -> tuple[object, ...]:
     """Return the fields of a file format that enter cache keys.
 
     For a format without cell rules, the result matches the encoding of the releases that predate

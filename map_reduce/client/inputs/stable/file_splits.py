@@ -16,7 +16,7 @@ from map_reduce.client.inputs.stable.content_chunking import FileScan, scan_file
 from map_reduce.client.inputs.stable.contents import (
     SplitContent,
     digest_values,
-    format_for_keys,
+    get_format_key_fields,
     location_digest,
 )
 from map_reduce.errors import InputError, blames_no_file
@@ -78,7 +78,7 @@ def plan_stable_splits(files: FileInput) -> tuple[FilePlan, tuple[SplitContent |
         if isinstance(scan, InputError):
             if not files.skip_unreadable or blames_no_file(scan):
                 raise scan
-            unread.append(files.as_unread(path, scan))
+            unread.append(files.make_unread_file(path, scan))
             continue
         parts += _describe_parts(scan, files.versions.get(path))
         total_bytes += scan.size_bytes
@@ -98,7 +98,7 @@ def describe_block(block: TextBlock) -> SplitContent:
     """Return the ``SplitContent`` that identifies a block of text in the cache."""
     key = "" if get_record_kind(block.format).unit else block.path
     data = hash_bytes(block.data)
-    format = format_for_keys(block.format)
+    format = get_format_key_fields(block.format)
     digest = digest_values("block", data, format, block.first_line, block.start > 0, key)
     if folders := _list_folders(block.path, block.format):
         digest = digest_values(digest, *folders)
@@ -120,7 +120,7 @@ def _describe_parts(scan: FileScan, versions: tuple[bytes, bytes] | None) -> Ite
         kind = get_record_kind(text.format)
         of_whole_file = kind.is_table or scan.stamp is None
         reading = (
-            format_for_keys(text.format),
+            get_format_key_fields(text.format),
             text.first_line,
             # At the start of a file, the reader detects the rest of the format from the hashed
             # bytes.
@@ -159,7 +159,7 @@ def _group_tiny_files(parts: Iterable[_FilePart]) -> Iterator[list[_FilePart]]:
         is_tiny = text.end - text.start == text.file_size <= TINY_BYTES_MAX
         tiny_files += is_tiny
         can_share = is_tiny and tiny_files > SINGLE_FILES_MAX
-        if group and not (can_share and _are_alike(group[-1], part)):
+        if group and not (can_share and _can_group_together(group[-1], part)):
             yield group
             group = []
         group.append(part)
@@ -170,7 +170,7 @@ def _group_tiny_files(parts: Iterable[_FilePart]) -> Iterator[list[_FilePart]]:
         yield group
 
 
-def _are_alike(first: _FilePart, second: _FilePart) -> bool:
+def _can_group_together(first: _FilePart, second: _FilePart) -> bool:
     return first.text.storage == second.text.storage and bool(first.digest) == bool(second.digest)
 
 

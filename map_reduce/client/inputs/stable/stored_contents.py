@@ -38,7 +38,7 @@ _VALUE_TYPES = {
 """The globals that a pickle of plain values may refer to, by module."""
 
 
-def describe_stored(source: RingInput) -> Iterator[SplitContent | None]:
+def describe_stored_splits(source: RingInput) -> Iterator[SplitContent | None]:
     """Fetch each split's block, and yield its content description. Raises ClusterError."""
     with tempfile.TemporaryDirectory(prefix="map-reduce-") as folder:
         for split in source.splits:
@@ -64,7 +64,7 @@ def _describe(split: Split, block: bytes) -> SplitContent | None:
         reading = ("pickled items", split.keyed)
     else:
         return None
-    if (chunks := _load_plain(data)) is None:
+    if (chunks := _unpickle_plain_values(data)) is None:
         return None
     of_bytes = digest_values(reading, split.first_index, hash_bytes(data))
     if not isinstance(split, PartItems):
@@ -75,7 +75,7 @@ def _describe(split: Split, block: bytes) -> SplitContent | None:
     return SplitContent(digest, tokens=values.tokens, released=(digest, of_bytes, of_bytes))
 
 
-def _load_plain(pickles: bytes) -> list[Any] | None:
+def _unpickle_plain_values(pickles: bytes) -> list[Any] | None:
     """Load a series of concatenated pickles. Return None unless they contain only plain values."""
     file = io.BytesIO(pickles)
     values = []

@@ -63,12 +63,12 @@ def find_costly_steps(last: steps.Step) -> CostlySteps:
         if isinstance(step, steps.ReadStep):
             classes, codes = proofs.harmless[step]
             return bool(codes) or Pattern in classes
-        return _can_loop(list_functions(step))
+        return _may_contain_loop(list_functions(step))
 
     return CostlySteps([*filter(is_costly, ordered)], len(proofs.deterministic) == len(ordered))
 
 
-def _can_loop(functions: Iterable[Any]) -> bool:
+def _may_contain_loop(functions: Iterable[Any]) -> bool:
     """Return whether any of the functions might contain a loop, apart from reading its input.
 
     A value is counted each time it is reached, so recursion exceeds the limit just like a large

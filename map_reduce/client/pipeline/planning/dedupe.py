@@ -23,7 +23,7 @@ from map_reduce.execution.pipeline import equal_items, plan
 PlanSort = Callable[[steps.SortStep, Flow, plan.ItemKey], Flow]
 
 
-def plan_calls_once(
+def plan_deduplicated_calls(
     builder: StageBuilder, sort: PlanSort, step: steps.Step, call: plan.CallItems, flow: Flow
 ) -> Flow:
     """Add the stages for a step with ``dedupe``, and return the flow of its output."""

@@ -37,7 +37,7 @@ def prune_feeds(
         and replaces_rows(step)
     }
 
-    def is_end(operation: plan.ItemOperation) -> bool:
+    def is_terminal_operation(operation: plan.ItemOperation) -> bool:
         if isinstance(operation, plan.MapItems | plan.FlatMapItems):
             return id(operation.function) in ending
         if isinstance(operation, plan.KeyForJoin):
@@ -46,7 +46,9 @@ def prune_feeds(
 
     def prune(feed: plan.Feed, output: plan.StageOutput) -> plan.Feed:
         source = None if feed.input.stage else planned.sources[feed.input.source]
-        has_end = isinstance(output, plan.CountItems) or any(map(is_end, feed.operations))
+        has_end = isinstance(output, plan.CountItems) or any(
+            map(is_terminal_operation, feed.operations)
+        )
         if (has_end or not stores_whole) and isinstance(source, PrunedSource):
             return replace(feed, unread=source.unread)
         return feed

@@ -62,7 +62,7 @@ class JoinPlanner:
             # Store sides that call functions first. If they were fused with the join, their cache
             # entries would depend on the other side, and on which side is smaller.
             sides = tuple(builder.store(side) if side.calls_functions else side for side in sides)
-        elif small is not None and self._should_narrow(small, sizes):
+        elif small is not None and self._should_prefilter_side(small, sizes):
             return self._plan_narrowed_join(sides, small, sizes)
         first = 1 if small is None else small
         other = 1 - first
@@ -79,7 +79,7 @@ class JoinPlanner:
         probe = plan.ProbeBroadcast(step.how, other == 0, step.keys[other], stages[first], known)
         probed = builder.add(_run_only_if_broadcast(sides[other], stages[first]), step, probe)
         if has_second_chance:
-            stored = self._probe_stored(first, stages, too_large=(stages[first],))
+            stored = self._plan_stored_side_probe(first, stages, too_large=(stages[first],))
             probed = merge(probed, stored)
         return merge(probed, shuffled)
 
@@ -104,7 +104,7 @@ class JoinPlanner:
         is_same = small == _side_to_broadcast(how, sizes)
         return filtered if is_same or side_sizes.is_known_picklable(sides[small]) else sizes
 
-    def _should_narrow(self, side: int, sizes: list[float]) -> bool:
+    def _should_prefilter_side(self, side: int, sizes: list[float]) -> bool:
         """Return whether to reduce a side to its matching items before broadcasting it.
 
         This applies if it is the only side that can be broadcast, it is much larger than the other
@@ -135,7 +135,7 @@ class JoinPlanner:
         stages = {kept: self._store_side(kept, sides[kept], packs=is_large)}
         keyed = builder.add(sides[large], step, _key_for_join(step, large))
         match = plan.ProbeBroadcast("semi", large == 0, step.keys[large], stages[kept])
-        if _has_columns_as_key(step, large):
+        if _is_keyed_by_columns(step, large):
             # Computing the key twice for matching rows is faster than attaching a key to every row.
             narrowed = builder.add(_run_only_if_broadcast(sides[large], stages[kept]), step, match)
             narrowed = builder.add(narrowed, step, _key_for_join(step, large))
@@ -143,16 +143,16 @@ class JoinPlanner:
             match = plan.ProbeStored(**asdict(match), keeps_keys=True)
             narrowed = builder.add(_run_only_if_broadcast(keyed, stages[kept]), step, match)
         both = merge(narrowed, _skip_if_broadcast(keyed, stages[kept]))
-        stages[large] = self._store_keyed(large, both._replace(names=keyed.names), packs=False)
+        stages[large] = self._store_keyed_side(large, both._replace(names=keyed.names), packs=False)
         shuffled = self._shuffle_sides(stages, stages[large])
-        return merge(self._probe_stored(kept, stages), shuffled)
+        return merge(self._plan_stored_side_probe(kept, stages), shuffled)
 
     def _store_side(self, side: int, flow: Flow, packs: bool = True) -> int:
         """Add a stage that stores one side with its join keys, and return the stage's number."""
         keyed = self._builder.add(flow, self._step, _key_for_join(self._step, side))
-        return self._store_keyed(side, keyed, packs)
+        return self._store_keyed_side(side, keyed, packs)
 
-    def _store_keyed(self, side: int, flow: Flow, packs: bool) -> int:
+    def _store_keyed_side(self, side: int, flow: Flow, packs: bool) -> int:
         builder = self._builder
         step = self._step
         output = plan.StorePairs() if step.blank_sides[side] is None else plan.StoreRows()
@@ -180,7 +180,7 @@ class JoinPlanner:
             both, step, plan.JoinGroups(step.how, numbers, _find_known_columns(step))
         )
 
-    def _probe_stored(
+    def _plan_stored_side_probe(
         self, side: int, stages: dict[int, int], too_large: tuple[int, ...] = ()
     ) -> Flow:
         """Return the flow that joins the stored ``side`` with a broadcast of the other side."""
@@ -206,7 +206,7 @@ def _find_known_columns(step: steps.JoinStep) -> plan.KnownColumns:
     return tuple(None if side is None else find_columns(side) for side in step.blank_sides)
 
 
-def _has_columns_as_key(step: steps.JoinStep, side: int) -> bool:
+def _is_keyed_by_columns(step: steps.JoinStep, side: int) -> bool:
     """Return whether a side's items are rows whose key is given by columns, not by a function."""
     from map_reduce.client.pipeline.planning.known_columns import find_columns
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from map_reduce.client.pipeline.cache_plan import PipelineCache
 from map_reduce.execution.pipeline.plan import Feed, PipelinePlan
 from map_reduce.job import Options
-from map_reduce.messages.entry_names import has_results_from_0_3
+from map_reduce.messages.entry_names import has_v0_3_call_results
 from map_reduce.session.cluster import Session
 
 
@@ -27,7 +27,7 @@ def preserve_legacy_batching(
         if stage.calls is not None and stages[before].rebatches:
             key = stage.calls.cache_key
             entries = session.cache.find([key]).get(key, ())
-            if any(has_results_from_0_3(entry.name) for entry in entries):
+            if any(has_v0_3_call_results(entry.name) for entry in entries):
                 feeds = (Feed(stages[before].feeds[0].input),)
                 stages[before] = replace(stages[before], feeds=feeds)
     return PipelinePlan(tuple(stages))

@@ -278,11 +278,11 @@ class _Planner(StageBuilder):
     def _plan_item_step(self, step: steps.ItemStep, flow: Flow) -> Flow:
         operation = step.operation
         if isinstance(operation, plan.CallItems) and operation.policy.dedupe and self._dedupes:
-            from map_reduce.client.pipeline.planning.dedupe import plan_calls_once
+            from map_reduce.client.pipeline.planning.dedupe import plan_deduplicated_calls
 
-            return plan_calls_once(self, self._plan_sort, step, operation, flow)
+            return plan_deduplicated_calls(self, self._plan_sort, step, operation, flow)
         if isinstance(operation, plan.CallItems):
-            return self.add(self._store_for_calls(flow, step, operation), step, operation)
+            return self.add(self._materialize_call_input(flow, step, operation), step, operation)
         if isinstance(operation, plan.PlaceByPosition | plan.NumberBatches):
             # These operations need each item's position, which is known once all are stored.
             flow = self.add_stage(flow._replace(names=(*flow.names, step.name)), plan.StoreItems())
@@ -293,7 +293,7 @@ class _Planner(StageBuilder):
             return self._add_to_group(flow, step, operation)
         return self.add(flow, step, operation)
 
-    def _store_for_calls(self, flow: Flow, step: steps.Step, call: plan.CallItems) -> Flow:
+    def _materialize_call_input(self, flow: Flow, step: steps.Step, call: plan.CallItems) -> Flow:
         """Return a flow that reads a single stage's output, with one item per call."""
         if call.batch_size and not call.policy.dedupe:
             batches = self.add(flow, step, plan.MapBatches(plan.keep_batch, call.batch_size))

@@ -117,7 +117,7 @@ def prune_columns(
     """
     ordered = steps.topological_order(last)
     pruner = _Pruner(ordered, whole_for=whole_for, skips=skips)
-    pruner.find_needs({(): (action.name, _SELECT_FIRST)} if shows_items else {})
+    pruner.compute_required_paths({(): (action.name, _SELECT_FIRST)} if shows_items else {})
     warn_of_mixed_columns(ordered, pruner.is_column_used)
     return pruner.rewrite()
 
@@ -185,7 +185,7 @@ class _Pruner:
                 dicts[step] = {()} if makes_rows else set()
         return unions
 
-    def find_needs(self, of_action: Need) -> None:
+    def compute_required_paths(self, of_action: Need) -> None:
         self.needs[self._steps[-1]] = of_action
         for step in reversed(self._steps):
             passed = self._propagate_required_paths(step, self.needs[step])
@@ -199,7 +199,9 @@ class _Pruner:
     def is_column_used(self, step: Step, name: str) -> bool:
         """Return whether later steps can use the column ``name`` of a step's rows."""
         need = self.needs[step]
-        return not all(map(_is_column, need)) or name not in _choose_unused(["", name], need)
+        return not all(map(_is_column, need)) or name not in _select_unused_columns(
+            ["", name], need
+        )
 
     def can_copy(self, step: Step) -> bool:
         """Return whether a step's items can contain whole rows of its inputs."""
@@ -343,7 +345,7 @@ class _Pruner:
         if not all(map(_is_column, need)):
             return ()
         names = [name for name in self._columns[step] if name not in gone]
-        return _choose_unused(names, need)
+        return _select_unused_columns(names, need)
 
     def _prune_sources(self) -> dict[steps.SourceFacts, PrunedSource]:
         readers: dict[Any, list[steps.ReadStep]] = defaultdict(list)
@@ -359,7 +361,7 @@ class _Pruner:
                 return PrunedSource(source, (), *filter(None, (f"all columns, for {by}", hint)))
         is_alone = len(reads[0].sources) == 1
         names = self._columns[reads[0]] if is_alone else source.schema(with_types=False).names
-        unread = _choose_unused(names, need)
+        unread = _select_unused_columns(names, need)
         if not unread:
             return PrunedSource(source, (), "all columns")
         read = [name for name in names if name not in unread]
@@ -400,7 +402,7 @@ def _select_paths_for_side(need: Need, side: int) -> Iterator[tuple[KeyPath, tup
             yield path[1:], by
 
 
-def _choose_unused(names: Iterable[Any], need: Need) -> tuple[str, ...]:
+def _select_unused_columns(names: Iterable[Any], need: Need) -> tuple[str, ...]:
     """Return the column names that no needed path can refer to.
 
     If all columns are unused, the first is omitted from the result, so that rows are never empty.

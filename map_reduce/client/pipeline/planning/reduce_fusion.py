@@ -51,7 +51,7 @@ def _extend(stage: plan.PlannedStage, number: int, whole: plan.PipelinePlan) -> 
     if not readers or _is_read_twice([feed for feed, _ in readers]):
         return stage
     columns = zip(*(feed.operations for feed, _ in readers), strict=False)
-    shared = takewhile(lambda same: _can_move(same, stage.output), columns)
+    shared = takewhile(lambda same: _can_fuse_operation(same, stage.output), columns)
     moved = tuple(same[0] for same in shared)
     ends = [(feed.operations[len(moved) :], output) for feed, output in readers]
     has_functions = any(isinstance(operation, _FUNCTIONS) for operation in moved)
@@ -76,7 +76,7 @@ def _is_read_twice(feeds: list[plan.Feed]) -> bool:
     return len({feed.input for feed in feeds}) < len(feeds)
 
 
-def _can_move(same: tuple[plan.ItemOperation, ...], shuffle: plan.StageOutput) -> bool:
+def _can_fuse_operation(same: tuple[plan.ItemOperation, ...], shuffle: plan.StageOutput) -> bool:
     """Return whether all feeds have the same next operation, and a reduce task can run it."""
     first = same[0]
     if any(

@@ -76,7 +76,9 @@ def are_stored_rows_safe(last: Step, output: plan.StageOutput | None) -> bool:
             return False
         format = output.format
         uses += (_Use(last, name, True) for name in find_columns(last) or [None])
-    return all(type(use.source) is str for use in uses) and _all_rows_have(uses, ordered, format)
+    return all(type(use.source) is str for use in uses) and _all_rows_have_used_columns(
+        uses, ordered, format
+    )
 
 
 def _adds_empty_group(step: Step) -> bool:
@@ -115,7 +117,7 @@ def _list_uses(step: Step) -> Iterator[_Use]:
     yield from (_Use(earlier, value, False) for value in values)
 
 
-def _all_rows_have(uses: list[_Use], ordered: list[Step], format: str) -> bool:
+def _all_rows_have_used_columns(uses: list[_Use], ordered: list[Step], format: str) -> bool:
     """Return whether all rows have the used columns, with simple values where required.
 
     ``format`` is the format in which the rows are saved, or "" if they are not saved.

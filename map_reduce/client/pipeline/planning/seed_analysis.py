@@ -58,12 +58,12 @@ class SeedAnalysis:
     """
 
     def __init__(self, ordered: list[Step]) -> None:
-        self._prove(ordered, None)
+        self._classify_steps(ordered, None)
         if len(self.deterministic) < len(ordered):
             sent = (part for step in ordered for part in list_functions(step))
-            self._prove(ordered, ColumnUsageAnalysis(sent))
+            self._classify_steps(ordered, ColumnUsageAnalysis(sent))
 
-    def _prove(self, ordered: list[Step], others: ColumnUsageAnalysis | None) -> None:
+    def _classify_steps(self, ordered: list[Step], others: ColumnUsageAnalysis | None) -> None:
         code_values = HarmlessValues(unwrap_library_value, others)
         data_values = HarmlessValues(unwrap_library_value, None)
         self.harmless: dict[Step, ReachableDefinitions] = {}
@@ -92,7 +92,7 @@ class SeedAnalysis:
             all(part in _COUNTING + _ADDING for part in parts)
             and self._has_identical_keys(step, earlier)
             and (all(part in _COUNTING for part in parts) or self._gives_exact_sums(earlier))
-            and all(map(has_uniform_schema, filter(_has_stored_types, _list_data(earlier))))
+            and all(map(has_uniform_schema, filter(_has_stored_types, _list_source_data(earlier))))
         )
 
     def _has_identical_keys(self, step: steps.ReduceStep, earlier: list[Step]) -> bool:
@@ -122,14 +122,14 @@ class SeedAnalysis:
             if (own := _list_decimal_types(source)) is None:
                 return False
             decimals += own
-        making = [step for step in ordered if self._can_make_values(step)]
+        making = [step for step in ordered if self._can_create_new_values(step)]
         if any(Decimal in self.harmless[step].classes for step in making):
             return False
         return not decimals or (
             _have_exact_sums(decimals) and not any(map(self._can_compute_values, making))
         )
 
-    def _can_make_values(self, step: Step) -> bool:
+    def _can_create_new_values(self, step: Step) -> bool:
         return not _only_inspects_items(step) or any(
             map(bytecode.can_set_items, self.harmless[step].codes)
         )
@@ -194,7 +194,7 @@ def _find_types(last: Step) -> dict[Any, str]:
     return {column.name: column.type for column in find_schema(last, known).columns}
 
 
-def _list_data(ordered: list[Step]) -> list[Any]:
+def _list_source_data(ordered: list[Step]) -> list[Any]:
     return [_get_data(source) for source in steps.list_sources(ordered)]
 
 
@@ -211,12 +211,12 @@ def _describe_items(source: steps.SourceFacts) -> Any:
     data = _get_data(source)
     if type(data).__module__ != files.__name__:
         return data if type(data) in (list, tuple, range) else _UNKNOWN
-    if (isinstance(data, files.Parquet) and data.batches) or _has_users_arrow_types():
+    if (isinstance(data, files.Parquet) and data.batches) or _has_custom_arrow_types():
         return _UNKNOWN
     return data.types if isinstance(data, files.Csv) else None, data.partitions
 
 
-def _has_users_arrow_types() -> bool:
+def _has_custom_arrow_types() -> bool:
     """Return whether table cells can be instances of user-defined classes."""
     scalar = getattr(sys.modules.get("pyarrow"), "ExtensionScalar", None)
     return scalar is not None and any(map(is_user_class, scalar.__subclasses__()))

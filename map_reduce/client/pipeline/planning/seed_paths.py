@@ -100,9 +100,9 @@ class _Rewriter:
         self._items: dict[Step, _Items] = {}
         self._with_fixed_order: set[Step] = {last} if shows_order else set()
         self._with_seed_paths: set[Step] = set()
-        self._find_needs()
+        self._find_seeding_requirements()
 
-    def _find_needs(self) -> None:
+    def _find_seeding_requirements(self) -> None:
         """Find the steps that need a deterministic order, and the steps that need seed paths."""
         for step in reversed(self._steps):
             if self._needs_input_order(step):

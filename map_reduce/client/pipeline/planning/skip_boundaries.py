@@ -90,7 +90,11 @@ def _choose_rule(stages: _Stages, number: int, in_reduce: bool) -> BoundaryRule:
     if isinstance(output, _TOTALS):
         if isinstance(output, plan.CountGroups) and not risks:
             return "open"
-        return "checked" if _is_built_in(output) and all(map(_takes_totals, risks)) else "closed"
+        return (
+            "checked"
+            if _is_built_in(output) and all(map(_is_agnostic_to_totals, risks))
+            else "closed"
+        )
     if not in_reduce and _can_reject(output) and isinstance(output, plan.Shuffle):
         return "closed"
     if not risks:
@@ -137,7 +141,7 @@ def _can_reject(part: _Part) -> bool:
     return not any(function is known for known in _INFALLIBLE_FUNCTIONS)
 
 
-def _takes_totals(part: _Part) -> bool:
+def _is_agnostic_to_totals(part: _Part) -> bool:
     """Return whether an operation or output treats all plain totals alike (``item_checks.py``).
 
     That is the case if it only refers to columns by name.

@@ -32,7 +32,7 @@ Joins are excluded, because their order depends on a sample of keys from each ta
 """
 
 
-def can_start_small(pipeline: plan.PipelinePlan, options: Options) -> bool:
+def can_start_with_few_tasks(pipeline: plan.PipelinePlan, options: Options) -> bool:
     """Return whether the result's items (not its parts) are independent of task boundaries."""
     if options.cache or options.seed is not None or shows_borders(pipeline.stages):
         return False
@@ -40,7 +40,7 @@ def can_start_small(pipeline: plan.PipelinePlan, options: Options) -> bool:
     return all(isinstance(operation, _ITEM_BY_ITEM) for operation in operations)
 
 
-def with_few_chunks(data: AnyInput) -> AnyInput:
+def with_few_initial_tasks(data: AnyInput) -> AnyInput:
     """Mark an input so that its job starts with few tasks, unless ``per_worker`` is in use.
 
     The mark affects only short lists and remote tables. A task cannot return work during worker

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from map_reduce.client.pipeline.planning.frames import with_frames_as_records
 from map_reduce.client.pipeline.planning.planner import PlanWithSources, SaveTarget
-from map_reduce.client.pipeline.planning.small_start import can_start_small
+from map_reduce.client.pipeline.planning.small_start import can_start_with_few_tasks
 from map_reduce.client.reporting.idle_slots import PASS_OPTION, Reason
 from map_reduce.execution.pipeline.plan import PipelinePlan
 from map_reduce.execution.pipeline.task_boundaries import has_user_combiner, shows_borders
@@ -19,7 +19,7 @@ from map_reduce.job import Options
 from map_reduce.messages import Progress
 from map_reduce.messages.stages import STAGES_MAX
 from map_reduce.shipping.function_state import keeps_state
-from map_reduce.writers.formats import can_join_exactly, split_format
+from map_reduce.writers.formats import is_join_byte_identical, split_format
 
 SAVED_FILES = Reason(
     "this save() would then write different files in each run",
@@ -98,7 +98,9 @@ def decide_division(
     # partitions.
     has_free_parts = planned.is_for_script or (options.divide_by_time and not planned.has_loop)
     can_widen = bool(shared_stages and has_free_parts) and not uses_engine
-    return Division(plan, shared_stages, can_widen and can_start_small(plan, options), reason)
+    return Division(
+        plan, shared_stages, can_widen and can_start_with_few_tasks(plan, options), reason
+    )
 
 
 def _count_shared_stages(save: SaveTarget) -> int:
@@ -110,8 +112,8 @@ def _count_shared_stages(save: SaveTarget) -> int:
         return 0
     if save.options.single_file:
         # The script compresses a single file itself, one split at a time.
-        return STAGES_MAX if can_join_exactly(save.format) else 1
+        return STAGES_MAX if is_join_byte_identical(save.format) else 1
     if split_format(save.format)[1] and not save.has_private_workers:
         # The nodes might have a different version of the compressor than the script.
         return 0
-    return int(can_join_exactly(save.format) and not save.is_url)
+    return int(is_join_byte_identical(save.format) and not save.is_url)

@@ -37,7 +37,7 @@ def choose_collector(
 ) -> tuple[Collector, Callable[[Any, Any], Any]]:
     """Return the fastest collector for a task, and the map function to fill it with."""
 
-    def new_collector_of_values() -> Collector:
+    def new_value_collector() -> Collector:
         if context.combine is not None:
             return new_combining_collector(context)
         return TableCollector(context) if isinstance(work, MapWork) else GroupCollector(context)
@@ -45,11 +45,11 @@ def choose_collector(
     if compiled is None:
         return GroupCollector(context), functions.map
     if not can_sum_early(functions, work):
-        return new_collector_of_values(), functions.map
+        return new_value_collector(), functions.map
     if isinstance(functions.map, CountingMap):
         return new_sum_collector(context, counts=True), functions.map.map
     if context.combine is None:
-        return SumProbe(context, new_collector_of_values), functions.map
+        return SumProbe(context, new_value_collector), functions.map
     return new_sum_collector(context), functions.map
 
 

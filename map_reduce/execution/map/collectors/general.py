@@ -32,7 +32,7 @@ from map_reduce.execution.map.mutable_values import take_from_groups
 from map_reduce.execution.shuffle.groups import Groups
 from map_reduce.execution.shuffle.pairs import Pairs
 from map_reduce.execution.shuffle.values_in_use import has_mutable_values
-from map_reduce.reducers.ready_made import Reducer, SeveralValues
+from map_reduce.reducers.ready_made import MultiValueResult, Reducer
 from map_reduce.util.native import compiled
 
 PAIRS_PER_SWEEP = 1 << 18
@@ -163,7 +163,7 @@ class GroupCollector:
             if len(values) > length_max:
                 try:
                     combined = combine(key, values[:])
-                    values[:] = combined if type(combined) is SeveralValues else [combined]
+                    values[:] = combined if type(combined) is MultiValueResult else [combined]
                 except BaseException as error:
                     failure = _combiner_failure(key, error)
                     is_fatal = failure.is_out_of_memory or failure.affects_whole_job

@@ -86,7 +86,7 @@ class SumTableCollector:
         return self
 
     def finish(self) -> EncodedSegments:
-        return _mark_segments(self._context.spiller.segments(self.table), self._context)
+        return _mark_segments_as_sums(self._context.spiller.segments(self.table), self._context)
 
 
 class SumDictCollector:
@@ -125,7 +125,7 @@ class SumDictCollector:
     def finish(self) -> EncodedSegments:
         spiller = self._context.spiller
         segments = spiller.segments(self._sums, plain=self._has_plain_keys, listed=False)
-        return _mark_segments(segments, self._context)
+        return _mark_segments_as_sums(segments, self._context)
 
     def _to_groups(self) -> Collector:
         if self._context.combine is None:
@@ -188,7 +188,7 @@ class SumProbe:
         return successor.optimize(0)
 
 
-def _mark_segments(segments: EncodedSegments, context: CollectorContext) -> EncodedSegments:
+def _mark_segments_as_sums(segments: EncodedSegments, context: CollectorContext) -> EncodedSegments:
     """If the job has no combiner, mark the segments as containing sums instead of raw values."""
     if context.combine is not None:
         return segments
