@@ -105,7 +105,7 @@ def hint_for_function(sentence: str) -> str:
             "Use the return value of its result() instead, or pass the job as the input of this "
             "one."
         )
-    if "collection.Pipeline)" in sentence or "handle.PipelineHandle)" in sentence:
+    if "pipeline.Pipeline)" in sentence or "handle.PipelineHandle)" in sentence:
         return "Use join(), or collect the items into a list first."
     if "(a module), which has the global" in sentence:
         return "Import the names that you use, not the whole module: from … import …"
