@@ -44,6 +44,8 @@ class CheckFiles(ClientRequest, frozen=True):
 
 
 class FilesSeen(Response, frozen=True):
+    """Whether a node can read the files that a client has named."""
+
     all_seen: bool
     on_other_device: bool = False
     """Whether the node has all of the files, but they match only by content fingerprint.

@@ -93,7 +93,7 @@ def run(function: Any, reduce: Any, split: Split, partitions: int = 0, block: An
         if isinstance(outcome, Failed):
             return Ended(outcome, None)
         assert isinstance(outcome, MapOutput | ReduceOutput)
-        counts = structs.replace(outcome.counts, user_s=0.0)
+        counts = structs.replace(outcome.counts, user_s=0.0, seek_s=0.0)
         if isinstance(outcome, MapOutput):
             assert path is not None
             return Ended(structs.replace(outcome, counts=counts), path.read_bytes())

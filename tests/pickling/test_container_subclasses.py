@@ -6,7 +6,7 @@ from collections import OrderedDict, defaultdict, deque
 import pytest
 
 from map_reduce import pickling
-from map_reduce.fingerprints.values import ValueDigester
+from map_reduce.fingerprints.walk import Walk
 
 
 class Index(defaultdict):
@@ -43,5 +43,5 @@ def test_contents_and_attributes_survive_pickling(kind):
 
 @pytest.mark.parametrize("kind", MAKERS)
 def test_digest_depends_on_contents(kind):
-    digests = [ValueDigester().digest(make_labeled(kind, number)) for number in (1, 1, 2)]
+    digests = [Walk().digest(make_labeled(kind, number)) for number in (1, 1, 2)]
     assert digests[0] == digests[1] != digests[2]

@@ -23,9 +23,9 @@ NOT_ON_WINDOWS = (
         "server/serve.py",
     ),
     *("server/node_count.py", "session/cluster_command.py", "testing/cluster.py"),
-    *("transport/", "workers/user.py"),
+    *("dht/transport/", "workers/user.py"),
     # `up`, the tunnel and engines
-    *("ssh_setup/", "session/ssh_master.py", "engines/host.py"),
+    *("cli/ssh_setup/", "session/ssh_master.py", "engines/host.py"),
 )
 """Where Windows never comes to such a call, because it is refused before."""
 

@@ -253,7 +253,7 @@ def test_address_at_connection_limit_evicts_only_its_own_connections(
         hand.close()
 
 
-@pytest.mark.parametrize("stage", ["greeting", "idle", "frame"])
+@pytest.mark.parametrize("stage", ["handshake", "idle", "frame"])
 def test_stalled_connection_times_out_in_every_stage(
     hands: Hands, transport: Transports, stage: str
 ) -> None:
@@ -262,7 +262,7 @@ def test_stalled_connection_times_out_in_every_stage(
     address = node.listen(Address("127.0.0.1", 0))
     node.serve(lambda request: Done())
     hand = hands(address)
-    if stage != "greeting":
+    if stage != "handshake":
         assert hand.greet() != b""
     if stage == "frame":
         hand.send(Hand.frame(INVOKE, CALL, size=1000))

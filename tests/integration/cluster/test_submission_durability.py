@@ -126,7 +126,7 @@ def seen(
         members=lambda: tuple(Member(replica.address, 1) for replica in listed),
         with_retries=lambda call: call(),
         waits_for_slow_nodes=lambda start_s: False,
-        subscribe=lambda name: contextlib.nullcontext(
+        subscribed=lambda name: contextlib.nullcontext(
             ChangeWaiter(threading.Event(), is_notified=False)
         ),
     )

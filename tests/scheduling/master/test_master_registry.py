@@ -226,11 +226,11 @@ def test_new_master_counts_only_map_outputs_on_known_nodes() -> None:
     received: list[AdoptJob] = []
     for node in run.nodes:
 
-        def adopt(message: AdoptJob, original: Any = node.jobs._answers[AdoptJob]) -> Any:
+        def adopt(message: AdoptJob, original: Any = node.jobs._request_handlers[AdoptJob]) -> Any:
             received.append(message)
             return original(message)
 
-        node.jobs._answers[AdoptJob] = adopt
+        node.jobs._request_handlers[AdoptJob] = adopt
     for node in run.nodes[:2]:
         run.gone_s[node.number] = run.world.now_s()
         node.up = False

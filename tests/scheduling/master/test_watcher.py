@@ -188,7 +188,7 @@ def test_master_is_replaced_promptly_after_its_process_exits(world):
 
 
 def test_unreadable_job_record_is_logged_once_per_outage(world, caplog):
-    caplog.set_level("INFO", watcher.__name__)
+    caplog.set_level("INFO", watcher.log.name)
     for times in (1, 2):
         world.readable, world.epoch = False, None
         world.rounds(2 * LEASE_S)
