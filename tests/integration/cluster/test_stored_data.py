@@ -268,6 +268,7 @@ def wrappers():
     from map_reduce.pickling.broadcast import Broadcast, BroadcastDict
     from map_reduce.readers.frames import DataFrameRows
     from map_reduce.execution.pipeline.narrow_rows import DropColumns
+    from map_reduce.pickling.rebuild import fill_with_attributes
     from map_reduce.util.user_warnings import warn
 
     def paid(items):
@@ -325,7 +326,8 @@ def wrappers():
     settings = PAID, Options(on_bad_record=Skip(1)), Retry(2), Csv("sales.csv"), Origin("a", 1)
     yield "settings", numbers.map(refer_to(settings)).collect()
     yield "label", numbers.map(refer_to(StepLabel(1, "map"))).collect()
-    yield "helpers", numbers.map(refer_to((DropColumns(("a",)), warn))).collect()
+    helpers = DropColumns(("a",)), warn, fill_with_attributes
+    yield "helpers", numbers.map(refer_to(helpers)).collect()
     yield "rows of a frame", numbers.map(refer_to(DataFrameRows.of(frame))).collect()
     yield "generator", numbers.map(lambda number: GENERATOR and called(number)).collect()
     public = [name.split(":") for name in open("public names.txt").read().split()]
