@@ -18,7 +18,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
 
-from map_reduce.errors import ClusterError
+from map_reduce.errors import ClusterError, Refused
 from map_reduce.messages.identifiers import Address
 from map_reduce.server.hostnames import SEEDS_AT_A_TIME
 
@@ -26,6 +26,10 @@ log = logging.getLogger(__name__)
 
 TURN_S = 3.0
 RETRY_S = 0.3
+
+
+class IncompatibleSeed(Refused):
+    """A seed is running, but uses another protocol version."""
 
 
 def sort_addresses(addresses: Iterable[Address]) -> list[Address]:
@@ -56,6 +60,9 @@ def join_or_create(
     few seeds at a time, in address order, because each unresponsive seed costs a timeout. ``found``
     creates the ring.
 
+    A seed with another protocol causes only a warning. An error would block a rolling upgrade, in
+    which the first upgraded node has to create the ring that the others join later.
+
     Raises:
         ConfigError: ``join`` found a ring whose settings differ from this node's.
     """
@@ -63,6 +70,7 @@ def join_or_create(
     others = [address for address in order if address != me]
     until_s = now_s() + order.index(me) * TURN_S
     logged = set()
+    mismatch: IncompatibleSeed | None = None
     for first in itertools.count(0, SEEDS_AT_A_TIME):
         start = first % max(1, len(others))
         try:
@@ -71,8 +79,13 @@ def join_or_create(
             if str(error) not in logged:
                 log.info("no ring yet: %s", error)
             logged.add(str(error))
+            if isinstance(error, IncompatibleSeed):
+                mismatch = error
         if now_s() >= until_s:
-            log.info("no other node is in a ring, so this node starts a new one")
+            if mismatch is None:
+                log.info("no other node is in a ring, so this node starts a new one")
+            else:
+                log.warning("this node starts a separate ring: %s", mismatch)
             return found()
         wait_s(min(RETRY_S, max(0.0, until_s - now_s())))
     return None

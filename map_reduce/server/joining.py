@@ -16,7 +16,7 @@ from map_reduce.dht.transport.peers import Peers
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError, Refused
 from map_reduce.messages import Cluster, GetCluster
 from map_reduce.messages.identifiers import Address
-from map_reduce.server.bootstrap import join_or_create
+from map_reduce.server.bootstrap import IncompatibleSeed, join_or_create
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.contact import contact_cluster
 from map_reduce.server.node_count import LastRing
@@ -110,7 +110,7 @@ class RingJoiner:
         except NoNodeError as error:
             if error.other_protocol:
                 hint = hints.upgrade_nodes_hint(hints.current_cluster_origin(), at_once=True)
-                raise Refused(
+                raise IncompatibleSeed(
                     f"cannot join {error}. To run the same version everywhere, {hint}"
                 ) from None
             raise Refused(f"none of the nodes to join answers: {error}") from None

@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
@@ -147,6 +148,19 @@ def test_hint_for_old_nodes_depends_on_how_nodes_were_started(
             assert other.poll() is None
         finally:
             path.unlink()
+
+
+def test_node_with_found_warns_if_its_seed_uses_another_protocol(tmp_path: Path) -> None:
+    with node(check_out("0.3.0", tmp_path.parent)) as address:
+        arguments = ("node", "--port", "0", "--found", "--join", address)
+        with python(ROOT, "-m", "map_reduce", *arguments) as process:
+            assert process.stdout is not None
+            try:
+                log = "".join(takewhile(lambda line: " is up " not in line, process.stdout))
+                assert process.poll() is None, log
+            finally:
+                process.terminate()
+    assert f"starts a separate ring: cannot join {address}: the node runs an older version" in log
 
 
 def test_client_older_than_nodes_gets_upgrade_hint(tmp_path: Path) -> None:
