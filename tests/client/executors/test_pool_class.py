@@ -337,8 +337,10 @@ def test_pool_handles_nesting_ctrl_c_and_script_exit(run):
                 return inner.map(abs, [-1, -2])
 
         def interrupt(pid):
-            os.kill(pid, signal.SIGINT)
-            time.sleep(1000)
+            # CPython misses a signal that arrives just before the main thread blocks on a lock.
+            for _ in range(3):
+                os.kill(pid, signal.SIGINT)
+                time.sleep(30)
 
         def outlive_the_script():
             threading.main_thread().join()
