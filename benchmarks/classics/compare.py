@@ -5,7 +5,6 @@
     loop       the same algorithm in one process
     embedded   map-reduce on an embedded node
     ring       map-reduce on a local ring of three nodes, whose start is not measured
-    other      like embedded, with the interpreter of --other-python, such as an older release
     spark      the RDDs of PySpark, for all programs except the CSV jobs; needs a Java runtime
     dask       dask.bag, for the same programs
     pandas     for the CSV jobs
@@ -15,46 +14,46 @@ The last three run in the interpreter of --peers-python, and take part by defaul
 Each contender is a whole process. Times are medians, and ratios are relative to the first
 contender. The processor time covers all processes, including the ring's. The peak memory is that of
 the largest process. The exit status is 1 if a contender fails, or if its result differs from the
-first contender's.
+first contender's. The tables of wall times have the form that benchmarks/results.md uses.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
-import json
 import pickle
 import shutil
-import statistics
 import sys
-import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
 
 from classics import data
-from classics.programs import CLASSICS, CSV_JOBS, INPUTS
-from lib import local_ring, measure, usage
+from classics.programs import CLASSICS, CSV_JOBS, INPUTS, LARGE
+from lib import local_ring, markdown, measure, usage
+from lib.usage import Run
 
 PROGRAM = str(Path(__file__).with_name("contender.py"))
 IMPLEMENTATIONS = {
     "loop": "loops",
     "embedded": "map_reduce",
     "ring": "map_reduce",
-    "other": "map_reduce",
     "spark": "spark",
     "dask": "dask",
     "pandas": "pandas",
 }
+COLUMNS = {
+    "loop": "loop",
+    "embedded": "map-reduce",
+    "spark": "PySpark",
+    "dask": "dask.bag",
+    "pandas": "pandas",
+    "ring": "ring",
+}
+"""The heading of each contender's column, in the order of the columns."""
+
 PEERS = ("spark", "dask", "pandas")
 # Without this limit, the loop's matrix product would use all cores.
 ONE_BLAS_THREAD = {"OPENBLAS_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
-
-
-class Measurement(NamedTuple):
-    wall_s: float
-    processor_s: float
-    peak_bytes: float
 
 
 def implements(contender: str, program: str) -> bool:
@@ -64,17 +63,13 @@ def implements(contender: str, program: str) -> bool:
 
 
 def choose_python(contender: str, flags: argparse.Namespace) -> str:
-    if contender == "other":
-        return str(flags.other_python)
     if contender in PEERS and flags.peers_python:
         return str(flags.peers_python)
     return sys.executable
 
 
-def run_once(
-    contender: str, python: str, program: str, path: Path, env: Mapping[str, str]
-) -> tuple[Measurement, object]:
-    """Return the measurement and the result of one run."""
+def run_once(contender: str, python: str, program: str, path: Path, env: Mapping[str, str]) -> Run:
+    """Run a program once, and load its result."""
     result_file = Path(env["TMPDIR"], "result.pickle")
     command = (python, PROGRAM, IMPLEMENTATIONS[contender], program, str(path), str(result_file))
     with contextlib.ExitStack() as stack:
@@ -82,27 +77,23 @@ def run_once(
         if contender == "ring":
             stack.enter_context(local_ring.running_ring(env))
             node_pids = local_ring.node_pids(env)
-        with usage.measured(node_pids) as used:
-            started = time.perf_counter()
-            output = measure.run(command, env)
-            wall_s = time.perf_counter() - started
-    saving_s = json.loads(output.splitlines()[-1])["hashing_s"]
-    measurement = Measurement(wall_s - saving_s, used.processor_s - saving_s, used.peak_bytes)
-    return measurement, pickle.loads(result_file.read_bytes())
+        run = usage.time_contender(command, env, node_pids)
+    return run._replace(result=pickle.loads(result_file.read_bytes()))
 
 
 def time_program(
     program: str, pythons: Mapping[str, str], flags: argparse.Namespace, env: Mapping[str, str]
-) -> tuple[dict[str, Measurement], list[str]]:
+) -> tuple[dict[str, Run], list[str]]:
     """Return the measurements of the contenders that succeeded, and the failures of the others."""
     path = data.ensure_input(INPUTS[program], Path(flags.data or env["TMPDIR"]), flags.scale)
-    runs: dict[str, list[Measurement]] = {name: [] for name in pythons if implements(name, program)}
+    runs: dict[str, list[Run]] = {name: [] for name in pythons if implements(name, program)}
     failures = []
     expected = None
     for number in range(1, flags.rounds + 1):
         for contender in list(runs):
             try:
-                run, result = run_once(contender, pythons[contender], program, path.resolve(), env)
+                run = run_once(contender, pythons[contender], program, path.resolve(), env)
+                result = run.result
                 if expected is None:
                     expected = result
                 if not data.are_equal(result, expected):
@@ -113,48 +104,34 @@ def time_program(
                 continue
             if isinstance(result, Path) and result is not expected:
                 shutil.rmtree(result)
-            runs[contender].append(run)
+            runs[contender].append(run._replace(result=None))
             progress = f"round {number}/{flags.rounds}: {program}, {contender}: {run.wall_s:.2f} s"
             print(progress, file=sys.stderr, flush=True)
-    return {contender: summarize(rounds) for contender, rounds in runs.items()}, failures
+    return {contender: usage.summarize(rounds) for contender, rounds in runs.items()}, failures
 
 
-def summarize(runs: Sequence[Measurement]) -> Measurement:
-    wall, processor, peaks = zip(*runs, strict=True)
-    return Measurement(statistics.median(wall), statistics.median(processor), max(peaks))
+def format_table(names: Sequence[str], seconds: Mapping[str, Mapping[str, float]]) -> Iterator[str]:
+    """Return a Markdown table with the first contender's times, and the others' ratios to them."""
+    rows: dict[tuple[str, ...], dict[str, float]] = {
+        (f"`{program}`",): {COLUMNS[name]: time_s for name, time_s in times.items()}
+        for program, times in seconds.items()
+    }
+    columns = [heading for name, heading in COLUMNS.items() if name in names]
+    return markdown.ratio_table(["program"], rows, columns, COLUMNS[names[0]])
 
 
-def print_times(title: str, names: list[str], seconds: Mapping[str, Mapping[str, float]]) -> None:
-    """Print the times and their ratios, and the geometric mean of the classic programs' ratios."""
-    ratios: dict[str, list[float]] = {name: [] for name in names}
-    rows = []
-    for program, times in seconds.items():
-        cells = {name: f"{time_s:.2f}" for name, time_s in times.items()}
-        for name in names[1:]:
-            if name in times and names[0] in times:
-                ratio = times[name] / times[names[0]]
-                cells[name] += f" ({ratio:.2f}x)"
-                if program in CLASSICS:
-                    ratios[name].append(ratio)
-        rows.append([program, *(cells.get(name, "-") for name in names)])
-    # A mean over fewer programs would not be comparable, so it is omitted after a failure.
-    if count := len(seconds.keys() & CLASSICS.keys()):
-        means = [
-            f"{statistics.geometric_mean(column):.2f}x" if len(column) == count else "-"
-            for column in ratios.values()
-        ]
-        rows.append([f"geometric mean of {count}", *means])
-    print()
-    measure.print_table([title, *names], rows)
-
-
-def print_results(names: list[str], results: Mapping[str, Mapping[str, Measurement]]) -> None:
-    for title, field in (("wall time, s", "wall_s"), ("processor time, s", "processor_s")):
-        seconds = {
-            program: {name: getattr(run, field) for name, run in runs.items()}
-            for program, runs in results.items()
-        }
-        print_times(title, names, seconds)
+def print_results(names: list[str], results: Mapping[str, Mapping[str, Run]]) -> None:
+    for title, field in (("Wall time", "wall_s"), ("Processor time", "processor_s")):
+        print(f"\n{title}")
+        for group in (CLASSICS, CSV_JOBS, LARGE):
+            seconds = {
+                program: {name: getattr(run, field) for name, run in runs.items()}
+                for program, runs in results.items()
+                if program in group
+            }
+            columns = [name for name in names if any(implements(name, each) for each in seconds)]
+            if columns:
+                print("", *format_table(columns, seconds), sep="\n")
     rows = [
         [program, *(f"{runs[n].peak_bytes / 1e6:.0f}" if n in runs else "-" for n in names)]
         for program, runs in results.items()
@@ -172,15 +149,10 @@ def parse_flags() -> argparse.Namespace:
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies the input sizes")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--data", type=Path, help="a folder that keeps the inputs for later runs")
-    parser.add_argument("--other-python", help="an interpreter with another version of map-reduce")
     parser.add_argument("--peers-python", help="an interpreter with PySpark, Dask and pandas")
     flags = parser.parse_args()
     if flags.contenders is None:
         flags.contenders = ["loop", "embedded", "ring", *(PEERS if flags.peers_python else ())]
-    if flags.other_python and "other" not in flags.contenders:
-        flags.contenders.append("other")
-    if "other" in flags.contenders and not flags.other_python:
-        parser.error("the contender 'other' needs --other-python")
     return flags
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, timedelta
 from functools import partial
@@ -11,6 +10,8 @@ from itertools import accumulate, product
 from pathlib import Path
 from random import Random
 from typing import Any
+
+from lib import inputs
 
 START = datetime(2026, 3, 1)
 COUNTRIES = ("BR", "CN", "DE", "FR", "GB", "IN", "IT", "JP", "NG", "US")
@@ -157,14 +158,10 @@ GENERATORS: dict[str, Callable[[Path, float, Random], None]] = {
 
 def ensure_input(name: str, folder: Path, scale: float) -> Path:
     """Return the path of an input, and generate the input if it does not exist yet."""
-    path = folder / f"{name}-{scale:g}"
-    if not path.exists():
-        folder.mkdir(parents=True, exist_ok=True)
-        # The rename ensures that an interrupted run leaves no partial input behind.
-        with tempfile.TemporaryDirectory(dir=folder) as staging:
-            GENERATORS[name](Path(staging, name), scale, Random(name))
-            Path(staging, name).rename(path)
-    return path
+    generate = GENERATORS[name]
+    return inputs.ensure(
+        folder / f"{name}-{scale:g}", lambda path: generate(path, scale, Random(name))
+    )
 
 
 def are_equal(result: Any, expected: Any) -> bool:

@@ -16,4 +16,5 @@ CLASSICS = {
     "skewed_join": "clicks",
 }
 CSV_JOBS = {"csv_to_parquet": "orders", "csv_map_parquet": "orders", "latest_rows": "orders"}
-INPUTS = {**CLASSICS, "large_skewed_join": "many_clicks", **CSV_JOBS}
+LARGE = {"large_skewed_join": "many_clicks"}
+INPUTS = {**CLASSICS, **LARGE, **CSV_JOBS}

@@ -11,14 +11,20 @@ sum. So processor times are sampled too, and the larger of the two totals is rep
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 import resource
+import statistics
 import threading
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
+
+from lib import measure
 
 SAMPLE_INTERVAL_S = 0.1
 BLOCK_BYTES = 512
@@ -32,6 +38,16 @@ class Usage:
     processor_s: float = 0.0
     written_bytes: int = 0
     peak_bytes: int = 0
+
+
+class Run(NamedTuple):
+    """One run of a contender. The peak memory is that of its largest process."""
+
+    wall_s: float
+    processor_s: float
+    peak_bytes: int = 0
+    written_bytes: int = 0
+    result: object = None
 
 
 def list_processes(node_pids: Sequence[int]) -> list[psutil.Process]:
@@ -93,3 +109,22 @@ def measured(node_pids: Sequence[int] = ()) -> Iterator[Usage]:
     sampled_total_s = sum(sampled_s.values()) - sum(initial_s.values())
     usage.processor_s = max(after.processor_s - before.processor_s, sampled_total_s)
     usage.written_bytes = after.written_bytes - before.written_bytes
+
+
+def time_contender(
+    command: Sequence[str], env: Mapping[str, str], node_pids: Sequence[int] = ()
+) -> Run:
+    """Run a contender of ``measure.py`` once. The result is the digest that it reports."""
+    with measured(node_pids) as used:
+        started = time.perf_counter()
+        output = measure.run(command, env)
+        wall_s = time.perf_counter() - started
+    report = json.loads(output.splitlines()[-1])
+    times_s = wall_s - report["hashing_s"], used.processor_s - report["hashing_s"]
+    return Run(*times_s, used.peak_bytes, used.written_bytes, report["digest"])
+
+
+def summarize(runs: Sequence[Run]) -> Run:
+    """Return the median times and the highest peak memory of several runs."""
+    wall, processor, peaks, *_ = zip(*runs, strict=True)
+    return Run(statistics.median(wall), statistics.median(processor), max(peaks))

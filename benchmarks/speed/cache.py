@@ -19,6 +19,8 @@ from pathlib import Path
 from lib import measure
 from lib.measure import Contender
 
+FILES = 365
+MEGABYTES = 2000
 PAGES = 1000
 LINES_IN_POOL = 100_000
 WITHOUT = "without the cache"
@@ -45,9 +47,9 @@ def write_logs(folder: Path, files: int, size_bytes: int) -> None:
         (folder / f"{day:05}.log").write_text("".join(rng.choices(pool, k=max(1, lines))))
 
 
-def contenders(logs: Path) -> list[Contender]:
+def contenders(logs: Path, python: str = sys.executable) -> list[Contender]:
     def command(mode: str) -> tuple[str, ...]:
-        return (sys.executable, str(measure.CONTENDERS / "count_pages.py"), mode, str(logs))
+        return (python, str(measure.CONTENDERS / "count_pages.py"), mode, str(logs))
 
     @contextlib.contextmanager
     def empty_cache(env: Mapping[str, str]) -> Iterator[None]:
@@ -72,8 +74,8 @@ def contenders(logs: Path) -> list[Contender]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Count pages in logs, with the cache and without.")
-    parser.add_argument("--files", type=int, default=365)
-    parser.add_argument("--megabytes", type=int, default=2000, help="of all files together")
+    parser.add_argument("--files", type=int, default=FILES)
+    parser.add_argument("--megabytes", type=int, default=MEGABYTES, help="of all files together")
     parser.add_argument("--rounds", type=int, default=3)
     arguments = parser.parse_args()
     with measure.isolated_environment() as env:

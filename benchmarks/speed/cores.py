@@ -25,7 +25,7 @@ from pathlib import Path
 
 import pandas as pd
 
-from lib import make_readings, measure
+from lib import measure
 from lib.best_time import Observation, observe
 from speed import corpus, loops
 from speed.pipelines import removing_output
@@ -51,9 +51,7 @@ def write_rows(folder: Path, count: int) -> None:
 def prepare(name: str, folder: Path, scale: float, env: Mapping[str, str]) -> list[Sequence[str]]:
     """Write a program's input, and return its commands with map-reduce and with the pool."""
     if name in loops.EVERYDAY:
-        inputs = [str(folder)] if name == "files" else []
-        if inputs:
-            make_readings.write_readings(folder, math.ceil(make_readings.FILES * scale))
+        inputs = loops.ensure_arguments(name, folder, scale)
         return [loops.command(name, way, scale, *inputs) for way in ("server.map", "fork-tuned")]
     if name in corpus.JOBS:
         kind, _ = corpus.JOBS[name]

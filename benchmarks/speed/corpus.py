@@ -28,7 +28,7 @@ from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
-from lib import measure
+from lib import inputs, measure
 from speed.pipelines import print_results, removing_output
 
 SIZES = {"documents": 30, "images": 4000}
@@ -39,20 +39,32 @@ JOBS = {
 }
 """The input and the contenders of each job."""
 
+# Each processor already has a process.
+ENVIRONMENT = {"OPENBLAS_NUM_THREADS": "1"}
+
+
+def ensure_input(job: str, folder: Path, scale: float, env: Mapping[str, str]) -> Path:
+    """Return the subfolder with a job's input, and generate the input if necessary."""
+    kind, _ = JOBS[job]
+
+    def write(path: Path) -> None:
+        size = str(SIZES[kind] * scale)
+        measure.run([sys.executable, "-m", "lib.make_corpus", kind, str(path), size], env)
+
+    return inputs.ensure(folder / f"corpus-{kind}-{scale:g}", write)
+
+
+def contender(job: str, name: str, folder: Path, python: str = sys.executable) -> measure.Contender:
+    program = str(measure.CONTENDERS / "corpus" / f"{job}.py")
+    command = python, program, name, str(folder)
+    return measure.Contender(name, command, partial(removing_output, folder))
+
 
 def compare(job: str, flags: argparse.Namespace, env: Mapping[str, str]) -> bool:
     """Time the contenders of a job; return whether their answers are equal."""
-    kind, names = JOBS[job]
-    folder = Path(env["TMPDIR"], kind)
-    if not folder.exists():
-        size = str(SIZES[kind] * flags.scale)
-        measure.run([sys.executable, "-m", "lib.make_corpus", kind, str(folder), size], env)
-    program = str(measure.CONTENDERS / "corpus" / f"{job}.py")
-    around = partial(removing_output, folder)
-    contenders = [
-        measure.Contender(name, (sys.executable, program, name, str(folder)), around)
-        for name in names
-    ]
+    _, names = JOBS[job]
+    folder = ensure_input(job, Path(env["TMPDIR"]), flags.scale, env)
+    contenders = [contender(job, name, folder) for name in names]
     records = measure.compete(contenders, flags.rounds, env)
     if not print_results(job, records):
         return False
@@ -75,7 +87,7 @@ def main() -> None:
     print(f"Corpora at {flags.scale:g} times the usual sizes, {flags.rounds} rounds")
     print(measure.describe_machine())
     with measure.isolated_environment() as env:
-        env["OPENBLAS_NUM_THREADS"] = "1"  # each processor already has a process
+        env.update(ENVIRONMENT)
         agreements = [compare(job, flags, env) for job in flags.jobs]
     sys.exit(not all(agreements))
 

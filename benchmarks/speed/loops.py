@@ -42,11 +42,12 @@ import statistics
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 import psutil
 
-from lib import local_ring, make_readings, measure
+from lib import inputs, local_ring, make_readings, measure
 from lib.measure import Contender
 from lib.relay import HOST, running_relay
 from speed.contenders.loops import far
@@ -63,32 +64,42 @@ SLOTS_PER_NODE = 3
 Ratios = dict[str, float]
 
 
-def command(loop: str, contender: str, scale: float, *arguments: str) -> tuple[str, ...]:
+def command(
+    loop: str, contender: str, scale: float, *arguments: str, python: str = sys.executable
+) -> tuple[str, ...]:
     variables = ONE_BLAS_THREAD if contender.endswith("-tuned") else ()
     script = str(measure.CONTENDERS / "loops" / f"{loop}.py")
-    return ("env", *variables, sys.executable, script, contender, str(scale), *arguments)
+    return ("env", *variables, python, script, contender, str(scale), *arguments)
+
+
+def ensure_arguments(loop: str, folder: Path, scale: float) -> list[str]:
+    """Return the paths that a loop reads, and generate them in ``folder`` if necessary."""
+    if loop != "files":
+        return []
+    write = partial(make_readings.write_readings, files=math.ceil(make_readings.FILES * scale))
+    return [str(inputs.ensure(folder / f"readings-{scale:g}", write))]
 
 
 def compare_maps(loop: str, flags: argparse.Namespace, env: Mapping[str, str]) -> Ratios:
     """Print a loop's table, and return each contender's time over that of the fastest peer."""
-    arguments = []
-    if loop == "files":
-        folder = Path(env["TMPDIR"], "readings")
-        make_readings.write_readings(folder, math.ceil(make_readings.FILES * flags.scale))
-        arguments.append(str(folder))
+    arguments = ensure_arguments(loop, Path(env["TMPDIR"]), flags.scale)
     contenders = [
         Contender(name, command(loop, name, flags.scale, *arguments)) for name in flags.contenders
     ]
     return print_results(loop, measure.compete(contenders, flags.rounds, env))
 
 
+def time_further_map(contender: str, env: Mapping[str, str], python: str = sys.executable) -> float:
+    """Return the median time in seconds of the tiny maps that follow a script's first map."""
+    output = measure.run(command("tiny", contender, 1, str(FURTHER_MAPS), python=python), env)
+    *times_s, _ = output.splitlines()
+    return statistics.median(map(float, times_s))
+
+
 def compare_tiny_maps(flags: argparse.Namespace, env: Mapping[str, str]) -> dict[str, float]:
     """Print two tables, and return each contender's seconds for a further map."""
     compare_maps("tiny", flags, env)
-    medians_s = {}
-    for name in flags.contenders:
-        *times_s, _ = measure.run(command("tiny", name, 1, str(FURTHER_MAPS)), env).splitlines()
-        medians_s[name] = statistics.median(map(float, times_s))
+    medians_s = {name: time_further_map(name, env) for name in flags.contenders}
     rows = [(name, f"{1000 * time_s:.2f}") for name, time_s in medians_s.items()]
     print()
     measure.print_table(("a further tiny map", "ms"), rows)

@@ -21,6 +21,8 @@ from speed.loops import EVERYDAY, ONE_BLAS_THREAD, compare_maps, compare_tiny_ma
 
 OURS = "map_reduce.Pool"
 PROGRAMS = {"repeated": ("rounds", "generations", "large_global"), "everyday": EVERYDAY}
+# Otherwise the threads of forked workers compete, which would flatter our mean.
+ENVIRONMENT = dict(variable.split("=") for variable in ONE_BLAS_THREAD)
 
 
 def main() -> None:
@@ -37,8 +39,7 @@ def main() -> None:
     print(measure.describe_machine())
     rows = []
     with measure.isolated_environment() as env:
-        # Otherwise the threads of forked workers compete, which would flatter our mean.
-        env.update(dict(variable.split("=") for variable in ONE_BLAS_THREAD))
+        env.update(ENVIRONMENT)
         for part in flags.parts:
             if part == "tiny":
                 times_s = compare_tiny_maps(flags, env)

@@ -20,22 +20,22 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import json
 import statistics
 import sys
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import unquote
 
-from lib import local_ring, measure, usage
+from lib import local_ring, markdown, measure, usage
 from map_reduce.messages.names import is_cache_block
 from speed.contenders.paid_answers import ITEM_KINDS
 
 BASELINES = ("usual", "tuned")
 ROWS = (*BASELINES, "map", "pipeline", "map-ring", "pipeline-ring")
 RUNS = FIRST, AGAIN, SOME_NEW = ("first", "again", "1 % new")
+ITEMS = 100_000
+ANSWER_BYTES = 1000
 MB = 1e6
 
 
@@ -62,30 +62,32 @@ def list_cache_sizes(env: Mapping[str, str], is_ring: bool) -> list[int]:
     return sizes
 
 
-def measure_row(row: str, flags: argparse.Namespace) -> Iterator[tuple[str, str, Figures]]:
-    """Begin with an empty cache, and yield each run's name, digest of answers and figures."""
+def measure_row(
+    row: str,
+    items: int,
+    kind: str = "text",
+    answer_bytes: int = ANSWER_BYTES,
+    python: str = sys.executable,
+) -> Iterator[tuple[str, usage.Run, Figures]]:
+    """Begin with an empty cache, and yield each run's name, measurement and table row."""
     program, is_ring = row.removesuffix("-ring"), row.endswith("-ring")
-    script, new_items = measure.CONTENDERS / "paid_answers.py", max(1, flags.items // 100)
+    script, new_items = measure.CONTENDERS / "paid_answers.py", max(1, items // 100)
     with measure.isolated_environment() as env, contextlib.ExitStack() as stack:
         env["MR_CACHE_FOLDER"] = str(Path(env["TMPDIR"], "cache"))
         call_log, node_pids = Path(env["TMPDIR"], "calls"), []
         if is_ring:
             stack.enter_context(local_ring.running_ring(env))
             node_pids = local_ring.node_pids(env)
-        for run, expected_calls in zip(RUNS, (flags.items, 0, new_items), strict=True):
+        for run, expected_calls in zip(RUNS, (items, 0, new_items), strict=True):
             call_log.write_bytes(b"")
-            sizes = flags.items, new_items if run == SOME_NEW else 0, flags.answer_bytes
-            command = [sys.executable, script, program, flags.kind, *sizes, call_log]
-            with usage.measured(node_pids) as used:
-                before = time.perf_counter()
-                output = measure.run([str(word) for word in command], env)
-                took_s = time.perf_counter() - before
+            sizes = items, new_items if run == SOME_NEW else 0, answer_bytes
+            command = [python, script, program, kind, *sizes, call_log]
+            used = usage.time_contender([str(word) for word in command], env, node_pids)
             if (calls := call_log.stat().st_size) != expected_calls:
                 raise RuntimeError(f'the run "{run}" made {calls} calls, not {expected_calls}')
             cache = list_cache_sizes(env, is_ring)
             costs = used.processor_s, used.written_bytes / MB, used.peak_bytes / MB
-            digest = json.loads(output.splitlines()[-1])["digest"]
-            yield run, digest, Figures(took_s, *costs, len(cache), sum(cache) / MB)
+            yield run, used, Figures(used.wall_s, *costs, len(cache), sum(cache) / MB)
 
 
 def print_results(results: Mapping[tuple[str, str], Sequence[Figures]]) -> None:
@@ -105,15 +107,15 @@ def print_results(results: Mapping[tuple[str, str], Sequence[Figures]]) -> None:
         sizes = [f"{one.written_mb:,.1f}", f"{one.memory_mb:,.0f}"]
         lines.append([run, row, *times, *sizes, f"{one.cache_files:,.0f}", f"{one.cache_mb:,.1f}"])
     for line in lines:
-        print(f"| {' | '.join(line)} |")
+        print(markdown.row(*line))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--items", type=int, default=100_000)
-    parser.add_argument("--answer-bytes", type=int, default=1000)
+    parser.add_argument("--items", type=int, default=ITEMS)
+    parser.add_argument("--answer-bytes", type=int, default=ANSWER_BYTES)
     parser.add_argument("--kind", choices=list(ITEM_KINDS), default="text", help="of the items")
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS)
     parser.add_argument("--rounds", type=int, default=3)
@@ -121,15 +123,16 @@ def main() -> None:
     print(f"{flags.items:,} items ({flags.kind}), answers of {flags.answer_bytes:,} bytes")
     print(f"{flags.rounds} rounds, {measure.describe_machine()}\n")
     results: dict[tuple[str, str], list[Figures]] = {}
-    digests: dict[bool, str] = {}
+    digests: dict[bool, object] = {}
     failures: dict[str, str] = {}
     for number in range(flags.rounds):
         for row in (row for row in flags.rows if row not in failures):
             print(f"round {number + 1}/{flags.rounds}: {row}", file=sys.stderr, flush=True)
             try:
-                for run, digest, figures in list(measure_row(row, flags)):
+                runs = list(measure_row(row, flags.items, flags.kind, flags.answer_bytes))
+                for run, used, figures in runs:
                     results.setdefault((run, row), []).append(figures)
-                    if digests.setdefault(run == SOME_NEW, digest) != digest:
+                    if digests.setdefault(run == SOME_NEW, used.result) != used.result:
                         failures[row] = f'the answers of the run "{run}" differ from earlier ones'
             except RuntimeError as error:
                 failures[row] = str(error)

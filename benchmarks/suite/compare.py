@@ -16,7 +16,7 @@ import gc
 import shutil
 import sys
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -80,17 +80,23 @@ def describe(pythons: Mapping[str, str], env: Mapping[str, str]) -> Iterator[str
             )
 
 
-def make_data(flags: argparse.Namespace, env: Mapping[str, str]) -> Path:
+def make_data(workloads: Sequence[str], data: Path, scale: float, env: Mapping[str, str]) -> Path:
     """Return the folder of the inputs. Its name changes with the program that makes them."""
     program = HERE / "make_data.py"
-    folder = Path(flags.data, f"suite-{flags.scale:g}-{zlib.crc32(program.read_bytes()):08x}")
-    print(f"Preparing the inputs in {folder}", file=sys.stderr, flush=True)
-    inputs = {WORKLOADS[name].input for name in flags.workloads}
+    folder = Path(data, f"suite-{scale:g}-{zlib.crc32(program.read_bytes()):08x}")
+    inputs = {WORKLOADS[name].input for name in workloads}
     try:
-        measure.run([sys.executable, str(program), str(folder), str(flags.scale), *inputs], env)
+        measure.run([sys.executable, str(program), str(folder), str(scale), *inputs], env)
     except RuntimeError as error:
         sys.exit(f"The inputs could not be made: the program {error}")
     return folder.resolve()
+
+
+def command(
+    python: str, contender: str, workload: str, data: Path, folder: Path
+) -> tuple[str, ...]:
+    """Return the command that runs a workload and saves its result in ``folder``."""
+    return python, str(HERE / "contender.py"), MODULES[contender], workload, str(data), str(folder)
 
 
 def time_workload(
@@ -111,11 +117,10 @@ def time_workload(
         is_exact = WORKLOADS[name].is_exact and contender not in PEERS
         answers.check(answer, first.setdefault("answer", answer), is_exact=is_exact)
 
-    program = str(HERE / "contender.py")
     contenders = [
         measure.Contender(
             contender,
-            (python, program, MODULES[contender], name, str(data), str(folder)),
+            command(python, contender, name, data, folder),
             partial(checking, contender),
         )
         for contender, python in pythons.items()
@@ -136,7 +141,8 @@ def main() -> None:
         env.pop("PYTHONDONTWRITEBYTECODE", None)
         print("; ".join([measure.describe_machine(), *describe(pythons, env)]))
         print(f"Scale {flags.scale:g}, medians of {flags.rounds} rounds", flush=True)
-        data = make_data(flags, env)
+        print(f"Preparing the inputs in {flags.data}", file=sys.stderr, flush=True)
+        data = make_data(flags.workloads, flags.data, flags.scale, env)
         for name in flags.workloads:
             records = time_workload(name, pythons, data, flags.rounds, env).items()
             seconds[name] = {who: each.median_s for who, each in records if not each.failure}

@@ -35,6 +35,11 @@ class Workload(NamedTuple):
     is_exact: bool = True
     figures: Callable[[Any], dict[str, Any]] | None = None
 
+    @property
+    def is_builtin(self) -> bool:
+        """Whether map-reduce runs built-in functions instead of ``map`` and ``reduce``."""
+        return bool(self.ready_made or self.figures)
+
 
 def adding(title: str, input: str, map: Callable[..., f.Pairs], **options: Any) -> Workload:
     return Workload(title, input, map, f.total, f.total, **options)

@@ -27,6 +27,11 @@ from tpch.contender import CONTENDERS
 PROGRAM = str(Path(__file__).with_name("contender.py"))
 
 
+def command(python: str, contender: str, number: int, tables: Path, file: Path) -> tuple[str, ...]:
+    """Return the command that runs a query and pickles its result to ``file``."""
+    return python, PROGRAM, contender, str(number), str(tables), str(file)
+
+
 def time_query(
     number: int, tables: Path, flags: argparse.Namespace, env: Mapping[str, str]
 ) -> list[float]:
@@ -35,7 +40,7 @@ def time_query(
     contenders = [
         measure.Contender(
             f"query {number}, {name}",
-            (sys.executable, PROGRAM, name, str(number), str(tables), str(file)),
+            command(sys.executable, name, number, tables, file),
         )
         for name, file in files.items()
     ]
@@ -63,7 +68,7 @@ def print_results(names: list[str], seconds: Mapping[int, list[float]]) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--scale", type=float, default=0.3)
+    parser.add_argument("--scale", type=float, default=data.SCALE)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--queries", nargs="+", type=int, choices=data.NUMBERS, metavar="NUMBER")
     parser.add_argument("--contenders", nargs="+", choices=CONTENDERS, default=[*CONTENDERS])
@@ -72,9 +77,7 @@ def main() -> None:
     flags = parser.parse_args()
     print(f"TPC-H at scale {flags.scale:g}, {flags.rounds} rounds; {measure.describe_machine()}")
     with measure.isolated_environment() as env:
-        tables = Path(flags.tables or env["TMPDIR"], f"{flags.scale:g}")
-        if not tables.exists():
-            data.make_tables(tables, flags.scale)
+        tables = data.ensure_tables(Path(flags.tables or env["TMPDIR"]), flags.scale)
         numbers = flags.queries or data.NUMBERS
         print_results(flags.contenders, {n: time_query(n, tables, flags, env) for n in numbers})
 

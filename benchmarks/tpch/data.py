@@ -11,7 +11,10 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
+from lib import inputs
+
 NUMBERS = range(1, 23)
+SCALE = 0.3
 
 Answer = Sequence[Sequence[Any]]
 
@@ -24,6 +27,11 @@ def make_tables(folder: Path, scale: float) -> None:
         raise SystemExit(f"{name} makes the tables; install it with: pip install '.[test]'")
     command = [program, "parquet", "-s", str(scale), "--output-dir", str(folder)]
     subprocess.run(command, check=True, capture_output=True)
+
+
+def ensure_tables(folder: Path, scale: float) -> Path:
+    """Return the subfolder with the tables of this scale, and generate them if necessary."""
+    return inputs.ensure(folder / f"{scale:g}", lambda path: make_tables(path, scale))
 
 
 def are_equal(answer: Answer, expected: Answer) -> bool:

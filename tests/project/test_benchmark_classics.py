@@ -37,6 +37,25 @@ def test_runner_prints_times_memory_and_mean():
     command = [sys.executable, RUN, "classics/compare", *flags.split()]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
-    labels = [line.split("  ")[0] for line in done.stdout.splitlines()]
-    assert labels.count("sessions") == 3
-    assert labels.count("geometric mean of 1") == 2
+    lines = done.stdout.splitlines()
+    assert lines.count("| program | loop, s | map-reduce |") == 2
+    assert sum(line.startswith("| **geometric mean** |  | **") for line in lines) == 2
+    assert lines[-1].startswith("sessions  ")
+
+
+@pytest.mark.posix
+def test_table_has_ratios_to_loop_and_omits_mean_after_failure():
+    from classics import compare
+
+    seconds = {
+        "stripes": {"loop": 2, "ring": 4, "embedded": 1, "spark": 6},
+        "triangles": {"loop": 4, "ring": 2, "embedded": 8},
+    }
+    assert list(compare.format_table(["loop", "ring", "embedded", "spark"], seconds)) == [
+        "| program | loop, s | map-reduce | PySpark | ring |",
+        "| --- | --- | --- | --- | --- |",
+        "| `stripes` | 2.00 | 0.50 | 3.00 | 2.00 |",
+        "| `triangles` | 4.00 | 2.00 | – | 0.50 |",
+        "| **geometric mean** |  | **1.00** | – | **1.00** |",
+        "| range |  | 0.50 to 2.00 | – | 0.50 to 2.00 |",
+    ]

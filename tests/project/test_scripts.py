@@ -136,7 +136,8 @@ def test_contributing_explains_every_script() -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["demo", "check", "measure/word_count", "benchmark", "lock", "wheels"]
+    "name",
+    ["demo", "check", "measure/word_count", "measure/releases", "benchmark", "lock", "wheels"],
 )
 def test_unknown_argument_is_reported(name: str) -> None:
     result = run(ROOT / "scripts" / name, "--nonsense")

@@ -1,0 +1,1 @@
+"""Compare the speed of two installed versions of map-reduce on the headline benchmarks."""
