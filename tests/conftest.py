@@ -128,7 +128,9 @@ def _marked_processes() -> set[int]:
     for entry in os.listdir("/proc") if os.path.isdir("/proc/self") else ():
         if entry.isdigit() and int(entry) != os.getpid() and int(entry) not in _unmarked:
             try:
-                environment = Path("/proc", entry, "environ").read_bytes() + b"\0"
+                # This runs twice per test and process, and pathlib would double its time.
+                with open(f"/proc/{entry}/environ", "rb", buffering=0) as file:
+                    environment = file.read() + b"\0"
             # The process has exited, or belongs to another user.
             except OSError:
                 continue
@@ -314,11 +316,13 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Collecting makes millions of objects that stay, so a search for garbage would be in vain."""
-    gc.disable()
+    # gc.disable() would not last, because a test module calls serpent, which enables the collector.
+    thresholds = gc.get_threshold()
+    gc.set_threshold(0)
     try:
         return (yield)
     finally:
-        gc.enable()
+        gc.set_threshold(*thresholds)
 
 
 @pytest.hookimpl(tryfirst=True)
