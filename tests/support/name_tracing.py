@@ -15,40 +15,49 @@ import pytest
 
 PACKAGE = Path(__file__).resolve().parents[2] / "map_reduce"
 
+TRACER_VARIABLE = "MAP_REDUCE_TEST_TRACER"
+"""Environment variable with the path of the tracer's compiled code."""
+
+
+def install_hook() -> None:
+    """Write a ``.pth`` file that starts the tracer in each process that has ``TRACER_VARIABLE``.
+
+    The file is never removed. Adding or removing it changes the modification time of site-packages,
+    so the nodes of a concurrent test run would restart their fork servers.
+    """
+    path = f"os.environ.get({TRACER_VARIABLE!r}, '')"
+    startup = (
+        f"with open({path}, 'rb') as file: code = marshal.loads(file.read())\n"
+        "sys._name_tracer = True\n"
+        "exec(code, {'__name__': 'name_tracer'})"
+    )
+    # In a virtual environment, Python can process a .pth file twice.
+    condition = f"os.path.exists({path}) and not hasattr(sys, '_name_tracer')"
+    line = f"import marshal, os, sys; {condition} and exec({startup!r})\n"
+    hook = Path(sysconfig.get_path("purelib"), "name_tracer.pth")
+    if not hook.exists() or hook.read_text() != line:
+        hook.write_text(line)
+
 
 @contextmanager
 def trace_processes(log: Path) -> Iterator[None]:
     """Trace this process from now on, and the Python processes that start inside the block.
 
     They load the tracer through a ``.pth`` file, because many tests set ``PYTHONPATH``. The file
-    has no effect on processes that do not belong to this run.
+    has no effect on processes that do not belong to a traced run.
     """
     source = Path(name_tracer.__file__).read_text(encoding="utf-8")
     source += f"\nTracer({os.path.join(PACKAGE, '')!r}).install()\n"
     code = compile(source, name_tracer.__file__, "exec", dont_inherit=True)
     log.touch()
+    install_hook()
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
         compiled = Path(folder, "tracer")
         compiled.write_bytes(marshal.dumps(code))
-        startup = (
-            f"with open({str(compiled)!r}, 'rb') as file: code = marshal.loads(file.read())\n"
-            "sys._name_tracer = True\n"
-            "exec(code, {'__name__': 'name_tracer'})"
-        )
-        # In a virtual environment, Python can process a .pth file twice.
-        condition = (
-            f"os.environ.get('MAP_REDUCE_TEST_TRACER') == {folder!r} "
-            "and not hasattr(sys, '_name_tracer')"
-        )
-        hook = Path(sysconfig.get_path("purelib"), f"name_tracer_{os.getpid()}.pth")
-        hook.write_text(f"import marshal, os, sys; {condition} and exec({startup!r})\n")
-        patch.setenv("MAP_REDUCE_TEST_TRACER", folder)
+        patch.setenv(TRACER_VARIABLE, str(compiled))
         patch.setenv(name_tracer.LOG_VARIABLE, str(log))
         exec(code, {"__name__": "name_tracer"})
-        try:
-            yield
-        finally:
-            hook.unlink()
+        yield
 
 
 def is_tracing() -> bool:
