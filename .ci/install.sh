@@ -29,6 +29,11 @@ install_basics() {
     command -v cc >/dev/null || apt_install gcc libc6-dev python3-dev || say 'No C compiler'
 }
 
+# Without ccache, the steps only take longer.
+install_compiler_cache() {
+    [ -d /usr/lib/ccache ] || apt_install ccache || say 'No ccache'
+}
+
 # Prefer the system Python, which Debian and Ubuntu build with profile-guided optimization. pyenv's
 # default build is not optimized in this way, and runs the tests much more slowly.
 prefer_system_python() {
