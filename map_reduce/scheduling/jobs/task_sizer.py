@@ -42,8 +42,15 @@ STREAMED_TASK_S = 0.25
 """Maximum target duration of a streaming task, whose results are all delivered at its end."""
 
 
-SEEK_FRACTION_MAX = 0.1
-"""Maximum fraction of a task's duration to spend on seeking to its first record."""
+READ_FRACTION_MAX = 0.1
+"""Maximum fraction of a task's duration to spend on reading, after an attempt released records."""
+
+
+SEEK_FRACTION_MAX = 0.25
+"""Maximum fraction of a task's duration to spend on seeking to its first record.
+
+A lower value would save little time, but a longer task keeps more output in memory.
+"""
 
 
 PARTS = 64
@@ -70,7 +77,8 @@ class TaskSizer:
     def __init__(self) -> None:
         # Recent time per record. Stays 0.0 until an attempt reports slow records.
         self.record_s = 0.0
-        self._read_s = 0.0
+        # The task duration that justifies reading the split again.
+        self._amortizing_s = 0.0
 
     @property
     def has_slow_records(self) -> bool:
@@ -80,7 +88,7 @@ class TaskSizer:
     def record_released_records(self, record_s: float, read_s: float) -> None:
         """Update the estimates after an attempt released records because they are slow."""
         self.record_s = max(self.record_s, record_s)
-        self._read_s = read_s
+        self._amortizing_s = read_s / READ_FRACTION_MAX
 
     def record_finished_task(self, records: int, seconds: float, seek_s: float = 0.0) -> None:
         """Update the estimates from a finished task.
@@ -89,7 +97,8 @@ class TaskSizer:
         """
         if self.record_s and records:
             self.record_s += WEIGHT * (max(0.0, seconds - seek_s) / records - self.record_s)
-            self._read_s = seek_s or self._read_s
+            if seek_s:
+                self._amortizing_s = seek_s / SEEK_FRACTION_MAX
 
     def records(self, length: int, waiting: int, slots: int, *, streams: bool = False) -> int:
         """Return how many of a task's ``length`` records to assign to the next attempt.
@@ -100,7 +109,7 @@ class TaskSizer:
         """
         if not self.has_slow_records:
             return length
-        task_s = max(TASK_S_MIN, TASK_S_MIN_PER_SLOT * slots, self._read_s / SEEK_FRACTION_MAX)
+        task_s = max(TASK_S_MIN, TASK_S_MIN_PER_SLOT * slots, self._amortizing_s)
         part = math.ceil(length * waiting / max(PARTS, PARTS_PER_SLOT * slots))
         if streams:
             part = min(part, int(STREAMED_TASK_S / self.record_s))

@@ -346,4 +346,5 @@ def test_tasks_grow_if_seeking_to_first_record_is_slow():
     sizer.record_released_records(record_s=0.005, read_s=0.0)
     sizer.record_finished_task(records=6, seconds=0.13, seek_s=0.1)
     assert sizer.record_s == pytest.approx(0.005)
-    assert sizer.records(100, waiting=1, slots=2) == 100
+    # Seeking takes a quarter of a task that maps 80 records.
+    assert sizer.records(100, waiting=1, slots=2) == pytest.approx(80, abs=1)
