@@ -14,10 +14,7 @@ from collections.abc import Iterator
 from enum import IntEnum
 from types import ModuleType, TracebackType
 
-from map_reduce.errors import BadKeyError, InputTypeError, OutputError
-from map_reduce.execution.error_text import user_frames
 from map_reduce.pickling import PROCESS
-from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.job_local import is_in_script
 
 CHAIN_LENGTH_MAX = 100
@@ -54,12 +51,6 @@ _RESOURCE_MESSAGES = re.compile(
 _DAMAGED_DATA_CLASSES = ("BadGzipFile", "UnidentifiedImageError")
 
 _ACCESS_DENIED = (401, 403, 407)
-
-_REJECTION_CLASSES = (TypeError, ValueError, BadKeyError, InputTypeError, OutputError)
-"""Exception classes with which the library rejects a value.
-
-KeyError is omitted, because a row with a missing column can be a service's error response.
-"""
 
 
 class Fault(IntEnum):
@@ -119,39 +110,6 @@ def is_interruption(error: BaseException) -> bool:
     return not (is_cancelled or isinstance(error, SystemExit | GeneratorExit | SetUpAborted))
 
 
-def is_rejection(error: BaseException | None) -> bool:
-    """Return whether this library raised the error because it cannot use a result, item or key.
-
-    The traceback of such an error contains no user code. That is also true if the user's function
-    is written in C, such as ``int``, but then the traceback ends at a call instead of a ``raise``.
-    Errors that were passed to :func:`allow_retry` do not count as rejections.
-    """
-    # Imported lazily, because few tasks fail.
-    from map_reduce.util.bytecode import is_raise
-
-    if not isinstance(error, _REJECTION_CLASSES) or user_frames(error.__traceback__):
-        return False
-    if (
-        getattr(error, "_allows_retry", False)
-        or (last := _get_innermost_traceback(error.__traceback__)) is None
-    ):
-        return False
-    code = last.tb_frame.f_code
-    return code.co_filename.startswith(PACKAGE_FOLDER) and is_raise(code, last.tb_lasti)
-
-
-def may_signal_failure(result: object) -> bool:
-    """Return whether functions commonly return this kind of value to report a temporary failure."""
-    is_empty = result is None or result is False or (type(result) is list and not result)
-    return is_empty or isinstance(result, str | bytes | BaseException)
-
-
-def allow_retry(error: Exception) -> Exception:
-    """Mark the error about an unusable result as retryable, and return the error."""
-    vars(error)["_allows_retry"] = True
-    return error
-
-
 def classify(error: BaseException | None) -> Fault:
     """Classify an exception, taking its causes and the members of exception groups into account."""
     fault = Fault.RECORD
@@ -170,8 +128,7 @@ def _classify_one(error: BaseException) -> Fault:
         return Fault.NODE
     # Ignore the messages of these errors, because they often quote the record, which can contain
     # any text.
-    quotes_record = isinstance(error, ValueError | KeyError) or is_rejection(error)
-    message = "" if quotes_record else _join_text_arguments(error)
+    message = "" if isinstance(error, ValueError | KeyError) else _join_text_arguments(error)
     if isinstance(error, OSError) and error.errno is not None:
         # Unlike str(error), strerror does not include the file name.
         message = str(error.strerror)

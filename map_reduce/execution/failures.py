@@ -36,14 +36,7 @@ from map_reduce.errors import (
     ReduceError,
     shortened,
 )
-from map_reduce.execution.error_causes import (
-    Fault,
-    SetUpAborted,
-    classify,
-    is_inline_interruption,
-    is_rejection,
-    may_signal_failure,
-)
+from map_reduce.execution.error_causes import Fault, SetUpAborted, classify, is_inline_interruption
 from map_reduce.execution.error_text import (
     call_hint,
     exception_chain,
@@ -148,15 +141,14 @@ class UserCodeFailure(Exception):
     def is_deterministic_failure(self) -> bool:
         """Whether a retry would certainly fail in the same way.
 
-        This is true for results that the library rejects, for undefined names, and for exceptions
-        such as SystemExit. A retry would only repeat the side effects of the user's function.
+        This is true for errors with a headline, such as an invalid pair, for a batch function's
+        row count, for undefined names, and for exceptions such as SystemExit. Any other rejected
+        result can be the error response of a service that is temporarily unavailable.
         """
         error = self.original
-        # An earlier step may have returned the rejected item to report a temporary failure.
-        can_be_temporary = any(map(may_signal_failure, self.items))
         return (
             bool(self.headline)
-            or (is_rejection(error) and not can_be_temporary)
+            or (type(error) is TypeError and "_is_row_count" in vars(error))
             or not isinstance(error, Exception)
             or isinstance(error, DETERMINISTIC_ERRORS)
         )

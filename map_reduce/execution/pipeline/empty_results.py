@@ -1,8 +1,8 @@
-"""Lets a ``map_batches`` function return None, for example if it only writes to a database.
+"""Handles the results of ``map_batches`` functions that only write, for example to a database.
 
-This applies only to functions that never return anything else. For other functions, None can signal
+A function can return None if it never returns anything else. For other functions, None can signal
 a failure. It must then raise an error, so that the batch is retried or reported and no items are
-lost.
+lost. A row count is always an error, but the task is not retried.
 """
 
 from __future__ import annotations
@@ -13,18 +13,20 @@ from inspect import getattr_static
 from types import FunctionType, MethodType
 from typing import Any
 
-from map_reduce.execution.pipeline import plan
+from map_reduce.execution.pipeline import fusion, plan
 from map_reduce.util.bytecode import find_returned_calls
 from map_reduce.util.user_warnings import warn
 
 
-def treat_none_as_empty(
+def check_batch_results(
     call: Callable[[Any], Any], operation: Any, stages: Sequence[plan.PlannedStage]
 ) -> Callable[[Any], Any]:
-    """Wrap ``call`` to return [] if the operation's function only ever returns None."""
+    """Wrap ``call`` to reject ints, and to return [] if the function only ever returns None."""
 
-    def call_with_none_as_empty(batch: Any) -> Any:
+    def checked_call(batch: Any) -> Any:
         results = call(batch)
+        if type(results) is int:
+            raise _make_int_error(results, batch)
         if results is not None or not returns_only_none(operation.function):
             return results
         if not _is_only_counted(operation.function, stages):
@@ -34,7 +36,23 @@ def treat_none_as_empty(
             )
         return []
 
-    return call_with_none_as_empty
+    return checked_call
+
+
+def _make_int_error(result: int, batch: list[Any]) -> TypeError:
+    """Return the error for an int result. A row count is marked, so that the task is not retried.
+
+    A retry would write the rows twice. Any other int can be a status code, such as 429.
+    """
+    # Imported lazily, because few tasks fail.
+    from map_reduce.writers.arrow_rows import ArrowRows
+
+    if result != sum(len(part) if type(part) is ArrowRows else 1 for part in batch):
+        hint = ". A retry calls the function again, so check for rows that it wrote twice"
+        return fusion.make_single_result_error(result, hint)
+    error = fusion.make_single_result_error(result)
+    vars(error)["_is_row_count"] = True
+    return error
 
 
 def _is_only_counted(function: Any, stages: Sequence[plan.PlannedStage]) -> bool:

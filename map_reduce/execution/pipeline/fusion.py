@@ -22,7 +22,6 @@ from typing import Any, NamedTuple
 
 from map_reduce.counters import no_final_pairs, providing_origins
 from map_reduce.errors import shown, with_article
-from map_reduce.execution.error_causes import allow_retry, may_signal_failure
 from map_reduce.execution.pipeline.current_step import with_step_label
 from map_reduce.execution.pipeline.lazy_rows import RowNarrower, skip_by_key
 from map_reduce.execution.shuffle.keys import PLAIN
@@ -460,21 +459,25 @@ def iterate_results(results: Any) -> Iterator[Any]:
         hint = "a list of items; for a single one, [item]"
         if is_table:
             hint = "a list of items, or a pandas, Polars or Arrow frame that is not lazy"
-        error = TypeError(
+        raise TypeError(
             f"the function returned {shown(results)}, {with_article(type(results).__name__)}, and "
             f"its {parts} would become the items. Return {hint}"
         )
-        # A string or dict instead of a list can be a service's error response, so a retry may help.
-        raise error if is_table else allow_retry(error)
-    # Reject NumPy scalars too, which have ``__getitem__`` but are not iterable.
-    has_methods = hasattr(results, "__iter__") or hasattr(results, "__getitem__")
-    if not has_methods or getattr(results, "ndim", None) == 0:
-        error = TypeError(
-            f"the function returned {shown(results)} instead of a list of items; for a single item "
-            "return [item], for none []"
-        )
-        raise allow_retry(error) if may_signal_failure(results) else error
-    return iter(results)
+    try:
+        return iter(results)
+    except TypeError:
+        # An error from the object's own ``__iter__`` method is more informative than ours.
+        if hasattr(results, "__iter__"):
+            raise
+    raise make_single_result_error(results)
+
+
+def make_single_result_error(result: Any, hint: str = "") -> TypeError:
+    """Return the error for a function that returned a single value instead of a list."""
+    return TypeError(
+        f"the function returned {shown(result)} instead of a list of items; for a single item "
+        f"return [item], for none []{hint}"
+    )
 
 
 def prepend_fixed_batch_step(

@@ -537,7 +537,7 @@ class _StageProgram:
             if isinstance(operation, plan.MapBatches):
                 size = operation.size if has_batches else 1
                 function = _wrap_with_tracing(operation.function, label, task, expands=True)
-                function = self._treat_none_as_empty(function, operation)
+                function = self._check_batch_results(function, operation)
                 chain = _choose_batching(operation)(function, size, label, chain)
                 if batchers is not None and chain.batcher is not None:
                     batchers.append(chain.batcher)
@@ -552,7 +552,7 @@ class _StageProgram:
             else:
                 put_before, function = self._item_function(operation, task, has_failed)
                 if put_before is fusion.expand:
-                    function = self._treat_none_as_empty(function, operation)
+                    function = self._check_batch_results(function, operation)
                 if isinstance(operation, plan.PlacedOperation):
                     from map_reduce.execution.pipeline import placed_items
 
@@ -563,16 +563,16 @@ class _StageProgram:
                 chain = put_before(function, label, chain)
         return _register_counts(chain, task)
 
-    def _treat_none_as_empty(
+    def _check_batch_results(
         self, function: fusion.ItemFunction, operation: plan.ItemOperation
     ) -> fusion.ItemFunction:
         # In a seeded plan, only the label distinguishes map_batches from flat_map.
         method = operation.label.text.partition("(")[0]
         if not (method.endswith("map_batches") or isinstance(operation, plan.TryBatches)):
             return function
-        from map_reduce.execution.pipeline.empty_results import treat_none_as_empty
+        from map_reduce.execution.pipeline.empty_results import check_batch_results
 
-        return treat_none_as_empty(function, operation, self._stages)
+        return check_batch_results(function, operation, self._stages)
 
     def _item_function(
         self, operation: plan.ItemOperation, task: StageTask, has_failed: bool

@@ -2,19 +2,13 @@
 
 import threading
 from functools import partial
-from pathlib import PurePath
 
 import numpy as np
+import pyarrow as pa
 import pytest
 
 from map_reduce import Options
-from map_reduce.errors import (
-    BadKeyError,
-    BadPairError,
-    MapReduceWarning,
-    OutputError,
-    UserCodeError,
-)
+from map_reduce.errors import BadPairError, MapReduceWarning, OutputError, UserCodeError
 from map_reduce.execution.pipeline.empty_results import returns_only_none
 
 
@@ -74,7 +68,7 @@ def test_functions_that_only_return_none_are_detected(function):
 
 @pytest.mark.parametrize(
     "result",
-    [None, False, "busy", OSError(), {"error": "busy"}, [{"error": "busy"}], ["busy"], [[]]],
+    [None, True, 429, "busy", OSError(), {"error": "busy"}, [{"error": "busy"}], ["busy"], [-1]],
 )
 def test_transient_invalid_batch_result_loses_no_rows(worker_server, tmp_path, result):
     def fail_once(rows):
@@ -89,24 +83,15 @@ def test_transient_invalid_batch_result_loses_no_rows(worker_server, tmp_path, r
 ROWS = [{"a": 1}]
 
 REJECTIONS = {
-    "flat_map": (lambda rows, f: rows.flat_map(f), 3, TypeError),
-    "true": (lambda rows, f: rows.flat_map(f), True, TypeError),
-    "quoted error": (lambda rows, f: rows.flat_map(f), PurePath("Permission denied"), TypeError),
-    "batch": (lambda rows, f: rows.map_batches(f), 3, TypeError),
-    "numpy scalar": (lambda rows, f: rows.map_batches(f), np.int64(3), TypeError),
-    "frame": (lambda rows, f: rows.map_batches(f, format="arrow"), 3, TypeError),
-    "retry": (lambda rows, f: rows.map_batches(f, retry=3), 3, TypeError),
-    "per_item": (lambda rows, f: rows.map_batches(f, per_item=True), [1, 2], ValueError),
-    "with_column": (lambda rows, f: rows.with_column("b", f, "a", batch_size=2), [], ValueError),
-    "after a group": (lambda rows, f: rows.group_by("a").flat_map(f), 3, TypeError),
+    "flat_map": (lambda rows, f: rows.flat_map(f), 1, TypeError),
+    "frame": (lambda rows, f: rows.map_batches(f, format="arrow"), 429, TypeError),
+    "after a group": (lambda rows, f: rows.group_by("a").flat_map(f), 2, TypeError),
     "not a row": (lambda rows, f: rows.map(f).assign(b=str), 3, TypeError),
     "not a cell": (
         lambda rows, f: rows.map(f).map_batches(list, format="arrow"),
         {"a": object()},
         OutputError,
     ),
-    "not a pair": (lambda rows, f: rows.map(f).reduce_by_key(max), 3, BadPairError),
-    "count key": (lambda rows, f: rows.count_by(f), [1], BadKeyError),
     "join key": (lambda rows, f: rows.map(f).join(rows, on="a"), {"a": [1]}, TypeError),
     "sort key": (lambda rows, f: rows.sort(f, reverse=[True, False]), 1, ValueError),
 }
@@ -114,41 +99,50 @@ REJECTIONS = {
 
 @pytest.mark.long
 @pytest.mark.parametrize(("build", "result", "error"), REJECTIONS.values(), ids=REJECTIONS)
-def test_rejected_result_is_not_retried(worker_server, calls, build, result, error):
+def test_rejected_result_is_retried(worker_server, calls, build, result, error):
     pipeline = build(worker_server.read(ROWS), calls.noting("call", lambda _: result))
     with pytest.raises(error) as caught:
         pipeline.collect()
     assert isinstance(caught.value, UserCodeError)
-    assert calls.count("call") == 1
+    assert calls.count("call") == 2
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("format", ["csv", "jsonl", "parquet"])
-def test_unwritable_row_is_not_retried(worker_server, calls, tmp_path, format):
+@pytest.mark.parametrize("format", ["jsonl", "parquet"])
+def test_unwritable_row_is_retried(worker_server, calls, tmp_path, format):
     rows = worker_server.read(ROWS).map(calls.noting("call", lambda _: {"a": threading.Lock()}))
     with pytest.raises(OutputError):
         rows.save(tmp_path / "out", format)
+    assert calls.count("call") == 2
+
+
+def test_invalid_pair_is_not_retried(worker_server, calls):
+    with pytest.raises(BadPairError):
+        worker_server.read(ROWS).map(calls.noting("call", len)).reduce_by_key(max).collect()
     assert calls.count("call") == 1
 
 
-def reject(item):
-    raise TypeError(item)
+@pytest.mark.parametrize("arguments", [{}, {"retry": 2}, {"format": "arrow"}])
+@pytest.mark.parametrize("seed", [None, 1])
+def test_row_count_is_not_retried(worker_server, calls, arguments, seed):
+    rows = worker_server.read(ROWS, options=Options(seed=seed))
+    frames = rows.map_batches(lambda _: pa.table({"a": [1, 2, 3]}), format="arrow")
+    with pytest.raises(TypeError, match=r"returned 3 instead of a list.*for none \[\]\n"):
+        frames.map_batches(calls.noting("call", len), **arguments).collect()
+    assert calls.count("call") == 1
 
 
-@pytest.mark.parametrize(
-    ("result", "build"),
-    [
-        ("x", lambda items: items.map(reject)),
-        ("x", lambda items: items.map(int)),
-        ("x", lambda items: items.flat_map(partial(map, int))),
-        (None, lambda items: items.assign(b=str)),
-    ],
-)
-def test_user_exception_or_none_result_is_retried(worker_server, calls, result, build):
-    items = worker_server.read(ROWS).map(calls.noting("call", lambda _: result))
-    with pytest.raises(UserCodeError):
-        build(items).collect()
+def test_error_for_other_int_warns_of_repeated_call(worker_server, calls):
+    with pytest.raises(TypeError, match=r"returned -1 instead of a list.*calls the function again"):
+        worker_server.read(ROWS).map_batches(calls.noting("call", lambda _: -1)).collect()
     assert calls.count("call") == 2
+
+
+def test_numpy_scalar_is_rejected_unless_it_is_iterable(read):
+    record = np.array([(1, 2)], dtype="i8,i8")[0]
+    assert read([0]).flat_map(lambda _: record).collect() == [1, 2]
+    with pytest.raises(TypeError, match="instead of a list"):
+        read([0]).flat_map(np.int64).collect()
 
 
 @pytest.mark.long
