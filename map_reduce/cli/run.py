@@ -28,6 +28,7 @@ from map_reduce.cli.output import (
 from map_reduce.cli.query import Query
 from map_reduce.cli.run_input import apply_detected_decimal_mark, choose_input, load_query
 from map_reduce.client.jobs.handle import JobHandle
+from map_reduce.client.jobs.submission import equal_job_policy
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import ConfigError, MapError, ReduceError
 from map_reduce.job import Cache, Options
@@ -107,6 +108,7 @@ def run_job(options: argparse.Namespace) -> int:
     )
     with (
         use_plain_warnings(),
+        equal_job_policy(wait=True),
         ServerInterface(options.address, certs=options.certs_folder) as server,
     ):
         server._session.can_pass_options = False

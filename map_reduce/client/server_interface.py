@@ -295,9 +295,6 @@ class ServerInterface:
     ) -> JobHandle:
         """Start a MapReduce job and return its handle, without waiting for it to finish.
 
-        With the cache on a cluster, this call blocks while a job for the same work is still running
-        after its script has gone away.
-
         >>> def split_words(line_number, line):
         ...     return [(word, 1) for word in line.split()]
         >>> job = server.startup(["a b", "b"], split_words, lambda word, counts: sum(counts))
@@ -325,12 +322,16 @@ class ServerInterface:
             ClusterError: the cluster does not respond, or did not start the job within 60 seconds.
         """
         from map_reduce import job as job_api
-        from map_reduce.client.jobs import launch
+        from map_reduce.client.jobs import launch, submission
 
         options = options or job_api.Options()
         job = job_api.Job(map, reduce, combine, name, options, sort, sort_values, save_as)
         self._session.check_usable()
-        with warning_scope(), self._reporting_interrupt("the job was not started"):
+        with (
+            warning_scope(),
+            submission.equal_job_policy(wait=False),
+            self._reporting_interrupt("the job was not started"),
+        ):
             started = launch.start_job(
                 self._session,
                 job,

@@ -10,6 +10,8 @@ Otherwise both jobs would make the remaining calls (``docs/decisions/0073-a-reru
   then does the run query the cache and submit its own job.
 - A waiting run has a claim with a *ticket*, the time at which the run started. Later runs wait for
   that run and then for its job, so only one run continues the work of a job that has failed.
+- The wait ends early if the awaited jobs stop making progress.
+- A call that returns a handle never waits. It only prints a warning.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from map_reduce.client.reporting.formatting import short_id
 from map_reduce.client.reporting.progress_bar import print_notice
 from map_reduce.dht.transport.threads import map_concurrently
 from map_reduce.errors import ClusterError, JobLostError, Refused, Unreachable
-from map_reduce.messages import CLAIM_PREFIX, ENDED, JobLine, NodeStatus
+from map_reduce.messages import CLAIM_PREFIX, ENDED, JobLine, NodeStatus, Progress
 from map_reduce.session.claims import Claim
 from map_reduce.session.cluster import Session
 
@@ -35,6 +37,13 @@ GRACE_POLLS = 3
 A node needs up to a second to notice a dropped claim, and a cancelled job needs time to stop.
 """
 
+STALL_S_MAX = 600.0
+"""Maximum time that a run waits for jobs that make no progress.
+
+Such a job can be stuck in a call, or can need a node that is gone. The timeout is long because a
+false positive repeats paid calls.
+"""
+
 CLAIMS_MAX = 32
 """Maximum number of jobs that are claimed at submission, since each claim needs a connection.
 
@@ -43,6 +52,9 @@ Further jobs are claimed only when the script waits for them.
 
 NO_TICKET = 0
 """The ticket value in the claim of a job that has already been submitted."""
+
+WorkDone = tuple[float, int, int]
+"""A job's completed fraction, and its numbers of finished records and items."""
 
 
 def claim_job(session: Session, work_key: str, job_id: str) -> None:
@@ -53,13 +65,28 @@ def claim_job(session: Session, work_key: str, job_id: str) -> None:
         claim.renew(session.last_members)
 
 
+def warn_of_equal_jobs(session: Session, work_key: str) -> None:
+    """Print a warning for each running equal job, unless this script has claimed that job.
+
+    This is not a ``MapReduceWarning``, because a warning filter could turn that into an error, and
+    the run's results are correct.
+    """
+    members = [node for node in session.last_members if not session.peers.is_silent(node.address)]
+    replies = map_concurrently(session.query_status, members)
+    lines = [line for reply in replies if isinstance(reply, NodeStatus) for line in reply.jobs]
+    own = {job_id: NO_TICKET for job_id, claim in session.claims.copy().items() if claim.is_active}
+    for job_id in map(short_id, sorted(choose_predecessors(work_key, NO_TICKET, lines, own))):
+        print_notice(
+            f"warning: job {job_id} of an earlier run is still doing the same work, so calls may "
+            f'be paid for twice. To get its results: server.attach("{job_id}"). To cancel it: '
+            f"map-reduce cancel {job_id}{session.flags}"
+        )
+
+
 def await_equal_jobs(session: Session, work_key: str, job_id: str) -> bool:
     """Block until it is this run's turn, and return whether the cache may have grown meanwhile.
 
     The caller must then call :func:`claim_job`, or drop the run's claim if it submits no job.
-
-    Raises:
-        JobLostError: the cluster stopped responding during the wait.
     """
     ticket = time.time_ns()
     for pauses in range(GRACE_POLLS + 1):
@@ -77,19 +104,31 @@ def await_equal_jobs(session: Session, work_key: str, job_id: str) -> bool:
     claim = session.claims[job_id] = Claim(session.peers, work_key, job_id, ticket)
     announced: set[str] = set()
     outage: Outage | None = None
+    deadline_s = time.monotonic() + STALL_S_MAX
     while predecessors:
         claim.renew(session.last_members)
         _print_waiting_notices(session, predecessors, announced)
         time.sleep(POLL_S)
         silences = session.peers.silences
+        previous = predecessors
         try:
-            predecessors = _find_predecessors(session, work_key, ticket, predecessors)
-            outage = None
+            predecessors = _find_predecessors(session, work_key, ticket, previous)
         except ClusterError as error:
             outage = outage or Outage(session)
             is_silent = session.peers.silences > silences
-            if not outage.allows_retry(is_silent=is_silent, is_busy=isinstance(error, Refused)):
-                raise outage.describe_loss(min(predecessors), error) from error
+            if outage.allows_retry(is_silent=is_silent, is_busy=isinstance(error, Refused)):
+                continue
+            # Perhaps only the earlier job is lost. Otherwise, the submission reports the outage.
+            break
+        outage = None
+        if predecessors != previous:
+            deadline_s = time.monotonic() + STALL_S_MAX
+        elif time.monotonic() > deadline_s:
+            print_notice(
+                f"warning: the earlier run has made no progress for {STALL_S_MAX / 60:g} minutes, "
+                "so this run starts now. Calls may be paid for twice"
+            )
+            break
     return True
 
 
@@ -120,8 +159,8 @@ def _find_predecessors(
     awaited: Iterable[str] = (),
     *,
     trusts_claims: bool = True,
-) -> dict[str, bool]:
-    """Return the ids of the runs to wait for, each mapped to whether it has submitted its job.
+) -> dict[str, WorkDone | None]:
+    """Return the ids of the runs to wait for, each with its job's progress, or None if it waits.
 
     If ``trusts_claims`` is false, the result includes equal jobs that other scripts have claimed.
     Raises ClusterError.
@@ -140,9 +179,14 @@ def _find_predecessors(
             claims[job_id] = listed[job_id]
     lines = [line for node in nodes for line in (*node.jobs, *node.watched)]
     chosen = choose_predecessors(work_key, ticket, lines, claims, awaited)
-    waiting = {job_id for job_id in chosen if claims.get(job_id, NO_TICKET) != NO_TICKET}
-    running = {job_id for job_id in chosen - waiting if _is_running(session, job_id)}
-    return {job_id: job_id in running for job_id in waiting | running}
+    predecessors: dict[str, WorkDone | None] = {}
+    for job_id in chosen:
+        if claims.get(job_id, NO_TICKET) != NO_TICKET:
+            predecessors[job_id] = None
+        elif (progress := _query_running_job(session, job_id)) is not None:
+            items_done = progress.items.done if progress.items else 0
+            predecessors[job_id] = (progress.fraction, progress.records, items_done)
+    return predecessors
 
 
 def _parse_claims(names: Iterable[str], work_key: str) -> dict[str, int]:
@@ -152,15 +196,15 @@ def _parse_claims(names: Iterable[str], work_key: str) -> dict[str, int]:
 
 
 def _print_waiting_notices(
-    session: Session, predecessors: Mapping[str, bool], announced: set[str]
+    session: Session, predecessors: Mapping[str, WorkDone | None], announced: set[str]
 ) -> None:
     """Print which runs we are waiting for. ``announced`` tracks the notices already printed."""
     notices = {
         f"waiting for job {short_id(job_id)}, which an earlier run of the same work left "
         "running, to reuse its results. To cancel that job and continue here: "
         f"map-reduce cancel {short_id(job_id)}{session.flags}"
-        for job_id, has_job in predecessors.items()
-        if has_job
+        for job_id, work_done in predecessors.items()
+        if work_done is not None
     }
     if not notices and not announced:
         notices = {"waiting for an earlier run of the same work, which is about to start"}
@@ -169,12 +213,13 @@ def _print_waiting_notices(
     announced.update(notices)
 
 
-def _is_running(session: Session, job_id: str) -> bool:
-    """Return whether a job is running, according to its master. Raises ClusterError.
+def _query_running_job(session: Session, job_id: str) -> Progress | None:
+    """Return a job's progress, or None if the job is not running. Raises ClusterError.
 
     A listing is not enough, because watchers also list finished jobs.
     """
     try:
-        return JobPoller(session, job_id, None).status().progress.phase not in ENDED
+        progress = JobPoller(session, job_id, None).status().progress
     except JobLostError:
-        return False
+        return None
+    return None if progress.phase in ENDED else progress

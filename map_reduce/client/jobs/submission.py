@@ -28,6 +28,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -114,6 +115,23 @@ SUBMISSIONS_MAX = 5
 
 PutBlock = Callable[[bytes], BlockRef]
 
+_may_wait: ContextVar[bool | None] = ContextVar("may wait for equal jobs", default=None)
+
+
+@contextlib.contextmanager
+def equal_job_policy(*, wait: bool) -> Iterator[None]:
+    """Set whether submissions in the block wait for equal jobs (``duplicate_jobs.py``).
+
+    They wait by default. The outermost block takes precedence, so that a blocking command can be
+    built from calls that return handles.
+    """
+    outer = _may_wait.get()
+    token = _may_wait.set(wait if outer is None else outer)
+    try:
+        yield
+    finally:
+        _may_wait.reset(token)
+
 
 class SubmittedJob(NamedTuple):
     """The outcome of submitting a job.
@@ -184,7 +202,6 @@ def submit(
         ConfigError: no node has a package that the job needs, or the nodes' packages differ and
             the job's options forbid that.
         ClusterError: the cluster does not respond, or did not accept the job.
-        JobLostError: the cluster stopped responding while this run waited for an equal job.
     """
     session.check_usable()
     check_placement(session, job.options)
@@ -458,6 +475,9 @@ class _Submission:
         from map_reduce.client.jobs import duplicate_jobs
 
         self._work_key = derive_key(self._user, code, repr(self._job.options.seed), *digests)
+        if _may_wait.get() is False:
+            duplicate_jobs.warn_of_equal_jobs(self._session, self._work_key)
+            return False
         return duplicate_jobs.await_equal_jobs(self._session, self._work_key, self.job_id)
 
     def submit(

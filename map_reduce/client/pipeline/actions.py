@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from map_reduce.client.jobs.job_control import EarlierJob
 from map_reduce.client.jobs.monitor import JobMonitor
+from map_reduce.client.jobs.submission import equal_job_policy
 from map_reduce.client.pipeline import explain, steps
 from map_reduce.client.pipeline.arguments import (
     check_count,
@@ -331,8 +332,7 @@ class Actions(Generic[T_co]):
         """Start the pipeline and return its handle, without waiting for it to finish.
 
         On a cluster, the pipeline keeps running if this program exits. Use
-        ``server.attach(handle.id)`` to reconnect to it. With the cache, this call blocks while an
-        earlier script's job for the same work is still running on the cluster.
+        ``server.attach(handle.id)`` to reconnect to it.
 
         >>> handle = server.read([1, 2]).map(str).start("texts")
         >>> handle.result()
@@ -343,17 +343,20 @@ class Actions(Generic[T_co]):
             save_as: the format in which the workers write files for :meth:`PipelineHandle.save`.
             partition_by: with ``save_as``, the columns to partition the files by; see :meth:`save`.
         """
-        if partition_by:
-            from map_reduce.client.results.save_options import check_partition_by
+        with equal_job_policy(wait=False):
+            if partition_by:
+                from map_reduce.client.results.save_options import check_partition_by
 
+                if not save_as:
+                    raise ConfigError(
+                        "partition_by is for files; also pass their format as save_as"
+                    )
+                check_format(save_as, TASK_FORMATS)
+                return self._start_file_writing_run(save_as, check_partition_by(partition_by), name)
             if not save_as:
-                raise ConfigError("partition_by is for files; also pass their format as save_as")
+                return self._with_schema(self._start_streaming_run("start()", name))
             check_format(save_as, TASK_FORMATS)
-            return self._start_file_writing_run(save_as, check_partition_by(partition_by), name)
-        if not save_as:
-            return self._with_schema(self._start_streaming_run("start()", name))
-        check_format(save_as, TASK_FORMATS)
-        return self._start_file_writing_run(save_as, (), name)
+            return self._start_file_writing_run(save_as, (), name)
 
     def schema(self) -> dict[str, type | None] | None:
         """Return a dict of column names and their types, without running the pipeline.

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
+from unittest import mock
+
 import pytest
 
+from map_reduce.client.jobs import duplicate_jobs
 from map_reduce.client.jobs.duplicate_jobs import NO_TICKET, choose_predecessors
 from map_reduce.messages import JobLine, Progress
 
@@ -41,3 +45,20 @@ def test_rerun_waits_only_for_earlier_runs():
 @pytest.mark.parametrize("lines", [[], [line("map")]])
 def test_rerun_keeps_waiting_after_earlier_job_is_claimed(lines):
     assert choose_predecessors("work", TICKET, lines, {"job": NO_TICKET}, ["job"]) == {"job"}
+
+
+@pytest.mark.parametrize(("items_per_poll", "polls_expected"), [(0, 3), (1, 20)])
+def test_stall_timeout_ends_the_wait_only_without_progress(items_per_poll, polls_expected):
+    polls = itertools.count()
+    clock = mock.Mock(time_ns=lambda: TICKET)
+    clock.monotonic = lambda: clock.sleep.call_count * duplicate_jobs.STALL_S_MAX * 0.4
+
+    def find(*_, **__):
+        poll = next(polls)
+        return {"job": (0.0, 0, poll * items_per_poll)} if poll < 20 else {}
+
+    with mock.patch.multiple(
+        duplicate_jobs, time=clock, _find_predecessors=find, Claim=mock.Mock(), GRACE_POLLS=0
+    ):
+        assert duplicate_jobs.await_equal_jobs(mock.MagicMock(), "work", "own")
+    assert clock.sleep.call_count == polls_expected

@@ -15,7 +15,7 @@ from waiting import WAIT_S, eventually
 
 from map_reduce.client.cluster import outage
 from map_reduce.client.jobs import duplicate_jobs, submission
-from map_reduce.errors import JobLostError
+from map_reduce.errors import ClusterError
 from map_reduce.testing.cluster import ChaosCluster
 
 # Each test has its own folder, which is part of the function's fingerprint.
@@ -24,9 +24,10 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*starts over")
 ITEMS = 12
 CONCURRENCY = 2
 WAITING = "waiting for job"
+WARNING = "calls may be paid for twice"
 
 PROGRAM = """
-import os, signal, sys, time
+import os, signal, sys, time, types
 from map_reduce import Options
 
 def ask(text):
@@ -36,26 +37,27 @@ def ask(text):
         time.sleep(0.02)
     return text.upper()
 
-def start(server, kind="calls", prefix="text", cache=True, **limits):
+def build(server, kind="calls", prefix="text", cache=True, **limits):
     texts, options = [f"{prefix} {n}" for n in range(12)], Options(cache=cache)
     limits = {"concurrency": 2, **limits}
     if kind == "calls":
-        return server.read(texts, options=options).map(ask, **limits).start()
+        return server.read(texts, options=options).map(ask, **limits)
     if kind == "steps":
-        return server.read(texts, options=options).map(ask).start()
+        return server.read(texts, options=options).map(ask)
     if kind == "after shuffle":
         counts = server.read(texts, options=options).count_by()
-        return counts.map(lambda pair: ask(pair[0])).start()
+        return counts.map(lambda pair: ask(pair[0]))
     function = lambda _, text: [(ask(text), 1)]
     if kind == "startup with limits":
         options = Options(cache=cache, **limits)
-    return server.startup(texts, function, lambda _, ones: sum(ones), options=options)
+    start = lambda: server.startup(texts, function, lambda _, ones: sum(ones), options=options)
+    return types.SimpleNamespace(start=start)
 
 if __name__ == "__main__":
     from map_reduce import ServerInterface
     signal.signal(signal.SIGINT, signal.default_int_handler)
     address, kind, concurrency = sys.argv[1:]
-    print(len(start(ServerInterface(address), kind, concurrency=int(concurrency)).result()))
+    print(len(build(ServerInterface(address), kind, concurrency=int(concurrency)).collect()))
 """
 
 
@@ -81,18 +83,24 @@ class Lab:
     def open_gate(self):
         (self.folder / "gate").touch()
 
-    def start(self, kind="calls", server=None, **arguments):
-        return self._names["start"](server or self.server, kind, **arguments)
+    def build(self, kind="calls", server=None, **arguments):
+        return self._names["build"](server or self.server, kind, **arguments)
 
-    def start_blocked(self, kind="calls", **arguments):
-        """Start a run in a thread, and return the future of its handle once the run is waiting."""
+    def start(self, kind="calls", **arguments):
+        return self.build(kind, **arguments).start()
+
+    def in_thread(self, function, *arguments):
         threads = self._cleanup.enter_context(ThreadPoolExecutor(1))
         self._cleanup.callback(self.open_gate)
+        return threads.submit(function, *arguments)
+
+    def collect_blocked(self, kind="calls", **arguments):
+        """Call ``collect`` in a thread, and return the future once the run is waiting."""
         is_waiting = threading.Event()
         with mock.patch.object(
             duplicate_jobs, "print_notice", side_effect=lambda _: is_waiting.set()
         ):
-            future = threads.submit(self.start, kind, **arguments)
+            future = self.in_thread(self.build(kind, **arguments).collect)
             assert is_waiting.wait(WAIT_S)
         return future
 
@@ -161,15 +169,39 @@ def test_killed_script_repeats_no_calls_when_rerun_with_new_concurrency(lab):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "kind", ["calls", "steps", "after shuffle", "startup", "startup with limits"]
-)
+@pytest.mark.parametrize("kind", ["calls", "steps", "startup", "startup with limits"])
+def test_start_returns_a_job_and_warns_while_an_equal_job_runs(lab, kind, capsys):
+    first = lab.start_and_interrupt(kind)
+    capsys.readouterr()
+    second = lab.in_thread(lab.start, kind).result(WAIT_S)
+    assert second.id in [job.id for job in lab.server.jobs()]
+    warning = capsys.readouterr().err.partition(WARNING)[2]
+    assert lab.server.attach(warning.split('"')[1]).id == first.id
+    lab.open_gate()
+    assert second.result(WAIT_S) == first.result(WAIT_S)
+    lab.start(kind).wait(WAIT_S)
+    assert WARNING not in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_rerun_starts_if_the_earlier_job_is_stuck(lab, capsys, monkeypatch):
+    monkeypatch.setattr(duplicate_jobs, "STALL_S_MAX", 1.0)
+    lab.start_and_interrupt()
+    second = lab.in_thread(lab.build().collect)
+    eventually(lambda: lab.calls == 2 * CONCURRENCY)
+    assert "has made no progress" in capsys.readouterr().err
+    lab.open_gate()
+    assert len(second.result(WAIT_S)) == ITEMS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["calls", "steps", "after shuffle"])
 def test_rerun_of_interrupted_cell_repeats_no_call(lab, kind, capsys):
     first = lab.start_and_interrupt(kind)
-    second = lab.start_blocked(kind, concurrency=3, rate="1000/s", retry=2)
+    second = lab.collect_blocked(kind, concurrency=3, rate="1000/s", retry=2)
     assert not second.done()
     lab.open_gate()
-    assert second.result(WAIT_S).result(WAIT_S) == first.result(WAIT_S)
+    assert second.result(WAIT_S) == first.result(WAIT_S)
     assert lab.calls == ITEMS
     assert WAITING not in capsys.readouterr().err, "the notice was repeated"
     assert not lab.server._session.claims
@@ -182,7 +214,8 @@ def test_unrelated_run_does_not_wait_for_earlier_job(lab, difference, monkeypatc
     lab.start_and_interrupt(cache=cache)
     if difference == "user":
         monkeypatch.setattr(submission, "user_name", lambda: "colleague")
-    lab.start(prefix="other" if difference == "input" else "text", cache=cache)
+    second = lab.build(prefix="other" if difference == "input" else "text", cache=cache)
+    lab.in_thread(second.collect)
     eventually(lambda: lab.calls == 2 * CONCURRENCY)
 
 
@@ -191,8 +224,10 @@ def test_unrelated_run_does_not_wait_for_earlier_job(lab, difference, monkeypatc
 def test_identical_jobs_run_concurrently_if_both_clients_are_alive(lab, is_same_server):
     lab.start()
     with lab.cluster.server() as other:
-        lab.start(server=lab.server if is_same_server else other)
+        second = lab.in_thread(lab.build(server=lab.server if is_same_server else other).collect)
         eventually(lambda: lab.calls == 2 * CONCURRENCY)
+        lab.open_gate()
+        second.result(WAIT_S)
 
 
 @pytest.mark.slow
@@ -213,9 +248,9 @@ def test_waiting_scripts_do_not_duplicate_work_after_job_is_cancelled(lab):
 @pytest.mark.slow
 def test_rerun_continues_after_the_earlier_job_fails(lab):
     first = lab.start_and_interrupt(calls_max=CONCURRENCY)
-    second = lab.start_blocked()
+    second = lab.collect_blocked()
     lab.open_gate()
-    assert len(second.result(WAIT_S).result(WAIT_S)) == ITEMS
+    assert len(second.result(WAIT_S)) == ITEMS
     assert first.state == "failed"
     assert lab.calls == ITEMS
 
@@ -238,7 +273,7 @@ def test_job_claim_is_released_when_wait_is_interrupted(lab):
         mock.patch.object(duplicate_jobs, "print_notice", side_effect=KeyboardInterrupt),
         pytest.raises(KeyboardInterrupt),
     ):
-        lab.start()
+        lab.build().collect()
     session = lab.server._session
     assert list(session.claims) == [first.id]
     eventually(lambda: not session.query_status(session.last_members[0]).claims)
@@ -252,21 +287,19 @@ def test_restarting_job_after_client_closes_repeats_no_calls(lab):
         duplicate_jobs, "print_notice", side_effect=lambda _: lab.open_gate()
     )
     with lab.cluster.server() as second, open_gate_at_notice:
-        job_id = lab.start(server=second).id
-        assert job_id in [job.id for job in lab.server.jobs()]
-    assert len(lab.server.attach(job_id).result(WAIT_S)) == ITEMS
+        assert len(lab.build(server=second).collect()) == ITEMS
     assert lab.calls == ITEMS
 
 
 @pytest.mark.slow
-def test_outage_during_the_wait_raises_job_lost_error(tmp_path, monkeypatch):
+def test_outage_during_the_wait_is_reported_by_the_submission(tmp_path, monkeypatch):
     monkeypatch.setattr(outage, "JOB_LOST_S", 1.0)
     with ChaosCluster(1, slots=2) as cluster, ExitStack() as cleanup:
         lab = Lab(cluster, tmp_path, cleanup)
-        first = lab.start_and_interrupt()
-        second = lab.start_blocked()
+        lab.start_and_interrupt()
+        second = lab.collect_blocked()
         cluster.kill(*cluster.running)
-        with pytest.raises(JobLostError, match=f"job {first.id} could not be reached"):
+        with pytest.raises(ClusterError):
             second.result(WAIT_S)
 
 
@@ -275,10 +308,10 @@ def test_rerun_keeps_waiting_when_the_master_dies(tmp_path):
     with ChaosCluster(3, slots=2) as cluster, ExitStack() as cleanup:
         lab = Lab(cluster, tmp_path, cleanup)
         first = lab.start_and_interrupt()
-        second = lab.start_blocked()
+        second = lab.collect_blocked()
         cluster.kill(cluster.master_of(first.id))
         eventually(lambda: first._monitor.status().epoch > 1)
         assert not second.done()
         lab.open_gate()
-        assert second.result(WAIT_S).result(WAIT_S) == first.result(WAIT_S)
+        assert second.result(WAIT_S) == first.result(WAIT_S)
         assert lab.calls <= ITEMS + CONCURRENCY
