@@ -53,6 +53,11 @@ A lower value would save little time, but a longer task keeps more output in mem
 """
 
 
+SEEKING_TASK_S_MAX = 0.6
+"""Maximum target duration that seeking can justify, since a busy disk can make one seek very slow.
+"""
+
+
 PARTS = 64
 """The next task gets ``1 / PARTS`` of the remaining records.
 
@@ -98,7 +103,7 @@ class TaskSizer:
         if self.record_s and records:
             self.record_s += WEIGHT * (max(0.0, seconds - seek_s) / records - self.record_s)
             if seek_s:
-                self._amortizing_s = seek_s / SEEK_FRACTION_MAX
+                self._amortizing_s = min(seek_s / SEEK_FRACTION_MAX, SEEKING_TASK_S_MAX)
 
     def records(self, length: int, waiting: int, slots: int, *, streams: bool = False) -> int:
         """Return how many of a task's ``length`` records to assign to the next attempt.

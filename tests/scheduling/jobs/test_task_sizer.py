@@ -348,3 +348,10 @@ def test_tasks_grow_if_seeking_to_first_record_is_slow():
     assert sizer.record_s == pytest.approx(0.005)
     # Seeking takes a quarter of a task that maps 80 records.
     assert sizer.records(100, waiting=1, slots=2) == pytest.approx(80, abs=1)
+
+
+def test_one_very_slow_seek_does_not_make_tasks_long():
+    sizer = TaskSizer()
+    sizer.record_released_records(record_s=0.005, read_s=0.0)
+    sizer.record_finished_task(records=6, seconds=5.03, seek_s=5.0)
+    assert sizer.records(1000, waiting=1, slots=2) == pytest.approx(120, abs=1)
