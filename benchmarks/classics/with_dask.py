@@ -18,14 +18,19 @@ import dask.bag
 from classics import functions
 from lib import measure
 
+# By default, the scheduler sends six tasks at a time, so one process would get all partitions.
+dask.config.set(chunksize=1)
+
 bag: Any = dask.bag
 first = itemgetter(0)
 second = itemgetter(1)
 
 
 def lines(path: Path) -> Any:
-    # Without a block size, the whole file would be a single partition.
-    return bag.read_text(str(path), blocksize=path.stat().st_size // measure.processors() + 1)
+    # Without a block size, the whole file would be a single partition. The size is rounded down,
+    # because Dask also rounds the number of blocks down.
+    block_bytes = max(1, path.stat().st_size // measure.processors())
+    return bag.read_text(str(path), blocksize=block_bytes)
 
 
 def reduce_by_key(pairs: Any, function: Callable[[Any, Any], Any]) -> Any:
