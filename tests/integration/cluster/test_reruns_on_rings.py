@@ -37,6 +37,9 @@ def ask(text):
         time.sleep(0.02)
     return text.upper()
 
+def ask_line(_, line):
+    return [(ask(line), 1)]
+
 def build(server, kind="calls", prefix="text", cache=True, **limits):
     texts, options = [f"{prefix} {n}" for n in range(12)], Options(cache=cache)
     limits = {"concurrency": 2, **limits}
@@ -114,6 +117,9 @@ class Lab:
     def run_script(self, kind="calls", concurrency=CONCURRENCY):
         address = str(self.cluster.running[0].address)
         command = [sys.executable, "program.py", address, kind, str(concurrency)]
+        if kind == "command":
+            flags = ["--map=program.py:ask_line", "--reduce=sum", "--cache", f"--address={address}"]
+            command = [sys.executable, "-m", "map_reduce", "run", "input.txt", *flags]
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         script = subprocess.Popen(command, cwd=self.folder, text=True, **pipes)
         self._cleanup.enter_context(script)
@@ -181,6 +187,17 @@ def test_start_returns_a_job_and_warns_while_an_equal_job_runs(lab, kind, capsys
     assert second.result(WAIT_S) == first.result(WAIT_S)
     lab.start(kind).wait(WAIT_S)
     assert WARNING not in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_run_command_waits_for_an_equal_job(lab):
+    (lab.folder / "input.txt").write_text("a\nb\n")
+    lab.run_and_kill_script("command")
+    second = lab.run_script("command")
+    read_awaited_id(second)
+    lab.open_gate()
+    assert second.wait(WAIT_S) == 0
+    assert lab.calls == 2
 
 
 @pytest.mark.slow
