@@ -17,6 +17,9 @@ from map_reduce.execution.pipeline import fusion, plan
 from map_reduce.util.bytecode import find_returned_calls
 from map_reduce.util.user_warnings import warn
 
+ERROR_CODES = frozenset((0, 1, *range(400, 600)))
+"""Common exit and HTTP statuses. They are retried even if they equal the batch's length."""
+
 
 def check_batch_results(
     call: Callable[[Any], Any], operation: Any, stages: Sequence[plan.PlannedStage]
@@ -47,7 +50,8 @@ def _make_int_error(result: int, batch: list[Any]) -> TypeError:
     # Imported lazily, because few tasks fail.
     from map_reduce.writers.arrow_rows import ArrowRows
 
-    if result != sum(len(part) if type(part) is ArrowRows else 1 for part in batch):
+    rows = sum(len(part) if type(part) is ArrowRows else 1 for part in batch)
+    if result != rows or result in ERROR_CODES:
         hint = ". A retry calls the function again, so check for rows that it wrote twice"
         return fusion.make_single_result_error(result, hint)
     error = fusion.make_single_result_error(result)

@@ -132,6 +132,14 @@ def test_row_count_is_not_retried(worker_server, calls, arguments, seed):
     assert calls.count("call") == 1
 
 
+@pytest.mark.parametrize("size", [1, 500])
+def test_error_code_that_equals_the_batch_length_is_retried(worker_server, calls, size):
+    batches = worker_server.read([size]).flat_map(range)
+    with pytest.raises(TypeError, match=f"returned {size} instead of a list"):
+        batches.map_batches(calls.noting("call", len), size=size).collect()
+    assert calls.count("call") == 2
+
+
 def test_error_for_other_int_warns_of_repeated_call(worker_server, calls):
     with pytest.raises(TypeError, match=r"returned -1 instead of a list.*calls the function again"):
         worker_server.read(ROWS).map_batches(calls.noting("call", lambda _: -1)).collect()
