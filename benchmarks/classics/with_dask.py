@@ -141,7 +141,8 @@ def tf_idf(path: Path) -> object:
     scores = pairs.starmap(
         lambda count, term: functions.score_term(term[0], term[1], count[1], documents)
     )
-    return map_groups(scores, partial(heapq.nlargest, 3))
+    # The shuffle would try to pickle the join's generator, so the scores are computed first.
+    return map_groups(scores.persist(), partial(heapq.nlargest, 3))
 
 
 def skewed_join(path: Path) -> object:
