@@ -141,14 +141,13 @@ class UserCodeFailure(Exception):
     def is_deterministic_failure(self) -> bool:
         """Whether a retry would certainly fail in the same way.
 
-        This is true for errors with a headline, such as an invalid pair, for a batch function's
-        row count, for undefined names, and for exceptions such as SystemExit. Any other rejected
-        result can be the error response of a service that is temporarily unavailable.
+        This is true for errors with a headline, such as an invalid pair, for undefined names, and
+        for exceptions such as SystemExit. Any other rejected result can be the error response of a
+        service that is temporarily unavailable.
         """
         error = self.original
         return (
             bool(self.headline)
-            or (type(error) is TypeError and "_is_row_count" in vars(error))
             or not isinstance(error, Exception)
             or isinstance(error, DETERMINISTIC_ERRORS)
         )

@@ -2,7 +2,7 @@
 
 A function can return None if it never returns anything else. For other functions, None can signal
 a failure. It must then raise an error, so that the batch is retried or reported and no items are
-lost. A row count is always an error, but the task is not retried.
+lost. An int is always an error, and is retried too, because a row count looks like a status code.
 """
 
 from __future__ import annotations
@@ -17,8 +17,7 @@ from map_reduce.execution.pipeline import fusion, plan
 from map_reduce.util.bytecode import find_returned_calls
 from map_reduce.util.user_warnings import warn
 
-ERROR_CODES = frozenset((0, 1, *range(400, 600)))
-"""Common exit and HTTP statuses. They are retried even if they equal the batch's length."""
+_RETRY_HINT = ". A retry calls the function again, so check for rows that it wrote twice"
 
 
 def check_batch_results(
@@ -29,7 +28,7 @@ def check_batch_results(
     def checked_call(batch: Any) -> Any:
         results = call(batch)
         if type(results) is int:
-            raise _make_int_error(results, batch)
+            raise fusion.make_single_result_error(results, _RETRY_HINT)
         if results is not None or not returns_only_none(operation.function):
             return results
         if not _is_only_counted(operation.function, stages):
@@ -40,23 +39,6 @@ def check_batch_results(
         return []
 
     return checked_call
-
-
-def _make_int_error(result: int, batch: list[Any]) -> TypeError:
-    """Return the error for an int result. A row count is marked, so that the task is not retried.
-
-    A retry would write the rows twice. Any other int can be a status code, such as 429.
-    """
-    # Imported lazily, because few tasks fail.
-    from map_reduce.writers.arrow_rows import ArrowRows
-
-    rows = sum(len(part) if type(part) is ArrowRows else 1 for part in batch)
-    if result != rows or result in ERROR_CODES:
-        hint = ". A retry calls the function again, so check for rows that it wrote twice"
-        return fusion.make_single_result_error(result, hint)
-    error = fusion.make_single_result_error(result)
-    vars(error)["_is_row_count"] = True
-    return error
 
 
 def _is_only_counted(function: Any, stages: Sequence[plan.PlannedStage]) -> bool:

@@ -4,7 +4,6 @@ import threading
 from functools import partial
 
 import numpy as np
-import pyarrow as pa
 import pytest
 
 from map_reduce import Options
@@ -122,17 +121,7 @@ def test_invalid_pair_is_not_retried(worker_server, calls):
     assert calls.count("call") == 1
 
 
-@pytest.mark.parametrize("arguments", [{}, {"retry": 2}, {"format": "arrow"}])
-@pytest.mark.parametrize("seed", [None, 1])
-def test_row_count_is_not_retried(worker_server, calls, arguments, seed):
-    rows = worker_server.read(ROWS, options=Options(seed=seed))
-    frames = rows.map_batches(lambda _: pa.table({"a": [1, 2, 3]}), format="arrow")
-    with pytest.raises(TypeError, match=r"returned 3 instead of a list.*for none \[\]\n"):
-        frames.map_batches(calls.noting("call", len), **arguments).collect()
-    assert calls.count("call") == 1
-
-
-@pytest.mark.parametrize("size", [1, 500])
+@pytest.mark.parametrize("size", [1, 2, 500])
 def test_error_code_that_equals_the_batch_length_is_retried(worker_server, calls, size):
     batches = worker_server.read([size]).flat_map(range)
     with pytest.raises(TypeError, match=f"returned {size} instead of a list"):
@@ -140,7 +129,7 @@ def test_error_code_that_equals_the_batch_length_is_retried(worker_server, calls
     assert calls.count("call") == 2
 
 
-def test_error_for_other_int_warns_of_repeated_call(worker_server, calls):
+def test_error_for_int_warns_of_repeated_call(worker_server, calls):
     with pytest.raises(TypeError, match=r"returned -1 instead of a list.*calls the function again"):
         worker_server.read(ROWS).map_batches(calls.noting("call", lambda _: -1)).collect()
     assert calls.count("call") == 2
