@@ -21,6 +21,8 @@ from run_programs import PROGRAM_S_MAX
 
 PLAIN_PROGRAMS = {path.stem: path for path in sorted(Path(__file__).parent.glob("programs/*.py"))}
 
+REAL_TIME_ATTEMPTS = 3
+
 
 class ProgramError(Exception):
     """A run has no output that could be compared."""
@@ -35,7 +37,21 @@ def read_first_release(program: Path) -> str:
 
 
 def find_break(folder: Path, program: Path, old: str, new: str | None) -> str | None:
-    """Describe the first run that fails or whose output differs. Return None if there is none."""
+    """Describe the first run that fails or whose output differs. Return None if there is none.
+
+    A program is retried if its docstring says that it depends on real time, like a test with the
+    ``real_time`` mark. A break shows in every attempt, but a stall of the machine does not.
+    """
+    description = _compare_once(folder, program, old, new)
+    reason = re.search(r"Depends on real time: (.+)", program.read_text(encoding="utf-8"))
+    for _ in range(REAL_TIME_ATTEMPTS - 1):
+        if description and reason:
+            print(f"REPEATED {program.stem} - {reason[1]}", flush=True)
+            description = _compare_once(folder, program, old, new)
+    return description
+
+
+def _compare_once(folder: Path, program: Path, old: str, new: str | None) -> str | None:
     try:
         for kind, old_lines, new_lines in _run_pairs(folder, program, old, new):
             if old_lines != new_lines:

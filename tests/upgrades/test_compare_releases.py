@@ -74,6 +74,34 @@ def test_a_plain_program_passes_only_with_equal_output(tmp_path, text, expected)
     assert expected in (find_break(tmp_path.parent, program, LAST_RELEASE, None) or "no break")
 
 
+DIFFERS_ONCE = """
+marker = pathlib.Path(os.environ["MARKER"])
+print(marker.exists())
+marker.touch()
+"""
+REAL_TIME = "# Depends on real time: it says so.\n"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("text", "has_break", "retries"),
+    [
+        (DIFFERS_ONCE, True, 0),
+        (REAL_TIME + DIFFERS_ONCE, False, 1),
+        (REAL_TIME + "print(os.environ['PYTHONPATH'])", True, 2),
+    ],
+    ids=["unmarked", "stall", "break"],
+)
+def test_only_real_time_programs_are_retried(
+    tmp_path, monkeypatch, capsys, text, has_break, retries
+):
+    monkeypatch.setenv("MARKER", str(tmp_path / "marker"))
+    program = tmp_path / "program.py"
+    program.write_text(f"import os, pathlib\n{text}")
+    assert bool(find_break(tmp_path.parent, program, LAST_RELEASE, None)) == has_break
+    assert capsys.readouterr().out.count("REPEATED program - it says so.") == retries
+
+
 ITEMS, CALLS = "line 5, items", "line 6, paid calls"
 
 
