@@ -170,7 +170,7 @@ def _installed_markers(modules: int) -> dict[int, tuple[str, str]]:
         id(value): (module, name)
         for module, loaded in sys.modules.copy().items()
         if type(loaded) is types.ModuleType and not is_user_module(loaded)
-        for name, value in [*vars(loaded).items()]
+        for name, value in vars(loaded).copy().items()
         if type(value) in kinds
     }
 

@@ -177,7 +177,7 @@ def installed_globals() -> dict[int, tuple[str, str]]:
         id(value): (module_name, name)
         for module_name, module in reversed(sys.modules.copy().items())
         if type(module) is types.ModuleType and not ownership.is_user_module(module)
-        for name, value in [*vars(module).items()]
+        for name, value in vars(module).copy().items()
         if type(value) not in ignored
     }
 

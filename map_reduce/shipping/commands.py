@@ -58,13 +58,16 @@ class Command:
 
     Args:
         frames: the stack frames that are executing the package's code.
+        modules: the package's loaded modules.
     """
 
-    def __init__(self, package: str, frames: Iterable[types.FrameType]) -> None:
+    def __init__(
+        self, package: str, frames: Iterable[types.FrameType], modules: Iterable[types.ModuleType]
+    ) -> None:
         self._package = package
         self._frames = [*frames]
         self._variables: dict[str, list[tuple[AttributePath, Any]]] = defaultdict(list)
-        for module in _list_modules(package):
+        for module in modules:
             for path, value in _iter_variables(module):
                 self._variables[path[-1]].append((path, value))
 
@@ -72,7 +75,7 @@ class Command:
         """Return the modified package variables that workers need for code that uses ``names``."""
         reached, codes = self._find_reachable(names)
         on_demand = {name for code in codes for name in _filled_on_demand(code)}
-        assigned = {name for code in self._list_own_code() for name in _rebound_names(code)}
+        assigned = {name for code in self._list_own_code() for name in find_rebound_names(code)}
         assigned -= on_demand
         constants = {
             path: value
@@ -94,16 +97,16 @@ class Command:
         flags = {
             name
             for code in codes
-            if code.co_name in called and _rebound_names(code)
+            if code.co_name in called and find_rebound_names(code)
             if self._find_reachable(code.co_names)[0].keys() & {*rest, *unpicklable}
-            for name in _rebound_names(code)
+            for name in find_rebound_names(code)
         }
         return {path: value for path, value in constants.items() if path[-1] not in flags}
 
     def _select_changed(self, data: _Variables, modules: tuple[str, ...]) -> _Variables:
         """Return the variables in ``data`` that the program has changed since importing them."""
         codes = self._find_reachable(self._variables)[1] if data else ()
-        assigned = {name for code in codes for name in _rebound_names(code)}
+        assigned = {name for code in codes for name in find_rebound_names(code)}
         changed = {
             path: value
             for path, value in data.items()
@@ -198,11 +201,13 @@ def find_commands(running: Mapping[str, list[types.FrameType]]) -> list[Command]
 
     ``running`` maps each package to its stack frames.
     """
+    names = _group_by_package(tuple(sys.modules))
+    modules = {package: _list_modules(names.get(package, ())) for package in running}
     return [
-        Command(package, frames)
+        Command(package, frames, modules[package])
         for package, frames in running.items()
         if any(THIS_LIBRARY in _imported_roots(frame.f_code) for frame in frames)
-        or any(map(_uses_this_library, _list_modules(package)))
+        or any(map(_uses_this_library, modules[package]))
     ]
 
 
@@ -280,14 +285,21 @@ def _digest_imported(package: str, modules: tuple[str, ...], needs_django: bool)
     }
 
 
-def _list_modules(package: str) -> list[types.ModuleType]:
-    prefix = f"{package}."
+def _list_modules(names: Iterable[str]) -> list[types.ModuleType]:
     return [
         module
-        for name, module in sys.modules.copy().items()
-        if (name == package or name.startswith(prefix)) and type(module) is types.ModuleType
-        if module.__name__ == name
+        for name in names
+        if type(module := sys.modules.get(name)) is types.ModuleType and module.__name__ == name
     ]
+
+
+# Every pickle and fingerprint needs this. There can be thousands of names, and they rarely change.
+@functools.lru_cache(maxsize=1)
+def _group_by_package(names: tuple[str, ...]) -> Mapping[str, list[str]]:
+    groups = defaultdict(list)
+    for name in names:
+        groups[_root_of(name)].append(name)
+    return groups
 
 
 @functools.cache
@@ -358,7 +370,6 @@ def _iter_code(value: Any, package: str, depth: int = 5) -> Iterator[types.CodeT
             yield from _iter_code(part, package, depth - 1)
 
 
-_rebound_names = functools.lru_cache(maxsize=1 << 12)(find_rebound_names)
 _filled_on_demand = functools.lru_cache(maxsize=1 << 12)(find_lazily_initialised)
 
 

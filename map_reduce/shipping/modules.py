@@ -79,9 +79,10 @@ class ModuleSources:
 
     def loaded(self) -> list[types.ModuleType]:
         """Return the collected source modules that the script has imported, in import order."""
-        # Copy the dict instead of listing its items: thousands of new tuples would trigger full
-        # garbage collections.
-        return [module for name, module in sys.modules.copy().items() if name in self._found]
+        if not self._found:
+            return []
+        modules = sys.modules.copy()
+        return [modules[name] for name in filter(self._found.__contains__, modules)]
 
     def require_imports(self, code: types.CodeType, package: str) -> Iterator[str]:
         """Add the modules that a function imports at run time, and yield their names."""
@@ -133,8 +134,9 @@ class ModuleSources:
             )
             for name, module in self.sourceless.items()
         ]
-        order = {name: number for number, name in enumerate([*sys.modules])}
         sources = [*self._found.values(), *sourceless]
+        imported = filter({source.name for source in sources}.__contains__, [*sys.modules])
+        order = {name: number for number, name in enumerate(imported)}
         return sorted(sources, key=lambda source: order.get(source.name, len(order)))
 
     def _add(self, name: str) -> None:

@@ -917,12 +917,13 @@ def _trace_dict_to_returns(
     return returns
 
 
-def find_rebound_names(code: types.CodeType) -> set[str]:
+@functools.lru_cache(maxsize=1 << 12)
+def find_rebound_names(code: types.CodeType) -> frozenset[str]:
     """Return the globals, free variables and attributes that the code or nested code assigns."""
-    return {
+    return frozenset(
         step.argval
         for part in inner_code(code)
         for step in _decode(part)
         if step.opname in ("STORE_GLOBAL", "STORE_ATTR")
         or (step.opname == "STORE_DEREF" and step.argval in code.co_freevars)
-    }
+    )
