@@ -315,14 +315,27 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Collecting makes millions of objects that stay, so a search for garbage would be in vain."""
+    """Hide the objects that are created during test collection from the garbage collector.
+
+    They live as long as the process, and each full collection would take 0.2 s to scan them.
+    """
     # gc.disable() would not last, because a test module calls serpent, which enables the collector.
     thresholds = gc.get_threshold()
     gc.set_threshold(0)
     try:
         return (yield)
     finally:
+        gc.freeze()
         gc.set_threshold(*thresholds)
+
+
+@pytest.fixture
+def unfrozen_heap() -> Iterator[None]:
+    """Undo the ``gc.freeze`` of ``pytest_collection``, for a test of the collector's state."""
+    gc.unfreeze()
+    yield
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.hookimpl(tryfirst=True)

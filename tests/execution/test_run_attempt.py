@@ -137,6 +137,7 @@ def test_attempt_reports_record_and_byte_counts(tmp_path: Path) -> None:
     assert reduced.counts.bytes_out == len(reduced.part.inline)
 
 
+@pytest.mark.usefixtures("unfrozen_heap")
 def test_gc_settings_are_restored_after_attempt() -> None:
     before = gc.get_threshold(), gc.get_freeze_count()
     seen = []

@@ -1,7 +1,7 @@
 """Fixtures shared by the loop tests and the executor tests."""
 
 import pytest
-from waiting import eventually
+from waiting import Gate
 
 from map_reduce import ServerInterface
 
@@ -11,21 +11,6 @@ def server():
     """An embedded node with two workers."""
     with ServerInterface(slots=2, quiet=True) as interface:
         yield interface
-
-
-class Gate:
-    """A file that functions in workers can wait for."""
-
-    def __init__(self, path):
-        self.path = path
-
-    def open(self):
-        self.path.touch()
-
-    def waiter(self):
-        """Return a function that waits for it, and then returns True."""
-        path = self.path
-        return lambda: eventually(path.exists)
 
 
 @pytest.fixture

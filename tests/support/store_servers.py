@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import gc
 import hashlib
 import http.client
@@ -294,12 +295,30 @@ class S3Server:
         return f"s3://books/{path}"
 
 
+@functools.cache
+def _cache_aws_endpoints() -> None:
+    """Make botocore parse its large table of endpoints once per process, not once per client.
+
+    The service models cannot be shared in this way, because moto modifies them.
+    """
+    from botocore.loaders import JSONFileLoader
+
+    load = JSONFileLoader().load_file
+    load_once = functools.cache(load)
+
+    def load_file(_: JSONFileLoader, path: str) -> Any:
+        return load_once(path) if os.path.basename(path) == "endpoints" else load(path)
+
+    JSONFileLoader.load_file = load_file
+
+
 @contextlib.contextmanager
 def s3_server() -> Iterator[S3Server]:
     """Moto's server, to which S3 leads from now on; to be used where ``loopback_only`` is on."""
     assert os.environ.get("AWS_EC2_METADATA_DISABLED") == "true", "loopback_only comes first"
     from moto.server import ThreadedMotoServer
 
+    _cache_aws_endpoints()
     logging.getLogger("werkzeug").setLevel(logging.ERROR)
     server = ThreadedMotoServer("127.0.0.1", 0, verbose=False)
     server.start()

@@ -1,5 +1,6 @@
 """Helpers for waiting when there is no event to wait for. They also work inside workers.
 
+Workers import this module for many jobs, so it must not import slow packages such as pytest.
 No other test module may sleep, which ``tests/project/test_tidy.py`` enforces.
 """
 
@@ -27,3 +28,18 @@ def take_time(seconds):
 def hang():
     """Stand for a call that never ends, and that only a time limit or a kill can end."""
     threading.Event().wait()
+
+
+class Gate:
+    """A file that functions in workers can wait for."""
+
+    def __init__(self, path):
+        self.path = path
+
+    def open(self):
+        self.path.touch()
+
+    def waiter(self):
+        """Return a function that waits for it, and then returns True."""
+        path = self.path
+        return lambda: eventually(path.exists)

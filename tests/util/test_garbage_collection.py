@@ -14,7 +14,7 @@ class Knot:
 
 
 @pytest.fixture(autouse=True)
-def as_it_was():
+def as_it_was(unfrozen_heap):
     yield
     gc.enable()
 

@@ -40,6 +40,7 @@ def describe_process():
 
 
 @LIMITS
+@pytest.mark.usefixtures("unfrozen_heap")
 def test_process_state_is_unchanged_during_and_after_run(script, limits):
     before, seen = describe_process(), []
     numbers = script.read(range(4)).map(lambda n: seen.append(describe_process()) or n, **limits)
