@@ -255,21 +255,13 @@ def own_surroundings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]
         patch.setenv("NETRC", os.devnull)
         direct = os.environ.get("no_proxy", os.environ.get("NO_PROXY", ""))
         patch.setenv("no_proxy", direct if direct == "*" else f"127.0.0.1,localhost,{direct}")
+        # A node starts a new fork server whenever the environment has changed, so stop pytest from
+        # updating this variable in every phase of every test.
+        patch.setenv("PYTEST_CURRENT_TEST", "a test")
+        patch.setattr("_pytest.runner._update_current_test_var", lambda *_: None)
         patch.setenv(MARK, f"{os.getpid()}-{time.time_ns()}")
         with nothing_left_behind("the suite, with the fixtures that tests share,"):
             yield folder
-
-
-def _keep_environment() -> None:
-    """Undo pytest's note of the current test. A node starts another fork server, and imports the
-    packages of jobs again, whenever the environment has changed."""
-    if "PYTEST_CURRENT_TEST" in os.environ:
-        os.environ["PYTEST_CURRENT_TEST"] = "a test"
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_pyfunc_call() -> None:
-    _keep_environment()
 
 
 OWN_FIXTURES = ("own_surroundings", "module_leaves_nothing_behind")
@@ -378,14 +370,29 @@ _sharing_modules: set[Path] = set()
 also during a later test that does not use it."""
 
 
+@contextlib.contextmanager
+def _moved_aside(path: Path) -> Iterator[None]:
+    """Hide a file that a shared fixture may have written, and discard the test's own version.
+
+    A separate path for tests would change the environment, and so restart shared fork servers.
+    """
+    hidden = path.with_suffix(".hidden")
+    if path.exists():
+        path.replace(hidden)
+    try:
+        yield
+    finally:
+        path.unlink(missing_ok=True)
+        if hidden.exists():
+            hidden.replace(path)
+
+
 @pytest.fixture(autouse=True)
 def leaves_nothing_behind(request: pytest.FixtureRequest, own_surroundings: Path) -> Iterator[None]:
     """No cluster file and no settings from outside, and the look after the test."""
-    _keep_environment()
-    with pytest.MonkeyPatch.context() as patch:
+    cluster_file = own_surroundings / "cluster.json"
+    with pytest.MonkeyPatch.context() as patch, _moved_aside(cluster_file):
         _forget_settings(patch)
-        cluster_file = own_surroundings / "cluster-of-a-test.json"
-        cluster_file.unlink(missing_ok=True)
         patch.setenv("MAP_REDUCE_CLUSTER_FILE", str(cluster_file))
         if _shared_for(request.node) == "module":
             _sharing_modules.add(request.path)
