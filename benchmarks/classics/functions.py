@@ -53,6 +53,15 @@ def most_frequent(counts: Mapping[str, int], limit: int) -> list[tuple[int, str]
     return heapq.nlargest(limit, ((count, word) for word, count in counts.items()))
 
 
+def push_largest(limit: int, heap: list[Any], value: Any) -> list[Any]:
+    """Add a value to a heap that keeps only the ``limit`` largest values."""
+    if len(heap) < limit:
+        heapq.heappush(heap, value)
+    else:
+        heapq.heappushpop(heap, value)
+    return heap
+
+
 def trigrams(line: str) -> Iterator[tuple[str, str, str]]:
     words = parse_document(line)[3]
     return zip(words, words[1:], words[2:], strict=False)
@@ -80,6 +89,15 @@ def summarize_sessions(visits: Iterable[tuple[datetime, str]]) -> tuple[int, str
             count += 1
             entry_page = page
     return count, entry_page
+
+
+def key_by_visitor(line: str) -> tuple[str, str]:
+    """Key a visit without parsing it, since a string is much cheaper to pickle than a datetime."""
+    return line.partition(" ")[0], line
+
+
+def summarize_visit_lines(lines: Iterable[str]) -> tuple[int, str]:
+    return summarize_sessions(sorted(parse_visit(line)[1] for line in lines))
 
 
 def parse_pair(line: str) -> Edge:
