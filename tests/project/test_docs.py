@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import functools
 import json
 import re
 import shlex
@@ -52,6 +53,9 @@ DIARY = re.compile(
 )
 
 
+shared_parser = functools.cache(build_parser)
+
+
 def name_of(page: Path) -> str:
     return page.relative_to(ROOT).with_suffix("").as_posix()
 
@@ -64,6 +68,7 @@ def without_code(text: str) -> str:
     return re.sub(r"^```.*?^```|`[^`\n]+`", "", text, flags=re.MULTILINE | re.DOTALL)
 
 
+@functools.cache
 def anchors(page: Path) -> set[str]:
     """Of its headings, as GitHub and the site make them."""
     text = re.sub(r"^```.*?^```", "", page.read_text(encoding="utf-8"), flags=re.M | re.S)
@@ -219,7 +224,7 @@ def test_documented_commands_parse(page):
     text = page.read_text(encoding="utf-8").replace("\\\n", "")
     for command in COMMAND.findall(text):
         arguments = [*takewhile(lambda word: word[:1] not in "|>&", shlex.split(command)[1:])]
-        assert build_parser().parse_args(arguments).command, command
+        assert shared_parser().parse_args(arguments).command, command
 
 
 NOTEBOOK = """

@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -27,6 +28,12 @@ COMMITS = {
 
 LAST_RELEASE = list(COMMITS)[-1]
 
+SHARED_FOLDER_VARIABLE = "MAP_REDUCE_TEST_RELEASES"
+"""Environment variable that names one folder for the checkouts of several test processes.
+
+.ci/run sets it, so that each release is extracted and byte-compiled once for all steps.
+"""
+
 
 def releases_since(first: str) -> list[str]:
     releases = list(COMMITS)
@@ -40,9 +47,12 @@ def for_releases_since(first: str) -> pytest.MarkDecorator:
 
 
 def check_out(version: str, folder: Path) -> Path:
-    """Return a folder inside ``folder`` that has the package of a release or any commit."""
+    """Return a folder that has the package of a release or any commit. Do not modify it.
+
+    It is inside ``folder``, unless the environment names a shared folder.
+    """
     commit = COMMITS.get(version, version)
-    code = folder / commit
+    code = Path(os.environ.get(SHARED_FOLDER_VARIABLE, folder), commit)
     if not code.exists():
         command = ["git", "archive", commit, "map_reduce"]
         archive = subprocess.run(command, cwd=ROOT, capture_output=True)
@@ -51,12 +61,24 @@ def check_out(version: str, folder: Path) -> Path:
                 f"this clone lacks the code of {version}: git cannot read the commit {commit}. "
                 "If the clone is shallow, run `git fetch --unshallow`."
             )
-        code.mkdir()
-        subprocess.run(["tar", "-x", "-C", code], input=archive.stdout, check=True)
+        _extract(archive.stdout, code)
+    return code
+
+
+def _extract(archive: bytes, code: Path) -> None:
+    """Create ``code`` atomically, because another process can check out the same commit."""
+    with tempfile.TemporaryDirectory(dir=code.parent) as temporary:
+        staged = Path(temporary, "code")
+        staged.mkdir()
+        subprocess.run(["tar", "-x", "-C", staged], input=archive, check=True)
         # Otherwise, an editable installation would supply the current C extension, which is
         # incompatible with the old release.
-        (code / "map_reduce/_kernel.py").write_text("raise ImportError")
-    return code
+        (staged / "map_reduce/_kernel.py").write_text("raise ImportError")
+        try:
+            staged.rename(code)
+        except OSError:
+            if not code.exists():
+                raise
 
 
 class Versions:

@@ -59,7 +59,7 @@ async def count_later(number, line):
 }
 
 CACHED_RUNS = '''
-import contextlib, enum, functools, importlib, io, json, os, random, re, shlex, sys, warnings
+import contextlib, enum, functools, glob, importlib, io, json, os, random, re, shlex, sys, warnings
 import helper
 import msgspec
 from map_reduce import Cache, Csv, JsonArray, JsonLines, Options, Retry, ServerInterface
@@ -361,16 +361,21 @@ def shell_wrappers():
 def report(kind, cases):
     """Print the result of each case, and the calls and the entries that it has made."""
     entries = os.path.join(os.environ["XDG_CACHE_HOME"], "map-reduce")
+    note = re.compile("[0-9a-f]{32,}")  # These files record a name, and are not entries.
     def list_entries():
-        return {os.path.join(at, name) for at, _, names in os.walk(entries) for name in names
-                if "/keys/" in at and not re.fullmatch("[0-9a-f]{32,}", name)}  # a name's note
+        found = set()
+        for key in glob.glob(f"{glob.escape(entries)}/*/keys/*"):
+            with contextlib.suppress(FileNotFoundError):
+                found.update((key, name) for name in os.listdir(key) if not note.fullmatch(name))
+        return found
     open(LOG, "w").close()
     before = list_entries()
     for name, result in cases:
         with open(LOG, "r+") as log:
             calls = len(log.readlines())
             log.truncate(0)
-        new, before = len(list_entries() - before), list_entries()
+        after = list_entries()
+        new, before = len(after - before), after
         print(json.dumps([f"{kind}: {name}", repr(result), calls, new]))
 
 warnings.simplefilter("ignore")
