@@ -34,6 +34,17 @@ install_compiler_cache() {
     [ -d /usr/lib/ccache ] || apt_install ccache || say 'No ccache'
 }
 
+# Install uv for scripts/lib/common.sh. Without it, pip installs the same packages more slowly. The
+# "clone" step has its own clone, so it always uses pip, as the README's reader does.
+install_uv() {
+    has_uv && return
+    say 'Installing uv'
+    {
+        "$FOUND_PYTHON" -m venv "$UV_VENV" &&
+            "$UV_VENV/bin/python" -m pip install --quiet --no-input --only-binary :all: uv==0.14.0
+    } >"$WORK/uv.log" 2>&1 || say 'No uv'
+}
+
 # Prefer the system Python, which Debian and Ubuntu build with profile-guided optimization. pyenv's
 # default build is not optimized in this way, and runs the tests much more slowly.
 prefer_system_python() {
@@ -67,8 +78,11 @@ install_programs() (
     if is_chosen ssh; then install_ssh_server; fi
     if is_chosen slurm; then [ -x /usr/sbin/slurmd ] || apt_install slurmctld slurmd slurm-client; fi
     for version in 3.14 3.15; do
-        if is_chosen "python-$version"; then install_python $version; fi
+        if is_chosen "python-$version" && [ -z "$(python_of_version $version)" ]; then
+            install_python $version
+        fi
     done
+    if is_chosen python-3.10 && [ "$FIRST" != python-3.10 ]; then install_optimized_python 3.10; fi
 )
 
 # Omitting qemu's recommended packages avoids registering it with the kernel.
@@ -91,8 +105,21 @@ install_ssh_server() {
 
 # Install from conda-forge, because few distributions package the newest Python versions yet.
 install_python() {
-    [ -z "$(python_of_version "$1")" ] && command -v micromamba >/dev/null || return 0
+    command -v micromamba >/dev/null || return 1
     say "Installing with micromamba: Python $1"
     timeout 300 micromamba create --yes --quiet --prefix "$STATE/python-$1" \
         --override-channels --channel conda-forge "python=$1" 2>&1 | tail -n 15 | mask_addresses
+}
+
+# Replace pyenv's build of a version with conda-forge's, which runs the tests a quarter faster.
+install_optimized_python() {
+    local suite=lib/python$1/test found
+    found=$(python_for_step "$1")
+    [ -z "$found" ] || [[ $found = "${PYENV_ROOT:-${HOME:-}/.pyenv}"/* ]] || return 0
+    install_python "$1" || return
+    # conda-forge omits CPython's test suite, which test_pool_of_cpython.py runs on our pool.
+    if [ -d "${found%/bin/*}/$suite" ]; then
+        rm -rf "$STATE/python-$1/$suite"
+        ln -s "${found%/bin/*}/$suite" "$STATE/python-$1/$suite"
+    fi
 }

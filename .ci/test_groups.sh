@@ -32,7 +32,28 @@ list_test_groups() {
 
 # Run one group per CPU at a time. Continue after a failed group, and fail at the end.
 run_test_groups() {
-    list_test_groups | xargs -L 1 -P "$(getconf _NPROCESSORS_ONLN)" "$ROOT/.ci/run" --in-test-group
+    local pid pids=() status=0
+    for _ in $(seq "$(getconf _NPROCESSORS_ONLN)"); do
+        take_test_groups &
+        pids+=($!)
+    done
+    # Once the other steps have finished, one more group uses the CPU time during which tests wait.
+    while [ -e "$WORK/side-steps-run" ] && [ ! -e "$WORK/all-groups-taken" ]; do sleep 1; done
+    take_test_groups || status=1
+    for pid in "${pids[@]}"; do wait "$pid" || status=1; done
+    return $status
+}
+
+# Run each group that has not been claimed by another process.
+take_test_groups() {
+    local group number=0 status=0
+    while read -r -a group; do
+        number=$((number + 1))
+        mkdir "$WORK/group-$number.taken" 2>/dev/null || continue
+        "$ROOT/.ci/run" --in-test-group "${group[@]}" </dev/null || status=1
+    done < <(list_test_groups)
+    touch "$WORK/all-groups-taken"
+    return $status
 }
 
 # Run one group, and show its output once it has finished.

@@ -20,6 +20,8 @@ unset PYTHONDONTWRITEBYTECODE
 # The lock file and pip's log are stored outside the environments, which can be deleted and
 # recreated.
 STATE=$ROOT/.venv-state
+# .ci/run installs uv here. If it exists, it installs the pinned development tools instead of pip.
+UV_VENV=$STATE/uv
 
 say() { printf '==> %s\n' "$*" >&2; }
 
@@ -194,6 +196,7 @@ logged() {
     fi
 }
 
+# make_environment [OPTION...]: create VENV. The options are passed to the venv module.
 make_environment() {
     if [ -d "$VENV" ] && [ ! -e "$VENV/.state" ] && [ -n "$(ls -A "$VENV")" ]; then
         fail "$VENV was not made by these scripts, and its Python does not run or is not the" \
@@ -202,14 +205,52 @@ make_environment() {
     rm -rf "$VENV"
     mkdir -p "$VENV"
     echo making >"$VENV/.state"
-    logged "Making $(short "$VENV") with Python $FOUND_VERSION" "$FOUND_PYTHON" -m venv "$VENV"
+    logged "Making $(short "$VENV") with Python $FOUND_VERSION" "$FOUND_PYTHON" -m venv "$@" "$VENV"
     echo made >"$VENV/.state"
+}
+
+has_uv() { [ -x "$UV_VENV/bin/uv" ]; }
+
+# Print pip's configured package sources as options for uv, which does not read pip's configuration.
+list_pip_sources() {
+    local settings name section value
+    settings=$("$UV_VENV/bin/python" -m pip config list) || return 1
+    for name in index-url extra-index-url find-links constraint cert no-index; do
+        for section in :env: install global; do
+            value=$(sed -n "s/^$section\.$name='\(.*\)'\$/\1/p" <<<"$settings")
+            [ -z "$value" ] || break
+        done
+        case $name=$value in
+            no-index= | no-index=0 | no-index=[Ff]alse | no-index=no | no-index=off) ;;
+            no-index=*) echo --no-index ;;
+            *) for value in ${value//\\n/ }; do printf '%s\n' "--$name=$value"; done ;;
+        esac
+    done
+}
+
+# uv_install ARGUMENT...: like pip install, but much faster. uv unpacks each wheel once, and
+# hard-links its files into every environment of the clone.
+uv_install() {
+    local sources
+    sources=$(list_pip_sources) || return 1
+    # The index strategy is pip's: the best version of all indexes. uv does not notice changes to
+    # the C sources, so the package is always rebuilt.
+    # shellcheck disable=SC2086  # several options
+    "$UV_VENV/bin/uv" pip install --quiet --no-config --python "$VENV_PYTHON" \
+        --cache-dir "$STATE/uv-cache" --index-strategy unsafe-best-match $sources \
+        --reinstall-package map-reduce "$@"
 }
 
 install_package() {
     local wanted=$1 what=$2 compile=--compile pip=("$VENV_PYTHON" -m pip)
     shift 2
-    if ! "$VENV_PYTHON" -c 'import pip' 2>/dev/null; then # the environment was created by another tool
+    if [ "$wanted" = requirements-dev.txt ] && has_uv; then
+        say "Installing map-reduce $what, with uv"
+        uv_install --constraint "$wanted" 'pip>=25.1' "$@" >"$STATE/uv.log" 2>&1 </dev/null 9>&- && return
+        say "uv has failed (its log: $(short "$STATE/uv.log")), so pip is used"
+    fi
+    # The environment has no pip if it was created for uv, or by another tool.
+    if ! "$VENV_PYTHON" -c 'import pip' 2>/dev/null; then
         logged "Installing pip" "$VENV_PYTHON" -m ensurepip
     fi
     pip+=(install --quiet --disable-pip-version-check --no-input)
@@ -236,12 +277,21 @@ prepare() {
     find_python
     take_lock
     if ! is_prepared "$extra"; then # another script may have installed it while we waited
-        if ! environment_fits; then make_environment; fi
+        if ! environment_fits; then
+            if has_uv; then make_environment --without-pip; else make_environment; fi
+        fi
         cd "$ROOT"
         case $extra in
             core) install_package constraints.txt "and what it needs" --editable . ;;
             certs) install_package requirements-dev.txt "and what makes certificates" --editable '.[certs]' ;;
-            test) install_package requirements-dev.txt "and its test tools" --editable . --group test ;;
+            test)
+                # Do not build the package again if scripts/demo has installed it.
+                if is_prepared core; then
+                    install_package requirements-dev.txt "and its test tools" --group test
+                else
+                    install_package requirements-dev.txt "and its test tools" --editable . --group test
+                fi
+                ;;
             browser)
                 all='core certs test browser'
                 install_package requirements-dev.txt "and what drives a browser" \

@@ -207,6 +207,33 @@ def test_simulator_script_reports_seeds_and_reproduction_command(prepared: Path)
     assert again in result.stdout
 
 
+@pytest.mark.parametrize("uv_status", [0, 1])
+def test_uv_uses_pip_sources_and_pip_is_the_fallback(clone: Path, uv_status: int) -> None:
+    settings = clone / "settings"
+    settings.write_text(
+        ":env:.index-url='file:///chosen'\n"
+        "global.index-url='file:///overridden'\n"
+        "global.find-links='\\n/a\\n/b'\n"
+        "install.no-index='false'\n"
+    )
+    tools, environment = clone / ".venv-state/uv", clone / ".venv"
+    tools.mkdir(parents=True)
+    environment.mkdir()
+    stand_in(tools / "bin", "python", f'cat "{settings}"')
+    stand_in(tools / "bin", "uv", f'echo "$*" >"{clone}/uv-call"; exit {uv_status}')
+    stand_in(environment / "bin", "python", f'echo "$*" >"{clone}/pip-call"')
+
+    assert lib(clone, "install_package requirements-dev.txt tools --group test").returncode == 0
+    uv_call = (clone / "uv-call").read_text()
+    sources = re.findall(r"--\S+=\S+|--no-index", uv_call)
+    assert sources == ["--index-url=file:///chosen", "--find-links=/a", "--find-links=/b"]
+    assert "--constraint requirements-dev.txt" in uv_call
+    if uv_status:
+        assert "requirements-dev.txt --group test" in (clone / "pip-call").read_text()
+    else:
+        assert not (clone / "pip-call").exists()
+
+
 def test_venv_not_created_by_scripts_is_not_deleted(clone: Path) -> None:
     precious = clone / ".venv/precious.txt"
     precious.parent.mkdir()
