@@ -16,9 +16,9 @@ WORKDIR /build
 COPY constraints.txt requirements-dev.txt ./
 # Containers also create certificates (compose.yaml) and serve /metrics. The packages for these
 # features are pinned in requirements-dev.txt.
-RUN pip install --no-cache-dir --disable-pip-version-check -r constraints.txt \
-    && pip install --no-cache-dir --disable-pip-version-check -c requirements-dev.txt \
-        cryptography prometheus-client
+# All bytecode is compiled once, at the end of this stage.
+RUN pip install --no-cache-dir --disable-pip-version-check --no-compile \
+    -r constraints.txt -c requirements-dev.txt cryptography prometheus-client
 # The C extension is optional (docs/decisions/0011-compiled-loops.md). If no compiler is available,
 # the package produces the same results in pure Python.
 RUN command -v gcc >/dev/null \
@@ -27,7 +27,7 @@ RUN command -v gcc >/dev/null \
 COPY LICENSE README.md pyproject.toml setup.py ./
 COPY native ./native
 COPY map_reduce ./map_reduce
-RUN pip install --no-cache-dir --disable-pip-version-check --no-deps . \
+RUN pip install --no-cache-dir --disable-pip-version-check --no-compile --no-deps . \
     && pip uninstall --quiet --yes pip setuptools \
     && find /opt/map-reduce -name __pycache__ -prune -exec rm -rf {} + \
     && python3 -m compileall -q /opt/map-reduce/lib
