@@ -6,6 +6,8 @@ import gc
 import math
 import pickle
 import random
+import subprocess
+import sys
 import tracemalloc
 from collections import Counter, OrderedDict, namedtuple
 from contextlib import suppress
@@ -239,22 +241,30 @@ def test_corrupt_bytes_are_read_safely_without_leaking_memory(lists):
 
 @pytest.mark.parametrize("lists", SEGMENTS)
 def test_failure_of_any_allocation_is_handled(lists):
-    testcapi = pytest.importorskip("_testcapi")
-    pairs = list(zip(lists[0], lists[2], strict=True))
-    outcomes = set()
-    for failing in range(150):
-        table, packed = new_table(counts=True), loops.Pairs(False)
-        testcapi.set_nomemory(failing, failing + 1)
-        try:
-            table.group(pairs)
-            table.deal(3, PRIMES[0])
-            data = loops.dump_lists(lists)
-            packed.take(data)
-            found = loops.load_lists(data), packed.groups(0, packed.group(False)[0], 99)[0]
-        except MemoryError:
-            found = None
-        finally:
-            testcapi.remove_mem_hooks()
-        assert found in (None, (lists, lists[0]))
-        outcomes.add(found is None)
-    assert outcomes == {False, True}
+    pytest.importorskip("_testcapi")
+    # This needs a separate process, because the allocation can fail in any thread.
+    program = f"""if True:
+        import _testcapi, datetime, random
+        from map_reduce.util.native import compiled
+
+        lists = {lists!r}
+        pairs = list(zip(lists[0], lists[2], strict=True))
+        outcomes = set()
+        for failing in range(150):
+            table, packed = compiled.Table(random.randbytes(16), True), compiled.Pairs(False)
+            _testcapi.set_nomemory(failing, failing + 1)
+            try:
+                table.group(pairs)
+                table.deal(3, {PRIMES[0]})
+                data = compiled.dump_lists(lists)
+                packed.take(data)
+                found = compiled.load_lists(data), packed.groups(0, packed.group(False)[0], 99)[0]
+            except MemoryError:
+                found = None
+            finally:
+                _testcapi.remove_mem_hooks()
+            assert found in (None, (lists, lists[0]))
+            outcomes.add(found is None)
+        assert len(outcomes) == 2
+    """
+    subprocess.run([sys.executable, "-c", program], check=True)

@@ -26,6 +26,11 @@ class ByFile(LoadScopeScheduling):
         return self._first_of_group[nodeid]
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    # When xdist replaces a crashed process, it requeues the finished files too, and then hangs.
+    config.option.maxworkerrestart = "0"
+
+
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> ByFile:
     config.option.loadscopereorder = False
     return ByFile(config, log)
