@@ -30,3 +30,7 @@ cd "$clone"
 "$WORK/fresh/bin/pip" install --quiet -r requirements.txt 2>&1 | tail -n 15 | mask_addresses
 "$WORK/fresh/bin/python" examples/word_count.py --file examples/sample.txt | tee "$WORK/words.txt"
 grep -q '942  words, 290 of them distinct' "$WORK/words.txt"
+
+# Deleting the environments mostly waits for the disk, so do it now instead of at the end of the run.
+cd /
+rm -rf "$clone" "$WORK/fresh" >/dev/null 2>&1 &
