@@ -11,7 +11,7 @@ from compare_releases import Comparison, accepts, compare, describe_breaks, sele
 from plain_programs import PLAIN_PROGRAMS, find_break, read_first_release
 from random_programs import draw_program, reads_saved_parquet
 from release_runs import FIRST_RUN, SECOND_RUN, UPGRADED_RUN, Difference, find_differences
-from releases import COMMITS, LAST_RELEASE, ROOT
+from releases import COMMITS, LAST_RELEASE, ROOT, SHARED_FOLDER_VARIABLE
 
 
 @pytest.mark.parametrize("accepted", ACCEPTED, ids=lambda one: one.rule.__name__)
@@ -34,7 +34,8 @@ def test_programs_generated_in_ci_cover_key_features(step):
     assert any(step in program and '"id": list(range(0))' not in program for program in programs)
 
 
-def test_comparison_fails_in_clone_without_release_commit(tmp_path):
+def test_comparison_fails_in_clone_without_release_commit(tmp_path, monkeypatch):
+    monkeypatch.delenv(SHARED_FOLDER_VARIABLE, raising=False)
     subprocess.run(["git", "init", "--quiet", "--bare", tmp_path], check=True)
     variables = {"GIT_DIR": str(tmp_path), "PYTHONPATH": str(ROOT / "tests/support")}
     command = [sys.executable, ROOT / "tests/upgrades/compare_releases.py"]
