@@ -2,92 +2,158 @@
 
     python benchmarks/run.py suite/draw
 
-The page is the only place of the results, so the picture cannot show other ones.
+The chart has a row for each alternative tool, with a dot for each program and the geometric mean.
+The page is the only source of the numbers, so the chart cannot contradict it.
 """
 
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Iterator
+from fractions import Fraction
 from html import escape
 from pathlib import Path
+from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "benchmarks/results.md"
 PICTURE = ROOT / "docs/figures/speed.svg"
 
-PANELS = {
-    "Your own functions": ("multiprocessing by hand", ("map-reduce", "DuckDB")),
-    "Built-in functions": ("DuckDB", ("map-reduce", "by hand")),
-    "One function over many items": ("the fastest other", ("server.map", "joblib")),
-}
-"""By the heading of a table: what its ratios refer to, and the columns to draw."""
 
-COLOURS = ("#1b6ca8", "#b9770e")
-WIDTH, LEFT, ROW = 760, 310, 18
-TICKS = (0.0625, 0.125, 0.25, 0.5, 1, 2, 4, 8, 16, 32)
-"""The scale is logarithmic, so that twice as slow is as far from 1 as twice as fast."""
+class Comparison(NamedTuple):
+    """A row of the chart, and the location of its numbers in the page.
 
-TICK_WIDTH = 47
+    Attributes:
+        programs: describes the programs, after their count.
+        heading: the section that contains the table.
+        table: the index of the table in that section.
+        ours: the column with map-reduce's ratios.
+        theirs: the column with the tool's ratios, or None if all ratios are relative to the tool.
+    """
 
-
-def read_rows(page: str, heading: str) -> Iterator[dict[str, str]]:
-    """Yield the results in the tables of a section; the first cell is also under ""."""
-    section = page.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    for table in (part for part in section.split("\n\n") if part.startswith("|")):
-        names, _, *rows = (
-            [cell.strip(" `") for cell in line.strip("|").split("|")] for line in table.splitlines()
-        )
-        for cells in rows:
-            if cells[1]:  # it is empty in the rows of means and ranges
-                yield {"": cells[0], **dict(zip(names, cells, strict=True))}
+    tool: str
+    programs: str
+    heading: str
+    table: int = 0
+    ours: str = "map-reduce"
+    theirs: str | None = None
 
 
-def _place(ratio: float) -> float:
-    return LEFT + TICK_WIDTH * math.log2(ratio / TICKS[0])
+CLASSICS, SUITE, LOOPS = "Classic programs", "Your own functions", "One function over many items"
+COMPARISONS = (
+    Comparison("a plain loop", "classic programs", CLASSICS),
+    Comparison("Pool or joblib", "loops, against the faster tool", LOOPS, ours="server.map"),
+    Comparison("multiprocessing by hand", "everyday jobs", SUITE),
+    Comparison("PySpark", "classic programs", CLASSICS, theirs="PySpark"),
+    Comparison("dask.bag", "classic programs", CLASSICS, theirs="dask.bag"),
+    Comparison("pandas", "jobs on a CSV file", CLASSICS, table=1, theirs="pandas"),
+    Comparison("DuckDB", "everyday jobs, against SQL", SUITE, theirs="DuckDB"),
+)
+
+WIDTH, LEFT, RIGHT, TOP, ROW = 760, 230, 730, 62, 52
+DOT_COLOR, MEAN_COLOR, NOTE_COLOR = "#1b6ca8", "#b45309", "#555"
 
 
-def _text(x: float, y: float, text: str, style: str) -> str:
-    return f'<text x="{x:.0f}" y="{y:.0f}" {style}>{escape(text)}</text>'
+def read_rows(page: str, heading: str, table: int = 0) -> Iterator[dict[str, str]]:
+    """Yield the rows of a section's table that belong to individual programs."""
+    _, found, rest = page.partition(f"\n## {heading}\n")
+    section = rest.split("\n## ")[0].strip()
+    tables = [part for part in section.split("\n\n") if part.startswith("|")]
+    if not found or table >= len(tables):
+        raise ValueError(f'{PAGE.name} has no table {table + 1} in a section "{heading}"')
+    names, _, *rows = (
+        [cell.strip(" `") for cell in line.strip("|").split("|")]
+        for line in tables[table].splitlines()
+    )
+    for cells in rows:
+        # The second cell is empty in the rows of means and ranges.
+        if cells[1]:
+            yield dict(zip(names, cells, strict=True))
 
 
-def _dot(x: float, y: float, colour: str) -> str:
-    return f'<circle cx="{x:.1f}" cy="{y:.0f}" r="4.5" fill="{colour}"/>'
+def read_ratios(page: str, comparison: Comparison) -> list[float]:
+    """Return map-reduce's time divided by the tool's time, for each program."""
+    return [
+        float(row[comparison.ours]) / (float(row[comparison.theirs]) if comparison.theirs else 1)
+        for row in read_rows(page, comparison.heading, comparison.table)
+    ]
 
 
-def draw_panel(heading: str, rows: list[dict[str, str]], top: int) -> Iterator[str]:
-    """Yield the elements of one panel, which is four rows higher than its results."""
-    reference, columns = PANELS[heading]
-    yield _text(10, top + ROW, f"{heading}: time as a ratio to {reference}", 'font-weight="bold"')
-    first, bottom = top + 2 * ROW, top + (len(rows) + 2) * ROW
-    for tick in TICKS:
-        x, colour = _place(tick), "#444" if tick == 1 else "#ddd"
-        yield f'<path d="M{x:.0f} {first - 9}V{bottom - 9}" stroke="{colour}"/>'
-        yield _text(x, bottom + 5, f"{tick:g}", 'text-anchor="middle"')
-    for number, (column, colour) in enumerate(zip(columns, COLOURS, strict=True)):
-        yield _dot(560 + 105 * number, top + ROW - 4, colour)
-        yield _text(570 + 105 * number, top + ROW, column, f'fill="{colour}"')
-    for number, row in enumerate(rows):
-        y = first + number * ROW
-        yield _text(LEFT - 20, y + 4, row[""], 'text-anchor="end"')
-        for column, colour in reversed([*zip(columns, COLOURS, strict=True)]):
-            yield _dot(_place(float(row[column])), y, colour)
+class Axis(NamedTuple):
+    """A logarithmic axis from ``2 ** lowest`` to ``2 ** highest``."""
+
+    lowest: int
+    highest: int
+
+    def x_of(self, ratio: float) -> float:
+        fraction = (math.log2(ratio) - self.lowest) / (self.highest - self.lowest)
+        return LEFT + fraction * (RIGHT - LEFT)
+
+
+def _text(x: float, y: float, text: str, anchor: str, style: str = "") -> str:
+    attributes = f'x="{x:.0f}" y="{y:.0f}" text-anchor="{anchor}" {style}'.rstrip()
+    return f"<text {attributes}>{escape(text)}</text>"
+
+
+def _dot(x: float, y: float) -> str:
+    return f'<circle cx="{x:.1f}" cy="{y:.0f}" r="4" fill="{DOT_COLOR}" fill-opacity="0.55"/>'
+
+
+def _mean_mark(x: float, y: float) -> str:
+    return f'<rect x="{x - 1.5:.1f}" y="{y - 11:.0f}" width="3" height="22" fill="{MEAN_COLOR}"/>'
+
+
+def draw_frame(axis: Axis, bottom: int) -> Iterator[str]:
+    """Yield the title, the grid with its labels, and the legend."""
+    title = "Run time of map-reduce, as a ratio to each tool"
+    yield _text(WIDTH / 2, 22, title, "middle", 'font-size="15" font-weight="bold"')
+    yield _text(axis.x_of(1) - 10, TOP - 10, "← map-reduce is faster", "end")
+    yield _text(axis.x_of(1) + 10, TOP - 10, "map-reduce is slower →", "start")
+    for exponent in range(axis.lowest, axis.highest + 1):
+        x, color = axis.x_of(2**exponent), "#ddd" if exponent else "#444"
+        yield f'<path d="M{x:.0f} {TOP}V{bottom}" stroke="{color}"/>'
+        yield _text(x, bottom + 16, str(Fraction(2) ** exponent), "middle")
+    y = bottom + 42
+    yield _dot(LEFT, y)
+    yield _text(LEFT + 10, y + 4, "one program", "start")
+    yield _mean_mark(LEFT + 120, y)
+    yield _text(LEFT + 130, y + 4, "geometric mean", "start")
+    yield _text(RIGHT, y + 4, "logarithmic scale", "end", f'fill="{NOTE_COLOR}"')
+
+
+def draw_row(comparison: Comparison, ratios: list[float], axis: Axis, y: int) -> Iterator[str]:
+    yield _text(LEFT - 20, y - 3, comparison.tool, "end", 'font-size="13" font-weight="bold"')
+    programs = f"{len(ratios)} {comparison.programs}"
+    yield _text(LEFT - 20, y + 12, programs, "end", f'font-size="11" fill="{NOTE_COLOR}"')
+    # Neighboring dots get different heights, so that equal ratios do not hide each other.
+    for number, ratio in enumerate(sorted(ratios)):
+        yield _dot(axis.x_of(ratio), y + (0, -5, 5)[number % 3])
+    mean = statistics.geometric_mean(ratios)
+    x = axis.x_of(mean)
+    yield _mean_mark(x, y)
+    # The background keeps grid lines from crossing the label.
+    yield f'<rect x="{x - 16:.0f}" y="{y - 27}" width="32" height="15" fill="white"/>'
+    label = f"{mean:.2f}" if mean < 1.2 else f"{mean:.1f}"
+    yield _text(x, y - 15, label, "middle", f'font-weight="bold" fill="{MEAN_COLOR}"')
 
 
 def draw(page: str) -> str:
-    """Return the picture for the text of the page."""
-    elements: list[str] = []
-    height = 0
-    for heading in PANELS:
-        rows = [*read_rows(page, heading)]
-        elements += draw_panel(heading, rows, height)
-        height += (len(rows) + 4) * ROW
-    start = (
+    """Return the chart for the text of the page, as SVG."""
+    rows = {comparison: read_ratios(page, comparison) for comparison in COMPARISONS}
+    exponents = [math.log2(ratio) for ratios in rows.values() for ratio in ratios]
+    axis = Axis(math.floor(min(-2, *exponents)), math.ceil(max(3, *exponents)))
+    bottom = TOP + len(rows) * ROW
+    height = bottom + 62
+    elements = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" '
-        f'font-family="sans-serif" font-size="12">\n'
-        f'<rect width="{WIDTH}" height="{height}" fill="white"/>'
-    )
-    return "\n".join([start, *elements, "</svg>\n"])
+        'font-family="sans-serif" font-size="12">',
+        f'<rect width="{WIDTH}" height="{height}" fill="white"/>',
+        *draw_frame(axis, bottom),
+    ]
+    for number, (comparison, ratios) in enumerate(rows.items()):
+        elements += draw_row(comparison, ratios, axis, TOP + number * ROW + 33)
+    return "\n".join([*elements, "</svg>\n"])
 
 
 if __name__ == "__main__":

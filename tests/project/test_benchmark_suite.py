@@ -104,3 +104,17 @@ def test_chart_matches_results_page():
     page = draw.PAGE.read_text(encoding="utf-8")
     assert len([*draw.read_rows(page, "Your own functions")]) == 16
     assert draw.PICTURE.read_text(encoding="utf-8") == draw.draw(page)
+
+
+def test_chart_divides_ratios_of_the_selected_table():
+    page = "\n\n".join(
+        [
+            "\n## Times",
+            "| program | loop, s | map-reduce |\n| --- | --- | --- |\n| `a` | 9 | 7 |",
+            "| program | loop, s | map-reduce | pandas |\n| --- | --- | --- | --- |\n"
+            "| `b` | 9 | 0.50 | 0.25 |\n| **geometric mean** |  | **0.50** | **0.25** |",
+        ]
+    )
+    assert draw.read_ratios(page, draw.Comparison("loop", "", "Times")) == [7]
+    pandas = draw.Comparison("pandas", "", "Times", table=1, theirs="pandas")
+    assert draw.read_ratios(page, pandas) == [2]
