@@ -201,7 +201,8 @@ def find_commands(running: Mapping[str, list[types.FrameType]]) -> list[Command]
 
     ``running`` maps each package to its stack frames.
     """
-    names = _group_by_package(tuple(sys.modules))
+    # Copy the dict first, because another thread can import a module while tuple() iterates.
+    names = _group_by_package(tuple(sys.modules.copy()))
     modules = {package: _list_modules(names.get(package, ())) for package in running}
     return [
         Command(package, frames, modules[package])
