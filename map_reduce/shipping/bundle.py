@@ -97,7 +97,7 @@ environment variable.
 """
 
 
-_DEFINITIONS = (type, types.FunctionType, functools._lru_cache_wrapper)
+NAMED_DEFINITIONS = (type, types.FunctionType, functools._lru_cache_wrapper)
 """Types whose instances are pickled by name."""
 
 
@@ -483,7 +483,7 @@ class BundleBuilder:
                 else self._snapshot.find_reachable(self._names)[0]
             )
             pickled = [value for _, value in self._memo.copy().values()] if self._memo else []
-            definitions = (value for value in pickled if issubclass(type(value), _DEFINITIONS))
+            definitions = (value for value in pickled if issubclass(type(value), NAMED_DEFINITIONS))
             names = names | {definition.__name__ for definition in definitions}
             changes = command.find_changes(names)
             for (module, *path), value in changes.items():

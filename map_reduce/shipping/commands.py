@@ -75,8 +75,7 @@ class Command:
         """Return the modified package variables that workers need for code that uses ``names``."""
         reached, codes = self._find_reachable(names)
         on_demand = {name for code in codes for name in _filled_on_demand(code)}
-        assigned = {name for code in self._list_own_code() for name in find_rebound_names(code)}
-        assigned -= on_demand
+        assigned = _list_assigned_names(self._list_own_code()) - on_demand
         constants = {
             path: value
             for path, value in reached.items()
@@ -106,7 +105,7 @@ class Command:
     def _select_changed(self, data: _Variables, modules: tuple[str, ...]) -> _Variables:
         """Return the variables in ``data`` that the program has changed since importing them."""
         codes = self._find_reachable(self._variables)[1] if data else ()
-        assigned = {name for code in codes for name in find_rebound_names(code)}
+        assigned = _list_assigned_names(codes)
         changed = {
             path: value
             for path, value in data.items()
@@ -163,6 +162,18 @@ class Command:
             warn_about_difference(path)
         return unsent
 
+    def warn_about_constants(self, name: str, initializer_name: str) -> None:
+        """Warn about the reassigned constants that the named function or class uses.
+
+        Skips the constants that it assigns itself, and those that the initializer uses.
+        """
+        reached, codes = self._find_reachable([name])
+        assigned = _list_assigned_names(self._list_own_code()) - _list_assigned_names(codes)
+        sent = self._find_reachable([initializer_name])[0]
+        for path in sorted(reached.keys() - sent.keys()):
+            if path[-1] in assigned and _differs_from_source(path, reached[path]):
+                warn_about_difference(path)
+
     def _find_reachable(self, names: Iterable[str]) -> tuple[_Variables, set[types.CodeType]]:
         """Return the package's variables and code objects that are reachable from these names."""
         todo = [*names]
@@ -210,6 +221,10 @@ def find_commands(running: Mapping[str, list[types.FrameType]]) -> list[Command]
         if any(THIS_LIBRARY in _imported_roots(frame.f_code) for frame in frames)
         or any(map(_uses_this_library, modules[package]))
     ]
+
+
+def _list_assigned_names(codes: Iterable[types.CodeType]) -> set[str]:
+    return {name for code in codes for name in find_rebound_names(code)}
 
 
 def _select_data(reached: _Variables, sent: _Variables) -> _Variables:

@@ -26,6 +26,7 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+from map_reduce.client.executors.command_warnings import CommandWarnings
 from map_reduce.client.loops.dependencies import BatchDependencies, CodeBytes, SharedBytes
 from map_reduce.errors import InputTypeError
 from map_reduce.execution.loops.submitted_calls import (
@@ -39,6 +40,7 @@ from map_reduce.execution.loops.submitted_calls import (
 from map_reduce.pickling.arrays import ArrayPickler
 from map_reduce.pickling.ownership import MAIN_NAMES
 from map_reduce.pickling.pickler import DeferredCall, is_array_view
+from map_reduce.shipping.bundle import NAMED_DEFINITIONS
 from map_reduce.shipping.installed_imports import select_packages
 from map_reduce.util.bytecode import global_names
 
@@ -114,6 +116,7 @@ class CallSerializer:
     Args:
         pickle_code: builds the code bundle for a set of definitions. It also receives the function
             of the call that needs them.
+        initializer: the workers' initializer, or None.
         shares_memmaps: whether :meth:`pack` sends memmaps as references to their files.
         is_inline: whether the calls run in this process, and can therefore use the original
             functions.
@@ -123,6 +126,7 @@ class CallSerializer:
         self,
         pickle_code: Callable[[Definitions, object], CodeBytes],
         *,
+        initializer: object = None,
         shares_memmaps: bool = False,
         is_inline: bool = False,
     ) -> None:
@@ -131,6 +135,7 @@ class CallSerializer:
         if shares_memmaps and not is_inline:
             self._call_pickler = _MemmapSharingPickler
         self._pickle_code = pickle_code
+        self._warnings = CommandWarnings(initializer)
         self._lock = threading.Lock()
         # Each bundle is keyed by the first definition that its calls need.
         self._bundles: dict[Hashable, CallBundle] = {}
@@ -147,6 +152,7 @@ class CallSerializer:
         """
         values = call[0], *_split_arguments(*call[1:])
         (head, *tail), pickler = _dump_or_explain(call, *values, kind=self._call_pickler)
+        self._warnings.check(pickler.imported_names)
         shared: dict[SharedBytes, None] = {}
         with self._lock:
             source = self._store_function(head, FUNCTION_BYTES_MAX, shared)
@@ -158,6 +164,7 @@ class CallSerializer:
     def pack_function(self, function: Any) -> SharedFunction:
         """Pickle a function once for many calls. Raise InputTypeError if that fails."""
         (data,), pickler = _dump_or_explain((function, (), {}), function, kind=self._map_pickler)
+        self._warnings.check(pickler.imported_names)
         shared: dict[SharedBytes, None] = {}
         with self._lock:
             source = self._store_function(data, 0, shared)
@@ -179,6 +186,7 @@ class CallSerializer:
             return with_submit_time((function.packed, arguments)), needs
         values = _split_arguments(arguments, {})
         pickles, pickler = _dump_or_explain(call, *values, kind=self._map_pickler)
+        self._warnings.check(pickler.imported_names)
         if function.parts and not function.parts.keys().isdisjoint(pickler.memo.copy()):
             # The function and its arguments share a mutable object. Pickle them together to
             # preserve that.
@@ -283,12 +291,14 @@ class CallBundle:
 class CallPickler(ArrayPickler):
     """A pickler that replaces the user's functions, classes and modules with tokens.
 
-    The replaced objects are collected in ``definitions``.
+    The replaced objects are collected in ``definitions``. ``imported_names`` has the names of the
+    functions and classes that workers import instead.
     """
 
     def __init__(self, file: Any) -> None:
         super().__init__(file)
         self.definitions: dict[Hashable, Any] = {}
+        self.imported_names: list[str] = []
 
     def reducer_override(self, value: Any) -> Any:
         if value is find_definition:
@@ -298,6 +308,8 @@ class CallPickler(ArrayPickler):
         reduced = super().reducer_override(value)
         if reduced is NotImplemented and isinstance(value, type | types.FunctionType):
             self._record_package(value.__module__ or "")
+        if reduced is NotImplemented and issubclass(type(value), NAMED_DEFINITIONS):
+            self.imported_names.append(value.__name__)
         return reduced
 
     def _record_package(self, module: str) -> None:

@@ -96,6 +96,7 @@ class ClusterExecutor(concurrent.futures.Executor):
         self._create_job = create_job = partial(_create_job, name, options, pool)
         self._packer = CallSerializer(
             partial(pickle_definitions, context.session, create_job, pool),
+            initializer=pool.preparation and pool.preparation.initializer,
             shares_memmaps=shares_memmaps,
             is_inline=is_inline,
         )

@@ -60,9 +60,9 @@ class PoolCallSerializer(CallSerializer):
     def __init__(self, session: Session, options: Options, pool: PoolArguments) -> None:
         wrap = partial(_create_job_for_definitions, options)
         self._pickle_bundle = partial(pickle_definitions, session, wrap, PoolArguments())
-        super().__init__(self._pickle_bundle)
-        self._call_pickler = _PoolPickler
         assert pool.preparation is not None
+        super().__init__(self._pickle_bundle, initializer=pool.preparation.initializer)
+        self._call_pickler = _PoolPickler
         modules = list_own_modules()
         calls = PoolCalls(pool.preparation, [module.__name__ for module in modules])
         self.job = create_loop_job("Pool", options, calls)

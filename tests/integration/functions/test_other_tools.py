@@ -85,6 +85,48 @@ def test_workers_see_option_set_by_installed_command(command, tmp_path):
     assert "Warning" not in done.stderr
 
 
+POOL_COMMAND = """
+import functools
+from map_reduce import ServerInterface
+RATE = SUBMITTED = MAPPED = CACHED = INITIALIZED = UNUSED = 1
+is_ready = False
+def scale(n): return n * RATE
+def submitted(n): return n * SUBMITTED
+def mapped(n): return n * MAPPED
+@functools.cache
+def cached(n): return n * CACHED
+def initialize(value):
+    global INITIALIZED
+    INITIALIZED = value
+def set_up():
+    global is_ready
+    is_ready = True
+def prepared(n):
+    if not is_ready: set_up()
+    return n * INITIALIZED
+def main():
+    global RATE, SUBMITTED, MAPPED, CACHED, INITIALIZED, UNUSED
+    RATE = SUBMITTED = MAPPED = CACHED = INITIALIZED = UNUSED = 5
+    set_up()
+    with ServerInterface("embedded", slots=1, quiet=True) as server:
+        with server.pool(1, initialize, (INITIALIZED,)) as pool:
+            pool.map(scale, [1, 2])
+            pool.apply(cached, [1])
+            print(pool.map(prepared, [2]))
+        with server.executor() as executor:
+            executor.submit(submitted, 1).result()
+            list(executor.map(mapped, [1]))
+"""
+
+
+def test_pool_and_executor_warn_about_constants_that_workers_miss(tmp_path):
+    write(tmp_path, SHOP | {"lib/shop/cli.py": POOL_COMMAND})
+    done = run(tmp_path, "bin/shop")
+    assert done.stdout == "[10]\n"
+    missed = re.findall(r"shop\.cli\.(\w+) has a different value", done.stderr)
+    assert missed == ["RATE", "CACHED", "SUBMITTED", "MAPPED"]
+
+
 @pytest.mark.slow
 def test_cache_key_covers_only_options_used_by_function(tmp_path):
     write(tmp_path, SHOP)
