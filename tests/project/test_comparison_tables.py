@@ -16,6 +16,8 @@ pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[2]
 PYTHON = re.compile(r"^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
+# Captures the rows of each table whose last column has our code.
+COMPARISON_TABLE = re.compile(r"\| map-reduce \|\n\| --- .*\n((?:\|.*\n)+)")
 LAST_CELL = re.compile(r"^\|.* \| `([^`]+)` \|$", re.MULTILINE)
 
 
@@ -26,8 +28,9 @@ def test_snippets_in_comparison_tables_run(name, tmp_path, monkeypatch):
     for package in ("joblib", "pandas", "pyarrow"):
         pytest.importorskip(package)
     text = (ROOT / f"docs/start/{name}.md").read_text(encoding="utf-8")
-    lines = LAST_CELL.findall(text)
-    assert len(lines) == text.count("\n| ") - 2 * text.count("\n| --- ") > 5
+    tables = "".join(COMPARISON_TABLE.findall(text))
+    lines = LAST_CELL.findall(tables)
+    assert len(lines) == tables.count("\n") > 5
     shutil.copytree(ROOT / "examples", tmp_path / "examples")
     monkeypatch.chdir(tmp_path)
     Path("page.py").write_text("".join(PYTHON.findall(text)), encoding="utf-8")

@@ -55,6 +55,8 @@ def assert_readable(cluster, blocks):
         access.close()
 
 
+# Each report waits 11 s for the paused nodes, so the test takes over a minute even without load.
+@pytest.mark.timeout(300)
 @pytest.mark.slow
 def test_ring_report_is_accurate_after_kill_pause_restart_and_leave():
     with ChaosCluster(3, seed=1, settings=QUICK) as cluster:
