@@ -18,6 +18,20 @@ from contextlib import redirect_stdout
 from pathlib import Path
 
 PROGRAM_S_MAX = 300
+ADDRESS_SPACE_BYTES_MAX = 16 << 30
+
+
+def limit_memory() -> None:
+    """Make huge allocations fail in this process and its workers, even if Linux overcommits.
+
+    A random program can multiply a string by three billion, which would exhaust the machine.
+    """
+    if sys.platform == "linux":
+        import resource
+
+        soft, hard = resource.getrlimit(resource.RLIMIT_AS)
+        if soft == resource.RLIM_INFINITY:
+            resource.setrlimit(resource.RLIMIT_AS, (ADDRESS_SPACE_BYTES_MAX, hard))
 
 
 def observe(program: str) -> dict[str, str]:
@@ -32,6 +46,7 @@ def observe(program: str) -> dict[str, str]:
 
 
 if __name__ == "__main__":
+    limit_memory()
     sys.path.append(str(Path(__file__).parents[1] / "support"))
     warnings.simplefilter("ignore")  # A new warning is no break.
     with open(sys.argv[1], "w", buffering=1) as results:
