@@ -30,6 +30,7 @@ from map_reduce.server.hostnames import (
 )
 from map_reduce.server.log_tail import WarningBuffer
 from map_reduce.server.node import Node
+from map_reduce.server.stop_signals import set_on_signal
 from map_reduce.server.tokens import credentials
 from map_reduce.system.machine import memory_bytes
 from map_reduce.system.processes.posix import (
@@ -103,8 +104,7 @@ def serve(
     stop = threading.Event()
     # Keep ignoring SIGHUP if the node was started with nohup.
     hangup = [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN else []
-    for number in (signal.SIGINT, signal.SIGTERM, *hangup):
-        signal.signal(number, lambda *_: stop.set())
+    set_on_signal(stop, [signal.SIGINT, signal.SIGTERM, *hangup])
     if lifeline:
         # A suspended node must be resumed before it can stop. Set this up early, because the parent
         # can suspend the node as soon as it is ready.

@@ -20,6 +20,7 @@ from map_reduce.server.discovery import (
     remove_cluster_file,
     write_cluster_file,
 )
+from map_reduce.server.stop_signals import set_on_signal
 from map_reduce.server.tokens import credentials
 from map_reduce.session.cluster import connect
 from map_reduce.session.local_cluster import LocalCluster
@@ -37,8 +38,7 @@ def run_in_foreground(nodes: int, first_port: int, slots: int | None) -> int:
         NoNodeError: a node did not start.
     """
     stop = threading.Event()
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, lambda *_: stop.set())
+    set_on_signal(stop, [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
     path = cluster_file_path()
     check_no_cluster_running(path)
     make_cluster_folder(path)

@@ -51,3 +51,34 @@ def test_node_started_with_nohup_ignores_sighup() -> None:
         node.send_signal(signal.SIGTERM)
     ignored = int(status.partition("SigIgn:")[2].split()[0], 16)
     assert ignored & 1 << (signal.SIGHUP - 1)
+
+
+SIGNALS_ITSELF_WHILE_WAITING = """
+import signal
+import sys
+import threading
+
+from map_reduce.cli.entry_point import main
+
+def signal_when_main_loop_waits(frame, event, _):
+    # Event.wait holds the event's lock when it calls Condition.wait.
+    if event == "call" and frame.f_code is threading.Condition.wait.__code__:
+        if frame.f_back.f_back.f_code.co_name in ("serve", "run_in_foreground"):
+            sys.setprofile(None)
+            signal.raise_signal(signal.SIGTERM)
+
+sys.setprofile(signal_when_main_loop_waits)
+sys.exit(main(sys.argv[1:]))
+"""
+
+
+@pytest.mark.parametrize("command", [["node"], ["cluster", "--nodes", "1"]], ids=lambda c: c[0])
+def test_signal_stops_command_while_main_thread_holds_lock_of_stop_event(command) -> None:
+    ended = subprocess.run(
+        [sys.executable, "-c", SIGNALS_ITSELF_WHILE_WAITING, *command, "--port", "0"],
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+    assert ended.returncode == 0, ended.stderr
+    assert "is up" in ended.stdout
