@@ -165,16 +165,20 @@ class Command:
     def warn_about_constants(self, name: str, initializer_name: str) -> None:
         """Warn about the reassigned constants that the named function or class uses.
 
-        Skips the constants that it assigns itself, and those that the initializer uses.
+        Skips the constants that it assigns itself, and those that the initializer uses. Also skips
+        proxies, because a warning must not run user code.
         """
-        reached, codes = self._find_reachable([name])
-        assigned = _list_assigned_names(self._list_own_code()) - _list_assigned_names(codes)
-        sent = self._find_reachable([initializer_name])[0]
+        reached, codes = self._find_reachable([name], skip_proxies=True)
+        own_code = self._list_own_code(skip_proxies=True)
+        assigned = _list_assigned_names(own_code) - _list_assigned_names(codes)
+        sent = self._find_reachable([initializer_name], skip_proxies=True)[0]
         for path in sorted(reached.keys() - sent.keys()):
             if path[-1] in assigned and _differs_from_source(path, reached[path]):
                 warn_about_difference(path)
 
-    def _find_reachable(self, names: Iterable[str]) -> tuple[_Variables, set[types.CodeType]]:
+    def _find_reachable(
+        self, names: Iterable[str], *, skip_proxies: bool = False
+    ) -> tuple[_Variables, set[types.CodeType]]:
         """Return the package's variables and code objects that are reachable from these names."""
         todo = [*names]
         seen = set()
@@ -186,12 +190,12 @@ class Command:
                 seen.add(name)
                 for path, value in self._variables.get(name, ()):
                     reached[path] = value
-                    new = {*_iter_code(value, self._package)} - codes
+                    new = {*_iter_code(value, self._package, skip_proxies)} - codes
                     codes |= new
                     todo += (word for code in new for word in names_and_strings_in(code))
         return reached, codes
 
-    def _list_own_code(self) -> set[types.CodeType]:
+    def _list_own_code(self, *, skip_proxies: bool = False) -> set[types.CodeType]:
         """Return the code of the running functions and of the functions they refer to by name."""
         running = {
             frame.f_code
@@ -204,7 +208,7 @@ class Command:
             for name in code.co_names
             for _, value in self._variables.get(name, ())
         )
-        return running | {code for value in named for code in _iter_code(value, self._package)}
+        return running.union(*(_iter_code(value, self._package, skip_proxies) for value in named))
 
 
 def find_commands(running: Mapping[str, list[types.FrameType]]) -> list[Command]:
@@ -353,7 +357,9 @@ def _iter_variables(module: types.ModuleType) -> Iterator[tuple[AttributePath, A
                         yield (module.__name__, name, inner), member
 
 
-def _iter_code(value: Any, package: str, depth: int = 5) -> Iterator[types.CodeType]:
+def _iter_code(
+    value: Any, package: str, skip_proxies: bool, depth: int = 5
+) -> Iterator[types.CodeType]:
     """Yield the package's code objects found in a function, class, instance or container."""
     kind = type(value)
     parts: list[Any] = []
@@ -370,7 +376,8 @@ def _iter_code(value: Any, package: str, depth: int = 5) -> Iterator[types.CodeT
     elif kind is functools.partial:
         parts.append(value.func)
     elif kind.__dictoffset__ and kind is not types.ModuleType:
-        attributes = object.__getattribute__(value, "__dict__")
+        is_skipped = skip_proxies and _is_proxy(kind)
+        attributes = {} if is_skipped else object.__getattribute__(value, "__dict__")
         parts += (attributes[name] for name in _WRAPPED_ATTRIBUTES if name in attributes)
     if kind is types.FunctionType and _root_of(value.__globals__.get("__name__")) == package:
         yield value.__code__
@@ -383,7 +390,13 @@ def _iter_code(value: Any, package: str, depth: int = 5) -> Iterator[types.CodeT
     for part in parts if depth else ():
         # Skip a class's own instances, such as enum members, which lead back to the class.
         if not (issubclass(kind, type) and type(part) is value):
-            yield from _iter_code(part, package, depth - 1)
+            yield from _iter_code(part, package, skip_proxies, depth - 1)
+
+
+def _is_proxy(kind: type) -> bool:
+    """Return whether reading an instance's ``__dict__`` runs Python code."""
+    descriptor = inspect.getattr_static(kind, "__dict__", None)
+    return type(descriptor) not in (types.GetSetDescriptorType, types.MemberDescriptorType)
 
 
 _filled_on_demand = functools.lru_cache(maxsize=1 << 12)(find_lazily_initialised)
@@ -394,8 +407,20 @@ def _differs_from_source(path: AttributePath, value: Any) -> bool:
     constants = _read_constants(sys.modules[path[0]])
     if path[1:] not in constants:
         return False
-    constant = constants[path[1:]]
-    return type(value) is not type(constant) or repr(value) != repr(constant)
+    return not _equals_literal(value, constants[path[1:]])
+
+
+def _equals_literal(value: Any, literal: Any) -> bool:
+    """Return whether a value has a literal's types and contents, without running user code."""
+    kind = type(literal)
+    if type(value) is not kind:
+        return False
+    if kind is dict:
+        return _equals_literal([*value.items()], [*literal.items()])
+    if kind in (tuple, list, set):
+        return len(value) == len(literal) and all(map(_equals_literal, value, literal))
+    # Unlike ==, repr distinguishes 0.0 from -0.0.
+    return repr(value) == repr(literal) if kind in (float, complex) else bool(value == literal)
 
 
 @functools.cache

@@ -9,7 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
+from types import MethodType
+from typing import Any
 
+from map_reduce.shipping.bundle import NAMED_DEFINITIONS
 from map_reduce.shipping.script import running_commands
 
 
@@ -21,8 +24,7 @@ class CommandWarnings:
     """
 
     def __init__(self, initializer: object = None) -> None:
-        function = initializer.func if isinstance(initializer, partial) else initializer
-        self._initializer_name = getattr(function, "__name__", "")
+        self._initializer_name = _find_name(initializer)
         self._checked: set[str] = set()
 
     def check(self, names: Iterable[str]) -> None:
@@ -33,3 +35,15 @@ class CommandWarnings:
                 self._checked.add(name)
                 for command in running_commands():
                     command.warn_about_constants(name, self._initializer_name)
+
+
+def _find_name(function: Any) -> str:
+    """Return the name of the function or class behind a callable, without running user code."""
+    kind = type(function)
+    if issubclass(kind, partial):
+        return _find_name(function.func)
+    if kind is MethodType:
+        return _find_name(function.__func__)
+    definition = function if issubclass(kind, NAMED_DEFINITIONS) else kind
+    # An lru_cache wrapper has no name if it wraps a partial.
+    return str(getattr(definition, "__name__", ""))

@@ -127,6 +127,38 @@ def test_pool_and_executor_warn_about_constants_that_workers_miss(tmp_path):
     assert missed == ["RATE", "CACHED", "SUBMITTED", "MAPPED"]
 
 
+COMMAND_WITH_HOOKS = """
+from map_reduce import Pool
+MODULUS = 0
+SOURCES = (None,)
+UNCHANGED = (1, [2.0, {"a": {3}}])
+class Source:
+    def __repr__(self): raise RuntimeError("repr")
+class Proxy:
+    @property
+    def __dict__(self): raise RuntimeError("not configured")
+    def get(self): return 2
+class Initializer:
+    __name__ = ["not", "a", "string"]
+    def __call__(self): pass
+settings = Proxy()
+def scale(n): return n * settings.get() if n else (MODULUS, SOURCES, UNCHANGED)
+def main():
+    global MODULUS, SOURCES, UNCHANGED
+    MODULUS, SOURCES, UNCHANGED = 10**5000, (Source(),), (1, [2.0, {"a": {3}}])
+    with Pool(1, Initializer()) as pool:
+        print(pool.map(scale, [1, 2]))
+"""
+
+
+def test_search_for_missed_constants_runs_no_user_code(tmp_path):
+    write(tmp_path, SHOP | {"lib/shop/cli.py": COMMAND_WITH_HOOKS})
+    done = run(tmp_path, "bin/shop")
+    assert done.stdout == "[2, 4]\n"
+    missed = re.findall(r"shop\.cli\.(\w+) has a different value", done.stderr)
+    assert missed == ["MODULUS", "SOURCES"]
+
+
 @pytest.mark.slow
 def test_cache_key_covers_only_options_used_by_function(tmp_path):
     write(tmp_path, SHOP)
