@@ -87,6 +87,10 @@ def test_runs_wait_for_restarting_gpu_node_across_takeovers(tmp_path, monkeypatc
             with pytest.raises(NoNodeError, match="no node has that many GPUs"):
                 server.read(ITEMS, options=GPU).map(abs).collect()
 
+            # The cached loop warns only when its first long poll returns.
+            eventually(lambda: count_warnings() >= len(runs) or any(run.done() for run in runs))
+            assert count_warnings() >= len(runs)
+
             # A master that has never seen the GPU node dies too.
             ring.await_copies()
             ring.restart(eventually(lambda: find_master(job)))
@@ -96,4 +100,3 @@ def test_runs_wait_for_restarting_gpu_node_across_takeovers(tmp_path, monkeypatc
             ring.restart(gpu_node)
             results = [run.result(WAIT_S) for run in runs]
             assert results == [ITEMS, {0: sum(ITEMS)}, 2, list(many[1:])]
-            assert count_warnings() >= len(runs)
