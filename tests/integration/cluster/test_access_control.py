@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import os
-import signal
 import stat
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -135,17 +133,11 @@ def test_ring_supports_certificate_renewal_and_enforces_roles(
         assert [one.process.wait(WAIT_S) for one in cluster.nodes] == [0, 0]
 
 
-@pytest.fixture
-def own_handlers() -> Iterator[None]:
-    """The command of a node leaves its process with handlers that end a node."""
-    before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
-    yield
-    for number, handler in before.items():
-        signal.signal(number, handler)
-
-
-@pytest.mark.usefixtures("own_handlers")
-def test_non_loopback_node_requires_certificates(capsys: pytest.CaptureFixture[str]) -> None:
+def test_non_loopback_node_requires_certificates(
+    capsys: pytest.CaptureFixture[str], monkeypatch
+) -> None:
+    # The signal handlers and their thread would stay in pytest's process.
+    monkeypatch.setattr("map_reduce.server.serve.set_on_signal", lambda *_: None)
     # Not "--host 0.0.0.0", which no node may listen on with certificates either.
     for host, named in ("0.0.0.0", "ADDRESS"), ("192.0.2.1", "192.0.2.1"):
         assert main(["node", "--host", host]) == 2
