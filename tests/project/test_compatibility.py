@@ -104,7 +104,6 @@ UNRECORDED_HELPERS = {
     "map_reduce.mrjob.step.SparkStep.needs",
     "map_reduce.mrjob.step.identity_mapper",
     "map_reduce.mrjob.step.identity_reducer",
-    "map_reduce.server.configs.DefaultSeconds",
 }
 """Internal helpers that look public, but are in no release's record. Do not add any."""
 

@@ -23,6 +23,7 @@ COMMITS = {
     "0.5.0": "48b7ed9f",
     "0.6.0": "ec5b2532",
     "0.7.0": "efea5b5c",
+    "0.8.0": "98134951",
 }
 """The commit of each release, from the oldest to the newest."""
 
