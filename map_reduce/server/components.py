@@ -505,8 +505,15 @@ def _build_masters(
         store_stage=partial(store_stage, cache.store, ring.blocks, local.scratch.path),
         has_engine=local.remote_workers is not None,
     )
-    ttl_s = base.config.result_ttl_s
-    retention = Retention(ttl_s, is_default=isinstance(ttl_s, DefaultSeconds))
-    masters = MasterRegistry(context, local.store, retention=retention)
+    masters = MasterRegistry(context, local.store, retention=choose_retention(base.config))
     base.closers.callback(masters.close)
     return masters
+
+
+def choose_retention(config: NodeConfig) -> Retention:
+    """Return how long a node with these settings keeps the results of jobs."""
+    ttl_s = config.result_ttl_s
+    # Identity distinguishes the default from an equal value that the user has set. The default is
+    # a plain float, because YAML and msgspec reject subclasses.
+    is_default = ttl_s is NodeConfig.result_ttl_s or isinstance(ttl_s, DefaultSeconds)
+    return Retention(ttl_s, is_default=is_default)

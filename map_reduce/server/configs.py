@@ -41,7 +41,7 @@ Config = TypeVar("Config", bound="_Settings")
 
 
 class DefaultSeconds(float):
-    """A default duration. Its type distinguishes it from an equal value that the user has set."""
+    """The type of the default ``result_ttl_s`` in 0.8.0. Such a value still means "unset"."""
 
 
 def _setting(
@@ -293,7 +293,7 @@ class NodeConfig(_Settings):
         description="user that workers run as, if the node is root; unset: the node's",
     )
     result_ttl_s: float = _setting(
-        DefaultSeconds(3600),
+        3600.0,
         "RESULT_TTL",
         1,
         365 * 86400,

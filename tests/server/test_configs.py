@@ -9,6 +9,7 @@ import pytest
 
 from map_reduce.errors import ConfigError
 from map_reduce.server import configs
+from map_reduce.server.components import choose_retention
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 
 
@@ -28,8 +29,16 @@ def test_default_result_ttl_is_distinguishable_from_same_explicit_value():
     default = dataclasses.replace(NodeConfig.from_environment({}), slots=1)
     explicit = NodeConfig.from_environment({"MR_RESULT_TTL": "3600"})
     assert default.result_ttl_s == explicit.result_ttl_s == 3600.0
-    assert isinstance(default.result_ttl_s, configs.DefaultSeconds)
-    assert not isinstance(explicit.result_ttl_s, configs.DefaultSeconds)
+    assert choose_retention(default).is_default
+    assert choose_retention(NodeConfig(result_ttl_s=configs.DefaultSeconds(3600))).is_default
+    assert not choose_retention(explicit).is_default
+    assert not choose_retention(NodeConfig(result_ttl_s=3600.0)).is_default
+
+
+@pytest.mark.parametrize("config", [ClusterConfig, NodeConfig])
+def test_default_settings_have_plain_types_that_serializers_accept(config):
+    types = {type(value) for value in dataclasses.astuple(config())}
+    assert types <= {int, float, str, type(None)}
 
 
 def test_each_setting_has_its_environment_variable():
