@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import (
     Callable,
     Iterator,
@@ -15,7 +16,6 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from map_reduce.client.jobs.job_control import EarlierJob
-from map_reduce.client.jobs.monitor import JobMonitor
 from map_reduce.client.jobs.submission import equal_job_policy
 from map_reduce.client.pipeline import explain, steps
 from map_reduce.client.pipeline.arguments import (
@@ -84,8 +84,7 @@ class Actions(Generic[T_co]):
         self._runner = runner
         self._step = step
         self._options = options
-        # Keep the monitor rather than the handle, which would keep the fetched items alive.
-        self._last_run: JobMonitor | None = None
+        self._last_run: explain.LastRun | None = None
 
     def __repr__(self) -> str:
         return explain.describe_steps(self._step)
@@ -220,8 +219,9 @@ class Actions(Generic[T_co]):
 
         first = () if initial is _NO_VALUE else (initial,)
         last = reducing.add_fold(self._step, function, first)
-        handle = Actions(self._runner, last, self._options)._run("reduce()", plan.StoreItems())
-        self._last_run = handle._monitor
+        folding: Actions[Any] = Actions(self._runner, last, self._options)
+        handle = folding._run("reduce()", plan.StoreItems())
+        self._last_run = folding._last_run
         folded: U = reducing.await_fold_result(handle, first)
         return folded
 
@@ -396,7 +396,7 @@ class Actions(Generic[T_co]):
             reuse = self._runner.forecast_reuse(planned, options)
         division = decide_division(planned._replace(is_for_script=True), options)
         text = explain.describe_plan(planned, reuse, division.find_reason())
-        return explain.with_last_run(text, self._last_run.final_status if self._last_run else None)
+        return explain.with_last_run(text, self._last_run)
 
     def estimate(self) -> Estimate:
         """Return how many calls the next run would make, for each step that makes calls.
@@ -545,6 +545,7 @@ class Actions(Generic[T_co]):
 
         If ``runs`` is true, first run the parts of the pipeline that need separate jobs.
         """
+        started_s = time.monotonic()
         finished: list[EarlierJob] = []
 
         def get_items(step: steps.LimitStep | steps.PersistStep) -> Any:
@@ -568,7 +569,8 @@ class Actions(Generic[T_co]):
             persists=persists,
             is_earlier_job=self._is_earlier_job,
         )
-        return planned._replace(earlier_jobs=tuple(finished))
+        planning_s = time.monotonic() - started_s
+        return planned._replace(earlier_jobs=tuple(finished), planning_s=planning_s)
 
     def _start_persisted(self) -> PipelineHandle[T_co]:
         planned = self._plan("persist()", plan.StoreItems(), persists=True)
@@ -587,9 +589,11 @@ class Actions(Generic[T_co]):
     def _start(
         self, planned: PlanWithSources, name: str = "", staging: Staging | None = None
     ) -> PipelineHandle[Any]:
+        started_s = time.monotonic()
         handle = self._runner.start(planned, self._options, name, staging)
+        submission_s = time.monotonic() - started_s
         handle._earlier_jobs = planned.earlier_jobs
-        self._last_run = handle._monitor
+        self._last_run = explain.LastRun(handle._monitor, planned.planning_s + submission_s)
         return handle
 
     def _run_for_table(self, action: str, names: Sequence[str] | None) -> Any:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from functools import partial
+from typing import NamedTuple
 
+from map_reduce.client.jobs.monitor import JobMonitor
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.planning.planner import PlanWithSources
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.client.reporting.formatting import format_duration
 from map_reduce.client.reporting.idle_slots import Reason
 from map_reduce.execution.pipeline import plan
-from map_reduce.messages import JobStatus
 from map_reduce.reducers.dicts import _DictReducer
 from map_reduce.reducers.figures import FiguresReducer
 from map_reduce.reducers.ready_made import MEAN, SUM
@@ -81,15 +82,30 @@ def describe_plan(
     return PlanText("\n".join(lines))
 
 
-def with_last_run(planned: PlanText, status: JobStatus | None) -> PlanText:
+class LastRun(NamedTuple):
+    """The job of a pipeline's latest action.
+
+    Attributes:
+        monitor: the job's monitor. Unlike a handle, it does not keep the fetched items alive.
+        preparation_s: the time from the action's start until its job was submitted.
+    """
+
+    monitor: JobMonitor
+    preparation_s: float
+
+
+def with_last_run(planned: PlanText, last: LastRun | None) -> PlanText:
     """Append the metrics of the last finished run, if any, to a plan description."""
-    if status is None:
+    if last is None or (status := last.monitor.final_status) is None:
         return planned
     from map_reduce.client.explain import explain_from_metrics
 
     run = explain_from_metrics(status.figures, status.progress, combines=None, tally=status.tally)
+    job_s = status.progress.elapsed_s
     heading = (
-        f"last run, {status.progress.phase} after {format_duration(status.progress.elapsed_s)}"
+        f"last run, {status.progress.phase} after {format_duration(last.preparation_s + job_s)}: "
+        f"{format_duration(last.preparation_s)} for preparing the input and for earlier jobs, "
+        f"{format_duration(job_s)} for this job"
     )
     return PlanText("\n".join([planned, heading, *str(run).splitlines()[1:]]))
 

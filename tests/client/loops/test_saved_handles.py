@@ -43,4 +43,4 @@ def test_task_output_files_can_be_saved_again_until_released(server, tmp_path):
 def test_pipeline_save_releases_its_run(server, tmp_path):
     pipeline = server.read([1, 2]).map(abs)
     pipeline.save(tmp_path / "out")
-    assert pipeline._last_run.is_released
+    assert pipeline._last_run.monitor.is_released

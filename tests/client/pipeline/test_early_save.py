@@ -24,7 +24,7 @@ def server():
 
 
 def last_stage(pipeline):
-    return pipeline._last_run.final_status.progress.stages[-1]
+    return pipeline._last_run.monitor.final_status.progress.stages[-1]
 
 
 def numbers_in(paths):
@@ -55,7 +55,7 @@ def test_reduce_tasks_write_same_files_as_separate_save_stage(server, tmp_path, 
     assert files == [*map(Path.read_bytes, late.save(tmp_path / "late", **options))]
     assert last_stage(early).records == 0
     assert last_stage(late).records >= len(ROWS)
-    assert early._last_run.final_status.tally.steps[-1].items_in == last_stage(late).records
+    assert early._last_run.monitor.final_status.tally.steps[-1].items_in == last_stage(late).records
 
 
 @pytest.mark.long

@@ -100,7 +100,7 @@ def test_sorted_save_survives_node_death_during_file_write(tmp_path):
             finally:
                 gate.touch()
             saved = saving.result(WAIT_S)
-        assert pipeline._last_run.final_status.progress.stages[-1].records < len(lines)
+        assert pipeline._last_run.monitor.final_status.progress.stages[-1].records < len(lines)
     assert "".join(map(Path.read_text, saved)).split() == sorted(lines)
     assert sorted(out.iterdir()) == saved
 

@@ -1,11 +1,14 @@
 """After a run, each step is named with its items in and out, and with its share of the time."""
 
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 from waiting import take_time
 
 from map_reduce import Csv, Options, Parquet, reducers
 from map_reduce.client.pipeline import actions
+from map_reduce.client.reporting.formatting import format_duration
 from map_reduce.execution.pipeline.step_meter import StepMap
 from map_reduce.messages import PastJob, Progress, Tally
 from map_reduce.messages.tally import STEPS_MAX, StepFigures
@@ -195,3 +198,19 @@ def test_only_slowest_steps_are_kept_if_there_are_thousands():
     stored = decode_entry(encode_entry(past))
     assert stored.name == past.name
     assert stored.tally.steps[-2] == tally.steps[-2]
+
+
+@pytest.mark.parametrize("persists", [False, True])
+def test_duration_of_last_run_includes_generators_and_earlier_jobs(read, monkeypatch, persists):
+    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr(actions, "time", clock)
+
+    def generate():
+        clock.now_s += 12
+        yield 1
+
+    pipeline = read(generate()).map(abs)
+    if persists:
+        pipeline = pipeline.persist().map(abs)
+    assert pipeline.collect() == [1]
+    assert f": {format_duration(12)} for preparing the input" in pipeline.explain()

@@ -85,6 +85,7 @@ class PlanWithSources(NamedTuple):
         is_for_script: whether only the script reads the result, so that its parts cannot
             determine the tasks or cache keys of another job.
         is_awaited: as in ``PipelineStages``.
+        planning_s: the time that planning took, including the earlier jobs.
 
     The other flags are as in ``StagePlan`` and ``PipelineProgram``.
     """
@@ -103,6 +104,7 @@ class PlanWithSources(NamedTuple):
     # computed on demand.
     is_copied: Callable[[steps.SourceFacts], bool] = lambda _: False
     call_columns: CallColumns = ()
+    planning_s: float = 0.0
 
 
 def plan_pipeline(
