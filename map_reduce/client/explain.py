@@ -42,6 +42,11 @@ SHUFFLE_RATIO_HIGH = 1.0
 
 TASK_SKEW_HIGH = 3.0
 
+STRAGGLER_FRACTION_MIN = 0.75
+"""Minimum duration of a reported task, as a fraction of a perfectly balanced map phase."""
+
+STRAGGLER_S_MIN = 1.0
+
 PROFILE_LINES_MAX = 15
 
 
@@ -546,17 +551,23 @@ def _list_hints(explanation: Explanation, combines: bool | None) -> list[str]:
             "the job shuffles more data than it reads: pass combine= if reducing partial results "
             "gives the same result as reducing all values at once"
         )
-    if (
-        explanation.kind != "estimated"
-        and len(with_tasks) <= 1
-        and explanation.map_tasks.count > 2
-        and explanation.map_tasks.skew > TASK_SKEW_HIGH
-    ):
+    if explanation.kind != "estimated" and len(with_tasks) <= 1 and _has_straggler(explanation):
         advice.append(
             f"one map task took {format_duration(explanation.map_tasks.largest)}, the median one "
             f"{format_duration(explanation.map_tasks.median)}"
         )
     return advice + _list_time_hints(explanation, combines)
+
+
+def _has_straggler(explanation: Explanation) -> bool:
+    """Return whether one map task was slow enough to delay the job.
+
+    Skew alone does not show that, because a job's first and last tasks are small by design.
+    """
+    tasks = explanation.map_tasks
+    balanced_s = tasks.total / max(1, explanation.slots)
+    threshold_s = max(STRAGGLER_S_MIN, STRAGGLER_FRACTION_MIN * balanced_s)
+    return tasks.count > 2 and tasks.skew > TASK_SKEW_HIGH and tasks.largest >= threshold_s
 
 
 def _list_time_hints(explanation: Explanation, combines: bool | None) -> list[str]:
