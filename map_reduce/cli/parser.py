@@ -70,8 +70,21 @@ def build_parser() -> Parser:
     _add_node(commands)
     _add_dashboard(commands)
     _add_certs(commands)
+    _describe_subcommands(parser)
     group_commands_in_help(parser, commands)
     return parser
+
+
+def _describe_subcommands(parser: argparse.ArgumentParser) -> None:
+    """Show each subcommand's summary in its own ``--help``, unless it has a description."""
+    for action in parser._actions:
+        if not isinstance(action, argparse._SubParsersAction):
+            continue
+        for choice in action._choices_actions:
+            command = action.choices[choice.dest]
+            if choice.help and not command.description:
+                command.description = f"{choice.help[0].upper()}{choice.help[1:]}."
+            _describe_subcommands(command)
 
 
 def _add_cache(commands: Any) -> None:
