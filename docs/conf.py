@@ -50,6 +50,8 @@ toc_object_entries = False  # the entries have headings
 
 html_theme = "furo"
 html_title = f"map-reduce {release}"
+html_static_path = ["static"]
+html_css_files = ["tables.css"]
 html_copy_source = False
 html_show_sourcelink = False
 
