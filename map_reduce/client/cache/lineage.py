@@ -9,7 +9,7 @@ splits of a stage's output can only ever match exactly those splits.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from map_reduce._version import PYTHON
@@ -41,6 +41,8 @@ class Lineage:
 
     Args:
         lost: the stages that must run although they have a manifest, because their output is gone.
+        pending: the stages that another job stores. Equal stages get their editions, so that the
+            keys of later stages can be compared with that job's keys.
     """
 
     def __init__(
@@ -51,6 +53,7 @@ class Lineage:
         store: StageStore,
         skip: Skip | None,
         lost: frozenset[int] = frozenset(),
+        pending: Iterable[CachedStage] = (),
     ) -> None:
         self._pipeline = pipeline
         self._planned = dict(enumerate(pipeline.stages, 1))
@@ -58,9 +61,10 @@ class Lineage:
         self._sources = sources
         self._skip = skip
         self.stages: dict[int, CachedStage] = {}
+        editions = {stage.key: stage.edition for stage in pending}
         for number in range(1, len(codes)):
             key, stored = self._find(number, store)
-            if number in lost:
+            if number in lost or key in editions:
                 stored = None
             if (
                 stored is not None
@@ -75,7 +79,7 @@ class Lineage:
             self.stages[number] = CachedStage(
                 number,
                 key,
-                os.urandom(16).hex() if stored is None else stored.edition,
+                editions.get(key, os.urandom(16).hex()) if stored is None else stored.edition,
                 self._skip_signature(number),
                 self._keeps_output(number),
                 tuple(stamp for content in contents for stamp in content.stamps),

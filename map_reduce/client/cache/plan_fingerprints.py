@@ -82,6 +82,12 @@ def describe_stages(
     return codes
 
 
+def has_functions(parts: Iterable[PlanPart]) -> bool:
+    """Return whether any of these parts of a plan calls a function that the user has passed."""
+    values = (value for part in parts for value in get_cache_key_fields(part)[1])
+    return any(callable(field) for value in values for field in _unwrap(value, has_types=True))
+
+
 def _list_output_parts(stage: plan.PlannedStage) -> tuple[list[PlanPart], str]:
     """Return the operations that a stage applies to its feeds' pairs, and its storage format."""
     output = stage.output

@@ -1,13 +1,15 @@
-"""Makes a cached run wait for an identical job that an earlier script left running on the cluster.
+"""Makes a cached run wait for reusable work that an earlier script left running on the cluster.
 
 Otherwise both jobs would make the remaining calls (``docs/decisions/0073-a-rerun-waits.md``).
 
 - A cached job has a *work key*: a digest of its owner, its input and its cached code. Nodes include
-  the key in their job listings. Jobs with the same work key are *equal*.
+  the key in their job listings. Jobs with the same work key are *equal*, although their later steps
+  can differ.
 - A script *claims* each of its cached jobs (``session/claims.py``). The claim is dropped when the
   process exits, and on Ctrl-C.
-- If an equal job is running without a claim, a new run blocks until that job has finished. Only
-  then does the run query the cache and submit its own job.
+- If an equal job is running without a claim, a new run blocks while that job has unfinished work
+  that the run can reuse (``reusable_work.py``). Only then does the run query the cache and submit
+  its own job.
 - A waiting run has a claim with a *ticket*, the time at which the run started. Later runs wait for
   that run and then for its job, so only one run continues the work of a job that has failed.
 - The wait ends early if the awaited jobs stop making progress.
@@ -16,16 +18,26 @@ Otherwise both jobs would make the remaining calls (``docs/decisions/0073-a-reru
 
 from __future__ import annotations
 
+import contextlib
+import math
 import time
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from map_reduce.client.cluster.job_poller import JobPoller
 from map_reduce.client.cluster.outage import Outage
-from map_reduce.client.reporting.formatting import short_id
+from map_reduce.client.jobs.reusable_work import (
+    ListKeys,
+    SharedWork,
+    find_current_stage,
+    find_shared_work,
+)
+from map_reduce.client.progress import format_time
+from map_reduce.client.reporting.formatting import printable, short_id
 from map_reduce.client.reporting.progress_bar import print_notice
 from map_reduce.dht.transport.threads import map_concurrently
 from map_reduce.errors import ClusterError, JobLostError, Refused, Unreachable
-from map_reduce.messages import CLAIM_PREFIX, ENDED, JobLine, NodeStatus, Progress
+from map_reduce.messages import CLAIM_PREFIX, ENDED, JobLine, JobStatus, NodeStatus, Progress, Stage
+from map_reduce.scheduling.master.specification import decode_specification
 from map_reduce.session.claims import Claim
 from map_reduce.session.cluster import Session
 
@@ -53,8 +65,97 @@ Further jobs are claimed only when the script waits for them.
 NO_TICKET = 0
 """The ticket value in the claim of a job that has already been submitted."""
 
-WorkDone = tuple[float, int, int]
-"""A job's completed fraction, and its numbers of finished records and items."""
+TIME_LEFT_INTERVAL_S = 300.0
+"""Interval between the notices of an awaited job's remaining time."""
+
+Predecessors = dict[str, JobStatus | None]
+"""Earlier runs by job id, each with its job's status, or None if the run is itself waiting."""
+
+
+class EarlierJobs:
+    """Decides which equal jobs are still useful to a new run, and reports them to the user.
+
+    Args:
+        stages, list_keys: describe the new run.
+    """
+
+    def __init__(
+        self, session: Session, stages: Sequence[Stage], list_keys: ListKeys | None
+    ) -> None:
+        self._session = session
+        self._stages = stages
+        self._list_keys = list_keys
+        self._shared: dict[str, set[SharedWork]] = {}
+        self._obsolete: set[str] = set()
+        self._printed: set[str] = set()
+        self._next_estimate_s = 0.0
+
+    def drop_obsolete(self, runs: Predecessors) -> Predecessors:
+        """Return the runs that may have reusable work left, and print how to cancel the others."""
+        for job_id, status in runs.items():
+            if status is not None and self._list_awaited_work(status) == []:
+                self._obsolete.add(job_id)
+                self._print_once(
+                    f"job {short_id(job_id)} of an earlier run is still running, but this run "
+                    "cannot reuse its remaining work and does not wait for it. To cancel that "
+                    f"job: {_format_cancel_command(self._session, job_id)}"
+                )
+        return {job_id: status for job_id, status in runs.items() if job_id not in self._obsolete}
+
+    def report_wait(self, runs: Predecessors) -> None:
+        """Print which runs the new run is waiting for, and why."""
+        jobs = [status for status in runs.values() if status is not None]
+        if not jobs and not self._printed:
+            self._print_once("waiting for an earlier run of the same work, which is about to start")
+        for status in jobs:
+            self._report_job(status)
+
+    def _report_job(self, status: JobStatus) -> None:
+        job = f"job {short_id(status.job_id)}"
+        self._print_once(
+            f"waiting for {job}, which an earlier run of the same work left running, to reuse its "
+            "results. To cancel that job and continue here: "
+            f"{_format_cancel_command(self._session, status.job_id)}"
+        )
+        awaited = self._list_awaited_work(status) or []
+        for work in awaited:
+            if work.old_limits:
+                self._print_once(
+                    f"the old limits still apply to {job}: {work.old_limits}. To use the new "
+                    "limits now, cancel that job. Its finished calls stay in the cache"
+                )
+        progress = status.progress
+        current = find_current_stage(progress)
+        if progress.stages and awaited and awaited[0].stage > current:
+            self._print_once(
+                f"{job} is running a stage that this run cannot reuse. This run waits because a "
+                f"later stage is unchanged: {printable(progress.stages[awaited[0].stage - 1].name)}"
+                ". Cancel that job unless you need its results"
+            )
+        if progress.left is not None and time.monotonic() >= self._next_estimate_s:
+            self._next_estimate_s = time.monotonic() + TIME_LEFT_INTERVAL_S
+            left = format_time(math.ceil(progress.left.likely_s))
+            print_notice(f"{job} has about {left} left in its current stage")
+
+    def _list_awaited_work(self, status: JobStatus) -> list[SharedWork] | None:
+        """Return a job's unfinished reusable work in stage order, or None if it is unknown."""
+        if status.job_id not in self._shared:
+            if status.spec is None:
+                return None
+            try:
+                spec = decode_specification(self._session.blocks.get(status.spec))
+                shared = set(find_shared_work(spec, self._stages, self._list_keys))
+            except ClusterError:
+                # The run keeps waiting, which repeats no call, and the next poll tries again.
+                return None
+            self._shared[status.job_id] = shared
+        shared = self._shared[status.job_id]
+        return sorted(work for work in shared if work.is_worth_awaiting(status.progress))
+
+    def _print_once(self, notice: str) -> None:
+        if notice not in self._printed:
+            self._printed.add(notice)
+            print_notice(notice)
 
 
 def claim_job(session: Session, work_key: str, job_id: str) -> None:
@@ -65,7 +166,7 @@ def claim_job(session: Session, work_key: str, job_id: str) -> None:
         claim.renew(session.last_members)
 
 
-def warn_of_equal_jobs(session: Session, work_key: str) -> None:
+def warn_of_equal_jobs(session: Session, work_key: str, earlier: EarlierJobs) -> None:
     """Print a warning for each running equal job, unless this script has claimed that job.
 
     This is not a ``MapReduceWarning``, because a warning filter could turn that into an error, and
@@ -75,15 +176,19 @@ def warn_of_equal_jobs(session: Session, work_key: str) -> None:
     replies = map_concurrently(session.query_status, members)
     lines = [line for reply in replies if isinstance(reply, NodeStatus) for line in reply.jobs]
     own = {job_id: NO_TICKET for job_id, claim in session.claims.copy().items() if claim.is_active}
-    for job_id in map(short_id, sorted(choose_predecessors(work_key, NO_TICKET, lines, own))):
+    runs: Predecessors = dict.fromkeys(choose_predecessors(work_key, NO_TICKET, lines, own))
+    # A job whose status is unavailable gets the warning.
+    with contextlib.suppress(ClusterError):
+        runs = {job_id: _query_running_job(session, job_id) for job_id in runs}
+    for job_id in map(short_id, sorted(earlier.drop_obsolete(runs))):
         print_notice(
             f"warning: job {job_id} of an earlier run is still doing the same work, so calls may "
             f'be paid for twice. To get its results: server.attach("{job_id}"). To cancel it: '
-            f"map-reduce cancel {job_id}{session.flags}"
+            f"{_format_cancel_command(session, job_id)}"
         )
 
 
-def await_equal_jobs(session: Session, work_key: str, job_id: str) -> bool:
+def await_equal_jobs(session: Session, work_key: str, job_id: str, earlier: EarlierJobs) -> bool:
     """Block until it is this run's turn, and return whether the cache may have grown meanwhile.
 
     The caller must then call :func:`claim_job`, or drop the run's claim if it submits no job.
@@ -102,12 +207,12 @@ def await_equal_jobs(session: Session, work_key: str, job_id: str) -> bool:
             time.sleep(POLL_S)
 
     claim = session.claims[job_id] = Claim(session.peers, work_key, job_id, ticket)
-    announced: set[str] = set()
+    predecessors = earlier.drop_obsolete(predecessors)
     outage: Outage | None = None
     deadline_s = time.monotonic() + STALL_S_MAX
     while predecessors:
         claim.renew(session.last_members)
-        _print_waiting_notices(session, predecessors, announced)
+        earlier.report_wait(predecessors)
         time.sleep(POLL_S)
         silences = session.peers.silences
         previous = predecessors
@@ -121,7 +226,8 @@ def await_equal_jobs(session: Session, work_key: str, job_id: str) -> bool:
             # Perhaps only the earlier job is lost. Otherwise, the submission reports the outage.
             break
         outage = None
-        if predecessors != previous:
+        predecessors = earlier.drop_obsolete(predecessors)
+        if _measure_progress(predecessors) != _measure_progress(previous):
             deadline_s = time.monotonic() + STALL_S_MAX
         elif time.monotonic() > deadline_s:
             print_notice(
@@ -159,8 +265,8 @@ def _find_predecessors(
     awaited: Iterable[str] = (),
     *,
     trusts_claims: bool = True,
-) -> dict[str, WorkDone | None]:
-    """Return the ids of the runs to wait for, each with its job's progress, or None if it waits.
+) -> Predecessors:
+    """Return the equal jobs and waiting runs that come before a new run.
 
     If ``trusts_claims`` is false, the result includes equal jobs that other scripts have claimed.
     Raises ClusterError.
@@ -179,13 +285,12 @@ def _find_predecessors(
             claims[job_id] = listed[job_id]
     lines = [line for node in nodes for line in (*node.jobs, *node.watched)]
     chosen = choose_predecessors(work_key, ticket, lines, claims, awaited)
-    predecessors: dict[str, WorkDone | None] = {}
+    predecessors: Predecessors = {}
     for job_id in chosen:
         if claims.get(job_id, NO_TICKET) != NO_TICKET:
             predecessors[job_id] = None
-        elif (progress := _query_running_job(session, job_id)) is not None:
-            items_done = progress.items.done if progress.items else 0
-            predecessors[job_id] = (progress.fraction, progress.records, items_done)
+        elif (status := _query_running_job(session, job_id)) is not None:
+            predecessors[job_id] = status
     return predecessors
 
 
@@ -195,31 +300,27 @@ def _parse_claims(names: Iterable[str], work_key: str) -> dict[str, int]:
     return {job_id: int(ticket) for *_, job_id, ticket in fields}
 
 
-def _print_waiting_notices(
-    session: Session, predecessors: Mapping[str, WorkDone | None], announced: set[str]
-) -> None:
-    """Print which runs we are waiting for. ``announced`` tracks the notices already printed."""
-    notices = {
-        f"waiting for job {short_id(job_id)}, which an earlier run of the same work left "
-        "running, to reuse its results. To cancel that job and continue here: "
-        f"map-reduce cancel {short_id(job_id)}{session.flags}"
-        for job_id, work_done in predecessors.items()
-        if work_done is not None
-    }
-    if not notices and not announced:
-        notices = {"waiting for an earlier run of the same work, which is about to start"}
-    for notice in sorted(notices - announced):
-        print_notice(notice)
-    announced.update(notices)
+def _measure_progress(runs: Predecessors) -> dict[str, tuple[float, int, int]]:
+    """Return each run's completed fraction, and its numbers of finished records and items."""
+    measured = {}
+    for job_id, status in runs.items():
+        progress = status.progress if status else Progress()
+        items_done = progress.items.done if progress.items else 0
+        measured[job_id] = (progress.fraction, progress.records, items_done)
+    return measured
 
 
-def _query_running_job(session: Session, job_id: str) -> Progress | None:
-    """Return a job's progress, or None if the job is not running. Raises ClusterError.
+def _format_cancel_command(session: Session, job_id: str) -> str:
+    return f"map-reduce cancel {short_id(job_id)}{session.flags}"
+
+
+def _query_running_job(session: Session, job_id: str) -> JobStatus | None:
+    """Return a job's status, or None if the job is not running. Raises ClusterError.
 
     A listing is not enough, because watchers also list finished jobs.
     """
     try:
-        progress = JobPoller(session, job_id, None).status().progress
+        status = JobPoller(session, job_id, None).status()
     except JobLostError:
         return None
-    return None if progress.phase in ENDED else progress
+    return None if status.progress.phase in ENDED else status

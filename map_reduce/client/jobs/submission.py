@@ -99,8 +99,10 @@ from map_reduce.util.user_warnings import get_collected_warnings
 
 if TYPE_CHECKING:
     from map_reduce.client.cache.evictions import EvictionWatch
+    from map_reduce.client.cache.lookup import FeedLookupResult
     from map_reduce.client.checks.required_modules import NeededModule
     from map_reduce.client.inputs.sampling.costs import SampleInput
+    from map_reduce.client.jobs.reusable_work import ListKeys
     from map_reduce.client.reporting.idle_slots import IdleWatch
     from map_reduce.execution.pipeline.plan import PipelinePlan
 
@@ -164,6 +166,7 @@ class PipelineStages(NamedTuple):
             place.
         identify_code: if the cache is enabled, returns a digest of the cached code, or "" if the
             run must not wait for an equal job. It is called before ``plan_cache``.
+        list_keys: like ``ListKeys`` in ``reusable_work.py``, but it first receives the splits.
     """
 
     stages: tuple[Stage, ...]
@@ -178,6 +181,7 @@ class PipelineStages(NamedTuple):
     is_awaited: bool = False
     had_gpus: bool = False
     identify_code: Callable[[SplitInput], str] | None = None
+    list_keys: Callable[[SplitInput, CachePlan], Mapping[str, bool]] | None = None
 
 
 def submit(
@@ -273,7 +277,9 @@ def submit(
 
                 sigterm.save_call_results_on_sigterm(session)
             if stages.identify_code is not None:
-                submission.await_equal_jobs(stages.identify_code(split_input), split_input)
+                code = stages.identify_code(split_input)
+                list_keys = partial(stages.list_keys, split_input) if stages.list_keys else None
+                submission.await_equal_jobs(code, split_input, list_keys, stages.stages)
             cache = None
             if stages.plan_cache is not None:
                 puts = submission.put_input, submission.put_dataset_block
@@ -283,7 +289,8 @@ def submit(
         if lookup is not None:
             use = cached_jobs.look_up_job(lookup, job, sources, split_input)
             feed = use.feeds[0].feed
-            if submission.await_equal_jobs(feed.fingerprint.digest.hex(), split_input):
+            list_keys = partial(_list_job_keys, use.feeds[0])
+            if submission.await_equal_jobs(feed.fingerprint.digest.hex(), split_input, list_keys):
                 use = lookup.look_up([feed])
             lookup.record_run(use, submission.job_id)
             # Sort in one partition, because sampling the key ranges would map some records again.
@@ -335,6 +342,13 @@ def submit_dataset(
             submission.ship_functions(), SplitInput((), (), 0), partitions=1
         )
         return submitted, RingInput(submission.dataset_splits, stored.contents)
+
+
+def _list_job_keys(found: FeedLookupResult, earlier: CachePlan) -> dict[str, bool]:
+    """Return the keys that a job without stages reads. They do not depend on the earlier job."""
+    from map_reduce.client.jobs.reusable_work import list_map_keys
+
+    return dict.fromkeys(list_map_keys(found.cached, found.feed.combining.accepted), True)
 
 
 def _needs_single_reducer(job: Job) -> bool:
@@ -461,8 +475,14 @@ class _Submission:
             for split in sample
         )
 
-    def await_equal_jobs(self, code: str, split_input: SplitInput) -> bool:
-        """Wait for identical jobs that earlier scripts left running. Return whether the run waited.
+    def await_equal_jobs(
+        self,
+        code: str,
+        split_input: SplitInput,
+        list_keys: ListKeys | None,
+        stages: Sequence[Stage] = (),
+    ) -> bool:
+        """Wait for reusable work that earlier scripts left running. Return whether there was any.
 
         Args:
             code: a digest of the job's cached code, or "" if the job must not wait.
@@ -475,10 +495,11 @@ class _Submission:
         from map_reduce.client.jobs import duplicate_jobs
 
         self._work_key = derive_key(self._user, code, repr(self._job.options.seed), *digests)
+        earlier = duplicate_jobs.EarlierJobs(self._session, stages, list_keys)
         if _may_wait.get() is False:
-            duplicate_jobs.warn_of_equal_jobs(self._session, self._work_key)
+            duplicate_jobs.warn_of_equal_jobs(self._session, self._work_key, earlier)
             return False
-        return duplicate_jobs.await_equal_jobs(self._session, self._work_key, self.job_id)
+        return duplicate_jobs.await_equal_jobs(self._session, self._work_key, self.job_id, earlier)
 
     def submit(
         self,

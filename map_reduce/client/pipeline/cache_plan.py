@@ -18,11 +18,12 @@ from map_reduce.client.cache.key_forms import PlanPart
 from map_reduce.client.cache.last_run import warn_of_changed_limits
 from map_reduce.client.cache.lineage import Lineage, SourceSplits
 from map_reduce.client.cache.lookup import CacheLookup, FeedLookupResult, JobLookupResult
-from map_reduce.client.cache.plan_fingerprints import FeedCode, describe_stages
+from map_reduce.client.cache.plan_fingerprints import FeedCode, describe_stages, has_functions
 from map_reduce.client.cache.restoring import restore_bad_records, restore_output
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.inputs.splitter import SplitInput
 from map_reduce.client.inputs.stable.contents import SplitContent
+from map_reduce.client.jobs.reusable_work import list_map_keys
 from map_reduce.client.pipeline.planning.planner import CallColumns
 from map_reduce.execution.pipeline.plan import PipelinePlan
 from map_reduce.job import Options
@@ -110,8 +111,8 @@ class PipelineCache:
     def identify_code(self, split_input: SplitInput) -> str:
         """Return a digest of the plan's code, up to and including its first stage with calls.
 
-        This also finalizes the fingerprints. A run with the same calls does the same work,
-        regardless of its limits and later steps. The digest is "" for a run that only counts calls
+        This also finalizes the fingerprints. Runs with the same digest can share work,
+        whatever their limits and later steps. The digest is "" for a run that only counts calls
         or looks up cached results.
         """
         self._choose_names(_group_splits_by_source(split_input))
@@ -122,6 +123,27 @@ class PipelineCache:
                 return "" if is_free else derive_key(*parts, self._calls[number].key)
             parts += (feed.fingerprint.digest for feed in code.feeds)
         return derive_key(*parts)
+
+    def list_keys(self, split_input: SplitInput, earlier: CachePlan) -> dict[str, bool]:
+        """Return the keys that this run reads after an earlier job. Raises ClusterError.
+
+        See :data:`~map_reduce.client.jobs.reusable_work.ListKeys`.
+        """
+        sources = _group_splits_by_source(split_input)
+        pending = (stage for stage in earlier.stages if stage.stored is None)
+        lineage = Lineage(
+            self._plan, self._codes, sources, self._store, self._skip, pending=pending
+        )
+        keys = {}
+        for cached in lineage.list_reusable_stages():
+            stage = self._plan.stages[cached.number - 1]
+            keys[cached.key] = has_functions([*stage.operations, stage.output])
+        for lookup in self._look_up(lineage, sources):
+            feed = lookup.found.feed
+            operations = self._plan.stages[feed.stage - 1].feeds[feed.input].operations
+            map_keys = list_map_keys(lookup.cached, feed.combining.accepted)
+            keys |= dict.fromkeys(map_keys, bool(feed.combining.tag) or has_functions(operations))
+        return keys
 
     def prepare(
         self,

@@ -241,7 +241,10 @@ class PipelineRunner:
                     )
                     keyed = tuple(cache.add_call_keys(stages.stages))
                     stages = stages._replace(
-                        stages=keyed, plan_cache=cache.prepare, identify_code=cache.identify_code
+                        stages=keyed,
+                        plan_cache=cache.prepare,
+                        identify_code=cache.identify_code,
+                        list_keys=cache.list_keys,
                     )
                 else:
                     _warn_of_unused_versions(plan)

@@ -8,14 +8,21 @@ from unittest import mock
 import pytest
 
 from map_reduce.client.jobs import duplicate_jobs
-from map_reduce.client.jobs.duplicate_jobs import NO_TICKET, choose_predecessors
-from map_reduce.messages import JobLine, Progress
+from map_reduce.client.jobs.duplicate_jobs import NO_TICKET, EarlierJobs, choose_predecessors
+from map_reduce.client.jobs.reusable_work import SharedWork
+from map_reduce.errors import BlockMissingError
+from map_reduce.messages import BlockRef, JobLine, JobStatus, Progress, StageProgress, TimeLeft
+from map_reduce.messages.jobs import ItemProgress
 
 TICKET = 100
 
 
 def line(phase, work_key="work"):
     return JobLine("job", "name", Progress(phase), work_key=work_key)
+
+
+def status(progress, spec=None):
+    return JobStatus("job", "name", progress, (), 0, None, None, spec=spec)
 
 
 @pytest.mark.parametrize("phase", ["waiting", "map", "reduce", "watched"])
@@ -55,10 +62,52 @@ def test_stall_timeout_ends_the_wait_only_without_progress(items_per_poll, polls
 
     def find(*_, **__):
         poll = next(polls)
-        return {"job": (0.0, 0, poll * items_per_poll)} if poll < 20 else {}
+        progress = Progress("map", elapsed_s=poll, items=ItemProgress(poll * items_per_poll))
+        return {"job": status(progress)} if poll < 20 else {}
 
+    session = mock.MagicMock()
     with mock.patch.multiple(
         duplicate_jobs, time=clock, _find_predecessors=find, Claim=mock.Mock(), GRACE_POLLS=0
     ):
-        assert duplicate_jobs.await_equal_jobs(mock.MagicMock(), "work", "own")
+        assert duplicate_jobs.await_equal_jobs(
+            session, "work", "own", EarlierJobs(session, (), None)
+        )
     assert clock.sleep.call_count == polls_expected
+
+
+@pytest.mark.parametrize(
+    ("phases", "awaited"),
+    [
+        ("waiting waiting waiting", "maps output"),
+        ("reduce waiting waiting", "maps output"),
+        ("done map waiting", "maps output built-in"),
+        ("done reduce waiting", "output built-in"),
+        # The master is still storing the second stage.
+        ("done done waiting", "maps output built-in"),
+        ("done done map", ""),
+    ],
+)
+def test_work_of_second_stage_is_awaited_until_it_is_cached(phases, awaited):
+    stages = tuple(StageProgress("stage", phase) for phase in phases.split())
+    progress = Progress("reduce" if "reduce" in phases else "map", stages=stages)
+    work = {
+        "maps": SharedWork(2, ends_with_map=True),
+        "output": SharedWork(2, ends_with_map=False),
+        "built-in": SharedWork(2, ends_with_map=False, has_user_code=False),
+    }
+    assert [name for name in work if work[name].is_worth_awaiting(progress)] == awaited.split()
+
+
+def test_rerun_keeps_waiting_if_the_specification_is_unavailable():
+    session = mock.Mock()
+    session.blocks.get.side_effect = BlockMissingError("no node has the block")
+    runs = {"job": status(Progress("map"), BlockRef("spec", 1, b""))}
+    assert EarlierJobs(session, (), None).drop_obsolete(runs) == runs
+
+
+def test_time_left_is_not_repeated_at_each_poll(capsys):
+    earlier = EarlierJobs(mock.Mock(), (), None)
+    for left in None, TimeLeft(500, 600, 700), TimeLeft(200, 300, 400):
+        earlier.report_wait({"job": status(Progress("map", left=left))})
+    _, estimate = capsys.readouterr().err.splitlines()
+    assert "about 10 min left" in estimate

@@ -169,6 +169,7 @@ def test_killed_script_repeats_no_calls_when_rerun_with_new_concurrency(lab):
     lab.run_and_kill_script()
     second = lab.run_script(concurrency=5)
     read_awaited_id(second)
+    assert "has concurrency=2, rate=None" in next(second.stderr)
     lab.open_gate()
     finish(second)
     assert lab.calls == ITEMS
