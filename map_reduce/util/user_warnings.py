@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import sys
 import warnings
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import Context, ContextVar
 from itertools import islice
@@ -41,7 +41,8 @@ Warnings = tuple[tuple[str, str], ...]
 class WarningLog:
     """Collects the warnings of one run or attempt, keeping the first for each subject."""
 
-    def __init__(self, *, raises: bool, is_shown: bool = True) -> None:
+    def __init__(self, *, raises: bool, is_shown: bool = True, issued: Container[str] = ()) -> None:
+        self._issued = issued
         self.is_shown = is_shown
         self._raises = raises
         self._texts: dict[str, str] = {}
@@ -49,7 +50,7 @@ class WarningLog:
     def add(self, subject: str, text: str) -> None:
         if subject not in self._texts:
             self._texts[subject] = text
-            if self._raises:
+            if self._raises and subject not in self._issued:
                 raise_warning(text)
 
     def as_tuple(self) -> Warnings:
@@ -97,12 +98,15 @@ def start_process_warning_log() -> None:
 
 
 @contextmanager
-def logged_warnings(*, raises: bool, is_shown: bool = True) -> Iterator[WarningLog]:
+def logged_warnings(
+    *, raises: bool, is_shown: bool = True, issued: Container[str] = ()
+) -> Iterator[WarningLog]:
     """Collect the current thread's warnings in a new log, and yield that log.
 
-    If ``raises`` is true, the first warning on each subject is also issued.
+    If ``raises`` is true, the first warning on each subject is also issued, unless that subject is
+    in ``issued``.
     """
-    log = WarningLog(raises=raises, is_shown=is_shown)
+    log = WarningLog(raises=raises, is_shown=is_shown, issued=issued)
     token = _log.set(log)
     try:
         yield log
@@ -110,12 +114,15 @@ def logged_warnings(*, raises: bool, is_shown: bool = True) -> Iterator[WarningL
         _log.reset(token)
 
 
-def warning_scope() -> AbstractContextManager[object]:
+def warning_scope(issued: Container[str] = ()) -> AbstractContextManager[object]:
     """Return a context manager within which each warning subject is issued only once.
 
     If the thread already has a warning log, that log stays in effect.
+
+    Args:
+        issued: the subjects that an earlier part of the same run has already issued.
     """
-    return logged_warnings(raises=True) if _log.get() is None else nullcontext()
+    return logged_warnings(raises=True, issued=issued) if _log.get() is None else nullcontext()
 
 
 def context_for_warnings() -> Context:

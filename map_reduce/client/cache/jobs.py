@@ -9,6 +9,7 @@ import msgspec
 
 from map_reduce.client.cache.code_warnings import CachedCode
 from map_reduce.client.cache.combiners import describe_combining
+from map_reduce.client.cache.edited_files import FileWatch, list_chunk_uses
 from map_reduce.client.cache.feeds import CachedFeed, add_fingerprint_part
 from map_reduce.client.cache.lookup import CacheLookup, JobLookupResult
 from map_reduce.client.inputs.kinds import AnyInput, FileInput
@@ -56,6 +57,15 @@ def look_up_job(
         keys = [key for own in describe().list_keys() for key in own]
         lookup.names.choose([CachedCode(exact.fingerprint, keys, "splits")])
     return lookup.look_up([describe()])
+
+
+def watch_files(use: JobLookupResult) -> FileWatch:
+    """Warn if a job reuses the result for an edited file, and return the watch of its files."""
+    (found,) = use.feeds
+    feed = found.feed
+    watch = FileWatch()
+    watch.check([*list_chunk_uses(feed.fingerprint.digest, feed.contents, found.cached.splits)])
+    return watch
 
 
 def _with_seed(

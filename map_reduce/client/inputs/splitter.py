@@ -254,10 +254,12 @@ class InputSplitter:
         if not self._stable:
             yield from source.chunks or item_chunks(source, self._slots, items_per_chunk)
             return
-        from map_reduce.client.inputs.stable import item_splits
+        from map_reduce.client.inputs.stable import item_splits, path_items
 
+        finder = path_items.PathFinder()
+        is_of_map = bool(source.chunks)
         for chunk in source.chunks or item_splits.stable_chunks(source, items_per_chunk):
-            contents.append(item_splits.describe_chunk(chunk, is_of_map=bool(source.chunks)))
+            contents.append(item_splits.describe_chunk(chunk, is_of_map=is_of_map, finder=finder))
             yield chunk
 
     def _inline_or_store(self, chunks: Iterator[InlineItems]) -> Iterator[Split]:

@@ -98,6 +98,7 @@ from map_reduce.util.compression import compress
 from map_reduce.util.user_warnings import get_collected_warnings
 
 if TYPE_CHECKING:
+    from map_reduce.client.cache.edited_files import FileWatch
     from map_reduce.client.cache.evictions import EvictionWatch
     from map_reduce.client.cache.lookup import FeedLookupResult
     from map_reduce.client.checks.required_modules import NeededModule
@@ -142,6 +143,7 @@ class SubmittedJob(NamedTuple):
         master: the node that accepted the job, if known. The client queries this node first.
         inferred_types: the inferred column types of the inputs, as ``explain`` shows them.
         evictions: watches for cache evictions, if the job writes to the cache.
+        file_watch: tracks the files that a cached job's items name.
     """
 
     job_id: str
@@ -149,6 +151,7 @@ class SubmittedJob(NamedTuple):
     inferred_types: tuple[str, ...] = ()
     evictions: EvictionWatch | None = None
     idle_watch: IdleWatch | None = None
+    file_watch: FileWatch | None = None
 
 
 class PipelineStages(NamedTuple):
@@ -297,7 +300,9 @@ def submit(
             partitions = (
                 1 if job.sort or _needs_single_reducer(job) else use.count_partitions(slots)
             )
-            return submission.submit(functions, split_input, partitions, cache=use.plan())
+            file_watch = cached_jobs.watch_files(use)
+            submitted = submission.submit(functions, split_input, partitions, cache=use.plan())
+            return submitted._replace(file_watch=file_watch)
 
         partitions = _count_partitions(job, split_input, slots)
         bounds = b""

@@ -24,7 +24,7 @@ from map_reduce.util.size_meter import SizeMeter
 
 if TYPE_CHECKING:
     from map_reduce.client.loops.dedupe import DuplicateItemTracker
-    from map_reduce.client.loops.loop_cache import LoopCache
+    from map_reduce.client.loops.loop_cache import LoopCache, ReadItem
     from map_reduce.execution.calls.cached_results import CacheQuery, FoundCallResult
 
 GROUP_ITEMS_MAX = 1024
@@ -32,9 +32,6 @@ GROUP_ITEMS_MAX = 1024
 
 GROUP_S_MAX = 0.02
 """Maximum time spent reading one group of items before it is looked up."""
-
-_ReadItem = tuple[int, Any, int, "CacheQuery | None"]
-"""A tuple of an item's index, the item, the index of the first equal item, and its cache query."""
 
 
 class CallFeeder:
@@ -62,7 +59,7 @@ class CallFeeder:
         self._needs = needs
         self._cache = cache
         self._equal_items = equal_items
-        self._group: list[_ReadItem] = []
+        self._group: list[ReadItem] = []
         # The number of items in the last group that needed no call.
         self._calls_saved = 0
 
@@ -103,24 +100,35 @@ class CallFeeder:
                 call_ranges[-1].append(CallItem(number, item, self._digest_for_caching(question)))
                 if self._equal_items is not None:
                     self._equal_items.record_call(first, number)
+        if self._cache is not None:
+            self._cache.check_files(group[:handled], found)
         self._group = group[handled:]
         self._calls_saved = handled - sum(map(len, call_ranges))
         for index, calls in enumerate(call_ranges):
             if index:
                 self._run.end_call_range()
             self._send(calls)
-        return *self._reuse_cached_results(reused), *self._count_copies(copies), *uncalled
+        finished: list[Outcomes] = [
+            *self._reuse_cached_results(reused),
+            *self._count_copies(copies),
+            *uncalled,
+        ]
+        if self._cache is not None:
+            self._cache.stamp_files(finished)
+        return finished
 
     def record_outcomes(self, outcomes: ItemOutcomes) -> Iterable[Outcomes]:
         if self._cache is not None:
             self._cache.evictions.poll()
             if outcomes.stored_id is not None:
                 self._cache.record_used([outcomes.stored_id])
-        if self._equal_items is None:
-            return ()
-        return self._count_copies(
-            self._equal_items.record_outcomes(outcomes, self._run.unpickle(outcomes))
-        )
+        copies = []
+        if self._equal_items is not None:
+            results = self._run.unpickle(outcomes)
+            copies = self._count_copies(self._equal_items.record_outcomes(outcomes, results))
+        if self._cache is not None:
+            self._cache.stamp_files([outcomes, *copies])
+        return copies
 
     def finish(self) -> None:
         if self._cache is not None:
@@ -135,7 +143,7 @@ class CallFeeder:
     def _count_free_capacity(self) -> int:
         return self._run.latest.batches_wanted - self._run.batches_in_flight
 
-    def _read_group(self) -> list[_ReadItem]:
+    def _read_group(self) -> list[ReadItem]:
         items = self._input
         cache = self._cache
         equal_items = self._equal_items
@@ -153,7 +161,7 @@ class CallFeeder:
                 next_sample += meter.stride
             if time.monotonic() > deadline_s or meter.size_bytes > READ_BYTES_MAX:
                 break
-        read_items: list[_ReadItem] = []
+        read_items: list[ReadItem] = []
         for number, item in enumerate(restore(group), items.count - len(group)):
             first = number if equal_items is None else equal_items.find(item, number)
             query = None if cache is None else cache.build_query(item, first)

@@ -40,6 +40,7 @@ from map_reduce.messages import InlineItems
 from map_reduce.messages.jobs import ItemProgress, JobStatus, Progress
 from map_reduce.messages.tally import Failures
 from map_reduce.util.plurals import format_count
+from map_reduce.util.user_warnings import warning_scope
 
 WHOLE_ITEMS_MAX = 100_000
 """Maximum known input length that is run as a single window, provided it fits in ``BYTES_MAX``."""
@@ -249,7 +250,8 @@ class WindowLoop:
         if skip is not None and skip.share != 1 and not is_whole:
             options = replace(options, on_bad_record=Skip(up_to=self._remaining_skip_count(skip)))
         data = ItemInput((), keyed=False, length=len(bar.window), chunks=window)
-        handle = self._start(data, options, self._had_gpus)
+        with warning_scope(self._warned):
+            handle = self._start(data, options, self._had_gpus)
         handle._share_warnings(self._warned)
         handle._summarize = bar.add_job
         try:

@@ -12,6 +12,7 @@ from map_reduce.cache.stages import StageStore
 from map_reduce.cache.store import EntryOwner
 from map_reduce.client.cache.call_keys import CachedCalls, describe_steps
 from map_reduce.client.cache.code_warnings import CachedCode
+from map_reduce.client.cache.edited_files import FileWatch
 from map_reduce.client.cache.feeds import CachedFeed, add_fingerprint_part
 from map_reduce.client.cache.jobs import digest_formats, split_without_storing
 from map_reduce.client.cache.key_forms import PlanPart
@@ -24,6 +25,7 @@ from map_reduce.client.inputs.kinds import AnyInput, FileInput
 from map_reduce.client.inputs.splitter import SplitInput
 from map_reduce.client.inputs.stable.contents import SplitContent
 from map_reduce.client.jobs.reusable_work import list_map_keys
+from map_reduce.client.pipeline.path_readers import PathReaders
 from map_reduce.client.pipeline.planning.planner import CallColumns
 from map_reduce.execution.pipeline.plan import PipelinePlan
 from map_reduce.job import Options
@@ -69,6 +71,9 @@ class PipelineCache:
         inputs: the descriptions of the pipeline's sources.
         names: the names of those sources.
 
+    Attributes:
+        file_watch: tracks the files that the items name. :meth:`prepare` sets it.
+
     Raises:
         ConfigError: the session has no cache, or a declared dependency is missing.
     """
@@ -83,6 +88,7 @@ class PipelineCache:
         job_name: str,
         call_columns: CallColumns = (),
     ) -> None:
+        self.file_watch: FileWatch | None = None
         self._call_columns = call_columns
         self._session = session
         self._plan = pipeline
@@ -177,6 +183,9 @@ class PipelineCache:
         for feed in self._list_uncached_feeds(use):
             warn_of_changed_limits(self._lookup.store, owner, feed)
         self._lookup.record_run(use, job_id, self._list_code(lineage))
+        store = self._lookup.store
+        readers = PathReaders(self._plan, self._codes, self._calls, lineage, use, store)
+        self.file_watch = readers.watch(sources)
         sentences = _summarize(lineage, feeds, is_forecast=False)
         sentences += filter(None, map(self._describe_change, self._calls.values()))
         for calls in self._calls.values():

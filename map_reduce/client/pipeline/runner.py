@@ -250,6 +250,8 @@ class PipelineRunner:
                     _warn_of_unused_versions(plan)
                 slots, loads = self.session.capacity()
                 submitted = submit(self.session, job, inputs, slots, loads, stages)
+                if options.cache:
+                    submitted = submitted._replace(file_watch=cache.file_watch)
             except FunctionError:
                 # The plan is pickled as a whole, so this error does not name the step.
                 _name_unpicklable_step(plan)

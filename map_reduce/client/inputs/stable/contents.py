@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -11,6 +11,9 @@ from msgspec.structs import astuple, replace
 from map_reduce.messages.cache import ContentStamp, ObjectTokens
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.splits import TextFormat
+
+if TYPE_CHECKING:
+    from map_reduce.client.inputs.stable.path_items import PathItem
 
 
 class SplitContent(NamedTuple):
@@ -26,6 +29,7 @@ class SplitContent(NamedTuple):
         list_other_digests: returns the digests of equal items whose results can also be reused.
         released: the split's digests in releases 0.6.0, 0.5.0 and 0.4.0, if any of them differs
             from ``digest``. The cache also looks up entries under these digests.
+        paths: the file paths among the split's items.
     """
 
     digest: bytes
@@ -35,6 +39,7 @@ class SplitContent(NamedTuple):
     tokens: ObjectTokens = ()
     list_other_digests: Callable[[], Iterable[bytes]] = tuple
     released: tuple[bytes, ...] = ()
+    paths: Sequence[PathItem] = ()
 
     @property
     def digests(self) -> tuple[bytes, ...]:

@@ -22,6 +22,7 @@ from map_reduce.client.inputs.items.chunking import (
 from map_reduce.client.inputs.kinds import ItemInput
 from map_reduce.client.inputs.stable.chunk_meter import ChunkMeter
 from map_reduce.client.inputs.stable.contents import SplitContent, digest_values
+from map_reduce.client.inputs.stable.path_items import PathFinder
 from map_reduce.execution.calls.alternate_keys import iter_decimal_variants
 from map_reduce.fingerprints import Fingerprint, fingerprint_items
 from map_reduce.messages import InlineItems
@@ -57,7 +58,9 @@ def stable_chunks(items: ItemInput, items_per_chunk: int) -> Iterator[InlineItem
         size = smallest << max(0, (items_max // smallest).bit_length() - 1)
 
 
-def describe_chunk(chunk: InlineItems, *, is_of_map: bool = False) -> SplitContent | None:
+def describe_chunk(
+    chunk: InlineItems, *, is_of_map: bool = False, finder: PathFinder | None = None
+) -> SplitContent | None:
     """Return the content description of a pickled chunk, or None if it cannot be fingerprinted.
 
     The fingerprint is computed from an unpickled copy, which is what ``map`` receives. The original
@@ -66,15 +69,18 @@ def describe_chunk(chunk: InlineItems, *, is_of_map: bool = False) -> SplitConte
     Args:
         is_of_map: whether the chunk belongs to ``server.map``, whose results can come from paid
             calls.
+        finder: finds the paths among the input's items.
     """
     try:
-        fingerprint = fingerprint_items(unpickle(chunk.data))
+        items = unpickle(chunk.data)
+        fingerprint = fingerprint_items(items)
     except MemoryError:
         raise
     except Exception as error:  # noqa: BLE001  a user's unpickling code can raise anything
         log.info("the items from %d on are not cached: %r", chunk.first_index, error)
         return None
-    content = SplitContent(_digest(chunk, fingerprint), tokens=fingerprint.tokens)
+    paths = tuple(finder.find(items)) if finder else ()
+    content = SplitContent(_digest(chunk, fingerprint), tokens=fingerprint.tokens, paths=paths)
     # A pickle that contains a Decimal also contains the name of that class.
     if is_of_map and b"Decimal" in chunk.data:
         return content._replace(list_other_digests=partial(_list_other_digests, chunk))
