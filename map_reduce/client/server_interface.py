@@ -214,10 +214,10 @@ class ServerInterface:
                     if self._open_later is not None:
                         self._adopt_session(*self._open_later())
                 return vars(self)[name]
-            from map_reduce.client.pipeline.method_hints import SERVER_METHOD_HINTS
+            from map_reduce.client.pipeline.method_hints import SERVER_METHOD_HINTS, find_hint
 
-            advice = f"; write {SERVER_METHOD_HINTS[name]}" if name in SERVER_METHOD_HINTS else ""
-            raise AttributeError(f"'ServerInterface' object has no attribute {name!r}{advice}")
+            hint = find_hint(name, SERVER_METHOD_HINTS)
+            raise AttributeError(f"'ServerInterface' object has no attribute {name!r}{hint}")
 
     @property
     def is_embedded(self) -> bool:

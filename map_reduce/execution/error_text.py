@@ -35,7 +35,10 @@ _CAUSES_MAX = 3
 _GROUP_MEMBERS_MAX = 5
 _EXECUTION_FOLDER = os.path.join(os.path.dirname(__file__), "")
 _FUSION_FILE = os.path.join(_EXECUTION_FOLDER, "pipeline", "fusion.py")
-_FOLDING_FILE = os.path.join(_EXECUTION_FOLDER, "pipeline", "folding.py")
+_FOLDING_FILES = {
+    os.path.join(_EXECUTION_FOLDER, "pipeline", name)
+    for name in ("folding.py", "pair_functions.py")
+}
 _RELAY_MODULES = (
     "pickle",
     "cloudpickle.cloudpickle",
@@ -44,7 +47,10 @@ _RELAY_MODULES = (
     "multiprocessing.pool",
 )
 """Modules that only relay calls and data to user code, and are omitted from tracebacks."""
-_TWO_VALUES = r"a b|x y|left right|acc \w+|(\w+)1 \1[2]"
+_TWO_VALUES = (
+    r"a b|x y|p q|u v|v w|i j|m n|l r|xs ys|left right|lhs rhs|first second|old new"
+    r"|(?:acc|accum|accumulator|prev) \w+|(\w+)[1aA] \1[2bB]"
+)
 _SIGNATURE_HINTS: dict[type[MapReduceError], str] = {
     MapError: "map is called with two arguments, as in def map(number, item). For a list these "
     "are the index and the item, for a file the line number and the line, for a dict the key and "
@@ -76,14 +82,14 @@ def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]
     codes = [entry.tb_frame.f_code for entry in _walk_traceback(error.__traceback__)]
     files = [code.co_filename for code in codes]
     # A pipeline's steps have other signatures, so the hints do not apply to them.
-    is_step = (_FUSION_FILE if kind is MapError else _FOLDING_FILE) in files
+    is_step = _FUSION_FILE in files if kind is MapError else not _FOLDING_FILES.isdisjoint(files)
     if kind not in _SIGNATURE_HINTS or not files or is_step:
         return
     called = [code for code in codes if not code.co_filename.startswith(_EXECUTION_FOLDER)]
     if kind is not MapError and called and has_operand_parameter_names(called[0]):
         yield (
             f"  {_SIGNATURE_HINTS[kind]}. For a function of two values, write lambda key, values: "
-            "functools.reduce(function, values)"
+            "functools.reduce(function, values), or use fold_by_key(function) in a pipeline"
         )
     elif isinstance(error, TypeError):
         takes_a_value = kind is not MapError and len(called) == 1 and "list" in str(error)

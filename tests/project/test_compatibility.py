@@ -69,7 +69,7 @@ OTHER_VARIABLES = [
 ]
 """Environment variables that are not settings of nodes."""
 
-NEW_NAMES: set[str] = set()
+NEW_NAMES: set[str] = {"map_reduce.Pipeline.fold_by_key", "map_reduce.Pipeline.map_values"}
 """The public names that the next release adds on purpose. Empty this when a release is recorded."""
 
 ERROR_HELPERS = """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from map_reduce.errors import FunctionError, shown
 from map_reduce.job import Options
+from map_reduce.util.column_names import fold_name
 
 _AGGREGATES = {
     "sum": "sum",
@@ -19,12 +20,16 @@ _AGGREGATES = {
 _NULL_KEYS = "  # a key of None matches nothing"
 """A caveat for join hints, because None keys do match in pandas and in Spark's RDD joins."""
 
+_AS_RDD_JOIN = ".map(lambda pair: ((pair[0] or pair[1])[0], tuple(p and p[1] for p in pair)))"
+"""Converts the pairs of whole items from an outer join to Spark's (key, (left, right))."""
+
 _SHUFFLE = "map(lambda item: (random.random(), item)).sort(0).map(lambda pair: pair[1])"
 
 _NAMES = {
-    "reduceByKey": "reduce_by_key(reducers.sum) or "
-    "reduce_by_key(lambda key, values: functools.reduce(function, values))",
-    "foldByKey aggregateByKey combineByKey": "reduce_by_key(reducers.mean) or "
+    "reduceByKey": "fold_by_key(function)",
+    "foldByKey": "fold_by_key(function)  # it takes no zero value",
+    "CombinePerKey": "reduce_by_key(lambda key, values: function(values))",
+    "aggregateByKey combineByKey": "reduce_by_key(reducers.mean) or "
     "reduce_by_key(lambda key, values: functools.reduce(function, values, initial))",
     "foldby": "group_by(key)"
     ".map(lambda pair: (pair[0], functools.reduce(function, pair[1], initial)))",
@@ -41,7 +46,7 @@ _NAMES = {
     "mapInArrow": 'map_batches(function, format="arrow")',
     "apply": "map(function)",
     "starmap": "map(lambda item: function(*item))",
-    "mapValues map_values": "map(lambda pair: (pair[0], function(pair[1])))",
+    "mapValues": "map_values(function)",
     "flatMapValues": "flat_map(lambda pair: [(pair[0], value) for value in function(pair[1])])",
     "keys": "map(lambda pair: pair[0])",
     "values": "map(lambda pair: pair[1])",
@@ -70,15 +75,18 @@ _NAMES = {
     'mean=("amount", reducers.mean), min=("amount", reducers.min), max=("amount", reducers.max))',
     "union unionAll unionByName append": "concat(other)",
     "merge": 'join(other, on="city", merge=True)' + _NULL_KEYS,
-    "leftOuterJoin": 'join(other, on=0, how="left")' + _NULL_KEYS,
-    "rightOuterJoin": 'join(other, on=0, how="right")' + _NULL_KEYS,
-    "fullOuterJoin": 'join(other, on=0, how="outer")' + _NULL_KEYS,
+    "leftOuterJoin": 'join(other, on=0, how="left")' + _AS_RDD_JOIN + _NULL_KEYS,
+    "rightOuterJoin": 'join(other, on=0, how="right")' + _AS_RDD_JOIN + _NULL_KEYS,
+    "fullOuterJoin": 'join(other, on=0, how="outer")' + _AS_RDD_JOIN + _NULL_KEYS,
     "subtractByKey": 'join(other, on=0, how="anti")' + _NULL_KEYS,
     "subtract": 'join(other, on=lambda item: (item,), how="anti")',
     "intersection": 'join(other, on=lambda item: (item,), how="semi").distinct()',
     "cartesian crossJoin product": "join(other, on=lambda item: 0)",
     "cogroup groupWith": "reduce_by_key(reducers.collect)"
-    '.join(other.reduce_by_key(reducers.collect), on=0, how="outer")' + _NULL_KEYS,
+    '.join(other.reduce_by_key(reducers.collect), on=0, how="outer")'
+    + _AS_RDD_JOIN
+    + ".map_values(lambda sides: (sides[0] or [], sides[1] or []))"
+    + _NULL_KEYS,
     "dropDuplicates drop_duplicates unique": 'distinct() or distinct("city")',
     "orderBy sortBy": 'sort("amount") or sort("amount", reverse=True)',
     "sort_values": 'sort(lambda row: (row["amount"] is None, row["amount"])) or '
@@ -153,9 +161,17 @@ SERVER_METHOD_HINTS = {
 
 def find_method_hint(name: str, *, is_grouped: bool) -> str:
     """Return a hint for the error about a missing pipeline method, or "" if none is known."""
-    if is_grouped and name in _PER_GROUP_NAMES:
+    if is_grouped and fold_name(name) in map(fold_name, _PER_GROUP_NAMES):
         return ""
-    return f"; write {METHOD_HINTS[name]}" if name in METHOD_HINTS else ""
+    return find_hint(name, METHOD_HINTS)
+
+
+def find_hint(name: str, hints: dict[str, str]) -> str:
+    """Return the hint for a public name, ignoring case and underscores, or "" if there is none."""
+    for known, hint in hints.items():
+        if fold_name(known) == fold_name(name) and not name.startswith("_"):
+            return f"; write {hint}"
+    return ""
 
 
 def reject_model_class(function: object) -> None:

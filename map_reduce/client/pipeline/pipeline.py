@@ -393,6 +393,27 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         kind = plan.MapBatches if format is None else plan.MapFrames
         return self._apply(name, kind(function, size))
 
+    @overload
+    def map_values(
+        self: Pipeline[tuple[K, V]], function: Callable[[V], U]
+    ) -> Pipeline[tuple[K, U]]: ...
+
+    @overload
+    def map_values(
+        self: Pipeline[list[Any]], function: Callable[[Any], U]
+    ) -> Pipeline[tuple[Any, U]]: ...
+
+    def map_values(self, function: Any) -> Pipeline[Any]:
+        """Replace each (key, value) pair with (key, ``function(value)``).
+
+        >>> server.read([("Rome", "10"), ("Oslo", "20")]).map_values(int).collect()
+        [('Rome', 10), ('Oslo', 20)]
+        """
+        from map_reduce.execution.pipeline.pair_functions import MapValue
+
+        check_function("map_values", function)
+        return self._apply(name_call("map_values", function), plan.MapItems(MapValue(function)))
+
     def select(self, /, *names: str, **columns: ValueOf[T_co]) -> Pipeline[dict[str, Any]]:
         """Replace each row with a new dict that has only the given columns.
 
@@ -633,19 +654,52 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
 
         Args:
             reduce: a function as for ``startup``, one of :mod:`map_reduce.reducers`, or a dict of
-                these, which gives a dict of results under the same names. Unlike in Spark, it is
-                not a function of two values.
+                these, which gives a dict of results under the same names. For a function of two
+                values, as in Spark, use :meth:`fold_by_key`.
             combine: as for ``startup``.
         """
         from map_reduce.client.pipeline.reducing import reject_fold_function
 
         reject_fold_function(reduce)
-        reject_fold_function(combine)
+        if combine is not reduce:
+            reject_fold_function(combine)
         name = name_call("reduce_by_key", reduce)
         reduce = check_function("reduce_by_key", reducers.as_reducer(reduce))
         if combine is not None:
             check_combiner(reduce, check_function("combine", combine))
         return self._add_step(steps.ReduceStep, name, reduce, combine)
+
+    @overload
+    def fold_by_key(
+        self: Pipeline[tuple[K, V]], function: Callable[[V, V], V]
+    ) -> Pipeline[tuple[K, V]]: ...
+
+    @overload
+    def fold_by_key(
+        self: Pipeline[list[Any]], function: Callable[[Any, Any], Any]
+    ) -> Pipeline[tuple[Any, Any]]: ...
+
+    def fold_by_key(self, function: Any) -> Pipeline[Any]:
+        """Fold the values of each key, in order, into one (key, value) pair.
+
+        This is Spark's ``reduceByKey``. A key with only one value keeps that value.
+
+        >>> letters = server.read([(1, "a"), (2, "b"), (1, "c")])
+        >>> letters.fold_by_key(lambda left, right: left + right).sort().collect()
+        [(1, 'ac'), (2, 'b')]
+
+        Args:
+            function: combines two values into one. Each task folds its own values before the
+                shuffle, so the function must be associative, and accept its own results as either
+                argument. It need not be commutative. It receives copies of the values, so it can
+                modify its first argument and return it.
+        """
+        from map_reduce.client.pipeline.reducing import check_fold_function
+        from map_reduce.execution.pipeline.pair_functions import FoldValues
+
+        check_fold_function("fold_by_key", function)
+        fold = FoldValues(function)
+        return self._add_step(steps.ReduceStep, name_call("fold_by_key", function), fold, fold)
 
     def distinct(self, key: KeyOf[T_co] | None = None) -> Pipeline[T_co]:
         """Remove duplicates, keeping the first of the items that are equal or have equal keys.
@@ -877,7 +931,9 @@ def _join_keys(on: Any, left_on: Any, right_on: Any) -> tuple[plan.ItemKey, plan
     if (on is None) == (left_on is None) or (left_on is None) != (right_on is None):
         raise ConfigError(
             'join needs a key for both sides, as in on="id", or one for each, as in '
-            'left_on="customer_id", right_on="id"'
+            'left_on="customer_id", right_on="id". A join gives pairs of whole items. To get '
+            "(key, (left, right)) from (key, value) pairs, as in Spark, write "
+            "join(other, on=0).map(lambda pair: (pair[0][0], (pair[0][1], pair[1][1])))"
         )
     given = (left_on, right_on) if on is None else (on, on)
     left, right = (check_key("join", key) for key in given)

@@ -1,7 +1,7 @@
 """Folds the items of a pipeline into one value. Each task folds its own part, like a combiner.
 
-``reduce`` takes a function of two values, and ``reduce_by_key`` a function of a key and its values.
-They are easy to confuse, so both are checked here.
+``reduce`` and ``fold_by_key`` take a function of two values, and ``reduce_by_key`` a function of a
+key and its values. They are easy to confuse, so all three are checked here.
 """
 
 from __future__ import annotations
@@ -19,18 +19,10 @@ from map_reduce.client.pipeline.handle import PipelineHandle
 from map_reduce.errors import FunctionError, InputError, JobError
 from map_reduce.execution.error_text import has_operand_parameter_names
 from map_reduce.execution.pipeline import folding, plan
-from map_reduce.util.bytecode import is_same_function
+from map_reduce.util import bytecode
 from map_reduce.util.user_warnings import warn
 
-_SILENT_FOLDS: tuple[Callable[[Any, Any], Any], ...] = (
-    lambda a, b: a,
-    lambda a, b: b,
-    lambda a, b: a * b,
-    lambda a, b: b * a,
-    lambda a, b: a or b,
-    lambda a, b: a and b,
-)
-"""Two-value functions that raise no error if they are mistakenly called with a key and a list."""
+_NUMPY_FUNCTION_TYPES = ("ufunc", "_ArrayFunctionDispatcher")
 
 
 def add_fold(last: steps.Step, function: Any, initial: tuple[Any, ...]) -> steps.Step:
@@ -41,10 +33,7 @@ def add_fold(last: steps.Step, function: Any, initial: tuple[Any, ...]) -> steps
     """
     name = name_call("reduce", function)
     place = find_user_line()
-    if hint := _find_fold_hint(function):
-        raise FunctionError(
-            f"{name} needs a function of two values, such as lambda a, b: a + b. {hint}"
-        )
+    check_fold_function("reduce", function)
     pairs = steps.ItemStep(name, place, (last,), plan.MapItems(folding.with_one_key))
     whole, part = (partial(folding.fold, function, first) for first in (initial, ()))
     return steps.ReduceStep(name, place, (pairs,), whole, part, is_part=True)
@@ -66,6 +55,15 @@ def await_fold_result(handle: PipelineHandle[tuple[str, Any]], initial: tuple[An
     return copy.deepcopy(initial[0])
 
 
+def check_fold_function(method: str, function: Any) -> None:
+    """Raise FunctionError unless ``function`` takes two values."""
+    if hint := _find_fold_hint(method, function):
+        raise FunctionError(
+            f"{name_call(method, function)} needs a function of two values, such as "
+            f"lambda a, b: a + b. {hint}"
+        )
+
+
 def reject_fold_function(function: Any) -> None:
     """Warn if a function for ``reduce_by_key`` appears to take two values, as in Spark.
 
@@ -74,24 +72,39 @@ def reject_fold_function(function: Any) -> None:
     """
     hint = (
         "is called with a key and the list of its values, not with two values. Use one of "
-        "map_reduce.reducers, or write lambda key, values: functools.reduce(function, values)"
+        "map_reduce.reducers, or write lambda key, values: functools.reduce(function, values). "
+        "If the function is associative, simply write fold_by_key(function)"
     )
     name = name_call("reduce_by_key", function)
     if getattr(function, "__module__", "") == "_operator" and function.__name__ != "call":
         raise FunctionError(f"the function of {name} {hint}")
-    if (
-        inspect.isfunction(function)
-        and has_operand_parameter_names(function.__code__)
-        and any(is_same_function(function.__code__, fold.__code__) for fold in _SILENT_FOLDS)
-    ):
+    if _appears_to_take_two_values(function):
         warn(
             f"the function of {name} {hint}. If the function is correct, name its arguments key "
             "and values to silence this warning"
         )
 
 
-def _find_fold_hint(function: Any) -> str:
-    """Return a hint if ``function`` is unsuitable for ``reduce``, or "" if it is suitable."""
+def _appears_to_take_two_values(function: Any) -> bool:
+    """Guess whether a function combines two values, without calling it."""
+    if type(function) is partial and not function.args:
+        function = function.func
+    if function is max or function is min or type(function).__name__ in _NUMPY_FUNCTION_TYPES:
+        return True
+    if not inspect.isfunction(function) or not has_operand_parameter_names(function.__code__):
+        return False
+    # A correct reducer can have such names too, but it ignores its key, or processes its values
+    # differently from its key: lambda a, b: (a, sum(b)).
+    code = function.__code__
+    first, second = code.co_varnames[:2]
+    if not bytecode.uses_argument(code, first):
+        return bytecode.is_same_function(code, (lambda a, b: b).__code__)
+    consumers = bytecode.find_consumers(code, second) - bytecode.find_consumers(code, first)
+    return consumers <= {"str"} and "reduce" not in code.co_names
+
+
+def _find_fold_hint(method: str, function: Any) -> str:
+    """Return a hint if ``function`` is unsuitable for a fold, or "" if it is suitable."""
     if function is sum:
         function = reducers.sum
     if isinstance(function, reducers.Reducer | Mapping):
@@ -100,7 +113,7 @@ def _find_fold_hint(function: Any) -> str:
             f"For a total, write aggregate(total=(lambda item: item, {reducer!r})); for (key, "
             f"value) pairs, reduce_by_key({reducer!r})"
         )
-    signature = _find_signature(check_function("reduce", function))
+    signature = _find_signature(check_function(method, function))
     if signature is None:
         return ""
     try:

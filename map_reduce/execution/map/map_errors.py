@@ -65,7 +65,7 @@ def map_failure(cursor: SplitCursor, error: BaseException, pair: Any = NO_PAIR) 
 def _pair_failure(cursor: SplitCursor, error: BaseException, pair: Any) -> UserCodeFailure | None:
     """Return a failure that describes an invalid pair, or None if the pair is valid."""
     if not isinstance(pair, PAIR_TYPES) or len(pair) != 2:
-        return cursor.failure(BadPairError, _explain_bad_pair(pair, cursor.step is not None))
+        return cursor.failure(BadPairError, explain_bad_pair(pair, cursor.step is not None))
     key = pair[0]
     if isinstance(error, BadKeyError):
         headline = f"the key {format_value(key)} cannot be used for grouping: {error}"
@@ -82,7 +82,8 @@ def _pair_failure(cursor: SplitCursor, error: BaseException, pair: Any) -> UserC
     return None
 
 
-def _explain_bad_pair(result: Any, is_item: bool) -> str:
+def explain_bad_pair(result: Any, is_item: bool) -> str:
+    """Return the error message for a pipeline item or a map result that is not a pair."""
     kind = type(result).__name__
     if isinstance(result, tuple | list):
         kind += f" and length {len(result)}"

@@ -16,6 +16,7 @@ import pytest
 
 from map_reduce import Csv, JsonLines, Parquet, Pipeline, reducers
 from map_reduce.client.pipeline.method_hints import METHOD_HINTS, SERVER_METHOD_HINTS
+from map_reduce.errors import ConfigError
 
 pandas = pytest.importorskip("pandas")
 pyarrow = pytest.importorskip("pyarrow")
@@ -29,9 +30,9 @@ ROWS = [
 FRAME = pandas.DataFrame(ROWS)
 PAIRS = [("a", 2), (None, 3), ("a", 4), ("b", 5)]
 OTHER = [("a", 4), (None, 3), ("c", 6)]
-MATCHES = [(("a", 2), ("a", 4)), (("a", 4), ("a", 4))]
-LEFT_ONLY = [((None, 3), None), (("b", 5), None)]
-RIGHT_ONLY = [(None, (None, 3)), (None, ("c", 6))]
+MATCHES = [("a", (2, 4)), ("a", (4, 4))]
+LEFT_ONLY = [(None, (3, None)), ("b", (5, None))]
+RIGHT_ONLY = [(None, (None, 3)), ("c", (None, 6))]
 CITY_CODES = [{"city": "Rome", "code": 1}, {"city": None, "code": 2}]
 
 # As in Spark and SQL, missing keys form a group, and a sum of no values is missing.
@@ -84,13 +85,13 @@ def aggregate_case(value):
 
 
 CASES = {
-    "reduceByKey": case(
-        AnyOrder([("a", 6), (None, 3), ("b", 5)]),
+    "CombinePerKey": case(AnyOrder([("a", 6), (None, 3), ("b", 5)]), items=PAIRS, function=sum),
+    "reduceByKey foldByKey": case(
         AnyOrder([("a", 8), (None, 3), ("b", 5)]),
         items=PAIRS,
         function=operator.mul,
     ),
-    "foldByKey aggregateByKey combineByKey": case(
+    "aggregateByKey combineByKey": case(
         AnyOrder([("a", 3), (None, 3), ("b", 5)]),
         AnyOrder([("a", 8), (None, 3), ("b", 5)]),
         items=PAIRS,
@@ -125,7 +126,7 @@ CASES = {
     "mapInArrow": case(FRAME.dropna(), function=lambda table: table.drop_null()),
     "apply": case([*FRAME.apply(len, axis=1)], function=len),
     "starmap": case([False] * 4, items=PAIRS, function=operator.eq),
-    "mapValues map_values": case([("a", "None")], items=[("a", None)], function=str),
+    "mapValues": case([("a", "None")], items=[("a", None)], function=str),
     "flatMapValues": case([("a", 1), ("a", None)], items=[("a", [1, None])], function=list),
     "keys": case(["a", None, "a", "b"], items=PAIRS),
     "values": case([2, 3, 4, 5], items=PAIRS),
@@ -160,7 +161,7 @@ CASES = {
     "subtract": case(AnyOrder([2, 2]), items=[None, 1, 2, 2], other=[None, 1]),
     "intersection": case(AnyOrder([None, 1]), items=[None, 1, 1, 2], other=[None, 1]),
     "cogroup groupWith": case(
-        AnyOrder([(("a", [2, 4]), ("a", [4])), ((None, [3]), None), (("b", [5]), None)]),
+        AnyOrder([("a", ([2, 4], [4])), (None, ([3], [])), ("b", ([5], []))]),
         items=PAIRS,
         other=OTHER[:1],
     ),
@@ -287,13 +288,29 @@ def test_missing_value_hints_work_on_untyped_csv(read, tmp_path, name):
     assert [row["amount"] for row in rows] == expected
 
 
+@pytest.mark.parametrize("spell", [str, str.upper, "_".join])
+def test_hints_ignore_case_and_underscores(server, spell):
+    for target, hints in (server.read(PAIRS), METHOD_HINTS), (server, SERVER_METHOD_HINTS):
+        for name, hint in hints.items():
+            with pytest.raises(AttributeError) as caught:
+                getattr(target, spell(name))
+            assert str(caught.value).endswith(f"; write {hint}")
+
+
+def test_join_without_key_suggests_code_that_gives_rdd_pairs(read):
+    with pytest.raises(ConfigError) as caught:
+        read(PAIRS).join(read(OTHER))
+    hint = str(caught.value).partition("as in Spark, write ")[2]
+    assert follow(hint, [read(PAIRS)], other=read(OTHER)) == [AnyOrder(MATCHES)]
+
+
 def test_join_hints_warn_that_none_keys_never_match():
     for name, hint in METHOD_HINTS.items():
         if "on=0" in hint or "merge=True" in hint:
             assert "None matches nothing" in hint, name
 
 
-@pytest.mark.parametrize("name", ["size", "first", "head", "nlargest"])
+@pytest.mark.parametrize("name", ["size", "first", "head", "nlargest", "valueCounts"])
 def test_per_group_method_after_group_by_gets_no_hint(read, name):
     with pytest.raises(AttributeError, match=f"no attribute '{name}'$"):
         getattr(read(ROWS).group_by("city"), name)

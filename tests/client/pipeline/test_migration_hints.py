@@ -1,5 +1,6 @@
 """Code that was written for Spark, pandas or a pool gets a message that says what to write."""
 
+import functools
 import operator
 import warnings
 
@@ -19,7 +20,7 @@ from map_reduce.errors import (
 )
 
 PAIRS = [(2, 3), (2, 4)]
-FOLD = r"functools\.reduce\(function, values\)"
+FOLD = r"functools\.reduce\(function, values\).*fold_by_key\(function\)"
 
 
 def keep_first(v1, v2):
@@ -33,16 +34,52 @@ def test_operator_function_is_rejected_as_reducer(read, functions):
         read(PAIRS).reduce_by_key(*functions)
 
 
-@pytest.mark.parametrize("function", [lambda a, b: a, lambda x, y: x * y, keep_first])
+@pytest.mark.parametrize(
+    "function",
+    [
+        keep_first,
+        max,
+        functools.partial(min, key=len),
+        lambda a, b: a,
+        lambda old, new: new,
+        lambda x, y: x * y,
+        lambda a, b: a or b,
+        lambda a, b: [a, b],
+        lambda a, b: f"{a},{b}",
+        lambda a, b: a + "," + str(b),
+        lambda p, q: operator.add(q, p),
+        lambda row_a, row_b: row_a if len(row_a) > len(row_b) else row_b,
+        lambda a, b: [x + y for x, y in zip(a, b, strict=True)],
+    ],
+)
 def test_fold_style_reducer_warns_when_step_is_defined(read, function):
     with pytest.warns(MapReduceWarning, match=FOLD) as caught:
         read(PAIRS).reduce_by_key(function)
     assert [warning.filename for warning in caught] == [__file__]
 
 
+@pytest.mark.parametrize("name", ["add", "maximum", "union1d"])
+def test_numpy_function_as_reducer_and_combiner_warns_once(read, name):
+    function = getattr(pytest.importorskip("numpy"), name)
+    with pytest.warns(MapReduceWarning, match=FOLD) as caught:
+        read(PAIRS).reduce_by_key(function, combine=function)
+    assert len(caught) == 1
+
+
 @pytest.mark.parametrize(
     ("function", "result"),
-    [(lambda a, b: sum(b), 7), (lambda x, y: y[0], 3), (lambda key, values: key, 2)],
+    [
+        (lambda a, b: sum(b), 7),
+        (lambda x, y: y[0], 3),
+        (lambda key, values: key, 2),
+        (lambda a, b: (a, sum(b)), (2, 7)),
+        (lambda x, y: x + y[-1], 6),
+        (lambda a, b: [a * n for n in b], [6, 8]),
+        (lambda a, b: max(a * n for n in b), 8),
+        (lambda acc, rows: f"{acc}: {len(rows)}", "2: 2"),
+        (lambda a, b: (a, b[:1]), (2, [3])),
+        (lambda a, b: a + functools.reduce(lambda x, y: x * y, b), 14),
+    ],
 )
 def test_valid_reducer_does_not_warn(read, function, result):
     with warnings.catch_warnings():
@@ -53,7 +90,7 @@ def test_valid_reducer_does_not_warn(read, function, result):
 @pytest.mark.parametrize("key", ["a", ""])  # a TypeError, and an IndexError
 def test_fold_style_reducer_fails_with_hint(read, key):
     pairs = read([(key, (5, 1)), (key, (7, 1))])
-    with pytest.raises(ReduceError, match=FOLD):
+    with pytest.warns(MapReduceWarning, match=FOLD), pytest.raises(ReduceError, match=FOLD):
         pairs.reduce_by_key(lambda a, b: (a[0] + b[0], a[1] + b[1])).collect()
 
 

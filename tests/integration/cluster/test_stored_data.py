@@ -250,6 +250,10 @@ def steps_since_0_7_0():
     joined = server.read([("tea", 3)], options=separated).join(prices, on=0)
     yield "separate items", joined.map(lambda pair: int(called(pair)[1][1])).collect()
 
+def steps_since_0_9_0():
+    pairs = server.read([("a", 1), ("a", 2)], options=CACHE)
+    yield "pairs", pairs.map_values(called).fold_by_key(lambda a, b: called(a) + b).collect()
+
 GENERATOR = random.Random(1)
 
 def draw(item):
@@ -379,6 +383,10 @@ def report(kind, cases):
         print(json.dumps([f"{kind}: {name}", repr(result), calls, new]))
 
 warnings.simplefilter("ignore")
+if sys.argv[1] == "unreleased":
+    with ServerInterface("embedded", quiet=True, slots=1) as server:
+        report("0.9.0", steps_since_0_9_0())
+    sys.exit()
 if sys.argv[1] == "wrappers":
     with ServerInterface("embedded", quiet=True, slots=1) as server:
         report("wrappers", wrappers())
@@ -398,6 +406,8 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
         report("0.6.0", steps_since_0_6_0())
     if release >= (0, 7):
         report("0.7.0", steps_since_0_7_0())
+    if release >= (0, 9):
+        report("0.9.0", steps_since_0_9_0())
 report("shell", one_liners())
 '''
 
@@ -630,6 +640,9 @@ def test_old_releases_cache_is_reused_without_new_calls(versions: Versions, rele
     # Ready-made functions show their work by new entries. Stages of calls add some in each run.
     assert [name for name, _, _, entries in now if entries and not name.endswith("calls")] == []
     if release == LAST_RELEASE and is_tracing():
+        # No release can run the cases for new steps yet, but they must cover the new names.
+        with separate_log(log):
+            versions.script(None, CACHED_RUNS, "unreleased")
         covered = {name for name, row in read_trace(log).items() if KEY in row.marks}
         in_keys = {row.name for row in read_table() if row.marks & {KEY, PUBLIC}}
         assert sorted(in_keys - covered) == [], "CACHED_RUNS needs a case for these names in keys"

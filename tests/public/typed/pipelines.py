@@ -104,6 +104,8 @@ def steps(texts: Pipeline[str], numbers: Pipeline[int], rows: Pipeline[Row]) -> 
     assert_type(texts.count_by(), Pipeline[tuple[str, int]])
     assert_type(texts.count_by(length), Pipeline[tuple[int, int]])
     pairs = texts.map(lambda text: (text, len(text)))
+    assert_type(pairs.map_values(lambda count: count / 2), Pipeline[tuple[str, float]])
+    assert_type(pairs.fold_by_key(lambda a, b: a + b), Pipeline[tuple[str, int]])
     assert_type(pairs.reduce_by_key(mean), Pipeline[tuple[str, float]])
     assert_type(pairs.reduce_by_key(reducers.count), Pipeline[tuple[str, int]])
     assert_type(pairs.reduce_by_key({"n": reducers.count}), Pipeline[tuple[str, dict[str, Any]]])
@@ -160,6 +162,8 @@ def mistakes(texts: Pipeline[str], numbers: Pipeline[int]) -> None:
     texts.select(half=halve)  # wrong
     texts.top(1, key=halve)  # wrong
     texts.reduce_by_key(mean)  # wrong
+    texts.map_values(length)  # wrong
+    texts.count_by().fold_by_key(mean)  # wrong
     texts.count_by().reduce_by_key(longest)  # wrong
     texts.concat(["a"])  # wrong
     texts.join(numbers, left_on=length, right_on=length)  # wrong

@@ -96,7 +96,8 @@ def _can_make_objects(step: steps.Step) -> bool:
     function: Any = operation.function
     if issubclass(type(function), NewColumns):
         return any(map(callable, function.sources))
-    return not issubclass(type(function), plan.PlanFunction)
+    # The function of map_values wraps a user's function.
+    return not issubclass(type(function), plan.PlanFunction) or hasattr(function, "function")
 
 
 def find_observable_orders(ordered: list[steps.Step], shows_order: bool) -> set[steps.Step]:

@@ -39,7 +39,9 @@ _SEPARATE_JOB = (
     f"If the result can tolerate that, add persist() after the slow step, and {PASS_OPTION} to "
     "read(). With the cache, collect() the items of that step and read() the list instead"
 )
-COMBINER = Reason("reduce() or your combiner could then round floats differently", _SEPARATE_JOB)
+COMBINER = Reason(
+    "fold_by_key(), reduce() or your combiner could then round floats differently", _SEPARATE_JOB
+)
 BATCHES = Reason("a step would then get different batches", _SEPARATE_JOB)
 
 

@@ -1,0 +1,75 @@
+"""The functions that ``map_values`` and ``fold_by_key`` apply to (key, value) pairs."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import pickle
+from collections import Counter
+from collections.abc import Callable
+from datetime import date, datetime, timedelta
+from typing import Any
+
+from map_reduce.execution.map.map_errors import PAIR_TYPES, explain_bad_pair
+from map_reduce.execution.pipeline.plan import PlanFunction
+from map_reduce.execution.shuffle.serialization import SCALARS, dumps
+from map_reduce.pickling import markers
+
+_IMMUTABLE_TYPES = SCALARS | {date, datetime, timedelta, frozenset, object}
+
+
+class MapValue(PlanFunction, frozen=True):
+    """Applies a function to the value of a pair."""
+
+    function: Callable[[Any], Any]
+
+    def __call__(self, pair: Any) -> tuple[Any, Any]:
+        # Unpacking alone would accept a string or a dict of length two.
+        if not isinstance(pair, PAIR_TYPES) or len(pair) != 2:
+            raise TypeError(explain_bad_pair(pair, is_item=True))
+        return pair[0], self.function(pair[1])
+
+
+class FoldValues(PlanFunction, frozen=True):
+    """Folds copies of a key's values with a function of two values, as a reducer or a combiner.
+
+    The function can modify its first argument, while the same object can belong to other pairs or
+    to the script. Copying only the first value is not enough, because the function's result can
+    contain parts of its second argument, which the next call would modify.
+    """
+
+    function: Callable[[Any, Any], Any]
+
+    def __call__(self, key: Any, values: list[Any]) -> Any:
+        if len(values) == 1:
+            return values[0]
+        return functools.reduce(self.function, map(_copy, values))
+
+
+def _copy(value: Any) -> Any:
+    """Return a deep copy. For the usual types, this is several times faster than ``deepcopy``."""
+    kind = type(value)
+    if kind in _IMMUTABLE_TYPES:
+        return value
+    if kind is tuple:
+        return tuple(map(_copy, value))
+    if kind in (list, set, dict, Counter):
+        members = value.values() if isinstance(value, dict) else value
+        if _IMMUTABLE_TYPES.issuperset(map(type, members)):
+            return value.copy()
+    memo: dict[int, Any] = {}
+    try:
+        copied = copy.deepcopy(value, memo)
+    except TypeError:
+        # The shuffle supports more types than deepcopy, such as generators and dict views.
+        return pickle.loads(dumps(value))
+    # Sentinels must keep their identity. deepcopy lists the objects that it copied in the memo.
+    sentinels = {id(part): part for part in memo.get(id(memo), ()) if _is_sentinel(part)}
+    return copy.deepcopy(value, sentinels) if sentinels else copied
+
+
+def _is_sentinel(value: Any) -> bool:
+    """Return whether a value is a marker without attributes that a function could modify."""
+    if type(value) is object:
+        return True
+    return id(value) in markers.TOKENS and getattr(value, "__dict__", None) == {}
