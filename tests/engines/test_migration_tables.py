@@ -1,0 +1,181 @@
+"""Each row of the tables in "From Dask and PySpark" gives the same result as the real library."""
+
+import contextlib
+import io
+import re
+import runpy
+import shutil
+import sys
+from collections.abc import Iterable
+from datetime import date
+from operator import add
+from pathlib import Path
+
+import pytest
+from engines_here import end_java, need
+
+from map_reduce.engines.on_spark import LOCAL_MODE_SETTINGS
+
+pandas = pytest.importorskip("pandas")
+
+pytestmark = pytest.mark.engines
+
+ROOT = Path(__file__).parents[2]
+PAGE = (ROOT / "docs/start/from-dask-and-pyspark.md").read_text(encoding="utf-8")
+ROWS = [
+    [cell.strip("`") for cell in line.strip("| ").split(" | ")]
+    for line in PAGE.splitlines()
+    if line.startswith("|") and not line.endswith(("| map-reduce |", "| --- |"))
+]
+TABLES = {name: f"examples/sample_{name}.csv" for name in ("orders", "customers")}
+
+
+def list_cases(column):
+    return [
+        pytest.param(row[column], row[2], id=row[column]) for row in ROWS if row[column] != "none"
+    ]
+
+
+@pytest.fixture(scope="module")
+def our_names(tmp_path_factory):
+    """The variables of the page's examples, which run in a folder that is like a fresh clone."""
+    folder = tmp_path_factory.mktemp("migration")
+    shutil.copytree(ROOT / "examples", folder / "examples")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(folder)
+        patch.setenv("PYSPARK_PYTHON", sys.executable)
+        blocks = re.findall(r"^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+        Path("page.py").write_text("".join(blocks), encoding="utf-8")
+        names = runpy.run_path("page.py", run_name="__main__")
+        with names["server"]:
+            yield names
+
+
+@pytest.fixture(scope="module")
+def dask_names(our_names):
+    need("dask")
+    import dask.bag
+    import dask.dataframe
+
+    lines = dask.bag.read_text("examples/sample.txt").repartition(2)
+    words = lines.map(str.split).flatten()
+    with dask.config.set(scheduler="synchronous"):
+        yield {
+            "db": dask.bag,
+            "dd": dask.dataframe,
+            "lines": lines,
+            "words": words,
+            "pairs": words.map(lambda word: (word.lower(), 1)),
+            "counts": words.map(str.lower).frequencies(),
+            **{name: dask.dataframe.read_csv(path) for name, path in TABLES.items()},
+        }
+
+
+@pytest.fixture(scope="module")
+def spark_names(our_names):
+    need("pyspark")
+    from pyspark.sql import SparkSession, functions
+
+    settings = {**LOCAL_MODE_SETTINGS, "spark.sql.shuffle.partitions": "2"}
+    with SparkSession.builder.master("local[1]").config(map=settings).getOrCreate() as spark:
+        lines = spark.sparkContext.textFile("examples/sample.txt", 2)
+        words = lines.flatMap(str.split)
+        pairs = words.map(lambda word: (word.lower(), 1))
+        reader = spark.read.options(header=True, inferSchema=True)
+        yield {
+            "sc": spark.sparkContext,
+            "F": functions,
+            "lines": lines,
+            "words": words,
+            "pairs": pairs,
+            "counts": pairs.reduceByKey(add),
+            **{name: reader.csv(path) for name, path in TABLES.items()},
+        }
+    end_java()
+
+
+def plain(value):
+    """Compute a lazy result, and convert it to built-in types."""
+    for method in ("compute", "toPandas", "collect"):
+        if hasattr(value, method):
+            return plain(getattr(value, method)())
+    if isinstance(value, pandas.DataFrame):
+        frame = value.reset_index() if value.index.name else value
+        return plain(frame.astype(object).where(frame.notna(), None).to_dict("records"))
+    if isinstance(value, dict):
+        return {name: plain(value[name]) for name in sorted(value)}
+    if isinstance(value, date):
+        return value.strftime("%Y-%m-%d")
+    if isinstance(value, str):
+        # The page says that Dask keeps the newline of each line.
+        return value.removesuffix("\n")
+    if isinstance(value, tuple):
+        return tuple(map(plain, value))
+    return [*map(plain, value)] if isinstance(value, Iterable) else value
+
+
+def evaluate(code, names):
+    """Return the items that a cell's code saves, prints or returns."""
+
+    def insert(batch):
+        with open("out/words/inserted", "a", encoding="utf-8") as file:
+            file.write("".join(f"{word}\n" for word in batch))
+
+    shutil.rmtree("out", ignore_errors=True)
+    if "insert" in code:
+        Path("out/words").mkdir(parents=True)
+    # Remove some keys, so that inner and outer joins have different results.
+    counts = names["counts"].filter(lambda pair: pair[1] > 1)
+    with contextlib.redirect_stdout(io.StringIO()) as printed:
+        value = eval(code, {**names, "add": add, "insert": insert, "counts": counts})
+    if "out/orders" in code:
+        return pandas.read_parquet("out/orders")
+    if files := [*Path("out/words").glob("[!._]*")]:
+        return [line for file in files for line in file.read_text(encoding="utf-8").splitlines()]
+    if ".show(" in code:
+        lines = printed.getvalue().replace("|", " ").splitlines()
+        table = [line for line in lines if re.match(r" *(order_id|\d)", line)]
+        return pandas.read_csv(io.StringIO("\n".join(table)), sep=r"\s+")
+    return value
+
+
+def summarize(value, our_code, words):
+    """Return the part of a result that all three libraries specify."""
+    if ".schema()" in our_code:
+        return value.names if hasattr(value, "names") else [*value.keys()]
+    items = plain(value)
+    if isinstance(items, int) or ".sort(" in our_code:
+        return items
+    if ".top(" in our_code:
+        return [*map(len, items)]
+    if ".sample(" in our_code:
+        assert {*items} <= {*words}
+        return round(len(items) / words.count(), 1)
+    if "random_split(" in our_code:
+        larger, smaller = items
+        assert len(larger) > len(smaller)
+        items = larger + smaller
+    elif "origin()" in our_code:
+        items = [{**row, "file": Path(row["file"]).name} for row in items]
+    elif ".group_by(" in our_code:
+        items = [(key, sorted(group)) for key, group in items]
+    elif isinstance(items, dict):
+        # The page says that count_by gives pairs instead of a dict.
+        items = items.items()
+    return sorted(items, key=repr)
+
+
+def assert_same_result(their_code, their_names, our_code, our_names):
+    expected = summarize(evaluate(their_code, their_names), our_code, our_names["words"])
+    assert expected
+    assert summarize(evaluate(our_code, our_names), our_code, our_names["words"]) == expected
+
+
+@pytest.mark.parametrize(("their_code", "our_code"), list_cases(0))
+def test_row_gives_same_result_as_dask(their_code, our_code, dask_names, our_names):
+    assert_same_result(their_code, dask_names, our_code, our_names)
+
+
+@pytest.mark.parametrize(("their_code", "our_code"), list_cases(1))
+def test_row_gives_same_result_as_spark(their_code, our_code, spark_names, our_names):
+    assert_same_result(their_code, spark_names, our_code, our_names)
