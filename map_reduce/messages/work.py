@@ -48,7 +48,8 @@ class Functions(msgspec.Struct, frozen=True, array_like=True):
     """A digest of the script's imported packages, and of whatever affects their import.
 
     A node imports these installed packages only once for all jobs with the same digest. For an
-    embedded node, this field instead names the preloadable packages that the job needs.
+    embedded node, this field instead names the preloadable packages that the job needs. In
+    both cases, a suffix can request configurable modules (``shipping/installed_imports.py``).
     """
     secrets: tuple[tuple[str, bytes], ...] = ()
     """The script's secret variables whose values occur in the pickle.

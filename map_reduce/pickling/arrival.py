@@ -104,6 +104,9 @@ def _prepare_process(bundle: CodeBundle) -> None:
     vars(main).update(bundle.main)
     main.__spec__ = make_main_spec(bundle.sources)
     sys.modules["__main__"] = main
+    # multiprocessing creates this alias on import, and a preloaded package may have imported it.
+    if "__mp_main__" in sys.modules:
+        sys.modules["__mp_main__"] = main
     files = {source.name: source.file for source in bundle.sources}
     PROCESS.begin(main, files, is_private=bundle.is_private)
     PROCESS.variables = {} if bundle.is_private else bundle.variables

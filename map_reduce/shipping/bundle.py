@@ -257,6 +257,8 @@ class BundleBuilder:
         self.packages: set[str] = set()
         """Top-level packages that the functions use and that must be installed on the nodes."""
         self.generator_flags: set[str] = set()
+        # The named modules, without those that only the settings and monkeypatches need.
+        self._function_modules: set[str] = set()
         self._copied: set[str] = set()
         self._bytes_max = bytes_max
         self._taken_bytes = 0
@@ -423,6 +425,8 @@ class BundleBuilder:
     def add_modules_to(self, used: UsedModules) -> None:
         used.installed.update(self.packages)
         used.own.update(self._sources.list_names())
+        used.pickled.update(self._function_modules)
+        used.patched.update(self._installed, self._sources.sourceless)
 
     def build(self, private: bool) -> arrival.CodeBundle:
         """Return the code bundle with all dependencies of the values pickled so far."""
@@ -433,6 +437,7 @@ class BundleBuilder:
         # Determine the required packages now, because the settings and monkeypatches below can
         # involve packages that only the script uses.
         named = {name for name in self.named_modules if name in sys.modules}
+        self._function_modules = named
         self.packages = select_packages(named | self._sources.others, self._sources.has)
         for (module, *path), value in monkeypatches.find_script_changes():
             self._add_change(module, path, value)

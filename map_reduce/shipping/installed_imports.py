@@ -8,10 +8,14 @@ import sys
 import types
 from collections import Counter
 from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING
 
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.pickling.ownership import DEPENDENCIES, MAIN_NAMES, THIS_LIBRARY, is_user_module
 from map_reduce.util import environment
+
+if TYPE_CHECKING:
+    from map_reduce.shipping.modules import UsedModules
 
 PRELOADABLE_MODULES = frozenset(
     """
@@ -35,6 +39,34 @@ They are slow to import and known to be fork-safe. Submodules are listed explici
 such as ``torch.utils.tensorboard``, import unrelated packages.
 ``tests/workers/test_preloadable_modules.py`` tests each entry.
 """
+
+CONFIGURABLE_MODULES = frozenset(
+    """
+    anthropic boto3 google.genai matplotlib matplotlib.figure matplotlib.pyplot openai
+    openai.resources seaborn
+    """.split()  # noqa: SIM905  as above
+)
+"""Slow, fork-safe modules that user code must be able to configure before their import.
+
+A worker starts with exactly those that its job requests (:func:`request_configurable`).
+``tests/workers/test_preloadable_modules.py`` tests each entry.
+"""
+
+_LISTED_PACKAGES = {name.partition(".")[0] for name in PRELOADABLE_MODULES | CONFIGURABLE_MODULES}
+
+_NEUTRAL_PACKAGES = _LISTED_PACKAGES.union(
+    """
+    PIL aiohttp annotated_types backoff botocore bs4 cycler dateutil dotenv httpx httpx2 jinja2
+    joblib loguru mpl_toolkits orjson pydantic pydantic_core pytz requests rich tenacity tiktoken
+    tqdm typing_extensions yaml
+    """.split()  # noqa: SIM905  as above
+)
+"""Common packages that do not configure any of the ``CONFIGURABLE_MODULES`` on import."""
+
+_PREPARATION_MODULE = "map_reduce.workers.preparation"
+"""A module whose presence in a job's pickle shows that the job can have an initializer."""
+
+_REQUEST_MARKER = b" configurable: "
 
 LARGE_PACKAGE_MODULES = 20
 """Minimum number of loaded modules for a package to count as large.
@@ -68,6 +100,51 @@ def digest_of_imports() -> bytes:
     packages = others - own
     variables = environment.collect_variables(whole=False)
     return digest_of(repr((sorted(packages), sorted(own), sorted(variables.items()))).encode())
+
+
+def request_configurable(used: UsedModules, worker_modules: Iterable[str], private: bool) -> bytes:
+    """Return the suffix of ``Functions.imports`` that requests configurable modules, or ``b""``.
+
+    A job requests only modules that its workers would import anyway before they run user code.
+    The request ends with a digest of the environment in which they must be imported.
+
+    Args:
+        worker_modules: the result of :func:`list_modules_for_workers`, on an embedded node.
+        private: whether workers get all of the script's environment variables.
+    """
+    patched = {name.partition(".")[0] for name in used.patched}
+    if used.own or used.installed - _NEUTRAL_PACKAGES or patched - _LISTED_PACKAGES:
+        return b""
+    names = {
+        name.rsplit(".", levels)[0]
+        for name in used.pickled
+        for levels in range(name.count(".") + 1)
+    }
+    if _PREPARATION_MODULE not in names:
+        names.update(worker_modules)
+    names &= CONFIGURABLE_MODULES
+    # A cluster's fork servers do not run in the script's folder, so they would miss this file.
+    if not names or os.path.exists("matplotlibrc"):
+        return b""
+    return _REQUEST_MARKER + " ".join(sorted(names)).encode() + digest_environment(private)
+
+
+def digest_environment(private: bool) -> bytes:
+    """Return the end of a request: a space, and a digest of the variables that workers get."""
+    variables = sorted(environment.collect_variables(whole=private).items())
+    return b" " + digest_of(repr(variables).encode()).hex().encode()
+
+
+def split_request(imports: bytes) -> tuple[bytes, bytes]:
+    """Split ``Functions.imports`` before its request for configurable modules, if it has one."""
+    base, marker, rest = imports.partition(_REQUEST_MARKER)
+    return base, marker + rest
+
+
+def find_requested_modules(imports: bytes) -> set[str]:
+    """Return the configurable modules that ``Functions.imports`` requests."""
+    words = imports.split()
+    return {name for name in CONFIGURABLE_MODULES if name.encode() in words}
 
 
 def find_job_packages(functions: bytes, installed: set[str], own: set[str]) -> set[str]:

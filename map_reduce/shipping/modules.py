@@ -44,6 +44,10 @@ class UsedModules:
         """Top-level packages that must be installed on the nodes."""
         self.own: set[str] = set()
         """User modules that are sent as source code and executed by workers."""
+        self.pickled: set[str] = set()
+        """Modules that define the pickled objects, so workers import them while unpickling."""
+        self.patched: set[str] = set()
+        """Installed modules that the script has modified, and modules that it has created."""
 
 
 class ModuleSources:

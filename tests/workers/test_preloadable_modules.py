@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from map_reduce.shipping.installed_imports import PRELOADABLE_MODULES
+from map_reduce.shipping.installed_imports import CONFIGURABLE_MODULES, PRELOADABLE_MODULES
 from map_reduce.system import processes
 
 pytestmark = [
@@ -68,6 +68,64 @@ with ServerInterface("embedded", slots=2, quiet=True) as server:
     print(json.dumps([installed, *server.map(inspect_worker, range(2))]))
 """
 
+USES = {
+    "anthropic": "anthropic.Anthropic(api_key='key', base_url=URL).models.list().data == []",
+    "boto3": "boto3.client('dynamodb', 'region', endpoint_url=URL, aws_access_key_id='a', "
+    "aws_secret_access_key='b').list_tables()['TableNames'] == []",
+    "google.genai": "[*(client := google.genai.Client(api_key='key', vertexai=False, "
+    "http_options={'base_url': URL})).models.list()] == []",
+    "matplotlib": "is_drawn(matplotlib.pyplot.title('title').figure)",
+    "openai": "openai.OpenAI(api_key='key', base_url=URL).models.list().data == []",
+    "seaborn": "is_drawn(seaborn.barplot(x=[1, 1, 2], y=[1, 2, 3]).figure)",
+}
+"""For each configurable package, an expression that sends a request or draws a figure."""
+
+CONFIGURABLE_SCRIPT = """
+import gc, http.server, io, json, os, random, sys, tempfile, threading
+from map_reduce import ServerInterface
+
+os.environ.update(AWS_EC2_METADATA_DISABLED="true", NO_GCE_CHECK="true", no_proxy="*")
+os.environ["MPLBACKEND"] = "agg"
+descriptors = os.listdir("/proc/self/fd")
+import {modules}
+assert os.listdir("/proc/self/fd") == descriptors
+
+class Service(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        self.send_response(200)
+        self.send_header("Content-Type", "application/json")
+        self.end_headers()
+        self.wfile.write(json.dumps(dict(data=[], models=[], TableNames=[])).encode())
+    do_POST = do_GET
+
+service = http.server.HTTPServer(("127.0.0.1", 0), Service)
+threading.Thread(target=service.serve_forever, daemon=True).start()
+URL = "http://127.0.0.1:%d" % service.server_port
+
+def is_drawn(figure):
+    figure.savefig(file := io.BytesIO())
+    return b"PNG" in file.getvalue()
+
+def inspect_worker(_):
+    # The fork server freezes its objects, which hides them from the garbage collector.
+    own = set(map(id, gc.get_objects()))
+    assert own.isdisjoint(map(id, [{modules}]))
+    assert {use}
+    # aiohttp's generator only masks WebSocket frames, so sharing it cannot affect results.
+    if websocket := sys.modules.get("aiohttp.http_websocket"):
+        websocket.WebSocketWriter.__init__.__kwdefaults__["random"].seed()
+    gc.unfreeze()
+    [next(one) for one in gc.get_objects() if type(one) is tempfile._RandomNameSequence]
+    objects = gc.get_objects()
+    states = [hash(one.getstate()) for one in objects if type(one) is random.Random]
+    kinds = {{kind for kind in set(map(type, objects)) if "random_raw" in dir(kind)}}
+    return states + [one.random_raw() for one in objects if type(one) in kinds]
+
+with ServerInterface("embedded", slots=1, quiet=True) as server:
+    print(json.dumps([next(server.map(inspect_worker, [0])) for _ in range(2)]))
+"""
+
 
 def run_script(script: str, folder: Path) -> str:
     # Two threads for each worker make the numeric libraries start their thread pools.
@@ -80,6 +138,20 @@ def run_script(script: str, folder: Path) -> str:
 
 def test_each_preloadable_package_has_a_test_case() -> None:
     assert {name.partition(".")[0] for name in PRELOADABLE_MODULES} == DRAWS.keys()
+    assert all(name.startswith(tuple(USES)) for name in CONFIGURABLE_MODULES)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("package", USES)
+def test_configurable_package_works_after_fork_and_shares_no_file_or_generator(
+    package: str, tmp_path: Path
+) -> None:
+    pytest.importorskip(package)
+    modules = sorted(name for name in CONFIGURABLE_MODULES if name.startswith(package))
+    script = CONFIGURABLE_SCRIPT.format(modules=", ".join(modules), use=USES[package])
+    first, second = json.loads(run_script(script, tmp_path))
+    assert first
+    assert {*first}.isdisjoint(second)
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ These are identified by their content, so a large global is sent again only if i
 from __future__ import annotations
 
 import copyreg
+import os
 import sys
 from functools import partial
 from multiprocessing.pool import Pool
@@ -39,6 +40,7 @@ from map_reduce.pickling import buffers
 from map_reduce.pickling.introspection import override_namespaces
 from map_reduce.session.cluster import Session
 from map_reduce.shipping.bundle import list_own_modules
+from map_reduce.shipping.installed_imports import digest_environment, split_request
 from map_reduce.shipping.large_values import SeparateBuffers
 from map_reduce.shipping.used_names import MISSING
 from map_reduce.workers.pool_calls import BufferFiles, PoolCalls, append_trailer
@@ -70,6 +72,10 @@ class PoolCallSerializer(CallSerializer):
         # ``seed=``, which a pool does not support.
         unwatched = create_loop_job("Pool", replace(options, seed=0), calls)
         self._code = pickle_definitions(session, lambda _: unwatched, pool, {}, None)
+        # check_standard_arguments() substitutes os.getpid for a missing initializer.
+        initializer = getattr(pool.preparation.initializer, "func", None)
+        self._has_default_workers = initializer is os.getpid and pool.preparation.calls_max is None
+        self._environment_digest = digest_environment(session.is_private)
         self._main = vars(sys.modules["__main__"])
         namespaces = (self._main, *map(vars, modules))
         self._earlier = {id(namespace): _without_pools(namespace) for namespace in namespaces}
@@ -79,11 +85,20 @@ class PoolCallSerializer(CallSerializer):
     ) -> BatchDependencies:
         is_first = not self._bundles
         own = super()._find_dependencies(definitions, function, shared)
-        # Attach the first bundle's imports, so that a node imports them once for all its workers.
-        if is_first and own.code.imports:
-            self._code.imports = own.code.imports
+        if is_first:
+            self._attach_imports(own.code.imports)
         files = dict.fromkeys((own.code, *own.code.buffer_files))
         return BatchDependencies(self._code, tuple(files | shared), len(files))
+
+    def _attach_imports(self, imports: bytes) -> None:
+        """Attach the first bundle's imports, so that a node imports them once for all workers."""
+        pool_base, pool_request = split_request(self._code.imports)
+        base, request = split_request(imports)
+        # An initializer, or another function in a replacement worker, could configure the bundle's
+        # modules. Also, workers keep the environment in which the pool was created.
+        if not (self._has_default_workers and request.endswith(self._environment_digest)):
+            request = pool_request
+        self._code.imports = (base or pool_base) + request
 
     def _create_bundle(self, needed: Definitions, function: object) -> CallBundle:
         present = _WatchedNamespace(self._main)

@@ -18,6 +18,7 @@ from map_reduce.shipping.installed_imports import (
     digest_of_imports,
     find_job_packages,
     list_modules_for_workers,
+    request_configurable,
     select_preloadable,
 )
 from map_reduce.shipping.modules import UsedModules
@@ -45,7 +46,9 @@ def describe_imports(
 ) -> tuple[bytes, bytes]:
     """Return the values of ``Functions.imports`` and ``Functions.modules`` for a job or plan."""
     if not session.is_private or session.inline is not None:
-        return (b"" if session.is_embedded else digest_of_imports()), b""
+        if session.is_embedded:
+            return b"", b""
+        return digest_of_imports() + request_configurable(used, (), private=False), b""
     named = find_job_packages(without_buffers(pickled), used.installed, used.own)
     named.update(item_packages)
     packages = set(select_preloadable(named))
@@ -58,8 +61,10 @@ def describe_imports(
         )
 
         packages |= list_table_packages(work)
-    modules = " ".join(list_modules_for_workers(named | packages)).encode()
-    return " ".join(sorted(packages)).encode(), modules and zlib.compress(modules, 1)
+    names = list_modules_for_workers(named | packages)
+    request = request_configurable(used, names, private=True)
+    modules = " ".join(names).encode()
+    return " ".join(sorted(packages)).encode() + request, modules and zlib.compress(modules, 1)
 
 
 def find_embedded_secrets(pickled: bytes, is_private: bool) -> Secrets:

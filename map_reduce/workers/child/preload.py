@@ -3,7 +3,7 @@
 Each job has its own workers, and importing pandas or torch costs seconds of CPU time in each of
 them. A separate fork server therefore imports such packages once, and forks the workers of the jobs
 that need them (``pool/spawner.py``). Forks share any resource that an import has opened, so only
-the ``PRELOADABLE_MODULES`` from ``shipping/installed_imports.py`` are preloaded. On a cluster, jobs
+the modules that are listed in ``shipping/installed_imports.py`` are preloaded. On a cluster, jobs
 share a fork server only if their scripts imported the same packages and set the same environment
 variables, because packages can read these on import.
 

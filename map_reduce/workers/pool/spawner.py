@@ -6,9 +6,10 @@ unchanged since the fork server started. If one of them changes, for example bec
 variable between two jobs, a new fork server is started. The old one exits with its last worker.
 
 If jobs repeatedly need the same packages, a separate fork server preloads them and forks those
-jobs' workers (``workers/child/preload.py``). Only ``PRELOADABLE_MODULES`` qualify, and each worker
-imports all other modules itself. A node keeps a few of these servers, and evicts the least recently
-used one if they exceed a fraction of its memory.
+jobs' workers (``workers/child/preload.py``). Only ``PRELOADABLE_MODULES`` and
+``CONFIGURABLE_MODULES`` qualify, and each worker imports all other modules itself. A job never uses
+a server with a configurable module that the job has not requested. A node keeps a few of these
+servers, and evicts the least recently used one if they exceed a fraction of its memory.
 
 On an embedded node, jobs list their packages, so these are imported before the first fork. The
 first preloading server starts immediately with the packages that the script mentions, or else when
@@ -30,9 +31,16 @@ import signal
 import socket
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
-from map_reduce.shipping.installed_imports import PRELOADABLE_MODULES, select_preloadable
+from map_reduce.shipping.installed_imports import (
+    CONFIGURABLE_MODULES,
+    PRELOADABLE_MODULES,
+    digest_environment,
+    find_requested_modules,
+    select_preloadable,
+    split_request,
+)
 from map_reduce.system.machine import CgroupMemory, read_process_memory
 from map_reduce.system.processes import HAS_FORK_SERVER, Lifeline
 from map_reduce.workers.exit_status import describe_exit
@@ -95,6 +103,17 @@ def _list_modules(packages: Sequence[str]) -> list[str]:
     """Return the modules that a fork server should import to preload a script's packages."""
     names = [name for package in packages for name in (package, *_COMPANIONS.get(package, ()))]
     return [*dict.fromkeys([*_list_loaded_modules(names), *names])]
+
+
+def _list_packages(imports: bytes) -> list[str]:
+    """Return the names in an embedded job's import list that a fork server can preload."""
+    listed = PRELOADABLE_MODULES | CONFIGURABLE_MODULES
+    return [name for name in imports.decode().split() if name in listed]
+
+
+def _is_allowed(server: ForkServer, requested: Iterable[str]) -> bool:
+    """Return whether a job has requested all of the server's configurable modules."""
+    return CONFIGURABLE_MODULES.intersection(server.modules).issubset(requested)
 
 
 class WorkerSpawner:
@@ -223,11 +242,12 @@ class WorkerSpawner:
         if job.is_limited or not (self._in_script or job.imports):
             return
         allowed = select_preloadable(imported.names) if self._in_script else PRELOADABLE_MODULES
-        names = [name for name in imported.names if name in allowed]
+        requested = find_requested_modules(job.imports)
+        names = [name for name in imported.names if name in allowed or name in requested]
         with self._lock:
             preload = self._preloads.setdefault(job.imports, _Preload())
             if self._in_script and (
-                present := self._find_ready_server(job.imports.decode().split())
+                present := self._find_ready_server(_list_packages(job.imports))
             ):
                 preload.repeated.update(present.modules)
             repeated = [
@@ -238,8 +258,10 @@ class WorkerSpawner:
             preload.repeated.update(dict.fromkeys(repeated))
             usable = self._preloads.values() if self._in_script else [preload]
             is_covered = any(
-                entry.loading or (entry.fork_server and entry.fork_server.has(repeated))
+                server is entry.loading or server.has(repeated)
                 for entry in usable
+                for server in entry.fork_servers()
+                if _is_allowed(server, requested)
             )
             if repeated and not is_covered and preload.is_possible and self._possible:
                 variables = None if self._in_script else imported.variables
@@ -296,7 +318,11 @@ class WorkerSpawner:
         for preload in [*self._preloads.values()]:
             self._refresh(preload)
         own = self._preloads.setdefault(imports, _Preload())
-        packages = [name for name in imports.decode().split() if name in PRELOADABLE_MODULES]
+        base, request = split_request(imports)
+        # Fork servers have the script's current environment, which can differ from the job's.
+        if request and not (own.is_possible and request.endswith(digest_environment(private=True))):
+            return self._choose_server_for_script(base)
+        packages = _list_packages(imports)
         if (serving := self._find_ready_server(packages)) is not None or not packages:
             return serving
         if own.is_possible and self._possible and self._failures < AWAITED_FAILURES_MAX:
@@ -312,12 +338,15 @@ class WorkerSpawner:
         """
         servers = (preload.fork_server for preload in self._preloads.values())
         matching = [server for server in servers if server is not None and server.has(packages)]
-        return max(matching, key=lambda server: len(server.modules), default=None)
+        allowed = [server for server in matching if _is_allowed(server, packages)]
+        return max(allowed, key=lambda server: len(server.modules), default=None)
 
     def _load(self, own: _Preload, packages: Sequence[str]) -> ForkServer:
         """Find, extend or start a fork server that imports these packages. Can raise OSError."""
         needed = _list_modules(packages)
         for server in reversed(self._servers_with_packages()):
+            if not _is_allowed(server, packages):
+                continue
             others = server.modules.keys() - needed
             if server.is_importing and len(others) > len(needed):
                 # A new server would be ready sooner than this one.
