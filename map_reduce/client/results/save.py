@@ -32,6 +32,7 @@ from map_reduce.shipping.items import unpickle_next
 from map_reduce.system.files import delete_file, write_file
 from map_reduce.system.paths import is_reserved_name
 from map_reduce.util.schema import UNKNOWN, Schema
+from map_reduce.util.user_warnings import warning_scope
 from map_reduce.writers.columns import JOB, ColumnRule
 from map_reduce.writers.formats import (
     Header,
@@ -81,7 +82,7 @@ def save(
             for pairs in batches:
                 add_pairs(writer, pairs)
 
-    with files.saving():
+    with warning_scope(), files.saving():
         if by is None:
             # Even without results, readers need one file from which to get the columns.
             for part in _ensure_one_part(parts, ()) if header or kind == "parquet" else parts:

@@ -18,7 +18,8 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -52,7 +53,7 @@ from map_reduce.pickling.aliases import adopt_tokens
 from map_reduce.readers.storage.checksums import is_unchanged
 from map_reduce.system.files import delete_file
 from map_reduce.util.job_local import is_in_script
-from map_reduce.util.user_warnings import join_warnings
+from map_reduce.util.user_warnings import join_warnings, logged_warnings
 
 PARTIAL_OUTPUT_S = 4.0
 """Number of seconds that an attempt maps records before it caches a partial output."""
@@ -137,11 +138,22 @@ class CachedAttempt:
                 self._add_group(self._work.split)
             else:
                 self._add_partial_outputs()
-            joined = self._joiner.finish()
+            with self._uncached_warnings():
+                joined = self._joiner.finish()
         counts = replace(self._counts, records_out=joined.values, bytes_out=joined.size_bytes)
         tally = _add_tallies(self._tallies)
         rest = self._tracker.window.rest
         return MapOutput("", joined.sizes, counts, tally, rest, joined.kept), joined.path
+
+    @contextmanager
+    def _uncached_warnings(self) -> Iterator[None]:
+        """Report the block's warnings with this attempt, but keep them out of cache entries.
+
+        Warnings about the output format do not apply to other runs that reuse the entries.
+        """
+        with logged_warnings(raises=False) as log:
+            yield
+        self._tallies.append(Tally(warnings=log.as_tuple()))
 
     def _add_group(self, group: SplitGroup) -> None:
         whole = self._cache.split
@@ -199,7 +211,8 @@ class CachedAttempt:
         as_ones = isinstance(self._functions.map, CountingMap) and not name.combiner
         bad = summary.size_bytes, summary.tally.records_skipped
         self._bad_file.restore(entry, *bad, has_other_tokens=summary.tokens != tokens)
-        self._joiner.add(PartialOutput(entry, summary.size_bytes, is_current, as_ones))
+        with self._uncached_warnings():
+            self._joiner.add(PartialOutput(entry, summary.size_bytes, is_current, as_ones))
         self._tallies.append(summary.tally)
         records = summary.records
         self._count(records_in=records, records_reused=records, bytes_in=summary.bytes_in)
@@ -247,7 +260,8 @@ class CachedAttempt:
         kept = piece.output.kept
         if kept is not None and kept.part.ref is None:
             path.write_bytes(kept.part.inline)
-        has_sums = self._joiner.add(PartialOutput(LocalEntry(path), counts.bytes_out))
+        with self._uncached_warnings():
+            has_sums = self._joiner.add(PartialOutput(LocalEntry(path), counts.bytes_out))
         self._tallies.append(piece.output.tally)
         self._count(
             records_in=counts.records_in,
