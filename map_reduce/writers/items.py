@@ -236,13 +236,16 @@ def _columns_to_table(
             name: column[row].as_py() if is_converted(column) else column[row]
             for name, column in columns.items()
         }
-        return _table_error(cells, reason)
+        return _table_error(cells, reason, is_frame=types.use == "frame")
 
     return build_table_from_columns(columns, names, row_error, types)
 
 
-def _table_error(item: Any, reason: str) -> OutputError:
-    hint = 'Convert the column to one type with map(), or save the items as "jsonl"'
+def _table_error(item: Any, reason: str, *, is_frame: bool = False) -> OutputError:
+    alternative = 'save the items as "jsonl"'
+    if is_frame:
+        alternative = "keep the mixed values with pandas.DataFrame(pipeline.collect())"
+    hint = f"Convert the column to one type with map(), or {alternative}"
     try:
         json_encoder()(item)
     except ENCODING_ERRORS:

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
-from reader_helpers import line_records, records_of, shrink
+from reader_helpers import line_records, records, records_of, shrink
 
+from map_reduce import Csv, JsonArray, JsonLines
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files.text_splits import plan_file_splits
 from map_reduce.errors import InputEncodingError
@@ -180,3 +181,21 @@ def test_encoding_error_hint_depends_on_file_content(
     with pytest.raises(InputEncodingError) as caught:
         line_records(path)
     assert says in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("source", "text"), [(Files, "é"), (Csv, "a\né"), (JsonLines, '"é"'), (JsonArray, '["é"]')]
+)
+def test_encoding_hint_names_the_input_class(tmp_path, source, text):
+    (path := tmp_path / "a").write_bytes(text.encode("cp1252"))
+    with pytest.raises(InputEncodingError, match=rf"as in {source.__name__}\("):
+        records(source(path, encoding="utf-8"), tmp_path)
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r\r\n"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+@pytest.mark.parametrize("quotes", [True, False])
+def test_csv_with_cr_line_endings_can_end_with_lf(tmp_path, end, encoding, quotes):
+    (path := tmp_path / "a.csv").write_bytes(f"a,b\r1,x\r2,y{end}".encode(encoding))
+    expected = [(1, {"a": "1", "b": "x"}), (2, {"a": "2", "b": "y"})]
+    assert records(Csv(path, quotes=quotes), tmp_path) == expected

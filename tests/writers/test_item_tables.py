@@ -106,3 +106,8 @@ def test_jsonl_item_encoder_matches_job_json_encoder(value):
 def test_unsupported_formats_are_rejected(format):
     with pytest.raises(ConfigError):
         check_format(format, TASK_FORMATS)
+
+
+def test_mixed_column_error_for_a_frame_suggests_collect():
+    with pytest.raises(OutputError, match=r"pandas\.DataFrame\(pipeline\.collect\(\)\)"):
+        items_to_table([{"a": 1}, {"a": "x"}])

@@ -217,14 +217,18 @@ def _is_byte_search_safe(sign: str, format: TextFormat) -> bool:
 
 
 def _detect_row_terminator(text: bytes, format: TextFormat) -> TextFormat:
-    r"""Switch the format to ``\r`` line endings if ``\n`` occurs only inside quoted cells.
+    r"""Switch to ``\r`` line endings if ``\n`` occurs only in quoted cells or at the end.
 
-    Excel writes such files when it saves as "CSV (Macintosh)".
+    Excel writes such files when it saves as "CSV (Macintosh)", and editors add a final ``\n``.
     """
     line = text[: line_ends(format).first(text)].decode(format.encoding, "replace")
-    if format.line_end != "\n" or "\r" not in line[:-2] or not format.rows.quoted:
+    if format.line_end != "\n" or "\r" not in line[:-2]:
         return format
-    unquoted = QUOTED_TO_END.sub("", text.decode(format.encoding, "replace"))
+    unquoted = text.decode(format.encoding, "replace")
+    if format.rows.quoted:
+        unquoted = QUOTED_TO_END.sub("", unquoted)
+    if unquoted.endswith("\n"):
+        unquoted = unquoted.rstrip("\r\n")
     if "\n" in unquoted or "\r" not in unquoted:
         return format
     return msgspec.structs.replace(format, line_end="\r")

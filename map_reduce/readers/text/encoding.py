@@ -49,6 +49,9 @@ _HINTS_BY_EXTENSION = {
 }
 """Hints, by file extension, for binary formats that their first bytes do not identify reliably."""
 
+_INPUT_CLASSES = {"": "Files", "csv": "Csv", "json": "JsonLines", "array": "JsonArray"}
+"""The public class that reads each kind of record, for hints."""
+
 
 def detect_encoding(first: bytes, format: TextFormat, path: str) -> tuple[TextFormat, int]:
     """Detect the encoding and line endings. Return the format and the byte-order mark's length.
@@ -119,7 +122,7 @@ def _detect_wide_encoding(first: bytes) -> str:
     return ""
 
 
-def encoding_hint(path: str, error: UnicodeDecodeError) -> str:
+def encoding_hint(path: str, error: UnicodeDecodeError, kind: str) -> str:
     """Return a hint for the error about a file that is not in the expected encoding."""
     around = error.object[max(0, error.start - _CONTEXT_BYTES) : error.start + _CONTEXT_BYTES]
     if len(around.translate(None, _CONTROLS)) < len(around):
@@ -147,7 +150,9 @@ def encoding_hint(path: str, error: UnicodeDecodeError) -> str:
     elif _DOS_LETTER.search(around):
         encoding = "cp850"
         purpose = 'for Western European text from DOS ("mac_roman": old Macs)'
+    argument = f'encoding="{encoding}"'
+    if class_name := _INPUT_CLASSES.get(kind):
+        argument = f"it, as in {class_name}({path!r}, {argument})"
     return (
-        f'If it has another encoding, pass it, as in Files({path!r}, encoding="{encoding}") '
-        f"or --encoding {encoding} {purpose}; {lenient}"
+        f"If it has another encoding, pass {argument} or --encoding {encoding} {purpose}; {lenient}"
     )

@@ -169,7 +169,7 @@ class Lines:
         byte = error.object[error.start]
         offset = self._offset + error.start
         packed = " of its decompressed text" if self._packed else ""
-        hint = encoding_hint(self.path, error)
+        hint = encoding_hint(self.path, error, self.format.rows.kind)
         if self.format.rows.guesses_encoding:
             hint = (
                 f"{encoding} was a guess; pass the right one as encoding= or --encoding, or skip "
