@@ -40,6 +40,7 @@ from map_reduce.readers.csv.quotes import (
     normalize_escaped_quotes,
 )
 from map_reduce.readers.record_kind import NumberedRecords, RecordKind
+from map_reduce.readers.repeated_headers import warn_if_header_could_be_data
 from map_reduce.readers.text.cp1252 import WINDOWS, guess_encoding
 from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.line_endings import quote_finder
@@ -48,6 +49,7 @@ from map_reduce.readers.text.lines import (
     Lines,
     Undecodable,
     bad_record,
+    decode_leniently,
     readable_text,
 )
 from map_reduce.util.column_names import AnySpellingRow
@@ -60,6 +62,10 @@ ROW_BYTES_MAX = 64 << 20
 
 
 COLUMNS_IN_CODE_MAX = 200
+
+
+SAMPLE_BYTES = 1 << 14
+"""Amount of text that is compared with a repeated header, to decide whether it could be data."""
 
 
 _DOS_EOF = "\x1a"
@@ -188,6 +194,8 @@ class CsvReader:
         self._header = [*rows.header] if self._names and rows.header else None
         self._has_warned = False
         self._has_rows = False
+        self._sample = b""
+        self._checks_repeated_header = not lines.is_sample
         self._empty_rows = rows.cells.empty_rows if rows.cells and rows.has_types else "skip"
         self._skipped = frozenset[str]()
         self._typed = None
@@ -205,7 +213,7 @@ class CsvReader:
         self, chunks: Iterable[ChunkWithProgress], first_line: int
     ) -> Iterator[NumberedRecords]:
         """Yield batches of rows, as :meth:`RecordKind.read` does."""
-        batches = self._read(chunks, first_line)
+        batches = self._read(self._sample_chunks(chunks), first_line)
         if self._typed is not None:
             batches = self._typed.convert(batches)
         if self._lines.format.rows.partitions:
@@ -219,6 +227,15 @@ class CsvReader:
             (numbers, [AnySpellingRow(row) if type(row) is dict else row for row in rows], read)
             for numbers, rows, read in batches
         )
+
+    def keep_sample(self, data: bytes) -> None:
+        """Keep the start of the stream as a sample, since rows that C code parses bypass Python."""
+        self._sample = self._sample or bytes(data[:SAMPLE_BYTES])
+
+    def _sample_chunks(self, chunks: Iterable[ChunkWithProgress]) -> Iterator[ChunkWithProgress]:
+        for chunk in chunks:
+            self.keep_sample(chunk[0])
+            yield chunk
 
     def _read(
         self, chunks: Iterable[ChunkWithProgress], first_line: int
@@ -430,11 +447,12 @@ class CsvReader:
         width = len(self._columns)
         # pandas writes "" for a missing value in a single-column table.
         is_empty_cell = width == len(row) == 1 and text.startswith('""')
-        if (
-            not (any(row) or is_empty_cell or (len(row) > 1 and self._keeps_empty_row(number)))
-            or row in (self._names, self._header)
-            or (len(row) == 1 < width and not row[0].strip(_DOS_EOF).strip())
+        if not (any(row) or is_empty_cell or (len(row) > 1 and self._keeps_empty_row(number))) or (
+            len(row) == 1 < width and not row[0].strip(_DOS_EOF).strip()
         ):
+            return None
+        if row in (self._names, self._header):
+            self._check_repeated_header(row, number)
             return None
         if width and (any(row[width:]) or len(row) == 1 < width):
             reason = (
@@ -444,6 +462,21 @@ class CsvReader:
             return bad_record(self._lines, number, text, reason)
         self._has_rows = True
         return self._finish([(row + [""] * width)[: width or None]])[0]
+
+    def _check_repeated_header(self, row: list[str], number: int) -> None:
+        """Warn if the first row that is skipped as a repeated header could be data."""
+        # Line 0 is the file's own header, whose names the user has also passed as header=.
+        if not (number and self._checks_repeated_header):
+            return
+        self._checks_repeated_header = False
+        text = decode_leniently(self._sample, self._lines.format).replace(BYTE_ORDER_MARK, "")
+        sample: list[list[str]] = []
+        # A malformed row is reported when it is read. The last line is omitted, because it could be
+        # a truncated header.
+        with suppress(csv.Error):
+            sample.extend(self._reader(re.split("[\r\n]+", text)[:-1]))
+        where = f"line {number + 1} of {self._lines.path!r}"
+        warn_if_header_could_be_data(row, sample, where, "Csv")
 
     def _keeps_empty_row(self, number: int) -> bool:
         """Return whether a line of only separators, such as ``,,,``, counts as a row.

@@ -117,10 +117,7 @@ def detect_sheet_title(sample: Sequence[tuple[int, list[str]]], index: int) -> T
     ``sample`` contains the number and cells of each non-empty row. Unlike for CSV, the result
     counts rows from the top of the sheet.
     """
-    rows = [
-        _Row(line, cells, len(cells), at > 0 and line > sample[at - 1][0] + 1)
-        for at, (line, cells) in enumerate(sample[: index + 1 + ROWS_COMPARED])
-    ]
+    rows = _make_sheet_rows(sample[: index + 1 + ROWS_COMPARED])
     above = [row._replace(cells=[*filter(str.strip, row.cells)]) for row in rows[:index]]
     names = rows[index]
     below = rows[index + 1 :]
@@ -134,6 +131,52 @@ def detect_sheet_title(sample: Sequence[tuple[int, list[str]]], index: int) -> T
     if not names.has_number and _is_preamble(above, names, below):
         return Title(names.line, first)
     return Title(first, names.line)
+
+
+def find_header_below_notes(sample: Sequence[tuple[int, list[str]]], index: int) -> int | None:
+    """Return the number of a sheet's likely header row, if the row at ``index`` seems to be a note.
+
+    ``sample`` is as for :func:`detect_sheet_title`. The result is only used in a warning.
+    """
+    rows = _make_sheet_rows(sample[index:])
+    for row in rows:
+        while not row.cells[-1]:
+            row.cells.pop()
+    for at, names in enumerate(rows[1:-1], 1):
+        notes = rows[:at]
+        below = rows[at + 1 : at + 1 + ROWS_COMPARED]
+        if names.has_number or not all(names.cells[1:]) or names.cells == rows[0].cells:
+            continue
+        if _are_notes(notes, names, below, has_title=index > 0):
+            return names.line
+    return None
+
+
+def _are_notes(notes: list[_Row], names: _Row, below: list[_Row], *, has_title: bool) -> bool:
+    """Return whether the rows above ``names`` are notes rather than the start of its table.
+
+    Two signs are required, because each alone also occurs in ordinary tables.
+    """
+    first, *others = notes
+    is_wider = all(_is_narrower(row, names, below) for row in notes)
+    is_table = len(others) >= HEADING_LINES_MAX and _has_word_above_numbers(first, others)
+    if _is_repeated(names, below) or (is_table and not (is_wider or first.is_label)):
+        return False
+    is_apart = names.follows_gap and not all(row.follows_gap for row in below)
+    signs = is_wider + is_apart + first.is_comment_or_label
+    if below[0].has_number and _has_word_above_numbers(names, below):
+        are_data = _is_repeated(names, others) or _is_majority(
+            row.figures == below[0].figures for row in others
+        )
+        return signs > 0 or (not are_data and (has_title or bool(others)))
+    return signs > 1 or (is_wider and bool(others))
+
+
+def _make_sheet_rows(sample: Sequence[tuple[int, list[str]]]) -> list[_Row]:
+    return [
+        _Row(line, cells.copy(), len(cells), at > 0 and line > sample[at - 1][0] + 1)
+        for at, (line, cells) in enumerate(sample)
+    ]
 
 
 def _parse(sample: Sequence[str], separator: str, quoted: bool) -> list[_Row]:

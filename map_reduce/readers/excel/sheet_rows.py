@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Any
 
 from map_reduce.errors import InputUnreadableError
 from map_reduce.messages.splits import Rows, TextFormat
-from map_reduce.readers.csv.title import ROWS_COMPARED, detect_sheet_title
+from map_reduce.readers.csv.title import ROWS_COMPARED, detect_sheet_title, find_header_below_notes
 from map_reduce.readers.excel.workbooks import Sheet
 from map_reduce.readers.record_kind import ConvertedText, NumberedRecords, RecordKind
+from map_reduce.readers.repeated_headers import warn_if_header_could_be_data
 from map_reduce.readers.text.lines import ChunkWithProgress, Lines
 from map_reduce.readers.unique_names import column_letter, name_columns
 from map_reduce.util.column_names import AnySpellingRow
@@ -28,6 +29,9 @@ if TYPE_CHECKING:
 
 SAMPLE_ROWS = 200
 """Number of non-empty rows to sample in order to locate the table in a sheet."""
+
+NOTE_ROWS_MAX = 50
+"""Number of non-empty rows below the title that are searched for a more likely header."""
 
 CHUNK_BYTES = 1 << 16
 
@@ -121,12 +125,15 @@ class _SheetText(ConvertedText):
             self.columns = dict(enumerate(wanted.columns, first_column))
         elif sample:
             titles = _count_title_rows(sample) if wanted.skip < 0 else 0
+            if wanted.skip < 0:
+                _warn_if_header_is_note(sample, titles, self._where)
             if titles:
                 _check_title(sample, titles, self._where)
             (number, self._names), *sample = sample[titles:]
             self.columns = _name_columns(self._names, sample)
             if titles:
                 self.findings.append(f"names in row {number + 1}, below a title (skip_lines=)")
+        self._sample = sample
         self._rows = chain(sample, filled)
 
     def __iter__(self) -> Iterator[ChunkWithProgress]:
@@ -134,8 +141,12 @@ class _SheetText(ConvertedText):
         bytes_max = max(ALWAYS_WRITTEN_BYTES, LINES_RATIO_MAX * self._size_bytes)
         chunk = bytearray()
         written = total_bytes = 0
+        has_checked_header = False
         for number, row in self._rows:
             if row == self._names:
+                if not has_checked_header:
+                    has_checked_header = True
+                    self._check_repeated_header(number)
                 continue
             if not (self._has_given_names or row.keys() <= self.columns.keys()):
                 self._warn_about_skipped_columns(number, row)
@@ -152,6 +163,12 @@ class _SheetText(ConvertedText):
                 chunk.clear()
         if chunk:
             yield bytes(chunk), self._size_bytes
+
+    def _check_repeated_header(self, number: int) -> None:
+        header, *sample = (
+            cells for _, cells in _to_strings([(number, self._names), *self._sample])
+        )
+        warn_if_header_could_be_data(header, sample, f"row {number + 1} of {self._where}", "Excel")
 
     def _warn_about_skipped_columns(self, number: int, row: dict[int, Any]) -> None:
         if not self._has_warned and (others := _filled_columns(row) - self.columns.keys()):
@@ -207,18 +224,36 @@ def _count_title_rows(sample: list[NumberedRow]) -> int:
     return index if any(isinstance(cell, str) for cell in sample[index][1].values()) else 0
 
 
+def _to_strings(rows: list[NumberedRow]) -> list[tuple[int, list[str]]]:
+    """Convert each row's cells to a list of strings, omitting columns that are always empty."""
+    columns = sorted(set().union(*(_filled_columns(row) for _, row in rows)))
+    return [
+        (number, [str(row[at]) if _is_filled(row.get(at)) else "" for at in columns])
+        for number, row in rows
+    ]
+
+
+def _warn_if_header_is_note(sample: list[NumberedRow], titles: int, where: str) -> None:
+    """Warn if the row after the ``titles`` title rows seems to be a note above the real header."""
+    likely = find_header_below_notes(_to_strings(sample[: titles + NOTE_ROWS_MAX]), titles)
+    if likely is not None:
+        used = sample[titles][0]
+        warn(
+            f"the column names in {where} are taken from row {used + 1}, which seems to be a note "
+            f"above the table. If row {likely + 1} has the names, pass "
+            f"Excel(…, skip_lines={likely}) or --skip-lines {likely}. To confirm row {used + 1}, "
+            f"pass skip_lines={used}",
+            subject="title or names",
+        )
+
+
 def _check_title(sample: list[NumberedRow], titles: int, where: str) -> None:
     """Check that the first ``titles`` rows of a sheet are really a title.
 
     Raise an error if they could be part of the table, and warn in less clear cases.
     """
     rows = sample[: titles + 1 + ROWS_COMPARED]
-    columns = sorted(set().union(*(_filled_columns(row) for _, row in rows)))
-    texts = [
-        (number, [str(row[at]) if _is_filled(row.get(at)) else "" for at in columns])
-        for number, row in rows
-    ]
-    title = detect_sheet_title(texts, titles)
+    title = detect_sheet_title(_to_strings(rows), titles)
     first, last = rows[0][0], rows[titles][0]
     if title.lines == first:
         raise InputUnreadableError(

@@ -33,6 +33,8 @@ WORKBOOK_BYTES_MAX = 256 << 10
 SHEET_BYTES_MAX = 16 << 20
 """Maximum amount of a sheet to read. Finding its last row requires reading the entire sheet."""
 
+_NAMES_WARNING_PREFIX = "the column names in"
+
 # These patterns are compiled on first use, since few scripts read tables.
 _is_number = partial(re.fullmatch, r"(?i)\W{0,3}\d[\d.,'\s]*(e[+-]?\d+)?\s*\W?")
 _is_number_or_date = partial(re.fullmatch, r"[-+]?\d[-+\d.,:/ TZ]*")
@@ -53,13 +55,18 @@ def warn_of_non_data_rows(files: FileInput) -> None:
     )
     if check is None:
         return
+    # Imported lazily, because few scripts read tables.
+    from map_reduce.readers.repeated_headers import HEADER_LIKE_DATA
+
     for path in files.paths[:FILES_MAX]:
         if path in files.pipes or path in files.stored:
             continue
         # Ignore errors here, because the job reports them when it reads the entire file.
         with suppress(InputError, OSError):
             if text := check(path, files):
-                warn(text)
+                # Tasks also warn about such names, if a row equals them.
+                is_about_names = text.startswith(_NAMES_WARNING_PREFIX)
+                warn(text, subject=HEADER_LIKE_DATA if is_about_names else "")
                 return
 
 
@@ -96,8 +103,9 @@ def _check_csv_rows(path: str, files: FileInput) -> str:
         return f"{where} repeats the column names; to skip it, {hint}"
     if not files.format.rows.columns and _is_data(written, rows[:ROWS_COMPARED]):
         return (
-            f"the column names in {path!r} seem to be data: {shortened(', '.join(written))!r}. If "
-            "the first row has no names, pass Csv(…, header=False), or a list of names as header"
+            f"{_NAMES_WARNING_PREFIX} {path!r} seem to be data: {shortened(', '.join(written))!r}. "
+            "If the first row has no names, pass Csv(…, header=False), or a list of names as "
+            "header. Otherwise that row and all equal rows are skipped"
         )
     others = rows[1 : 1 + ROWS_COMPARED]
     if "" in written and _looks_like_header_row(rows[0], others):
