@@ -50,6 +50,7 @@ _RELAY_MODULES = (
 _TWO_VALUES = (
     r"a b|x y|p q|u v|v w|i j|m n|l r|xs ys|left right|lhs rhs|first second|old new"
     r"|(?:acc|accum|accumulator|prev) \w+|(\w+)[1aA] \1[2bB]"
+    r"|s t|[ax] _|(?:total|best|result|running|merged) (?:n|x|num|number|value|item|cur|current)"
 )
 _SIGNATURE_HINTS: dict[type[MapReduceError], str] = {
     MapError: "map is called with two arguments, as in def map(number, item). For a list these "
@@ -86,15 +87,18 @@ def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]
     if kind not in _SIGNATURE_HINTS or not files or is_step:
         return
     called = [code for code in codes if not code.co_filename.startswith(_EXECUTION_FOLDER)]
-    if kind is not MapError and called and has_operand_parameter_names(called[0]):
-        yield (
-            f"  {_SIGNATURE_HINTS[kind]}. For a function of two values, write lambda key, values: "
+    hint = f"  {_SIGNATURE_HINTS[kind]}"
+    if kind is not MapError:
+        hint += (
+            ". For a function of two values, write lambda key, values: "
             "functools.reduce(function, values), or use fold_by_key(function) in a pipeline"
         )
+    if kind is not MapError and called and has_operand_parameter_names(called[0]):
+        yield hint
     elif isinstance(error, TypeError):
         takes_a_value = kind is not MapError and len(called) == 1 and "list" in str(error)
         if files[-1].startswith(_EXECUTION_FOLDER) or takes_a_value:
-            yield f"  {_SIGNATURE_HINTS[kind]}"
+            yield hint
 
 
 def exception_chain(error: BaseException | None) -> Iterator[BaseException]:

@@ -194,7 +194,7 @@ def has_arithmetic(code: types.CodeType) -> bool:
 def find_consumers(code: types.CodeType, argument: str) -> set[str]:
     """Return the names of the functions that appear to get an argument as their main input.
 
-    The result includes "iter" for a loop, and "[]" for a constant index or slice. This is a
+    The result includes "iter" for any iteration, and "[]" for a constant index or slice. This is a
     heuristic, which is only suitable for warnings.
     """
     operations = [one for one in _list_operations(code) if one.name != "PUSH_NULL"]
@@ -204,7 +204,11 @@ def find_consumers(code: types.CodeType, argument: str) -> set[str]:
             continue
         previous = operations[at - 1]
         following = operations[at + 1]
-        if following.name == "GET_ITER":
+        if (
+            following.name in ("GET_ITER", "CONTAINS_OP", "LIST_EXTEND")
+            or following.value in ("count", "index", "sort")
+            or operations[at - 2].value in ("map", "filter", "nlargest", "nsmallest")
+        ):
             consumers.add("iter")
         elif following.name == "LOAD_CONST" and any(
             one.name.endswith(("_SUBSCR", "_SLICE")) for one in operations[at + 2 : at + 4]

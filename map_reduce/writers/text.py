@@ -21,6 +21,9 @@ _LONE_SURROGATES = "[\ud800-\udc7f\udd00-\udfff]"
 
 _LINES_CHECKED = 3
 
+UNPARSED_JSON = "unparsed JSON"
+"""The ``subject`` of all warnings about JSON that is treated as plain strings."""
+
 
 def json_encoders() -> tuple[Callable[[Any, Any], str], Callable[[Any], bytes]]:
     """Return the JSON encoders for job results and for pipeline items.
@@ -65,7 +68,8 @@ def warn_if_encoded_twice(lines: list[bytes] | list[str]) -> None:
             "strings that already contain JSON are saved as JSON Lines, so they are encoded twice, "
             "and will be read back as strings. Save the objects instead: remove json.dumps, or "
             "parse the strings with json.loads. To write them unchanged to .txt files, pass "
-            'format="lines" or --format lines'
+            'format="lines" or --format lines',
+            subject=UNPARSED_JSON,
         )
 
 

@@ -11,7 +11,7 @@ from map_reduce import maps
 from map_reduce.client.pipeline import steps
 from map_reduce.client.pipeline.sources import PipelineSource
 from map_reduce.execution.pipeline import plan
-from map_reduce.files import Files
+from map_reduce.files import Files, JsonLines
 from map_reduce.util.user_warnings import warn
 
 OpenSource = Callable[[Any], PipelineSource]
@@ -40,10 +40,13 @@ def warn_if_table_is_read_as_lines(last: steps.Step) -> None:
         table = None if isinstance(source.data, Files) else source.as_table([ANY_COLUMN])
         # The format of a pipe is unknown, because it cannot be sampled.
         if table is not None and table._found_format:
+            from map_reduce.writers.text import UNPARSED_JSON
+
             warn(
                 f"{source.name} is read as lines of text, so the result has one value per line. "
                 f"For rows with columns, write read({type(table).__name__}(…)). To keep the "
-                "lines without this warning, write read(Files(…))"
+                "lines without this warning, write read(Files(…))",
+                subject=UNPARSED_JSON if isinstance(table, JsonLines) else "",
             )
 
 

@@ -48,6 +48,11 @@ U = TypeVar("U")
 K = TypeVar("K")
 V = TypeVar("V")
 
+_JOIN_SHAPE_HINT = (
+    "A join gives pairs of whole items. To get (key, (left, right)) from (key, value) pairs, as in "
+    "Spark, write join(other, on=0).map(lambda pair: (pair[0][0], (pair[0][1], pair[1][1])))"
+)
+
 if TYPE_CHECKING:
     import typing_extensions
 
@@ -412,6 +417,16 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         from map_reduce.execution.pipeline.pair_functions import MapValue
 
         check_function("map_values", function)
+        last = self._step
+        if (
+            isinstance(last, steps.JoinStep)
+            and last.keys == (0, 0)
+            and last.how not in ("semi", "anti")
+        ):
+            warn(
+                "map_values after a join treats the left item as the key, and the right item as "
+                f"the value. If you intend that, use map instead. {_JOIN_SHAPE_HINT}"
+            )
         return self._apply(name_call("map_values", function), plan.MapItems(MapValue(function)))
 
     def select(self, /, *names: str, **columns: ValueOf[T_co]) -> Pipeline[dict[str, Any]]:
@@ -931,9 +946,7 @@ def _join_keys(on: Any, left_on: Any, right_on: Any) -> tuple[plan.ItemKey, plan
     if (on is None) == (left_on is None) or (left_on is None) != (right_on is None):
         raise ConfigError(
             'join needs a key for both sides, as in on="id", or one for each, as in '
-            'left_on="customer_id", right_on="id". A join gives pairs of whole items. To get '
-            "(key, (left, right)) from (key, value) pairs, as in Spark, write "
-            "join(other, on=0).map(lambda pair: (pair[0][0], (pair[0][1], pair[1][1])))"
+            f'left_on="customer_id", right_on="id". {_JOIN_SHAPE_HINT}'
         )
     given = (left_on, right_on) if on is None else (on, on)
     left, right = (check_key("join", key) for key in given)

@@ -51,3 +51,10 @@ def test_cached_strings_warn_only_when_saved_as_json_lines(server, tmp_path):
 def test_lines_format_writes_json_strings_unchanged(server, tmp_path):
     [path] = server.read(STRINGS[:1]).save(tmp_path / "out", format="lines")
     assert json.loads(path.read_text()) == {"a": 1}
+
+
+def test_json_file_read_as_lines_warns_once(server, tmp_path):
+    (path := tmp_path / "a.jsonl").write_text(STRINGS[0])
+    with pytest.warns(MapReduceWarning, match=r"write read\(JsonLines") as caught:
+        server.read(path).save(tmp_path / "out.jsonl")
+    assert len(caught) == 1

@@ -1,6 +1,8 @@
 """Code that was written for Spark, pandas or a pool gets a message that says what to write."""
 
 import functools
+import heapq
+import math
 import operator
 import warnings
 
@@ -43,6 +45,12 @@ def test_operator_function_is_rejected_as_reducer(read, functions):
         lambda a, b: a,
         lambda old, new: new,
         lambda x, y: x * y,
+        lambda total, n: total * n,
+        lambda s, t: f"{s},{t}",
+        lambda a, _: a,
+        lambda a, b: [*a, *b],
+        lambda a, b: heapq.nlargest(2, a + b),
+        lambda a, b: tuple(map(operator.add, a, b)),
         lambda a, b: a or b,
         lambda a, b: [a, b],
         lambda a, b: f"{a},{b}",
@@ -74,6 +82,12 @@ def test_numpy_function_as_reducer_and_combiner_warns_once(read, name):
         (lambda key, values: key, 2),
         (lambda a, b: (a, sum(b)), (2, 7)),
         (lambda x, y: x + y[-1], 6),
+        (lambda total, orders: (total, orders), (2, [3, 4])),
+        (lambda a, b: (a, b.count(4)), (2, 1)),
+        (lambda x, y: (x, heapq.nlargest(1, y)), (2, [4])),
+        (lambda x, y: (x, ",".join(map(str, y))), (2, "3,4")),
+        (lambda a, b: a in b, False),
+        (lambda a, b: [a, *b], [2, 3, 4]),
         (lambda a, b: [a * n for n in b], [6, 8]),
         (lambda a, b: max(a * n for n in b), 8),
         (lambda acc, rows: f"{acc}: {len(rows)}", "2: 2"),
@@ -92,6 +106,12 @@ def test_fold_style_reducer_fails_with_hint(read, key):
     pairs = read([(key, (5, 1)), (key, (7, 1))])
     with pytest.warns(MapReduceWarning, match=FOLD), pytest.raises(ReduceError, match=FOLD):
         pairs.reduce_by_key(lambda a, b: (a[0] + b[0], a[1] + b[1])).collect()
+
+
+@pytest.mark.parametrize("function", [math.gcd, set.union, lambda price, tax: price + tax])
+def test_unrecognized_fold_style_reducer_fails_with_hint(read, function):
+    with pytest.raises(ReduceError, match=FOLD):
+        read(PAIRS).reduce_by_key(function).collect()
 
 
 def test_unrelated_errors_do_not_get_fold_style_reducer_hint(read):
