@@ -10,6 +10,7 @@ import contextlib
 import os
 import sys
 import warnings
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from map_reduce._version import PYTHON
@@ -124,7 +125,9 @@ def _warn_of_unused_cluster(reason: str) -> None:
     This is a warning rather than a notice, because ``quiet`` suppresses notices.
     """
     text = f"jobs run in this process, not on the cluster: {reason}"
-    warnings.warn(text, RuntimeWarning, stacklevel=4)
+    # Python raises a ValueError if standard error is closed.
+    with suppress(ValueError):
+        warnings.warn(text, RuntimeWarning, stacklevel=4)
 
 
 def _warn_of_unreachable_cluster(found: ClusterLocation) -> None:

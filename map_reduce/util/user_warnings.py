@@ -17,7 +17,7 @@ from __future__ import annotations
 import sys
 import warnings
 from collections.abc import Callable, Container, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import Context, ContextVar
 from itertools import islice
 from types import FrameType
@@ -163,7 +163,9 @@ def join_warnings(*groups: Iterable[tuple[str, str]]) -> Warnings:
 
 def raise_warning(text: str) -> None:
     """Issue a warning that points to the line of user code that called the library."""
-    warnings.warn(text, MapReduceWarning, stacklevel=_find_user_frame()[0])
+    # Python raises a ValueError if standard error is closed, or cannot encode the warning.
+    with suppress(ValueError):
+        warnings.warn(text, MapReduceWarning, stacklevel=_find_user_frame()[0])
 
 
 def prepare_warning() -> Callable[..., None]:
@@ -176,7 +178,8 @@ def prepare_warning() -> Callable[..., None]:
         # Use the module's own registry, so that a loop warns only once but every run of a notebook
         # cell warns again.
         registry = vars(sys.modules.get(module, sys)).setdefault("__warningregistry__", {})
-        warnings.warn_explicit(text, MapReduceWarning, *location, registry)
+        with suppress(ValueError):
+            warnings.warn_explicit(text, MapReduceWarning, *location, registry)
 
     return warn_at_call_site
 

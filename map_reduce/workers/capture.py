@@ -99,7 +99,7 @@ class OutputMarker:
     def mark(self, kind: bytes) -> None:
         """Flush standard output, and then write a mark."""
         # User code may have closed or replaced the stream.
-        with contextlib.suppress(AttributeError, OSError, ValueError):
+        with contextlib.suppress(Exception):
             sys.stdout.flush()
         self.write_mark(kind)
 

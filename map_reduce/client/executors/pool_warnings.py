@@ -8,6 +8,9 @@ import traceback
 from concurrent.futures import BrokenExecutor
 from typing import Any
 
+from map_reduce.client.reporting.streams import (
+    suppress_output_errors,
+)
 from map_reduce.errors import MapReduceError, MapReduceWarning
 from map_reduce.pickling.pickler import is_writable_memmap
 from map_reduce.util.user_warnings import prepare_warning
@@ -80,4 +83,5 @@ class PoolWarnings:
         except MapReduceWarning:
             # A filter has turned the warning into an error. Raising it in one of the pool's
             # threads would leave results unfinished forever.
-            traceback.print_exc(limit=0, chain=False)
+            with suppress_output_errors():
+                traceback.print_exc(limit=0, chain=False)

@@ -10,6 +10,10 @@ from typing import Any
 
 from map_reduce.client.reporting.notebook import split_into_columns, table_html
 from map_reduce.client.reporting.progress_bar import get_notebook_display
+from map_reduce.client.reporting.streams import (
+    is_terminal,
+    print_escaped,
+)
 from map_reduce.errors import shortened
 from map_reduce.util.plurals import format_count
 from map_reduce.writers.aligned import (
@@ -34,8 +38,7 @@ def show_items(items: Sequence[Any], count: int) -> None:
     for index, column in enumerate(columns):
         column.fit([row[index] for row in texts], all(_is_numeric_cell(row[index]) for row in rows))
     display = get_notebook_display()
-    is_terminal = display is None and hasattr(sys.stdout, "isatty") and sys.stdout.isatty()
-    omitted = _fit_terminal(columns, names) if is_terminal else []
+    omitted = _fit_terminal(columns, names) if display is None and is_terminal(sys.stdout) else []
     if len(items) > count:
         footer = "… and more"
     elif items:
@@ -44,11 +47,11 @@ def show_items(items: Sequence[Any], count: int) -> None:
         footer = "no rows"
     lines = [_join_cells(columns, row) for row in (names, *texts)] if items else []
     text = "\n".join([*lines, *omitted, footer] if footer else lines + omitted)
-    if display is None:
-        print(text)
-    else:
+    if display is not None:
         html = table_html(names, texts) + (footer and f"<div>{footer}</div>")
         display({"text/html": html, "text/plain": text}, raw=True)
+    elif sys.stdout is not None:
+        print_escaped(text, sys.stdout)
 
 
 def _fit_terminal(columns: list[TableColumn], names: list[str]) -> list[str]:

@@ -7,8 +7,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import Any, TextIO
+from typing import Any
 
 from map_reduce.client.progress import (
     current_stage,
@@ -17,6 +16,12 @@ from map_reduce.client.progress import (
     list_stages,
 )
 from map_reduce.client.reporting.formatting import printable
+from map_reduce.client.reporting.streams import (
+    hide_progress_bars,
+    is_terminal,
+    print_escaped,
+    suppress_output_errors,
+)
 from map_reduce.messages.history import PastJob
 from map_reduce.messages.jobs import ItemProgress, JobStatus, Progress
 from map_reduce.util.plurals import format_count
@@ -54,13 +59,15 @@ class ProgressBar:
         # sys.stderr is None if standard error was closed.
         out = sys.stderr
         self._display = get_notebook_display()
-        self._is_terminal = out is not None and out.isatty()
+        self._is_terminal = is_terminal(out)
         by_default = self._display is not None or self._is_terminal
         self.is_shown = out is not None and (by_default if shown is None else shown)
         # Either a tqdm bar, or the display handle of a notebook cell.
         self._bar: Any = None
         # The progress line that tqdm formatted most recently.
         self._line = ""
+        self._is_erased = False
+        self._can_draw = True
         self._drawn_s = 0.0
         self._calls = 0
 
@@ -82,6 +89,18 @@ class ProgressBar:
         if progress.items is not None:
             self._report_once("First retry", progress.items.failures.first_retried)
             self._report_once("First failure", progress.items.failures.first)
+        if self._can_draw:
+            self._try_drawing(self._update, progress)
+
+    def _try_drawing(self, draw: Callable[..., None], *arguments: object) -> None:
+        """Call a method that uses the bar. If it fails, the run continues without a bar."""
+        with suppress_output_errors():
+            draw(*arguments)
+            return
+        self._can_draw = False
+        self._close()
+
+    def _update(self, progress: Progress) -> None:
         if self._display is not None:
             bundle = {"text/html": bar_html(self._name, progress), "text/plain": self._name}
             if self._bar is None:
@@ -103,7 +122,14 @@ class ProgressBar:
                 dynamic_ncols=self._is_terminal,
                 unit=name,
                 bar_format=LINE_FORMAT,
+                # These override TQDM_DELAY and TQDM_GUI, with which tqdm cannot erase the bar.
+                delay=0,
+                gui=False,
             )
+            # The user has disabled tqdm, for example with TQDM_DISABLE.
+            if self._bar.disable:
+                self._can_draw = False
+                return
         bar = self._bar
         bar.desc = text
         bar.n = fraction
@@ -113,7 +139,7 @@ class ProgressBar:
 
     def _draw(self) -> None:
         with self._bar.get_lock():
-            self._bar.disable = False
+            self._bar.disable = self._is_erased = False
             self._bar.display(self._line)
 
     def _report_once(self, kind: str, error: str) -> None:
@@ -132,11 +158,14 @@ class ProgressBar:
 
     def erase(self) -> None:
         """Erase the bar from the terminal until the next redraw, so that the script can print."""
-        if self._line:
-            with self._bar.get_lock():
-                self._bar.clear()
-                # Otherwise, tqdm would redraw the bar below each line that a worker prints.
-                self._bar.disable = True
+        if self._line and not self._is_erased:
+            self._try_drawing(self._clear)
+
+    def _clear(self) -> None:
+        with self._bar.get_lock():
+            self._bar.clear()
+            # Otherwise, tqdm would redraw the bar below each line that a worker prints.
+            self._bar.disable = self._is_erased = True
 
     def restore(self) -> None:
         """Redraw the progress bar if it was erased. Call this before waiting.
@@ -145,22 +174,30 @@ class ProgressBar:
         """
         # Other threads must not redraw the bar, because the main thread could be printing.
         is_main_thread = threading.current_thread() is threading.main_thread()
-        if self._line and self._is_terminal and self._bar.disable and is_main_thread:
-            self._draw()
+        if self._is_erased and self._is_terminal and is_main_thread:
+            self._try_drawing(self._draw)
+
+    def _close(self) -> None:
+        if self._bar is None:
+            return
+        with suppress_output_errors():
+            # tqdm does not close a disabled bar.
+            if self._is_erased:
+                self._bar.disable = False
+            if self._display is None:
+                self._bar.close()
+            else:
+                self._bar.update({"text/html": "", "text/plain": ""}, raw=True)
+        self._bar = None
+        self._line = ""
+        self._is_erased = False
 
     def __enter__(self) -> ProgressBar:
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:
         if self._bar is not None:
-            if self._display is None:
-                # tqdm does not close a disabled bar.
-                self._bar.disable = False
-                self._bar.close()
-            else:
-                self._bar.update({"text/html": "", "text/plain": ""}, raw=True)
-            self._bar = None
-            self._line = ""
+            self._close()
             # After Ctrl-C, the script does not wait for the final call count, so this is a lower
             # bound.
             if kind is KeyboardInterrupt and self._calls:
@@ -171,27 +208,18 @@ def print_line(text: str) -> None:
     """Print a permanent line above any progress bars. Do nothing if ``text`` is empty."""
     if not text:
         return
-    # Avoid standard error in notebooks, which show it in red.
-    if (display := get_notebook_display()) is not None:
-        display({"text/plain": text}, raw=True)
-    elif sys.stderr is not None:
-        # A closed stream or an encoding error must not abort the run.
-        with suppress(OSError, ValueError), hide_progress_bars(sys.stderr):
-            print(text, file=sys.stderr, flush=True)
+    with suppress_output_errors():
+        # Avoid standard error in notebooks, which show it in red.
+        if (display := get_notebook_display()) is not None:
+            display({"text/plain": text}, raw=True)
+        else:
+            with hide_progress_bars(sys.stderr):
+                print_escaped(text, sys.stderr)
 
 
 def print_notice(text: str) -> None:
     """Print an informational message for the user."""
     print_line(f"map-reduce: {text}")
-
-
-def hide_progress_bars(stream: TextIO) -> AbstractContextManager[object]:
-    """Hide all tqdm bars during the block, including the user's, and redraw them afterwards."""
-    bars: Any = getattr(sys.modules.get("tqdm"), "tqdm", None)
-    # Do not create tqdm's lock unless a bar exists, because multiprocessing.set_start_method()
-    # fails once the lock has been created.
-    has_bars = getattr(bars, "_instances", None)
-    return bars.external_write_mode(file=stream) if has_bars else nullcontext()
 
 
 def get_notebook_display() -> Callable[..., Any] | None:

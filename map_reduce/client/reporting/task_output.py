@@ -26,8 +26,13 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 from map_reduce.client.reporting.progress_bar import (
     get_notebook_display,
-    hide_progress_bars,
     print_notice,
+)
+from map_reduce.client.reporting.streams import (
+    hide_progress_bars,
+    is_terminal,
+    print_escaped,
+    suppress_output_errors,
 )
 from map_reduce.messages import WrittenLine
 
@@ -57,8 +62,7 @@ _DIGITS = re.compile(r"\d+")
 def write_bytes(stream: TextIO, data: bytes) -> None:
     """Write UTF-8 task output to a stream, converting it to the stream's encoding if possible."""
     if not isinstance(stream, io.TextIOWrapper):
-        stream.write(data.decode("utf-8", "replace"))
-        stream.flush()
+        print_escaped(data.decode("utf-8", "replace"), stream, end="")
         return
     if codecs.lookup(stream.encoding).name != "utf-8":
         # If the output is binary, or the stream's encoding cannot represent it, write the raw
@@ -181,16 +185,17 @@ class LiveOutput:
                 stream = self._to or (sys.stdout if is_output else sys.stderr)
                 if stream is None or stream in self._broken:
                     continue
-                try:
-                    self._write(stream, job_id, [*group])
-                except (OSError, ValueError) as error:
-                    # The stream is closed, or is a pipe without a reader.
-                    self._broken.append(stream)
-                    log.info("the output of tasks is no longer shown: %s", error)
+                with suppress_output_errors():
+                    try:
+                        self._write(stream, job_id, [*group])
+                    except (OSError, ValueError) as error:
+                        # The stream is closed, or is a pipe without a reader.
+                        self._broken.append(stream)
+                        log.info("the output of tasks is no longer shown: %s", error)
+                        raise
 
     def _write(self, stream: TextIO, job_id: str, lines: Sequence[WrittenLine]) -> None:
-        is_terminal = hasattr(stream, "isatty") and stream.isatty()
-        is_interactive = is_terminal or get_notebook_display() is not None
+        is_interactive = is_terminal(stream) or get_notebook_display() is not None
         if self._to is None and (job_id in self._plain_loops or not is_interactive):
             new = self._unchanged.of(job_id, lines)
             write_bytes(stream, b"".join(line.raw or f"{line.text}\n".encode() for line in new))
@@ -198,6 +203,6 @@ class LiveOutput:
         # A line that ends with "cursor up" is a frame of the task's own progress bar, which the
         # next frame would overwrite.
         new = [one for one in self._labelled.of(job_id, lines) if not one.text.endswith(_CURSOR_UP)]
+        text = "".join(f"[{task_label(line)}] {line.text}\n" for line in new)
         with hide_progress_bars(stream):
-            stream.write("".join(f"[{task_label(line)}] {line.text}\n" for line in new))
-            stream.flush()
+            print_escaped(text, stream, end="")

@@ -15,7 +15,7 @@ from collections import OrderedDict
 from contextlib import ExitStack
 from operator import itemgetter
 
-from map_reduce.client.reporting.progress_bar import hide_progress_bars
+from map_reduce.client.reporting.streams import hide_progress_bars, suppress_output_errors
 from map_reduce.client.reporting.tracebacks import WorkerTraceback
 from map_reduce.messages import WrittenLine
 from map_reduce.pickling.log_records import SerializedLogRecord
@@ -53,7 +53,8 @@ class RecordEmitter:
                     self._handle(handler, record, packed)
                 except BaseException:  # noqa: BLE001
                     # A failing handler must not terminate the slot's thread.
-                    logging.Handler.handleError(handler, record)
+                    with suppress_output_errors():
+                        logging.Handler.handleError(handler, record)
 
     def _is_new(self, identity: int, run: int) -> bool:
         """Count one occurrence of a log record, and return whether it should be emitted.

@@ -22,10 +22,10 @@ class _DivertingStream:
         self._name = name
         self._stream = stream
 
-    def write(self, text: str) -> int:
+    def write(self, text: str) -> Any:
         printed = _printed.get()
         if printed is None or not isinstance(text, str):
-            return int(self._stream.write(text))
+            return self._stream.write(text)
         printed.append((self._name, text))
         return len(text)
 
@@ -46,7 +46,8 @@ def divert_streams() -> None:
     if is_in_script():
         return
     for name in ("stdout", "stderr"):
-        if not isinstance(stream := getattr(sys, name), _DivertingStream):
+        stream = getattr(sys, name)
+        if stream is not None and not isinstance(stream, _DivertingStream):
             setattr(sys, name, _DivertingStream(name, stream))
 
 
@@ -57,4 +58,5 @@ def collect_printed(printed: Printed) -> None:
 
 def write_printed(printed: Printed) -> None:
     for name, text in printed:
-        getattr(sys, name).write(text)
+        if (stream := getattr(sys, name)) is not None:
+            stream.write(text)

@@ -586,10 +586,12 @@ def _flush() -> str:
     Returns the reason to replace this worker if flushing fails, and otherwise "".
     """
     for stream in (sys.stdout, sys.stderr):
-        try:
-            stream.flush()
-        except (AttributeError, OSError, ValueError) as error:
-            return f"its output cannot be written: {error}"
+        # User code can set a stream to None, or to an object that only supports write().
+        with contextlib.suppress(Exception):
+            try:
+                stream.flush()
+            except (OSError, ValueError) as error:
+                return f"its output cannot be written: {error}"
     return ""
 
 
