@@ -28,6 +28,7 @@ from map_reduce.pickling.ownership import THIS_LIBRARY, is_user_class
 from map_reduce.pickling.pickler import Pickler, is_writable_memmap
 from map_reduce.pickling.special_types import is_manager_proxy, reduce_marker
 from map_reduce.shipping.process_objects import process_object_reducers, reduce_thread_local
+from map_reduce.system import signals
 from map_reduce.util.bytecode import read_code
 from map_reduce.util.environment import Secrets
 from map_reduce.util.redaction import redact, redact_url, split_url
@@ -306,6 +307,9 @@ class ValueDigester:
         return not is_user_class(kind) and getattr(module, method.__name__, None) is method
 
     def _describe_reduced(self, value: Any) -> tuple[Any, ...]:
+        # Existing cache keys of futures and pool results contain the standard classes.
+        if issubclass(type(value), signals.Condition | signals.InterruptibleEvent):
+            value = signals.copy_as_standard(value)
         kind: Any = type(value)
         reducer = self._process_reducers.get(kind)
         if issubclass(kind, threading.local) and kind.__reduce_ex__ is object.__reduce_ex__:

@@ -3,6 +3,9 @@
 On POSIX, a signal interrupts any blocking call. On Windows, Python runs signal handlers only
 between bytecode instructions and in ``time.sleep``, so neither Ctrl-C nor another thread can
 interrupt a wait on a lock or socket.
+
+A handler can raise an exception whenever a Python function starts or any call returns. The standard
+``Condition`` and ``Event`` can then stay locked, so the user's thread uses the classes below.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from operator import attrgetter
 from typing import Any
 
 
@@ -25,46 +29,25 @@ def filter_supported_signals(*names: str) -> tuple[signal.Signals, ...]:
 INTERRUPT = filter_supported_signals("SIGRTMAX", "SIGWINCH", "SIGBREAK")[0]
 """The signal for interrupting the main thread, chosen because programs rarely use it."""
 
+
+def _acquire(lock: threading.Lock, timeout_s: float | None) -> bool:
+    return lock.acquire(timeout=-1 if timeout_s is None else max(0.0, timeout_s))
+
+
 if sys.platform == "win32":
     INTERRUPTS_WAITS = False
     # On Windows, other processes cannot trigger this signal's handler.
     _ALARM = signal.SIGTERM
     TURN_S: float | None = 0.1
 
-    class Condition(threading.Condition):
-        """A condition whose ``wait`` polls in the main thread, so that Ctrl-C works."""
-
-        def wait(self, timeout: float | None = None) -> bool:
-            if threading.current_thread() is not threading.main_thread():
-                return super().wait(timeout)
-            deadline_s = time.monotonic() + (float("inf") if timeout is None else timeout)
-            # Register one waiter for the whole wait. Otherwise a notification between two timeouts
-            # would be lost.
-            waiter = _thread.allocate_lock()
-            waiter.acquire()
-            self._waiters.append(waiter)
-            state = self._release_save()
-            try:
-                while (left_s := deadline_s - time.monotonic()) > TURN_S:
-                    if waiter.acquire(timeout=TURN_S):
-                        return True
-                return waiter.acquire(timeout=max(0.0, left_s))
-            finally:
-                self._acquire_restore(state)
-                with suppress(ValueError):
-                    self._waiters.remove(waiter)
-
-    class _Event(threading.Event):
-        """An event whose ``wait`` can be interrupted by Ctrl-C."""
-
-        def __init__(self) -> None:
-            super().__init__()
-            self._cond = Condition(threading.Lock())
-
-    Event = _Event
-
-    def make_interruptible(future: Any) -> None:
-        future._condition = Condition()
+    def _acquire_interruptibly(lock: threading.Lock, timeout_s: float | None) -> bool:
+        if threading.current_thread() is not threading.main_thread():
+            return _acquire(lock, timeout_s)
+        deadline_s = time.monotonic() + (float("inf") if timeout_s is None else timeout_s)
+        while (left_s := deadline_s - time.monotonic()) > TURN_S:
+            if lock.acquire(timeout=TURN_S):
+                return True
+        return _acquire(lock, left_s)
 
     def interrupt_main(main: int, number: int = INTERRUPT) -> None:
         import ctypes
@@ -98,11 +81,7 @@ else:
     """Maximum time that the main thread can block without delaying Ctrl-C. None means no limit."""
 
     _ALARM = signal.SIGALRM
-    Condition = threading.Condition
-    Event = threading.Event
-
-    def make_interruptible(future: Any) -> None:
-        """Make waits on a newly created ``Future`` interruptible by Ctrl-C."""
+    _acquire_interruptibly = _acquire
 
     def interrupt_main(main: int, number: int = INTERRUPT) -> None:
         """Run the handler of signal ``number`` in the main thread, whose thread id is ``main``."""
@@ -115,6 +94,67 @@ else:
     def cancel_alarm() -> None:
         """Cancel this process's pending alarm, even if user code set it."""
         signal.setitimer(signal.ITIMER_REAL, 0)
+
+
+class Condition(threading.Condition):
+    """A condition that Ctrl-C can interrupt at any point. Its lock must be an ``RLock``."""
+
+    def __enter__(self: Any) -> bool:
+        try:
+            self.acquire()
+        except BaseException:
+            if self._is_owned():
+                self.release()
+            raise
+        return True
+
+    # A ``with`` block calls the lock's C method directly, so no signal handler can run before it.
+    __exit__: Any = property(attrgetter("_lock.__exit__"))
+
+    def wait(self: Any, timeout: float | None = None) -> bool:
+        waiter = threading.Lock()
+        waiter.acquire()
+        # The lock's recursion level and owner, in case Ctrl-C discards _release_save()'s result.
+        state = 1, threading.get_ident()
+        try:
+            self._waiters.append(waiter)
+            try:
+                state = self._release_save()
+                return _acquire_interruptibly(waiter, timeout)
+            finally:
+                self._acquire_restore(state)
+        finally:
+            if waiter in self._waiters:
+                self._waiters.remove(waiter)
+
+
+RLock = Condition
+"""A lock for ``with`` blocks. In Python 3.14, Ctrl-C can leave even the built-in locks locked."""
+
+
+class InterruptibleEvent(threading.Event):
+    """An event that Ctrl-C can interrupt at any point."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._cond = Condition()
+
+
+def copy_as_standard(
+    value: Condition | InterruptibleEvent,
+) -> threading.Condition | threading.Event:
+    """Return the equivalent object of the ``threading`` module."""
+    if isinstance(value, Condition):
+        return threading.Condition()
+    event = threading.Event()
+    if value.is_set():
+        event.set()
+    return event
+
+
+def make_interruptible(future: Any) -> None:
+    """Make a newly created ``Future`` safe to interrupt with Ctrl-C."""
+    future._condition = Condition()
 
 
 @contextmanager

@@ -101,7 +101,7 @@ def wait_for_a_future():
     future.result()
 
 
-@pytest.mark.parametrize("wait", [lambda: signals.Event().wait(), wait_for_a_future])
+@pytest.mark.parametrize("wait", [lambda: signals.InterruptibleEvent().wait(), wait_for_a_future])
 def test_ctrl_c_interrupts_blocking_wait(wait):
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     timer = threading.Timer(0.05, signals.interrupt_main, (threading.get_ident(), signal.SIGINT))
@@ -114,7 +114,7 @@ def test_ctrl_c_interrupts_blocking_wait(wait):
 
 
 def test_event_wait_blocks_until_set_or_timeout():
-    event = signals.Event()
+    event = signals.InterruptibleEvent()
     assert not event.wait(0.15)
     threading.Timer(0.15, event.set).start()
     assert event.wait()

@@ -75,7 +75,7 @@ def serve(
         sys.stdout.flush()
         if browser and can_open_gui_browser():
             cleanup.enter_context(open_in_browser(server.link()))
-        signals.Event().wait()
+        signals.InterruptibleEvent().wait()
     return 0
 
 

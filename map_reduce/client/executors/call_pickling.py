@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import io
 import sys
-import threading
 import types
 import weakref
 import zlib
@@ -42,6 +41,7 @@ from map_reduce.pickling.ownership import MAIN_NAMES
 from map_reduce.pickling.pickler import DeferredCall, is_array_view
 from map_reduce.shipping.bundle import NAMED_DEFINITIONS
 from map_reduce.shipping.installed_imports import select_packages
+from map_reduce.system import signals
 from map_reduce.util.bytecode import global_names
 
 SHARED_BYTES_MIN = 1 << 20
@@ -136,7 +136,7 @@ class CallSerializer:
             self._call_pickler = _MemmapSharingPickler
         self._pickle_code = pickle_code
         self._warnings = CommandWarnings(initializer)
-        self._lock = threading.Lock()
+        self._lock = signals.RLock()
         # Each bundle is keyed by the first definition that its calls need.
         self._bundles: dict[Hashable, CallBundle] = {}
         self._shared: weakref.WeakValueDictionary[Hashable, SharedBytes]

@@ -50,7 +50,8 @@ from map_reduce.messages.jobs import ItemProgress
 from map_reduce.messages.tally import BadRecord
 from map_reduce.scheduling.loops.ledger import ItemOutcomes
 from map_reduce.session.cluster import Session
-from map_reduce.system import processes
+from map_reduce.system import processes, signals
+from map_reduce.util.deferred_signals import deferred_signals
 from map_reduce.util.user_warnings import prepare_warning
 
 BATCHES_PER_SLOT = 2
@@ -136,9 +137,9 @@ class CallDispatcher(BaseDispatcher):
         self._run: LoopRun | None = None
 
         # This lock guards the attributes below. Never acquire ``_run_lock`` while holding it.
-        lock = threading.Lock()
-        self._can_send = threading.Condition(lock)
-        self._can_receive = threading.Condition(lock)
+        lock = threading.RLock()
+        self._can_send = signals.Condition(lock)
+        self._can_receive = signals.Condition(lock)
         self._queues: dict[Hashable, _CallQueue] = {}
         self._sizers: dict[Hashable, LoopBatchSizer] = {}  # same keys as _queues
         self._running: dict[int, _SentCalls] = {}  # keyed by the number of the first item
@@ -170,26 +171,35 @@ class CallDispatcher(BaseDispatcher):
             self._ctrl_c_count = interrupts.CTRL_C.count(BATCH_S if self._queues else 0.0)
             if not (self._queues or self._running):
                 self._busy_since_s = time.monotonic()
-            if (queue := self._queues.get(key := (needs.code.name, kind))) is None:
-                queue = self._queues[key] = _CallQueue()
-            queue.ranges.append((self._added, calls, needs))
-            queue.calls += len(calls.calls)
-            self._added += len(calls.calls)
+            if not self._threads:
+                self._start_threads()
+            # Notify first, so that Ctrl-C cannot leave the sender asleep with calls in the queue.
             if self._has_capacity():
                 self._can_send.notify()
-            if not self._threads:
-                if not self.serves_pool:
-                    interrupts.CTRL_C.watch()
-                self._start_s = time.monotonic()
-                for work in (self._send_all, self._receive_all):
-                    thread = threading.Thread(target=work, name="map-reduce-executor", daemon=True)
-                    self._threads.append(thread)
-                    thread.start()
+            key = needs.code.name, kind
+            queue = self._queues.get(key) or _CallQueue()
+            count = len(calls.calls)
+            entry = self._added, calls, needs
+            # Ctrl-C can follow any call, so the only call among these updates comes last.
+            self._queues[key] = queue
+            self._added += count
+            queue.calls += count
+            queue.ranges.append(entry)
+
+    def _start_threads(self) -> None:
+        if not self.serves_pool:
+            interrupts.CTRL_C.watch()
+        self._start_s = time.monotonic()
+        with deferred_signals:
+            for work in (self._send_all, self._receive_all):
+                thread = threading.Thread(target=work, name="map-reduce-executor", daemon=True)
+                self._threads.append(thread)
+                thread.start()
 
     def close(self, *, cancels: bool = False) -> None:
         """Stop accepting calls. If ``cancels`` is true, also cancel the calls still queued."""
         dropped: list[CallRange] = []
-        with self._can_send:
+        with self._can_send, deferred_signals:
             self.is_open = False
             while cancels and self._queues:
                 queue = self._queues.popitem()[1]

@@ -13,7 +13,8 @@ import threading
 import time
 from contextlib import suppress
 
-from map_reduce.system import processes
+from map_reduce.system import processes, signals
+from map_reduce.util.deferred_signals import deferred_signals
 
 
 class _SignalCounter:
@@ -21,7 +22,7 @@ class _SignalCounter:
 
     def __init__(self) -> None:
         self._sockets: tuple[socket.socket, ...] = ()
-        self._lock = threading.RLock()
+        self._lock = signals.RLock()
         self._count = 0
         self._read_s = 0.0
 
@@ -30,9 +31,11 @@ class _SignalCounter:
         if not (_is_main_thread() and has_default_handler()):
             return
         if not self._sockets:
-            self._sockets = socket.socketpair()
-            for end in self._sockets:
+            sockets = socket.socketpair()
+            for end in sockets:
                 end.setblocking(False)
+            # Assign last, so that Ctrl-C cannot leave count() with a blocking socket.
+            self._sockets = sockets
         _replace_descriptor(-1, self._sockets[1].fileno())
 
     def unwatch(self) -> None:
@@ -44,7 +47,7 @@ class _SignalCounter:
         if not (self._sockets and _is_main_thread()):
             return
         if _replace_descriptor(self._sockets[1].fileno(), -1):
-            with self._lock:
+            with self._lock, deferred_signals:
                 for end in self._sockets:
                     end.close()
                 self._sockets = ()
@@ -65,7 +68,7 @@ class _SignalCounter:
 
     def forget(self) -> None:
         """Drop the sockets in a forked child, so that the parent does not count its signals."""
-        self._lock = threading.RLock()
+        self._lock = signals.RLock()
         self.unwatch()
         self._sockets = ()
 

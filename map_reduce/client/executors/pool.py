@@ -28,6 +28,7 @@ from map_reduce.client.executors.pool_arguments import (
 )
 from map_reduce.client.reporting.tracebacks import with_short_traceback
 from map_reduce.errors import FunctionError
+from map_reduce.util.deferred_signals import deferred_signals
 from map_reduce.util.user_warnings import warn
 
 if TYPE_CHECKING:
@@ -172,8 +173,9 @@ class ServerPool(multiprocessing.pool.Pool):
         if self._is_standard:
             super().close()
         elif self._state == RUN:
-            self._state = CLOSE
-            self._taskqueue.close()
+            with deferred_signals:
+                self._state = CLOSE
+                self._taskqueue.close()
 
     def terminate(self) -> None:
         """Stop all calls and the workers. Leaving a ``with`` block also does this.
@@ -200,5 +202,8 @@ class ServerPool(multiprocessing.pool.Pool):
             super().join()
         elif self._state == RUN:
             raise ValueError("Pool is still running")
+        elif self._state == TERMINATE:
+            # Repeat the termination, because Ctrl-C may have interrupted it.
+            self._taskqueue.terminate()
         else:
             self._taskqueue.join()

@@ -23,6 +23,9 @@ from map_reduce.client.executors.pool_pickling import PoolCallSerializer
 from map_reduce.client.executors.pool_warnings import PoolWarnings
 from map_reduce.client.executors.queued_calls import CallRange, unpickle_outcome
 from map_reduce.client.loops.context import LoopContext
+from map_reduce.client.reporting.streams import (
+    suppress_output_errors,
+)
 from map_reduce.client.reporting.tracebacks import WorkerTraceback
 from map_reduce.errors import JobCancelledError, UserCodeError
 from map_reduce.execution.loops.submitted_calls import (
@@ -35,6 +38,8 @@ from map_reduce.job import Options
 from map_reduce.pickling.arrays import VIEW_OBSERVER
 from map_reduce.pickling.module_loader import extract_import_loop_error
 from map_reduce.pickling.ownership import find_import_site
+from map_reduce.system import signals
+from map_reduce.util.deferred_signals import deferred_signals
 from map_reduce.util.user_warnings import warn
 
 AHEAD_PER_WORKER = 2
@@ -87,10 +92,10 @@ class PoolTasks:
         self._dispatcher.serves_pool = True
         self.results: dict[int, Any] = {}
         self.is_terminated = False
-        self.changed = threading.Condition()
+        self.changed = signals.Condition()
         # The number of active task sources: the pool while it is open, and each of its feeders.
         self._sources = 1
-        self._ending = threading.RLock()
+        self._ending = signals.RLock()
         self.owned = contextlib.ExitStack()
         # Drop the packer at shutdown, because it keeps the snapshot of the script's globals alive.
         self.owned.callback(delattr, self, "_packer")
@@ -100,22 +105,27 @@ class PoolTasks:
         """Accept the tasks of one result object.
 
         For ``imap``, the entry includes a callback that must be called with the number of tasks.
+        The result object's event or condition is replaced with one that is safe to interrupt.
         """
         tasks, set_length = entry
         recipient = _ResultRecipient(self)
         if set_length is None:
             for task in tasks:
+                key, number = task[:2]
+                if number == 0 and key in self.results:
+                    self.results[key]._event = signals.InterruptibleEvent()
                 if recipient.submit_error is None:
                     self._submit(recipient, task)
                 else:
                     # The map will fail anyway, and diagnosing each failure separately is slow.
-                    recipient.take(task[1], [recipient.submit_error])
+                    recipient.take(number, [recipient.submit_error])
             return
-        with self.changed:
+        set_length.__self__._cond = signals.Condition()  # type: ignore[attr-defined]
+        with self.changed, deferred_signals:
             self._sources += 1
-        threading.Thread(
-            target=self._feed, args=(recipient, *entry), name="map-reduce-imap", daemon=True
-        ).start()
+            threading.Thread(
+                target=self._feed, args=(recipient, *entry), name="map-reduce-imap", daemon=True
+            ).start()
 
     def prepare_imap(self, function: Callable[..., Any]) -> None:
         """Bundle the function now if this thread is importing a module.
@@ -236,7 +246,7 @@ class _ResultRecipient:
         self._tasks = tasks
         self._is_awaited = CALLER_WAITS.get()
         # A lock is needed because a task that cannot be sent is failed in the caller's thread.
-        self._lock = threading.Lock()
+        self._lock = signals.RLock()
 
     def mark_running(self) -> bool:
         return True
@@ -267,6 +277,7 @@ class _ResultRecipient:
             result._set(number, (not is_error, value))
         except (Exception, SystemExit) as error:  # noqa: BLE001  a callback can raise anything
             # Print the error, because programs that use callbacks rarely read the result.
-            traceback.print_exc()
+            with suppress_output_errors():
+                traceback.print_exc()
             result._error_callback = None
             _standard.ApplyResult._set(result, number, (False, error))

@@ -107,7 +107,8 @@ class JobControl(StoredInput):
         self._outlives = outlives
         self._job = job
         # Makes a concurrent call of result() wait for the first one.
-        self._wait_lock = threading.Lock()
+        # The lock is reentrant, so that the main thread can wait again if Ctrl-C left it locked.
+        self._wait_lock = threading.RLock()
         # The subclass stores the results here once it has fetched them.
         self._results: Any = None
         # None until the bad records have been fetched.

@@ -43,6 +43,7 @@ from map_reduce.scheduling.history.entries import without_secrets
 from map_reduce.scheduling.loops.ledger import ItemOutcomes
 from map_reduce.scheduling.loops.scheduler import LoopScheduler
 from map_reduce.session.cluster import Session
+from map_reduce.util.deferred_signals import deferred_signals
 
 if TYPE_CHECKING:
     from map_reduce.client.loops.membership import RingWatch
@@ -139,8 +140,9 @@ class LoopDriver:
         self._final_status: tuple[str, Failure | None] | None = None
         self._is_aborted = False
         self._thread = threading.Thread(target=self._run, name="map-reduce-loop", daemon=True)
-        session.loops.add(self)
-        self._thread.start()
+        with deferred_signals:
+            session.loops.add(self)
+            self._thread.start()
 
     @property
     def has_calls(self) -> bool:

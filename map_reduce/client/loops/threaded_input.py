@@ -31,13 +31,13 @@ class ThreadedInput(LoopInput):
         self._requests: SimpleQueue[int] = SimpleQueue()
         self._batch_size = 1
         # This lock guards the attributes below.
-        self._lock = threading.Lock()
+        self._lock = signals.RLock()
         self._buffer: deque[Any] = deque()
         self._is_requested = self._has_ended = self._is_closed = False
         self._read_error: BaseException | None = None
 
     def is_empty(self) -> bool:
-        has_arrived = threading.Event()
+        has_arrived = signals.InterruptibleEvent()
         self.on_readable = has_arrived.set
         arguments = (self._serve,)
         run = contextvars.copy_context().run

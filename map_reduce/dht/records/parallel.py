@@ -25,6 +25,7 @@ from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.records import Replica
+from map_reduce.system import signals
 
 P = TypeVar("P", Member, Replica)
 PER_PEER_MAX = 4
@@ -244,7 +245,7 @@ class _Replies(Generic[P]):
     ) -> None:
         self._until_s = time.monotonic() + timeout_s
         self._for_all = for_all
-        self._changed = threading.Condition()
+        self._changed = signals.Condition()
         self._missing = asked
         self._enough: Callable[[dict[P, Message]], bool] = enough
         self.replies: dict[P, Message] = {}

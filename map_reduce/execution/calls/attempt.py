@@ -55,6 +55,7 @@ from map_reduce.messages.calls import FailureStreak
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import count_split_records
 from map_reduce.messages.work import MapOutput, MapWork, StartAttempt
+from map_reduce.util.deferred_signals import deferred_signals
 from map_reduce.util.job_local import JobLocal, is_in_script
 from map_reduce.util.user_warnings import Warnings, context_for_warnings, join_warnings, warn
 
@@ -205,12 +206,16 @@ class AttemptCalls:
             self._managed.take_result = self._take_result
             stack.enter_context(providing_origins(self._query_origin))
             run = dispatcher.run(self._restore_groups(earlier), thread, self._needs_call)
-            # Use a fresh context, because pausing the clock in this thread's context would pause
-            # the map loop's clock.
-            ended = context_for_warnings().run(asyncio.run_coroutine_threadsafe, run, loop)
-            ended.add_done_callback(lambda _: self._buffer.fail(ended.exception() or EOFError()))
-            stack.callback(ended.result)
-            stack.callback(loop.call_soon_threadsafe, dispatcher.end)
+            # In inline mode, Ctrl-C could otherwise leave the future locked.
+            with deferred_signals:
+                # Use a fresh context, because pausing the clock in this thread's context would
+                # pause the map loop's clock.
+                ended = context_for_warnings().run(asyncio.run_coroutine_threadsafe, run, loop)
+                ended.add_done_callback(
+                    lambda _: self._buffer.fail(ended.exception() or EOFError())
+                )
+                stack.callback(ended.result)
+                stack.callback(loop.call_soon_threadsafe, dispatcher.end)
             try:
                 yield
             except UserCodeFailure as failure:

@@ -12,15 +12,17 @@ import contextvars
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from typing import Any
 
 from map_reduce.execution.calls.invocation import ResultOrError
 from map_reduce.execution.error_causes import is_inline_interruption
 from map_reduce.execution.shuffle.serialization import read_iterator
+from map_reduce.system import signals
 from map_reduce.system.clocks import unpatched_monotonic
 from map_reduce.util.blocking import BlockingCaller
+from map_reduce.util.deferred_signals import deferred_signals
 from map_reduce.util.job_local import JobLocal
 
 _caller = JobLocal(BlockingCaller, BlockingCaller.close)
@@ -37,14 +39,13 @@ class _RealTimeLoop(asyncio.SelectorEventLoop):
 @contextmanager
 def temporary_event_loop() -> Iterator[asyncio.AbstractEventLoop]:
     """Run an event loop in a background thread, and shut both down after the ``with`` block."""
-    with closing(_RealTimeLoop()) as loop:
+    with closing(_RealTimeLoop()) as loop, ExitStack() as stack:
         thread = threading.Thread(target=_run, args=(loop,), name="map-reduce-calls", daemon=True)
-        thread.start()
-        try:
-            yield loop
-        finally:
-            loop.call_soon_threadsafe(loop.stop)
-            thread.join()
+        with deferred_signals:
+            thread.start()
+            stack.callback(thread.join)
+            stack.callback(loop.call_soon_threadsafe, loop.stop)
+        yield loop
 
 
 def _run(loop: asyncio.AbstractEventLoop) -> None:
@@ -70,6 +71,7 @@ class ScriptInvoker:
         self, function: Callable[..., Any], arguments: tuple[Any, ...], timeout_s: float
     ) -> ResultOrError:
         outcome: Future[ResultOrError] = Future()
+        signals.make_interruptible(outcome)
         call = partial(self._caller.call, function, *arguments)
         self._hand_over(partial(_make_call, call, contextvars.copy_context(), outcome))
         return await asyncio.wrap_future(outcome)
@@ -91,6 +93,8 @@ def _make_call(
     try:
         outcome.set_result((context.run(lambda: read_iterator(call())), None))
     except BaseException as error:
-        outcome.set_result((None, error))
+        # Ctrl-C can also occur just after the result was set.
+        if not outcome.done():
+            outcome.set_result((None, error))
         if is_inline_interruption(error):
             raise

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable
 
 from map_reduce.execution.calls.outcomes import RecordCall
+from map_reduce.system import signals
 
 BUFFER_BYTES_MAX = 32 << 20
 """Maximum total size of the outcomes that are buffered while an earlier call is still running.
@@ -32,7 +32,7 @@ class ReorderBuffer:
         self.is_draining = False
         self.is_awaited = False
         self.on_capacity: Callable[[], object] = lambda: None
-        self._changed = threading.Condition()
+        self._changed = signals.Condition()
         self._calls: dict[int, RecordCall] = {}
         self._size_bytes = 0
         # The last record that the map loop has requested.
@@ -65,8 +65,8 @@ class ReorderBuffer:
 
     def _run_scheduled_work(self) -> None:
         work = self._work.pop()
-        self._changed.release()
         try:
+            self._changed.release()
             work()
         finally:
             self._changed.acquire()

@@ -51,6 +51,7 @@ from map_reduce.messages.calls import CallStatus
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.work import Counts, Failed, LaneWork, MapOutput, StartAttempt
+from map_reduce.util.deferred_signals import deferred_signals
 from map_reduce.util.job_local import JobLocal, is_in_script
 from map_reduce.util.running_task import running
 from map_reduce.util.secret_values import reveal
@@ -104,12 +105,16 @@ def run_call_stream(
         tracker.call_status = caller.status
         answer(LaneAnswers(order.attempt))
         events = stack.enter_context(temporary_event_loop()) if is_in_script() else get_event_loop()
-        ended = context_for_warnings().run(asyncio.run_coroutine_threadsafe, caller.run(), events)
-        ended.add_done_callback(lambda _: tracker.inbox.put(None))
-        linker = CallLinker(loop, tracker, has_answers=order.work.has_answers)
-        ended.add_done_callback(lambda _: linker.close())
-        stack.callback(ended.result)
-        stack.callback(events.call_soon_threadsafe, caller.abort)
+        # In inline mode, Ctrl-C could otherwise leave the future locked.
+        with deferred_signals:
+            ended = context_for_warnings().run(
+                asyncio.run_coroutine_threadsafe, caller.run(), events
+            )
+            ended.add_done_callback(lambda _: tracker.inbox.put(None))
+            linker = CallLinker(loop, tracker, has_answers=order.work.has_answers)
+            ended.add_done_callback(lambda _: linker.close())
+            stack.callback(ended.result)
+            stack.callback(events.call_soon_threadsafe, caller.abort)
         for feed, files in _await_feeds(tracker):
             caller.feeds_begun += 1
             calls = [*_read_feed(feed, files, loop, tracker, concurrency)]

@@ -20,7 +20,7 @@ class ChangeListeners:
     """A thread-safe registry of change callbacks, keyed by the name that they listen to."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = signals.RLock()
         self._waiting: dict[str, list[Callable[[], None]]] = {}
 
     def notify(self, name: str) -> None:
@@ -44,7 +44,7 @@ class ChangeListeners:
     @contextmanager
     def subscribe(self, name: str) -> Iterator[threading.Event]:
         """Yield an event that is set whenever ``name`` changes during the ``with`` block."""
-        event = signals.Event()
+        event = signals.InterruptibleEvent()
         self.listen(name, event.set)
         try:
             yield event

@@ -5,9 +5,11 @@ import queue
 import threading
 from concurrent.futures import Future
 from contextlib import suppress
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
+from interrupting import interrupt_at
 from waiting import eventually
 
 from map_reduce.client.executors import dispatch
@@ -177,3 +179,22 @@ def test_submitting_to_idle_executor_starts_new_run(pool):
     pool.open()
     pool.submit("is the last before a restart").result(WAIT_S)
     assert [*map(get_outcome, [*map(pool.submit, range(9))])] == [*range(9)]
+
+
+@pytest.mark.parametrize("is_first_call", [True, False])
+def test_ctrl_c_at_any_point_of_submission_leaves_dispatcher_usable(pool, is_first_call):
+    pool.open()
+    for point in count():
+        fresh = Pool()
+        # A pool's dispatcher opens no sockets, which an interrupt could leak.
+        fresh.dispatcher.serves_pool = True
+        if not is_first_call:
+            fresh.submit("before").result(WAIT_S)
+        was_interrupted = interrupt_at(point, fresh.submit, "interrupted")
+        assert fresh.submit("after").result(WAIT_S) == "after"
+        fresh.dispatcher.close()
+        fresh.dispatcher.wait()
+        assert not fresh.dispatcher.has_calls
+        if not was_interrupted:
+            break
+    assert point > 10

@@ -66,7 +66,7 @@ def server() -> Iterator[ServerInterface]:
 def waits_and_works(server: ServerInterface, job: JobHandle) -> Callable[[], bool]:
     """Whether the job is waited for, while all workers are busy."""
     pool = server._session._node.workers.pool
-    return lambda: job._wait_lock.locked() and len(pool.running()) == 2
+    return lambda: repr(job._wait_lock).startswith("<locked") and len(pool.running()) == 2
 
 
 WAYS: dict[str, Callable[[ServerInterface, JobHandle, Path], object]] = {
