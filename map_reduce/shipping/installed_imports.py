@@ -40,11 +40,10 @@ such as ``torch.utils.tensorboard``, import unrelated packages.
 ``tests/workers/test_preloadable_modules.py`` tests each entry.
 """
 
-CONFIGURABLE_MODULES = frozenset(
-    """
-    anthropic boto3 google.genai matplotlib matplotlib.figure matplotlib.pyplot openai
-    openai.resources seaborn
-    """.split()  # noqa: SIM905  as above
+_PLOTTING_MODULES = frozenset({"matplotlib", "matplotlib.figure", "matplotlib.pyplot", "seaborn"})
+
+CONFIGURABLE_MODULES = _PLOTTING_MODULES.union(
+    ["anthropic", "boto3", "google.genai", "openai", "openai.resources"]
 )
 """Slow, fork-safe modules that user code must be able to configure before their import.
 
@@ -123,10 +122,21 @@ def request_configurable(used: UsedModules, worker_modules: Iterable[str], priva
     if _PREPARATION_MODULE not in names:
         names.update(worker_modules)
     names &= CONFIGURABLE_MODULES
-    # A cluster's fork servers do not run in the script's folder, so they would miss this file.
-    if not names or os.path.exists("matplotlibrc"):
+    # Matplotlib reads its settings, styles and font list on import, so a fork server would miss
+    # later changes. A cluster's fork servers outlive the script, which cannot inspect their files.
+    if names & _PLOTTING_MODULES and (not private or _has_matplotlib_settings()):
+        names -= _PLOTTING_MODULES
+    if not names:
         return b""
     return _REQUEST_MARKER + " ".join(sorted(names)).encode() + digest_environment(private)
+
+
+def _has_matplotlib_settings() -> bool:
+    """Return whether the user has settings or styles where Matplotlib looks for them on Linux."""
+    configs = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
+    folder = os.environ.get("MPLCONFIGDIR") or f"{configs}/matplotlib"
+    paths = ["matplotlibrc", f"{folder}/matplotlibrc", f"{folder}/stylelib"]
+    return "MATPLOTLIBRC" in os.environ or any(map(os.path.exists, paths))
 
 
 def digest_environment(private: bool) -> bytes:

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from map_reduce.shipping.installed_imports import find_requested_modules, request_configurable
+from map_reduce.shipping.modules import UsedModules
 from map_reduce.system import processes
 
 pytestmark = [
@@ -155,3 +157,33 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
     assert not run(is_preloaded)
 """
     run_script(script, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("variable", "file"),
+    [
+        ("UNRELATED", "matplotlibrc"),
+        ("MATPLOTLIBRC", "folder/matplotlibrc"),
+        ("MPLCONFIGDIR", "folder/stylelib/paper.mplstyle"),
+        ("XDG_CONFIG_HOME", "folder/matplotlib/matplotlibrc"),
+        ("HOME", "folder/.config/matplotlib/matplotlibrc"),
+    ],
+)
+def test_plotting_is_not_preloaded_if_its_files_could_change(
+    variable: str, file: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def request(*, private: bool) -> set[str]:
+        imports = request_configurable(UsedModules(), ["openai", "seaborn"], private)
+        return find_requested_modules(imports)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    for name in ("MATPLOTLIBRC", "MPLCONFIGDIR", "XDG_CONFIG_HOME"):
+        monkeypatch.delenv(name, raising=False)
+    assert request(private=True) == {"openai", "seaborn"}
+    assert request(private=False) == {"openai"}
+
+    monkeypatch.setenv(variable, str(tmp_path / "folder"))
+    Path(file).parent.mkdir(parents=True, exist_ok=True)
+    Path(file).touch()
+    assert request(private=True) == {"openai"}
