@@ -169,3 +169,19 @@ def test_other_items_need_few_system_calls(item, calls):
     with mock.patch("map_reduce.client.inputs.stable.path_items.os", wraps=os) as spy:
         assert PathFinder().find([item] * 1000) == []
     assert len(spy.mock_calls) == calls
+
+
+def test_batch_of_paths_is_digested_once(paths):
+    with mock.patch("map_reduce.client.inputs.stable.path_items.digest_builtin_item") as digest:
+        assert len(PathFinder().find([paths])) == len(paths)
+    digest.assert_called_once()
+
+
+def test_search_does_not_compare_classes_of_items():
+    class Incomparable(type):
+        def __eq__(cls, other):
+            raise TypeError
+
+        __hash__ = type.__hash__
+
+    assert PathFinder().find([Incomparable("Item", (), {})()]) == []

@@ -13,6 +13,7 @@ import zipfile
 from contextlib import closing
 from datetime import date
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -354,6 +355,22 @@ def test_unusable_metadata_cache_does_not_change_splits(tmp_path, settled, monke
     assert split(path) == first
     monkeypatch.setitem(sys.modules, "sqlite3", None)
     assert split(path) == first
+
+
+@pytest.mark.parametrize("lock", ["EXCLUSIVE", "IMMEDIATE"])
+def test_locked_metadata_cache_is_awaited_only_once(tmp_path, monkeypatch, lock):
+    monkeypatch.setattr(metadata_cache, "LOCK_WAIT_S", 0.001)
+    metadata_cache.store_metadata({b"key": b"old"})
+    with closing(sqlite3.connect(tmp_path / "cache/files/memo.sqlite")) as other_run:
+        other_run.execute(f"BEGIN {lock}")
+        connect = mock.Mock(wraps=sqlite3.connect)
+        monkeypatch.setattr(sqlite3, "connect", connect)
+        for _ in range(2):
+            metadata_cache.store_metadata({b"key": b"lost"})
+            metadata_cache.load_metadata([b"key"])
+    metadata_cache.store_metadata({b"key": b"new"})
+    assert metadata_cache.load_metadata([b"key"]) == {b"key": b"new"}
+    assert [call.kwargs["timeout"] for call in connect.call_args_list] == [0.001, 0, 0, 0, 0, 0.001]
 
 
 def test_metadata_cache_evicts_oldest_entries(tmp_path, monkeypatch):

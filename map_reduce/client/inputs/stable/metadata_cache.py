@@ -18,6 +18,7 @@ from map_reduce.system.files import delete_file, open_descriptor
 from map_reduce.util.user_folders import cache_folder
 
 if TYPE_CHECKING:
+    from pathlib import Path
     from sqlite3 import Connection
 
 log = logging.getLogger("map_reduce.client.inputs.stable.file_memo")
@@ -27,6 +28,9 @@ MEMO_BYTES_MAX = 128 << 20
 
 LOCK_WAIT_S = 2.0
 """Timeout for acquiring the database lock while another run is writing."""
+
+_locked_databases: set[Path] = set()
+"""Databases whose lock has timed out. Waiting for them again would delay each item of a loop."""
 
 
 def load_metadata(keys: Iterable[bytes]) -> dict[bytes, bytes]:
@@ -84,20 +88,26 @@ def _use_database(action: Callable[[Connection], None]) -> None:
         log.info("files are read again in each run: %s", error)
         return
     path = cache_folder() / "files" / "memo.sqlite"
+    timeout_s = 0 if path in _locked_databases else LOCK_WAIT_S
     try:
         for folder in (path.parent.parent, path.parent):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         # Create the file ourselves, because SQLite would make it readable by all users.
         with contextlib.suppress(FileExistsError):
             os.close(open_descriptor(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY))
-        with contextlib.closing(sqlite3.connect(path, timeout=LOCK_WAIT_S)) as database, database:
+        with contextlib.closing(sqlite3.connect(path, timeout=timeout_s)) as database, database:
             database.execute("PRAGMA synchronous = OFF")
             database.execute("CREATE TABLE IF NOT EXISTS memo (key BLOB UNIQUE, value BLOB)")
             action(database)
+            has_written = database.total_changes > 0
+        # A read can succeed while another process still blocks all writes.
+        if has_written:
+            _locked_databases.discard(path)
     except (OSError, UnicodeError, sqlite3.Error) as error:
         log.info("cannot use %s, so files are read again: %s", path, error)
-        # Any other error means that the database is corrupt, so delete it.
-        if not isinstance(error, OSError) and "locked" not in str(error):
-            # If the deletion fails, the next run tries again.
+        if "locked" in str(error):
+            _locked_databases.add(path)
+        elif not isinstance(error, OSError):
+            # The database is corrupt. If the deletion fails, the next run tries again.
             with contextlib.suppress(OSError):
                 delete_file(path)

@@ -21,8 +21,6 @@ PROBES = 8
 FIELDS_MAX = 64
 """Maximum number of fields to search in an item."""
 
-_PATH_TYPES = (PosixPath, WindowsPath)
-
 _FILE_NAME = re.compile(r"(?!(?:\w+:)?//).{0,1024}(?:[/\\][^/\\\n]{1,255}|\.[A-Za-z]\w{0,9})")
 """Matches a string with a folder or a file extension, except for a URL."""
 
@@ -57,17 +55,20 @@ class PathFinder:
                 break
             self._items_seen += 1
             fields = _list_fields(item)
+            paths = []
             for column, field in enumerate(fields[:FIELDS_MAX]):
                 if self._is_path(column, field, is_in_row=field is not item):
                     self._hits[column] += 1
-                    plain = [str(one) if type(one) in _PATH_TYPES else one for one in fields]
-                    digest = digest_builtin_item([type(field) is str, *plain])
-                    found.append(PathItem(position, str(field), digest))
+                    paths.append(field)
+            if paths:
+                plain = [str(field) if _is_path_object(field) else field for field in fields]
+                digest = digest_builtin_item([type(paths[0]) is str, *plain])
+                found += (PathItem(position, str(path), digest) for path in paths)
         return found
 
     def _is_path(self, column: int, value: Any, *, is_in_row: bool) -> bool:
         if type(value) is not str:
-            return type(value) in _PATH_TYPES
+            return _is_path_object(value)
         if self._misses[column] >= PROBES * (self._hits[column] + 1):
             return False
         if _FILE_NAME.fullmatch(value):
@@ -78,6 +79,11 @@ class PathFinder:
         if not is_path:
             self._misses[column] += 1
         return is_path
+
+
+def _is_path_object(value: Any) -> bool:
+    # A subclass can override __str__, and a metaclass can override __eq__.
+    return type(value) is PosixPath or type(value) is WindowsPath
 
 
 def _list_fields(item: Any) -> list[Any]:
