@@ -10,10 +10,7 @@ from typing import Any
 
 from map_reduce.client.reporting.notebook import split_into_columns, table_html
 from map_reduce.client.reporting.progress_bar import get_notebook_display
-from map_reduce.client.reporting.streams import (
-    is_terminal,
-    print_escaped,
-)
+from map_reduce.client.reporting.streams import is_terminal
 from map_reduce.errors import shortened
 from map_reduce.util.plurals import format_count
 from map_reduce.writers.aligned import (
@@ -50,8 +47,12 @@ def show_items(items: Sequence[Any], count: int) -> None:
     if display is not None:
         html = table_html(names, texts) + (footer and f"<div>{footer}</div>")
         display({"text/html": html, "text/plain": text}, raw=True)
-    elif sys.stdout is not None:
-        print_escaped(text, sys.stdout)
+        return
+    # The table is the script's own output, so respect a patched print() and do not flush.
+    try:
+        print(text)
+    except UnicodeEncodeError:
+        print(text.encode("ascii", "backslashreplace").decode())
 
 
 def _fit_terminal(columns: list[TableColumn], names: list[str]) -> list[str]:

@@ -103,7 +103,15 @@ def test_ascii_stream_receives_escapes():
         print_line("café")
         LiveOutput(stream).show("job", [LINE])
         show_items(["café"], 1)
+    stream.flush()
     assert stream.buffer.getvalue().count(rb"caf\xe9") == 3
+
+
+def test_show_does_not_flush_stream():
+    written = []
+    with redirect_stdout(SimpleNamespace(write=written.append, flush=fail)):
+        show_items([{"a": 1}], 1)
+    assert written == ["a\n1", "\n"]
 
 
 def test_error_from_signal_handler_is_not_suppressed():
