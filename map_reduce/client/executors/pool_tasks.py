@@ -246,7 +246,7 @@ class _ResultRecipient:
         self._tasks = tasks
         self._is_awaited = CALLER_WAITS.get()
         # A lock is needed because a task that cannot be sent is failed in the caller's thread.
-        self._lock = signals.RLock()
+        self._lock = threading.Lock()
 
     def mark_running(self) -> bool:
         return True
