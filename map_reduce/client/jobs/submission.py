@@ -349,7 +349,7 @@ def submit_dataset(
         return submitted, RingInput(submission.dataset_splits, stored.contents)
 
 
-def _list_job_keys(found: FeedLookupResult, earlier: CachePlan) -> dict[str, bool]:
+def _list_job_keys(found: FeedLookupResult, earlier: CachePlan) -> Mapping[str, bool]:
     """Return the keys that a job without stages reads. They do not depend on the earlier job."""
     from map_reduce.client.jobs.reusable_work import list_map_keys
 

@@ -94,11 +94,13 @@ class ProgressBar:
 
     def _try_drawing(self, draw: Callable[..., None], *arguments: object) -> None:
         """Call a method that uses the bar. If it fails, the run continues without a bar."""
+        has_drawn = False
         with suppress_output_errors():
             draw(*arguments)
-            return
-        self._can_draw = False
-        self._close()
+            has_drawn = True
+        if not has_drawn:
+            self._can_draw = False
+            self._close()
 
     def _update(self, progress: Progress) -> None:
         if self._display is not None:

@@ -63,9 +63,10 @@ def _discard_unwritable_stderr() -> None:
 
 def is_terminal(stream: TextIO) -> bool:
     """Return whether the stream is a terminal, or False if it cannot be queried."""
+    result = False
     with suppress_output_errors():
-        return stream.isatty()
-    return False
+        result = stream.isatty()
+    return result
 
 
 def print_escaped(text: str, stream: TextIO, end: str = "\n") -> None:
