@@ -32,6 +32,7 @@ from collections.abc import Generator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+import costs
 import name_tracing
 import psutil
 import pytest
@@ -286,7 +287,8 @@ _FILES_THAT_SHARE = pytest.StashKey[set[Path]]()
 """The files with a test that shares a fixture with the whole session."""
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
+def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
+    pluginmanager.register(costs, "costs")
     name_tracing.pytest_addoption(parser)
 
 
