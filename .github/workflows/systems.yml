@@ -1,6 +1,6 @@
-# Checks lint, types and compatibility with releases, builds the wheels, and runs the everyday tests on Linux.
+# Runs .ci/run --full, builds the wheels, and runs the everyday tests on Linux.
 # On macOS and Windows, it runs the same lists of tests as
-# scripts/suites/macos and scripts/suites/windows. .ci/run is the full check.
+# scripts/suites/macos and scripts/suites/windows.
 name: systems
 
 on:
@@ -20,13 +20,14 @@ concurrency:
 jobs:
   checks:
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # these steps run the code of releases
           persist-credentials: false
-      - run: .ci/run check releases stored-data
+      - run: .ci/run --full
+      - run: .ci/run stored-data
 
   tests:
     strategy:

@@ -119,12 +119,14 @@ def test_help_prints_the_usage(path: str) -> None:
 
 def test_ci_lists_its_steps_and_rejects_unknown_steps() -> None:
     lines = run(ROOT / ".ci/run", "--list").stdout.splitlines()
-    usual = {line.split()[0] for line in lines if "with --all" not in line}
+    usual = {line.split()[0] for line in lines if "(with --" not in line}
+    full = {line.split()[0] for line in lines if "(with --full)" in line}
     metadata = (ROOT / "pyproject.toml").read_text()
     versions = sorted(f"python-{one}" for one in re.findall(r"Python :: (3\.\d+)", metadata))
-    assert {"tests", "containers", "clone", versions[0], versions[-1]} <= usual
+    assert {"tests", "containers", "clone", versions[0], versions[-1]} <= full
+    assert {"everyday", "guarantees", "word-count", "releases", "check", "docs"} <= usual
     assert {"dask", "ray", "spark", "slow", *versions} <= {line.split()[0] for line in lines}
-    assert "slow" not in usual
+    assert "slow" not in usual | full
     refused = run(ROOT / ".ci/run", "tests", "nonsense")
     assert refused.returncode == 1
     assert "there is no step nonsense" in refused.stderr
