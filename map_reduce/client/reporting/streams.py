@@ -66,7 +66,7 @@ def is_terminal(stream: TextIO) -> bool:
     result = False
     with suppress_output_errors():
         result = stream.isatty()
-    return result
+    return bool(result)
 
 
 def print_escaped(text: str, stream: TextIO, end: str = "\n") -> None:

@@ -49,7 +49,7 @@ class PathFinder:
 
     def find(self, items: Iterable[Any]) -> list[PathItem]:
         """Return the paths in the input's next items."""
-        found: list[str] = []
+        found: list[PathItem] = []
         for position, item in enumerate(items):
             if self._items_seen >= PROBES and not self._hits:
                 break
