@@ -1,4 +1,4 @@
-"""The rules of the code: the imports between layers, forbidden calls, and required docstrings.
+"""Coding rules that ruff and import-linter cannot check, such as forbidden calls.
 
 Nothing here runs the library; it reads the source.
 """
@@ -9,6 +9,8 @@ import doctest
 import functools
 import gc
 import re
+import sys
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
@@ -21,6 +23,11 @@ from map_reduce.messages.base import ClientRequest, Message, NodeRequest, Respon
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.util.user_folders import CACHE_VARIABLE
 
+if sys.version_info >= (3, 11):
+    import tomllib
+else:
+    import tomli as tomllib
+
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "map_reduce"
 MODULES = sorted([*PACKAGE.rglob("*.py"), *(ROOT / "simulation").rglob("*.py")])
@@ -31,92 +38,7 @@ TEXTS = sorted(
     if path.is_file() and "__pycache__" not in path.parts
 ) + sorted(ROOT.glob("*.md"))
 
-LAYERS = {
-    "": [
-        {"_legacy", "_version", "errors"},
-        {"system"},
-        {"util"},
-        {"calls", "messages", "writers", "files", "reducers"},
-        {"counters"},
-        {"job", "maps", "pickling"},
-        {"readers", "dht"},
-        {"shipping"},
-        {"fingerprints"},
-        {"execution"},
-        {"workers"},
-        {"cache"},
-        {"scheduling"},
-        {"server"},
-        {"session"},
-        {"engines"},
-        {"client"},
-        {"mrjob", "testing"},
-        {"cli", "simulation"},
-        {"__init__", "__main__"},
-    ],
-    "dht/": [{"__init__"}, {"transport"}, {"ring"}, {"blocks", "records"}],
-    "scheduling/": [
-        {"__init__"},
-        {"effects", "jobs"},
-        {"history", "loops"},
-        {"master"},
-        {"runner"},
-    ],
-    "client/": [
-        {"__init__", "items"},
-        {"progress"},
-        {"reporting"},
-        {"explain"},
-        {"cluster"},
-        {"checks", "history"},
-        {"inputs"},
-        {"cache", "results"},
-        {"jobs"},
-        {"pipeline"},
-        {"loops"},
-        {"executors"},
-        {"bootstrap", "dashboard", "signatures"},
-        {"server_interface"},
-        {"pool"},
-    ],
-}
-"""The layers of each folder, from the bottom up. A part can import only from lower layers.
-``simulation`` is not installed."""
-
 PUBLIC_MODULES = {"calls", "counters", "errors", "files", "job", "maps"}
-
-PURE = ("messages/", "dht/ring/", "dht/blocks/", "dht/records/", "scheduling/")
-DRIVERS = (
-    *(
-        "dht/blocks/client_transfer.py",
-        "dht/blocks/repair.py",
-        "dht/blocks/service.py",
-        "dht/blocks/store",
-    ),
-    *("dht/blocks/disk_", "dht/blocks/deletion_log.py", "dht/blocks/tiered_store.py"),
-    *("dht/blocks/assembly.py", "dht/blocks/upload_cache.py"),
-    *("scheduling/runner/", "scheduling/history/", "scheduling/master/"),
-    *(
-        "scheduling/loops/job_listing.py",
-        "scheduling/loops/journals.py",
-        "scheduling/loops/lookups.py",
-        "scheduling/loops/lender.py",
-    ),
-    *("scheduling/loops/lent_loop.py",),
-    *("messages/base.py", "messages/local_files.py"),
-    *("dht/records/repair.py", "dht/records/disk_store.py", "dht/records/service.py"),
-    *("dht/records/parallel.py", "dht/records/replica.py", "dht/records/store.py"),
-    *("dht/ring/service.py",),
-)
-"""The code that decides is pure, so that the simulators can run it. Only the modules whose paths
-begin like this know threads, clocks and files."""
-
-IMPURE = {
-    *("Pyro4", "asyncio", "concurrent", "datetime", "io", "logging", "multiprocessing", "os"),
-    *("pathlib", "random", "secrets", "select", "selectors", "shutil", "signal", "socket", "ssl"),
-    *("subprocess", "sys", "tempfile", "threading", "time", "urllib", "uuid"),
-}
-"""What pure modules must not import: clocks, randomness, threads, sockets, files."""
 
 IMPURE_CALLS = {"open", "print", "input", "exec", "eval", "__import__"}
 
@@ -204,37 +126,29 @@ def test_package_top_level_has_only_public_modules():
     assert names == PUBLIC_MODULES
 
 
-@pytest.mark.parametrize("folder", LAYERS)
-def test_modules_import_only_from_lower_layers(folder):
-    height = {part: number for number, layer in enumerate(LAYERS[folder]) for part in layer}
-    parts = {
-        module_of(path): name_of(path).removeprefix(folder).partition("/")[0].removesuffix(".py")
-        for path in MODULES
-        if name_of(path).startswith(folder)
-    }
-    assert set(parts.values()) == set(height)
-    wrong = []
-    for path in MODULES:
-        own = parts.get(module_of(path))
-        for name in set(all_imports(path)) & set(parts):
-            if own not in (None, parts[name]) and height[parts[name]] >= height[own]:
-                wrong.append(f"{name_of(path)} imports {name}")
-    assert not wrong, "\n".join(wrong)
+def find_pure_modules() -> list[Path]:
+    """Return the modules that import-linter's contract for pure code applies to."""
+    tools = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]
+    [contract] = [
+        entry for entry in tools["importlinter"]["contracts"] if entry.get("id") == "pure"
+    ]
+    drivers = [entry.removesuffix(" -> *") for entry in contract["ignore_imports"]]
+    return [
+        path
+        for package in contract["source_modules"]
+        for path in ROOT.joinpath(*package.split(".")).rglob("*.py")
+        if not any(fnmatchcase(module_of(path), driver) for driver in drivers)
+    ]
 
 
-def test_pure_modules_use_no_clocks_threads_or_files():
-    wrong = []
-    for path in MODULES:
-        if name_of(path).startswith(PURE) and not name_of(path).startswith(DRIVERS):
-            found = {name.split(".")[0] for name in all_imports(path)} & IMPURE
-            found |= called_names(path) & IMPURE_CALLS
-            wrong += [f"{name_of(path)} uses {name}" for name in sorted(found)]
-    assert not wrong, "\n".join(wrong)
-
-
-def test_listed_driver_modules_exist():
-    names = [name_of(path) for path in MODULES]
-    assert [start for start in DRIVERS if not any(name.startswith(start) for name in names)] == []
+def test_pure_modules_call_no_impure_builtins():
+    modules = find_pure_modules()
+    assert modules
+    assert not [
+        f"{name_of(path)} calls {name}"
+        for path in modules
+        for name in called_names(path) & IMPURE_CALLS
+    ]
 
 
 def called_names(path: Path) -> set[str]:
@@ -245,22 +159,11 @@ def called_names(path: Path) -> set[str]:
     }
 
 
-def test_only_transport_imports_pyro4():
-    users = {
-        path.parent
-        for path in MODULES
-        for name in all_imports(path)
-        if name.split(".")[0] in ("Pyro4", "serpent")
-    }
-    assert users == {PACKAGE / "dht" / "transport"}
-
-
 def test_only_one_module_reads_bytecode():
     readers = {
         name_of(path)
         for path in MODULES
-        if {"dis", "opcode", "_opcode"} & set(all_imports(path))
-        or any(getattr(node, "attr", "") in RAW_BYTECODE for node in nodes_of(path))
+        if any(getattr(node, "attr", "") in RAW_BYTECODE for node in nodes_of(path))
     }
     assert readers == {"util/bytecode.py"}
 
@@ -269,29 +172,22 @@ def test_only_one_module_uses_cloudpickle_internals():
     users = {
         name_of(path)
         for path in MODULES
-        if any(name.split(".")[0] == "cloudpickle" for name in all_imports(path))
-        or any(getattr(node, "attr", "") in CLOUDPICKLE_NAMES for node in nodes_of(path))
+        if any(getattr(node, "attr", "") in CLOUDPICKLE_NAMES for node in nodes_of(path))
     }
     assert users == {"pickling/cloudpickle_internals.py"}
 
 
-def test_file_discovery_and_readers_are_kept_separate():
-    """Readers list no folders, and the search for files knows none of the later steps."""
+def test_readers_do_not_list_folders():
     listing = re.compile(r"\b(os\.(listdir|scandir|walk)|i?glob|rglob|iterdir)\(")
     readers = [path for path in MODULES if layer_of(path) == "readers"]
     assert [name_of(path) for path in readers if listing.search(path.read_text("utf-8"))] == []
-    inputs = "map_reduce.client.inputs."
-    used = {
-        name.removeprefix(inputs).partition(".")[0]
-        for path in MODULES
-        for name in all_imports(path)
-        if module_of(path).startswith(f"{inputs}discovery") and name.startswith(inputs)
-    }
-    assert used == {"discovery", "kinds"}
 
 
 def test_modules_have_no_import_cycles():
-    """Imports inside functions and under TYPE_CHECKING count, too."""
+    """Imports inside functions and under TYPE_CHECKING count, too.
+
+    import-linter's ``acyclic_siblings`` does not fit: it also rejects cycles between folders.
+    """
     edges = {
         module_of(path): (set(all_imports(path)) & KNOWN) - {module_of(path)} for path in MODULES
     }
@@ -329,44 +225,9 @@ def test_failure_detection_timeouts_are_defined_in_one_module():
     assert set(named) <= set(vars(timeouts))
 
 
-def names_of_types(node: ast.AST) -> list[str]:
-    """The name of a class, or the names of a type such as ``Load | Keep``."""
-    if isinstance(node, ast.ClassDef):
-        return [node.name]
-    if isinstance(node, ast.Assign) and isinstance(node.value, ast.BinOp | ast.Subscript):
-        targets = [target.id for target in node.targets if isinstance(target, ast.Name)]
-        return [name for name in targets if re.fullmatch("[A-Z]+[a-z]+[A-Za-z]*", name)]
-    return []
-
-
 def is_twin(path: Path) -> bool:
     """Whether it repeats the names of a module for POSIX, which documents them."""
     return path.name == "windows.py" and path.with_name("posix.py").exists()
-
-
-def test_no_two_types_share_a_name():
-    """A name that is taken has a meaning already: docs/internals/glossary.md has the words."""
-    places: dict[str, list[str]] = {}
-    for path in MODULES:
-        for node in () if is_twin(path) else nodes_of(path):
-            for name in names_of_types(node):
-                places.setdefault(name, []).append(f"{name_of(path)}:{node.lineno}")
-    assert {name: found for name, found in places.items() if len(found) > 1} == {}
-
-
-def test_no_module_has_divider_lines():
-    """A line of dashes marks the place where a module has to be split."""
-    divider = re.compile(r"^# -{8,}", re.MULTILINE)
-    assert [name_of(path) for path in MODULES if divider.search(path.read_text("utf-8"))] == []
-
-
-def test_no_function_uses_global_statement():
-    assert not [
-        f"{name_of(path)}:{node.lineno}"
-        for path in MODULES
-        for node in nodes_of(path)
-        if isinstance(node, ast.Global)
-    ]
 
 
 def test_no_file_has_merge_conflict_markers():
@@ -536,16 +397,12 @@ def test_python_in_the_documentation_compiles(code):
     compile(code, "documentation", "exec")
 
 
-def test_the_readme_has_an_example():
-    assert "```python" in (ROOT / "README.md").read_text(encoding="utf-8")
-
-
 # ------------------------------------------------------------------ these checks themselves
 
 
 def test_source_checks_detect_sample_violations(tmp_path):
     assert len(MODULES) > 30
-    source = "import a.b\nfrom c import d\ndef f():\n    global g\n    import e\n"
+    source = "import a.b\nfrom c import d\ndef f():\n    import e\n"
     module = tmp_path / "m.py"
     module.write_text(source)
     assert all_imports(module) == ["a.b", "c", "e"]
