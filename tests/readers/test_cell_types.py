@@ -167,3 +167,12 @@ def test_equal_timestamps_are_deduplicated_only_in_columns_with_nulls(other: str
     """Sharing changes the pickles of rows, from which cache keys are computed."""
     values, _ = CellReader(ColumnType("x", "datetime")).read(["2026-01-02 03:04:05"] * 2 + [other])
     assert (values[0] is values[1]) == (values[2] is None)
+
+
+@pytest.mark.parametrize("kind", ["int", "float", "Decimal", "bool", "date", "datetime"])
+def test_repeated_bad_cell_is_reported_in_every_batch(kind: str) -> None:
+    reader = CellReader(ColumnType("x", kind))
+    for _ in range(2):
+        [value], has_mismatch = reader.read(["bad"])
+        assert type(value) is TypeMismatch
+        assert has_mismatch
