@@ -214,6 +214,7 @@ class NodeStatus(Response, frozen=True):
         code_digest: see ``_version.py``. It is empty for an embedded node.
         job_bytes: the total size of each job's blocks, if requested.
         claims: the names of the held requests that start with ``CLAIM_PREFIX``.
+        clock_s: the Unix time on the node, or 0 if its version does not report it.
     """
 
     member: Member
@@ -239,6 +240,7 @@ class NodeStatus(Response, frozen=True):
     code_digest: str = ""
     job_bytes: tuple[tuple[str, int], ...] = ()
     claims: tuple[str, ...] = ()
+    clock_s: float = 0.0
 
 
 class AcceptNodes(NodeRequest, frozen=True):

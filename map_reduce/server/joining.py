@@ -12,10 +12,11 @@ from collections.abc import Callable, Sequence
 
 from map_reduce._version import PYTHON
 from map_reduce.dht.ring.service import RingService
-from map_reduce.dht.transport.peers import Peers
+from map_reduce.dht.ring.survey import survey
+from map_reduce.dht.transport.peers import Peers, perform
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError, Refused
 from map_reduce.messages import Cluster, GetCluster
-from map_reduce.messages.identifiers import Address
+from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.bootstrap import IncompatibleSeed, join_or_create
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.contact import contact_cluster
@@ -36,6 +37,7 @@ class RingJoiner:
 
     Args:
         start_serving: starts serving the node's port. It is called once the cluster id is known.
+        reject_clone: raises ConfigError if one of the given members has this node's identity.
     """
 
     def __init__(
@@ -45,12 +47,14 @@ class RingJoiner:
         cluster: ClusterConfig,
         config: NodeConfig,
         start_serving: Callable[[], None],
+        reject_clone: Callable[[Sequence[Member]], None],
     ) -> None:
         self._ring = ring
         self._peers = peers
         self._cluster = cluster
         self._config = config
         self._start_serving = start_serving
+        self._reject_clone = reject_clone
         self._address = peers.member.address
 
     def enter(self, seeds: Sequence[Address], last: LastRing, *, found: bool) -> None:
@@ -60,7 +64,7 @@ class RingJoiner:
             found: whether to create a ring if none of the seeds is in one (see ``bootstrap.py``).
 
         Raises:
-            ConfigError: the ring's settings differ from this node's.
+            ConfigError: the ring's settings differ from this node's, or this node is a clone.
             ClusterError: none of the seeds could be joined.
         """
         if found:
@@ -100,6 +104,11 @@ class RingJoiner:
                 f"the cluster of {' and '.join(map(str, seeds))} is {self._peers.cluster_id}, "
                 f"but MR_CLUSTER_ID of this node is {self._config.cluster_id}"
             )
+        if self._config.data_folder is not None:
+            try:
+                self._reject_clone(perform(survey(seeds), self._peers.ask))
+            except ClusterError as error:
+                log.info("the check for a copied data folder is postponed: %s", error)
         self._start_serving()
         self._ring.join(seeds)
 

@@ -28,6 +28,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+import time
 import uuid
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -43,7 +44,7 @@ from map_reduce.dht.transport.clock import MonotonicClock
 from map_reduce.dht.transport.deadlines import LoadExtension
 from map_reduce.dht.transport.peers import perform
 from map_reduce.dht.transport.threads import LoopTask, PeriodicThread
-from map_reduce.errors import ClusterError
+from map_reduce.errors import ClusterError, ConfigError
 from map_reduce.messages import (
     CLAIM_PREFIX,
     AcceptNodes,
@@ -72,7 +73,7 @@ from map_reduce.messages import (
     WrongCluster,
     identifier_bytes,
 )
-from map_reduce.messages.identifiers import Address
+from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.nodes import Usage
 from map_reduce.messages.timeouts import SELF_REQUEST_TIMEOUT_S
 from map_reduce.scheduling.effects import Steps
@@ -149,6 +150,8 @@ class Node:
         self._log_lines = log_lines
         self.cluster = cluster or ClusterConfig()
         self.stop_requested = stop_requested or threading.Event()
+        self.fatal_error: ConfigError | None = None
+        """The reason why the node has set ``stop_requested`` itself, if it has."""
         self.changes = ChangeListeners() if lending is None else lending.changes
         self._clock = MonotonicClock()
         self._started_s = self._clock.now_s()
@@ -240,7 +243,12 @@ class Node:
         )
         services = self._parts.repair.services
         joiner = RingJoiner(
-            services.ring, self.peers, self.cluster, self.config, self._start_serving
+            services.ring,
+            self.peers,
+            self.cluster,
+            self.config,
+            self._start_serving,
+            self._reject_clone,
         )
         joiner.enter(join, services.node_counter.last, found=found)
         self._closers.callback(services.ring.leave)
@@ -447,6 +455,7 @@ class Node:
             memory=Usage(load.memory_used_bytes, load.memory_bytes),
             disk=Usage(disk.total_bytes - disk.free_bytes, disk.total_bytes),
             claims=() if self._holds is None else self._holds.list_names(CLAIM_PREFIX),
+            clock_s=time.time(),
         )
 
     def _list_jobs(self) -> tuple[JobLine, ...]:
@@ -516,6 +525,17 @@ class Node:
     def _count_nodes(self, services: ClusterServices) -> None:
         self._parts.ring.directory.refresh()
         services.node_counter.update(node.member for node in self._parts.ring.directory.nodes)
+        try:
+            self._reject_clone(services.node_counter.find_earlier_holders(self.peers.member))
+        except ConfigError as error:
+            self.fatal_error = error
+            self.stop_requested.set()
+
+    def _reject_clone(self, members: Sequence[Member]) -> None:
+        # Import this here, because an embedded node does not need it.
+        from map_reduce.server.clones import reject_clone
+
+        reject_clone(self.peers, self._parts.local.replica.me, self.config.data_folder, members)
 
     def follow_remote_workers(self) -> None:
         """Keep this node's slot count in sync with the workers of an external cluster."""

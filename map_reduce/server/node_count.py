@@ -150,6 +150,16 @@ class NodeCounter:
             if known
         }
 
+    def find_earlier_holders(self, me: Member) -> list[Member]:
+        """Return the members that have the same identity as ``me``, and started before it."""
+        with self._lock:
+            return [
+                member
+                for member, identity in self._seen.items()
+                if identity == self._seen.get(me)
+                and (member.incarnation, member) < (me.incarnation, me)
+            ]
+
     def update(self, members: Iterable[Member]) -> None:
         """Record the ring's current members.
 
@@ -160,6 +170,8 @@ class NodeCounter:
         known = {member: self._seen.get(member, 0) for member in current}
         if unknown := tuple(member for member, identity in known.items() if not identity):
             known |= self._identities_of(unknown)
+        # A clone, or a node's former address, must not raise the expected number of nodes.
+        is_distinct = len({known[member] or member for member in known}) == len(known)
         with self._lock:
             if self._path is None:
                 self._vanished |= self._seen.keys() - known.keys()
@@ -167,7 +179,7 @@ class NodeCounter:
                     self._vanished.discard(member)
                     self.last = msgspec.structs.replace(self.last, wanted=self.last.wanted - 1)
             self._seen = known
-            if self.last.wanted <= len(known) or self._accepted:
+            if (is_distinct and self.last.wanted <= len(known)) or self._accepted:
                 self._mark_complete()
             elif missing := self._list_missing_addresses():
                 since_s = dict(zip(map(str, missing), self._missing_since_s(missing), strict=True))

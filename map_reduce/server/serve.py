@@ -87,7 +87,7 @@ def serve(
             Standard output is then reserved for these lines.
 
     Raises:
-        ConfigError, ClusterError: the node could not start.
+        ConfigError, ClusterError: the node could not start, or turned out to be a clone.
     """
     if hasattr(signal, "SIGUSR1") and (output := sys.__stderr__) is not None:
         # SIGUSR1 dumps the stack of every thread, to diagnose a hanging node. We avoid
@@ -164,6 +164,8 @@ def serve(
             for name in LOSS_LOGGERS:
                 logging.getLogger(f"map_reduce.{name}").setLevel(logging.ERROR)
         exit_within(shutdown_timeout_s(config))
+        if node.fatal_error is not None:
+            raise node.fatal_error
 
 
 def shutdown_timeout_s(config: NodeConfig) -> float:

@@ -39,6 +39,7 @@ class RecordsHealth(NamedTuple):
         blocked: the names of the records that have no majority until members return.
         problems: an error message for each node that could not be queried.
         jobs: the ids of the jobs that these records belong to.
+        clones: pairs of nodes that respond as the same replica, in the order of their start.
     """
 
     records: int
@@ -46,6 +47,7 @@ class RecordsHealth(NamedTuple):
     blocked: tuple[str, ...]
     problems: tuple[str, ...]
     jobs: frozenset[str] = frozenset()
+    clones: tuple[tuple[Member, Member], ...] = ()
 
 
 def handle_list_records(me: Replica, held: Iterable[Held], message: ListRecords) -> Message:
@@ -68,16 +70,19 @@ def records_health(
         members_max: the number of members that a record should have.
         unwritten: pairs of a job id and the initial members of its possibly unwritten records.
     """
-    live: set[Replica] = set()
+    live: dict[Replica, Member] = {}
+    clones = []
     latest: dict[str, RecordLine] = {}
     problems: list[str] = []
-    for member in members:
+    for member in sorted(members, key=lambda member: member.incarnation):
         try:
             replica, lines = yield from _list_records(member)
         except ClusterError as error:
             problems.append(str(error))
             continue
-        live.add(replica)
+        original = live.setdefault(replica, member)
+        if original != member:
+            clones.append((original, member))
         for line in lines:
             if line.name not in latest or latest[line.name].epoch < line.epoch:
                 latest[line.name] = line
@@ -95,11 +100,13 @@ def records_health(
     short_unwritten = {
         f"{job_id}/unwritten"
         for job_id, first in unwritten
-        if len(first) < wanted or not live.issuperset(first)
+        if len(first) < wanted or first - live.keys()
     }
     short += sorted(short_unwritten)
     records = len(latest) + len(short_unwritten)
-    return RecordsHealth(records, tuple(short), tuple(blocked), tuple(problems), jobs)
+    return RecordsHealth(
+        records, tuple(short), tuple(blocked), tuple(problems), jobs, tuple(clones)
+    )
 
 
 def _list_records(member: Member) -> Procedure[tuple[Replica, list[RecordLine]]]:

@@ -44,7 +44,7 @@ def next_config(
     few candidates, gone members stay too, because a smaller group loses its majority more easily.
     """
     staying = [replica for replica in current if replica not in gone]
-    fresh = [c for c in candidates if c not in current and c not in gone]
+    fresh = [c for c in dict.fromkeys(candidates) if c not in current and c not in gone]
     chosen = (staying + fresh)[:size]
     kept = [replica for replica in current if replica in gone]
     chosen += kept[: max(0, min(size, len(current)) - len(chosen))]

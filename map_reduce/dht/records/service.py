@@ -237,6 +237,8 @@ class Records:
                 asked = members[start : start + self._members_max]
                 replicas = self.find_replicas(asked)
                 chosen += [replicas[member] for member in asked if member in replicas]
+                # A cloned or moved node can be listed at two addresses.
+                chosen = [*dict.fromkeys(chosen)]
         if not chosen:
             names = ", ".join(map(str, members)) or "no nodes"
             raise Unreachable(f"none of {names} can store records, or none responded")
@@ -251,10 +253,13 @@ class Records:
         new = {m: reply.replica for m, reply in replies.items() if isinstance(reply, ReplicaIs)}
         with self._lock:
             self._replicas.update(new)
-            self._addresses.update((replica.identity, m.address) for m, replica in new.items())
+            known |= new
+            # Apply cached responses too, because the last known address can be a stopped clone's.
+            for member in sorted(known, key=lambda member: member.incarnation):
+                self._addresses[known[member].identity] = member.address
             _forget_oldest(self._replicas)
             _forget_oldest(self._addresses)
-        return known | new
+        return known
 
     def address_of(self, peer: Member | Replica) -> Address:
         """Return a peer's current address, which can change when a replica's node restarts."""
