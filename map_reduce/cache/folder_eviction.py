@@ -87,6 +87,11 @@ def _round_up_to_units(size_bytes: int) -> int:
     return -(-size_bytes // UNIT_BYTES)
 
 
+def usable_bytes(disk: DiskSpace) -> float:
+    """Return how much of a disk's free space the cache can use. The result can be negative."""
+    return disk.free_bytes - min(FREE_BYTES_MIN, RESERVE_FRACTION_MAX * disk.total_bytes)
+
+
 class FolderSpace:
     """Tracks the cache folder's size, and evicts entries to free space for new ones.
 
@@ -135,9 +140,7 @@ class FolderSpace:
 
         The default is the size of the smallest entry under a new key.
         """
-        disk = self._measure(self._keys)
-        kept_bytes = min(FREE_BYTES_MIN, RESERVE_FRACTION_MAX * disk.total_bytes)
-        return disk.free_bytes - size_bytes >= kept_bytes
+        return usable_bytes(self._measure(self._keys)) >= size_bytes
 
     def record_merge(self, part_sizes: Iterable[int], size_bytes: int) -> None:
         """Update the size estimate after several files were merged into one. Raises OSError."""

@@ -29,12 +29,14 @@ from map_reduce.cache.folder_eviction import (
     StoredKey,
     stored_keys,
     suppress_missing,
+    usable_bytes,
 )
 from map_reduce.cache.store import (
     CacheListing,
     EntryOwner,
     EntryRanges,
     JobUsage,
+    LastFailure,
     is_entry_name,
     is_key,
     short_label,
@@ -98,6 +100,7 @@ class FolderStore:
         # The first warning acquires this lock and never releases it, so only one is logged.
         self._warned = threading.Lock()
         self._has_swept = False
+        self.last_failure = LastFailure()
 
     def find(self, keys: Iterable[str]) -> dict[str, list[CacheEntry]]:
         found = {}
@@ -210,12 +213,14 @@ class FolderStore:
             if not (is_key(key) and is_entry_name(name)):
                 raise ValueError(f"{key!r} and {name!r} are not the key and name of an entry")
             self._store(key, name, path, owner.label)
-        except FileNotFoundError as error:
-            # The cache was cleared, or the job's files have been deleted.
-            log.info("an entry was not stored in the cache: %s", error)
-            return False
         except OSError as error:
-            self._warn("write to", error)
+            if isinstance(error, FileNotFoundError):
+                # The cache was cleared, or the job's files have been deleted.
+                log.info("an entry was not stored in the cache: %s", error)
+            else:
+                self._warn("write to", error)
+            if os.path.exists(path):
+                self.last_failure.record(f"cannot write to {self._root}: {error.strerror or error}")
             return False
         finally:
             with suppress(OSError):
@@ -374,6 +379,23 @@ class FolderStore:
             raise ConfigError(
                 f"cannot {verb} the cache in {self._root}: {error.strerror}"
             ) from error
+
+
+def diagnose_shared_folder(folder: Path, probe: str) -> str:
+    """Return why this node cannot store entries in a cluster's shared folder, or "" if it can.
+
+    Args:
+        probe: see ``GetCacheState``.
+    """
+    try:
+        _check_private(folder)
+        if not (folder / probe).exists():
+            return f"{folder} is not the folder that this client sees; mount the shared disk there"
+        if usable_bytes(measure(folder)) <= 0:
+            return f"the disk of {folder} is nearly full"
+    except OSError as error:
+        return f"cannot write to {folder}: {error.strerror}"
+    return ""
 
 
 def _check_private(folder: Path) -> None:

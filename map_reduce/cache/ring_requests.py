@@ -83,9 +83,9 @@ class CacheRequests:
             for start in range(0, len(blocks), CACHE_KEYS_MAX)
         )
 
-    def states(self) -> dict[Member, CacheState]:
+    def states(self, probe: str = "") -> dict[Member, CacheState]:
         """Return the cache state of each member that responds."""
-        replies = self.request_all(dict.fromkeys(self._members(), GetCacheState()))
+        replies = self.request_all(dict.fromkeys(self._members(), GetCacheState(probe)))
         return {member: one for member, one in replies.items() if isinstance(one, CacheState)}
 
     def sort_by_cost(self, members: Sequence[Member]) -> list[Member]:

@@ -10,10 +10,11 @@ from typing import Any
 
 import msgspec
 
+from map_reduce.cache.folder_store import diagnose_shared_folder
 from map_reduce.cache.ring_eviction import list_ring_eviction_units
 from map_reduce.cache.ring_index import CacheIndex
 from map_reduce.cache.ring_requests import CacheRequests
-from map_reduce.cache.store import FRACTION_AFTER_EVICTION
+from map_reduce.cache.store import FRACTION_AFTER_EVICTION, LastFailure
 from map_reduce.dht.blocks.store import BlockStore, list_blocks
 from map_reduce.errors import BlockMissingError
 from map_reduce.messages import (
@@ -49,6 +50,8 @@ class CacheService:
         delete: a function that deletes the local blocks of a job or group, and prevents them from
             being restored.
         shortage: a function that returns a message if the node's disk is nearly full.
+        last_failure: a function that returns the node's latest failure to store an entry.
+        shared_folder: the cluster's shared cache folder, or "".
         data_folder: the folder in which the times of last use are saved across restarts.
     """
 
@@ -59,6 +62,8 @@ class CacheService:
         *,
         delete: Callable[[EndedJob], None],
         shortage: Callable[[], str],
+        last_failure: Callable[[], LastFailure],
+        shared_folder: str,
         limit_mb: int,
         data_folder: Path | None,
     ) -> None:
@@ -66,6 +71,8 @@ class CacheService:
         self._requests = requests
         self._delete = delete
         self._shortage = shortage
+        self._last_failure = last_failure
+        self._shared_folder = shared_folder
         self._limit_mb = limit_mb
         self._uses_file = None if data_folder is None else data_folder / USES_FILE
         self._index = CacheIndex(store, self._load_access_times())
@@ -83,9 +90,7 @@ class CacheService:
             DeleteCacheGroups: self._delete_groups,
             DeleteCached: self._delete_entries,
             ReadCached: self._read_ranges,
-            GetCacheState: lambda _: CacheState(
-                self._limit_mb, self._answer_evictions, bool(self._shortage())
-            ),
+            GetCacheState: self._get_state,
         }
 
     def step(self) -> None:
@@ -95,6 +100,18 @@ class CacheService:
         if self._saved_uses != self._index.uses:
             self._saved_uses = self._index.uses
             self._save_access_times()
+
+    def _get_state(self, message: GetCacheState) -> CacheState:
+        failure = ""
+        age_s = 0.0
+        if self._shared_folder:
+            failure = diagnose_shared_folder(Path(self._shared_folder), message.probe)
+        last = self._last_failure()
+        if last.reason and not failure:
+            failure = last.reason
+            age_s = time.monotonic() - last.at_s
+        is_disk_short = bool(self._shortage())
+        return CacheState(self._limit_mb, self._answer_evictions, is_disk_short, failure, age_s)
 
     def _find_journals(self, message: FindJournals) -> CachedBlocks:
         rest = list_blocks(self._store, message.prefix)[message.skip :]

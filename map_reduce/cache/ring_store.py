@@ -26,6 +26,7 @@ from map_reduce.cache.store import (
     EntryOwner,
     EntryRanges,
     JobUsage,
+    LastFailure,
     is_entry_name,
     is_key,
     short_label,
@@ -33,6 +34,7 @@ from map_reduce.cache.store import (
 )
 from map_reduce.dht.blocks.disk_store import digest_of_file
 from map_reduce.dht.blocks.service import Locate, RingBlocks
+from map_reduce.dht.ring.placement import majority
 from map_reduce.errors import ClusterError, MapReduceError, Unreachable
 from map_reduce.messages import BlockRef, CacheEntry, CacheState, names
 from map_reduce.messages.entry_names import EntryKind, entry_kind
@@ -93,6 +95,7 @@ class RingStore:
         self._paused_until_s = -math.inf
         self._disks_checked_at_s = -math.inf
         self._warned_job_id = ""
+        self.last_failure = LastFailure()
 
     def find(self, keys: Iterable[str]) -> dict[str, list[CacheEntry]]:
         refs: dict[str, BlockRef] = {}
@@ -192,7 +195,10 @@ class RingStore:
 
     def list_full_disks(self) -> list[str]:
         states = self._request_states().items()
-        return sorted(str(member.address) for member, state in states if state.is_disk_short)
+        full = sorted(str(member.address) for member, state in states if state.is_disk_short)
+        # The full disks can all be in the same replica group.
+        copies = min(self._replicas, len(states))
+        return full if copies - len(full) < majority(copies) else []
 
     def _request_states(self) -> dict[Member, CacheState]:
         try:
@@ -206,6 +212,7 @@ class RingStore:
             if not (is_key(key) and is_entry_name(name)):
                 raise ValueError(f"{key!r} and {name!r} are not the key and name of an entry")
             if time.monotonic() < self._paused_until_s:
+                self.last_failure.record(self.last_failure.reason)
                 return False
             self._check_disks()
             try:
@@ -215,7 +222,12 @@ class RingStore:
                 with self._lock:
                     self._groups.pop((owner.job_id, entry_kind(name)), None)
                 self._store(key, name, path, owner)
+        except FileNotFoundError as error:
+            # The job's files have been deleted, which is no reason to pause for other jobs.
+            log.info("an entry was not stored in the cache: %s", error)
+            return False
         except (MapReduceError, OSError) as error:
+            self.last_failure.record(str(error))
             self._paused_until_s = time.monotonic() + PAUSE_S
             warned = self._warned_job_id
             self._warned_job_id = owner.job_id
@@ -233,10 +245,10 @@ class RingStore:
         return True
 
     def _check_disks(self) -> None:
-        """Raise OSError if any node's disk is nearly full.
+        """Raise OSError unless a majority of every replica group has enough disk space.
 
-        Such a node still accepts blocks, but jobs need the remaining space, and cache entries are
-        not evicted to free it.
+        A nearly full node still accepts blocks, but jobs need the remaining space on a majority,
+        and cache entries are not evicted to free it.
         """
         if (now_s := time.monotonic()) >= self._disks_checked_at_s + PAUSE_S:
             self._disks_checked_at_s = now_s

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import re
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, Protocol
@@ -31,12 +33,27 @@ class EntryOwner(NamedTuple):
     label: str
 
 
+class LastFailure:
+    """The reason and the monotonic time of a process's latest failure to store a cache entry."""
+
+    reason = ""
+    at_s = -math.inf
+
+    def record(self, reason: str) -> None:
+        self.reason = reason
+        self.at_s = time.monotonic()
+
+
 class CacheStore(Protocol):
     """A store for cache entries, which evicts the least recently used ones at its size limit.
 
     The cache is only an optimisation, so no method raises an error if the store is full, damaged or
     unreachable. All methods can block, and are safe to call from multiple threads and processes.
     """
+
+    @property
+    def last_failure(self) -> LastFailure:
+        """The latest failed write, which running scripts report to their users."""
 
     def find(self, keys: Iterable[str]) -> dict[str, list[CacheEntry]]:
         """Return the entries under each key, and mark them as used. Keys without any are omitted.

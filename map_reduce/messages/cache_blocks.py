@@ -113,10 +113,26 @@ class GetCacheState(ClientRequest, frozen=True):
     """Request a node's cache limit, disk status and count of call-result evictions.
 
     Response: CacheState.
+
+    Attributes:
+        probe: the name of a file that the client has created in the shared cache folder, or "". A
+            node that does not see this file has a different folder at that path.
     """
+
+    probe: Annotated[str, msgspec.Meta(pattern=r"^\w*$")] = ""
 
 
 class CacheState(Response, frozen=True):
+    """Response to :class:`GetCacheState`.
+
+    Attributes:
+        failure: why the node cannot use the shared folder, or else the error of its last failed
+            write.
+        failure_age_s: the time since that write, or 0 for a problem with the shared folder.
+    """
+
     limit_mb: Count
     answer_evictions: Count
     is_disk_short: bool = False
+    failure: str = ""
+    failure_age_s: float = 0.0

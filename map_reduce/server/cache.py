@@ -20,7 +20,13 @@ from map_reduce.util.user_folders import cache_folder
 
 if TYPE_CHECKING:
     from map_reduce.cache.ring_requests import CacheRequests
-    from map_reduce.cache.store import CacheStore, EntryOwner, EntryRanges, ManagedStore
+    from map_reduce.cache.store import (
+        CacheStore,
+        EntryOwner,
+        EntryRanges,
+        LastFailure,
+        ManagedStore,
+    )
     from map_reduce.messages import BlockRef
     from map_reduce.messages.cache import CacheEntry
     from map_reduce.scheduling.master.context import EndedStage
@@ -107,6 +113,10 @@ class LazyCache:
         self._open_store = open_store
         self._store: CacheStore | None = None
         self._lock = threading.Lock()
+
+    @property
+    def last_failure(self) -> LastFailure:
+        return self._get_store().last_failure
 
     def find(self, keys: Iterable[str]) -> dict[str, list[CacheEntry]]:
         return self._get_store().find(keys)

@@ -358,6 +358,8 @@ def _build_cache(
         requests,
         delete=delete,
         shortage=local.room.describe_shortage,
+        last_failure=lambda: cache.last_failure,
+        shared_folder=base.cluster.shared_cache_folder,
         limit_mb=config.cache_mb_max,
         data_folder=config.data_folder,
     )

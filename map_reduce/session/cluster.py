@@ -51,6 +51,7 @@ from map_reduce.system import reject_on_windows, require_module
 
 # Importing these modules at run time would double what a cluster's client has to import.
 if TYPE_CHECKING:
+    from map_reduce.cache.ring_requests import CacheRequests
     from map_reduce.cache.store import CacheStore, ManagedStore
     from map_reduce.dht.blocks.service import RingBlocks
     from map_reduce.dht.records.service import Records
@@ -285,16 +286,26 @@ class Session:
     def ring_cache(self) -> ManagedStore:
         """The cache store of an external cluster."""
         # Imported lazily, because few jobs use the cache.
-        from map_reduce.cache.ring_requests import CacheRequests
         from map_reduce.server.cache import open_ring_cache, open_shared_cache
 
         if self.cluster.shared_cache_folder:
             return open_shared_cache(self.cluster.shared_cache_folder)
+        return open_ring_cache(
+            self.cache_requests,
+            self.peers,
+            self.locate_cached,
+            self.blocks,
+            replicas=self.cluster.replicas,
+        )
+
+    @cached_property
+    def cache_requests(self) -> CacheRequests:
+        """The sender of cache requests to the nodes of an external cluster."""
+        from map_reduce.cache.ring_requests import CacheRequests
+
         requests = CacheRequests(self.peers, self.recent_members)
         self._closers.callback(requests.close)
-        return open_ring_cache(
-            requests, self.peers, self.locate_cached, self.blocks, replicas=self.cluster.replicas
-        )
+        return requests
 
     def _open_client_stores(self) -> tuple[RingBlocks, Records]:
         # These are imported lazily, because a loop on an embedded node needs none of them.

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import warnings
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -461,7 +462,7 @@ class TestEviction:
         notes = {derive_key(name): name for name in ("last-run", "made-by", "f" * 32)}
         for key, name in notes.items():
             put(store, key, name, b"note")
-        watch = EvictionWatch(FolderStore(tmp_path / "cache", 1))
+        watch = EvictionWatch(FolderStore(tmp_path / "cache", 1), SimpleNamespace(is_embedded=True))
         writer = CallResultWriter(store, KEY, OWNER, tmp_path)
         rows = singles(150, size=10_000)
         for own in rows[:70]:

@@ -100,6 +100,7 @@ class CallResultWriter:
             path, index_bytes = builder.write(self._scratch)
         except OSError as error:
             log.warning("answers of %s cannot be stored in the cache: %s", self._owner.label, error)
+            self._store.last_failure.record(f"cannot write to {self._scratch}: {error.strerror}")
             return False
         now_us = time.time_ns() // 1000
         name = ResultFileName(now_us, len(builder), index_bytes, os.urandom(8).hex())

@@ -1,4 +1,4 @@
-"""Warns if the cache evicts results of paid calls, or has no disk space for new results."""
+"""Warns if the cache evicts results of paid calls, or cannot store new results."""
 
 from __future__ import annotations
 
@@ -6,23 +6,30 @@ import math
 import time
 
 from map_reduce.cache.store import CacheStore
+from map_reduce.client.cluster.cache_failures import describe_cache_failures
+from map_reduce.session.cluster import Session
 from map_reduce.util.user_warnings import warn
 
 INTERVAL_S = 1.0
 
 
 class EvictionWatch:
-    """Monitors the cache for evictions and full disks during one run.
+    """Monitors the cache for evictions, full disks and failed writes during one run.
 
     Create it before the run stores anything, and call :meth:`check` before the run's first call.
+
+    Args:
+        session: the run's session. On a ring, the nodes write the results, so they are queried.
     """
 
-    def __init__(self, store: CacheStore) -> None:
+    def __init__(self, store: CacheStore, session: Session) -> None:
+        self._session = session
+        self._started_s = time.monotonic()
         self._store = store
         self._count = store.count_result_evictions()
         self._checked_at_s = -math.inf
         self._has_warned = False
-        self._full_disks: list[str] = []
+        self._write_problem = ""
 
     def poll(self) -> None:
         """Call :meth:`check` at most once per second. This is cheap enough to do for every item."""
@@ -30,10 +37,13 @@ class EvictionWatch:
             self.check()
 
     def check(self) -> None:
-        """Warn once if call results were evicted during this run, and once if a disk is full."""
+        """Warn once if call results were evicted during this run, and once if writes fail."""
+        if not self._write_problem:
+            self._write_problem = self._describe_write_problem()
+            if self._write_problem:
+                warn(self._write_problem)
+        # The interval starts after the query, which can be slow on a large ring.
         self._checked_at_s = time.monotonic()
-        if not self._full_disks:
-            self._check_disks()
         if self._has_warned:
             return
         # Compare with the previous check, because the counter resets when the cache is cleared or
@@ -49,12 +59,22 @@ class EvictionWatch:
                 "`map-reduce cache` shows what is using the space"
             )
 
-    def _check_disks(self) -> None:
-        self._full_disks = self._store.list_full_disks()
-        if self._full_disks:
-            warn(
+    def _describe_write_problem(self) -> str:
+        if full_disks := self._store.list_full_disks():
+            return (
                 "the cache cannot store new answers, because its disk is nearly full "
-                f"({', '.join(self._full_disks)}). Stored answers are still used, but a later run "
+                f"({', '.join(full_disks)}). Stored answers are still used, but a later run "
                 "will repeat the new calls. Free space there; `map-reduce cache` lists what you "
                 "can delete with `map-reduce cache clear NAME`"
             )
+        if self._session.is_embedded:
+            last = self._store.last_failure
+            failure = last.reason if last.at_s >= self._started_s else ""
+        else:
+            failure = describe_cache_failures(self._session, self._started_s)
+        if not failure:
+            return ""
+        return (
+            f"the cache cannot store all new results ({failure}). This run continues, but a later "
+            "run will repeat those calls. If they are costly, stop this run and fix the cause first"
+        )

@@ -22,7 +22,7 @@ from itertools import islice
 from typing import TypeVar
 
 from map_reduce.errors import ClusterError, JobLostError, NotListening, NotTrusted, Unreachable
-from map_reduce.messages import Ping
+from map_reduce.messages import GetNode, NodeStatus, Ping
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S, CUT_OFF_S_MAX, JOB_LOST_S, SLOW_S_MAX
 from map_reduce.session.cluster import Session
@@ -136,6 +136,16 @@ class MissingNodesWait:
             is_lost = True
         self._probed_s = math.inf if is_lost else time.monotonic()
         return is_lost
+
+
+def find_storage_problem(session: Session, address: Address) -> str:
+    """Return why a node cannot store records, or "" if it can or does not respond."""
+    try:
+        node = session.peers.with_timeout(PROBE_S_MAX).send(address, GetNode())
+    except ClusterError:
+        return ""
+    problems = node.problems if isinstance(node, NodeStatus) else ()
+    return "".join(problem.text for problem in problems if problem.word == "records")
 
 
 def retry_during_outage(session: Session, call: Callable[[], T]) -> T:

@@ -16,7 +16,12 @@ from collections.abc import Sequence
 from functools import partial
 
 from map_reduce.client.cluster.job_poller import JobPoller
-from map_reduce.client.cluster.outage import MissingNodesWait, Outage
+from map_reduce.client.cluster.outage import (
+    PROBED_NODES_MAX,
+    MissingNodesWait,
+    Outage,
+    find_storage_problem,
+)
 from map_reduce.client.inputs.dataset import StoredInput
 from map_reduce.client.jobs.submission import SubmittedJob
 from map_reduce.client.progress import JobTimer
@@ -278,6 +283,16 @@ class JobMonitor:
             _warn(bar, text)
 
     def _warn_of_missing_nodes(self, status: JobStatus, bar: ProgressBar) -> None:
+        # A running node also counts as missing if it cannot write the job's state.
+        for address in status.waiting_for[:PROBED_NODES_MAX]:
+            if problem := find_storage_problem(self._session, address):
+                text = (
+                    f"job {short_id(self._job_id)} is waiting for nodes that cannot store its "
+                    f"state ({address}: {problem}). Free space on their disks, and the job "
+                    f"continues; `map-reduce ring{self._session.flags}` lists all problems"
+                )
+                _warn(bar, text)
+                return
         nodes = format_missing_nodes(
             status.waiting_for, [str(member) for member in self._session.last_members]
         )

@@ -549,7 +549,7 @@ class _Submission:
             # Imported lazily, because few jobs need it.
             from map_reduce.client.cache.evictions import EvictionWatch
 
-            evictions = EvictionWatch(self._session.cache)
+            evictions = EvictionWatch(self._session.cache, self._session)
             evictions.check()
         for retry in range(SUBMISSIONS_MAX):
             if retry:

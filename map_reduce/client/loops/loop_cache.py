@@ -66,7 +66,7 @@ class LoopCache:
         run_id = os.urandom(32).hex()
         lookup = CacheLookup(session, job.name, job.options)
         calls = describe_loop(loop, policy.version, lookup)
-        self.evictions = EvictionWatch(store)
+        self.evictions = EvictionWatch(store, session)
         lookup.record_run(lookup.look_up([]), run_id, [calls.code])
         calls.warn_if_results_not_reused(store, job.name)
         calls.record_run(store, job.name, run_id)
