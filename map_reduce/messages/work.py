@@ -593,6 +593,9 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
         record: the number in its split of the record at which a map task failed, if known.
         calls_started: the number of calls with call limits that the attempt started, if known.
         lacks_files: whether ``checks_files`` found files missing, so that no record was read.
+        was_crowded: whether the worker was killed while other workers held significant memory.
+        lacked_memory: whether the worker was killed, and its node assumes that memory ran out.
+        records_done: the number of records that a killed worker had reported as processed.
     """
 
     failure: Failure
@@ -605,6 +608,9 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     record: int = 0
     calls_started: Count | None = None
     lacks_files: bool = False
+    was_crowded: bool = False
+    lacked_memory: bool = False
+    records_done: Count = 0
 
 
 class Unconfirmed(msgspec.Struct, frozen=True, array_like=True):

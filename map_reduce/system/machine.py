@@ -173,6 +173,11 @@ def read_process_memory(pid: int) -> int:
     return (int(sizes_kb.get(b"VmRSS:", 0)) - int(sizes_kb.get(b"RssFile:", 0))) << 10
 
 
+def read_process_tree_memory(pid: int) -> int:
+    """Return the memory usage of a process in bytes. On Linux, it includes all descendants."""
+    return read_process_memory(pid) + sum(map(read_process_tree_memory, _list_children(pid)))
+
+
 def _read_memory_with_psutil(pid: int) -> int:
     if (psutil := load_psutil()) is not None:
         with suppress(psutil.Error):

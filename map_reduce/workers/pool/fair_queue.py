@@ -15,7 +15,7 @@ the allocation from ``fair_shares.py`` (``docs/decisions/0043-preemption-and-ext
    their current record, and return the remaining records to their master.
 
 A task waits despite a free slot if its job has reached its worker limit, or if running tasks hold
-the GPUs that it needs.
+the GPUs that it needs. It also waits if its job is short of memory (``memory_pressure.py``).
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from map_reduce.workers.interface import Assignment, JobKey
 from map_reduce.workers.pool.fair_shares import (
@@ -33,6 +34,9 @@ from map_reduce.workers.pool.fair_shares import (
     divide_slots,
 )
 from map_reduce.workers.pool.share_history import ShareHistory
+
+if TYPE_CHECKING:
+    from map_reduce.workers.pool.memory_pressure import MemoryPressure
 
 TIME_SLICE_S = 0.05
 """Maximum lead in weighted run time that a job can have before its slot switches to another job.
@@ -77,6 +81,7 @@ class FairQueue:
         self._now_s = now_s
         self._shares: dict[JobKey, JobShare] = {}  # keyed by JobKey.whole
         self._history = ShareHistory()
+        self._pressures: dict[str, MemoryPressure] = {}  # keyed by job id
         self._enforces_shares = False
         # The time since which some job has been above its share, or infinity if none is.
         self._unfair_since_s = math.inf
@@ -94,8 +99,11 @@ class FairQueue:
         """Whether jobs are competing for slots.
 
         This is true if there are several jobs and tasks are queued or in extra slots, or if a task
-        is being preempted. While it is true, call :meth:`rebalance` several times per second.
+        is being preempted or may be waiting for memory. While it is true, call :meth:`rebalance`
+        and :meth:`take` several times per second.
         """
+        if self._pressures and len(self) > 0:
+            return True
         if len(self._shares) > 1 and (len(self) > 0 or self.running > self._slots):
             return True
         preempted_jobs = (share for share in self._shares.values() if share.was_preempted)
@@ -130,12 +138,53 @@ class FairQueue:
 
     def put(self, task: Assignment) -> None:
         """Queue a task until a slot is available."""
-        self._receive(task).waiting.append(task)
+        waiting = self._receive(task).waiting
+        # A task that has to run alone can do so only while its job's limit is held.
+        if self.needs_new_worker(task):
+            waiting.appendleft(task)
+        else:
+            waiting.append(task)
+
+    def record_kill(
+        self, task: Assignment, *, by_guard: bool, was_crowded: bool, is_severe: bool
+    ) -> None:
+        """Record that a running task's worker was killed (see ``memory_pressure.py``)."""
+        # Imported lazily, because few workers are killed.
+        from map_reduce.workers.pool.memory_pressure import MemoryPressure
+
+        is_confirmed = by_guard or task.job.job_id in self._pressures
+        pressure = self._pressures.setdefault(task.job.job_id, MemoryPressure())
+        pressure.is_confirmed = is_confirmed
+        if is_confirmed and was_crowded:
+            pressure.lower(task, self._get_start_times(), self._now_s(), is_severe)
+
+    def is_short_of_memory(self, job: JobKey) -> bool:
+        """Return whether the job's workers appear to have been killed for lack of memory."""
+        return job.job_id in self._pressures and self._pressures[job.job_id].is_confirmed
+
+    def needs_new_worker(self, task: Assignment) -> bool:
+        """Return whether a task must not inherit the memory that earlier tasks have leaked."""
+        return task.order.careful and self.is_short_of_memory(task.job)
+
+    def can_bypass(self, job: JobKey) -> bool:
+        """Return whether a new task of the job can take a free slot without being queued."""
+        return not self.is_short_of_memory(job) and self.has_capacity(job)
+
+    def _awaits_memory(self, share: JobShare) -> bool:
+        pressure = self._pressures.get(share.job.job_id)
+        if pressure is None or not share.waiting:
+            return False
+        return not pressure.admits(share.waiting[0], self._get_start_times(), self._now_s())
+
+    def _get_start_times(self) -> dict[Assignment, float]:
+        return dict(item for share in self._shares.values() for item in share.running.items())
 
     def has_capacity(self, job: JobKey) -> bool:
         """Return whether the job's limits and other jobs' shares let it run another task."""
         share = self._shares.get(job.whole)
-        if share is not None and 0 < job.workers_max <= len(share.running):
+        if share is not None and (
+            0 < job.workers_max <= len(share.running) or self._awaits_memory(share)
+        ):
             return False
         if share is not None and self._enforces_shares and not self._is_below_share(share):
             is_slow = share.was_preempted or share.long_tasks(self._now_s())
@@ -197,7 +246,7 @@ class FairQueue:
         Returns None if it is another job's turn. The caller must later pass the task to
         :meth:`mark_running` or :meth:`put_back`.
         """
-        if self.running > self._slots:
+        if self.running > self._slots or self.is_short_of_memory(job):
             return None
         share = self._get_share_if_job_keeps_slot(job, self._now_s(), ending=1)
         if share is None or share.waiting[0].job != job:
@@ -238,6 +287,7 @@ class FairQueue:
 
     def end_job(self, job_id: str) -> None:
         """Stop reserving slots for a finished job's expected tasks."""
+        self._pressures.pop(job_id, None)
         for job, share in self._shares.items():
             if job.job_id == job_id:
                 share.unreplaced.clear()
@@ -251,7 +301,7 @@ class FairQueue:
         ``ending`` is the number of the job's running tasks that will have finished by then.
         """
         share = None if job is None else self._shares.get(job.whole)
-        if share is None or not share.waiting:
+        if share is None or not share.waiting or self._awaits_memory(share):
             return None
         if len(self._shares) == 1:
             return share

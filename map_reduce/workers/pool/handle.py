@@ -87,6 +87,8 @@ class WorkerHandle:
         """Whether the worker has closed its connection, because it has exited or is unusable."""
         self.killed = False
         """Whether the worker was killed externally, by the OOM killer or by a user."""
+        self.killed_bytes = 0
+        """The worker's memory usage if the OOM guard killed it."""
         self._spawner = spawner
         self._folder: Path | None = None
         self._disconnect_reason = ""
@@ -272,6 +274,7 @@ class WorkerHandle:
         if by_itself and status is not None:
             self.killed = processes.was_killed(status)
             if process.oom_kill:
+                self.killed_bytes = process.oom_kill[0] << 20
                 return describe_oom_kill(*process.oom_kill)
             return describe_exit(status)
         if self.closed and status is None:

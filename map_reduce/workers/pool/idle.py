@@ -246,6 +246,16 @@ class IdleWorkers:
         self._retiring.append(worker)
         self._changed.notify()
 
+    def retire_assigned(self, job_id: str | None) -> None:
+        """Retire a job's idle workers to free their memory. None means the workers of all jobs."""
+        for worker in [*self._assigned]:
+            if job_id is None or worker.belongs_to(job_id):
+                self._retire(worker)
+
+    def list_pids(self) -> list[int]:
+        """Return the pids of the busy and idle workers that have loaded a job."""
+        return [worker.pid for worker in (*self._in_use, *self._assigned, *self._cleaning)]
+
     def release_reservation(self, worker: WorkerHandle) -> None:
         """Release a reaped worker's number, its GPUs, and its part of the job's worker limit."""
         self._numbers.discard(worker.number)

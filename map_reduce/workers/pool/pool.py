@@ -33,7 +33,7 @@ from functools import partial
 from pathlib import Path
 
 from map_reduce.errors import Refused
-from map_reduce.messages.work import AttemptId, Outcome, Rest, Running, WrittenLine
+from map_reduce.messages.work import AttemptId, Failed, Outcome, Rest, Running, WrittenLine
 from map_reduce.system import processes
 from map_reduce.system.files import discard_file, remove_tree
 from map_reduce.system.machine import CgroupMemory, has_memory_for, read_process_memory
@@ -113,10 +113,13 @@ class ProcessWorkerPool:
             if not self._assign_slot(group, task):
                 group.queue.put(task)
             self._watch_shares()
+            was_held_back = group.queue.is_short_of_memory(task.job)
+        if was_held_back:
+            self._fill_slots(group)
 
     def _watch_shares(self) -> None:
         """Start the rebalancing thread if jobs compete for slots. Call with the lock held."""
-        if self._shares_watcher is None and self._tasks.queue.is_contested:
+        if self._shares_watcher is None and not self._closed and self._tasks.queue.is_contested:
             self._shares_watcher = threading.Thread(
                 target=self._enforce_shares, name="map-reduce-shares", daemon=True
             )
@@ -157,7 +160,7 @@ class ProcessWorkerPool:
 
     def _assign_slot(self, group: _SlotGroup, task: Assignment) -> bool:
         """Assign the attempt to a free slot, or return False. Call with the lock held."""
-        if not (group.has_free_slot() and group.queue.has_capacity(task.job)):
+        if not (group.has_free_slot() and group.queue.can_bypass(task.job)):
             return False
         group.queue.mark_running(task)
         self._occupy_slot(group, task)
@@ -170,10 +173,11 @@ class ProcessWorkerPool:
         slot.wake()
 
     def _fill_slots(self, group: _SlotGroup) -> None:
-        """Start queued attempts that were blocked only by their job's worker limit or by GPUs."""
+        """Start queued attempts that were blocked only by a worker limit, GPUs or memory."""
         with self._lock:
             while group.has_free_slot() and (task := group.queue.take()) is not None:
                 self._occupy_slot(group, task)
+            self._watch_shares()
 
     def _open_slot(self, group: _SlotGroup) -> Slot:
         """Create a slot and start its thread. Call with the lock held."""
@@ -322,7 +326,7 @@ class ProcessWorkerPool:
 
         Runs in a slot's thread, without the lock.
         """
-        if task.job.is_limited:
+        if task.job.is_limited or isinstance(outcome, Failed):
             self._fill_slots(self._group_for(task))
         if outcome is None:
             return

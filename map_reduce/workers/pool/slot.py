@@ -33,6 +33,7 @@ from map_reduce.errors import ProtocolError
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.work import Failed, Outcome, Rest, WrittenLine
 from map_reduce.system.files import discard_file, replace_file
+from map_reduce.system.machine import memory_bytes, read_process_tree_memory
 from map_reduce.system.processes import READABLE, WRITABLE, Wakeup, awake_s, new_poller
 from map_reduce.workers.call_channel import CallStreamLink
 from map_reduce.workers.capture import EVERYTHING
@@ -193,10 +194,7 @@ class Slot:
                 with self._lock:
                     task.order = task.next_order
                     task.next_order = None
-                    if self.ahead is not None:
-                        ahead = self.ahead
-                        self.ahead = None
-                        self._requeue(ahead)
+                    self._requeue_ahead()
                 outcome, output = self._attempt(task)
         if isinstance(outcome, Failed) and task.last_lines:
             outcome = _append_last_lines(outcome, task)
@@ -413,16 +411,7 @@ class Slot:
                 self._interrupt(task)
                 return None, None
             if worker.closed:
-                from map_reduce.workers import crashes
-
-                position = _last_position(task, folder)
-                self._read_output(task, EVERYTHING, last=True)
-                self._rescue_journals(task)
-                cause_of_exit = self._terminate_worker()
-                task.next_order = crashes.plan_bad_record_search(task.order, position, task.rest)
-                return crashes.describe_crash(
-                    task.order, self._launch.node, cause_of_exit, worker.killed, position
-                ), None
+                return self._handle_crash(task, worker, folder), None
             if awake_s() >= _deadline_s(worker, task, deadline_s):
                 if worker.set_ups:
                     _, overdue = min(worker.set_ups.values(), key=itemgetter(0))
@@ -436,6 +425,54 @@ class Slot:
                 return crashes.describe_timeout(
                     task.order, self._launch.node, position, now_s
                 ), None
+
+    def _handle_crash(self, task: Assignment, worker: WorkerHandle, folder: Path) -> Failed:
+        """Clean up after a worker that died during an attempt, and return the attempt's outcome."""
+        from map_reduce.workers import crashes
+
+        # Measure first, because the other workers can soon free their memory or be killed too.
+        with self._lock:
+            pids = set(self._idle.list_pids()) - {0, worker.pid}
+        other_sizes = [*map(read_process_tree_memory, pids)]
+        position = _last_position(task, folder)
+        self._read_output(task, EVERYTHING, last=True)
+        self._rescue_journals(task)
+        cause_of_exit = self._terminate_worker()
+        failed = crashes.describe_crash(
+            task.order, self._launch.node, cause_of_exit, worker.killed, position
+        )
+        if worker.killed and not (task.is_check or task.stopped):
+            failed = self._handle_kill(task, failed, worker.killed_bytes, other_sizes)
+        if not failed.was_crowded:
+            task.next_order = crashes.plan_bad_record_search(task.order, position, task.rest)
+        return failed
+
+    def _handle_kill(
+        self, task: Assignment, failed: Failed, killed_bytes: int, other_sizes: Sequence[int]
+    ) -> Failed:
+        """Make room for a killed attempt's retry, and add the circumstances to its outcome."""
+        from map_reduce.workers.pool.memory_pressure import NEGLIGIBLE_FRACTION, is_crowded
+
+        was_crowded = is_crowded(killed_bytes, other_sizes)
+        is_severe = sum(other_sizes) > NEGLIGIBLE_FRACTION * memory_bytes()
+        with self._lock:
+            self._queue.record_kill(
+                task, by_guard=killed_bytes > 0, was_crowded=was_crowded, is_severe=is_severe
+            )
+            lacked_memory = self._queue.is_short_of_memory(task.job)
+            if lacked_memory and was_crowded:
+                self._idle.retire_assigned(None if is_severe else task.job.job_id)
+                self._requeue_ahead()
+        return msgspec.structs.replace(
+            failed, was_crowded=was_crowded, lacked_memory=lacked_memory, records_done=task.records
+        )
+
+    def _requeue_ahead(self) -> None:
+        """Requeue the attempt that was sent ahead to a dead worker. Call with the lock held."""
+        if self.ahead is not None:
+            ahead = self.ahead
+            self.ahead = None
+            self._requeue(ahead)
 
     def _fail_set_up(self, task: Assignment, failed: SetUpFailed) -> Failed:
         from map_reduce.execution.failures import describe_set_up_failure
@@ -556,6 +593,10 @@ class Slot:
 
     def _acquire_worker(self, task: Assignment) -> Failed | None:
         """Acquire a ready worker for the attempt. Return a ``Failed`` outcome if none can start."""
+        with self._lock:
+            if self._queue.needs_new_worker(task):
+                self._release_worker()
+                self._idle.retire_assigned(task.job.job_id)
         reason = ""
         for _ in range(START_TRIES):
             try:

@@ -1,0 +1,91 @@
+"""Lowers a job's concurrency on a node after its workers were killed for lack of memory.
+
+A killed worker was *crowded* if other workers held memory that it could have used. The node reports
+this to the retry policy (``scheduling/jobs/retries.py``), and makes room for the retry:
+
+1. The job can run one task fewer than it was running. Further kills lower the limit further.
+2. The limit is held for a while, and then rises. It rises even if no task finishes, because the
+   running calls could be waiting for a queued one.
+3. While the limit is held, a traced attempt runs alone, because its failure could make a record
+   count as bad. It always gets a new worker, because an old one could have leaked memory.
+
+The kernel's OOM killer looks like any other SIGKILL. A job's first SIGKILL therefore changes
+nothing, unless the OOM guard sent it. If memory is short, another kill follows.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+
+from map_reduce.workers.interface import Assignment
+
+HOLD_S_MIN = 15.0
+"""Minimum time for which a lowered limit is held, and between its increases."""
+
+HOLD_RUN_TIMES = 4
+"""The hold time as a multiple of the tasks' run time. Bounds the work that an increase can cost."""
+
+SMALL_WORKER_BYTES = 64 << 20
+"""Memory usage up to which a worker is not a plausible cause of another worker's SIGKILL."""
+
+NEGLIGIBLE_FRACTION = 1 / 8
+
+
+def is_crowded(killed_bytes: int, other_sizes: Sequence[int]) -> bool:
+    """Return whether other workers held enough memory to have caused a worker to be killed.
+
+    ``killed_bytes`` is the killed worker's memory usage, or 0 if it is unknown.
+    """
+    if killed_bytes:
+        return sum(other_sizes) > NEGLIGIBLE_FRACTION * killed_bytes
+    return max(other_sizes, default=0) > SMALL_WORKER_BYTES
+
+
+class MemoryPressure:
+    """The concurrency limit of a job that has had a worker killed on this node.
+
+    Attributes:
+        is_confirmed: whether there was more than a single unexplained SIGKILL.
+    """
+
+    def __init__(self) -> None:
+        self.is_confirmed = False
+        self._tasks_max = math.inf
+        self._lowered_s = 0.0
+        self._hold_s = HOLD_S_MIN
+        # The tasks of all jobs that were running at the last kill.
+        self._rivals: set[Assignment] = set()
+
+    def lower(
+        self, killed: Assignment, running: Mapping[Assignment, float], now_s: float, is_severe: bool
+    ) -> None:
+        """Lower the limit after a crowded worker was killed.
+
+        Args:
+            running: the node's running tasks with their start times, including the killed task.
+            is_severe: whether the other workers hold a large part of the node's memory, so that it
+                is worth waiting for long tasks.
+        """
+        self._tasks_max = max(1, len(_list_siblings(killed, running)))
+        self._rivals = set(running)
+        self._lowered_s = now_s
+        # A call stream's age says nothing about the length of its calls, unless it is traced.
+        starts_s = (running[task] for task in running if task.calls is None or task.order.careful)
+        run_s = now_s - min(starts_s, default=now_s) if is_severe else 0.0
+        self._hold_s = max(HOLD_S_MIN, HOLD_RUN_TIMES * run_s)
+
+    def admits(self, task: Assignment, running: Mapping[Assignment, float], now_s: float) -> bool:
+        """Return whether one of the job's tasks can start beside the node's running tasks."""
+        siblings = _list_siblings(task, running)
+        steps = (now_s - self._lowered_s) // self._hold_s
+        is_held = self._rivals and not steps
+        if is_held and any(each.order.careful for each in (task, *siblings)):
+            return not siblings and self._rivals.isdisjoint(running)
+        # The limit rises faster with each step, so that a large node recovers within minutes.
+        return len(siblings) < self._tasks_max + steps**2
+
+
+def _list_siblings(task: Assignment, running: Mapping[Assignment, float]) -> list[Assignment]:
+    """Return the other running tasks of a task's job."""
+    return [other for other in running if other is not task and other.job.job_id == task.job.job_id]
