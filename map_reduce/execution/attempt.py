@@ -84,6 +84,7 @@ from map_reduce.execution.skipping.unconfirmed_failures import (
 from map_reduce.execution.stages import select_functions
 from map_reduce.execution.task_view import TaskView
 from map_reduce.execution.work_stealing import RecordWindow
+from map_reduce.execution.worker_health import HEALTH
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import get_split_bytes
 from map_reduce.messages.tally import Skipping, Tally
@@ -273,6 +274,9 @@ class _Attempt:
         self._skipping = order.skipping
         is_traced = order.careful or bool(order.skipping and order.skipping.known)
         self._singly_from = math.inf if order.search is None else order.search.first
+        if order.skipping is not None and order.skipping.isolates:
+            is_traced = True
+            self._singly_from = 0
         keeps_batches = functions.has_batches and self._singly_from > 0
         self._caution = CheckLevel.ALL if is_traced and not keeps_batches else CheckLevel.NONE
         self._bad_records: BadRecordFilter | None = None
@@ -470,11 +474,13 @@ class _Attempt:
                 if is_last:
                     raise escaped.failure from escaped.failure.__cause__
                 self._caution = CheckLevel(self._caution + 1)
+                HEALTH.record_failure(escaped.failure.original)
             except UserCodeFailure as failure:
                 needs_pickling = failure.unpicklable and not pickling
                 if (is_last and not needs_pickling) or _is_unrecoverable(failure):
                     raise
                 self._caution, pickling = CheckLevel.ALL, failure.unpicklable
+                HEALTH.record_failure(failure.original)
             except InputError as error:
                 # The fast path for counting words cannot skip bad lines, so rerun without it.
                 if is_last or classify_library_error(error) is Fault.NODE:
@@ -696,6 +702,8 @@ class _Attempt:
 def _is_unrecoverable(failure: UserCodeFailure) -> bool:
     """Return whether rerunning the task with more caution cannot get past this failure."""
     if failure.is_out_of_memory or failure.kind is BadRecordsError:
+        return True
+    if HEALTH.is_inconclusive(failure.original):
         return True
     # A bad record can cause these failures even if they name no record. It may have produced a key
     # that cannot be compared, or an invalid pair in the last batch.

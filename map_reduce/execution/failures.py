@@ -50,6 +50,7 @@ from map_reduce.execution.error_text import (
 )
 from map_reduce.execution.failed_calls import CALL_BYTES_MAX, SKIPPED_CALL_BYTES_MAX, pickle_call
 from map_reduce.execution.step_failures import StepLabel
+from map_reduce.execution.worker_health import HEALTH
 from map_reduce.messages.tally import BadRecord, Suspect
 from map_reduce.messages.work import AttemptId, Failed, Failure
 from map_reduce.pickling import PROCESS
@@ -94,6 +95,7 @@ class UserCodeFailure(Exception):
         is_additional_item: whether another item of the same record or key was skipped earlier.
         is_separated: whether the good items of the same record or key were kept.
         is_final: whether the record has used up the retries that the job allows.
+        culprit: if the failure is inconclusive, the earlier one that can have broken the worker.
     """
 
     def __init__(
@@ -119,6 +121,7 @@ class UserCodeFailure(Exception):
         self.is_additional_item = False
         self.is_separated = False
         self.is_final = False
+        self.culprit: UserCodeFailure | None = None
 
     def attribute_to_step(self, step: StepLabel | None) -> None:
         """Attribute the failure to a pipeline step, unless it already has a step."""
@@ -187,6 +190,8 @@ class UserCodeFailure(Exception):
         """Return the attempt's outcome, which specifies whether and where to retry the task."""
         if isinstance(self.original, SetUpAborted):
             return describe_set_up_failure(attempt, node, self.original.text, is_local=False)
+        if HEALTH.is_inconclusive(self.original):
+            return self._describe_broken_worker(attempt, node)
         suspect = None
         fault = self.fault
         if self.location is not None:
@@ -198,6 +203,17 @@ class UserCodeFailure(Exception):
             fault is not Fault.RECORD or not self.is_deterministic_failure
         )
         return Failed(failure, retry=retry, suspect=suspect, is_local=fault.is_local)
+
+    def _describe_broken_worker(self, attempt: AttemptId, node: str) -> Failed:
+        """Return an outcome that blames the culprit, if it is known, as if it had crashed."""
+        failed = Failed(self.failure(attempt, node), retry=True, is_worker_broken=True)
+        culprit = self.culprit
+        if culprit is None or (location := culprit.location) is None:
+            return failed
+        cause = type(culprit.original).__name__
+        sure = not culprit.fault.is_temporary
+        suspect = Suspect(location.phase, location.position, culprit.bad_record(), cause, sure)
+        return replace(failed, suspect=suspect, is_local=culprit.fault.is_local)
 
     def failure(self, attempt: AttemptId, node: str, advice: str = "") -> Failure:
         """Return a serializable report with the location, hints and traceback of the failure."""

@@ -504,6 +504,25 @@ class RecordWindow:
             )
             return self.rest
 
+    def release_from(self, number: int) -> bool:
+        """Release the records from ``number`` on, although some have started and failed.
+
+        Return False if the task cannot be divided there.
+        """
+        with self._lock:
+            part = self._part
+            keeps_records = number > self._first or self._bytes_before
+            is_divisible = math.isfinite(self._slow_record_s) and number >= self._kept_before
+            if part is None or not (keeps_records and is_divisible):
+                return False
+            index = number - part.read.number
+            started = self._take_unstarted(part) - index
+            self._left.given_back += started
+            self._last = number
+            kept_bytes = self._bytes_before + max(0, part.read.bytes_at(index) - self._first_bytes)
+            self.rest = Rest(number, number, kept_bytes, record_s=0.0, read_s=0.0)
+            return True
+
     def _estimate_unread(self, read: _BatchPosition) -> float:
         """Estimate the number of records in the window that have not been read yet."""
         if self._last is not None:

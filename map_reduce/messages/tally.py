@@ -142,6 +142,7 @@ class Skipping(msgspec.Struct, frozen=True, array_like=True):
         keeps_output: whether the attempt may return an output that is ``unconfirmed``.
         probe: if not empty, the attempt maps only the records with these numbers in the split, and
             produces no output (``execution/skipping/probe.py``).
+        isolates: whether to process records one by one, to find the record that breaks workers.
     """
 
     left: int = -1
@@ -151,6 +152,7 @@ class Skipping(msgspec.Struct, frozen=True, array_like=True):
     lists_positions: bool = False
     keeps_output: bool = False
     probe: tuple[int, ...] = ()
+    isolates: bool = False
 
 
 class StepFigures(msgspec.Struct, frozen=True, array_like=True, gc=False):

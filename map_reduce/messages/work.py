@@ -596,6 +596,8 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
         was_crowded: whether the worker was killed while other workers held significant memory.
         lacked_memory: whether the worker was killed, and its node assumes that memory ran out.
         records_done: the number of records that a killed worker had reported as processed.
+        is_worker_broken: whether another record's error can have caused the failure. ``suspect`` is
+            then that other record, if it is known (``execution/worker_health.py``).
     """
 
     failure: Failure
@@ -611,6 +613,7 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     was_crowded: bool = False
     lacked_memory: bool = False
     records_done: Count = 0
+    is_worker_broken: bool = False
 
 
 class Unconfirmed(msgspec.Struct, frozen=True, array_like=True):

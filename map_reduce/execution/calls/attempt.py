@@ -50,6 +50,7 @@ from map_reduce.execution.placed import without_place
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.skipping.batch_search import BadItemSearch
 from map_reduce.execution.skipping.record_steps import SEPARATION_HINT
+from map_reduce.execution.worker_health import HEALTH
 from map_reduce.fingerprints.stage_items import StageDigester
 from map_reduce.messages.calls import FailureStreak
 from map_reduce.messages.local_files import LocalInput
@@ -138,7 +139,9 @@ class AttemptCalls:
         self._managed = managed
         self._is_serial = is_in_script() or not self._calls.limits.concurrency
         self._serial_calls = math.inf if self._is_serial else 0
-        if order.careful and order.attempt.number >= TRACED_ATTEMPT and not self._is_serial:
+        is_traced = order.careful and order.attempt.number >= TRACED_ATTEMPT
+        isolates = order.skipping is not None and order.skipping.isolates
+        if (is_traced or isolates) and not self._is_serial:
             self._serial_calls = 4 * self._calls.limits.concurrency
         self._buffer = ReorderBuffer(math.inf if self._serial_calls else -1)
         self._thread_id = threading.get_ident()
@@ -331,6 +334,9 @@ class AttemptCalls:
             if isinstance(error, MapReduceError | OSError):
                 raise FunctionError(f"the calls cannot continue: {error}") from None
             raise FunctionError(f"Retry(on=…) raised {format_error(error)}") from error
+        # Another attempt calls this record again, so this attempt must not count it.
+        if call.error is not None and HEALTH.is_inconclusive(call.error):
+            raise call.error
         write_printed(call.printed)
         self._last_errors = [call.error]
         self._counts["extra_items"] += call.length - 1

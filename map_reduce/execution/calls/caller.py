@@ -27,6 +27,7 @@ from map_reduce.execution.calls.outcomes import RecordCall, is_job_wide_error
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
 from map_reduce.execution.progress import CALL_NUMBER, ProgressTracker
+from map_reduce.execution.worker_health import HEALTH
 from map_reduce.messages.calls import Allowance, CallStatus
 from map_reduce.messages.tally import Failures
 from map_reduce.util.job_local import is_in_script
@@ -153,6 +154,8 @@ class CallRunner:
     async def _serve(self, call: RecordCall) -> None:
         try:
             if await self._complete(call):
+                if call.error is not None:
+                    HEALTH.record_failure(call.error, is_alone=len(self._admitted) == 1)
                 self._deliver(call)
         except asyncio.CancelledError:
             raise

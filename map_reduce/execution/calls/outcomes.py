@@ -20,6 +20,7 @@ from map_reduce.execution.error_text import (
     format_error,
     sanitize_text,
 )
+from map_reduce.execution.worker_health import HEALTH
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.tally import BadRecord
 from map_reduce.pickling import dumps
@@ -170,11 +171,12 @@ def _pickle_result(result: Any) -> bytes:
 
 
 def is_job_wide_error(error: BaseException) -> bool:
-    """Return whether an error affects the whole job, so that retries and skips cannot help."""
+    """Return whether an error affects the whole job or worker, so retries and skips are futile."""
     if (
         not isinstance(error, Exception)
         or classify(error) is Fault.NODE
         or is_inline_interruption(error)
+        or HEALTH.is_inconclusive(error)
     ):
         return True
     kinds = FunctionError, CounterError, MemoryError

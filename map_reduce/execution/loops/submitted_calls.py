@@ -28,6 +28,7 @@ from map_reduce.execution.error_text import (
     sanitize_text,
     user_frames,
 )
+from map_reduce.execution.worker_health import HEALTH
 from map_reduce.pickling.buffers import map_file
 from map_reduce.pickling.call_results import CallResultPickler
 from map_reduce.pickling.exceptions import pickle_exception
@@ -131,6 +132,12 @@ def _make_call(definitions: Mapping[Hashable, Any], call: SerializedCall) -> Cal
         # Any error except an interruption of the script is delivered through the call's future.
         if is_inline_interruption(error):
             raise
+        # The standard classes keep their workers and never repeat a call. Programs can rely on
+        # that, unless they use per_worker, whose values a new worker recreates.
+        if pickling.PROCESS.holds_values:
+            HEALTH.record_failure(error)
+            if HEALTH.is_inconclusive(error):
+                raise
         return _make_failed_outcome(
             error, arguments=arguments[1] if function is run_chunk else arguments
         )

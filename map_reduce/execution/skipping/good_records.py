@@ -195,8 +195,7 @@ class GoodRecords:
             self._report_bad_items(cursor, run, is_repeated=False)
         elif self._needs_rerun(cursor, run, failure):
             yield from self._repeat(cursor, run.current, rehearses, has_failed=True)
-        else:
-            self._report_failure(cursor, failure, is_repeated=False)
+        elif self._report_failure(cursor, failure, is_repeated=False):
             yield self._list_defaults(run.current)
 
     def _map(
@@ -321,8 +320,8 @@ class GoodRecords:
             # The first try has already counted these items.
             for count, items_out in counted:
                 count.items_out = items_out
-            self._report_failure(cursor, failure, is_repeated=has_failed)
-            yield self._list_defaults(given)
+            if self._report_failure(cursor, failure, is_repeated=has_failed):
+                yield self._list_defaults(given)
 
     def _report_bad_items(self, cursor: SplitCursor, run: _Run, is_repeated: bool) -> None:
         for failure in run.bad_items:
@@ -334,8 +333,18 @@ class GoodRecords:
 
     def _report_failure(
         self, cursor: SplitCursor, failure: UserCodeFailure, is_repeated: bool
-    ) -> None:
+    ) -> bool:
+        """Report a bad record. If the worker is broken, release the record and return False."""
         bad_records = self._bad_records
+        if not bad_records.is_conclusive(failure):
+            number = cursor.number
+            # A record whose good items have been emitted cannot move to another task.
+            if failure.is_separated or not self._context.tracker.window.release_from(number):
+                raise failure
+            bad_records.released_from = number
+            # The cache expects a transient failure to be the last record of its output.
+            bad_records.is_storable &= bad_records.settled is None
+            return False
         given = cursor.task_input()
         record = identify_record(cursor)
         is_confirmed = is_repeated and bad_records.doubts.is_confirmed_by_retry(
@@ -344,6 +353,7 @@ class GoodRecords:
         bad_records.expect(failure)
         details = record, failure, given, is_confirmed, cursor.number
         self._report(partial(bad_records.failed, "map", *details))
+        return True
 
 
 def _run_trial(stream: Iterator[Any], run: _Run) -> None:

@@ -17,6 +17,7 @@ The following are skipped:
 
 A problem with the node, such as a missing package, skips nothing (``execution/error_causes.py``).
 Errors that the record or the node can have caused need confirmation (``unconfirmed_failures.py``).
+A failure in a broken worker skips nothing either (``execution/worker_health.py``).
 
 After a join or a ``rebalance()``, a single item can fail independently of its record
 (``execution/pipeline/separate_items.py``). Each such item is reported, but their record or key
@@ -43,6 +44,7 @@ from map_reduce.execution.failures import UserCodeFailure, classify_library_erro
 from map_reduce.execution.skipping.record_file import BadRecordFile, SkipReason, TaskInput
 from map_reduce.execution.skipping.record_steps import ItemSkipper
 from map_reduce.execution.skipping.unconfirmed_failures import UnconfirmedFailureTracker
+from map_reduce.execution.worker_health import HEALTH, can_break_worker
 from map_reduce.messages.tally import (
     BAD_RECORDS_KEPT_MAX,
     BadRecord,
@@ -106,6 +108,7 @@ class BadRecordFilter:
         settled: the tally from before the last possibly transient failure, without counters.
         is_storable: False if such a failure was found after later records had been mapped.
         is_looking_back: whether previously mapped records are being searched for a bad record.
+        released_from: the first record that was released because the worker is broken.
     """
 
     def __init__(
@@ -144,6 +147,7 @@ class BadRecordFilter:
         """Reset the statistics and the list of skipped records, before the records are remapped."""
         self.settled: Tally | None = None
         self.is_storable = True
+        self.released_from = math.inf
         self._skipped = {"map": 0, "reduce": 0}
         # Skipped records whose failures are unconfirmed do not count against the limit yet.
         self._unconfirmed = 0
@@ -220,6 +224,19 @@ class BadRecordFilter:
         """Return whether to confirm the failure of a record or key by retrying it immediately."""
         return self.can_repeat and self.doubts.needs_second_try(record, failure.fault)
 
+    def is_conclusive(self, failure: UserCodeFailure) -> bool:
+        """Record a failure as soon as it occurs, and return whether the worker was healthy."""
+        # A step with call limits has recorded the error when its call ended.
+        if self.can_repeat:
+            HEALTH.record_failure(failure.original)
+        culprit = self.doubts.culprit
+        if HEALTH.is_inconclusive(failure.original):
+            failure.culprit = culprit
+            return False
+        if not (HEALTH.is_broken and culprit and can_break_worker(culprit.original)):
+            self.doubts.culprit = failure
+        return True
+
     def expect(self, failure: UserCodeFailure) -> None:
         """Signal that the current record has failed. :meth:`failed` can be called later."""
         if self.can_repeat and failure.fault is not Fault.RECORD:
@@ -240,6 +257,9 @@ class BadRecordFilter:
             number: the record's number within its split.
         """
         if failure.is_out_of_memory or failure.affects_whole_job:
+            raise failure
+        # Records were checked when they failed, because their reports can be deferred.
+        if phase == "reduce" and not self.is_conclusive(failure):
             raise failure
         if self._on_failure is not None:
             self._on_failure(failure)

@@ -25,6 +25,7 @@ from map_reduce.execution.skipping.good_records import identify_record
 from map_reduce.execution.skipping.map_wrappers import start_steps
 from map_reduce.execution.skipping.record_steps import MapSections
 from map_reduce.execution.work_stealing import RecordWindow
+from map_reduce.execution.worker_health import HEALTH
 from map_reduce.messages.splits import Split
 from map_reduce.messages.work import Probed
 from map_reduce.readers.text.lines import Undecodable
@@ -88,5 +89,8 @@ def _find_unconfirmed_cause(
         failure = map_failure(cursor, error)
         if failure.is_out_of_memory or failure.affects_whole_job:
             raise failure from error
+        HEALTH.record_failure(failure.original)
+        if HEALTH.is_inconclusive(failure.original):
+            return None
         return None if failure.fault in (Fault.RECORD, Fault.NODE) else failure.fault
     return None

@@ -39,6 +39,7 @@ from map_reduce.execution.skipping.policy import CheckLevel
 from map_reduce.execution.skipping.record_steps import MapSections
 from map_reduce.execution.skipping.rereading import Rereader
 from map_reduce.execution.step_failures import StepFailure
+from map_reduce.execution.worker_health import HEALTH
 
 WAITING_REPORTS_MAX = 100
 """Maximum number of bad-record reports to defer until their group ends, to preserve order."""
@@ -73,7 +74,7 @@ class _UnbatchedMapper:
     def map(self, cursor: SplitCursor, keys: Iterator[Any], records: Iterator[Any]) -> ItemLists:
         """Map the cursor's batch of records, and yield the results known to be good."""
         inputs = self._good.inputs(cursor, keys, records)
-        while not self._must_stop(cursor):
+        while not (self._must_stop(cursor) or self._is_released(cursor)):
             yield from self._advance(cursor, inputs)
             self._context.tracker.is_alive |= self._context.bad_records.is_looking_back
             if self._good.is_exhausted:
@@ -85,6 +86,10 @@ class _UnbatchedMapper:
 
     def _must_stop(self, cursor: SplitCursor) -> bool:
         return False
+
+    def _is_released(self, cursor: SplitCursor) -> bool:
+        first = self._context.bad_records.released_from
+        return first < math.inf and cursor.number + 1 >= first
 
     def _advance(self, cursor: SplitCursor, inputs: Iterator[Any]) -> ItemLists:
         return self._good.take(cursor, inputs, None)
@@ -205,6 +210,7 @@ class _BatchedMapper(_UnbatchedMapper):
                 # rollback.
                 clear_frames(error.__traceback__)
                 self._raise_if_final(failure)
+                HEALTH.record_failure(failure.original)
                 return False
             if len(results) < count + length:
                 return True
@@ -246,7 +252,8 @@ class _BatchedMapper(_UnbatchedMapper):
         source = (
             _BatchedMapper(self._steps, context, True) if has_several else self._unbatched_mapper
         )
-        cursor, batches = self._create_rereader.read(group.start, group.stop)
+        stop = int(min(group.stop, self._bad_records.released_from))
+        cursor, batches = self._create_rereader.read(group.start, stop)
         with self._bad_records.remapping_earlier_records():
             for keys, records in batches:
                 yield from source.map(cursor, keys, records)

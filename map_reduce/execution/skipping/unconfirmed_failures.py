@@ -65,6 +65,7 @@ class UnconfirmedFailureTracker:
     Attributes:
         has_bad_file: whether a file was unreadable for a reason that can be transient.
         keeps_output: whether the output can be used if probes confirm the failures.
+        culprit: the failure that is most likely to have broken the worker, should it be broken.
     """
 
     def __init__(self, skipping: Skipping) -> None:
@@ -81,6 +82,7 @@ class UnconfirmedFailureTracker:
         self._trailing: dict[str, list[tuple[int | str, UserCodeFailure, int]]] = {}
         self._has_results = False
         self.has_bad_file = False
+        self.culprit: UserCodeFailure | None = None
         self.keeps_output = skipping.keeps_output
 
     def needs_second_try(self, record: tuple[str, int | str], fault: Fault) -> bool:

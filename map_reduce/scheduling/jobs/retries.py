@@ -1,5 +1,8 @@
 """Decides how to handle a failed attempt.
 
+**A record is bad only if it fails in a healthy worker that has enough memory.** Workers and nodes
+report the circumstances of a failure, and this policy applies the rule to both jobs and loops.
+
 The task is either retried, possibly skipping an input record, or it fails::
 
     failure of the attempt                                consequence for the task
@@ -12,6 +15,8 @@ The task is either retried, possibly skipping an input record, or it fails::
                                                           (``bad_record_evidence.py``)
     transient error (OSError, MemoryError)                retried, up to attempts_max
     worker killed or crashed                              retried, up to attempts_max
+    an earlier error has broken the worker                retried record by record; no failure
+                                                          is counted, and the culprit is skipped
     timeout                                               retried once
 
 If the job allows skipping bad records, the worker itself skips records that raise an exception or
@@ -51,6 +56,12 @@ KNOWN_BAD_MAX = 100
 """Maximum number of a task's records that are skipped because they made an attempt fail.
 
 Each such record costs one retry of the task.
+"""
+
+BROKEN_WORKERS_MAX = 1000
+"""Maximum number of a task's attempts that can fail in broken workers before the task fails.
+
+An outage of a database can break all workers of a cluster at the same time.
 """
 
 
@@ -95,6 +106,12 @@ class RetryPolicy:
         if not failed.retry:
             return append_earlier_skips(failed.failure, self._ledger.tally.shown().skipped)
         node = attempt.node.member
+        if failed.is_worker_broken:
+            task.broken_workers += 1
+            if task.broken_workers > BROKEN_WORKERS_MAX:
+                return failed.failure
+            if suspect is None:
+                return None
         if failed.doubtful:
             if self.record_unconfirmed_failures(attempt, failed):
                 return None
@@ -171,6 +188,7 @@ class RetryPolicy:
             task.known_bad,
             tuple(sorted(confirmed)),
             any(other is not node for other in self._nodes.list_eligible_nodes(task.readers_only)),
+            isolates=task.broken_workers > 0,
         )
 
     def check_limits(self, ledger: Ledger) -> Failure | None:

@@ -175,6 +175,8 @@ class Task(msgspec.Struct, eq=False):
     unfit: frozenset[Member] = frozenset()
     # The record with the highest position at which the task has crashed on an unfit node.
     last_crash: Suspect | None = None
+    # Number of attempts that failed because their worker was broken.
+    broken_workers: int = 0
     evidence: Evidence = NO_EVIDENCE
     # While an output is held, all of the task's attempts are probes.
     held: HeldOutput | None = None

@@ -14,6 +14,7 @@ attempts of a job's stage (``scheduling/jobs/call_quotas.py``).
 3. When a stream ends, its unfinished items return to the queue.
 4. A crash cannot be traced to one item while calls run concurrently. An item that was involved in
    two crashes therefore goes to an *isolated* stream, which runs one item at a time.
+   A failure in a broken worker counts as such a crash.
 5. If no stream is suitable for the first waiting item, the streams run out of items and end, which
    frees their slots.
 6. With the cache, a result that a dead worker left in its journal is sent to the next stream along
@@ -533,6 +534,8 @@ class CallStreamScheduler(LoopScheduler):
 
     def _on_failure(self, node: NodeState, task: MapTask, failed: Failed) -> None:
         id_ = AttemptId(self._settings.job_id, "map", task.index, len(task.endings))
+        if failed.is_worker_broken:
+            self._crashes[task.index] += 1
         self.metrics.count_attempt(has_failed=True)
         if (
             failure := self._apply_retry_policy(Attempt(id_, task, node, self._now_s()), failed)

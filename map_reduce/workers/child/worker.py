@@ -48,6 +48,7 @@ from map_reduce.execution.profiler import (
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.shuffle.memory import MemoryGauge, choose_memory_probe, spill_threshold
 from map_reduce.execution.work_stealing import FIRST_CHECK_S as LOOK_AFTER_S
+from map_reduce.execution.worker_health import HEALTH
 from map_reduce.messages.call_streams import LaneAnswers
 from map_reduce.messages.local_files import OPEN_JOURNAL_FILE
 from map_reduce.messages.tally import Skipping
@@ -273,6 +274,7 @@ class WorkerProcess:
         outcome: Outcome
         mb_max = lower_limit(run.order.rules.memory_mb_max, self._limits.memory_mb_max)
         PROCESS.memory_mb_max = mb_max
+        HEALTH.is_tracked = run.order.skipping is not None
         try:
             if run.order.careful:
                 trace = TraceWriter(trace_file_path(run.folder, run.number))
@@ -378,6 +380,8 @@ class WorkerProcess:
         has_other_nodes = skipping is not None and skipping.has_other_nodes
         if self._functions is None:
             return "the functions of its job could not be loaded"
+        if HEALTH.is_broken:
+            return "an error can have broken one of its connections or devices"
         if isinstance(outcome, MapOutput | ReduceOutput) and outcome.unconfirmed is not None:
             outcome = outcome.unconfirmed.failed
         if (
