@@ -49,7 +49,7 @@ from map_reduce.errors import (
 )
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.execution.batches import Batch, record_origin
-from map_reduce.execution.error_causes import Fault, SetUpAborted
+from map_reduce.execution.error_causes import Fault, SetUpAborted, is_connection_error
 from map_reduce.execution.error_text import format_attempt, get_memory_hint
 from map_reduce.execution.failures import (
     ItemsAlreadyEmitted,
@@ -211,6 +211,8 @@ def run_attempt(
         failed = failure.failed(attempt, node, memory_hint if is_out_of_memory else "")
         if isinstance(order.work, MapWork):
             failed = replace(failed, record=order.work.first + tracker.records - 1)
+            if is_connection_error(failure.original):
+                failed = replace(failed, disconnected=(failed.record,))
     except SetUpAborted as aborted:
         failed = describe_set_up_failure(attempt, node, aborted.text, is_local=False)
     except UnconfirmedRecords as unconfirmed:

@@ -48,6 +48,10 @@ _RESOURCE_MESSAGES = re.compile(
     r"No such file or directory|Permission denied|unsupported locale|unknown encoding|CUDA"
 )
 
+_CONNECTION_CLASSES = re.compile(r"Connect|Proxy|URLError|gaierror")
+
+_CONNECTION_ERRNOS = (errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ETIMEDOUT)
+
 _DAMAGED_DATA_CLASSES = ("BadGzipFile", "UnidentifiedImageError")
 
 _ACCESS_DENIED = (401, 403, 407)
@@ -121,6 +125,16 @@ def classify(error: BaseException | None) -> Fault:
             current_fault = Fault.RESOURCE
         fault = max(fault, current_fault)
     return fault
+
+
+def is_connection_error(error: BaseException | None) -> bool:
+    """Return whether an error or one of its causes shows that a service was unreachable."""
+    return any(
+        _CONNECTION_CLASSES.search(type(cause).__name__)
+        or (isinstance(cause, OSError) and cause.errno in _CONNECTION_ERRNOS)
+        for cause, is_cause in _related_errors(error)
+        if is_cause
+    )
 
 
 def _classify_one(error: BaseException) -> Fault:

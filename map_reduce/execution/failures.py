@@ -77,6 +77,14 @@ class RecordLocation(NamedTuple):
     call: tuple[Any, Any] | None = None
 
 
+class CallsMovedError(FunctionError):
+    """Ends the calls for records that move to another node (``calls/held_calls.py``)."""
+
+    def __init__(self, numbers: tuple[int, ...]) -> None:
+        super().__init__("the calls cannot connect, and continue on another node")
+        self.numbers = numbers
+
+
 class UserCodeFailure(Exception):
     """Raised when an attempt fails because of user code or the values that it returns.
 
@@ -199,6 +207,8 @@ class UserCodeFailure(Exception):
             position = -1 if fault is Fault.NODE else self.location.position
             suspect = Suspect(self.location.phase, position, self.bad_record(), cause)
         failure = self.failure(attempt, node, advice)
+        if isinstance(self.original, CallsMovedError):
+            return Failed(failure, retry=True, disconnected=self.original.numbers, is_moved=True)
         retry = not self.is_final and (
             fault is not Fault.RECORD or not self.is_deterministic_failure
         )

@@ -22,12 +22,14 @@ class LaneItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
             script digest (``call_cache.py``), the call stream computes its own digest, and stores a
             link under this one.
         rescued: the row of a :class:`RescuedAnswer`, which is used instead of making the call.
+        is_moved: whether the item comes from a node on which its calls could not connect.
     """
 
     split: InlineItems | BlockItems
     failures: Count = 0
     digest: bytes = b""
     rescued: bytes = b""
+    is_moved: bool = False
 
 
 class FeedLane(msgspec.Struct, frozen=True, tag=True, array_like=True):

@@ -43,6 +43,20 @@ class CallLimits(msgspec.Struct, frozen=True, array_like=True):
     has_batches: bool = False
 
 
+class HeldRecords(msgspec.Struct, frozen=True, array_like=True):
+    """The records whose calls cannot connect, and that are waiting for a :class:`HoldVerdict`."""
+
+    numbers: tuple[int, ...] = ()
+    has_retry: bool = False
+
+
+class HoldVerdict(msgspec.Struct, frozen=True, array_like=True):
+    """Specifies whether these held records move to another node, or continue where they are."""
+
+    numbers: tuple[int, ...] = ()
+    moves: bool = False
+
+
 class Allowance(msgspec.Struct, frozen=True, array_like=True):
     """An attempt's quota: its part of the stage's call limits.
 
@@ -58,6 +72,7 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True):
         total: the maximum number of calls in the attempt's lifetime, or None for no limit.
         pace_per_s: the call rate per admitted record. It is only finite while the service is
             overloaded.
+        verdict: the response to ``CallStatus.held``, if there is one yet.
     """
 
     version: int = 0
@@ -67,6 +82,7 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True):
     delay_s: float = 0.0
     total: Count | None = None
     pace_per_s: float = math.inf
+    verdict: HoldVerdict | None = None
 
 
 class FailureStreak(msgspec.Struct, frozen=True, array_like=True):
@@ -121,6 +137,7 @@ class CallStatus(msgspec.Struct, frozen=True, array_like=True):
             enforces their timeouts itself.
         refused, refused_retries: how many of the ``started`` and of the ``retried`` calls were
             rejected with HTTP status 429.
+        last_success, held: see ``execution/calls/held_calls.py``.
     """
 
     allowance: Allowance
@@ -136,6 +153,8 @@ class CallStatus(msgspec.Struct, frozen=True, array_like=True):
     refused_retries: Count = 0
     finished: Count = 0
     failures: Failures = Failures()
+    last_success: Count = 0
+    held: HeldRecords = HeldRecords()
 
 
 class CallWork(msgspec.Struct, frozen=True, array_like=True):
@@ -145,6 +164,8 @@ class CallWork(msgspec.Struct, frozen=True, array_like=True):
         is_repeat: whether earlier attempts may have made calls for some of its records.
         tokens, label: as in :class:`~map_reduce.messages.cache.CacheWork`, if there is a cache.
         pieces_max: the maximum number of partial outputs that the attempt can emit while it runs.
+        can_move: whether another node could take the records whose calls cannot connect.
+        moved: the numbers of the records that have already moved for that reason.
     """
 
     limits: CallLimits
@@ -153,6 +174,8 @@ class CallWork(msgspec.Struct, frozen=True, array_like=True):
     tokens: ObjectTokens = ()
     label: str = ""
     pieces_max: Count = 0
+    can_move: bool = False
+    moved: tuple[int, ...] = ()
 
 
 class CallProgress(msgspec.Struct, frozen=True, array_like=True):

@@ -598,6 +598,8 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
         records_done: the number of records that a killed worker had reported as processed.
         is_worker_broken: whether another record's error can have caused the failure. ``suspect`` is
             then that other record, if it is known (``execution/worker_health.py``).
+        disconnected: the numbers in their split of records that failed with connection errors.
+        is_moved: whether the attempt failed only because a ``HoldVerdict`` moved those records.
     """
 
     failure: Failure
@@ -614,6 +616,8 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     lacked_memory: bool = False
     records_done: Count = 0
     is_worker_broken: bool = False
+    disconnected: tuple[int, ...] = ()
+    is_moved: bool = False
 
 
 class Unconfirmed(msgspec.Struct, frozen=True, array_like=True):

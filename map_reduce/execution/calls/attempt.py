@@ -45,7 +45,7 @@ from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
 from map_reduce.execution.calls.shared_results import UsedResultIds
 from map_reduce.execution.error_causes import is_inline_interruption
 from map_reduce.execution.error_text import format_error, sanitize_text
-from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.failures import CallsMovedError, UserCodeFailure
 from map_reduce.execution.placed import without_place
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.skipping.batch_search import BadItemSearch
@@ -228,6 +228,7 @@ class AttemptCalls:
             timeout_s=order.rules.timeout_s,
             journal_s=JOURNAL_S_AFTER_FAILURE if order.careful else JOURNAL_S,
             stops_at_error=order.skipping is None,
+            can_move=self._calls.can_move,
         )
         invoker = ScriptInvoker(self._buffer.hand_over) if is_in_script() else _state.invoker
         parts = invoker, _state.pacer, self._journal, self._buffer, _state.search
@@ -297,6 +298,7 @@ class AttemptCalls:
     def _create_call(self, number: int, origin: Origin, record: Any) -> RecordCall:
         kind = BatchCall if self._managed.per_item else RecordCall
         call = kind(number, origin, self._managed.pick(without_place(record)))
+        call.is_moved = number in self._calls.moved
         if self._calls.limits.has_batches:
             call.length = len(call.item)
         if (seeder := self._managed.seeder) is not None:
@@ -338,6 +340,8 @@ class AttemptCalls:
         if call.error is not None and HEALTH.is_inconclusive(call.error):
             raise call.error
         write_printed(call.printed)
+        if isinstance(call.error, CallsMovedError):
+            raise call.error
         self._last_errors = [call.error]
         self._counts["extra_items"] += call.length - 1
         if self._calls.pieces_max and (call.error is None or self._order.skipping is not None):

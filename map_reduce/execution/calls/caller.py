@@ -21,11 +21,13 @@ from collections.abc import Callable
 from map_reduce.counters import serve_call
 from map_reduce.execution.calls.backoff import choose_wait_s
 from map_reduce.execution.calls.function import ManagedFunction
+from map_reduce.execution.calls.held_calls import HeldCalls
 from map_reduce.execution.calls.inline import ScriptInvoker
 from map_reduce.execution.calls.invocation import Invoker
-from map_reduce.execution.calls.outcomes import RecordCall, is_job_wide_error
+from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wide_error
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
+from map_reduce.execution.error_causes import is_connection_error
 from map_reduce.execution.progress import CALL_NUMBER, ProgressTracker
 from map_reduce.execution.worker_health import HEALTH
 from map_reduce.messages.calls import Allowance, CallStatus
@@ -42,6 +44,10 @@ class CallRunner:
 
     A subclass decides which records are admitted, and receives their outcomes. Only :meth:`status`
     may be called from other threads.
+
+    Args:
+        can_move: as in ``CallWork``.
+        skips: whether the job continues after a record has failed.
     """
 
     def __init__(
@@ -52,6 +58,9 @@ class CallRunner:
         tracker: ProgressTracker,
         invoker: Invoker | ScriptInvoker,
         pacer: Pacer,
+        *,
+        can_move: bool,
+        skips: bool,
     ) -> None:
         self.beats = 0
         self._managed = managed
@@ -59,6 +68,9 @@ class CallRunner:
         self._tracker = tracker
         self._invoker = invoker
         self._pacer = pacer
+        self._can_move = can_move
+        self._skips = skips
+        self._held = HeldCalls()
         self._calls_max = 1 if is_in_script() else math.inf
         self._allowance = allowance, time.monotonic()
         self._admitted: dict[RecordCall, asyncio.Task[None]] = {}
@@ -79,7 +91,7 @@ class CallRunner:
         quota = self._allowance[0]
         # Read this before `_waiting`, so that a waiting record is never also counted as started.
         started = self._started
-        admitted = len(self._admitted)
+        admitted = max(0, self._count_admitted())
         return CallStatus(
             quota,
             admitted=admitted,
@@ -93,6 +105,8 @@ class CallRunner:
             failures=self._failures,
             refused=self._refused,
             refused_retries=self._refused_retries,
+            last_success=self._held.last_success,
+            held=self._held.describe(len(self._admitted)),
         )
 
     def wake(self) -> None:
@@ -116,9 +130,17 @@ class CallRunner:
         """Handle an error that prevents any further calls."""
         raise NotImplementedError
 
+    def _count_admitted(self) -> int:
+        """Return the number of records that count against the quota."""
+        # Further records show whether the node works. Do not try them if the job is probably about
+        # to fail because its service is down.
+        if self._can_move and (self._skips or self._held.last_success):
+            return len(self._admitted) - self._held.count_spare_records()
+        return len(self._admitted)
+
     @property
     def _has_quota(self) -> bool:
-        return len(self._admitted) < min(self._allowance[0].calls, self._calls_max)
+        return self._count_admitted() < min(self._allowance[0].calls, self._calls_max)
 
     async def _await_change(self, timeout_s: float = CHECK_S) -> None:
         """Let the calls run until :meth:`wake` is called or ``timeout_s`` has passed."""
@@ -135,6 +157,7 @@ class CallRunner:
             await asyncio.sleep(0)
         await self._changed.wait()
         self._changed.clear()
+        self._held.release(self._allowance[0].verdict, len(self._admitted))
         now_s = time.monotonic()
         turns_per_s = self._allowance[0].pace_per_s * len(self._admitted)
         self._paced.advance(turns_per_s * (now_s - self._paced_s))
@@ -167,16 +190,22 @@ class CallRunner:
 
     async def _complete(self, call: RecordCall) -> bool:
         """Run a record's calls until it has an outcome. Return False if the runner stops first."""
-        return await self._call(call, lambda _: False)
+        return await self._call(call, lambda _: False, can_move=self._can_move)
 
     async def _call(
-        self, call: RecordCall, needs_no_retry: Callable[[BaseException], bool]
+        self,
+        call: RecordCall,
+        needs_no_retry: Callable[[BaseException], bool],
+        *,
+        can_move: bool = False,
     ) -> bool:
         """Call the user's function, with retries. Return False if the runner stops first."""
         managed = self._managed
         arguments = tuple(call.item) if managed.spreads else (call.item,)
         collect_printed(call.printed)
         CALL_NUMBER.set(call.number)
+        calls_max = 1 if managed.retry is None else managed.retry.attempts
+        can_move &= not call.is_moved
         for number in itertools.count(1):
             await self._await_rate_limit(call, number - 1)
             if self._is_ending or self._tracker.is_stopped:
@@ -187,22 +216,39 @@ class CallRunner:
                 call.set_seeds()
             self._in_flight += 1
             self._started += 1
+            sequence_number = self._started
             self._retried += number > 1
             try:
                 returned = await self._invoker.call(managed.function, arguments, self._timeout_s)
             finally:
                 self._in_flight -= 1
             call.conclude(*returned)
+            if call.error is None:
+                self._held.last_success = max(self._held.last_success, sequence_number)
             if call.error is None or needs_no_retry(call.error):
                 break
             if is_throttled(call.error):
                 self._refused += 1
                 self._refused_retries += number > 1
-            if (wait_s := self._retry_wait_s(call.error, number)) is None:
+            is_disconnected = is_connection_error(call.error) and is_final(call.error)
+            # A moved record has used its other calls on the previous node.
+            if is_disconnected and call.is_moved and number == 1:
                 break
-            if not self._failures.first_retried:
-                self._failures += Failures(first_retried=call.describe_error())
-            await asyncio.sleep(wait_s)
+            started = self._started
+            wait_s = self._retry_wait_s(call.error, number)
+            if wait_s is not None:
+                if not self._failures.first_retried:
+                    self._failures += Failures(first_retried=call.describe_error())
+                await asyncio.sleep(wait_s)
+            if is_disconnected and can_move and (wait_s is None or number + 1 == calls_max):
+                can_move = False
+                self.wake()
+                moved = await self._held.hold(call.number, started, has_retry=wait_s is not None)
+                if moved is not None:
+                    call.conclude(None, moved)
+                    break
+            if wait_s is None:
+                break
         return True
 
     async def _await_rate_limit(self, call: RecordCall, failures: int) -> None:

@@ -23,6 +23,7 @@ from map_reduce.execution.calls.outcomes import RecordCall, is_job_wide_error
 from map_reduce.execution.calls.rate_limiter import Pacer
 from map_reduce.execution.calls.read_ahead import ReadAhead, RecordGroups
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
+from map_reduce.execution.failures import CallsMovedError
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.skipping.batch_search import BadItemSearch
 from map_reduce.messages.calls import Allowance
@@ -41,6 +42,7 @@ class DispatchRules(NamedTuple):
         records: the attempt's number of records, as far as it is known at the start.
         journal_s: the interval at which the journal is passed to the node.
         stops_at_error: whether a failed record fails the job, which makes later calls unnecessary.
+        can_move: as in ``CallWork``.
     """
 
     allowance: Allowance
@@ -48,6 +50,7 @@ class DispatchRules(NamedTuple):
     timeout_s: float
     journal_s: float
     stops_at_error: bool
+    can_move: bool = False
 
 
 class Dispatcher(CallRunner):
@@ -64,7 +67,16 @@ class Dispatcher(CallRunner):
         buffer: ReorderBuffer,
         search: BadItemSearch,
     ) -> None:
-        super().__init__(managed, rules.allowance, rules.timeout_s, tracker, invoker, pacer)
+        super().__init__(
+            managed,
+            rules.allowance,
+            rules.timeout_s,
+            tracker,
+            invoker,
+            pacer,
+            can_move=rules.can_move,
+            skips=not rules.stops_at_error,
+        )
         self._rules = rules
         self._journal = journal
         self._buffer = buffer
@@ -188,9 +200,13 @@ class Dispatcher(CallRunner):
             self._journal.add(row)
         if call.error is not None and (self._rules.stops_at_error or is_job_wide_error(call.error)):
             self._is_admitting = False
+        if not isinstance(call.error, CallsMovedError):
+            self._count_outcome(call)
+        self._buffer.put(call)
+
+    def _count_outcome(self, call: RecordCall) -> None:
         self._finished += call.length
         if failed := call.count_failed():
             # If only some items of a batch have failed, the map loop describes their errors.
             first = "" if call.error is None else self._failures.first or call.describe_error()
             self._failures += Failures(failed, first)
-        self._buffer.put(call)

@@ -51,6 +51,7 @@ class RecordCall:
         seed: determines the call's random numbers, if the job has a seed.
         set_seeds: seeds the generators for the call. It is set only if calls do not overlap.
         length: the number of items, if the record is a batch.
+        is_moved: whether the record comes from a node on which its calls could not connect.
     """
 
     number: int
@@ -69,6 +70,7 @@ class RecordCall:
     seed: str = ""
     set_seeds: Callable[[], None] | None = None
     length: int = 1
+    is_moved: bool = False
 
     @property
     def origin_digest(self) -> bytes:

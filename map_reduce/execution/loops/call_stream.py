@@ -165,6 +165,7 @@ def _read_feed(
         except MapReduceError as error:
             yield fed, error
             continue
+        call.is_moved = item.is_moved
         if loop.seeder is not None and concurrency <= 1:
             call.set_seeds = partial(
                 loop.seeder.prepare, loop.function, loop.find_seed_path(number, call.item)
@@ -206,7 +207,16 @@ class _CallStreamRunner(CallRunner):
             else _get_invoker(is_serial=not calls.limits.concurrency)
         )
         timeout_s = order.rules.timeout_s
-        super().__init__(managed, calls.allowance, timeout_s, tracker, invoker, _pacer.get())
+        super().__init__(
+            managed,
+            calls.allowance,
+            timeout_s,
+            tracker,
+            invoker,
+            _pacer.get(),
+            can_move=calls.can_move,
+            skips=order.skipping is not None,
+        )
         self.feeds_begun = self._feeds_taken = 0
         self._is_single = is_in_script()
         self._answerer = answerer

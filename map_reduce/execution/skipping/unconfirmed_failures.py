@@ -12,7 +12,7 @@ The master decides which of them can be skipped (``scheduling/jobs/bad_record_ev
 from __future__ import annotations
 
 from map_reduce.errors import MapReduceError
-from map_reduce.execution.error_causes import Fault
+from map_reduce.execution.error_causes import Fault, is_connection_error
 from map_reduce.execution.failures import UserCodeFailure, to_failure
 from map_reduce.messages.tally import UNCONFIRMED_FAILURES_MAX, Skipping
 from map_reduce.messages.work import AttemptId, Failed, Rest, Unconfirmed
@@ -40,15 +40,21 @@ class UnconfirmedRecords(Exception):
         first: the error of the first such record.
         doubtful: the identifiers of all such records. Empty if there are too many.
         is_local: whether any of the errors can depend on the node.
+        disconnected: the numbers of the last few consecutive records with connection errors.
     """
 
     def __init__(
-        self, first: UserCodeFailure | MapReduceError, doubtful: tuple[int, ...], is_local: bool
+        self,
+        first: UserCodeFailure | MapReduceError,
+        doubtful: tuple[int, ...],
+        is_local: bool,
+        disconnected: tuple[int, ...] = (),
     ) -> None:
         super().__init__(first, doubtful, is_local)
         self.first = first
         self.doubtful = doubtful
         self.is_local = is_local
+        self.disconnected = disconnected
 
     def failed(self, attempt: AttemptId, node: str, rest: Rest | None) -> Failed:
         """Return the attempt's outcome. ``rest`` describes the records that it released."""
@@ -56,7 +62,14 @@ class UnconfirmedRecords(Exception):
             failure = self.first.failure(attempt, node)
         else:
             failure = to_failure(self.first, attempt, node)
-        return Failed(failure, True, is_local=self.is_local, doubtful=self.doubtful, rest=rest)
+        return Failed(
+            failure,
+            True,
+            is_local=self.is_local,
+            doubtful=self.doubtful,
+            rest=rest,
+            disconnected=self.disconnected,
+        )
 
 
 class UnconfirmedFailureTracker:
@@ -76,6 +89,8 @@ class UnconfirmedFailureTracker:
         self._numbers: set[int] = set()
         self._first: UserCodeFailure | MapReduceError | None = None
         self._is_local = False
+        # The latest run of consecutive records with connection errors.
+        self._disconnected = range(0)
         # The latest run of consecutive records that have failed twice.
         self._streak = range(0)
         # For each phase, the first few records that have failed twice since the last success.
@@ -145,6 +160,10 @@ class UnconfirmedFailureTracker:
             return True
         self._first = self._first or error
         self._is_local = self._is_local or fault.is_local
+        cause = error.original if isinstance(error, UserCodeFailure) else None
+        if number is not None and is_connection_error(cause):
+            first = self._disconnected.start if number == self._disconnected.stop else number
+            self._disconnected = range(first, number + 1)[-STREAK_MAX:]
         if len(self._doubtful) > UNCONFIRMED_FAILURES_MAX:
             raise UnconfirmedRecords(self._first, (), is_local=True)
         return False
@@ -157,7 +176,9 @@ class UnconfirmedFailureTracker:
     def check(self) -> None:
         """Raise UnconfirmedRecords if any omitted record is not confirmed to be bad."""
         if self._first is not None:
-            raise UnconfirmedRecords(self._first, tuple(self._doubtful), self._is_local)
+            raise UnconfirmedRecords(
+                self._first, tuple(self._doubtful), self._is_local, tuple(self._disconnected)
+            )
 
     def conclude(self, attempt: AttemptId, node: str) -> Unconfirmed | None:
         """Return the failures that probes must confirm before the output counts, or None.

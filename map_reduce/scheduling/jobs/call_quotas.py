@@ -21,6 +21,7 @@ from itertools import count
 import msgspec
 
 from map_reduce.messages import Allowance, AttemptId, CallLimits, CallStatus
+from map_reduce.messages.calls import HoldVerdict
 from map_reduce.messages.timeouts import QUOTA_RENEWAL_S, QUOTA_TRANSIT_S
 from map_reduce.scheduling.jobs.call_rate import AdaptiveRate
 
@@ -75,6 +76,8 @@ class _AttemptQuota(msgspec.Struct):
     is_known: bool = True
     # The call budget to include in the next quota (call_budget.py).
     total: int | None = None
+    # The verdict to include in the next quota (connectivity.py).
+    verdict: HoldVerdict | None = None
 
     def is_starting(self, now_s: float) -> bool:
         has_started = self.status is not None and (self.status.wanted or self.status.started)
@@ -190,7 +193,12 @@ class CallQuotas:
         return latest is not None and status.allowance.version == latest.version
 
     def record_status(
-        self, attempt: AttemptId, status: CallStatus, now_s: float, total: int | None = None
+        self,
+        attempt: AttemptId,
+        status: CallStatus,
+        now_s: float,
+        total: int | None = None,
+        verdict: HoldVerdict | None = None,
     ) -> Allowance | None:
         """Process an attempt's status report, and return a quota to send if one is due.
 
@@ -203,6 +211,7 @@ class CallQuotas:
         before = share.status or CallStatus(status.allowance)
         _measure(share, status, now_s)
         share.total = total
+        share.verdict = verdict
         if share.allowance is None:
             return self._confirm_adopted(share, status, now_s)
         # Without a concurrency limit, a rejected call blocks its whole worker anyway, so no
@@ -217,7 +226,8 @@ class CallQuotas:
             share.held_calls = max(share.allowance.calls, status.admitted)
             share.held_rate = share.allowance.rate_per_s
             share.is_known = True
-        if total != share.allowance.total or self._rate_per_record != share.allowance.pace_per_s:
+        sent = share.allowance
+        if (total, self._rate_per_record, verdict) != (sent.total, sent.pace_per_s, sent.verdict):
             return self._grant_quota(
                 share, share.allowance.calls, share.allowance.rate_per_s, now_s
             )
@@ -320,6 +330,7 @@ class CallQuotas:
             delay_s,
             share.total,
             self._rate_per_record,
+            share.verdict,
         )
         share.held_calls, share.held_rate = max(share.held_calls, calls), max(share.held_rate, rate)
         share.sent_s = now_s

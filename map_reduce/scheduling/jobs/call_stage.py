@@ -20,6 +20,7 @@ from map_reduce.messages import (
     Work,
     add_counts,
 )
+from map_reduce.messages.calls import HoldVerdict
 from map_reduce.scheduling.jobs.call_budget import CallBudget
 from map_reduce.scheduling.jobs.call_quotas import CallQuotas
 from map_reduce.scheduling.jobs.call_tasks import (
@@ -158,7 +159,16 @@ class CallStage:
         allowance = self.shares.start_attempt(id_, openings, now_s, total)
         tokens = () if self._spec.cache is None else self._spec.cache.tokens
         is_repeat = task.is_repeat or self._is_taken_over
-        calls = CallWork(self.limits, allowance, is_repeat, tokens, self._spec.name)
+        can_move = self._can_change and len([*self._nodes.list_eligible_nodes(False)]) > 1
+        calls = CallWork(
+            self.limits,
+            allowance,
+            is_repeat,
+            tokens,
+            self._spec.name,
+            can_move=can_move,
+            moved=tuple(task.moved),
+        )
         if (
             self._ledger.stage.has_partial_outputs
             and self._can_change
@@ -167,7 +177,9 @@ class CallStage:
             calls = replace(calls, pieces_max=max_partial_outputs(self._ledger, task))
         return replace(work, cache=None, calls=calls)
 
-    def record_status(self, attempt: Attempt, status: CallStatus, now_s: float) -> Iterator[Allow]:
+    def record_status(
+        self, attempt: Attempt, status: CallStatus, now_s: float, verdict: HoldVerdict | None
+    ) -> Iterator[Allow]:
         """Process a heartbeat's call status, and yield an Allow effect if a quota is due."""
         self._count(attempt.id, status.started, status.retried)
         self.breaker.record(attempt.id, status.streak, now_s)
@@ -177,7 +189,8 @@ class CallStage:
         if self.budget is not None:
             is_current = self.shares.is_current(attempt.id, status)
             total = self.budget.record_status(attempt.id, status, is_current=is_current)
-        if (allowance := self.shares.record_status(attempt.id, status, now_s, total)) is not None:
+        allowance = self.shares.record_status(attempt.id, status, now_s, total, verdict)
+        if allowance is not None:
             yield Allow(attempt.node.member, attempt.id, allowance)
 
     def record_output(

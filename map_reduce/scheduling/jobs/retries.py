@@ -13,6 +13,7 @@ The task is either retried, possibly skipping an input record, or it fails::
     possibly node-specific (a missing package)            tried on every other node first
     unconfirmed failures, if records can be skipped       probed or retried
                                                           (``bad_record_evidence.py``)
+    calls that cannot connect from one node               moved (``connectivity.py``)
     transient error (OSError, MemoryError)                retried, up to attempts_max
     worker killed or crashed                              retried, up to attempts_max
     an earlier error has broken the worker                retried record by record; no failure
@@ -37,6 +38,7 @@ from map_reduce.messages import BadRecord, Failed, Failure, Skipping, Suspect, T
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.tally import UNCONFIRMED_FAILURES_MAX, Failures, find_furthest_record
 from map_reduce.messages.work import Probed
+from map_reduce.scheduling.jobs.connectivity import Connectivity
 from map_reduce.scheduling.jobs.job_failures import (
     append_earlier_skips,
     append_unfit_nodes,
@@ -88,6 +90,7 @@ class RetryPolicy:
     def __init__(
         self, rules: TaskRules, attempts_max: int, ledger: HasTally, nodes: EligibleNodes
     ) -> None:
+        self.connectivity = Connectivity(ledger, nodes)
         self._nodes = nodes
         self._rules = rules
         self._attempts_max = attempts_max
@@ -103,6 +106,9 @@ class RetryPolicy:
         """Record a failed attempt. Return the job's failure, or None to retry the task."""
         task = attempt.task
         suspect = failed.suspect
+        self.connectivity.record_failure(attempt, failed)
+        if failed.is_moved:
+            return None
         if not failed.retry:
             return append_earlier_skips(failed.failure, self._ledger.tally.shown().skipped)
         node = attempt.node.member

@@ -802,7 +802,11 @@ class JobScheduler:
                 continue
             self._running.record_status(attempt, status, self._now_s)
             if self.calls is not None and status.calls is not None:
-                self._effects += self.calls.record_status(attempt, status.calls, self._now_s)
+                connectivity = self.retry_policy.connectivity
+                verdict = connectivity.record_status(attempt, status.calls, self._now_s)
+                self._effects += self.calls.record_status(
+                    attempt, status.calls, self._now_s, verdict
+                )
 
     def _on_rejected(self, event: AttemptRefused) -> None:
         attempt = self._running.find(event.attempt, event.node)
@@ -892,6 +896,7 @@ class JobScheduler:
             self._on_attempt_failed(held.attempt, failed)
             return
         task.held = held
+        self.retry_policy.connectivity.record_failure(held.attempt, failed)
         self.retry_policy.record_unconfirmed_failures(held.attempt, failed)
         self._commit_or_probe(task, held)
 
@@ -956,6 +961,7 @@ class JobScheduler:
 
     def _accept(self, task: Task, attempt: Attempt, output: MapOutput | ReduceOutput) -> None:
         """Commit an attempt's output as the result of a task (rule 4)."""
+        self.retry_policy.connectivity.record_output(attempt.node, task, output, self._now_s)
         winner = replace(attempt.id, first=task.place[1])
         done = self.ledger.commit(task, winner, attempt.node.member, output)
         if isinstance(done, MapTask):

@@ -7,6 +7,7 @@ shared, immutable defaults that take no extra memory.
 
 from __future__ import annotations
 
+import math
 from array import array
 from collections.abc import Collection, Iterable, Mapping
 from itertools import accumulate, islice, pairwise
@@ -124,6 +125,10 @@ class Attempt(msgspec.Struct, eq=False):
     report: Running | None = None  # latest heartbeat status
     # Number of slots that can share the attempt's records. 0 until it is notified of idle slots.
     slots_offered: int = 0
+    # The latest successful call and held records that the attempt has reported (connectivity.py).
+    last_success: int = 0
+    held: tuple[int, ...] = ()
+    held_since_s: float = 0.0
 
     @property
     def is_queued(self) -> bool:
@@ -185,6 +190,10 @@ class Task(msgspec.Struct, eq=False):
     block: str = ""  # name of the task's largest input block
     # Whether an earlier attempt at the same input finished without being committed.
     is_repeat: bool = False
+    # The nodes on which the task had connection errors, each with the number of a failed record.
+    disconnects: tuple[tuple[NodeState, int], ...] = ()
+    # The numbers of the records that have moved to another node for their last call.
+    moved: frozenset[int] = frozenset()
 
     def step(self, step: TaskStep) -> None:
         self.state = next_state(self.transitions, self.state, step)
@@ -272,6 +281,8 @@ class MapTask(Task, eq=False, kw_only=True):
             readers_only=self.readers_only,
             block=self.block,
             is_repeat=self.is_repeat,
+            disconnects=self.disconnects,
+            moved=self.moved,
         )
         self.last = at
         self.following = rest
@@ -401,6 +412,15 @@ class NodeState(msgspec.Struct, eq=False):
     # Moving average of the ratio of actual to expected task duration.
     lag: float = 1.0
     group: int = -1  # the node's current group in NodeTable
+    # The time of the last successful call, and the number of connection errors since then.
+    succeeded_s: float = -math.inf
+    connection_errors: int = 0
+    # Whether the node cannot reach a service that other nodes can reach (connectivity.py).
+    is_excluded: bool = False
+
+    @property
+    def has_succeeded(self) -> bool:
+        return self.succeeded_s > -math.inf
 
     @property
     def is_slow(self) -> bool:

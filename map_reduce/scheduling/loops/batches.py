@@ -209,7 +209,7 @@ class BatchScheduler(LoopScheduler):
 
     def _fill_free_slots(self) -> None:
         """Withdraw a queued attempt for each free slot, so that its task can move there."""
-        free = [node for node in self.nodes.values() if node.queued < 0]
+        free = [node for node in self.list_eligible_nodes() if node.queued < 0]
         free_slots = -sum(node.queued for node in free if node.rest_until_s <= self._now_s())
         if not free_slots:
             return
@@ -295,6 +295,7 @@ class BatchScheduler(LoopScheduler):
 
     def _on_output(self, attempt: Attempt, task: MapTask, output: MapOutput) -> None:
         attempt.node.refusals = 0
+        self._retries.connectivity.record_output(attempt.node, task, output, self._now_s())
         self._task_s = output.counts.wall_s
         self._end(attempt, "map")
         self._stop_all([*task.attempts])

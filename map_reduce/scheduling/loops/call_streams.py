@@ -25,6 +25,8 @@ attempts of a job's stage (``scheduling/jobs/call_quotas.py``).
 8. A stream is notified when the loop has no item for it. Its node then ends it if another job is
    waiting.
 9. Too many consecutive failures stop the loop (``outages.py``).
+10. If all items of a stream cannot connect, it gets a few more, which can show that its node works.
+    Then the retry policy decides whether they move (``scheduling/jobs/connectivity.py``).
 """
 
 from __future__ import annotations
@@ -41,7 +43,14 @@ from msgspec.structs import replace
 from map_reduce.errors import TaskTimeoutError, WorkerDiedError
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.call_streams import FeedLane, LaneAnswers, LaneItem
-from map_reduce.messages.calls import Allowance, CallLimits, CallProgress, CallStatus, CallWork
+from map_reduce.messages.calls import (
+    Allowance,
+    CallLimits,
+    CallProgress,
+    CallStatus,
+    CallWork,
+    HoldVerdict,
+)
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, LaneStatus, LoopEvent
 from map_reduce.messages.orders import AllowCalls
@@ -331,7 +340,9 @@ class CallStreamScheduler(LoopScheduler):
             batch = self.ledger.batches[task.index]
             rescued = self._rescued.get(task.index, b"")
             lane.items[batch.split.first_index] = task
-            item = LaneItem(batch.split, len(task.endings), batch.digest, rescued)
+            item = LaneItem(
+                batch.split, len(task.endings), batch.digest, rescued, is_moved=bool(task.moved)
+            )
             feeds.setdefault(lane, []).append(item)
         for lane, items in feeds.items():
             for first in range(0, len(items), FEED_ITEMS_MAX):
@@ -353,7 +364,7 @@ class CallStreamScheduler(LoopScheduler):
             for lane, capacity in capacities.items()
             if len(lane.items) < capacity and lane.is_isolated == is_suspect
         ]
-        if task.avoid:
+        if task.avoid or any(node.is_excluded for node in self.nodes.values()):
             nodes = self._choose_nodes(task)
             lanes = [lane for lane in lanes if lane.attempt.node in nodes]
         if self._errors.is_urgent(task):
@@ -369,7 +380,8 @@ class CallStreamScheduler(LoopScheduler):
 
     def _count_capacity(self, lane: _OpenCallStream) -> int:
         is_single = lane.is_isolated or self._settings.is_inline
-        return 1 if is_single else 2 * max(1, lane.calls) + self._count_prefetch_items(lane)
+        extra = self._count_prefetch_items(lane) + len(lane.status.held.numbers)
+        return 1 if is_single else 2 * max(1, lane.calls) + extra
 
     def _count_prefetch_items(self, lane: _OpenCallStream) -> int:
         round_trip_s = self.round_trip_s + lane.store_s
@@ -400,7 +412,7 @@ class CallStreamScheduler(LoopScheduler):
         is_isolated = self._is_suspect(task)
         # After a failure, an item may need an isolated stream or another node, so stop deferring
         # streams.
-        if task.endings or self._crashes:
+        if task.endings or task.moved or self._crashes:
             self._streams_allowed = math.inf
         for openings in range(
             self._quotas.count_startable(self._count_missing_streams(task), now_s), 0, -1
@@ -415,8 +427,9 @@ class CallStreamScheduler(LoopScheduler):
             self._reserve()
             total = None if budget is None else budget.start_attempt(id_, openings)
             allowance = self._quotas.start_attempt(id_, openings, now_s, total)
+            can_move = len(self.list_eligible_nodes()) + len(self.pending_nodes) > 1
             work = LaneWork(
-                CallWork(self._limits, allowance, label=self._settings.label),
+                CallWork(self._limits, allowance, label=self._settings.label, can_move=can_move),
                 self._has_cached_results,
             )
             attempt = self._begin(id_, task, node, work, is_isolated=is_isolated)
@@ -440,8 +453,21 @@ class CallStreamScheduler(LoopScheduler):
             total = self._budget.record_status(
                 id_, status, is_current=self._quotas.is_current(id_, status)
             )
-        if (allowance := self._quotas.record_status(id_, status, self._now_s(), total)) is not None:
+        verdict = self._judge_held_items(lane)
+        allowance = self._quotas.record_status(id_, status, self._now_s(), total, verdict)
+        if allowance is not None:
             self._send_quota(lane, allowance)
+
+    def _judge_held_items(self, lane: _OpenCallStream) -> HoldVerdict | None:
+        """Return the verdict on a stream's held items, unless more evidence is due (rule 10)."""
+        held = lane.status.held
+        if not held.numbers or self.pending_nodes:
+            return None
+        task = self.ledger.peek()
+        needs_items = lane.takes_items and len(lane.items) == len(held.numbers)
+        if needs_items and task and self._choose_stream(task, {lane: self._count_capacity(lane)}):
+            return None
+        return self._retries.connectivity.record_status(lane.attempt, lane.status, self._now_s())
 
     def _count_calls(self, lane: _OpenCallStream, started: int, retried: int) -> None:
         started = max(started, lane.started)
@@ -504,6 +530,9 @@ class CallStreamScheduler(LoopScheduler):
                 self._complete(task, outcome)
                 if answer.stored_id is not None:
                     self.ledger.mark_reused(answer.stored_id)
+                else:
+                    connectivity = self._retries.connectivity
+                    connectivity.record_output(lane.attempt.node, task, outcome, self._heard_s)
         ahead = len(lane.items) - self._count_capacity(lane)
         if event.answers and ahead * self._result_bytes > RECALL_BYTES:
             self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), recalls=True))
@@ -534,13 +563,17 @@ class CallStreamScheduler(LoopScheduler):
 
     def _on_failure(self, node: NodeState, task: MapTask, failed: Failed) -> None:
         id_ = AttemptId(self._settings.job_id, "map", task.index, len(task.endings))
+        if failed.is_moved:
+            # A stream numbers items within the loop, but each task has a split with one item.
+            failed = replace(failed, disconnected=(0,))
         if failed.is_worker_broken:
             self._crashes[task.index] += 1
         self.metrics.count_attempt(has_failed=True)
         if (
             failure := self._apply_retry_policy(Attempt(id_, task, node, self._now_s()), failed)
         ) is None:
-            self._errors.add(task)
+            if not failed.is_moved:
+                self._errors.add(task)
             self.ledger.put_back(task)
         else:
             self.ledger.fail(failure, task.place)

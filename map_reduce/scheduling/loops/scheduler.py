@@ -138,7 +138,8 @@ class LoopScheduler:
         raise NotImplementedError
 
     def list_eligible_nodes(self, readers_only: bool = False) -> list[NodeState]:
-        return [*self.nodes.values()]
+        nodes = [*self.nodes.values()]
+        return [node for node in nodes if not node.is_excluded] or nodes
 
     def add(self, *batches: LoopBatch) -> None:
         for batch in batches:

@@ -1,0 +1,144 @@
+"""The part of the retry policy that distinguishes a disconnected node from a dead address.
+
+Without call limits, a task with a connection error is tried on other nodes anyway. With them, each
+record has a fixed number of calls, so workers *hold* such records
+(``execution/calls/held_calls.py``), and this module decides whether they move:
+
+- A record with a retry left moves to any node that is doing better. That costs no additional call.
+- Other records move only if their node has never succeeded or keeps failing, while another node
+  succeeds.
+
+A record moves at most once. If records that could not connect succeed elsewhere, and their node has
+still had no success, that node is *excluded*: it gets no tasks while other nodes can run them.
+
+None of this state is stored. A new master collects it again.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from map_reduce.messages.calls import CallStatus, HoldVerdict
+from map_reduce.messages.tally import Tally
+from map_reduce.messages.work import Failed, MapOutput, ReduceOutput
+from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, NodeState, Task
+
+if TYPE_CHECKING:
+    from map_reduce.scheduling.jobs.retries import EligibleNodes, HasTally
+
+SUSPECT_ERRORS = 3
+"""Number of consecutive connection errors that make a previously successful node suspect."""
+
+REPORT_DELAY_S = 0.5
+"""Approximate maximum age of a status report. An outage of all nodes shows within this time."""
+
+HOLD_S_MAX = 30.0
+"""Maximum time that held records wait for the outcome of another node's calls."""
+
+EXCLUSION_S = 300.0
+"""Time after which an excluded node is tried again, so that a long job does not lose it forever."""
+
+
+class Connectivity:
+    """Tracks which nodes can reach the services that one stage or loop calls."""
+
+    def __init__(self, ledger: HasTally, nodes: EligibleNodes) -> None:
+        self._ledger = ledger
+        self._nodes = nodes
+        self._excluded_until_s: dict[NodeState, float] = {}
+
+    def record_status(
+        self, attempt: Attempt, status: CallStatus, now_s: float
+    ) -> HoldVerdict | None:
+        """Process an attempt's status report, and return any verdict on its held records."""
+        node = attempt.node
+        held = status.held
+        if status.last_success > attempt.last_success:
+            attempt.last_success = status.last_success
+            self._record_success(node, now_s)
+        if not held.numbers:
+            return None
+        if new := {*held.numbers} - {*attempt.held}:
+            # A record with retries has usually failed at least twice.
+            node.connection_errors += len(new) * (1 + held.has_retry)
+            attempt.held = held.numbers
+            attempt.held_since_s = now_s
+        is_suspect = max(node.connection_errors, len(held.numbers)) >= SUSPECT_ERRORS
+        if node.has_succeeded and not (is_suspect or held.has_retry):
+            return HoldVerdict(held.numbers)
+        better = self._list_better_nodes(attempt)
+        # A busy node is about to show whether it can still connect.
+        pending = [
+            other
+            for other in better
+            if other.attempts
+            and not (held.has_retry and other.has_succeeded)
+            and other.succeeded_s < attempt.held_since_s + REPORT_DELAY_S
+            and not other.connection_errors
+            and now_s < attempt.held_since_s + HOLD_S_MAX
+        ]
+        for other in better:
+            is_working = other.has_succeeded and not other.connection_errors
+            if other not in pending and (is_working or held.has_retry):
+                return HoldVerdict(held.numbers, moves=True)
+        return None if pending else HoldVerdict(held.numbers)
+
+    def record_failure(self, attempt: Attempt, failed: Failed) -> None:
+        """Record an attempt's connection errors, and direct moved records to the best nodes."""
+        if not failed.disconnected:
+            return
+        task = attempt.task
+        node = attempt.node
+        task.disconnects += ((node, failed.disconnected[0]),)
+        if not failed.is_moved:
+            node.connection_errors += len(failed.disconnected)
+            return
+        task.moved |= {*failed.disconnected}
+        better = self._list_better_nodes(attempt)
+        best = [other for other in better if other.has_succeeded] or better
+        eligible = self._nodes.list_eligible_nodes(task.readers_only)
+        task.avoid = task.unfit | {other.member for other in eligible if other not in best}
+
+    def record_output(
+        self, node: NodeState, task: Task, output: bytes | MapOutput | ReduceOutput, now_s: float
+    ) -> None:
+        """Record a finished task, and exclude the nodes on which its records could not connect."""
+        if not isinstance(task, MapTask):
+            return
+        if isinstance(output, MapOutput):
+            counts = output.counts
+            if output.tally.records_skipped or 0 < counts.records_in <= counts.records_reused:
+                return
+        self._record_success(node, now_s)
+        for other, number in task.disconnects:
+            errors_min = SUSPECT_ERRORS if other.has_succeeded else SUSPECT_ERRORS - 1
+            if task.has(number, number + 1) and other.connection_errors >= errors_min:
+                self._exclude(other, now_s)
+
+    def _list_better_nodes(self, attempt: Attempt) -> list[NodeState]:
+        """Return the nodes that are more likely to connect than an attempt's own node."""
+        node = attempt.node
+        better = []
+        for other in self._nodes.list_eligible_nodes(attempt.task.readers_only):
+            fails_less = other.connection_errors < node.connection_errors or not node.has_succeeded
+            is_better = not other.connection_errors or (other.has_succeeded and fails_less)
+            if is_better and other is not node:
+                better.append(other)
+        return better
+
+    def _record_success(self, node: NodeState, now_s: float) -> None:
+        node.succeeded_s = now_s
+        node.connection_errors = 0
+        node.is_excluded = False
+        for other, until_s in self._excluded_until_s.items():
+            other.is_excluded &= now_s < until_s
+
+    def _exclude(self, node: NodeState, now_s: float) -> None:
+        node.is_excluded = True
+        self._excluded_until_s[node] = now_s + EXCLUSION_S
+        subject = f"node {node.member.address} cannot reach a service"
+        text = (
+            f"{subject} that other nodes can reach, so its items were moved to them. Check that "
+            "node's proxy settings, DNS and firewall"
+        )
+        self._ledger.tally.add("", (0, 0), Tally(warnings=((subject, text),)))
