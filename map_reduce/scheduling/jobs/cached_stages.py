@@ -19,6 +19,7 @@ from map_reduce.messages import (
 )
 from map_reduce.messages.cache import CachedStage, ObjectTokens, StoredStage
 from map_reduce.messages.tally import rank_errors
+from map_reduce.scheduling.jobs.retries import MEMORY_WARNING_SUBJECT
 from map_reduce.scheduling.jobs.stored_state import StageEnd
 from map_reduce.scheduling.jobs.tally import JobTally
 
@@ -55,6 +56,9 @@ def to_stored_stage(
 def _subtract_tally(total: Tally, earlier: Tally) -> Tally:
     before = dict(earlier.counters)
     changed = ((name, count) for name, count in total.counters if count != before.get(name))
+    warnings = dict(total.warnings[len(earlier.warnings) :])
+    # This warning is about one run, so a run that reuses the stage must not repeat it.
+    warnings.pop(MEMORY_WARNING_SUBJECT, None)
     return Tally(
         tuple((name, count - before.get(name, 0)) for name, count in changed),
         total.records_skipped - earlier.records_skipped,
@@ -62,7 +66,7 @@ def _subtract_tally(total: Tally, earlier: Tally) -> Tally:
         total.skipped[len(earlier.skipped) :],
         uncertain=total.uncertain - earlier.uncertain,
         bad_blocks=total.bad_blocks[len(earlier.bad_blocks) :],
-        warnings=total.warnings[len(earlier.warnings) :],
+        warnings=tuple(warnings.items()),
         errors=rank_errors(Counter(dict(total.errors)) - Counter(dict(earlier.errors))),
         total_loss="" if earlier.total_loss else total.total_loss,
         further_items=total.further_items - earlier.further_items,

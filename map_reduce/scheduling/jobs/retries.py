@@ -15,6 +15,7 @@ The task is either retried, possibly skipping an input record, or it fails::
                                                           (``bad_record_evidence.py``)
     calls that cannot connect from one node               moved (``connectivity.py``)
     transient error (OSError, MemoryError)                retried, up to attempts_max
+    worker killed while others held the memory            retried, without counting as a failure
     worker killed or crashed                              retried, up to attempts_max
     an earlier error has broken the worker                retried record by record; no failure
                                                           is counted, and the culprit is skipped
@@ -34,7 +35,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from map_reduce.errors import TaskTimeoutError
-from map_reduce.messages import BadRecord, Failed, Failure, Skipping, Suspect, TaskRules
+from map_reduce.messages import BadRecord, Failed, Failure, Skipping, Suspect, Tally, TaskRules
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.tally import UNCONFIRMED_FAILURES_MAX, Failures, find_furthest_record
 from map_reduce.messages.work import Probed
@@ -65,6 +66,14 @@ BROKEN_WORKERS_MAX = 1000
 
 An outage of a database can break all workers of a cluster at the same time.
 """
+
+CROWDED_KILLS_MAX = 8
+"""Maximum number of a task's attempts whose deaths are blamed on other workers' memory usage.
+
+The limit is reached only if the node cannot run the task alone, because other tasks never finish.
+"""
+
+MEMORY_WARNING_SUBJECT = "memory pressure"
 
 
 class HasTally(Protocol):
@@ -109,6 +118,10 @@ class RetryPolicy:
         self.connectivity.record_failure(attempt, failed)
         if failed.is_moved:
             return None
+        self.warn_if_crowded(attempt.node, failed)
+        if failed.was_crowded and task.crowded_kills < CROWDED_KILLS_MAX:
+            task.crowded_kills += 1
+            return None
         if not failed.retry:
             return append_earlier_skips(failed.failure, self._ledger.tally.shown().skipped)
         node = attempt.node.member
@@ -142,6 +155,17 @@ class RetryPolicy:
             self._first_retried = self._first_retried or suspect.bad.line
         return None
 
+    def warn_if_crowded(self, node: NodeState, failed: Failed) -> None:
+        """Warn, once per run, if a failure has made a node lower the run's concurrency."""
+        if failed.was_crowded and failed.lacked_memory:
+            text = (
+                f"workers on {node.member} were killed, apparently because together they needed "
+                "more memory than the node has. Their work was repeated with fewer workers at "
+                "once. To avoid repeated calls, set Options(workers_per_node=…) to the number of "
+                "workers that fit in memory"
+            )
+            self._ledger.tally.add("", (0, 0), Tally(warnings=((MEMORY_WARNING_SUBJECT, text),)))
+
     def _list_suitable_nodes(self, task: Task) -> list[Member]:
         """Return the nodes that can run a task, except those known to be unfit for it."""
         able = self._nodes.list_eligible_nodes(task.readers_only)
@@ -167,6 +191,7 @@ class RetryPolicy:
         task.endings = ()
         task.unfit = frozenset()
         task.last_crash = None
+        task.crowded_kills = 0
         if any(_is_same_record(suspect, known) for known in task.known_bad):
             # The attempt, such as a backup, started before the record was known to be bad.
             return None
@@ -237,6 +262,14 @@ class RetryPolicy:
         many = f"{count} {noun} cannot be processed"
         limit = f"at most {self._rules.skips_max} may be"
         return make_skip_limit_failure(f"{many}, and {limit}", [*tally.shown().skipped, *known])
+
+
+def count_records_that_fit(failed: Failed) -> int:
+    """Return the number of records to which a task's retry should be shortened, or 0 to keep all.
+
+    A function that leaks memory would otherwise be killed at the same good record every time.
+    """
+    return failed.records_done * 3 // 4 if failed.lacked_memory else 0
 
 
 def should_skip(task: Task, suspect: Suspect) -> bool:

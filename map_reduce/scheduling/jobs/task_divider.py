@@ -91,6 +91,14 @@ class TaskDivider:
             at = task.first + records
             self._requeue(self._ledger.part(task, at, task.bytes_before(at)), queue)
 
+    def shorten_retry(self, task: Task, records: int, queue: TaskQueue) -> None:
+        """Shorten a failed task to ``records`` records if possible. 0 means no change."""
+        if not isinstance(task, MapTask) or task.attempts:
+            return
+        if self.cut_off(task, task.first + records):
+            assert task.following is not None
+            self._requeue(task.following, queue)
+
     def _requeue(self, rest: MapTask, queue: TaskQueue) -> None:
         """Queue the remainder of a divided task, in input order if the results are streamed."""
         if self._ledger.stage.streams:

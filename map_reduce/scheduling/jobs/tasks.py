@@ -173,6 +173,8 @@ class Task(msgspec.Struct, eq=False):
     known_bad: tuple[Suspect, ...] = ()
     # Number of attempts and outputs that were lost for reasons unrelated to the task.
     losses: int = 0
+    # Number of attempts that were killed while other workers held the memory.
+    crowded_kills: int = 0
     # Nodes that get the task only if no other node is available.
     avoid: frozenset[Member] = frozenset()
     # Nodes that are unsuitable for the task: either it failed there with an error that might be
@@ -197,6 +199,11 @@ class Task(msgspec.Struct, eq=False):
 
     def step(self, step: TaskStep) -> None:
         self.state = next_state(self.transitions, self.state, step)
+
+    @property
+    def needs_tracing(self) -> bool:
+        """Whether the next attempt traces its records, so that a crash can be attributed to one."""
+        return bool(self.endings or self.known_bad or self.unfit) or self.crowded_kills > 1
 
     @property
     def own_failures(self) -> tuple[Ending, ...]:

@@ -43,6 +43,7 @@ from map_reduce.messages.work import (
     MapWork,
     Rest,
 )
+from map_reduce.scheduling.jobs.retries import count_records_that_fit
 from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, NodeState
 from map_reduce.scheduling.loops.pending_errors import URGENT_WAIT_S
 from map_reduce.scheduling.loops.scheduler import LoopScheduler, LoopSettings
@@ -247,10 +248,8 @@ class BatchScheduler(LoopScheduler):
             sends_early_results=self._settings.sends_early_results,
             has_fallback_node=bool(self.nodes.keys() - {node.member, *task.unfit, *batch.avoided}),
         )
-        # After a failure, the worker traces each item, so that a crash can be attributed to one.
-        is_isolated = bool(task.endings or task.known_bad or task.unfit)
         task.attempts_begun += 1
-        task.attempts += (self._begin(id_, task, node, work, is_isolated=is_isolated),)
+        task.attempts += (self._begin(id_, task, node, work, is_isolated=task.needs_tracing),)
         running = min(len(node.attempts), node.slots)
         self._workers[node.member] = max(self._workers[node.member], running)
 
@@ -311,12 +310,16 @@ class BatchScheduler(LoopScheduler):
     def _on_failure(self, attempt: Attempt, task: MapTask, failed: Failed) -> None:
         """Retry a failed task, or fail the loop once all earlier items are done (rule 4)."""
         self._end(attempt, "failed")
-        self._errors.add(task, None if failed.suspect is None else failed.record)
+        # A task's first crowded attempt does not suggest an error, so it preempts no other task.
+        if task.crowded_kills or not failed.was_crowded:
+            self._errors.add(task, None if failed.suspect is None else failed.record)
         # Keep the retry policy from waiting for failures on nodes that will never get the task.
         task.unfit |= self.ledger.batches[task.index].avoided
         if (failure := self._apply_retry_policy(attempt, failed)) is None:
             if self._settings.sends_early_results:
                 self._split_after_skipped(task)
+            if not task.attempts:
+                self.ledger.divide(task, task.first + count_records_that_fit(failed))
             self._requeue(task)
             return
         self._stop_all([*task.attempts])

@@ -601,6 +601,7 @@ class CallStreamScheduler(LoopScheduler):
         If a single item is responsible, it is removed from ``tasks``.
         """
         if tasks and not lane.is_isolated and outcome.failure.kind in _UNTRACED:
+            self._retries.warn_if_crowded(lane.attempt.node, outcome)
             self._crashes.update(task.index for task in tasks)
             self.metrics.count_attempt(has_failed=True)
             for task in tasks:

@@ -37,9 +37,10 @@ def is_crowded(killed_bytes: int, other_sizes: Sequence[int]) -> bool:
 
     ``killed_bytes`` is the killed worker's memory usage, or 0 if it is unknown.
     """
-    if killed_bytes:
+    if max(other_sizes, default=0) > SMALL_WORKER_BYTES:
         return sum(other_sizes) > NEGLIGIBLE_FRACTION * killed_bytes
-    return max(other_sizes, default=0) > SMALL_WORKER_BYTES
+    # Small workers share most of their memory, so they matter only in large numbers.
+    return 0 < killed_bytes < sum(other_sizes)
 
 
 class MemoryPressure:
