@@ -2,6 +2,11 @@
 #
 #   docker compose up --build --scale node=5
 #   docker compose run --rm client status
+#   docker compose run --rm --entrypoint python client my_script.py
+#   docker compose stop
+#
+# `stop` keeps the nodes' data for the next `up`. After `docker compose down`, the cluster starts
+# without its cache, jobs and results, because each node's /data is an anonymous volume.
 #
 # Scale it up or down at any time, by the first command with another number. After fewer nodes:
 #

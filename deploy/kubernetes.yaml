@@ -72,6 +72,14 @@ spec:
         runAsUser: 1000
         runAsGroup: 1000
         fsGroup: 1000
+      # Spread the pods if possible, so that one host does not hold most copies of the data.
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app: map-reduce
       containers:
         - name: node
           image: map-reduce
@@ -104,9 +112,10 @@ spec:
               containerPort: 9000
             - name: metrics
               containerPort: 9100
+          # With /health, one missing pod would make all other pods unready.
           readinessProbe:
             httpGet:
-              path: /health
+              path: /ready
               port: metrics
             periodSeconds: 10
             timeoutSeconds: 10

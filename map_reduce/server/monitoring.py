@@ -46,6 +46,12 @@ This must exceed the timeout of the node's request to itself (``timeouts.SELF_RE
 REQUESTS_MAX = 16
 REQUEST_S_MAX = 10.0
 
+UNREADY_PROBLEMS = ("ring", "records")
+"""The problems for which ``/ready`` fails.
+
+Other problems, such as a missing node, can affect all nodes together while they still run jobs.
+"""
+
 TEXT = "text/plain; charset=utf-8"
 
 
@@ -145,9 +151,9 @@ class MonitoringServer:
 
     def handle_get(self, path: str, accept: str) -> MonitoringResponse:
         """Return the response to a GET request for ``path``."""
-        if path not in ("/health", "/alive", "/metrics"):
+        if path not in ("/health", "/ready", "/alive", "/metrics"):
             return MonitoringResponse(
-                HTTPStatus.NOT_FOUND, TEXT, b"there are /health, /alive and /metrics\n"
+                HTTPStatus.NOT_FOUND, TEXT, b"there are /health, /ready, /alive and /metrics\n"
             )
         latest = self._latest
         vitals = None if latest is None else latest.get()
@@ -156,6 +162,8 @@ class MonitoringServer:
         problems: tuple[str, ...] = ("ring",) if vitals is None else vitals.problems
         if path == "/alive" and vitals is not None:
             problems = ()
+        if path == "/ready":
+            problems = tuple(word for word in problems if word in UNREADY_PROBLEMS)
         response = {"healthy": not problems, "problems": [{"word": word} for word in problems]}
         status = HTTPStatus.SERVICE_UNAVAILABLE if problems else HTTPStatus.OK
         return MonitoringResponse(status, "application/json", json.dumps(response).encode() + b"\n")

@@ -108,6 +108,8 @@ def test_running_nodes_pick_up_renewed_certificates(compose: Compose) -> None:
 def test_job_results_survive_reboot_with_changed_addresses(compose: Compose) -> None:
     compose("up", "--detach", "--no-build", "--scale", f"node={NODES}")
     job = client(compose, SUBMIT)
+    script = "import map_reduce; print(*map_reduce.ServerInterface().map(abs, [-1, -2]))"
+    assert compose("run", "--rm", "-T", "--entrypoint", "python", "client", "-c", script) == "1 2"
 
     nodes = compose("ps", "-q", "node").split()
     before = addresses(nodes)

@@ -72,8 +72,12 @@ def test_cluster_from_manifest_survives_pod_replacement(
     cluster.run("kubectl rollout status statefulset/map-reduce --timeout 200s")
     cluster.run("kubectl scale statefulset/map-reduce --replicas 0")
     cluster.run("kubectl wait --for delete pod -l app=map-reduce --timeout 100s")
+    # Four pods become ready although they expect a fifth.
+    cluster.run("kubectl scale statefulset/map-reduce --replicas 4")
+    cluster.run("kubectl rollout status statefulset/map-reduce --timeout 200s")
     cluster.run("kubectl scale statefulset/map-reduce --replicas 5")
     cluster.run("kubectl rollout status statefulset/map-reduce --timeout 200s")
+    cluster.run(f"kubectl exec map-reduce-0 -- map-reduce ring --address {ADDRESS} --wait 120")
     fetched = cluster.run(
         f"kubectl exec map-reduce-0 -- map-reduce fetch {job} --json --address {ADDRESS}"
     )

@@ -89,3 +89,11 @@ def test_systemd_unit_matches_its_installation_steps() -> None:
     node = build_parser().parse_args(arguments)
     assert node.found
     assert f"{config.host}:{config.port}" in node.join
+
+
+def test_pods_are_spread_and_become_ready_independently(nodes: dict[str, Any]) -> None:
+    pod = nodes["template"]["spec"]
+    assert pod["containers"][0]["readinessProbe"]["httpGet"]["path"] == "/ready"
+    (spread,) = pod["topologySpreadConstraints"]
+    assert spread["labelSelector"] == nodes["selector"]
+    assert spread["whenUnsatisfiable"] == "ScheduleAnyway", "a single host must be enough"

@@ -115,6 +115,17 @@ def test_health_endpoint_lists_problem_codes(server: MonitoringServer) -> None:
     assert ask(server.address, "/metrics").status == 200
 
 
+@pytest.mark.parametrize(
+    ("problem", "status"), [("nodes", 200), ("certificates", 200), ("ring", 503), ("records", 503)]
+)
+def test_readiness_ignores_cluster_wide_problems(
+    server: MonitoringServer, problem: str, status: int
+) -> None:
+    assert ask(server.address, "/ready").status == 503, "there is no node yet"
+    server.watch(lambda: FINE._replace(problems=(problem,)))
+    assert ask(server.address, "/ready").status == status
+
+
 def test_endpoints_return_503_while_node_is_frozen(
     server: MonitoringServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
