@@ -55,14 +55,18 @@ class CheckResult(NamedTuple):
     """The result of one check. If ``status`` is 0, the check passed and ``advice`` is empty.
 
     ``is_note`` marks a result that is not a problem, but that the user should know about.
+    ``is_warning`` marks a fault that should be fixed, but does not change the exit status.
     """
 
     text: str
     status: int = 0
     advice: str = ""
     is_note: bool = False
+    is_warning: bool = False
 
     def __str__(self) -> str:
+        if self.is_warning:
+            return f"  WARN   {self.text}"
         if not self.status:
             return f"  {'note' if self.is_note else 'ok':<7}{self.text}"
         return f"  WRONG  {self.text}" + (f"\n         do: {self.advice}" if self.advice else "")
@@ -80,7 +84,8 @@ def doctor(address: str | None, certs: Path | None) -> tuple[str, int]:
     for heading, results in sorted(sections.items(), key=lambda item: _all_pass(item[1])):
         lines += [heading, *map(str, sorted(results, key=lambda result: not result.status)), ""]
     problems = [line.status for line in (*machine, *cluster) if line.status]
-    lines.append(f"{len(problems)} to fix" if problems else "no problems")
+    faults = len(problems) + sum(result.is_warning for result in cluster)
+    lines.append(f"{faults} to fix" if faults else "no problems")
     return "\n".join(lines), min(problems, default=0)
 
 
@@ -227,6 +232,7 @@ def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:
         yield CheckResult(
             f"{finding.word}: {finding.description}", EXIT_STATUSES[finding.word], finding.advice
         )
+    yield from (CheckResult(text, is_warning=True) for text in report.warnings)
     origin = find_origin(member.address for member in report.nodes)
     pythons = {node.python for node in report.nodes.values()}
     if pythons - {PYTHON}:

@@ -21,6 +21,7 @@ def ring_report_fields(report: RingReport) -> dict[str, Any]:
         "whole": report.whole,
         "broken": report.wrong,
         "flaws": report.flaws,
+        "warnings": report.warnings,
         "members": [_member_fields(report, place) for place in report.census.places],
         "silent": [
             {"address": str(silent.member), "why": silent.why} for silent in report.census.silent
@@ -86,8 +87,9 @@ def format_ring_report(report: RingReport, health: ClusterHealth | None = None) 
         *_format_copies(report),
         *_format_suspicions(report),
         *_format_flaws(report),
+        *(f"warning: {text}" for text in report.warnings),
     ]
-    if health.healthy:
+    if health.healthy and not report.warnings:
         lines.append("no problems: all nodes answer, and the ring is ideal")
     return health.above("\n".join(lines))
 

@@ -6,12 +6,14 @@ can look less consistent than the ring ever was, but never more.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.dht.blocks.health import ArcHealth, BlocksHealth, count_block_copies
+from map_reduce.dht.blocks.transfer import is_acknowledged
 from map_reduce.dht.records.health import RecordsHealth, records_health
 from map_reduce.dht.ring.census import Census, census
 from map_reduce.dht.ring.invariants import (
@@ -20,11 +22,14 @@ from map_reduce.dht.ring.invariants import (
     principals,
 )
 from map_reduce.dht.transport.peers import perform
-from map_reduce.errors import ClusterError
-from map_reduce.messages import GetNode, NodeStatus
+from map_reduce.dht.transport.threads import map_concurrently
+from map_reduce.errors import ClusterError, Unreachable
+from map_reduce.messages import GetNode, GetPiece, NodeStatus
 from map_reduce.messages.identifiers import RING_SIZE, Address, Member, distance
 from map_reduce.server.discovery import find_cluster
 from map_reduce.session.cluster import Session
+
+CLOCK_OFFSET_S_MAX = 60.0
 
 
 @dataclass(frozen=True)
@@ -38,6 +43,8 @@ class RingReport:
         records: the replication state of the records, according to the members that responded.
         wrong: descriptions of the violated ring invariants, R1 to R5.
         flaws: other ways in which the ring is not ideal.
+        warnings: faults that need attention, but do not prevent jobs or change the exit status.
+        blocked_ports: the errors of unreachable bulk ports, if there are too many to run a job.
     """
 
     cluster_id: str
@@ -48,6 +55,8 @@ class RingReport:
     records: RecordsHealth
     wrong: tuple[str, ...]
     flaws: tuple[str, ...]
+    warnings: tuple[str, ...] = ()
+    blocked_ports: tuple[tuple[Member, str], ...] = ()
 
     @property
     def whole(self) -> bool:
@@ -75,7 +84,32 @@ def ring_report(address: str | None, certs: Path | None = None) -> RingReport:
     """
     with open_cluster(address, certs) as session:
         discovered = find_cluster(address)
-        return collect_ring_report(session, discovered.addresses if discovered is not None else ())
+        start = discovered.addresses if discovered is not None else ()
+        return probe_bulk_ports(session, collect_ring_report(session, start))
+
+
+def probe_bulk_ports(session: Session, report: RingReport) -> RingReport:
+    """Send a request to each node's bulk port, and return the report with the failures added."""
+    failures: dict[Member, str] = {}
+    slow: set[Member] = set()
+
+    def probe(member: Member) -> None:
+        try:
+            session.long_timeout_peers.send(member.address, GetPiece("probe", 0, 0))
+        except ClusterError as error:
+            failures[member] = f"{error}; set MR_BULK_PORT, and allow that port in the firewall"
+            if isinstance(error, Unreachable) and error.is_overdue:
+                slow.add(member)
+
+    members = [*report.nodes]
+    map_concurrently(probe, members)
+    # A job waits for slow nodes, and runs as long as every replica group can store its blocks.
+    blocked = failures.keys() - slow
+    for start in range(len(members)):
+        group = (members[start:] + members[:start])[: report.replicas]
+        if not is_acknowledged(group, [member for member in group if member not in blocked]):
+            return replace(report, blocked_ports=tuple(sorted(failures.items())))
+    return replace(report, warnings=(*report.warnings, *sorted(failures.values())))
 
 
 def survey_ring(session: Session) -> RingReport:
@@ -97,11 +131,20 @@ def collect_ring_report(session: Session, start: Sequence[Address]) -> RingRepor
         ring_census = perform(census(start), peers.ask)
     nodes: dict[Member, NodeStatus] = {}
     problems: list[str] = []
+    warnings = []
     for place in ring_census.places:
         try:
             nodes[place.member] = peers.request(place.member.address, GetNode(), NodeStatus)
         except ClusterError as error:
             problems.append(f"{place.member} stopped answering: {error}")
+            continue
+        clock_s = nodes[place.member].clock_s
+        offset_s = clock_s - time.time()
+        if clock_s and abs(offset_s) > CLOCK_OFFSET_S_MAX:
+            warnings.append(
+                f"the clock of {place.member} differs from this machine's by {offset_s:+,.0f} s; "
+                "synchronize both clocks, for example with NTP"
+            )
     ring = ring_census.ring()
     wrong = find_violations(ring)
     if ring and not principals(ring):
@@ -130,4 +173,5 @@ def collect_ring_report(session: Session, start: Sequence[Address]) -> RingRepor
         perform(records_health(serving, session.cluster.replicas, unwritten), peers.ask),
         tuple(wrong),
         tuple(not_ideal),
+        tuple(warnings),
     )

@@ -250,7 +250,7 @@ class PyroTransport:
     def _connect(self, peer: Address) -> None:
         deadline = time.monotonic() + CONNECT_AHEAD_S_MAX
         calls: list[Callable[[], None]] = [
-            lambda: self._exchange_bulk(peer, lambda opened: None, deadline),
+            lambda: self._exchange_bulk(peer, lambda opened: None, deadline, []),
             lambda: self._pool.release(self._open(peer, CONTROL, deadline)),
         ]
         try:
@@ -309,31 +309,38 @@ class PyroTransport:
                 f"{peer} was not called: without certificates, only nodes on this machine can be "
                 "called; set MR_CERTS_FOLDER to the folder of your certificates"
             )
+        ports = [peer.port]
+
+        def describe(problem: str) -> str:
+            if ports[-1] == peer.port:
+                return f"{peer}: {problem}"
+            return f"{peer}: bulk port {ports[-1]} (MR_BULK_PORT): {problem}"
+
         try:
             if isinstance(request.body, BULK):
                 if peer in self._connecting:
                     self._connecting[peer].join(timeout_s / 2)
-                return self._exchange_bulk(peer, exchange, deadline)
+                return self._exchange_bulk(peer, exchange, deadline, ports)
             return self._exchange(peer, CONTROL, exchange, deadline)
         except TimeoutError as error:
             within = f"within {timeout_s:.2g} s"
             if get_hold_s(request.body):
                 within = f"and no sign of life for {timeout_s + HOLD_HEARTBEAT_S:g} s"
-            timed_out = Unreachable(f"{peer}: no reply to {name} {within} ({error})")
+            timed_out = Unreachable(describe(f"no reply to {name} {within} ({error})"))
             timed_out.connected = timed_out.is_overdue = not isinstance(error, NotConnected)
             raise timed_out from error
         except ConnectionRefusedError as error:
-            raise NotListening(f"{peer}: no program listens there (connection refused)") from error
+            raise NotListening(describe("no program listens there (connection refused)")) from error
         except ProtocolMismatch as error:
             mismatch = Unreachable(f"{peer}: {error}")
             mismatch.other_protocol = error.protocol
             raise mismatch from error
         except OSError as error:
-            failure = Unreachable(f"{peer}: no reply to {name}: {error}")
+            failure = Unreachable(describe(f"no reply to {name}: {error}"))
             failure.connected = isinstance(error, ConnectionLost)
             raise failure from error
         except ProtocolError as error:
-            raise ProtocolError(f"{peer}: the reply to {name} is invalid: {error}") from error
+            raise ProtocolError(describe(f"the reply to {name} is invalid: {error}")) from error
 
     def post(self, peer: Address, request: Request, timeout_s: float) -> PyroPostedRequest | None:
         """Send a request on a pooled connection without waiting. Return None if it was not sent."""
@@ -373,10 +380,12 @@ class PyroTransport:
         return reply
 
     def _exchange_bulk(
-        self, peer: Address, exchange: Callable[[Connection], T], deadline: float
+        self, peer: Address, exchange: Callable[[Connection], T], deadline: float, ports: list[int]
     ) -> T:
+        """Run ``exchange`` with a peer's bulk daemon. Append each attempted port to ``ports``."""
         plane = self._pool.bulk_plane(peer)
         if plane is not None:
+            ports.append(plane.port)
             try:
                 return self._exchange(plane.at(peer), plane.instance, exchange, deadline)
             except (ConnectionRefusedError, HandshakeRejected, NotTrusted, ProtocolError) as error:
@@ -385,9 +394,11 @@ class PyroTransport:
                 # The port may now belong to another process that never responds.
                 self._pool.forget(peer)
                 raise
+        ports.append(peer.port)
         self._pool.release(self._open(peer, CONTROL, deadline))
         plane = self._pool.bulk_plane(peer)
         assert plane is not None
+        ports.append(plane.port)
         return self._exchange(plane.at(peer), plane.instance, exchange, deadline)
 
     def _open(self, address: Address, plane: str, deadline: float) -> Connection:

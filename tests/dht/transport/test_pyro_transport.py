@@ -482,3 +482,27 @@ def test_stuck_handler_does_not_block_close(
             call.result(PATIENCE_S)
     assert f"map-reduce {address} control connection from 127.0.0.1: did not stop" in caplog.text
     release.set()
+
+
+def test_error_names_the_port_that_failed(
+    client: PyroTransport, transport: Transports, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server = transport()
+    address = server.listen(ANYWHERE)
+    server.serve(lambda request: Done())
+    dial = client._pool.open
+    blocked = []
+
+    def dial_through_firewall(to: Address, *arguments: Any) -> Any:
+        if to != address:
+            blocked.append(to.port)
+            raise ConnectionRefusedError
+        return dial(to, *arguments)
+
+    monkeypatch.setattr(client._pool, "open", dial_through_firewall)
+    with pytest.raises(NotListening) as raised:
+        client.call(address, PIECE, PATIENCE_S)
+    assert str(raised.value).startswith(f"{address}: bulk port {blocked[0]} (MR_BULK_PORT)")
+    server.close()
+    with pytest.raises(NotListening, match=f"{address}: no program listens"):
+        client.call(address, PIECE, PATIENCE_S)

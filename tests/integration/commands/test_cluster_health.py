@@ -25,7 +25,7 @@ from map_reduce.dht.ring.census import SilentMember
 from map_reduce.dht.transport.connection_pool import _connect_socket
 from map_reduce.dht.transport.pyro import PyroTransport
 from map_reduce.errors import NoNodeError, NotTrusted, Unreachable
-from map_reduce.messages import GetNode, GetPlace, HealthProblem, MissingNode
+from map_reduce.messages import GetNode, GetPiece, GetPlace, HealthProblem, MissingNode
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.discovery import ClusterLocation
 from map_reduce.session import cluster
@@ -194,3 +194,53 @@ def test_every_command_belongs_to_a_help_group():
     text = build_parser().format_help()
     assert "check a cluster:\n  status " in text
     assert OTHER not in text, "add the command to GROUPS in cli/command_groups.py"
+
+
+@pytest.mark.parametrize(
+    ("blocked", "is_slow", "status"), [(1, False, 0), (2, False, 1), (3, True, 0)]
+)
+def test_blocked_bulk_ports_change_status_only_if_jobs_cannot_run(
+    local_cluster, monkeypatch, capsys, blocked, is_slow, status
+):
+    addresses = [node.address for node in local_cluster.nodes]
+    address = str(addresses[0])
+    assert main(["ring", "--wait", "60", "--address", address]) == 0
+    call = PyroTransport.call
+
+    def call_through_firewall(transport, peer, request, timeout_s):
+        if peer in addresses[:blocked] and isinstance(request.body, GetPiece):
+            error = Unreachable(f"{peer}: timed out")
+            error.is_overdue = is_slow
+            raise error
+        return call(transport, peer, request, 30)
+
+    monkeypatch.setattr(PyroTransport, "call", call_through_firewall)
+    for command in ("ring", "doctor"):
+        capsys.readouterr()
+        assert main([command, "--address", address]) == status
+        output = capsys.readouterr().out
+        assert output.count("MR_BULK_PORT") == blocked
+        assert "no problems" not in output
+    with ServerInterface(address, quiet=True) as server:
+        assert server.health().status == status
+
+
+@pytest.mark.parametrize(
+    ("factor", "is_reported"), [(0.9, True), (1.1, True), (1, False), (0, False)]
+)
+def test_wrong_clock_is_a_warning(local_cluster, monkeypatch, capsys, factor, is_reported):
+    """A factor of 0 imitates an older node, which does not report its time."""
+    call = PyroTransport.call
+
+    def call_with_wrong_clock(transport, peer, request, timeout_s):
+        reply = call(transport, peer, request, 30)
+        if isinstance(request.body, GetNode):
+            return replace(reply, clock_s=reply.clock_s * factor)
+        return reply
+
+    monkeypatch.setattr(PyroTransport, "call", call_with_wrong_clock)
+    for command in (["ring", "--wait", "60"], ["doctor"]):
+        assert main([*command, "--address", str(local_cluster.nodes[0].address)]) == 0
+        output = capsys.readouterr().out
+        assert ("the clock of" in output) == is_reported
+        assert ("no problems" in output) != is_reported
