@@ -381,8 +381,8 @@ class FolderStore:
             ) from error
 
 
-def diagnose_shared_folder(folder: Path, probe: str) -> str:
-    """Return why this node cannot store entries in a cluster's shared folder, or "" if it can.
+def diagnose_folder(folder: Path, probe: str = "") -> str:
+    """Return why this process cannot store entries in a cache folder, or "" if it can.
 
     Args:
         probe: see ``GetCacheState``.

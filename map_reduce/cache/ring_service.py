@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from map_reduce.cache.folder_store import diagnose_shared_folder
+from map_reduce.cache.folder_store import diagnose_folder
 from map_reduce.cache.ring_eviction import list_ring_eviction_units
 from map_reduce.cache.ring_index import CacheIndex
 from map_reduce.cache.ring_requests import CacheRequests
@@ -105,7 +105,7 @@ class CacheService:
         failure = ""
         age_s = 0.0
         if self._shared_folder:
-            failure = diagnose_shared_folder(Path(self._shared_folder), message.probe)
+            failure = diagnose_folder(Path(self._shared_folder), message.probe)
         last = self._last_failure()
         if last.reason and not failure:
             failure = last.reason

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from map_reduce._version import PYTHON, describe_build, describe_this_build
+from map_reduce.cache.folder_store import diagnose_folder
 from map_reduce.cli.exit_status import EXIT_USAGE
 from map_reduce.cli.status import SMALL_RING_WARNINGS
 from map_reduce.client.cluster.connect import open_cluster
@@ -47,6 +48,7 @@ from map_reduce.system.processes import open_files_limits
 from map_reduce.util import native
 from map_reduce.util.data_folder import choose_data_folder, make_private
 from map_reduce.util.hints import ClusterOrigin, upgrade_nodes_hint
+from map_reduce.util.user_folders import cache_folder
 
 OPEN_FILES_MIN = 1024
 
@@ -201,6 +203,8 @@ def _check_expiry(identity: Credentials) -> CheckResult:
 def _check_cluster(address: str | None, certs: Path | None) -> Iterator[CheckResult]:
     try:
         cluster = find_cluster(address)
+        if cluster is None:
+            yield from _check_cache_folder()
         if cluster is None and IS_WINDOWS:
             yield CheckResult("each script runs its jobs itself; for clusters, use WSL")
             return
@@ -223,6 +227,13 @@ def _check_cluster(address: str | None, certs: Path | None) -> Iterator[CheckRes
     else:
         yield from _check_ring(report, cluster.source)
         yield from _check_packages(packages)
+
+
+def _check_cache_folder() -> Iterator[CheckResult]:
+    folder = cache_folder()
+    if os.path.exists(folder) and (problem := diagnose_folder(folder)):
+        text = f"results cannot be cached: {problem}. Set MR_CACHE_FOLDER to use another folder"
+        yield CheckResult(text, is_warning=True)
 
 
 def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:

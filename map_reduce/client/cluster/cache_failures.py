@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import os
 import tempfile
 import time
+from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -42,3 +44,16 @@ def describe_cache_failures(session: Session, since_s: float) -> str:
     if len(failures) > 1:
         return f"{len(failures)} nodes, such as {failures[0]}"
     return "".join(failures)
+
+
+def check_shared_cache(session: Session) -> Iterator[str]:
+    """Yield warnings if this machine or a node cannot use the cluster's shared cache folder."""
+    if not (folder := session.cluster.shared_cache_folder):
+        return
+    if not os.path.isdir(folder):
+        yield f"scripts on this machine cannot use the cache, because {folder} is missing here"
+    if failure := describe_cache_failures(session, time.monotonic()):
+        yield (
+            f"the cache cannot store all results ({failure}). Every node needs write access to "
+            "MR_SHARED_CACHE_FOLDER; under systemd, check ReadWritePaths="
+        )

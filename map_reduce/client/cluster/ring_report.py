@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from map_reduce.client.cluster.cache_failures import check_shared_cache
 from map_reduce.client.cluster.connect import open_cluster
 from map_reduce.dht.blocks.health import ArcHealth, BlocksHealth, count_block_copies
 from map_reduce.dht.blocks.transfer import is_acknowledged
@@ -85,7 +86,8 @@ def ring_report(address: str | None, certs: Path | None = None) -> RingReport:
     with open_cluster(address, certs) as session:
         discovered = find_cluster(address)
         start = discovered.addresses if discovered is not None else ()
-        return probe_bulk_ports(session, collect_ring_report(session, start))
+        report = probe_bulk_ports(session, collect_ring_report(session, start))
+        return replace(report, warnings=(*report.warnings, *check_shared_cache(session)))
 
 
 def probe_bulk_ports(session: Session, report: RingReport) -> RingReport:

@@ -241,7 +241,10 @@ class Records:
                 chosen = [*dict.fromkeys(chosen)]
         if not chosen:
             names = ", ".join(map(str, members)) or "no nodes"
-            raise Unreachable(f"none of {names} can store records, or none responded")
+            raise Unreachable(
+                f"none of {names} can store records, or none responded; "
+                "`map-reduce ring` shows whether their disks are full"
+            )
         return chosen[: self._members_max]
 
     def find_replicas(self, members: tuple[Member, ...]) -> dict[Member, Replica]:

@@ -16,7 +16,7 @@ from map_reduce.client.jobs.submission import SubmittedJob
 from map_reduce.dht.transport import peers
 from map_reduce.dht.transport.deadlines import ResponseTimeExtension
 from map_reduce.errors import ClusterError, JobLostError, NotListening, Refused, Unreachable
-from map_reduce.messages import Done, JobStatus, Ping, Progress
+from map_reduce.messages import Done, HealthProblem, JobStatus, NodeStatus, Ping, Progress
 from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import CLUSTER_SILENT_S, JOB_LOST_S, SLOW_S_MAX
 from map_reduce.server.configs import ClusterConfig
@@ -170,6 +170,14 @@ def wait_while_blocked(session, nodes, until_s):
         return BLOCKED if nodes.now_s < until_s else DONE
 
     wait(session, status)
+
+
+def test_warning_names_full_disks_of_running_nodes(session, nodes, caplog):
+    full = HealthProblem("records", "No space left on device")
+    nodes.call = lambda *_: NodeStatus(None, 1, 1, 0, 0, 0, (), None, (), "", "", problems=(full,))
+    wait_while_blocked(session, nodes, 2 * CLUSTER_SILENT_S)
+    (message,) = caplog.messages
+    assert f"{HERE}: No space left on device" in message
 
 
 def test_warning_does_not_suggest_restarting_slow_nodes(session, nodes, caplog):
