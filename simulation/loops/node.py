@@ -42,11 +42,13 @@ class LendingPool:
 
     Attributes:
         jobs: the jobs that have processes on this node. Those processes keep their models loaded.
+        is_disconnected: whether all calls on this node fail with connection errors.
     """
 
     def __init__(self, time: VirtualTime, slots: int, judges: Mapping[str, WorkerObserver]) -> None:
         self.time = time
         self.slots = slots
+        self.is_disconnected = False
         self.queue = FairQueue(time.now_s, 0, slots, slots + 1)
         self.workers: list[SimulatedWorker] = []
         self.jobs: set[str] = set()

@@ -75,6 +75,7 @@ class LoopPlan(EventPlan):
         delay_us_max: the maximum delay of a message.
         acts: the faults, each with the number of the affected node or script. A fault that has a
             duration is undone afterwards.
+        disconnected: the numbers of the nodes on which all calls fail with connection errors.
     """
 
     seed: int
@@ -82,6 +83,7 @@ class LoopPlan(EventPlan):
     scripts: tuple[ScriptPlan, ...]
     delay_us_max: int
     acts: tuple[PlanEvent, ...]
+    disconnected: tuple[int, ...] = ()
 
 
 def draw_plan(seed: int) -> LoopPlan:
@@ -93,7 +95,11 @@ def draw_plan(seed: int) -> LoopPlan:
     )
     acts = _draw_node_faults(draw, len(slots)) + _draw_script_faults(draw, len(scripts))
     acts.sort(key=lambda act: act.at_us)
-    return LoopPlan(seed, slots, scripts, draw.one_of((100, 20_000, 400_000)), tuple(acts))
+    delay_us_max = draw.one_of((100, 20_000, 400_000))
+    # Items are certain to succeed only if a connected node is available throughout.
+    is_calm = not acts and not any(loop.bad for script in scripts for loop in script.loops)
+    disconnected = (draw.below(len(slots)),) if is_calm and len(slots) > 1 else ()
+    return LoopPlan(seed, slots, scripts, delay_us_max, tuple(acts), disconnected)
 
 
 def _draw_script(draw: RandomStream, seed: int) -> ScriptPlan:

@@ -68,6 +68,7 @@ class _LoopPlanRun:
 
     def _start_node(self, number: int, slots: int) -> None:
         pool = LendingPool(self._time, slots, self._judges)
+        pool.is_disconnected = number in self._world.plan.disconnected
         self._world.nodes[number] = LendingNode(pool, self._folder / str(next(self._numbers)))
 
     def _announce(self, act: PlanEvent) -> None:

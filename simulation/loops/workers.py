@@ -10,7 +10,7 @@ from typing import Protocol
 from map_reduce.errors import BadPairError, MapError, WorkerDiedError
 from map_reduce.execution.loops.call_stream import IDLE_S_MAX
 from map_reduce.messages.call_streams import ItemAnswer, ItemOutcome, LaneAnswers
-from map_reduce.messages.calls import CallStatus
+from map_reduce.messages.calls import CallStatus, HeldRecords
 from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.tally import BadRecord, Suspect, Tally
 from map_reduce.messages.work import (
@@ -55,6 +55,7 @@ class SlotOwner(Protocol):
 
     time: VirtualTime
     queue: FairQueue
+    is_disconnected: bool
 
     def end(self, worker: SimulatedWorker, outcome: MapOutput | Failed) -> None: ...
 
@@ -157,7 +158,18 @@ class SimulatedBatch(LoopWorker):
 
     def _finish_item(self, number: int) -> None:
         flaw = self.plan.bad.get(number)
-        if flaw == CRASHES and number not in self._known:
+        if self.pool.is_disconnected:
+            record = number - self.first_index
+            failed = Failed(
+                _failure(MapError, number),
+                True,
+                suspect=_suspect(number, ""),
+                is_local=True,
+                record=record,
+                disconnected=(record,),
+            )
+            self.pool.end(self, failed)
+        elif flaw == CRASHES and number not in self._known:
             self.judge.record_failure(number)
             self.crash()
         elif flaw in (RAISES, EXHAUSTS) and self.order.skipping is None:
@@ -195,6 +207,8 @@ class SimulatedCallStream(LoopWorker):
         self._allowed_s = pool.time.now_s()
         self.in_flight: set[int] = set()
         self._link = task.calls
+        # The items that could not connect, and have one retry left.
+        self._held: tuple[int, ...] = ()
         self._started = 0
         self._queue: deque[int] = deque()
         # Admitted items are within the concurrency quota, and wait only for the rate limit.
@@ -226,11 +240,12 @@ class SimulatedCallStream(LoopWorker):
     def _report(self) -> None:
         self._work()
         if self.up:
-            in_flight = len(self.in_flight)
+            in_flight = len(self.in_flight) - len(self._held)
             waiting = len(self._admitted)
-            admitted = in_flight + waiting
+            admitted = len(self.in_flight) + waiting
             numbers = admitted, in_flight, waiting, admitted + len(self._queue), self._started
-            self._link.record_status(CallStatus(self.allowance, *numbers))
+            held = HeldRecords(() if in_flight or waiting else self._held, has_retry=True)
+            self._link.record_status(CallStatus(self.allowance, *numbers, held=held))
             self.later(REPORT_INTERVAL_S, self._report)
 
     def _work(self) -> None:
@@ -238,6 +253,7 @@ class SimulatedCallStream(LoopWorker):
             return
         self.allowance, self._allowed_s = self._link.take() or (self.allowance, self._allowed_s)
         is_ending = self._take_feeds()
+        self._apply_verdict()
         if (is_ending or self.task.is_preempted) and not self._is_closing:
             self._is_closing = True
             self._send_results()
@@ -249,6 +265,18 @@ class SimulatedCallStream(LoopWorker):
         is_done = self._is_closing and not self._admitted
         if not self.in_flight and (is_done or not self.has_lease or self.idle_s > IDLE_S_MAX):
             self.pool.end(self, MapOutput("", (), Counts(calls_started=self._started)))
+
+    def _apply_verdict(self) -> None:
+        """Fail the held items, either for good or so that they move to another node."""
+        verdict = self.allowance.verdict
+        if verdict is None or verdict.numbers != self._held:
+            return
+        self._held = ()
+        self._is_closing = True
+        for number in verdict.numbers:
+            self.in_flight.remove(number)
+            failed = Failed(_failure(MapError, number), False, is_moved=verdict.moves)
+            self._send_results((ItemAnswer(number, failed),))
 
     def _take_feeds(self) -> bool:
         """Process the script's pending messages, and return whether the stream must close."""
@@ -289,6 +317,9 @@ class SimulatedCallStream(LoopWorker):
         self._work()
 
     def _finish_call(self, number: int) -> None:
+        if self.pool.is_disconnected:
+            self._held += (number,)
+            return
         flaw = self.plan.bad.get(number)
         if flaw is not None:
             self.judge.record_failure(number)

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from map_reduce.counters import serve_call
 from map_reduce.execution.calls.backoff import choose_wait_s
 from map_reduce.execution.calls.function import ManagedFunction
-from map_reduce.execution.calls.held_calls import HeldCalls
+from map_reduce.execution.calls.held_calls import SPARE_RECORDS_MAX, HeldCalls
 from map_reduce.execution.calls.inline import ScriptInvoker
 from map_reduce.execution.calls.invocation import Invoker
 from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wide_error
@@ -91,7 +91,7 @@ class CallRunner:
         quota = self._allowance[0]
         # Read this before `_waiting`, so that a waiting record is never also counted as started.
         started = self._started
-        admitted = max(0, self._count_admitted())
+        admitted = max(0, len(self._admitted) - self._held.count_spare_records())
         return CallStatus(
             quota,
             admitted=admitted,
@@ -130,17 +130,14 @@ class CallRunner:
         """Handle an error that prevents any further calls."""
         raise NotImplementedError
 
-    def _count_admitted(self) -> int:
-        """Return the number of records that count against the quota."""
+    @property
+    def _has_quota(self) -> bool:
+        admitted = len(self._admitted)
         # Further records show whether the node works. Do not try them if the job is probably about
         # to fail because its service is down.
         if self._can_move and (self._skips or self._held.last_success):
-            return len(self._admitted) - self._held.count_spare_records()
-        return len(self._admitted)
-
-    @property
-    def _has_quota(self) -> bool:
-        return self._count_admitted() < min(self._allowance[0].calls, self._calls_max)
+            admitted -= min(SPARE_RECORDS_MAX, self._held.count_spare_records())
+        return admitted < min(self._allowance[0].calls, self._calls_max)
 
     async def _await_change(self, timeout_s: float = CHECK_S) -> None:
         """Let the calls run until :meth:`wake` is called or ``timeout_s`` has passed."""
@@ -190,7 +187,7 @@ class CallRunner:
 
     async def _complete(self, call: RecordCall) -> bool:
         """Run a record's calls until it has an outcome. Return False if the runner stops first."""
-        return await self._call(call, lambda _: False, can_move=self._can_move)
+        return await self._call(call, lambda _: False, can_move=not call.is_moved)
 
     async def _call(
         self,
@@ -205,7 +202,6 @@ class CallRunner:
         collect_printed(call.printed)
         CALL_NUMBER.set(call.number)
         calls_max = 1 if managed.retry is None else managed.retry.attempts
-        can_move &= not call.is_moved
         for number in itertools.count(1):
             await self._await_rate_limit(call, number - 1)
             if self._is_ending or self._tracker.is_stopped:
@@ -240,7 +236,8 @@ class CallRunner:
                 if not self._failures.first_retried:
                     self._failures += Failures(first_retried=call.describe_error())
                 await asyncio.sleep(wait_s)
-            if is_disconnected and can_move and (wait_s is None or number + 1 == calls_max):
+            is_last_chance = wait_s is None or number + 1 == calls_max
+            if is_disconnected and is_last_chance and can_move and self._can_move:
                 can_move = False
                 self.wake()
                 moved = await self._held.hold(call.number, started, has_retry=wait_s is not None)

@@ -196,8 +196,12 @@ class Dispatcher(CallRunner):
         batch.size_bytes += subset.size_bytes
 
     def _deliver(self, call: RecordCall) -> None:
-        for row in call.to_rows():
+        rows = call.to_rows()
+        for row in rows:
             self._journal.add(row)
+        # Another node would repeat a successful call whose result is not journaled.
+        if not (rows or call.is_restored) and call.error is None:
+            self._can_move = False
         if call.error is not None and (self._rules.stops_at_error or is_job_wide_error(call.error)):
             self._is_admitting = False
         if not isinstance(call.error, CallsMovedError):

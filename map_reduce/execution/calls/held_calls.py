@@ -37,7 +37,7 @@ class HeldCalls:
 
     def count_spare_records(self) -> int:
         """Return how many held records can lend their quota, as they will make no more calls."""
-        return min(SPARE_RECORDS_MAX, sum(not hold.has_retry for hold in [*self._holds.values()]))
+        return sum(not hold.has_retry for hold in [*self._holds.values()])
 
     def describe(self, admitted: int) -> HeldRecords:
         """Return the held records if the attempt has no other admitted records."""

@@ -82,6 +82,11 @@ class CallStage:
         return min(slots, self.limits.concurrency or slots)
 
     @property
+    def _can_move(self) -> bool:
+        """Whether records that cannot connect can move to another node."""
+        return self._can_change and len([*self._nodes.list_eligible_nodes(False)]) > 1
+
+    @property
     def _is_limited_and_streaming(self) -> bool:
         """Whether the stage has a concurrency limit, and streams its results to a loop."""
         return self._ledger.stage.has_partial_outputs and self._ledger.stage.has_loop
@@ -105,7 +110,9 @@ class CallStage:
         This applies only to stages that have a concurrency limit and do not use short tasks.
         """
         if self.limits.concurrency and not self.has_short_tasks:
-            divide_among_attempts(self._ledger, max(1, self._concurrent_attempts))
+            # Only a second node's calls can show that the first node is disconnected.
+            tasks_min = 2 if self._can_move else 1
+            divide_among_attempts(self._ledger, max(1, self._concurrent_attempts), tasks_min)
 
     def take_over(self, calls_reserved: int, now_s: float) -> None:
         """Resume with the running attempts and committed tasks of a previous master."""
@@ -144,7 +151,7 @@ class CallStage:
         if self.budget is not None and not self.budget.is_ready:
             return 0
         nodes = self._nodes.with_capacity(readers_only=False, queueing=False)
-        free_slots = sum(-node.queued for node in nodes)
+        free_slots = sum(-node.queued for node in nodes if not self._nodes.is_replaced(node))
         return max(0, min(tasks, free_slots, self._concurrent_attempts - len(self._attempts)))
 
     def start_attempt(
@@ -159,14 +166,13 @@ class CallStage:
         allowance = self.shares.start_attempt(id_, openings, now_s, total)
         tokens = () if self._spec.cache is None else self._spec.cache.tokens
         is_repeat = task.is_repeat or self._is_taken_over
-        can_move = self._can_change and len([*self._nodes.list_eligible_nodes(False)]) > 1
         calls = CallWork(
             self.limits,
             allowance,
             is_repeat,
             tokens,
             self._spec.name,
-            can_move=can_move,
+            can_move=self._can_move,
             moved=tuple(task.moved),
         )
         if (

@@ -42,6 +42,15 @@ class CircuitBreaker:
             outages=self._total.outages + streak.outages - known.outages,
         )
 
+    def retract(self, attempt: AttemptId) -> None:
+        """Stop counting an attempt's failures, because its successor will report them again."""
+        known = self._running.pop(attempt, _NO_STREAK)
+        self._total = replace(
+            self._total,
+            failures=max(0, self._total.failures - known.failures),
+            outages=max(0, self._total.outages - known.outages),
+        )
+
     def forget(self, attempt: AttemptId) -> None:
         """Stop tracking a finished attempt. Its failures still count."""
         self._running.pop(attempt, None)

@@ -9,7 +9,8 @@ record has a fixed number of calls, so workers *hold* such records
   succeeds.
 
 A record moves at most once. If records that could not connect succeed elsewhere, and their node has
-still had no success, that node is *excluded*: it gets no tasks while other nodes can run them.
+still had no success, that node is *excluded*: while other nodes remain, it only gets tasks that
+have failed elsewhere.
 
 None of this state is stored. A new master collects it again.
 """
@@ -120,9 +121,9 @@ class Connectivity:
         node = attempt.node
         better = []
         for other in self._nodes.list_eligible_nodes(attempt.task.readers_only):
-            fails_less = other.connection_errors < node.connection_errors or not node.has_succeeded
+            fails_less = other.connection_errors < SUSPECT_ERRORS or not node.has_succeeded
             is_better = not other.connection_errors or (other.has_succeeded and fails_less)
-            if is_better and other is not node:
+            if is_better and other is not node and not other.is_excluded:
                 better.append(other)
         return better
 

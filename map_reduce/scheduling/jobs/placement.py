@@ -165,7 +165,7 @@ class NodeTable:
             candidates += self._groups[_SPARE + True]
             if not readers_only:
                 candidates += self._groups[_SPARE]
-        return [*filter(self._is_usable, candidates)]
+        return candidates
 
     def list_active_nodes(self) -> Iterator[NodeState]:
         """Return all nodes that have slots and are not in backoff, even if they are full."""
@@ -173,14 +173,13 @@ class NodeTable:
 
     def list_eligible_nodes(self, readers_only: bool) -> Iterator[NodeState]:
         """Return all nodes that could run a task, even if they are full or in backoff."""
-        return (node for node in filter(self._is_usable, self) if node.reader or not readers_only)
+        return (node for node in self if node.slots > 0 and (node.reader or not readers_only))
 
-    def _is_usable(self, node: NodeState) -> bool:
-        """Return whether a node can get tasks. An excluded node can if no other can replace it."""
-        is_replaced = node.is_excluded and any(
-            other.slots and not other.is_excluded and other.reader >= node.reader for other in self
+    def is_replaced(self, node: NodeState) -> bool:
+        """Return whether a node is excluded, and another node can run its tasks."""
+        return node.is_excluded and not all(
+            other.is_excluded for other in self.list_eligible_nodes(node.reader)
         )
-        return node.slots > 0 and not is_replaced
 
     def _move(self, node: NodeState, group: int) -> None:
         if node.group != _NOWHERE:

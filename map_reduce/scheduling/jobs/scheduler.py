@@ -854,6 +854,8 @@ class JobScheduler:
             self.calls.record_output(attempt, outcome, event.pieces, self._now_s)
         elif self.calls is not None and isinstance(outcome, Failed):
             self.calls.record_failure(attempt, outcome.calls_started)
+            if outcome.is_moved:
+                self.calls.breaker.retract(attempt.id)
         kind = "failed" if isinstance(outcome, Failed) else task.phase
         self._drop(attempt, kind=kind, is_over=True)
         self.nodes.wake(attempt.node)

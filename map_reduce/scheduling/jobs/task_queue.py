@@ -138,6 +138,8 @@ class TaskQueue:
         for needs, queue in self._restricted.items():
             if needs.is_satisfied_by(node, nodes):
                 return queue
+        if nodes.is_replaced(node):
+            return deque()
         return self._readers if self._readers and node.reader else self._anywhere
 
 

@@ -210,7 +210,7 @@ class BatchScheduler(LoopScheduler):
 
     def _fill_free_slots(self) -> None:
         """Withdraw a queued attempt for each free slot, so that its task can move there."""
-        free = [node for node in self.list_eligible_nodes() if node.queued < 0]
+        free = [node for node in self.nodes.values() if node.queued < 0 and not node.is_excluded]
         free_slots = -sum(node.queued for node in free if node.rest_until_s <= self._now_s())
         if not free_slots:
             return

@@ -427,7 +427,7 @@ class CallStreamScheduler(LoopScheduler):
             self._reserve()
             total = None if budget is None else budget.start_attempt(id_, openings)
             allowance = self._quotas.start_attempt(id_, openings, now_s, total)
-            can_move = len(self.list_eligible_nodes()) + len(self.pending_nodes) > 1
+            can_move = len(self.nodes) + len(self.pending_nodes) > 1
             work = LaneWork(
                 CallWork(self._limits, allowance, label=self._settings.label, can_move=can_move),
                 self._has_cached_results,
@@ -466,6 +466,10 @@ class CallStreamScheduler(LoopScheduler):
         task = self.ledger.peek()
         needs_items = lane.takes_items and len(lane.items) == len(held.numbers)
         if needs_items and task and self._choose_stream(task, {lane: self._count_capacity(lane)}):
+            return None
+        # A stream that is about to open can show that another node works.
+        if task and not held.has_retry and self._count_missing_streams(task):
+            self._streams_allowed = math.inf
             return None
         return self._retries.connectivity.record_status(lane.attempt, lane.status, self._now_s())
 

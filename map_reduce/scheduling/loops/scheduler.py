@@ -138,8 +138,7 @@ class LoopScheduler:
         raise NotImplementedError
 
     def list_eligible_nodes(self, readers_only: bool = False) -> list[NodeState]:
-        nodes = [*self.nodes.values()]
-        return [node for node in nodes if not node.is_excluded] or nodes
+        return [*self.nodes.values()]
 
     def add(self, *batches: LoopBatch) -> None:
         for batch in batches:
@@ -257,6 +256,7 @@ class LoopScheduler:
         if task.avoid:
             nodes = [node for node in nodes if node.member not in task.unfit] or nodes
             nodes = [node for node in nodes if node.member not in task.avoid] or nodes
+        nodes = [node for node in nodes if not node.is_excluded] or nodes
         return [node for node in nodes if node.rest_until_s <= now_s] or nodes
 
     def _begin(
