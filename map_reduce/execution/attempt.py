@@ -276,7 +276,7 @@ class _Attempt:
         self._skipping = order.skipping
         is_traced = order.careful or bool(order.skipping and order.skipping.known)
         self._singly_from = math.inf if order.search is None else order.search.first
-        if order.skipping is not None and order.skipping.isolates:
+        if order.skipping is not None and order.skipping.broken_workers:
             is_traced = True
             self._singly_from = 0
         keeps_batches = functions.has_batches and self._singly_from > 0

@@ -29,7 +29,7 @@ _BREAKING = (
     rf"{_UNUSABLE}|closed the connection|(lost|terminating) connection|server has gone away"
     r"|connection (is |was )?(lost|dropped|broken|reset|not open|not available)|not connected"
     r"|no connection to the server|SSL SYSCALL|Communication link failure|BrokenPipeError"
-    r"|^InterfaceError$|(CUDA|HIP|cuDNN|NCCL)[ _]?(runtime )?error(?!.*(out.of.memory|alloc))"
+    r"|^InterfaceError\s*\Z|(CUDA|HIP|cuDNN|NCCL)[ _]?(runtime )?error(?!.*(out.of.memory|alloc))"
     r"|device-side assert|illegal memory access"
 )
 """Errors that can persist for the rest of a process's life."""
@@ -51,7 +51,7 @@ def _matches(pattern: str, error: BaseException | None) -> bool:
         if isinstance(cause, OSError) and not PROCESS.holds_values:
             continue
         text = "\n".join(part for part in (name, *cause.args) if type(part) is str)
-        if re.search(pattern, text, re.IGNORECASE | re.MULTILINE):
+        if re.search(pattern, text, re.IGNORECASE):
             return True
     return False
 

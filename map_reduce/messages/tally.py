@@ -103,6 +103,8 @@ class Failures(msgspec.Struct, frozen=True, array_like=True):
 class Suspect(msgspec.Struct, frozen=True, array_like=True):
     """The record (phase "map") or key (phase "reduce") at which an attempt failed.
 
+    Phase "item" identifies one item of a batch (``execution/skipping/batch_search.py``).
+
     Attributes:
         position: the line or item number, or the key's hash. It is the same in every attempt at the
             task.
@@ -142,7 +144,8 @@ class Skipping(msgspec.Struct, frozen=True, array_like=True):
         keeps_output: whether the attempt may return an output that is ``unconfirmed``.
         probe: if not empty, the attempt maps only the records with these numbers in the split, and
             produces no output (``execution/skipping/probe.py``).
-        isolates: whether to process records one by one, to find the record that breaks workers.
+        broken_workers: the number of earlier attempts that failed in a broken worker. If there are
+            any, records are processed one by one, to find the record that breaks workers.
     """
 
     left: int = -1
@@ -152,7 +155,7 @@ class Skipping(msgspec.Struct, frozen=True, array_like=True):
     lists_positions: bool = False
     keeps_output: bool = False
     probe: tuple[int, ...] = ()
-    isolates: bool = False
+    broken_workers: int = 0
 
 
 class StepFigures(msgspec.Struct, frozen=True, array_like=True, gc=False):

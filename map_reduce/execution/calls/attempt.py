@@ -48,13 +48,14 @@ from map_reduce.execution.error_text import format_error, sanitize_text
 from map_reduce.execution.failures import CallsMovedError, UserCodeFailure
 from map_reduce.execution.placed import without_place
 from map_reduce.execution.progress import ProgressTracker
-from map_reduce.execution.skipping.batch_search import BadItemSearch
+from map_reduce.execution.skipping.batch_search import BadItemSearch, CulpritSearch
 from map_reduce.execution.skipping.record_steps import SEPARATION_HINT
 from map_reduce.execution.worker_health import HEALTH
 from map_reduce.fingerprints.stage_items import StageDigester
 from map_reduce.messages.calls import FailureStreak
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import count_split_records
+from map_reduce.messages.tally import Skipping
 from map_reduce.messages.work import MapOutput, MapWork, StartAttempt
 from map_reduce.util.job_local import JobLocal, is_in_script
 from map_reduce.util.user_warnings import Warnings, context_for_warnings, join_warnings, warn
@@ -140,9 +141,11 @@ class AttemptCalls:
         self._is_serial = is_in_script() or not self._calls.limits.concurrency
         self._serial_calls = math.inf if self._is_serial else 0
         is_traced = order.careful and order.attempt.number >= TRACED_ATTEMPT
-        isolates = order.skipping is not None and order.skipping.isolates
-        if (is_traced or isolates) and not self._is_serial:
-            self._serial_calls = 4 * self._calls.limits.concurrency
+        skipping = order.skipping or Skipping()
+        self._known_bad = {bad.position for bad in skipping.known if bad.phase == "map"}
+        self._culprits = CulpritSearch(skipping, self._calls.limits.concurrency)
+        if (is_traced or skipping.broken_workers) and not self._is_serial:
+            self._serial_calls = 4 * self._calls.limits.concurrency + skipping.broken_workers
         self._buffer = ReorderBuffer(math.inf if self._serial_calls else -1)
         self._thread_id = threading.get_ident()
         # The error of the last record, or the errors of the items in the last batch.
@@ -217,6 +220,7 @@ class AttemptCalls:
             try:
                 yield
             except UserCodeFailure as failure:
+                failure.culprit = self._culprits.culprit or failure.culprit
                 self._mark_if_final(failure)
                 raise
 
@@ -232,7 +236,7 @@ class AttemptCalls:
         )
         invoker = ScriptInvoker(self._buffer.hand_over) if is_in_script() else _state.invoker
         parts = invoker, _state.pacer, self._journal, self._buffer, _state.search
-        return Dispatcher(self._managed, rules, self._tracker, *parts)
+        return Dispatcher(self._managed, rules, self._tracker, *parts, self._culprits)
 
     def _restore_groups(self, earlier: CallOutcomeRestorer) -> RecordGroups:
         """Yield the attempt's records in groups, with any earlier outcomes restored."""
@@ -274,8 +278,6 @@ class AttemptCalls:
         its own.
         """
         work = self._work
-        skipping = self._order.skipping
-        known_bad = {suspect.position for suspect in skipping.known} if skipping else set()
         look_back = LOOK_BACK_RECORDS if self._calls.limits.cache_key else 0
         before: deque[tuple[Batch, int]] = deque(maxlen=look_back)
         for batch in read_batches(work.split, self._local.split):
@@ -284,7 +286,7 @@ class AttemptCalls:
                     return
                 if number < work.first:
                     before.append((batch, index))
-                elif number not in known_bad:
+                elif number not in self._known_bad:
                     origin = record_origin(work.split, batch, index)
                     while before:
                         passed, at = before.popleft()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Executor
 from typing import NamedTuple
 
@@ -25,7 +25,12 @@ from map_reduce.execution.calls.read_ahead import ReadAhead, RecordGroups
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
 from map_reduce.execution.failures import CallsMovedError
 from map_reduce.execution.progress import ProgressTracker
-from map_reduce.execution.skipping.batch_search import BadItemSearch
+from map_reduce.execution.skipping.batch_search import (
+    BadItemSearch,
+    CulpritSearch,
+    check_failed_batch,
+)
+from map_reduce.execution.worker_health import HEALTH
 from map_reduce.messages.calls import Allowance
 from map_reduce.messages.tally import Failures
 
@@ -66,6 +71,7 @@ class Dispatcher(CallRunner):
         journal: JournalWriter,
         buffer: ReorderBuffer,
         search: BadItemSearch,
+        culprits: CulpritSearch,
     ) -> None:
         super().__init__(
             managed,
@@ -81,6 +87,7 @@ class Dispatcher(CallRunner):
         self._journal = journal
         self._buffer = buffer
         self._search = search
+        self._culprits = culprits
         self._unread = rules.records
         self._is_admitting = True
 
@@ -169,22 +176,42 @@ class Dispatcher(CallRunner):
             self._deliver(call)
 
     async def _complete(self, call: RecordCall) -> bool:
+        if not isinstance(call, BatchCall) or self._rules.stops_at_error:
+            return await super()._complete(call)
+        if self._culprits.omit_known(call):
+            return True
+        # Do not search for a bad item if ``calls_max`` is set, because the search could use up the
+        # calls that later batches need.
+        can_search = self._rules.allowance.total is None and not self._managed.fails_whole
+        if can_search and self._culprits.batches_left:
+            subsets = self._culprits.iter_single_calls(call)
+            return await self._call_subsets(call, subsets, lambda _: False)
         if not await super()._complete(call):
             return False
-        if not isinstance(call, BatchCall) or self._rules.stops_at_error:
-            return True
         if call.error is None:
             self._search.failed_probes = 0
         elif not self._managed.fails_whole and self._search.can_blame_item(call.raised):
-            # Do not search for the bad item if ``calls_max`` is set, because the search could use
-            # up the calls that later batches need.
-            if self._rules.allowance.total is None:
-                for subset in self._search.iter_subset_calls(call):
-                    # Do not retry a bad item, because the whole batch has already been retried.
-                    if not await self._call(subset, self._search.can_blame_item):
-                        return False
-                    self._journal_partial_results(subset, call)
+            if can_search:
+                subsets = self._search.iter_subset_calls(call)
+                # Do not retry a bad item, because the whole batch has already been retried.
+                if not await self._call_subsets(call, subsets, self._search.can_blame_item):
+                    return False
             call.keep_good_parts()
+        if can_search and call.error is not None and HEALTH.is_tracked:
+            check_failed_batch(call)
+        return True
+
+    async def _call_subsets(
+        self,
+        batch: BatchCall,
+        subsets: Iterator[BatchCall],
+        needs_no_retry: Callable[[BaseException], bool],
+    ) -> bool:
+        """Run the calls for subsets of a batch. Return False if the runner stops first."""
+        for subset in subsets:
+            if not await self._call(subset, needs_no_retry):
+                return False
+            self._journal_partial_results(subset, batch)
         return True
 
     def _journal_partial_results(self, subset: BatchCall, batch: BatchCall) -> None:

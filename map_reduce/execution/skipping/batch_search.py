@@ -11,10 +11,15 @@ import math
 from collections.abc import Iterator
 
 from map_reduce.calls import Retry
+from map_reduce.errors import MapError
 from map_reduce.execution.calls.batch_calls import BatchCall
+from map_reduce.execution.calls.function import FailedItem
 from map_reduce.execution.calls.outages import looks_like_outage
-from map_reduce.execution.calls.outcomes import RecordCall, is_final
+from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wide_error
 from map_reduce.execution.error_text import exception_chain
+from map_reduce.execution.failures import RecordLocation, UserCodeFailure
+from map_reduce.execution.worker_health import HEALTH, can_break_worker
+from map_reduce.messages.tally import Skipping
 
 BATCH_PROBES_MAX = 4
 
@@ -76,3 +81,60 @@ class BadItemSearch:
             yield call
             if len(half) > 1 and self.can_blame_item(call.raised):
                 yield from self._bisect_batch(batch, half)
+
+
+class CulpritSearch:
+    """Finds the item of a batch that breaks workers, which takes several attempts.
+
+    The first attempt fails at the batch. The second calls single items until one breaks its worker.
+    Later attempts omit that item.
+
+    Attributes:
+        batches_left: the number of batches whose items still have to be called one by one.
+        culprit: the failure of the item that can have broken this worker.
+    """
+
+    def __init__(self, skipping: Skipping, concurrency: int) -> None:
+        self.batches_left = skipping.broken_workers + concurrency if skipping.broken_workers else 0
+        self.culprit: UserCodeFailure | None = None
+        self._known = {one.position: one.bad for one in skipping.known if one.phase == "item"}
+
+    def omit_known(self, batch: BatchCall) -> bool:
+        """Fail the items that broke earlier workers. Return True if no other items remain."""
+        if not self._known:
+            return False
+        for index, part in enumerate(batch.parts):
+            if bad := self._known.get(_item_position(batch, index)):
+                part.set_substitute_result(FailedItem(MapError(bad.error)))
+        return batch.restrict_to([part for part in batch.missing if not part.is_restored])
+
+    def iter_single_calls(self, batch: BatchCall) -> Iterator[BatchCall]:
+        """Yield a call for each missing item. Complete each call before taking the next."""
+        self.batches_left -= 1
+        for part in batch.missing:
+            call = batch.select([part])
+            yield call
+            if call.error is None:
+                continue
+            if not is_job_wide_error(call.error):
+                HEALTH.record_failure(call.error)
+            if call.raised is None or is_job_wide_error(call.error):
+                batch.error = call.error
+                return
+            position = _item_position(batch, batch.parts.index(part))
+            location = RecordLocation("item", position, "an item of a batch", "")
+            self.culprit = UserCodeFailure(MapError, "", original=call.error, location=location)
+        batch.restrict_to([])
+
+
+def check_failed_batch(batch: BatchCall) -> None:
+    """Make a batch's failure inconclusive if one of its items can have broken the worker."""
+    for part in batch.missing:
+        if type(part.result) is FailedItem and can_break_worker(part.result.error):
+            batch.error = part.result.error
+            HEALTH.record_failure(batch.error, is_alone=False)
+            return
+
+
+def _item_position(batch: BatchCall, index: int) -> int:
+    return batch.number << 32 | index

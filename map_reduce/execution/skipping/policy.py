@@ -233,6 +233,9 @@ class BadRecordFilter:
         if HEALTH.is_inconclusive(failure.original):
             failure.culprit = culprit
             return False
+        # Blaming a batch for one bad item would lose the batch's good items.
+        if failure.is_separated and not self.can_repeat:
+            return True
         if not (HEALTH.is_broken and culprit and can_break_worker(culprit.original)):
             self.doubts.culprit = failure
         return True

@@ -219,7 +219,7 @@ class RetryPolicy:
             task.known_bad,
             tuple(sorted(confirmed)),
             any(other is not node for other in self._nodes.list_eligible_nodes(task.readers_only)),
-            isolates=task.broken_workers > 0,
+            broken_workers=task.broken_workers,
         )
 
     def check_limits(self, ledger: Ledger) -> Failure | None:
