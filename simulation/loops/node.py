@@ -28,6 +28,7 @@ from map_reduce.workers.interface import Assignment, WorkerPool, matches
 from map_reduce.workers.pool.fair_queue import FairQueue
 from map_reduce.workers.pool.pool import SHARES_CHECK_S
 from simulation.loops.workers import (
+    LoopWorker,
     SimulatedBatch,
     SimulatedCallStream,
     SimulatedWorker,
@@ -61,7 +62,7 @@ class LendingPool:
     def submit(self, task: Assignment) -> None:
         task.number = next(self._numbers)
         self.jobs.add(task.order.attempt.job_id)
-        if self.queue.running < self.slots and self.queue.has_capacity(task.job):
+        if self.queue.running < self.slots and self.queue.can_bypass(task.job):
             self.queue.mark_running(task)
             self._start(task)
         else:
@@ -108,6 +109,16 @@ class LendingPool:
             work = MapWork(InlineItems(b"", 1, 0, False), 1)
             order = StartAttempt(id_, 1, NO_MASTER, functions, work, TaskRules(), False)
             self.submit(Assignment(order, LocalInput(), _ignore))
+
+    def kill_crowded_worker(self) -> None:
+        """Kill a loop's worker, as the OOM guard does, if several are running."""
+        workers = [worker for worker in self.workers if isinstance(worker, LoopWorker)]
+        if len(workers) > 1:
+            victim = workers[-1]
+            self.queue.record_kill(victim.task, by_guard=True, was_crowded=True, is_severe=True)
+            victim.crash(is_killed=True, was_crowded=True)
+            if not self._is_watched:
+                self._enforce_shares()
 
     def close(self) -> None:
         for job_id in sorted(self.jobs):

@@ -18,6 +18,7 @@ CUT_OFF = "a node is cut off"
 JOINS = "a node joins"
 PREEMPTS = "another job takes slots"
 KILLS = "a worker is killed"
+CROWDS = "a node has memory for only one worker"
 NODE_FAULTS = DIES, CUT_OFF, JOINS, PREEMPTS
 
 KILLED = "a script is killed"
@@ -94,6 +95,10 @@ def draw_plan(seed: int) -> LoopPlan:
         _draw_script(draw, seed + number) for number in range(draw.one_of((1, 1, 1, 2)))
     )
     acts = _draw_node_faults(draw, len(slots)) + _draw_script_faults(draw, len(scripts))
+    memory = RandomStream(seed, "memory")
+    if memory.chance(0.15):
+        node = memory.below(len(slots))
+        acts.append(PlanEvent(memory.below(SECOND_US), CROWDS, (node,), 10 * SECOND_US))
     acts.sort(key=lambda act: act.at_us)
     delay_us_max = draw.one_of((100, 20_000, 400_000))
     # Items are certain to succeed only if a connected node is available throughout.

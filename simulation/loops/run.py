@@ -17,6 +17,7 @@ from simulation.loops.node import LendingNode, LendingPool
 from simulation.loops.plan import (
     ABANDONS,
     CANCELLED,
+    CROWDS,
     DIES,
     JOINS,
     KILLED,
@@ -90,6 +91,11 @@ class _LoopPlanRun:
             workers = [worker for worker in node.pool.workers if isinstance(worker, LoopWorker)]
             for worker in workers[:1]:
                 worker.crash(is_killed=True)
+        elif act.kind == CROWDS:
+            # A lowered limit can delay errors for as long as it lasts.
+            world.calm_s = RUN_S_MAX
+            for delay_us in range(0, act.duration_us, SECOND_US // 5):
+                time.at(delay_us, None, node.pool.kill_crowded_worker)
         elif act.kind == PREEMPTS:
             job_id = f"job{next(self._numbers)}"
             node.pool.add_other_job(job_id, world.draw.within(1, node.pool.slots))

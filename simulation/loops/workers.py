@@ -94,15 +94,18 @@ class LoopWorker(SimulatedWorker):
         """The lowest number among the items that this attempt is working on, or None."""
         raise NotImplementedError
 
-    def crash(self, *, is_killed: bool = False) -> None:
+    def crash(self, *, is_killed: bool = False, was_crowded: bool = False) -> None:
         failure = Failure(WorkerDiedError.__name__, f"item {self.current} ")
         if not self.order.careful or self.current is None:
-            self.pool.end(self, Failed(failure, True))
+            self.pool.end(self, Failed(failure, True, was_crowded=was_crowded))
             return
         suspect = _suspect(self.current, failure.kind, sure=not is_killed)
         is_local = self.order.skipping is not None
         record = self.current - self.first_index
-        self.pool.end(self, Failed(failure, True, (), suspect, is_local, record=record))
+        failed = Failed(
+            failure, True, (), suspect, is_local, record=record, was_crowded=was_crowded
+        )
+        self.pool.end(self, failed)
 
     def _encode(self, number: int) -> bytes:
         width = LARGE_RESULT_BYTES if number in self.plan.large_results else 0
