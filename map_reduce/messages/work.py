@@ -595,7 +595,7 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
         lacks_files: whether ``checks_files`` found files missing, so that no record was read.
         was_crowded: whether the worker was killed while other workers held significant memory.
         lacked_memory: whether the worker was killed, and its node assumes that memory ran out.
-        records_done: the number of records that a killed worker had reported as processed.
+        records_max: if many records together filled the worker's memory, the number that fit.
         is_worker_broken: whether another record's error can have caused the failure. ``suspect`` is
             then that other record, if it is known (``execution/worker_health.py``).
         disconnected: the numbers in their split of records that failed with connection errors.
@@ -614,7 +614,7 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     lacks_files: bool = False
     was_crowded: bool = False
     lacked_memory: bool = False
-    records_done: Count = 0
+    records_max: Count = 0
     is_worker_broken: bool = False
     disconnected: tuple[int, ...] = ()
     is_moved: bool = False

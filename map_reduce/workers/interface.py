@@ -137,6 +137,8 @@ class Assignment(msgspec.Struct, eq=False):
         entries: the names of the cache entries produced so far. Only tracked for traced attempts.
         next_order: set if a new process has to search one of the attempt's batches for a bad
             record.
+        memory_samples: the worker's memory usage in bytes at each report of further records. Only
+            tracked for traced attempts.
         is_check: whether the attempt is part of a job's submission rather than one of its tasks.
     """
 
@@ -162,6 +164,7 @@ class Assignment(msgspec.Struct, eq=False):
     rest: Rest | None = None
     entries: set[str] = msgspec.field(default_factory=set)
     next_order: StartAttempt | None = None
+    memory_samples: list[int] = msgspec.field(default_factory=list)
     is_check: bool = False
     job: JobKey = JobKey("", b"")
 

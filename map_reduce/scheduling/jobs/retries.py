@@ -16,6 +16,7 @@ The task is either retried, possibly skipping an input record, or it fails::
     calls that cannot connect from one node               moved (``connectivity.py``)
     transient error (OSError, MemoryError)                retried, up to attempts_max
     worker killed while others held the memory            retried, without counting as a failure
+    worker killed after a memory leak                     the same, as several shorter tasks
     worker killed or crashed                              retried, up to attempts_max
     an earlier error has broken the worker                retried record by record; no failure
                                                           is counted, and the culprit is skipped
@@ -68,9 +69,9 @@ An outage of a database can break all workers of a cluster at the same time.
 """
 
 CROWDED_KILLS_MAX = 8
-"""Maximum number of a task's attempts whose deaths are blamed on other workers' memory usage.
+"""Maximum number of a task's attempts whose deaths are blamed on other records' memory usage.
 
-The limit is reached only if the node cannot run the task alone, because other tasks never finish.
+The limit is reached if the task cannot be shortened, or if other tasks never let it run alone.
 """
 
 MEMORY_WARNING_SUBJECT = "memory pressure"
@@ -119,7 +120,7 @@ class RetryPolicy:
         if failed.is_moved:
             return None
         self.warn_if_crowded(attempt.node, failed)
-        if failed.was_crowded and task.crowded_kills < CROWDED_KILLS_MAX:
+        if (failed.was_crowded or failed.records_max) and task.crowded_kills < CROWDED_KILLS_MAX:
             task.crowded_kills += 1
             return None
         if not failed.retry:
@@ -262,14 +263,6 @@ class RetryPolicy:
         many = f"{count} {noun} cannot be processed"
         limit = f"at most {self._rules.skips_max} may be"
         return make_skip_limit_failure(f"{many}, and {limit}", [*tally.shown().skipped, *known])
-
-
-def count_records_that_fit(failed: Failed) -> int:
-    """Return the number of records to which a task's retry should be shortened, or 0 to keep all.
-
-    A function that leaks memory would otherwise be killed at the same good record every time.
-    """
-    return failed.records_done * 3 // 4 if failed.lacked_memory else 0
 
 
 def should_skip(task: Task, suspect: Suspect) -> bool:

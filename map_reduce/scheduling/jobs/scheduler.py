@@ -154,7 +154,7 @@ from map_reduce.scheduling.jobs.losses import LossTracker
 from map_reduce.scheduling.jobs.partitioning import PARTITIONS_PER_SLOT, REDUCE_TASKS_PER_SLOT
 from map_reduce.scheduling.jobs.placement import NodeTable
 from map_reduce.scheduling.jobs.progress import ProgressCounter
-from map_reduce.scheduling.jobs.retries import RetryPolicy, count_records_that_fit
+from map_reduce.scheduling.jobs.retries import RetryPolicy
 from map_reduce.scheduling.jobs.running import RunningAttempts
 from map_reduce.scheduling.jobs.speculation import BackupPolicy, IdleNodes, choose_new_node
 from map_reduce.scheduling.jobs.stall_timeout import StallTimeout
@@ -983,7 +983,7 @@ class JobScheduler:
         if outcome.lost_sources and isinstance(task, ReduceTask):
             self._on_sources_lost(attempt, outcome.lost_sources)
         elif (failure := self.retry_policy.verdict(attempt, outcome)) is None:
-            self.divider.shorten_retry(task, count_records_that_fit(outcome), self.map_queue)
+            self.divider.shorten_retry(task, outcome.records_max, self.map_queue)
             self.commits.failed(task, self._now_s)
             self._requeue(task)
         elif self.stream and isinstance(task, MapTask) and self.stream.postpone_failure(failure):

@@ -173,7 +173,7 @@ class Task(msgspec.Struct, eq=False):
     known_bad: tuple[Suspect, ...] = ()
     # Number of attempts and outputs that were lost for reasons unrelated to the task.
     losses: int = 0
-    # Number of attempts that were killed while other workers held the memory.
+    # Number of attempts that were killed while other workers or records held the memory.
     crowded_kills: int = 0
     # Nodes that get the task only if no other node is available.
     avoid: frozenset[Member] = frozenset()

@@ -43,7 +43,6 @@ from map_reduce.messages.work import (
     MapWork,
     Rest,
 )
-from map_reduce.scheduling.jobs.retries import count_records_that_fit
 from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, NodeState
 from map_reduce.scheduling.loops.pending_errors import URGENT_WAIT_S
 from map_reduce.scheduling.loops.scheduler import LoopScheduler, LoopSettings
@@ -319,7 +318,7 @@ class BatchScheduler(LoopScheduler):
             if self._settings.sends_early_results:
                 self._split_after_skipped(task)
             if not task.attempts:
-                self.ledger.divide(task, task.first + count_records_that_fit(failed))
+                self.ledger.divide(task, task.first + failed.records_max)
             self._requeue(task)
             return
         self._stop_all([*task.attempts])

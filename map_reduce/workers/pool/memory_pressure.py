@@ -30,6 +30,7 @@ SMALL_WORKER_BYTES = 64 << 20
 """Memory usage up to which a worker is not a plausible cause of another worker's SIGKILL."""
 
 NEGLIGIBLE_FRACTION = 1 / 8
+"""Fraction of a worker's or a node's memory that is too small to be worth waiting for."""
 
 
 def is_crowded(killed_bytes: int, other_sizes: Sequence[int]) -> bool:
@@ -41,6 +42,19 @@ def is_crowded(killed_bytes: int, other_sizes: Sequence[int]) -> bool:
         return sum(other_sizes) > NEGLIGIBLE_FRACTION * killed_bytes
     # Small workers share most of their memory, so they matter only in large numbers.
     return 0 < killed_bytes < sum(other_sizes)
+
+
+def count_records_that_fit(killed: Assignment) -> int:
+    """Return the number of records to which a killed task should be shortened, or 0 to keep all.
+
+    Shortening helps if many records have filled the memory, through a leak or concurrent calls.
+    Otherwise it is avoided, because a function can keep state between records.
+    """
+    # The last sample can already include a single record that is too large.
+    samples = killed.memory_samples[:-1]
+    if samples and (killed.calls is not None or samples[-1] - samples[0] > SMALL_WORKER_BYTES):
+        return killed.records * 3 // 4
+    return 0
 
 
 class MemoryPressure:

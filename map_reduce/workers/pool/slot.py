@@ -451,7 +451,11 @@ class Slot:
         self, task: Assignment, failed: Failed, killed_bytes: int, other_sizes: Sequence[int]
     ) -> Failed:
         """Make room for a killed attempt's retry, and add the circumstances to its outcome."""
-        from map_reduce.workers.pool.memory_pressure import NEGLIGIBLE_FRACTION, is_crowded
+        from map_reduce.workers.pool.memory_pressure import (
+            NEGLIGIBLE_FRACTION,
+            count_records_that_fit,
+            is_crowded,
+        )
 
         was_crowded = is_crowded(killed_bytes, other_sizes)
         is_severe = sum(other_sizes) > NEGLIGIBLE_FRACTION * memory_bytes()
@@ -463,8 +467,9 @@ class Slot:
             if lacked_memory and was_crowded:
                 self._idle.retire_assigned(None if is_severe else task.job.job_id)
                 self._requeue_ahead()
+        records_max = count_records_that_fit(task) if lacked_memory else 0
         return msgspec.structs.replace(
-            failed, was_crowded=was_crowded, lacked_memory=lacked_memory, records_done=task.records
+            failed, was_crowded=was_crowded, lacked_memory=lacked_memory, records_max=records_max
         )
 
     def _requeue_ahead(self) -> None:
@@ -548,6 +553,8 @@ class Slot:
         """
         if report.number != task.number:
             return False
+        if task.order.careful and report.records != task.records and self.pid:
+            task.memory_samples.append(read_process_tree_memory(self.pid))
         with self._lock:
             moved = report.is_alive or report.records != task.records
             task.records = report.records
