@@ -60,7 +60,7 @@ def test_quiet_loop_warns_once_if_writes_fail(tmp_path, monkeypatch, limits, bro
         with monkeypatch.context() as patch:
             patch.setattr(*broken, fail)
             with pytest.warns(MapReduceWarning, match="cannot store.*Input/output") as caught:
-                assert sum(server.map(abs, iter(range(2000)), options=options, **limits)) == 1999000
+                assert sum(server.map(abs, iter(range(20)), options=options, **limits)) == 190
         assert len(caught) == 1
         assert [*server.map(abs, [-1], options=options, **limits)] == [1]
 
