@@ -467,7 +467,7 @@ class Slot:
             if lacked_memory and was_crowded:
                 self._idle.retire_assigned(None if is_severe else task.job.job_id)
                 self._requeue_ahead()
-        records_max = count_records_that_fit(task) if lacked_memory else 0
+        records_max = count_records_that_fit(task) if lacked_memory and task.is_divisible else 0
         return msgspec.structs.replace(
             failed, was_crowded=was_crowded, lacked_memory=lacked_memory, records_max=records_max
         )
