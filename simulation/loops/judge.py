@@ -29,7 +29,7 @@ from map_reduce.messages.timeouts import QUOTA_LEASE_S, QUOTA_TRANSIT_S
 from map_reduce.messages.work import Failure, MapWork, StartAttempt
 from map_reduce.scheduling.loops.ledger import ItemOutcomes
 from map_reduce.testing.virtual_cluster.world import SECOND_US
-from simulation.loops.plan import CRASHES, CROWDS, CUT_OFF, DIES, EXHAUSTS, KILLS, ItemsPlan
+from simulation.loops.plan import BREAKS, CRASHES, CROWDS, CUT_OFF, DIES, EXHAUSTS, KILLS, ItemsPlan
 from simulation.loops.workers import LoopWorker, SimulatedCallStream
 from simulation.loops.world import LoopWorld
 
@@ -238,7 +238,9 @@ class LoopJudge:
             work["loops need more calls"] += 1
             assert plan.limits is not None
             faults = {*plan.bad.values(), *(act.kind for act in self._world.plan.acts)}
-            has_losses = not faults.isdisjoint((CRASHES, EXHAUSTS, CUT_OFF, DIES, KILLS, CROWDS))
+            has_losses = not faults.isdisjoint(
+                (BREAKS, CRASHES, EXHAUSTS, CUT_OFF, DIES, KILLS, CROWDS)
+            )
             is_spent = self._calls == plan.limits.calls_max
             self._require(is_spent or has_losses, f"L6: only {self._calls} calls")
         else:

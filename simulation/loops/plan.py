@@ -12,6 +12,7 @@ RAISES = "raises"
 CRASHES = "crashes"
 UNPICKLABLE = "has a result that does not pickle"
 EXHAUSTS = "runs out of memory"
+BREAKS = "breaks its worker"
 
 DIES = "a node dies"
 CUT_OFF = "a node is cut off"
@@ -125,6 +126,9 @@ def _draw_loop(draw: RandomStream, items: int, *, has_call_streams: bool) -> Ite
     flaws = RAISES, CRASHES, UNPICKLABLE, EXHAUSTS
     bad = {draw.below(items): draw.one_of(flaws) for _ in range(draw.one_of((0, 0, 1, 3)))}
     skips = draw.chance(0.4)
+    # Workers track their health only if the loop skips items.
+    if skips:
+        bad = {number: BREAKS if flaw == EXHAUSTS else flaw for number, flaw in bad.items()}
     # Make the items after the first bad one slow, to check that the error does not wait for them.
     if bad and not skips and draw.chance(0.7):
         slow.update(dict.fromkeys(range(min(bad) + 1, items), LONG_S))

@@ -29,7 +29,7 @@ from map_reduce.workers.call_channel import CallStreamLink
 from map_reduce.workers.frames import REPORT_INTERVAL_S
 from map_reduce.workers.interface import Assignment
 from map_reduce.workers.pool.fair_queue import FairQueue
-from simulation.loops.plan import CRASHES, EXHAUSTS, RAISES, UNPICKLABLE, ItemsPlan
+from simulation.loops.plan import BREAKS, CRASHES, EXHAUSTS, RAISES, UNPICKLABLE, ItemsPlan
 
 START_S = 0.05
 
@@ -88,6 +88,8 @@ class LoopWorker(SimulatedWorker):
         self.plan = judge.plan
         self.current: int | None = None
         self.first_index = 0
+        # The item that has broken this worker.
+        self.culprit: int | None = None
 
     @property
     def first_item(self) -> int | None:
@@ -172,6 +174,11 @@ class SimulatedBatch(LoopWorker):
                 disconnected=(record,),
             )
             self.pool.end(self, failed)
+        elif self.culprit is not None:
+            self._end_broken(number, self.culprit)
+        elif flaw == BREAKS and number not in self._known:
+            self.culprit = number
+            self._map(number + 1)
         elif flaw == CRASHES and number not in self._known:
             self.judge.record_failure(number)
             self.crash()
@@ -183,6 +190,17 @@ class SimulatedBatch(LoopWorker):
             self.pool.end(self, failed)
         else:
             self._map(number + 1)
+
+    def _end_broken(self, number: int, culprit: int) -> None:
+        """Release the items from ``number`` on, or fail like a task that cannot be divided."""
+        if number % 2:
+            self._rest = Rest(number - self.first_index, 0, 0, 0.0, 0.0)
+            self._end = number
+            self._finish()
+        else:
+            suspect = _suspect(culprit, "RuntimeError", sure=True)
+            failure = _failure(MapError, number)
+            self.pool.end(self, Failed(failure, True, suspect=suspect, is_worker_broken=True))
 
     def _finish(self) -> None:
         numbers = range(self._first, self._end)
@@ -330,7 +348,13 @@ class SimulatedCallStream(LoopWorker):
             self.crash()
             return
         outcome: ItemOutcome = self._output([number], [number]) if flaw else self._encode(number)
-        if flaw and self.order.skipping is None:
+        is_inconclusive = self.culprit is not None or (flaw == BREAKS and len(self.in_flight) > 1)
+        if flaw == BREAKS:
+            self.culprit = number
+        if is_inconclusive:
+            outcome = Failed(_failure(MapError, number), True, is_worker_broken=True)
+            self._is_closing = True
+        elif flaw and self.order.skipping is None:
             failure = _failure(BadPairError if flaw == UNPICKLABLE else MapError, number)
             outcome = Failed(failure, flaw == EXHAUSTS)
             self._is_closing = True

@@ -49,3 +49,11 @@ def test_failure_is_inconclusive_if_earlier_failure_explains_it(earlier, message
     for error in errors:
         health.record_failure(error)
     assert health.is_inconclusive(errors[-1]) is expected
+
+
+def test_first_failure_is_inconclusive_beside_other_calls():
+    health = WorkerHealth()
+    health.is_tracked = True
+    error = RuntimeError(CUDA)
+    health.record_failure(error, is_alone=False)
+    assert health.is_inconclusive(error)

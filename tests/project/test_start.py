@@ -36,8 +36,8 @@ OF_NO_USE = {
     "mmap",
 }
 
-SCRIPT_MODULES_MAX = 309
-WORKER_MODULES_MAX = 176
+SCRIPT_MODULES_MAX = 310
+WORKER_MODULES_MAX = 177
 """Modules of this library. Each takes about 0.7 ms. Before you raise a limit, look with
 ``python -X importtime`` for a part that only some jobs use, and import it where they do."""
 

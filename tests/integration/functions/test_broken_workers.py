@@ -1,7 +1,6 @@
 """An error that breaks a worker costs at most its own record."""
 
 import sqlite3
-import time
 from collections import Counter
 from contextlib import nullcontext
 from functools import partial
@@ -33,8 +32,6 @@ def make_function(fault, log):
             file.write(f"{number}\n")
         if number in BAD and fault == "cuda":
             state["error"] = "CUDA error: device-side assert triggered"
-            # Let concurrent calls fail before the culprit does.
-            time.sleep(0.01)
             raise RuntimeError(state["error"])
         if number in BAD and fault == "transaction":
             state["error"] = "current transaction is aborted, commands ignored"
