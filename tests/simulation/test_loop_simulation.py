@@ -6,6 +6,7 @@ import pytest
 
 from map_reduce.scheduling.jobs.call_budget import CallBudget
 from map_reduce.scheduling.jobs.call_quotas import CallQuotas
+from map_reduce.scheduling.jobs.connectivity import Connectivity
 from map_reduce.scheduling.loops import call_streams, lender
 from map_reduce.scheduling.loops.batches import BatchScheduler
 from map_reduce.scheduling.loops.call_streams import CallStreamScheduler
@@ -18,6 +19,13 @@ from simulation.loops.run import run_plan
 @pytest.mark.parametrize("seed", range(16))
 def test_sampled_seeds_pass(seed):
     assert run_plan(draw_plan(seed)).violation is None
+
+
+@pytest.mark.parametrize("seed", [45, 47, 70])
+def test_loop_survives_disconnected_node(seed):
+    plan = draw_plan(seed)
+    assert plan.disconnected
+    assert run_plan(plan).violation is None
 
 
 def test_same_seed_gives_same_run():
@@ -44,6 +52,7 @@ MUTANTS = {
     "events wake their request": (lender.Lender, "has_events", do_nothing, "L9", 2),
     "batches make room": (BatchScheduler, "_find_blocker", do_nothing, "L10", 15),
     "lanes make room": (CallStreamScheduler, "_preempt_if_urgent", do_nothing, "L10", 17),
+    "disconnected items move": (Connectivity, "_list_better_nodes", lambda *_: [], "L3", 45),
     "idle lanes end": (FairQueue, "are_other_jobs_waiting", do_nothing, "L11", 28),
 }
 

@@ -166,7 +166,16 @@ class Dispatcher(CallRunner):
         # A record with a restored outcome needs no call, so it can be admitted without a quota.
         if call.is_restored:
             return not self._buffer.is_closed or self._buffer.has_capacity_for(call.number)
-        return self._has_quota and self._buffer.has_capacity_for(call.number)
+        return self._has_quota and (
+            self._buffer.has_capacity_for(call.number) or self._reserve_spare_record(call)
+        )
+
+    def _reserve_spare_record(self, call: RecordCall) -> bool:
+        """Let a serial call run ahead of held records, to show whether the node can connect."""
+        if self._buffer.is_closed or not self._held.describe(len(self._admitted)).numbers:
+            return False
+        # If a split's first record is held, other nodes may be idle until the rest is released.
+        return call.number > 1 and self._tracker.window.reserve_record(call.number)
 
     def _admit(self, call: RecordCall, needs_call: Callable[[RecordCall], bool]) -> None:
         self._unread -= 1

@@ -41,7 +41,9 @@ class HeldCalls:
 
     def describe(self, admitted: int) -> HeldRecords:
         """Return the held records if the attempt has no other admitted records."""
-        holds = self._holds.copy()
+        holds = {
+            number: hold for number, hold in self._holds.copy().items() if not hold.released.done()
+        }
         if len(holds) < admitted:
             return HeldRecords()
         return HeldRecords(tuple(holds), any(hold.has_retry for hold in holds.values()))

@@ -33,6 +33,9 @@ SUSPECT_ERRORS = 3
 REPORT_DELAY_S = 0.5
 """Approximate maximum age of a status report. An outage of all nodes shows within this time."""
 
+GRACE_S = 2.0
+"""Maximum time that a few held records wait for further outcomes on their own node."""
+
 HOLD_S_MAX = 30.0
 """Maximum time that held records wait for the outcome of another node's calls."""
 
@@ -65,8 +68,12 @@ class Connectivity:
             attempt.held = held.numbers
             attempt.held_since_s = now_s
         is_suspect = max(node.connection_errors, len(held.numbers)) >= SUSPECT_ERRORS
-        if node.has_succeeded and not (is_suspect or held.has_retry):
-            return HoldVerdict(held.numbers)
+        recent_s = attempt.held_since_s + REPORT_DELAY_S
+        if not (is_suspect or held.has_retry):
+            if node.succeeded_s < recent_s and now_s < attempt.held_since_s + GRACE_S:
+                return None
+            if node.has_succeeded:
+                return HoldVerdict(held.numbers)
         better = self._list_better_nodes(attempt)
         # A busy node is about to show whether it can still connect.
         pending = [
@@ -74,7 +81,7 @@ class Connectivity:
             for other in better
             if other.attempts
             and not (held.has_retry and other.has_succeeded)
-            and other.succeeded_s < attempt.held_since_s + REPORT_DELAY_S
+            and other.succeeded_s < recent_s
             and not other.connection_errors
             and now_s < attempt.held_since_s + HOLD_S_MAX
         ]
@@ -112,8 +119,10 @@ class Connectivity:
                 return
         self._record_success(node, now_s)
         for other, number in task.disconnects:
-            errors_min = SUSPECT_ERRORS if other.has_succeeded else SUSPECT_ERRORS - 1
-            if task.has(number, number + 1) and other.connection_errors >= errors_min:
+            is_suspect = other.connection_errors >= SUSPECT_ERRORS
+            if not other.has_succeeded:
+                is_suspect = other.connection_errors > 1 or number in task.moved
+            if is_suspect and task.has(number, number + 1):
                 self._exclude(other, now_s)
 
     def _list_better_nodes(self, attempt: Attempt) -> list[NodeState]:

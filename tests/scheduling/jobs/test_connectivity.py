@@ -1,0 +1,107 @@
+"""The decisions about records that cannot connect, and about their nodes."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from map_reduce.messages.calls import CallStatus, FailureStreak, HeldRecords
+from map_reduce.messages.identifiers import Address, Member
+from map_reduce.messages.work import AttemptId, Failed, Failure
+from map_reduce.scheduling.jobs.circuit_breaker import CircuitBreaker
+from map_reduce.scheduling.jobs.connectivity import EXCLUSION_S, GRACE_S, HOLD_S_MAX, Connectivity
+from map_reduce.scheduling.jobs.events import NodeSlots
+from map_reduce.scheduling.jobs.placement import NodeTable
+from map_reduce.scheduling.jobs.tally import JobTally
+from map_reduce.scheduling.jobs.task_queue import TaskQueue
+from map_reduce.scheduling.jobs.tasks import Attempt, MapTask
+
+ID = AttemptId("job", "map", 0, 0)
+
+
+class TwoNodes:
+    def __init__(self):
+        self.nodes = NodeTable(1)
+        self.nodes.update([NodeSlots(Member(Address("127.0.0.1", n), 0), 1) for n in (1, 2)], 0)
+        self.tally = JobTally()
+        self.policy = Connectivity(SimpleNamespace(tally=self.tally), self.nodes)
+        self.own, self.other = (Attempt(ID, MapTask(0, size_bytes=1), n, 0) for n in self.nodes)
+        for attempt in (self.own, self.other):
+            attempt.node.attempts[ID] = attempt
+
+    def hold(self, attempt, now_s, records=1, *, has_retry=False):
+        status = CallStatus(None, held=HeldRecords(tuple(range(records)), has_retry))
+        return self.policy.record_status(attempt, status, now_s)
+
+    def succeed(self, attempt, now_s):
+        self.policy.record_output(attempt.node, attempt.task, b"", now_s)
+
+    def rescue(self, *numbers):
+        self.policy.record_failure(self.own, Failed(Failure("", ""), True, disconnected=numbers))
+        self.policy.record_output(self.other.node, self.own.task, b"", 0)
+
+    def gets_task(self, **fields):
+        queue = TaskQueue([MapTask(1, size_bytes=1, **fields)])
+        return queue.has_task_for_node(self.own.node, self.nodes)
+
+
+@pytest.fixture
+def ring():
+    return TwoNodes()
+
+
+@pytest.mark.parametrize("has_retry", [False, True])
+@pytest.mark.parametrize("event", ["succeeds", "fails", "leaves", "hangs"])
+def test_held_records_move_only_if_other_node_can_help(ring, event, has_retry):
+    assert ring.hold(ring.own, 0, has_retry=has_retry) is None
+    if event == "succeeds":
+        ring.succeed(ring.other, 1)
+    elif event == "fails":
+        ring.hold(ring.other, 1)
+    elif event == "leaves":
+        ring.nodes.update([NodeSlots(ring.own.node.member, 1)], 1)
+    verdict = ring.hold(ring.own, HOLD_S_MAX if event == "hangs" else GRACE_S, has_retry=has_retry)
+    assert verdict.moves == (event == "succeeds" or (event == "hangs" and has_retry))
+
+
+def test_successful_node_is_suspect_only_after_several_errors(ring):
+    ring.succeed(ring.own, 0)
+    ring.succeed(ring.other, 0)
+    assert ring.hold(ring.own, 0, records=2) is None
+    assert not ring.hold(ring.own, GRACE_S, records=2).moves
+    assert ring.hold(ring.own, 10, records=3) is None
+    ring.succeed(ring.other, 11)
+    assert ring.hold(ring.own, 11, records=3).moves
+
+
+def test_single_connection_error_excludes_no_node(ring):
+    ring.rescue(0)
+    assert ring.gets_task()
+    assert not ring.tally.shown().warnings
+
+
+def test_excluded_node_gets_only_tasks_that_failed_elsewhere(ring):
+    ring.rescue(0, 1)
+    assert not ring.gets_task()
+    assert ring.gets_task(avoid=frozenset([ring.other.node.member]))
+    [(_, text)] = ring.tally.shown().warnings
+    assert text.startswith("node 127.0.0.1:1 cannot reach a service")
+
+
+def test_excluded_node_gets_tasks_after_other_nodes_leave(ring):
+    ring.rescue(0, 1)
+    ring.nodes.update([NodeSlots(ring.own.node.member, 1)], 1)
+    assert ring.gets_task()
+
+
+def test_exclusion_expires(ring):
+    ring.rescue(0, 1)
+    ring.succeed(ring.other, EXCLUSION_S)
+    assert ring.gets_task()
+
+
+def test_failures_restored_after_move_count_once():
+    breaker = CircuitBreaker(1)
+    breaker.record(ID, FailureStreak(failures=60, outages=60), 0)
+    breaker.retract(ID)
+    breaker.record(AttemptId("job", "map", 0, 1), FailureStreak(failures=61, outages=61), 1)
+    assert breaker.verdict() is None
