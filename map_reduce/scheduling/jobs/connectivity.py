@@ -17,15 +17,11 @@ None of this state is stored. A new master collects it again.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable
 
 from map_reduce.messages.calls import CallStatus, HoldVerdict
-from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import Failed, MapOutput, ReduceOutput
 from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, NodeState, Task
-
-if TYPE_CHECKING:
-    from map_reduce.scheduling.jobs.retries import EligibleNodes, HasTally
 
 SUSPECT_ERRORS = 3
 """Number of consecutive connection errors that make a previously successful node suspect."""
@@ -46,9 +42,11 @@ EXCLUSION_S = 300.0
 class Connectivity:
     """Tracks which nodes can reach the services that one stage or loop calls."""
 
-    def __init__(self, ledger: HasTally, nodes: EligibleNodes) -> None:
-        self._ledger = ledger
-        self._nodes = nodes
+    def __init__(
+        self, list_nodes: Callable[[bool], Iterable[NodeState]], warn: Callable[[str, str], None]
+    ) -> None:
+        self._list_nodes = list_nodes
+        self._warn = warn
         self._excluded_until_s: dict[NodeState, float] = {}
 
     def record_status(
@@ -104,7 +102,7 @@ class Connectivity:
         task.moved |= {*failed.disconnected}
         better = self._list_better_nodes(attempt)
         best = [other for other in better if other.has_succeeded] or better
-        eligible = self._nodes.list_eligible_nodes(task.readers_only)
+        eligible = self._list_nodes(task.readers_only)
         task.avoid = task.unfit | {other.member for other in eligible if other not in best}
 
     def record_output(
@@ -129,7 +127,7 @@ class Connectivity:
         """Return the nodes that are more likely to connect than an attempt's own node."""
         node = attempt.node
         better = []
-        for other in self._nodes.list_eligible_nodes(attempt.task.readers_only):
+        for other in self._list_nodes(attempt.task.readers_only):
             fails_less = other.connection_errors < SUSPECT_ERRORS or not node.has_succeeded
             is_better = not other.connection_errors or (other.has_succeeded and fails_less)
             if is_better and other is not node and not other.is_excluded:
@@ -151,4 +149,4 @@ class Connectivity:
             f"{subject} that other nodes can reach, so its items were moved to them. Check that "
             "node's proxy settings, DNS and firewall"
         )
-        self._ledger.tally.add("", (0, 0), Tally(warnings=((subject, text),)))
+        self._warn(subject, text)

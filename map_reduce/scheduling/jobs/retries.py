@@ -38,7 +38,12 @@ from typing import TYPE_CHECKING, Protocol
 from map_reduce.errors import TaskTimeoutError
 from map_reduce.messages import BadRecord, Failed, Failure, Skipping, Suspect, Tally, TaskRules
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.tally import UNCONFIRMED_FAILURES_MAX, Failures, find_furthest_record
+from map_reduce.messages.tally import (
+    UNCONFIRMED_FAILURES_MAX,
+    Failures,
+    Tally,
+    find_furthest_record,
+)
 from map_reduce.messages.work import Probed
 from map_reduce.scheduling.jobs.connectivity import Connectivity
 from map_reduce.scheduling.jobs.job_failures import (
@@ -100,7 +105,7 @@ class RetryPolicy:
     def __init__(
         self, rules: TaskRules, attempts_max: int, ledger: HasTally, nodes: EligibleNodes
     ) -> None:
-        self.connectivity = Connectivity(ledger, nodes)
+        self.connectivity = Connectivity(nodes.list_eligible_nodes, self._warn)
         self._nodes = nodes
         self._rules = rules
         self._attempts_max = attempts_max
@@ -166,6 +171,9 @@ class RetryPolicy:
                 "workers that fit in memory"
             )
             self._ledger.tally.add("", (0, 0), Tally(warnings=((MEMORY_WARNING_SUBJECT, text),)))
+
+    def _warn(self, subject: str, text: str) -> None:
+        self._ledger.tally.add("", (0, 0), Tally(warnings=((subject, text),)))
 
     def _list_suitable_nodes(self, task: Task) -> list[Member]:
         """Return the nodes that can run a task, except those known to be unfit for it."""

@@ -1,7 +1,6 @@
 """Items move away from a node that cannot connect, and dead addresses cost no additional calls."""
 
 import os
-import time
 from collections import Counter
 
 import pytest
@@ -46,7 +45,8 @@ def test_items_of_disconnected_node_move_with_one_warning(run, limits):
     def fetch(number):
         if "PROXY_IS_DOWN" in os.environ:
             raise ConnectionRefusedError
-        time.sleep(0.1)
+        # Calls must be slow enough for both nodes to get items.
+        sum(range(2_000_000))
         return number
 
     with pytest.warns(MapReduceWarning, match=r"node \S+ cannot reach a service") as caught:

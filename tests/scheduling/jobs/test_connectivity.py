@@ -1,7 +1,5 @@
 """The decisions about records that cannot connect, and about their nodes."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from map_reduce.messages.calls import CallStatus, FailureStreak, HeldRecords
@@ -11,7 +9,6 @@ from map_reduce.scheduling.jobs.circuit_breaker import CircuitBreaker
 from map_reduce.scheduling.jobs.connectivity import EXCLUSION_S, GRACE_S, HOLD_S_MAX, Connectivity
 from map_reduce.scheduling.jobs.events import NodeSlots
 from map_reduce.scheduling.jobs.placement import NodeTable
-from map_reduce.scheduling.jobs.tally import JobTally
 from map_reduce.scheduling.jobs.task_queue import TaskQueue
 from map_reduce.scheduling.jobs.tasks import Attempt, MapTask
 
@@ -22,8 +19,8 @@ class TwoNodes:
     def __init__(self):
         self.nodes = NodeTable(1)
         self.nodes.update([NodeSlots(Member(Address("127.0.0.1", n), 0), 1) for n in (1, 2)], 0)
-        self.tally = JobTally()
-        self.policy = Connectivity(SimpleNamespace(tally=self.tally), self.nodes)
+        self.warnings = {}
+        self.policy = Connectivity(self.nodes.list_eligible_nodes, self.warnings.setdefault)
         self.own, self.other = (Attempt(ID, MapTask(0, size_bytes=1), n, 0) for n in self.nodes)
         for attempt in (self.own, self.other):
             attempt.node.attempts[ID] = attempt
@@ -76,14 +73,14 @@ def test_successful_node_is_suspect_only_after_several_errors(ring):
 def test_single_connection_error_excludes_no_node(ring):
     ring.rescue(0)
     assert ring.gets_task()
-    assert not ring.tally.shown().warnings
+    assert not ring.warnings
 
 
 def test_excluded_node_gets_only_tasks_that_failed_elsewhere(ring):
     ring.rescue(0, 1)
     assert not ring.gets_task()
     assert ring.gets_task(avoid=frozenset([ring.other.node.member]))
-    [(_, text)] = ring.tally.shown().warnings
+    [text] = ring.warnings.values()
     assert text.startswith("node 127.0.0.1:1 cannot reach a service")
 
 
