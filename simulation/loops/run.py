@@ -94,7 +94,7 @@ class _LoopPlanRun:
         elif act.kind == CROWDS:
             # A lowered limit can delay errors for as long as it lasts.
             world.calm_s = RUN_S_MAX
-            for delay_us in range(0, act.duration_us, SECOND_US // 5):
+            for delay_us in range(0, act.duration_us, SECOND_US // 16):
                 time.at(delay_us, None, node.pool.kill_crowded_worker)
         elif act.kind == PREEMPTS:
             job_id = f"job{next(self._numbers)}"

@@ -108,6 +108,20 @@ def test_traced_retry_runs_alone_in_new_worker(node):
     assert node.fill() == SLOTS - 1
 
 
+def test_traced_retry_holds_back_jobs_that_crowded_it(node):
+    node.kill()
+    for _ in range(100):
+        node.queue.put(make_task("other"))
+    node.fill()
+    node.running.reverse()
+    node.kill()
+    retry = make_task(is_traced=True)
+    node.queue.put(retry)
+    for _ in range(SLOTS):
+        node.finish()
+    assert node.running == [retry]
+
+
 def test_traced_retry_stops_waiting_for_blocked_tasks(node):
     node.kill()
     retry = make_task(is_traced=True)

@@ -156,7 +156,10 @@ class FairQueue:
         pressure = self._pressures.setdefault(task.job.job_id, MemoryPressure())
         pressure.is_confirmed = is_confirmed
         if is_confirmed and was_crowded:
-            pressure.lower(task, self._get_start_times(), self._now_s(), is_severe)
+            running = dict(
+                item for share in self._shares.values() for item in share.running.items()
+            )
+            pressure.lower(task, running, self._now_s(), is_severe)
 
     def is_short_of_memory(self, job: JobKey) -> bool:
         """Return whether the job's workers appear to have been killed for lack of memory."""
@@ -170,21 +173,30 @@ class FairQueue:
         """Return whether a new task of the job can take a free slot without being queued."""
         return not self.is_short_of_memory(job) and self.has_capacity(job)
 
-    def _awaits_memory(self, share: JobShare) -> bool:
-        pressure = self._pressures.get(share.job.job_id)
-        if pressure is None or not share.waiting:
+    def _awaits_memory(self, job: JobKey) -> bool:
+        """Return whether the job is at its lowered limit, or a task has to run alone."""
+        if not self._pressures:
             return False
-        return not pressure.admits(share.waiting[0], self._get_start_times(), self._now_s())
-
-    def _get_start_times(self) -> dict[Assignment, float]:
-        return dict(item for share in self._shares.values() for item in share.running.items())
+        now_s = self._now_s()
+        own = self._shares.get(job.whole)
+        pressure = self._pressures.get(job.job_id)
+        if own and pressure and len(own.running) >= pressure.get_limit(now_s):
+            return True
+        groups = (each.get_rivals(now_s) for each in self._pressures.values())
+        ids = {job_id for group in groups if job.job_id in group for job_id in group}
+        rivals = [share for share in self._shares.values() if share.job.job_id in ids]
+        running = [task for share in rivals for task in share.running]
+        if own and own.waiting and self.needs_new_worker(own.waiting[0]):
+            return bool(running)
+        upcoming = [share.waiting[0] for share in rivals if share.waiting]
+        return any(map(self.needs_new_worker, running + upcoming))
 
     def has_capacity(self, job: JobKey) -> bool:
         """Return whether the job's limits and other jobs' shares let it run another task."""
         share = self._shares.get(job.whole)
-        if share is not None and (
-            0 < job.workers_max <= len(share.running) or self._awaits_memory(share)
-        ):
+        if self._awaits_memory(job):
+            return False
+        if share is not None and 0 < job.workers_max <= len(share.running):
             return False
         if share is not None and self._enforces_shares and not self._is_below_share(share):
             is_slow = share.was_preempted or share.long_tasks(self._now_s())
@@ -301,7 +313,7 @@ class FairQueue:
         ``ending`` is the number of the job's running tasks that will have finished by then.
         """
         share = None if job is None else self._shares.get(job.whole)
-        if share is None or not share.waiting or self._awaits_memory(share):
+        if share is None or not share.waiting or self._awaits_memory(share.job):
             return None
         if len(self._shares) == 1:
             return share

@@ -69,8 +69,8 @@ class MemoryPressure:
         self._tasks_max = math.inf
         self._lowered_s = 0.0
         self._hold_s = HOLD_S_MIN
-        # The tasks of all jobs that were running at the last kill.
-        self._rivals: set[Assignment] = set()
+        # The ids of the jobs that were running at the last kill, including this job.
+        self._rivals: set[str] = set()
 
     def lower(
         self, killed: Assignment, running: Mapping[Assignment, float], now_s: float, is_severe: bool
@@ -82,25 +82,20 @@ class MemoryPressure:
             is_severe: whether the other workers hold a large part of the node's memory, so that it
                 is worth waiting for long tasks.
         """
-        self._tasks_max = max(1, len(_list_siblings(killed, running)))
-        self._rivals = set(running)
+        self._tasks_max = max(1, sum(task.job.job_id == killed.job.job_id for task in running) - 1)
+        self._rivals = {task.job.job_id for task in running}
         self._lowered_s = now_s
         # A call stream's age says nothing about the length of its calls, unless it is traced.
         starts_s = (running[task] for task in running if task.calls is None or task.order.careful)
         run_s = now_s - min(starts_s, default=now_s) if is_severe else 0.0
         self._hold_s = max(HOLD_S_MIN, HOLD_RUN_TIMES * run_s)
 
-    def admits(self, task: Assignment, running: Mapping[Assignment, float], now_s: float) -> bool:
-        """Return whether one of the job's tasks can start beside the node's running tasks."""
-        siblings = _list_siblings(task, running)
+    def get_limit(self, now_s: float) -> float:
+        """Return the maximum number of the job's tasks that can run now."""
         steps = (now_s - self._lowered_s) // self._hold_s
-        is_held = self._rivals and not steps
-        if is_held and any(each.order.careful for each in (task, *siblings)):
-            return not siblings and self._rivals.isdisjoint(running)
         # The limit rises faster with each step, so that a large node recovers within minutes.
-        return len(siblings) < self._tasks_max + steps**2
+        return self._tasks_max + steps**2
 
-
-def _list_siblings(task: Assignment, running: Mapping[Assignment, float]) -> list[Assignment]:
-    """Return the other running tasks of a task's job."""
-    return [other for other in running if other is not task and other.job.job_id == task.job.job_id]
+    def get_rivals(self, now_s: float) -> set[str]:
+        """Return the ids of the jobs among which a traced attempt has to run alone now."""
+        return self._rivals if now_s < self._lowered_s + self._hold_s else set()
