@@ -41,7 +41,6 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.messages.tally import (
     UNCONFIRMED_FAILURES_MAX,
     Failures,
-    Tally,
     find_furthest_record,
 )
 from map_reduce.messages.work import Probed
@@ -170,7 +169,7 @@ class RetryPolicy:
                 "once. To avoid repeated calls, set Options(workers_per_node=…) to the number of "
                 "workers that fit in memory"
             )
-            self._ledger.tally.add("", (0, 0), Tally(warnings=((MEMORY_WARNING_SUBJECT, text),)))
+            self._warn(MEMORY_WARNING_SUBJECT, text)
 
     def _warn(self, subject: str, text: str) -> None:
         self._ledger.tally.add("", (0, 0), Tally(warnings=((subject, text),)))
