@@ -28,6 +28,11 @@ def test_loop_survives_disconnected_node(seed):
     assert run_plan(plan).violation is None
 
 
+@pytest.mark.parametrize("seed", [752, 1943, 2343])
+def test_loops_that_compete_for_memory_blame_no_good_item(seed):
+    assert run_plan(draw_plan(seed)).violation is None
+
+
 def test_same_seed_gives_same_run():
     first, again, other = (run_plan(draw_plan(seed)).digest for seed in (1, 1, 3))
     assert first == again != other

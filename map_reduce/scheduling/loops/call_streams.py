@@ -604,6 +604,11 @@ class CallStreamScheduler(LoopScheduler):
 
         If a single item is responsible, it is removed from ``tasks``.
         """
+        if not tasks and outcome.was_crowded and (first := self.ledger.peek()) is not None:
+            # Many streams can be killed while they start. Treat each like a crash that involved
+            # the next item, so that only an isolated stream's death counts against that item.
+            self.ledger.pop()
+            tasks.append(first)
         if tasks and not lane.is_isolated and outcome.failure.kind in _UNTRACED:
             self._retries.warn_if_crowded(lane.attempt.node, outcome)
             self._crashes.update(task.index for task in tasks)
