@@ -298,6 +298,11 @@ class BatchScheduler(LoopScheduler):
         self._end(attempt, "map")
         self._stop_all([*task.attempts])
         self.metrics.add(output.counts)
+        # A broken worker can release the very item before which it has sent all results (rule 8).
+        if output.rest is not None and output.rest.first == task.first:
+            self.ledger.count(output.tally, task.place)
+            self._requeue(task)
+            return
         self.ledger.complete(task, output, repeated=task.first - attempt.id.first)
         if task.index not in self.ledger.batches:
             self._rest_item_s.pop(task.index, None)

@@ -6,6 +6,7 @@ from contextlib import nullcontext
 from functools import partial
 
 import pytest
+from waiting import take_time
 
 from map_reduce import Options, Retry, ServerInterface, per_worker
 
@@ -17,12 +18,13 @@ GOOD = [number for number in NUMBERS if number not in BAD]
 SKIP = Options(on_bad_record="skip:5")
 
 
+@per_worker
+def connect():
+    return {"database": sqlite3.connect(":memory:", check_same_thread=False)}
+
+
 def make_function(fault, log):
     """Return a function that breaks its worker at each bad number, and logs healthy calls."""
-
-    @per_worker
-    def connect():
-        return {"database": sqlite3.connect(":memory:", check_same_thread=False)}
 
     def function(number):
         state = connect()
@@ -151,6 +153,22 @@ def test_broken_worker_repeats_no_successful_call(server, name, tmp_path):
     with expect_skips(name):
         RUNS[name](server, make_function("cuda", tmp_path / "log"))
     assert count_calls(tmp_path / "log") == Counter(NUMBERS)
+
+
+def fail_slowly_after_culprit(number):
+    state = connect()
+    if "error" in state:
+        # The worker sends the batch's earlier results in the meantime.
+        take_time(0.5)
+    if number % 1000 == 900 or "error" in state:
+        raise RuntimeError(state.setdefault("error", "CUDA error: unknown error"))
+
+
+def test_executor_repeats_released_call_after_early_results(server):
+    with server.executor() as executor:
+        futures = [executor.submit(fail_slowly_after_culprit, number) for number in range(2000)]
+        failed = [number for number, future in enumerate(futures) if future.exception(60)]
+    assert failed == [900, 1900]
 
 
 @pytest.mark.parametrize("name", ["loop", "step", "concurrent loop", "reduce"])
