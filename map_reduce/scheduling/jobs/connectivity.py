@@ -35,6 +35,9 @@ GRACE_S = 2.0
 HOLD_S_MAX = 30.0
 """Maximum time that held records wait for the outcome of another node's calls."""
 
+RETRY_HOLD_S_MAX = 5.0
+"""The same limit for records with a retry left, which can move to an untested node at no cost."""
+
 EXCLUSION_S = 300.0
 """Time after which an excluded node is tried again, so that a long job does not lose it forever."""
 
@@ -73,6 +76,7 @@ class Connectivity:
             if node.has_succeeded:
                 return HoldVerdict(held.numbers)
         better = self._list_better_nodes(attempt)
+        hold_s_max = RETRY_HOLD_S_MAX if held.has_retry else HOLD_S_MAX
         # A busy node is about to show whether it can still connect.
         pending = [
             other
@@ -81,7 +85,7 @@ class Connectivity:
             and not (held.has_retry and other.has_succeeded)
             and other.succeeded_s < recent_s
             and not other.connection_errors
-            and now_s < attempt.held_since_s + HOLD_S_MAX
+            and now_s < attempt.held_since_s + hold_s_max
         ]
         for other in better:
             is_working = other.has_succeeded and not other.connection_errors
