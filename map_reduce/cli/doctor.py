@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from map_reduce._version import PYTHON, describe_build, describe_this_build
+from map_reduce.cache.folder_store import diagnose_folder
 from map_reduce.cli.exit_status import EXIT_USAGE
 from map_reduce.cli.status import SMALL_RING_WARNINGS
 from map_reduce.client.cluster.connect import open_cluster
@@ -47,6 +48,7 @@ from map_reduce.system.processes import open_files_limits
 from map_reduce.util import native
 from map_reduce.util.data_folder import choose_data_folder, make_private
 from map_reduce.util.hints import ClusterOrigin, upgrade_nodes_hint
+from map_reduce.util.user_folders import cache_folder
 
 OPEN_FILES_MIN = 1024
 
@@ -55,14 +57,18 @@ class CheckResult(NamedTuple):
     """The result of one check. If ``status`` is 0, the check passed and ``advice`` is empty.
 
     ``is_note`` marks a result that is not a problem, but that the user should know about.
+    ``is_warning`` marks a fault that should be fixed, but does not change the exit status.
     """
 
     text: str
     status: int = 0
     advice: str = ""
     is_note: bool = False
+    is_warning: bool = False
 
     def __str__(self) -> str:
+        if self.is_warning:
+            return f"  WARN   {self.text}"
         if not self.status:
             return f"  {'note' if self.is_note else 'ok':<7}{self.text}"
         return f"  WRONG  {self.text}" + (f"\n         do: {self.advice}" if self.advice else "")
@@ -80,7 +86,8 @@ def doctor(address: str | None, certs: Path | None) -> tuple[str, int]:
     for heading, results in sorted(sections.items(), key=lambda item: _all_pass(item[1])):
         lines += [heading, *map(str, sorted(results, key=lambda result: not result.status)), ""]
     problems = [line.status for line in (*machine, *cluster) if line.status]
-    lines.append(f"{len(problems)} to fix" if problems else "no problems")
+    faults = len(problems) + sum(result.is_warning for result in cluster)
+    lines.append(f"{faults} to fix" if faults else "no problems")
     return "\n".join(lines), min(problems, default=0)
 
 
@@ -196,6 +203,8 @@ def _check_expiry(identity: Credentials) -> CheckResult:
 def _check_cluster(address: str | None, certs: Path | None) -> Iterator[CheckResult]:
     try:
         cluster = find_cluster(address)
+        if cluster is None:
+            yield from _check_cache_folder()
         if cluster is None and IS_WINDOWS:
             yield CheckResult("each script runs its jobs itself; for clusters, use WSL")
             return
@@ -220,6 +229,13 @@ def _check_cluster(address: str | None, certs: Path | None) -> Iterator[CheckRes
         yield from _check_packages(packages)
 
 
+def _check_cache_folder() -> Iterator[CheckResult]:
+    folder = cache_folder()
+    if os.path.exists(folder) and (problem := diagnose_folder(folder)):
+        text = f"results cannot be cached: {problem}. Set MR_CACHE_FOLDER to use another folder"
+        yield CheckResult(text, is_warning=True)
+
+
 def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:
     size = len(report.census.ring())
     yield CheckResult(f"{size} node{'s answer' if size != 1 else ' answers'}, found by {source}")
@@ -227,6 +243,7 @@ def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:
         yield CheckResult(
             f"{finding.word}: {finding.description}", EXIT_STATUSES[finding.word], finding.advice
         )
+    yield from (CheckResult(text, is_warning=True) for text in report.warnings)
     origin = find_origin(member.address for member in report.nodes)
     pythons = {node.python for node in report.nodes.values()}
     if pythons - {PYTHON}:

@@ -593,6 +593,13 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
         record: the number in its split of the record at which a map task failed, if known.
         calls_started: the number of calls with call limits that the attempt started, if known.
         lacks_files: whether ``checks_files`` found files missing, so that no record was read.
+        was_crowded: whether the worker was killed while other workers held significant memory.
+        lacked_memory: whether the worker was killed, and its node assumes that memory ran out.
+        records_max: if many records together filled the worker's memory, the number that fit.
+        is_worker_broken: whether another record's error can have caused the failure. ``suspect`` is
+            then that other record, if it is known (``execution/worker_health.py``).
+        disconnected: the numbers in their split of records that failed with connection errors.
+        is_moved: whether the attempt failed only because a ``HoldVerdict`` moved those records.
     """
 
     failure: Failure
@@ -605,6 +612,12 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     record: int = 0
     calls_started: Count | None = None
     lacks_files: bool = False
+    was_crowded: bool = False
+    lacked_memory: bool = False
+    records_max: Count = 0
+    is_worker_broken: bool = False
+    disconnected: tuple[int, ...] = ()
+    is_moved: bool = False
 
 
 class Unconfirmed(msgspec.Struct, frozen=True, array_like=True):

@@ -12,12 +12,14 @@ RAISES = "raises"
 CRASHES = "crashes"
 UNPICKLABLE = "has a result that does not pickle"
 EXHAUSTS = "runs out of memory"
+BREAKS = "breaks its worker"
 
 DIES = "a node dies"
 CUT_OFF = "a node is cut off"
 JOINS = "a node joins"
 PREEMPTS = "another job takes slots"
 KILLS = "a worker is killed"
+CROWDS = "a node has memory for only one worker"
 NODE_FAULTS = DIES, CUT_OFF, JOINS, PREEMPTS
 
 KILLED = "a script is killed"
@@ -75,6 +77,7 @@ class LoopPlan(EventPlan):
         delay_us_max: the maximum delay of a message.
         acts: the faults, each with the number of the affected node or script. A fault that has a
             duration is undone afterwards.
+        disconnected: the numbers of the nodes on which all calls fail with connection errors.
     """
 
     seed: int
@@ -82,6 +85,7 @@ class LoopPlan(EventPlan):
     scripts: tuple[ScriptPlan, ...]
     delay_us_max: int
     acts: tuple[PlanEvent, ...]
+    disconnected: tuple[int, ...] = ()
 
 
 def draw_plan(seed: int) -> LoopPlan:
@@ -92,8 +96,16 @@ def draw_plan(seed: int) -> LoopPlan:
         _draw_script(draw, seed + number) for number in range(draw.one_of((1, 1, 1, 2)))
     )
     acts = _draw_node_faults(draw, len(slots)) + _draw_script_faults(draw, len(scripts))
+    memory = RandomStream(seed, "memory")
+    if memory.chance(0.15):
+        node = memory.below(len(slots))
+        acts.append(PlanEvent(memory.below(SECOND_US), CROWDS, (node,), 10 * SECOND_US))
     acts.sort(key=lambda act: act.at_us)
-    return LoopPlan(seed, slots, scripts, draw.one_of((100, 20_000, 400_000)), tuple(acts))
+    delay_us_max = draw.one_of((100, 20_000, 400_000))
+    # Items are certain to succeed only if a connected node is available throughout.
+    is_calm = not acts and not any(loop.bad for script in scripts for loop in script.loops)
+    disconnected = (draw.below(len(slots)),) if is_calm and len(slots) > 1 else ()
+    return LoopPlan(seed, slots, scripts, delay_us_max, tuple(acts), disconnected)
 
 
 def _draw_script(draw: RandomStream, seed: int) -> ScriptPlan:
@@ -114,6 +126,9 @@ def _draw_loop(draw: RandomStream, items: int, *, has_call_streams: bool) -> Ite
     flaws = RAISES, CRASHES, UNPICKLABLE, EXHAUSTS
     bad = {draw.below(items): draw.one_of(flaws) for _ in range(draw.one_of((0, 0, 1, 3)))}
     skips = draw.chance(0.4)
+    # Workers track their health only if the loop skips items.
+    if skips:
+        bad = {number: BREAKS if flaw == EXHAUSTS else flaw for number, flaw in bad.items()}
     # Make the items after the first bad one slow, to check that the error does not wait for them.
     if bad and not skips and draw.chance(0.7):
         slow.update(dict.fromkeys(range(min(bad) + 1, items), LONG_S))

@@ -45,15 +45,17 @@ from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
 from map_reduce.execution.calls.shared_results import UsedResultIds
 from map_reduce.execution.error_causes import is_inline_interruption
 from map_reduce.execution.error_text import format_error, sanitize_text
-from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.failures import CallsMovedError, UserCodeFailure
 from map_reduce.execution.placed import without_place
 from map_reduce.execution.progress import ProgressTracker
-from map_reduce.execution.skipping.batch_search import BadItemSearch
+from map_reduce.execution.skipping.batch_search import BadItemSearch, CulpritSearch
 from map_reduce.execution.skipping.record_steps import SEPARATION_HINT
+from map_reduce.execution.worker_health import HEALTH
 from map_reduce.fingerprints.stage_items import StageDigester
 from map_reduce.messages.calls import FailureStreak
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import count_split_records
+from map_reduce.messages.tally import Skipping
 from map_reduce.messages.work import MapOutput, MapWork, StartAttempt
 from map_reduce.util.deferred_signals import deferred_signals
 from map_reduce.util.job_local import JobLocal, is_in_script
@@ -139,8 +141,12 @@ class AttemptCalls:
         self._managed = managed
         self._is_serial = is_in_script() or not self._calls.limits.concurrency
         self._serial_calls = math.inf if self._is_serial else 0
-        if order.careful and order.attempt.number >= TRACED_ATTEMPT and not self._is_serial:
-            self._serial_calls = 4 * self._calls.limits.concurrency
+        is_traced = order.careful and order.attempt.number >= TRACED_ATTEMPT
+        skipping = order.skipping or Skipping()
+        self._known_bad = {bad.position for bad in skipping.known if bad.phase == "map"}
+        self._culprits = CulpritSearch(skipping, self._calls.limits.concurrency)
+        if (is_traced or skipping.broken_workers) and not self._is_serial:
+            self._serial_calls = 4 * self._calls.limits.concurrency + skipping.broken_workers
         self._buffer = ReorderBuffer(math.inf if self._serial_calls else -1)
         self._thread_id = threading.get_ident()
         # The error of the last record, or the errors of the items in the last batch.
@@ -219,6 +225,7 @@ class AttemptCalls:
             try:
                 yield
             except UserCodeFailure as failure:
+                failure.culprit = self._culprits.culprit or failure.culprit
                 self._mark_if_final(failure)
                 raise
 
@@ -230,10 +237,11 @@ class AttemptCalls:
             timeout_s=order.rules.timeout_s,
             journal_s=JOURNAL_S_AFTER_FAILURE if order.careful else JOURNAL_S,
             stops_at_error=order.skipping is None,
+            can_move=self._calls.can_move,
         )
         invoker = ScriptInvoker(self._buffer.hand_over) if is_in_script() else _state.invoker
         parts = invoker, _state.pacer, self._journal, self._buffer, _state.search
-        return Dispatcher(self._managed, rules, self._tracker, *parts)
+        return Dispatcher(self._managed, rules, self._tracker, *parts, self._culprits)
 
     def _restore_groups(self, earlier: CallOutcomeRestorer) -> RecordGroups:
         """Yield the attempt's records in groups, with any earlier outcomes restored."""
@@ -275,8 +283,6 @@ class AttemptCalls:
         its own.
         """
         work = self._work
-        skipping = self._order.skipping
-        known_bad = {suspect.position for suspect in skipping.known} if skipping else set()
         look_back = LOOK_BACK_RECORDS if self._calls.limits.cache_key else 0
         before: deque[tuple[Batch, int]] = deque(maxlen=look_back)
         for batch in read_batches(work.split, self._local.split):
@@ -285,7 +291,7 @@ class AttemptCalls:
                     return
                 if number < work.first:
                     before.append((batch, index))
-                elif number not in known_bad:
+                elif number not in self._known_bad:
                     origin = record_origin(work.split, batch, index)
                     while before:
                         passed, at = before.popleft()
@@ -299,6 +305,7 @@ class AttemptCalls:
     def _create_call(self, number: int, origin: Origin, record: Any) -> RecordCall:
         kind = BatchCall if self._managed.per_item else RecordCall
         call = kind(number, origin, self._managed.pick(without_place(record)))
+        call.is_moved = number in self._calls.moved
         if self._calls.limits.has_batches:
             call.length = len(call.item)
         if (seeder := self._managed.seeder) is not None:
@@ -336,7 +343,12 @@ class AttemptCalls:
             if isinstance(error, MapReduceError | OSError):
                 raise FunctionError(f"the calls cannot continue: {error}") from None
             raise FunctionError(f"Retry(on=…) raised {format_error(error)}") from error
+        # Another attempt calls this record again, so this attempt must not count it.
+        if call.error is not None and HEALTH.is_inconclusive(call.error):
+            raise call.error
         write_printed(call.printed)
+        if isinstance(call.error, CallsMovedError):
+            raise call.error
         self._last_errors = [call.error]
         self._counts["extra_items"] += call.length - 1
         if self._calls.pieces_max and (call.error is None or self._order.skipping is not None):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Executor
 from typing import NamedTuple
 
@@ -23,8 +23,14 @@ from map_reduce.execution.calls.outcomes import RecordCall, is_job_wide_error
 from map_reduce.execution.calls.rate_limiter import Pacer
 from map_reduce.execution.calls.read_ahead import ReadAhead, RecordGroups
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
+from map_reduce.execution.failures import CallsMovedError
 from map_reduce.execution.progress import ProgressTracker
-from map_reduce.execution.skipping.batch_search import BadItemSearch
+from map_reduce.execution.skipping.batch_search import (
+    BadItemSearch,
+    CulpritSearch,
+    check_failed_batch,
+)
+from map_reduce.execution.worker_health import HEALTH
 from map_reduce.messages.calls import Allowance
 from map_reduce.messages.tally import Failures
 
@@ -41,6 +47,7 @@ class DispatchRules(NamedTuple):
         records: the attempt's number of records, as far as it is known at the start.
         journal_s: the interval at which the journal is passed to the node.
         stops_at_error: whether a failed record fails the job, which makes later calls unnecessary.
+        can_move: as in ``CallWork``.
     """
 
     allowance: Allowance
@@ -48,6 +55,7 @@ class DispatchRules(NamedTuple):
     timeout_s: float
     journal_s: float
     stops_at_error: bool
+    can_move: bool = False
 
 
 class Dispatcher(CallRunner):
@@ -63,12 +71,23 @@ class Dispatcher(CallRunner):
         journal: JournalWriter,
         buffer: ReorderBuffer,
         search: BadItemSearch,
+        culprits: CulpritSearch,
     ) -> None:
-        super().__init__(managed, rules.allowance, rules.timeout_s, tracker, invoker, pacer)
+        super().__init__(
+            managed,
+            rules.allowance,
+            rules.timeout_s,
+            tracker,
+            invoker,
+            pacer,
+            can_move=rules.can_move,
+            skips=not rules.stops_at_error,
+        )
         self._rules = rules
         self._journal = journal
         self._buffer = buffer
         self._search = search
+        self._culprits = culprits
         self._unread = rules.records
         self._is_admitting = True
 
@@ -147,7 +166,16 @@ class Dispatcher(CallRunner):
         # A record with a restored outcome needs no call, so it can be admitted without a quota.
         if call.is_restored:
             return not self._buffer.is_closed or self._buffer.has_capacity_for(call.number)
-        return self._has_quota and self._buffer.has_capacity_for(call.number)
+        return self._has_quota and (
+            self._buffer.has_capacity_for(call.number) or self._reserve_spare_record(call)
+        )
+
+    def _reserve_spare_record(self, call: RecordCall) -> bool:
+        """Let a serial call run ahead of held records, to show whether the node can connect."""
+        if self._buffer.is_closed or not self._held.describe(len(self._admitted)).numbers:
+            return False
+        # If a split's first record is held, other nodes may be idle until the rest is released.
+        return call.number > 1 and self._tracker.window.reserve_record(call.number)
 
     def _admit(self, call: RecordCall, needs_call: Callable[[RecordCall], bool]) -> None:
         self._unread -= 1
@@ -157,22 +185,42 @@ class Dispatcher(CallRunner):
             self._deliver(call)
 
     async def _complete(self, call: RecordCall) -> bool:
+        if not isinstance(call, BatchCall) or self._rules.stops_at_error:
+            return await super()._complete(call)
+        if self._culprits.omit_known(call):
+            return True
+        # Do not search for a bad item if ``calls_max`` is set, because the search could use up the
+        # calls that later batches need.
+        can_search = self._rules.allowance.total is None and not self._managed.fails_whole
+        if can_search and self._culprits.batches_left:
+            subsets = self._culprits.iter_single_calls(call)
+            return await self._call_subsets(call, subsets, lambda _: False)
         if not await super()._complete(call):
             return False
-        if not isinstance(call, BatchCall) or self._rules.stops_at_error:
-            return True
         if call.error is None:
             self._search.failed_probes = 0
         elif not self._managed.fails_whole and self._search.can_blame_item(call.raised):
-            # Do not search for the bad item if ``calls_max`` is set, because the search could use
-            # up the calls that later batches need.
-            if self._rules.allowance.total is None:
-                for subset in self._search.iter_subset_calls(call):
-                    # Do not retry a bad item, because the whole batch has already been retried.
-                    if not await self._call(subset, self._search.can_blame_item):
-                        return False
-                    self._journal_partial_results(subset, call)
+            if can_search:
+                subsets = self._search.iter_subset_calls(call)
+                # Do not retry a bad item, because the whole batch has already been retried.
+                if not await self._call_subsets(call, subsets, self._search.can_blame_item):
+                    return False
             call.keep_good_parts()
+        if can_search and call.error is not None and HEALTH.is_tracked:
+            check_failed_batch(call)
+        return True
+
+    async def _call_subsets(
+        self,
+        batch: BatchCall,
+        subsets: Iterator[BatchCall],
+        needs_no_retry: Callable[[BaseException], bool],
+    ) -> bool:
+        """Run the calls for subsets of a batch. Return False if the runner stops first."""
+        for subset in subsets:
+            if not await self._call(subset, needs_no_retry):
+                return False
+            self._journal_partial_results(subset, batch)
         return True
 
     def _journal_partial_results(self, subset: BatchCall, batch: BatchCall) -> None:
@@ -184,13 +232,21 @@ class Dispatcher(CallRunner):
         batch.size_bytes += subset.size_bytes
 
     def _deliver(self, call: RecordCall) -> None:
-        for row in call.to_rows():
+        rows = call.to_rows()
+        for row in rows:
             self._journal.add(row)
+        # Another node would repeat a successful call whose result is not journaled.
+        if not (rows or call.is_restored) and call.error is None:
+            self._can_move = False
         if call.error is not None and (self._rules.stops_at_error or is_job_wide_error(call.error)):
             self._is_admitting = False
+        if not isinstance(call.error, CallsMovedError):
+            self._count_outcome(call)
+        self._buffer.put(call)
+
+    def _count_outcome(self, call: RecordCall) -> None:
         self._finished += call.length
         if failed := call.count_failed():
             # If only some items of a batch have failed, the map loop describes their errors.
             first = "" if call.error is None else self._failures.first or call.describe_error()
             self._failures += Failures(failed, first)
-        self._buffer.put(call)

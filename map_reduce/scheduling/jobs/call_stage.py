@@ -20,6 +20,7 @@ from map_reduce.messages import (
     Work,
     add_counts,
 )
+from map_reduce.messages.calls import HoldVerdict
 from map_reduce.scheduling.jobs.call_budget import CallBudget
 from map_reduce.scheduling.jobs.call_quotas import CallQuotas
 from map_reduce.scheduling.jobs.call_tasks import (
@@ -81,6 +82,11 @@ class CallStage:
         return min(slots, self.limits.concurrency or slots)
 
     @property
+    def _can_move(self) -> bool:
+        """Whether records that cannot connect can move to another node."""
+        return self._can_change and len([*self._nodes.list_eligible_nodes(False)]) > 1
+
+    @property
     def _is_limited_and_streaming(self) -> bool:
         """Whether the stage has a concurrency limit, and streams its results to a loop."""
         return self._ledger.stage.has_partial_outputs and self._ledger.stage.has_loop
@@ -104,7 +110,9 @@ class CallStage:
         This applies only to stages that have a concurrency limit and do not use short tasks.
         """
         if self.limits.concurrency and not self.has_short_tasks:
-            divide_among_attempts(self._ledger, max(1, self._concurrent_attempts))
+            # Only a second node's calls can show that the first node is disconnected.
+            tasks_min = 2 if self._can_move else 1
+            divide_among_attempts(self._ledger, max(1, self._concurrent_attempts), tasks_min)
 
     def take_over(self, calls_reserved: int, now_s: float) -> None:
         """Resume with the running attempts and committed tasks of a previous master."""
@@ -143,7 +151,7 @@ class CallStage:
         if self.budget is not None and not self.budget.is_ready:
             return 0
         nodes = self._nodes.with_capacity(readers_only=False, queueing=False)
-        free_slots = sum(-node.queued for node in nodes)
+        free_slots = sum(-node.queued for node in nodes if not self._nodes.is_replaced(node))
         return max(0, min(tasks, free_slots, self._concurrent_attempts - len(self._attempts)))
 
     def start_attempt(
@@ -158,7 +166,15 @@ class CallStage:
         allowance = self.shares.start_attempt(id_, openings, now_s, total)
         tokens = () if self._spec.cache is None else self._spec.cache.tokens
         is_repeat = task.is_repeat or self._is_taken_over
-        calls = CallWork(self.limits, allowance, is_repeat, tokens, self._spec.name)
+        calls = CallWork(
+            self.limits,
+            allowance,
+            is_repeat,
+            tokens,
+            self._spec.name,
+            can_move=self._can_move,
+            moved=tuple(task.moved),
+        )
         if (
             self._ledger.stage.has_partial_outputs
             and self._can_change
@@ -167,7 +183,9 @@ class CallStage:
             calls = replace(calls, pieces_max=max_partial_outputs(self._ledger, task))
         return replace(work, cache=None, calls=calls)
 
-    def record_status(self, attempt: Attempt, status: CallStatus, now_s: float) -> Iterator[Allow]:
+    def record_status(
+        self, attempt: Attempt, status: CallStatus, now_s: float, verdict: HoldVerdict | None
+    ) -> Iterator[Allow]:
         """Process a heartbeat's call status, and yield an Allow effect if a quota is due."""
         self._count(attempt.id, status.started, status.retried)
         self.breaker.record(attempt.id, status.streak, now_s)
@@ -177,7 +195,8 @@ class CallStage:
         if self.budget is not None:
             is_current = self.shares.is_current(attempt.id, status)
             total = self.budget.record_status(attempt.id, status, is_current=is_current)
-        if (allowance := self.shares.record_status(attempt.id, status, now_s, total)) is not None:
+        allowance = self.shares.record_status(attempt.id, status, now_s, total, verdict)
+        if allowance is not None:
             yield Allow(attempt.node.member, attempt.id, allowance)
 
     def record_output(

@@ -175,6 +175,12 @@ class NodeTable:
         """Return all nodes that could run a task, even if they are full or in backoff."""
         return (node for node in self if node.slots > 0 and (node.reader or not readers_only))
 
+    def is_replaced(self, node: NodeState) -> bool:
+        """Return whether a node is excluded, and another node can run its tasks."""
+        return node.is_excluded and not all(
+            other.is_excluded for other in self.list_eligible_nodes(node.reader)
+        )
+
     def _move(self, node: NodeState, group: int) -> None:
         if node.group != _NOWHERE:
             del self._groups[node.group][node]

@@ -1,5 +1,8 @@
 """Decides how to handle a failed attempt.
 
+**A record is bad only if it fails in a healthy worker that has enough memory.** Workers and nodes
+report the circumstances of a failure, and this policy applies the rule to both jobs and loops.
+
 The task is either retried, possibly skipping an input record, or it fails::
 
     failure of the attempt                                consequence for the task
@@ -10,8 +13,13 @@ The task is either retried, possibly skipping an input record, or it fails::
     possibly node-specific (a missing package)            tried on every other node first
     unconfirmed failures, if records can be skipped       probed or retried
                                                           (``bad_record_evidence.py``)
+    calls that cannot connect from one node               moved (``connectivity.py``)
     transient error (OSError, MemoryError)                retried, up to attempts_max
+    worker killed while others held the memory            retried, without counting as a failure
+    worker killed after a memory leak                     the same, as several shorter tasks
     worker killed or crashed                              retried, up to attempts_max
+    an earlier error has broken the worker                retried record by record; no failure
+                                                          is counted, and the culprit is skipped
     timeout                                               retried once
 
 If the job allows skipping bad records, the worker itself skips records that raise an exception or
@@ -28,10 +36,15 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from map_reduce.errors import TaskTimeoutError
-from map_reduce.messages import BadRecord, Failed, Failure, Skipping, Suspect, TaskRules
+from map_reduce.messages import BadRecord, Failed, Failure, Skipping, Suspect, Tally, TaskRules
 from map_reduce.messages.identifiers import Member
-from map_reduce.messages.tally import UNCONFIRMED_FAILURES_MAX, Failures, find_furthest_record
+from map_reduce.messages.tally import (
+    UNCONFIRMED_FAILURES_MAX,
+    Failures,
+    find_furthest_record,
+)
 from map_reduce.messages.work import Probed
+from map_reduce.scheduling.jobs.connectivity import Connectivity
 from map_reduce.scheduling.jobs.job_failures import (
     append_earlier_skips,
     append_unfit_nodes,
@@ -52,6 +65,20 @@ KNOWN_BAD_MAX = 100
 
 Each such record costs one retry of the task.
 """
+
+BROKEN_WORKERS_MAX = 1000
+"""Maximum number of a task's attempts that can fail in broken workers before the task fails.
+
+An outage of a database can break all workers of a cluster at the same time.
+"""
+
+CROWDED_KILLS_MAX = 8
+"""Maximum number of a task's attempts whose deaths are blamed on other records' memory usage.
+
+The limit is reached if the task cannot be shortened, or if other tasks never let it run alone.
+"""
+
+MEMORY_WARNING_SUBJECT = "memory pressure"
 
 
 class HasTally(Protocol):
@@ -77,6 +104,7 @@ class RetryPolicy:
     def __init__(
         self, rules: TaskRules, attempts_max: int, ledger: HasTally, nodes: EligibleNodes
     ) -> None:
+        self.connectivity = Connectivity(nodes.list_eligible_nodes, self._warn)
         self._nodes = nodes
         self._rules = rules
         self._attempts_max = attempts_max
@@ -92,9 +120,22 @@ class RetryPolicy:
         """Record a failed attempt. Return the job's failure, or None to retry the task."""
         task = attempt.task
         suspect = failed.suspect
+        self.connectivity.record_failure(attempt, failed)
+        if failed.is_moved:
+            return None
+        self.warn_if_crowded(attempt.node, failed)
+        if (failed.was_crowded or failed.records_max) and task.crowded_kills < CROWDED_KILLS_MAX:
+            task.crowded_kills += 1
+            return None
         if not failed.retry:
             return append_earlier_skips(failed.failure, self._ledger.tally.shown().skipped)
         node = attempt.node.member
+        if failed.is_worker_broken:
+            task.broken_workers += 1
+            if task.broken_workers > BROKEN_WORKERS_MAX:
+                return failed.failure
+            if suspect is None:
+                return None
         if failed.doubtful:
             if self.record_unconfirmed_failures(attempt, failed):
                 return None
@@ -118,6 +159,20 @@ class RetryPolicy:
         if suspect is not None:
             self._first_retried = self._first_retried or suspect.bad.line
         return None
+
+    def warn_if_crowded(self, node: NodeState, failed: Failed) -> None:
+        """Warn, once per run, if a failure has made a node lower the run's concurrency."""
+        if failed.was_crowded and failed.lacked_memory:
+            text = (
+                f"workers on {node.member} were killed, apparently because together they needed "
+                "more memory than the node has. Their work was repeated with fewer workers at "
+                "once. To avoid repeated calls, set Options(workers_per_node=…) to the number of "
+                "workers that fit in memory"
+            )
+            self._warn(MEMORY_WARNING_SUBJECT, text)
+
+    def _warn(self, subject: str, text: str) -> None:
+        self._ledger.tally.add("", (0, 0), Tally(warnings=((subject, text),)))
 
     def _list_suitable_nodes(self, task: Task) -> list[Member]:
         """Return the nodes that can run a task, except those known to be unfit for it."""
@@ -144,6 +199,7 @@ class RetryPolicy:
         task.endings = ()
         task.unfit = frozenset()
         task.last_crash = None
+        task.crowded_kills = 0
         if any(_is_same_record(suspect, known) for known in task.known_bad):
             # The attempt, such as a backup, started before the record was known to be bad.
             return None
@@ -171,6 +227,7 @@ class RetryPolicy:
             task.known_bad,
             tuple(sorted(confirmed)),
             any(other is not node for other in self._nodes.list_eligible_nodes(task.readers_only)),
+            broken_workers=task.broken_workers,
         )
 
     def check_limits(self, ledger: Ledger) -> Failure | None:

@@ -684,9 +684,8 @@ class JobScheduler:
         known = self._known_readers
         if task.readers_only and known and node.member.address not in known:
             work = replace(work, checks_files=True)
-        careful = bool(task.endings or task.known_bad or task.unfit)
         self._effects.append(
-            Start(node.member, id_, work, careful, self._get_skip_rules(task, node))
+            Start(node.member, id_, work, task.needs_tracing, self._get_skip_rules(task, node))
         )
 
     def _offer_slots(self, attempt: Attempt) -> bool:
@@ -802,7 +801,11 @@ class JobScheduler:
                 continue
             self._running.record_status(attempt, status, self._now_s)
             if self.calls is not None and status.calls is not None:
-                self._effects += self.calls.record_status(attempt, status.calls, self._now_s)
+                connectivity = self.retry_policy.connectivity
+                verdict = connectivity.record_status(attempt, status.calls, self._now_s)
+                self._effects += self.calls.record_status(
+                    attempt, status.calls, self._now_s, verdict
+                )
 
     def _on_rejected(self, event: AttemptRefused) -> None:
         attempt = self._running.find(event.attempt, event.node)
@@ -851,6 +854,8 @@ class JobScheduler:
             self.calls.record_output(attempt, outcome, event.pieces, self._now_s)
         elif self.calls is not None and isinstance(outcome, Failed):
             self.calls.record_failure(attempt, outcome.calls_started)
+            if outcome.is_moved:
+                self.calls.breaker.retract(attempt.id)
         kind = "failed" if isinstance(outcome, Failed) else task.phase
         self._drop(attempt, kind=kind, is_over=True)
         self.nodes.wake(attempt.node)
@@ -892,6 +897,7 @@ class JobScheduler:
             self._on_attempt_failed(held.attempt, failed)
             return
         task.held = held
+        self.retry_policy.connectivity.record_failure(held.attempt, failed)
         self.retry_policy.record_unconfirmed_failures(held.attempt, failed)
         self._commit_or_probe(task, held)
 
@@ -956,6 +962,7 @@ class JobScheduler:
 
     def _accept(self, task: Task, attempt: Attempt, output: MapOutput | ReduceOutput) -> None:
         """Commit an attempt's output as the result of a task (rule 4)."""
+        self.retry_policy.connectivity.record_output(attempt.node, task, output, self._now_s)
         winner = replace(attempt.id, first=task.place[1])
         done = self.ledger.commit(task, winner, attempt.node.member, output)
         if isinstance(done, MapTask):
@@ -976,6 +983,7 @@ class JobScheduler:
         if outcome.lost_sources and isinstance(task, ReduceTask):
             self._on_sources_lost(attempt, outcome.lost_sources)
         elif (failure := self.retry_policy.verdict(attempt, outcome)) is None:
+            self.divider.shorten_retry(task, outcome.records_max, self.map_queue)
             self.commits.failed(task, self._now_s)
             self._requeue(task)
         elif self.stream and isinstance(task, MapTask) and self.stream.postpone_failure(failure):

@@ -7,6 +7,7 @@ shared, immutable defaults that take no extra memory.
 
 from __future__ import annotations
 
+import math
 from array import array
 from collections.abc import Collection, Iterable, Mapping
 from itertools import accumulate, islice, pairwise
@@ -124,6 +125,10 @@ class Attempt(msgspec.Struct, eq=False):
     report: Running | None = None  # latest heartbeat status
     # Number of slots that can share the attempt's records. 0 until it is notified of idle slots.
     slots_offered: int = 0
+    # The latest successful call and held records that the attempt has reported (connectivity.py).
+    last_success: int = 0
+    held: tuple[int, ...] = ()
+    held_since_s: float = 0.0
 
     @property
     def is_queued(self) -> bool:
@@ -168,6 +173,8 @@ class Task(msgspec.Struct, eq=False):
     known_bad: tuple[Suspect, ...] = ()
     # Number of attempts and outputs that were lost for reasons unrelated to the task.
     losses: int = 0
+    # Number of attempts that were killed while other workers or records held the memory.
+    crowded_kills: int = 0
     # Nodes that get the task only if no other node is available.
     avoid: frozenset[Member] = frozenset()
     # Nodes that are unsuitable for the task: either it failed there with an error that might be
@@ -175,6 +182,8 @@ class Task(msgspec.Struct, eq=False):
     unfit: frozenset[Member] = frozenset()
     # The record with the highest position at which the task has crashed on an unfit node.
     last_crash: Suspect | None = None
+    # Number of attempts that failed because their worker was broken.
+    broken_workers: int = 0
     evidence: Evidence = NO_EVIDENCE
     # While an output is held, all of the task's attempts are probes.
     held: HeldOutput | None = None
@@ -183,9 +192,18 @@ class Task(msgspec.Struct, eq=False):
     block: str = ""  # name of the task's largest input block
     # Whether an earlier attempt at the same input finished without being committed.
     is_repeat: bool = False
+    # The nodes on which the task had connection errors, each with the number of a failed record.
+    disconnects: tuple[tuple[NodeState, int], ...] = ()
+    # The numbers of the records that have moved to another node for their last call.
+    moved: frozenset[int] = frozenset()
 
     def step(self, step: TaskStep) -> None:
         self.state = next_state(self.transitions, self.state, step)
+
+    @property
+    def needs_tracing(self) -> bool:
+        """Whether the next attempt traces its records, so that a crash can be attributed to one."""
+        return bool(self.endings or self.known_bad or self.unfit) or self.crowded_kills > 1
 
     @property
     def own_failures(self) -> tuple[Ending, ...]:
@@ -270,6 +288,8 @@ class MapTask(Task, eq=False, kw_only=True):
             readers_only=self.readers_only,
             block=self.block,
             is_repeat=self.is_repeat,
+            disconnects=self.disconnects,
+            moved=self.moved,
         )
         self.last = at
         self.following = rest
@@ -399,6 +419,15 @@ class NodeState(msgspec.Struct, eq=False):
     # Moving average of the ratio of actual to expected task duration.
     lag: float = 1.0
     group: int = -1  # the node's current group in NodeTable
+    # The time of the last successful call, and the number of connection errors since then.
+    succeeded_s: float = -math.inf
+    connection_errors: int = 0
+    # Whether the node cannot reach a service that other nodes can reach (connectivity.py).
+    is_excluded: bool = False
+
+    @property
+    def has_succeeded(self) -> bool:
+        return self.succeeded_s > -math.inf
 
     @property
     def is_slow(self) -> bool:

@@ -209,7 +209,7 @@ class BatchScheduler(LoopScheduler):
 
     def _fill_free_slots(self) -> None:
         """Withdraw a queued attempt for each free slot, so that its task can move there."""
-        free = [node for node in self.nodes.values() if node.queued < 0]
+        free = [node for node in self.nodes.values() if node.queued < 0 and not node.is_excluded]
         free_slots = -sum(node.queued for node in free if node.rest_until_s <= self._now_s())
         if not free_slots:
             return
@@ -247,10 +247,8 @@ class BatchScheduler(LoopScheduler):
             sends_early_results=self._settings.sends_early_results,
             has_fallback_node=bool(self.nodes.keys() - {node.member, *task.unfit, *batch.avoided}),
         )
-        # After a failure, the worker traces each item, so that a crash can be attributed to one.
-        is_isolated = bool(task.endings or task.known_bad or task.unfit)
         task.attempts_begun += 1
-        task.attempts += (self._begin(id_, task, node, work, is_isolated=is_isolated),)
+        task.attempts += (self._begin(id_, task, node, work, is_isolated=task.needs_tracing),)
         running = min(len(node.attempts), node.slots)
         self._workers[node.member] = max(self._workers[node.member], running)
 
@@ -295,10 +293,16 @@ class BatchScheduler(LoopScheduler):
 
     def _on_output(self, attempt: Attempt, task: MapTask, output: MapOutput) -> None:
         attempt.node.refusals = 0
+        self._retries.connectivity.record_output(attempt.node, task, output, self._now_s())
         self._task_s = output.counts.wall_s
         self._end(attempt, "map")
         self._stop_all([*task.attempts])
         self.metrics.add(output.counts)
+        # A broken worker can release the very item before which it has sent all results (rule 8).
+        if output.rest is not None and output.rest.first == task.first:
+            self.ledger.count(output.tally, task.place)
+            self._requeue(task)
+            return
         self.ledger.complete(task, output, repeated=task.first - attempt.id.first)
         if task.index not in self.ledger.batches:
             self._rest_item_s.pop(task.index, None)
@@ -310,12 +314,16 @@ class BatchScheduler(LoopScheduler):
     def _on_failure(self, attempt: Attempt, task: MapTask, failed: Failed) -> None:
         """Retry a failed task, or fail the loop once all earlier items are done (rule 4)."""
         self._end(attempt, "failed")
-        self._errors.add(task, None if failed.suspect is None else failed.record)
+        # A task's first crowded attempt does not suggest an error, so it preempts no other task.
+        if task.crowded_kills or not failed.was_crowded:
+            self._errors.add(task, None if failed.suspect is None else failed.record)
         # Keep the retry policy from waiting for failures on nodes that will never get the task.
         task.unfit |= self.ledger.batches[task.index].avoided
         if (failure := self._apply_retry_policy(attempt, failed)) is None:
             if self._settings.sends_early_results:
                 self._split_after_skipped(task)
+            if not task.attempts:
+                self.ledger.divide(task, task.first + failed.records_max)
             self._requeue(task)
             return
         self._stop_all([*task.attempts])

@@ -256,6 +256,7 @@ class LoopScheduler:
         if task.avoid:
             nodes = [node for node in nodes if node.member not in task.unfit] or nodes
             nodes = [node for node in nodes if node.member not in task.avoid] or nodes
+        nodes = [node for node in nodes if not node.is_excluded] or nodes
         return [node for node in nodes if node.rest_until_s <= now_s] or nodes
 
     def _begin(
