@@ -14,8 +14,6 @@ from pathlib import Path
 import pytest
 from engines_here import end_java, need
 
-from map_reduce.engines.on_spark import LOCAL_MODE_SETTINGS
-
 pandas = pytest.importorskip("pandas")
 
 pytestmark = pytest.mark.engines
@@ -75,6 +73,8 @@ def dask_names(our_names):
 def spark_names(our_names):
     need("pyspark")
     from pyspark.sql import SparkSession, functions
+
+    from map_reduce.engines.on_spark import LOCAL_MODE_SETTINGS
 
     settings = {**LOCAL_MODE_SETTINGS, "spark.sql.shuffle.partitions": "2"}
     with SparkSession.builder.master("local[1]").config(map=settings).getOrCreate() as spark:
