@@ -58,9 +58,9 @@ def test_out_of_memory_is_not_reported_as_conversion_error(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("value", "advice"), [(object(), "keep the bytes"), ([1, "a", {}], "jsonl")]
+    ("value", "advice"), [(object(), "keep the bytes"), ([1, "a", {}], "keep the mixed values")]
 )
-def test_error_suggests_json_only_if_json_can_represent_the_row(value, advice):
+def test_error_has_different_hints_for_objects_and_mixed_values(value, advice):
     with pytest.raises(OutputError, match=advice):
         items_to_table([{"x": value}])
 
