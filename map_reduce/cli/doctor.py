@@ -243,6 +243,12 @@ def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:
         yield CheckResult(
             f"{finding.word}: {finding.description}", EXIT_STATUSES[finding.word], finding.advice
         )
+    if report.is_client_blocked:
+        yield CheckResult(
+            "this machine reaches too few bulk ports to run a job",
+            EXIT_STATUSES["ring"],
+            "allow the ports that the warnings name",
+        )
     yield from (CheckResult(text, is_warning=True) for text in report.warnings)
     origin = find_origin(member.address for member in report.nodes)
     pythons = {node.python for node in report.nodes.values()}

@@ -712,7 +712,7 @@ class ServerInterface:
         from map_reduce.client.cluster import health as cluster_health
 
         self._session.check_usable()
-        return cluster_health.check_health(self._session, with_bulk_ports=True)
+        return cluster_health.check_health(self._session)
 
     def dashboard(self, port: int = 0) -> str:
         """Start a web page that shows the jobs and nodes, and return a link to it.

@@ -68,7 +68,7 @@ class Finding(NamedTuple):
         text = self.text
         if times := [format_timestamp(at_s) for at_s in sorted(n.since_s for n in self.missing)]:
             text += f" ({'' if times[0] == times[-1] else 'the first '}since {times[0]})"
-        if not self.node or text.startswith((f"{self.node} ", f"{self.node}: ")):
+        if not self.node or text.startswith(f"{self.node} "):
             return text
         return f"{self.node}: {text}"
 
@@ -147,7 +147,6 @@ def diagnose_ring(
     ]
     if not report.whole and all(finding.word != "ring" for finding in findings):
         findings += _diagnose_broken_ring(report)
-    findings += [Finding("ring", str(member), text) for member, text in report.blocked_ports]
     for original, clone in records.clones:
         text = (
             f"{clone} and {original} use copies of the same data folder; "

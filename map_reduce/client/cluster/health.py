@@ -15,7 +15,7 @@ from map_reduce.client.cluster.findings import (
     exit_status,
     format_findings,
 )
-from map_reduce.client.cluster.ring_report import RingReport, probe_bulk_ports, survey_ring
+from map_reduce.client.cluster.ring_report import RingReport, survey_ring
 from map_reduce.dht.ring.census import SilentMember
 from map_reduce.errors import ClusterError, Unreachable
 from map_reduce.messages import NodeStatus
@@ -81,13 +81,10 @@ class ClusterHealth:
         return "\n".join(format_findings(self.problems)) or "the cluster is healthy"
 
 
-def check_health(session: Session, *, with_bulk_ports: bool = False) -> ClusterHealth:
+def check_health(session: Session) -> ClusterHealth:
     """Query all nodes, and return the cluster's health. An unreachable cluster is a problem too."""
     try:
-        report = survey_ring(session)
-        if with_bulk_ports:
-            report = probe_bulk_ports(session, report)
-        return ClusterHealth.of_ring(report)
+        return ClusterHealth.of_ring(survey_ring(session))
     except ClusterError as error:
         return ClusterHealth.of_error(error)
 

@@ -44,8 +44,9 @@ class RingReport:
         records: the replication state of the records, according to the members that responded.
         wrong: descriptions of the violated ring invariants, R1 to R5.
         flaws: other ways in which the ring is not ideal.
-        warnings: faults that need attention, but do not prevent jobs or change the exit status.
-        blocked_ports: the errors of unreachable bulk ports, if there are too many to run a job.
+        warnings: faults that need attention, but do not change the exit status.
+        is_client_blocked: whether this machine reaches too few bulk ports to submit a job. The
+            cluster can still be healthy, because a monitoring host does not need those ports.
     """
 
     cluster_id: str
@@ -57,7 +58,7 @@ class RingReport:
     wrong: tuple[str, ...]
     flaws: tuple[str, ...]
     warnings: tuple[str, ...] = ()
-    blocked_ports: tuple[tuple[Member, str], ...] = ()
+    is_client_blocked: bool = False
 
     @property
     def whole(self) -> bool:
@@ -86,11 +87,11 @@ def ring_report(address: str | None, certs: Path | None = None) -> RingReport:
     with open_cluster(address, certs) as session:
         discovered = find_cluster(address)
         start = discovered.addresses if discovered is not None else ()
-        report = probe_bulk_ports(session, collect_ring_report(session, start))
+        report = _probe_bulk_ports(session, collect_ring_report(session, start))
         return replace(report, warnings=(*report.warnings, *check_shared_cache(session)))
 
 
-def probe_bulk_ports(session: Session, report: RingReport) -> RingReport:
+def _probe_bulk_ports(session: Session, report: RingReport) -> RingReport:
     """Send a request to each node's bulk port, and return the report with the failures added."""
     failures: dict[Member, str] = {}
     slow: set[Member] = set()
@@ -99,7 +100,10 @@ def probe_bulk_ports(session: Session, report: RingReport) -> RingReport:
         try:
             session.long_timeout_peers.send(member.address, GetPiece("probe", 0, 0))
         except ClusterError as error:
-            failures[member] = f"{error}; set MR_BULK_PORT, and allow that port in the firewall"
+            failures[member] = (
+                f"{error}; to run jobs from this machine, set MR_BULK_PORT on the nodes, and allow "
+                "that port in the firewall"
+            )
             if isinstance(error, Unreachable) and error.is_overdue:
                 slow.add(member)
 
@@ -110,7 +114,7 @@ def probe_bulk_ports(session: Session, report: RingReport) -> RingReport:
     for start in range(len(members)):
         group = (members[start:] + members[:start])[: report.replicas]
         if not is_acknowledged(group, [member for member in group if member not in blocked]):
-            return replace(report, blocked_ports=tuple(sorted(failures.items())))
+            report = replace(report, is_client_blocked=True)
     return replace(report, warnings=(*report.warnings, *sorted(failures.values())))
 
 

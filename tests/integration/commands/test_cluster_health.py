@@ -199,7 +199,7 @@ def test_every_command_belongs_to_a_help_group():
 @pytest.mark.parametrize(
     ("blocked", "is_slow", "status"), [(1, False, 0), (2, False, 1), (3, True, 0)]
 )
-def test_blocked_bulk_ports_change_status_only_if_jobs_cannot_run(
+def test_blocked_bulk_ports_fail_only_doctor_and_only_if_jobs_cannot_run(
     local_cluster, monkeypatch, capsys, blocked, is_slow, status
 ):
     addresses = [node.address for node in local_cluster.nodes]
@@ -215,14 +215,14 @@ def test_blocked_bulk_ports_change_status_only_if_jobs_cannot_run(
         return call(transport, peer, request, 30)
 
     monkeypatch.setattr(PyroTransport, "call", call_through_firewall)
-    for command in ("ring", "doctor"):
+    for command, expected in (("ring", 0), ("doctor", status)):
         capsys.readouterr()
-        assert main([command, "--address", address]) == status
+        assert main([command, "--address", address]) == expected
         output = capsys.readouterr().out
         assert output.count("MR_BULK_PORT") == blocked
         assert "no problems" not in output
     with ServerInterface(address, quiet=True) as server:
-        assert server.health().status == status
+        assert server.health().status == 0
 
 
 @pytest.mark.parametrize(
