@@ -47,7 +47,7 @@ THREADS = 4
 PAUSE_S = 0.01
 # Maximum number of connections that each thread leaves open.
 KEPT_OPEN_MAX = 300
-HELLO = b"hmap-reduce/9 control " + b"1" * 32
+HELLO = b"hmap-reduce/10 control " + b"1" * 32
 PROXY = {"__class__": "Pyro4.core.Proxy", "state": ["PYRO:x@127.0.0.1:9", [], [], [], 0.0, 0]}
 
 Attack = Callable[["Attacker", Hand], None]
@@ -200,7 +200,7 @@ def foreign_certificates(attacker: Attacker, hand: Hand) -> None:
         context.load_cert_chain(attacker.certs / "certificate.pem", attacker.certs / "key.pem")
     hand.sock.settimeout(2)
     hand.sock = context.wrap_socket(hand.sock)
-    hand.send(Hand.frame(CONNECT, b"hmap-reduce/9 control") + Hand.frame(INVOKE, attacker.evil))
+    hand.send(Hand.frame(CONNECT, b"hmap-reduce/10 control") + Hand.frame(INVOKE, attacker.evil))
     disconnect(hand)
 
 

@@ -59,7 +59,7 @@ class Hand:
 
     def greet(self, plane: str = "control", secret: bytes = TOKEN.secret) -> bytes:
         """Greet as whoever has the secret, and return the frame that welcomes him."""
-        hello = f"map-reduce/9 {plane} {secrets.token_hex(16)}"
+        hello = f"map-reduce/10 {plane} {secrets.token_hex(16)}"
         self.send(self.frame(CONNECT, b"h" + hello.encode()))
         answer = self.receive()
         words = answer[25:].decode().split(" ")
@@ -93,7 +93,7 @@ def proof_by_hand(
     secret: bytes, speaker: str, hello: str, challenge: str, daemon: tuple[object, ...]
 ) -> bytes:
     """What shows that one has the secret, worked out anew from the description of it."""
-    transcript = f"map-reduce/9\n{speaker}\n{hello}\n{challenge}\n{daemon[0]} {daemon[1]}"
+    transcript = f"map-reduce/10\n{speaker}\n{hello}\n{challenge}\n{daemon[0]} {daemon[1]}"
     return hmac.new(secret, transcript.encode(), "sha256").hexdigest().encode()
 
 
@@ -102,14 +102,14 @@ def prove_as_daemon(sock: socket.socket, secret: bytes = TOKEN.secret) -> None:
     hello = sock.recv(65536)[25:].decode()
     challenge = secrets.token_hex(16)
     proof = proof_by_hand(secret, "daemon", hello, challenge, sock.getsockname())
-    sock.sendall(Hand.frame(CONNECTOK, f"hmap-reduce/9 {challenge} ".encode() + proof))
+    sock.sendall(Hand.frame(CONNECTOK, f"hmap-reduce/10 {challenge} ".encode() + proof))
     sock.recv(65536)
 
 
 def greet_well(sock: socket.socket) -> None:
     """The answering side of a whole greeting, and of a request that is not looked at."""
     prove_as_daemon(sock)
-    sock.sendall(Hand.frame(CONNECTOK, b"hmap-reduce/9 bulk 9 token"))
+    sock.sendall(Hand.frame(CONNECTOK, b"hmap-reduce/10 bulk 9 token"))
     sock.recv(65536)
 
 
@@ -118,7 +118,7 @@ PIECE_REQUEST = Request("", None, GetPiece("a block", 0, 1))
 CALL = b"cmap_reduce\nrpc\n"
 # Number of handlers in the node under attack.
 FEW = 4
-GREETING_SENT = Hand.frame(CONNECT, b"hmap-reduce/9 control " + b"1" * 32)
+GREETING_SENT = Hand.frame(CONNECT, b"hmap-reduce/10 control " + b"1" * 32)
 
 Hands = Callable[[Address], Hand]
 Impostor = Callable[[Callable[[socket.socket], None]], Address]

@@ -60,14 +60,14 @@ def test_captured_proof_cannot_be_replayed(node: Node, hands: Hands) -> None:
     assert b"bulk" in honest.greet()
     again = hands(node.address)
     again.send(overheard[0])
-    assert b"map-reduce/9" in again.receive()
+    assert b"map-reduce/10" in again.receive()
     again.send(overheard[1])
     assert again.receive()[6:8] == struct.pack("!H", CONNECTFAIL)
 
 
 def test_server_proof_cannot_be_reflected_by_caller(node: Node, hands: Hands) -> None:
     hand = hands(node.address)
-    hand.send(Hand.frame(CONNECT, b"hmap-reduce/9 control " + b"1" * 32))
+    hand.send(Hand.frame(CONNECT, b"hmap-reduce/10 control " + b"1" * 32))
     proof = hand.receive()[25:].split(b" ")[2]
     hand.send(Hand.frame(CONNECT, b"h" + proof))
     assert hand.receive()[6:8] == struct.pack("!H", CONNECTFAIL)
@@ -80,7 +80,7 @@ def test_empty_zero_or_missing_proof_is_rejected(node: Node, hands: Hands) -> No
         Hand.frame(INVOKE, CALL + wire.encode_request(PING_REQUEST)),
     ):
         hand = hands(node.address)
-        hand.send(Hand.frame(CONNECT, b"hmap-reduce/9 control " + b"1" * 32) + second)
+        hand.send(Hand.frame(CONNECT, b"hmap-reduce/10 control " + b"1" * 32) + second)
         hand.receive()
         assert b"bulk" not in hand.receive()
     assert node.handled == []
