@@ -6,8 +6,8 @@ about its record. A map attempt then ends before that record, and releases the r
 that is impossible, the attempt fails, and ``scheduling/jobs/retries.py`` decides what follows.
 Either way, the node replaces the worker.
 
-A successful call does not prove that the worker has recovered, because it might not have used the
-connection or device.
+An inconclusive failure repeats calls, which can be paid. The loss of a connection is therefore not
+enough: the function might reconnect, or open a connection for each call.
 """
 
 from __future__ import annotations
@@ -18,42 +18,64 @@ from map_reduce.execution.error_text import exception_chain
 from map_reduce.pickling import PROCESS
 
 _UNUSABLE = (
-    r"transaction (is|was|has been) (aborted|rolled back)|aborted transaction|invalid transaction"
+    r"transaction (is|was|has been) (aborted|rolled back)|aborted transaction"
     r"|InFailedSqlTransaction|TransactionManagementError|PendingRollbackError"
-    r"|(connection|cursor) (is |was |has been )?(already )?closed"
+    r"|(connection|cursor) (is |already )+closed|the connection is lost|connection not available"
     r"|closed (database|connection|cursor)|database has been invalidated|Bad file descriptor"
+    r"|no connection to the server|server has gone away|Communication link failure"
+    r"|DP[IY]-\d+: not connected|^InterfaceError\s*\Z"
 )
 """Errors that report an unusable connection, which any earlier failure can have left behind."""
 
-_BREAKING = (
-    rf"{_UNUSABLE}|closed the connection|(lost|terminating) connection|server has gone away"
-    r"|connection (is |was )?(lost|dropped|broken|reset|not open|not available)|not connected"
-    r"|no connection to the server|SSL SYSCALL|Communication link failure|BrokenPipeError"
-    r"|^InterfaceError\s*\Z|(CUDA|HIP|cuDNN|NCCL)[ _]?(runtime )?error(?!.*(out.of.memory|alloc))"
-    r"|device-side assert|illegal memory access"
+_STICKY = (
+    r"(CUDA|HIP|cuDNN|NCCL)[ _]?(runtime )?error"
+    r"(?!.*(out.of.memory|alloc|invalid.(conf|arg|value)|not.supported|bad.param))"
+    r"|device-side assert\b|illegal memory access"
 )
-"""Errors that can persist for the rest of a process's life."""
+"""GPU errors that persist for the rest of a process's life."""
+
+_JUST_LOST = (
+    r"terminating connection|server terminated abnormally|SSL (SYSCALL|connection)|reset by peer"
+    r"|server during query|closed in the middle"
+)
+"""Errors that occur once per connection. They show that the call had a usable connection."""
+
+_AMBIGUOUS = (
+    r"closed the connection|lost connection|^not connected|BrokenPipeError"
+    r"|connection (is |was |has been )?(closed|lost|dropped|broken|reset|not open)"
+)
+"""Errors that do not say when the connection was lost. They count only until a call succeeds."""
+
+_RECONNECTING = r"(aiohttp|botocore|grpc|http|httpcore|httpx|pymongo|redis|requests|urllib)\d?\b"
+"""Packages whose clients replace their lost connections."""
+
+_DATA_ERRORS = {"AssertionError", "DataError", "IntegrityError", "LookupError", "ValueError"}
+"""Base classes of errors that often quote the record, which can contain any text."""
 
 
 def can_break_worker(error: BaseException | None) -> bool:
     """Return whether later calls in the same process can fail because of this error."""
-    return _matches(_BREAKING, error)
+    return _find_pattern(error) is not None
 
 
-def _matches(pattern: str, error: BaseException | None) -> bool:
-    """Search the class names and messages in an exception's chain."""
+def _find_pattern(error: BaseException | None) -> str | None:
+    """Return the pattern that matches the earliest recognized error in an exception's chain."""
+    found = None
     for cause in exception_chain(error):
-        name = type(cause).__name__
-        # These errors often quote the record, which can contain any text.
-        if isinstance(cause, ValueError | LookupError) or name in ("IntegrityError", "DataError"):
+        kind = type(cause)
+        if re.match(_RECONNECTING, str(kind.__module__)):
+            break
+        if any(base.__name__ in _DATA_ERRORS for base in kind.__mro__):
             continue
-        # Without a per_worker value, a socket rarely outlives its call.
-        if isinstance(cause, OSError) and not PROCESS.holds_values:
-            continue
-        text = "\n".join(part for part in (name, *cause.args) if type(part) is str)
-        if re.search(pattern, text, re.IGNORECASE):
-            return True
-    return False
+        text = "\n".join(part for part in (kind.__name__, *cause.args) if type(part) is str)
+        for pattern in (_UNUSABLE, _STICKY, _JUST_LOST, _AMBIGUOUS):
+            # Without a per_worker value, a connection rarely outlives its call.
+            if (pattern is _AMBIGUOUS or isinstance(cause, OSError)) and not PROCESS.holds_values:
+                break
+            if re.search(pattern, text, re.IGNORECASE | re.MULTILINE):
+                found = pattern
+                break
+    return found
 
 
 class WorkerHealth:
@@ -61,22 +83,43 @@ class WorkerHealth:
 
     Attributes:
         is_tracked: whether the attempt skips bad records, in a process that can be replaced.
-        is_broken: whether an error that can break the process has occurred.
+        is_broken: whether an error can have broken the process.
+        failures: the number of recorded failures.
     """
 
     def __init__(self) -> None:
         self.is_tracked = False
         self.is_broken = False
-        self._has_failed = False
+        self.failures = 0
+        self._can_recover = True
         self._inconclusive: list[BaseException | None] = []
 
     def record_failure(self, error: BaseException | None, *, is_alone: bool = True) -> None:
         """Record a call's error. ``is_alone`` is False if other calls are in progress."""
-        if self.is_tracked and can_break_worker(error):
-            if self.is_broken or not is_alone or (self._has_failed and _matches(_UNUSABLE, error)):
-                self._inconclusive.append(error)
+        pattern = _find_pattern(error) if self.is_tracked else None
+        if pattern not in (None, _JUST_LOST):
+            is_certain = pattern is not _AMBIGUOUS
+            is_explained = self.failures and pattern is _UNUSABLE
+            if self.is_broken or is_explained or (is_certain and not is_alone):
+                self.mark_inconclusive(error)
             self.is_broken = True
-        self._has_failed = True
+            self._can_recover &= not is_certain
+        self.failures += 1
+
+    def mark_inconclusive(self, error: BaseException | None) -> None:
+        """Make a failed call run again in another worker."""
+        self._inconclusive.append(error)
+        self.is_broken = True
+        self._can_recover = False
+
+    def record_success(self, earlier_failures: int) -> None:
+        """Record a successful call, given the value of ``failures`` when it started.
+
+        This refutes only a single ambiguous error, because the call might not have used the
+        connection or device.
+        """
+        if self._can_recover and earlier_failures == self.failures:
+            self.is_broken = False
 
     def is_inconclusive(self, error: BaseException | None) -> bool:
         """Return whether another record can have caused this recorded error."""

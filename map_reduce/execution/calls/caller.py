@@ -172,9 +172,12 @@ class CallRunner:
             task.cancel()
 
     async def _serve(self, call: RecordCall) -> None:
+        failures = HEALTH.failures
         try:
             if await self._complete(call):
-                if call.error is not None:
+                if call.error is None:
+                    HEALTH.record_success(failures)
+                else:
                     HEALTH.record_failure(call.error, is_alone=len(self._admitted) == 1)
                 self._deliver(call)
         except asyncio.CancelledError:

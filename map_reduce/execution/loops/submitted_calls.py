@@ -141,6 +141,8 @@ def _make_call(definitions: Mapping[Hashable, Any], call: SerializedCall) -> Cal
         return _make_failed_outcome(
             error, arguments=arguments[1] if function is run_chunk else arguments
         )
+    if HEALTH.is_broken:
+        HEALTH.record_success(HEALTH.failures)
     if type(result) in PLAIN_TYPES:
         return result
     try:

@@ -132,7 +132,7 @@ def check_failed_batch(batch: BatchCall) -> None:
     for part in batch.missing:
         if type(part.result) is FailedItem and can_break_worker(part.result.error):
             batch.error = part.result.error
-            HEALTH.record_failure(batch.error, is_alone=False)
+            HEALTH.mark_inconclusive(batch.error)
             return
 
 

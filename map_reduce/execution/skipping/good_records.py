@@ -40,6 +40,7 @@ from map_reduce.execution.skipping.record_steps import (
 )
 from map_reduce.execution.skipping.rereading import Rereader
 from map_reduce.execution.step_failures import StepFailure
+from map_reduce.execution.worker_health import HEALTH
 from map_reduce.messages.tally import BadRecord
 from map_reduce.readers.text.lines import Undecodable
 from map_reduce.util.native import kinds_of
@@ -184,9 +185,13 @@ class GoodRecords:
         self._run = run
         start_s = time.perf_counter()
         rehearses = bad_records.caution > CheckLevel.NONE
+        failures = HEALTH.failures
         failure = yield from self._map(cursor, inputs, run, rehearses)
         self.is_exhausted = run.is_exhausted
         if run.items:
+            # A step with call limits has recorded the success when its call ended.
+            if bad_records.can_repeat:
+                HEALTH.record_success(failures)
             bad_records.doubts.record_success("map")
             if not is_single and (enough is None or self._length < enough):
                 self._length = choose_length(run.items, start_s)

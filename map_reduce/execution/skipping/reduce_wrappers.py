@@ -25,6 +25,7 @@ from map_reduce.execution.skipping.policy import BadRecordFilter, CheckLevel, ad
 from map_reduce.execution.skipping.record_file import TaskInput
 from map_reduce.execution.skipping.record_steps import ItemSkipper
 from map_reduce.execution.step_failures import StepFailure, StepLabel
+from map_reduce.execution.worker_health import HEALTH
 from map_reduce.messages.tally import Suspect
 
 ReduceCallable = Callable[[Any, list[Any]], Any]
@@ -119,6 +120,7 @@ class SkippingReduce:
         original = values[:] if type(values) is list else None
         result, failure = self._try_reduce(key, values, original)
         if failure is None:
+            HEALTH.record_success(HEALTH.failures)
             bad_records.doubts.record_success("reduce")
             self._report_items(key, values)
             return result

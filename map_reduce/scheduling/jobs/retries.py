@@ -63,7 +63,7 @@ if TYPE_CHECKING:
 KNOWN_BAD_MAX = 100
 """Maximum number of a task's records that are skipped because they made an attempt fail.
 
-Each such record costs one retry of the task.
+Each such record costs one retry of the task. Records that break workers have their own limit.
 """
 
 BROKEN_WORKERS_MAX = 1000
@@ -207,7 +207,7 @@ class RetryPolicy:
         known = [skipped_record.bad for skipped_record in task.known_bad]
         if 0 <= self._rules.skips_max < self._ledger.tally.skipped + len(known):
             return self._make_skip_limit_failure(known)
-        if len(known) > KNOWN_BAD_MAX:
+        if len(known) > KNOWN_BAD_MAX + task.broken_workers:
             what = f"{len(known)} records of one task each caused an attempt to fail, and at most"
             return make_skip_limit_failure(f"{what} {KNOWN_BAD_MAX} may be", known)
         return None

@@ -176,3 +176,20 @@ def test_data_errors_repeat_no_call(server, name, tmp_path):
     with expect_skips(name):
         RUNS[name](server, make_function("data", tmp_path / "log"))
     assert count_calls(tmp_path / "log") == Counter(NUMBERS)
+
+
+@pytest.mark.parametrize(
+    "run", [run_loop, partial(run_loop, concurrency=1), run_reduce, run_executor]
+)
+def test_function_that_reconnects_repeats_no_call(server, run, tmp_path):
+    def function(number):
+        connect()
+        with (tmp_path / "log").open("a") as file:
+            file.write(f"{number}\n")
+        if number % 24 == 10:
+            raise RuntimeError("connection lost")
+        return number
+
+    with nullcontext() if run is run_executor else pytest.warns(UserWarning, match="lost"):
+        run(server, function)
+    assert count_calls(tmp_path / "log") == Counter(NUMBERS)

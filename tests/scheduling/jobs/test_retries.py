@@ -145,6 +145,14 @@ def test_each_crashing_record_needs_one_extra_attempt():
     assert cluster.scheduler.ledger.tally.records_skipped == 50
 
 
+def test_records_that_break_workers_do_not_count_as_crashes():
+    cluster = cluster_of(rules=ANY)
+    for position in range(KNOWN_BAD_MAX + 1):
+        failed = failed_at("map", position, sure=True)
+        fail(cluster, msgspec.structs.replace(failed, is_worker_broken=True))
+    assert cluster.ending is None
+
+
 def test_too_many_crashing_records_in_one_task_fail_job():
     cluster = cluster_of(rules=ANY)
     for position in range(KNOWN_BAD_MAX):
