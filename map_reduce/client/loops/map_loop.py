@@ -17,8 +17,9 @@ from map_reduce.client.loops.run import LoopRun
 from map_reduce.client.loops.skip_limit import SkipLimit
 from map_reduce.client.reporting.progress_bar import ProgressBar
 from map_reduce.job import Job
+from map_reduce.scheduling.jobs.retries import MEMORY_WARNING_SUBJECT
 from map_reduce.system import signals
-from map_reduce.util.user_warnings import prepare_warning
+from map_reduce.util.user_warnings import prepare_warning, warn
 
 WAITING_BYTES_MAX = 256 << 20
 """Maximum size of the results that wait for a slow consumer or for an earlier item's result.
@@ -57,6 +58,7 @@ class MapLoop:
 
     _run: LoopRun
     _feeder: Feeder
+    _warned: set[str]
 
     def __init__(
         self,
@@ -87,7 +89,7 @@ class MapLoop:
         """Yield the results. An exception from the input is raised after the earlier results."""
         with closing(self._input):
             if not self._input.is_empty():
-                self._run, self._feeder, warned = self._start()
+                self._run, self._feeder, self._warned = self._start()
                 with closing(self._feeder), closing(self._run):
                     self._watch_input()
                     try:
@@ -103,7 +105,7 @@ class MapLoop:
                     # counters.
                     if state.failure is not None:
                         raise self._run.fail(state.failure)
-                    self._context.report_end(state, warned)
+                    self._context.report_end(state, self._warned)
         if self._input.error is not None:
             raise self._input.error
         self._input.on_end(self._input.count)
@@ -122,9 +124,9 @@ class MapLoop:
         items.interrupt_slow_read()
         is_blocking = self._run.has_outcomes or items.current_item_count > self._items_fed
         if is_blocking and items.reading_s > INPUT_WAIT_S_MAX and self._warn_of_input:
-            warn = self._warn_of_input
+            warn_of_input = self._warn_of_input
             self._warn_of_input = None
-            warn(
+            warn_of_input(
                 f"{self._name} has waited {INPUT_WAIT_S_MAX:g} seconds for its input to yield the "
                 "next item, and cannot return results until then. If the input is slow, or waits "
                 "for these results, pass read_in_thread=True to server.map"
@@ -199,7 +201,16 @@ class MapLoop:
             for outcomes in run.receive(timeout_s):
                 self._buffer_outcomes([outcomes])
                 self._buffer_outcomes(self._feeder.record_outcomes(outcomes))
+        self._warn_of_memory_pressure()
         self._bar.show(run.progress)
+
+    def _warn_of_memory_pressure(self) -> None:
+        """Warn while the user can still avoid repeated calls. A loop can also be endless."""
+        subject = MEMORY_WARNING_SUBJECT
+        if subject not in self._warned and (text := self._run.get_warning(subject)):
+            self._warned.add(subject)
+            self._bar.erase()
+            warn(text, subject=subject)
 
     def _feed(self) -> float | None:
         """Add items while there is capacity, and return how long to wait for outcomes."""

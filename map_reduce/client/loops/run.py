@@ -182,6 +182,10 @@ class LoopRun:
         """Whether outcomes are waiting to be received. Read this from a :meth:`watch` callback."""
         return self._scheduler.ledger.tasks_done > self._outcomes_received
 
+    def get_warning(self, subject: str) -> str | None:
+        """Return the run's warning about a subject, if it has one so far. Thread-safe."""
+        return dict(self._scheduler.ledger.tally.warnings).get(subject)
+
     def watch(self, action: Callable[[], None]) -> None:
         """Register a callback that the driver's thread calls several times per second.
 

@@ -69,7 +69,7 @@ class JobTally:
         self._errors: Counter[str] = Counter()
         self._total_loss = ""
         self._has_printed = False
-        self._warnings: Warnings = ()
+        self.warnings: Warnings = ()
         self._first_to_warn: dict[tuple[str, TaskPosition], Warnings] = {}
         # Interns counter names, so that each is stored only once.
         self._names: dict[str, str] = {}
@@ -152,10 +152,10 @@ class JobTally:
 
     def _add_warnings(self, task: tuple[str, TaskPosition], warnings: Warnings) -> None:
         """Add the warnings that have new subjects. They are kept even if the output is lost."""
-        joined = join_warnings(self._warnings, warnings)
-        if new := joined[len(self._warnings) :]:
+        joined = join_warnings(self.warnings, warnings)
+        if new := joined[len(self.warnings) :]:
             self._first_to_warn[task] = self._first_to_warn.get(task, ()) + new
-        self._warnings = joined
+        self.warnings = joined
 
     def whole(self, phase: str, task: TaskPosition, tally: Tally) -> Tally:
         """Restore the skipped records and warnings in a compact tally returned by :meth:`add`."""
@@ -207,7 +207,7 @@ class JobTally:
             *skips,
             tuple(stacks),
             self._uncertain,
-            warnings=self._warnings,
+            warnings=self.warnings,
             errors=rank_errors(self._errors),
             total_loss=self._total_loss,
             steps=() if self._steps is None else self._steps.shown(),

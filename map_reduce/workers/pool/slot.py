@@ -460,6 +460,7 @@ class Slot:
         was_crowded = is_crowded(killed_bytes, other_sizes)
         is_severe = sum(other_sizes) > NEGLIGIBLE_FRACTION * memory_bytes()
         with self._lock:
+            was_given_room = self._queue.needs_new_worker(task)
             self._queue.record_kill(
                 task, by_guard=killed_bytes > 0, was_crowded=was_crowded, is_severe=is_severe
             )
@@ -467,6 +468,9 @@ class Slot:
             if lacked_memory and was_crowded:
                 self._idle.retire_assigned(None if is_severe else task.job.job_id)
                 self._requeue_ahead()
+        # Otherwise, a long task that holds little memory would delay the error by minutes.
+        if was_given_room and not (killed_bytes or is_severe):
+            was_crowded = False
         records_max = count_records_that_fit(task) if lacked_memory and task.is_divisible else 0
         return msgspec.structs.replace(
             failed, was_crowded=was_crowded, lacked_memory=lacked_memory, records_max=records_max
