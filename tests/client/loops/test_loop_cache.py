@@ -1,0 +1,158 @@
+"""The queries, warnings and file stamps of ``LoopCache``, without a store."""
+
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import ANY, Mock, call
+
+import pytest
+from loop_fakes import Clock
+
+from map_reduce.cache.store import EntryOwner
+from map_reduce.calls import CallPolicy
+from map_reduce.client.cache.edited_files import PathUse
+from map_reduce.client.loops import loop_cache
+from map_reduce.client.loops.loop_cache import WATCHED_ITEMS, LoopCache
+from map_reduce.counters import Origin
+from map_reduce.errors import MapReduceWarning
+from map_reduce.execution.calls.outcomes import digest_origin
+from map_reduce.execution.loops.function import LoopFunction
+from map_reduce.execution.step_failures import StepLabel
+from map_reduce.fingerprints.items import digest_builtin_item
+from map_reduce.messages.call_cache import SCRIPT_PREFIX, AnswerKey
+from map_reduce.scheduling.loops.ledger import ItemOutcomes
+
+pytestmark = pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
+
+
+@pytest.fixture
+def fakes(monkeypatch):
+    fakes = Mock()
+    for name in (
+        "CacheLookup",
+        "describe_loop",
+        "EvictionWatch",
+        "FileWatch",
+        "CallResultReader",
+        "CallResultLookup",
+        "warn_of_changed_limits",
+    ):
+        monkeypatch.setattr(loop_cache, name, getattr(fakes, name))
+    fakes.describe_loop.return_value = fakes.calls
+    fakes.calls.key = "key"
+    fakes.calls.fingerprint.tokens = ("c", "a")
+    return fakes
+
+
+def open_cache(dedupe=False, version=None, seeder=None):
+    loop = LoopFunction(abs, StepLabel(1, "step 1"), seeder=seeder, dedupes=dedupe)
+    loop.has_version = version is not None
+    job = SimpleNamespace(name="name", options=None)
+    return LoopCache(
+        SimpleNamespace(cache="store"), job, loop, CallPolicy(dedupe=dedupe, version=version)
+    )
+
+
+def test_run_is_recorded_after_it_is_compared_with_the_last_one(fakes):
+    cache = open_cache(version="2")
+    lookup = fakes.CacheLookup()
+    fakes.describe_loop.assert_called_once_with(ANY, "2", lookup)
+    _, run_id, code = lookup.record_run.call_args.args
+    assert code == [fakes.calls.code]
+    for item, number in [("text", 0), ({"a": 1}, 0), ({"b": 1}, 1)]:
+        cache.record_call(number, cache.build_query(item, number))
+    owner = EntryOwner(run_id, "name")
+    assert fakes.calls.mock_calls == [
+        call.warn_if_results_not_reused("store", "name"),
+        call.record_run("store", "name", run_id),
+        call.record_columns("store", owner, {"a": 1}),
+    ]
+    fakes.warn_of_changed_limits.assert_called_once_with("store", owner, fakes.calls.feed)
+    cache.evictions.check.assert_called_once()
+    fakes.CallResultReader.assert_called_once_with("store", "key")
+    for is_empty in (True, False):
+        fakes.CallResultReader().is_empty = is_empty
+        assert cache.has_answers is not is_empty
+
+
+def test_script_digests_only_custom_items_and_ignores_code_with_a_version(fakes, monkeypatch):
+    digester = Mock(tokens={"b", "c"}, digest=lambda values: b"own")
+    monkeypatch.setattr(loop_cache, "ItemDigester", new_digester := Mock(return_value=digester))
+    for version in (None, "2"):
+        cache = open_cache(version=version)
+        new_digester.assert_called_with(with_code=version is None, with_all_tokens=True)
+    for item, digest in [("a", digest_builtin_item(["a"])), (object(), SCRIPT_PREFIX + b"own")]:
+        assert cache.build_query(item, 4) == (
+            AnswerKey(digest, digest_origin(Origin("", 4))),
+            [item],
+        )
+    assert cache.tokens == ("a", "b", "c")
+    fakes.CallResultLookup.assert_called_with(ANY, digester, ("c", "a"), ANY)
+
+
+def test_seed_is_part_of_the_key_unless_only_a_worker_can_derive_it(fakes):
+    seeder = SimpleNamespace(name_call=str)
+    custom = SimpleNamespace(a=1)
+    cache = open_cache(dedupe=True, seeder=seeder)
+    assert cache.build_query(custom, 1).values == [custom, "its digest"]
+    assert cache.build_query("a", 1).values == ["a", digest_builtin_item(["a"]).hex()]
+    cache = open_cache(seeder=seeder)
+    assert cache.build_query(custom, 1).key.digest != cache.build_query(custom, 2).key.digest
+
+
+def test_late_duplicate_of_an_early_item_warns_once(fakes):
+    cache = open_cache()
+
+    def record(item, number):
+        cache.record_call(number, cache.build_query(item, number))
+
+    record("a", 0)
+    record("b", 1)
+    record("a", WATCHED_ITEMS - 1)
+    record("late", WATCHED_ITEMS)
+    record("late", WATCHED_ITEMS + 1)
+    with pytest.warns(MapReduceWarning, match="step 1: item 5,000 equals an earlier one"):
+        record("a", 5000)
+    record("b", 5001)
+
+
+def test_shared_result_warns_once_and_only_without_dedupe(fakes):
+    found = [None, SimpleNamespace(stored=SimpleNamespace(id=7))]
+    fakes.CallResultLookup().look_up.return_value = found
+    open_cache(dedupe=True).record_used([7, 7])
+    cache = open_cache()
+    assert cache.look_up(["miss", "hit"]) == found
+    with pytest.warns(MapReduceWarning, match="step 1"):
+        cache.record_used([7])
+    cache.record_used([7])
+
+
+def test_files_are_checked_per_item_and_stamped_in_batches_once_finished(fakes, monkeypatch):
+    clock = Clock(monkeypatch, loop_cache)
+    stamped = []
+    files = fakes.FileWatch()
+    files.stamp = lambda uses: stamped.append("".join(use.path for use in uses))
+    cache = open_cache()
+
+    def check(first, items, found):
+        read = [(at, item, 0, cache.build_query(item, at)) for at, item in enumerate(items, first)]
+        cache.check_files(read, found)
+
+    def finish(first, end):
+        cache.stamp_files([ItemOutcomes(first, end, b"", 0)])
+
+    check(10, [5, Path("a"), Path("b")], [None, "hit", None])
+    files.check.assert_called_once_with(
+        [PathUse(name, b"key" + cache.digest([Path(name)]), name == "a") for name in "ab"]
+    )
+    check(13, [(Path("c"), Path("d")), Path("e")], [None, None])
+    finish(10, 12)
+    finish(12, 13)
+    clock.advance(1.5)
+    finish(13, 14)
+    finish(14, 15)
+    check(15, [Path("f"), Path("g")], [None, None])
+    finish(15, 16)
+    assert stamped == ["a", "bcd", "e"]
+    cache.close()
+    assert stamped[3:] == ["f"]
+    fakes.CallResultReader().close.assert_called_once()
