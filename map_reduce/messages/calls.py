@@ -43,13 +43,6 @@ class CallLimits(msgspec.Struct, frozen=True, array_like=True):
     has_batches: bool = False
 
 
-class HeldRecords(msgspec.Struct, frozen=True, array_like=True):
-    """The records whose calls cannot connect, and that are waiting for a :class:`HoldVerdict`."""
-
-    numbers: tuple[int, ...] = ()
-    has_retry: bool = False
-
-
 class HoldVerdict(msgspec.Struct, frozen=True, array_like=True):
     """Specifies whether these held records move to another node, or continue where they are."""
 
@@ -154,7 +147,7 @@ class CallStatus(msgspec.Struct, frozen=True, array_like=True):
     finished: Count = 0
     failures: Failures = Failures()
     last_success: Count = 0
-    held: HeldRecords = HeldRecords()
+    held: tuple[int, ...] = ()
 
 
 class CallWork(msgspec.Struct, frozen=True, array_like=True):

@@ -10,7 +10,7 @@ from typing import Protocol
 from map_reduce.errors import BadPairError, MapError, WorkerDiedError
 from map_reduce.execution.loops.call_stream import IDLE_S_MAX
 from map_reduce.messages.call_streams import ItemAnswer, ItemOutcome, LaneAnswers
-from map_reduce.messages.calls import CallStatus, HeldRecords
+from map_reduce.messages.calls import CallStatus
 from map_reduce.messages.splits import InlineItems
 from map_reduce.messages.tally import BadRecord, Suspect, Tally
 from map_reduce.messages.work import (
@@ -265,7 +265,7 @@ class SimulatedCallStream(LoopWorker):
             waiting = len(self._admitted)
             admitted = len(self.in_flight) + waiting
             numbers = admitted, in_flight, waiting, admitted + len(self._queue), self._started
-            held = HeldRecords(() if in_flight or waiting else self._held, has_retry=True)
+            held = () if in_flight or waiting else self._held
             self._link.record_status(CallStatus(self.allowance, *numbers, held=held))
             self.later(REPORT_INTERVAL_S, self._report)
 

@@ -57,7 +57,7 @@ MUTANTS = {
     "events wake their request": (lender.Lender, "has_events", do_nothing, "L9", 2),
     "batches make room": (BatchScheduler, "_find_blocker", do_nothing, "L10", 15),
     "lanes make room": (CallStreamScheduler, "_preempt_if_urgent", do_nothing, "L10", 17),
-    "disconnected items move": (Connectivity, "_list_better_nodes", lambda *_: [], "L3", 45),
+    "disconnected items move": (Connectivity, "_list_targets", lambda *_: [], "L3", 45),
     "idle lanes end": (FairQueue, "are_other_jobs_waiting", do_nothing, "L11", 28),
 }
 

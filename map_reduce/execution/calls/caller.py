@@ -21,7 +21,7 @@ from collections.abc import Callable
 from map_reduce.counters import serve_call
 from map_reduce.execution.calls.backoff import choose_wait_s
 from map_reduce.execution.calls.function import ManagedFunction
-from map_reduce.execution.calls.held_calls import SPARE_RECORDS_MAX, HeldCalls
+from map_reduce.execution.calls.held_calls import INITIAL_ERRORS_MAX, HeldCalls
 from map_reduce.execution.calls.inline import ScriptInvoker
 from map_reduce.execution.calls.invocation import Invoker
 from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wide_error
@@ -47,7 +47,6 @@ class CallRunner:
 
     Args:
         can_move: as in ``CallWork``.
-        skips: whether the job continues after a record has failed.
     """
 
     def __init__(
@@ -60,7 +59,6 @@ class CallRunner:
         pacer: Pacer,
         *,
         can_move: bool,
-        skips: bool,
     ) -> None:
         self.beats = 0
         self._managed = managed
@@ -69,7 +67,7 @@ class CallRunner:
         self._invoker = invoker
         self._pacer = pacer
         self._can_move = can_move
-        self._skips = skips
+        self._connection_errors = 0
         self._held = HeldCalls()
         self._calls_max = 1 if is_in_script() else math.inf
         self._allowance = allowance, time.monotonic()
@@ -91,7 +89,7 @@ class CallRunner:
         quota = self._allowance[0]
         # Read this before `_waiting`, so that a waiting record is never also counted as started.
         started = self._started
-        admitted = max(0, len(self._admitted) - self._held.count_spare_records())
+        admitted = len(self._admitted)
         return CallStatus(
             quota,
             admitted=admitted,
@@ -106,7 +104,7 @@ class CallRunner:
             refused=self._refused,
             refused_retries=self._refused_retries,
             last_success=self._held.last_success,
-            held=self._held.describe(len(self._admitted)),
+            held=self._held.describe(admitted),
         )
 
     def wake(self) -> None:
@@ -132,12 +130,7 @@ class CallRunner:
 
     @property
     def _has_quota(self) -> bool:
-        admitted = len(self._admitted)
-        # Further records show whether the node works. Do not try them if the job is probably about
-        # to fail because its service is down.
-        if self._can_move and (self._skips or self._held.last_success):
-            admitted -= min(SPARE_RECORDS_MAX, self._held.count_spare_records())
-        return admitted < min(self._allowance[0].calls, self._calls_max)
+        return len(self._admitted) < min(self._allowance[0].calls, self._calls_max)
 
     async def _await_change(self, timeout_s: float = CHECK_S) -> None:
         """Let the calls run until :meth:`wake` is called or ``timeout_s`` has passed."""
@@ -205,7 +198,11 @@ class CallRunner:
         collect_printed(call.printed)
         CALL_NUMBER.set(call.number)
         calls_max = 1 if managed.retry is None else managed.retry.attempts
-        for number in itertools.count(1):
+        is_suspect = self._connection_errors >= INITIAL_ERRORS_MAX and not self._held.last_success
+        if can_move and calls_max == 1 and is_suspect and await self._try_move(call, 0):
+            return True
+        # A moved record has used its other calls on the previous node.
+        for number in itertools.count(calls_max if call.is_moved else 1):
             await self._await_rate_limit(call, number - 1)
             if self._is_ending or self._tracker.is_stopped:
                 return False
@@ -230,25 +227,29 @@ class CallRunner:
                 self._refused += 1
                 self._refused_retries += number > 1
             is_disconnected = is_connection_error(call.error) and is_final(call.error)
-            # A moved record has used its other calls on the previous node.
-            if is_disconnected and call.is_moved and number == 1:
+            self._connection_errors += is_disconnected
+            if (wait_s := self._retry_wait_s(call.error, number)) is None:
                 break
+            if not self._failures.first_retried:
+                self._failures += Failures(first_retried=call.describe_error())
             started = self._started
-            wait_s = self._retry_wait_s(call.error, number)
-            if wait_s is not None:
-                if not self._failures.first_retried:
-                    self._failures += Failures(first_retried=call.describe_error())
-                await asyncio.sleep(wait_s)
-            is_last_chance = wait_s is None or number + 1 == calls_max
-            if is_disconnected and is_last_chance and can_move and self._can_move:
-                can_move = False
-                self.wake()
-                moved = await self._held.hold(call.number, started, has_retry=wait_s is not None)
-                if moved is not None:
-                    call.conclude(None, moved)
-                    break
-            if wait_s is None:
+            await asyncio.sleep(wait_s)
+            needs_hold = can_move and is_disconnected and number + 1 == calls_max
+            if needs_hold and await self._try_move(call, started):
                 break
+        return True
+
+    async def _try_move(self, call: RecordCall, started: int) -> bool:
+        """Hold a record before its last call, and return whether another node makes that call."""
+        if not self._can_move:
+            return False
+        self.wake()
+        error = await self._held.hold(call.number, started)
+        # Another record's outcome can have ruled out a move in the meantime.
+        if error is None or not self._can_move:
+            self._connection_errors = 0
+            return False
+        call.conclude(None, error)
         return True
 
     async def _await_rate_limit(self, call: RecordCall, failures: int) -> None:

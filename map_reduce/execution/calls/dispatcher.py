@@ -81,7 +81,6 @@ class Dispatcher(CallRunner):
             invoker,
             pacer,
             can_move=rules.can_move,
-            skips=not rules.stops_at_error,
         )
         self._rules = rules
         self._journal = journal
@@ -166,16 +165,7 @@ class Dispatcher(CallRunner):
         # A record with a restored outcome needs no call, so it can be admitted without a quota.
         if call.is_restored:
             return not self._buffer.is_closed or self._buffer.has_capacity_for(call.number)
-        return self._has_quota and (
-            self._buffer.has_capacity_for(call.number) or self._reserve_spare_record(call)
-        )
-
-    def _reserve_spare_record(self, call: RecordCall) -> bool:
-        """Let a serial call run ahead of held records, to show whether the node can connect."""
-        if self._buffer.is_closed or not self._held.describe(len(self._admitted)).numbers:
-            return False
-        # If a split's first record is held, other nodes may be idle until the rest is released.
-        return call.number > 1 and self._tracker.window.reserve_record(call.number)
+        return self._has_quota and self._buffer.has_capacity_for(call.number)
 
     def _admit(self, call: RecordCall, needs_call: Callable[[RecordCall], bool]) -> None:
         self._unread -= 1
@@ -235,13 +225,12 @@ class Dispatcher(CallRunner):
         rows = call.to_rows()
         for row in rows:
             self._journal.add(row)
-        # Another node would repeat a successful call whose result is not journaled.
-        if not (rows or call.is_restored) and call.error is None:
-            self._can_move = False
         if call.error is not None and (self._rules.stops_at_error or is_job_wide_error(call.error)):
             self._is_admitting = False
         if not isinstance(call.error, CallsMovedError):
             self._count_outcome(call)
+            # Another node would repeat the calls of a record whose outcome is not journaled.
+            self._can_move &= bool(rows) or call.is_restored
         self._buffer.put(call)
 
     def _count_outcome(self, call: RecordCall) -> None:

@@ -1,7 +1,7 @@
 """Holds records whose calls cannot connect, until it is known whether their node is the cause.
 
-A record is held before its last call, so that another node can make that call. Without retries, it
-is held after its only call. If a later call of the same attempt succeeds, the node works, and the
+A record is only held *before* its last call, so that another node can make that call. A move
+therefore never adds a call. If a later call of the same attempt succeeds, the node works, and the
 record continues. If all admitted records are held, the scheduler decides whether they continue or
 move to another node (``scheduling/jobs/connectivity.py``).
 """
@@ -12,15 +12,17 @@ import asyncio
 from typing import NamedTuple
 
 from map_reduce.execution.failures import CallsMovedError
-from map_reduce.messages.calls import HeldRecords, HoldVerdict
+from map_reduce.messages.calls import HoldVerdict
 
-SPARE_RECORDS_MAX = 8
-"""Maximum number of records admitted beyond the quota, in place of held ones without retries."""
+INITIAL_ERRORS_MAX = 8
+"""Without retries, records are held once an attempt has started with this many connection errors.
+
+Their own calls have not failed yet, so a few dead addresses must not be enough.
+"""
 
 
 class _Hold(NamedTuple):
     started: int  # the number of calls that the attempt had started when the record failed
-    has_retry: bool
     released: asyncio.Future[CallsMovedError | None]
 
 
@@ -35,24 +37,17 @@ class HeldCalls:
         self.last_success = 0
         self._holds: dict[int, _Hold] = {}  # by record number
 
-    def count_spare_records(self) -> int:
-        """Return how many held records can lend their quota, as they will make no more calls."""
-        return sum(not hold.has_retry for hold in [*self._holds.values()])
+    def describe(self, admitted: int) -> tuple[int, ...]:
+        """Return the held records' numbers if the attempt has no other admitted records."""
+        holds = self._holds.copy().items()
+        numbers = tuple(number for number, hold in holds if not hold.released.done())
+        return () if len(numbers) < admitted else numbers
 
-    def describe(self, admitted: int) -> HeldRecords:
-        """Return the held records if the attempt has no other admitted records."""
-        holds = {
-            number: hold for number, hold in self._holds.copy().items() if not hold.released.done()
-        }
-        if len(holds) < admitted:
-            return HeldRecords()
-        return HeldRecords(tuple(holds), any(hold.has_retry for hold in holds.values()))
-
-    async def hold(self, number: int, started: int, *, has_retry: bool) -> CallsMovedError | None:
+    async def hold(self, number: int, started: int) -> CallsMovedError | None:
         """Wait until a record can continue. If it must move instead, return its new error."""
         if self.last_success > started:
             return None
-        hold = _Hold(started, has_retry, asyncio.get_running_loop().create_future())
+        hold = _Hold(started, asyncio.get_running_loop().create_future())
         self._holds[number] = hold
         try:
             return await hold.released
@@ -64,7 +59,7 @@ class HeldCalls:
         if not self._holds:
             return
         verdict = verdict or HoldVerdict()
-        is_decided = bool(verdict.numbers) and verdict.numbers == self.describe(admitted).numbers
+        is_decided = bool(verdict.numbers) and verdict.numbers == self.describe(admitted)
         error = CallsMovedError(verdict.numbers) if is_decided and verdict.moves else None
         for hold in self._holds.values():
             if (is_decided or self.last_success > hold.started) and not hold.released.done():

@@ -110,9 +110,7 @@ class CallStage:
         This applies only to stages that have a concurrency limit and do not use short tasks.
         """
         if self.limits.concurrency and not self.has_short_tasks:
-            # Only a second node's calls can show that the first node is disconnected.
-            tasks_min = 2 if self._can_move else 1
-            divide_among_attempts(self._ledger, max(1, self._concurrent_attempts), tasks_min)
+            divide_among_attempts(self._ledger, max(1, self._concurrent_attempts))
 
     def take_over(self, calls_reserved: int, now_s: float) -> None:
         """Resume with the running attempts and committed tasks of a previous master."""

@@ -69,12 +69,12 @@ def max_partial_outputs(ledger: Ledger, task: MapTask) -> int:
     return int(PARTIAL_OUTPUTS_FRACTION * ledger.count_divisions_left(task) * min(1.0, share))
 
 
-def divide_among_attempts(ledger: Ledger, lanes: int, tasks_min: int = 1) -> None:
+def divide_among_attempts(ledger: Ledger, lanes: int) -> None:
     """Divide the pending tasks so that each has about ``1 / lanes`` of the stage's records."""
     if not (step := ledger.stage.records_at_a_time):
         return
     total = sum(task.records or 0 for task in ledger.maps)
-    lane_records = max(1, min(TASK_RECORDS_MIN, total / tasks_min), total / lanes)
+    lane_records = max(TASK_RECORDS_MIN, total / lanes)
     for task in [task for task in ledger.map_tasks() if task.state is TaskState.PENDING]:
         first = task.first
         end = task.end or 0

@@ -1,12 +1,9 @@
 """The part of the retry policy that distinguishes a disconnected node from a dead address.
 
 Without call limits, a task with a connection error is tried on other nodes anyway. With them, each
-record has a fixed number of calls, so workers *hold* such records
-(``execution/calls/held_calls.py``), and this module decides whether they move:
-
-- A record with a retry left moves to any node that is doing better. That costs no additional call.
-- Other records move only if their node has never succeeded or keeps failing, while another node
-  succeeds.
+record has a fixed number of calls, so workers *hold* such records before their last call
+(``execution/calls/held_calls.py``). This module moves them to a node that is doing better,
+preferably one whose calls succeed.
 
 A record moves at most once. If records that could not connect succeed elsewhere, and their node has
 still had no success, that node is *excluded*: while other nodes remain, it only gets tasks that
@@ -26,17 +23,8 @@ from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, NodeState, Task
 SUSPECT_ERRORS = 3
 """Number of consecutive connection errors that make a previously successful node suspect."""
 
-REPORT_DELAY_S = 0.5
-"""Approximate maximum age of a status report. An outage of all nodes shows within this time."""
-
-GRACE_S = 2.0
-"""Maximum time that a few held records wait for further outcomes on their own node."""
-
-HOLD_S_MAX = 30.0
-"""Maximum time that held records wait for the outcome of another node's calls."""
-
-RETRY_HOLD_S_MAX = 5.0
-"""The same limit for records with a retry left, which can move to an untested node at no cost."""
+HOLD_S_MAX = 5.0
+"""Maximum time that held records wait for the first outcome of another node's calls."""
 
 EXCLUSION_S = 300.0
 """Time after which an excluded node is tried again, so that a long job does not lose it forever."""
@@ -61,37 +49,19 @@ class Connectivity:
         if status.last_success > attempt.last_success:
             attempt.last_success = status.last_success
             self._record_success(node, now_s)
-        if not held.numbers:
+        if not held:
             return None
-        if new := {*held.numbers} - {*attempt.held}:
-            # A record with retries has usually failed at least twice.
-            node.connection_errors += len(new) * (1 + held.has_retry)
-            attempt.held = held.numbers
+        if new := {*held} - {*attempt.held}:
+            # A record is usually held after at least two errors.
+            node.connection_errors += 2 * len(new)
+            attempt.held = held
             attempt.held_since_s = now_s
-        is_suspect = max(node.connection_errors, len(held.numbers)) >= SUSPECT_ERRORS
-        recent_s = attempt.held_since_s + REPORT_DELAY_S
-        if not (is_suspect or held.has_retry):
-            if node.succeeded_s < recent_s and now_s < attempt.held_since_s + GRACE_S:
-                return None
-            if node.has_succeeded:
-                return HoldVerdict(held.numbers)
-        better = self._list_better_nodes(attempt)
-        hold_s_max = RETRY_HOLD_S_MAX if held.has_retry else HOLD_S_MAX
-        # A busy node is about to show whether it can still connect.
-        pending = [
-            other
-            for other in better
-            if other.attempts
-            and not (held.has_retry and other.has_succeeded)
-            and other.succeeded_s < recent_s
-            and not other.connection_errors
-            and now_s < attempt.held_since_s + hold_s_max
-        ]
-        for other in better:
-            is_working = other.has_succeeded and not other.connection_errors
-            if other not in pending and (is_working or held.has_retry):
-                return HoldVerdict(held.numbers, moves=True)
-        return None if pending else HoldVerdict(held.numbers)
+        targets = self._list_targets(attempt)
+        # A record has only one call left, so wait if a node is about to show whether it works.
+        is_pending = any(other.attempts and not other.has_succeeded for other in targets)
+        if is_pending and now_s < attempt.held_since_s + HOLD_S_MAX:
+            return None
+        return HoldVerdict(held, moves=bool(targets))
 
     def record_failure(self, attempt: Attempt, failed: Failed) -> None:
         """Record an attempt's connection errors, and direct moved records to the best nodes."""
@@ -104,8 +74,7 @@ class Connectivity:
             node.connection_errors += len(failed.disconnected)
             return
         task.moved |= {*failed.disconnected}
-        better = self._list_better_nodes(attempt)
-        best = [other for other in better if other.has_succeeded] or better
+        best = self._list_targets(attempt)
         eligible = self._list_nodes(task.readers_only)
         task.avoid = task.unfit | {other.member for other in eligible if other not in best}
 
@@ -127,8 +96,8 @@ class Connectivity:
             if is_suspect and task.has(number, number + 1):
                 self._exclude(other, now_s)
 
-    def _list_better_nodes(self, attempt: Attempt) -> list[NodeState]:
-        """Return the nodes that are more likely to connect than an attempt's own node."""
+    def _list_targets(self, attempt: Attempt) -> list[NodeState]:
+        """Return the nodes that are most likely to connect, if any outrank the attempt's node."""
         node = attempt.node
         better = []
         for other in self._list_nodes(attempt.task.readers_only):
@@ -136,10 +105,11 @@ class Connectivity:
             is_better = not other.connection_errors or (other.has_succeeded and fails_less)
             if is_better and other is not node and not other.is_excluded:
                 better.append(other)
-        return better
+        tested = [other for other in better if other.has_succeeded]
+        return [other for other in tested if not other.connection_errors] or tested or better
 
     def _record_success(self, node: NodeState, now_s: float) -> None:
-        node.succeeded_s = now_s
+        node.has_succeeded = True
         node.connection_errors = 0
         node.is_excluded = False
         for other, until_s in self._excluded_until_s.items():

@@ -7,7 +7,6 @@ shared, immutable defaults that take no extra memory.
 
 from __future__ import annotations
 
-import math
 from array import array
 from collections.abc import Collection, Iterable, Mapping
 from itertools import accumulate, islice, pairwise
@@ -419,15 +418,11 @@ class NodeState(msgspec.Struct, eq=False):
     # Moving average of the ratio of actual to expected task duration.
     lag: float = 1.0
     group: int = -1  # the node's current group in NodeTable
-    # The time of the last successful call, and the number of connection errors since then.
-    succeeded_s: float = -math.inf
+    # Whether a call has succeeded, and the number of connection errors since the last success.
+    has_succeeded: bool = False
     connection_errors: int = 0
     # Whether the node cannot reach a service that other nodes can reach (connectivity.py).
     is_excluded: bool = False
-
-    @property
-    def has_succeeded(self) -> bool:
-        return self.succeeded_s > -math.inf
 
     @property
     def is_slow(self) -> bool:

@@ -25,8 +25,8 @@ attempts of a job's stage (``scheduling/jobs/call_quotas.py``).
 8. A stream is notified when the loop has no item for it. Its node then ends it if another job is
    waiting.
 9. Too many consecutive failures stop the loop (``outages.py``).
-10. If all items of a stream cannot connect, it gets a few more, which can show that its node works.
-    Then the retry policy decides whether they move (``scheduling/jobs/connectivity.py``).
+10. If all admitted items of a stream cannot connect, the retry policy decides whether they move
+    (``scheduling/jobs/connectivity.py``). With ``concurrency=1`` they stay, to keep the call order.
 """
 
 from __future__ import annotations
@@ -43,14 +43,7 @@ from msgspec.structs import replace
 from map_reduce.errors import TaskTimeoutError, WorkerDiedError
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.call_streams import FeedLane, LaneAnswers, LaneItem
-from map_reduce.messages.calls import (
-    Allowance,
-    CallLimits,
-    CallProgress,
-    CallStatus,
-    CallWork,
-    HoldVerdict,
-)
+from map_reduce.messages.calls import Allowance, CallLimits, CallProgress, CallStatus, CallWork
 from map_reduce.messages.identifiers import Member
 from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, LaneStatus, LoopEvent
 from map_reduce.messages.orders import AllowCalls
@@ -380,8 +373,7 @@ class CallStreamScheduler(LoopScheduler):
 
     def _count_capacity(self, lane: _OpenCallStream) -> int:
         is_single = lane.is_isolated or self._settings.is_inline
-        extra = self._count_prefetch_items(lane) + len(lane.status.held.numbers)
-        return 1 if is_single else 2 * max(1, lane.calls) + extra
+        return 1 if is_single else 2 * max(1, lane.calls) + self._count_prefetch_items(lane)
 
     def _count_prefetch_items(self, lane: _OpenCallStream) -> int:
         round_trip_s = self.round_trip_s + lane.store_s
@@ -427,7 +419,8 @@ class CallStreamScheduler(LoopScheduler):
             self._reserve()
             total = None if budget is None else budget.start_attempt(id_, openings)
             allowance = self._quotas.start_attempt(id_, openings, now_s, total)
-            can_move = len(self.nodes) + len(self.pending_nodes) > 1
+            has_other_node = len(self.nodes) + len(self.pending_nodes) > 1
+            can_move = has_other_node and self._limits.concurrency != 1
             work = LaneWork(
                 CallWork(self._limits, allowance, label=self._settings.label, can_move=can_move),
                 self._has_cached_results,
@@ -453,25 +446,12 @@ class CallStreamScheduler(LoopScheduler):
             total = self._budget.record_status(
                 id_, status, is_current=self._quotas.is_current(id_, status)
             )
-        verdict = self._judge_held_items(lane)
+        verdict = None
+        if status.held and not self.pending_nodes:
+            verdict = self._retries.connectivity.record_status(lane.attempt, status, self._now_s())
         allowance = self._quotas.record_status(id_, status, self._now_s(), total, verdict)
         if allowance is not None:
             self._send_quota(lane, allowance)
-
-    def _judge_held_items(self, lane: _OpenCallStream) -> HoldVerdict | None:
-        """Return the verdict on a stream's held items, unless more evidence is due (rule 10)."""
-        held = lane.status.held
-        if not held.numbers or self.pending_nodes:
-            return None
-        task = self.ledger.peek()
-        needs_items = lane.takes_items and len(lane.items) == len(held.numbers)
-        if needs_items and task and self._choose_stream(task, {lane: self._count_capacity(lane)}):
-            return None
-        # A stream that is about to open can show that another node works.
-        if task and not held.has_retry and self._count_missing_streams(task):
-            self._streams_allowed = math.inf
-            return None
-        return self._retries.connectivity.record_status(lane.attempt, lane.status, self._now_s())
 
     def _count_calls(self, lane: _OpenCallStream, started: int, retried: int) -> None:
         started = max(started, lane.started)

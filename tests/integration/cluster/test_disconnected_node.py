@@ -7,12 +7,25 @@ import pytest
 
 from map_reduce import Retry
 from map_reduce.errors import MapReduceWarning
+from map_reduce.execution.calls.held_calls import INITIAL_ERRORS_MAX
 from map_reduce.testing import ChaosCluster
 
 pytestmark = pytest.mark.slow
 
-ITEMS = range(40)
+# This is enough for two tasks.
+ITEMS = range(48)
 RETRY = Retry(3, backoff_s=0.01)
+
+
+def make_proxied_fetch():
+    def fetch(number):
+        if "PROXY_IS_DOWN" in os.environ:
+            raise ConnectionRefusedError
+        # Calls must be slow enough for both nodes to get items.
+        sum(range(2_000_000))
+        return number
+
+    return fetch
 
 
 @pytest.fixture(scope="module")
@@ -38,23 +51,60 @@ def run(request, server):
 
 @pytest.mark.parametrize(
     "limits",
-    [{"concurrency": 4}, {}, {"retry": RETRY}, {"retry": RETRY, "concurrency": 4}],
+    [{"retry": RETRY}, {"retry": RETRY, "concurrency": 4}],
     ids="-".join,
 )
 def test_items_of_disconnected_node_move_with_one_warning(run, limits):
-    def fetch(number):
-        if "PROXY_IS_DOWN" in os.environ:
-            raise ConnectionRefusedError
-        # Calls must be slow enough for both nodes to get items.
-        sum(range(2_000_000))
-        return number
-
+    fetch = make_proxied_fetch()
     with pytest.warns(MapReduceWarning, match=r"node \S+ cannot reach a service") as caught:
         assert run(fetch, **limits) == [*ITEMS]
     assert len(caught) == 1
 
 
-@pytest.mark.parametrize("dead", [ITEMS, range(5, 40, 17)], ids=["all", "some"])
+def test_loop_without_call_limits_avoids_disconnected_node(server):
+    with pytest.warns(MapReduceWarning, match="cannot reach a service"):
+        assert list(server.map(make_proxied_fetch(), ITEMS, default=None)) == [*ITEMS]
+
+
+def test_serial_calls_keep_their_order_after_connection_errors(run, tmp_path):
+    log = tmp_path / "calls"
+
+    def fetch(number):
+        with log.open("a") as file:
+            file.write(f"{number}\n")
+        if number == 0:
+            raise ConnectionRefusedError
+
+    with pytest.warns(MapReduceWarning, match="default"):
+        run(fetch, retry=RETRY, concurrency=1)
+    assert [*map(int, log.read_text().split())] == [0, 0, *ITEMS]
+
+
+def test_task_without_retry_leaves_disconnected_node_after_its_first_items(server):
+    limits = {"concurrency": 4, "calls_max": len(ITEMS)}
+    with pytest.warns(MapReduceWarning, match="default"):
+        results = server.read(ITEMS).map(make_proxied_fetch(), default=None, **limits).collect()
+    assert results.count(None) <= INITIAL_ERRORS_MAX + 4
+
+
+def test_moved_item_gets_no_additional_retries_after_another_error(run, tmp_path):
+    log = tmp_path / "calls"
+
+    def fetch(number):
+        if number != ITEMS[-1]:
+            return number
+        with log.open("a") as file:
+            file.write("x")
+        raise ConnectionRefusedError if len(log.read_text()) < 3 else TimeoutError
+
+    with pytest.warns(MapReduceWarning, match="default"):
+        assert run(fetch, retry=RETRY) == [*ITEMS[:-1], None]
+    assert log.read_text() == "xxx"
+
+
+@pytest.mark.parametrize(
+    "dead", [ITEMS, range(5, 40, 17), [0, 1, 2, *range(42, 48)]], ids=["all", "some", "adjacent"]
+)
 @pytest.mark.parametrize(
     ("calls", "limits"), [(3, {"retry": RETRY}), (1, {"concurrency": 4})], ids=["retry", "once"]
 )

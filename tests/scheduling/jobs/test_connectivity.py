@@ -2,11 +2,11 @@
 
 import pytest
 
-from map_reduce.messages.calls import CallStatus, FailureStreak, HeldRecords
+from map_reduce.messages.calls import CallStatus, FailureStreak
 from map_reduce.messages.identifiers import Address, Member
 from map_reduce.messages.work import AttemptId, Failed, Failure
 from map_reduce.scheduling.jobs.circuit_breaker import CircuitBreaker
-from map_reduce.scheduling.jobs.connectivity import EXCLUSION_S, GRACE_S, HOLD_S_MAX, Connectivity
+from map_reduce.scheduling.jobs.connectivity import EXCLUSION_S, HOLD_S_MAX, Connectivity
 from map_reduce.scheduling.jobs.events import NodeSlots
 from map_reduce.scheduling.jobs.placement import NodeTable
 from map_reduce.scheduling.jobs.task_queue import TaskQueue
@@ -25,9 +25,13 @@ class TwoNodes:
         for attempt in (self.own, self.other):
             attempt.node.attempts[ID] = attempt
 
-    def hold(self, attempt, now_s, records=1, *, has_retry=False):
-        status = CallStatus(None, held=HeldRecords(tuple(range(records)), has_retry))
+    def hold(self, attempt, now_s):
+        status = CallStatus(None, held=(0,))
         return self.policy.record_status(attempt, status, now_s)
+
+    def add_idle_node(self):
+        self.nodes.update([NodeSlots(Member(Address("127.0.0.1", n), 0), 1) for n in (1, 2, 3)], 0)
+        return [*self.nodes][-1]
 
     def succeed(self, attempt, now_s):
         self.policy.record_output(attempt.node, attempt.task, b"", now_s)
@@ -46,28 +50,33 @@ def ring():
     return TwoNodes()
 
 
-@pytest.mark.parametrize("has_retry", [False, True])
 @pytest.mark.parametrize("event", ["succeeds", "fails", "leaves", "hangs"])
-def test_held_records_move_only_if_other_node_can_help(ring, event, has_retry):
-    assert ring.hold(ring.own, 0, has_retry=has_retry) is None
+def test_held_records_move_only_if_other_node_can_help(ring, event):
+    assert ring.hold(ring.own, 0) is None
     if event == "succeeds":
         ring.succeed(ring.other, 1)
     elif event == "fails":
         ring.hold(ring.other, 1)
     elif event == "leaves":
         ring.nodes.update([NodeSlots(ring.own.node.member, 1)], 1)
-    verdict = ring.hold(ring.own, HOLD_S_MAX if event == "hangs" else GRACE_S, has_retry=has_retry)
-    assert verdict.moves == (event == "succeeds" or (event == "hangs" and has_retry))
+    verdict = ring.hold(ring.own, HOLD_S_MAX if event == "hangs" else 1)
+    assert verdict.moves == (event in ("succeeds", "hangs"))
 
 
-def test_successful_node_is_suspect_only_after_several_errors(ring):
-    ring.succeed(ring.own, 0)
+def test_held_records_wait_for_busy_node_although_untested_node_is_idle(ring):
+    ring.add_idle_node()
+    assert ring.hold(ring.own, 0) is None
+    ring.succeed(ring.other, 1)
+    assert ring.hold(ring.own, 1).moves
+
+
+def test_moved_records_avoid_node_that_has_started_to_fail(ring):
+    ring.policy.record_output(ring.add_idle_node(), ring.other.task, b"", 0)
     ring.succeed(ring.other, 0)
-    assert ring.hold(ring.own, 0, records=2) is None
-    assert not ring.hold(ring.own, GRACE_S, records=2).moves
-    assert ring.hold(ring.own, 10, records=3) is None
-    ring.succeed(ring.other, 11)
-    assert ring.hold(ring.own, 11, records=3).moves
+    ring.hold(ring.other, 1)
+    moved = Failed(Failure("", ""), True, disconnected=(0,), is_moved=True)
+    ring.policy.record_failure(ring.own, moved)
+    assert ring.own.task.avoid == {ring.own.node.member, ring.other.node.member}
 
 
 def test_single_connection_error_excludes_no_node(ring):
