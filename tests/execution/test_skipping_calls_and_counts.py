@@ -1,0 +1,267 @@
+"""The calls, counts and traces of a map function while bad records are skipped."""
+
+import random
+
+import pytest
+from execution_runs import items_split, results_of
+from worker_fakes import (
+    Node,
+    Unpicklable,
+    assert_fields,
+    fail,
+    fresh_process,  # noqa: F401
+    load_values,
+    map_only,
+    read_skipped,
+    write_split,
+)
+
+from map_reduce import counter, origin, reducers
+from map_reduce.execution.functions import LoadedFunctions
+from map_reduce.execution.map.counting import CountingMap
+from map_reduce.execution.pipeline.fusion import ITEMS_AT_FIRST
+from map_reduce.execution.skipping import buffer_limit, single_pass
+from map_reduce.execution.skipping.record_steps import (
+    Batcher,
+    DivisibleMap,
+    ItemSkipper,
+    MapSections,
+    StepCount,
+)
+from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLabel
+from map_reduce.execution.worker_health import HEALTH
+from map_reduce.messages.cache import CachedSplit, CacheWork
+from map_reduce.messages.splits import Rows, TextFormat
+from map_reduce.messages.tally import BadRecord, Skipping, Suspect
+from map_reduce.messages.work import BatchSearch, MapWork, Probed, WholeWork
+
+HEAD, BATCH = StepLabel(1, "head"), StepLabel(2, "batch", True)
+CACHE = CacheWork(CachedSplit("0" * 32))
+
+
+def make_error(letter):
+    """Return the error of a bad item, of a transient failure, or of a broken worker."""
+    if letter in "gG":
+        return RuntimeError("CUDA error: device-side assert")
+    return {"x": ValueError, "t": OSError, "f": FileNotFoundError, "i": ImportError}[
+        letter.lower()
+    ]()
+
+
+class Letters(DivisibleMap):
+    """Splits records into items, and passes these through batches if ``size`` is given.
+
+    A lower-case letter fails in the first step, and an upper-case letter in its batch.
+    """
+
+    def __init__(self, folder, size=0, **sections):
+        self.node = Node(folder)
+        self.size = size
+        self.sections = sections
+        self.count = StepCount(HEAD)
+        self.records = []
+        self.batches = []
+
+    def split(self, records):
+        skipper = self.sections.get("skipper")
+        for record in records:
+            self.records.append(record)
+            counter(f"record {origin().number}").add()
+            for item in record:
+                if item.islower():
+                    failed = StepFailure(HEAD, item, make_error(item))
+                    if not (skipper and skipper.skip(failed, 2)):
+                        raise failed
+                else:
+                    self.count.items_out += 1
+                    yield item
+
+    def run_batch(self, batch):
+        self.batches.append("".join(batch))
+        for item in batch:
+            if item.isupper():
+                raise StepFailure(BATCH, batch, make_error(item))
+            yield item
+
+    def start_steps(self, has_batches):
+        held = []
+        batcher = Batcher(self.size if has_batches else 1, lambda: held, self.run_batch)
+
+        def batched(items):
+            for item in items:
+                held.append(item)
+                if len(held) >= batcher.size:
+                    yield from batcher.flush()
+
+        steps = MapSections(
+            self.split,
+            False,
+            tuple,
+            rest=lambda items: ((0, item) for item in items),
+            counts=(self.count,),
+            packs=True,
+        )._replace(**self.sections)
+        if self.size and has_batches:
+            return steps._replace(batched=batched, batchers=(batcher,))
+        return steps._replace(head=lambda records: batched(self.split(records)))
+
+    def run(self, records, skipping=None, cache=None, limit=None, **fields):
+        work = MapWork(items_split([*records]), 1, cache=cache)
+        functions = map_only(self, has_batches=bool(self.size), limit=limit)
+        return self.node.attempt(work, functions, skipping=skipping or Skipping(), **fields)
+
+
+def text_of(output):
+    return "".join(load_values(output.kept.part.inline))
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_bad_records_leave_no_items_or_counts_and_are_reported_in_order(
+    tmp_path, monkeypatch, seed
+):
+    generator = random.Random(seed)
+    if seed >= 6:
+        monkeypatch.setattr(buffer_limit, "HELD_ITEMS_MAX", 4)
+        monkeypatch.setattr(single_pass, "WAITING_REPORTS_MAX", seed % 2)
+    lengths = 0, 1, 1, 1, 2, 3 * ITEMS_AT_FIRST + 9
+    records = [
+        str(number % 10) * generator.choice(lengths) + generator.choice([*"xX", *[""] * 5])
+        for number in range(16)
+    ]
+    good = [number for number, record in enumerate(records) if "x" not in record.lower()]
+    letters = Letters(tmp_path, (0, 2, 5)[seed % 3], end=lambda: [(0, "!")])
+    output = letters.run(records, Skipping(lists_positions=True))
+    assert text_of(output) == "".join(records[number] for number in good) + "!"
+    assert dict(output.tally.counters) == {f"record {number}": 1 for number in good}
+    assert [*output.tally.left_out] == [number for number in range(16) if number not in good]
+
+
+def test_failed_batch_is_searched_and_its_items_are_counted_once(tmp_path):
+    letters = Letters(tmp_path, 3)
+    assert text_of(letters.run("12x34X56789")) == "123456789"
+    assert letters.batches == ["123", "4X5", "4", "X", "5", "678", "9"]
+    assert (letters.count.items_out, letters.node.tracker.is_alive) == (10, True)
+
+
+def test_group_of_several_batches_is_searched_batch_by_batch(tmp_path):
+    letters = Letters(tmp_path, 2)
+    assert text_of(letters.run(["123", "X", "456", "7"])) == "1234567"
+    assert letters.batches == ["12", "3X", "12", "3", "X", "X", "45", "6", "7"]
+
+
+def test_job_wide_error_in_a_batch_is_not_searched(tmp_path):
+    letters = Letters(tmp_path, 2)
+    assert (letters.run("1I2").is_local, letters.batches) == (True, ["1I"])
+
+
+def test_records_are_mapped_singly_from_the_batch_that_crashed(tmp_path):
+    letters = Letters(tmp_path, 2)
+    assert text_of(letters.run("123456", careful=True, search=BatchSearch(4))) == "123456"
+    assert letters.batches == ["12", "34", "5", "6"]
+    trace = letters.node.trace
+    assert ("batch", 2, "a batch", "") in trace
+    for number in range(6):
+        index = trace.index(("map", number, f"item {number}", f"'{number + 1}'"))
+        assert trace[index + 1] == ("", -1, "", "")
+    letters = Letters(tmp_path, 2)
+    letters.run(["1", ["2"]], Skipping(broken_workers=1), careful=True)
+    assert letters.batches == ["1", "2"]
+    assert [record for phase, *_, record in letters.node.trace if phase] == ["'1'", "", "['2']"]
+
+
+def test_defaults_replace_bad_known_and_retried_records(tmp_path):
+    letters = Letters(tmp_path, defaults=lambda records: [f"<{record}>" for record in records])
+    known = Suspect("map", 1, BadRecord("", "", "crashed"))
+    assert (
+        text_of(letters.run(["1", "2", "3x", "4t", "5"], Skipping(known=(known,))))
+        == "1<2><3x><4t>5"
+    )
+    assert (letters.records, letters.count.items_out) == (["1", "3x", "4t", "4t", "5"], 4)
+    assert letters.node.tracker.is_alive
+
+
+def test_limit_stops_mapping_after_enough_good_records(tmp_path):
+    letters = Letters(tmp_path)
+    assert (text_of(letters.run("1x23456789", limit=3)), letters.records) == ("123", [*"1x23"])
+
+
+def test_bad_items_are_skipped_singly_unless_no_good_item_remains(tmp_path):
+    skipper = ItemSkipper(BorderLabel(*HEAD))
+    letters = Letters(tmp_path, skipper=skipper)
+    output = letters.run(["1", "2", "3", "xx", "4xx5", "6t7", "8"])
+    assert text_of(output) == "".join(letters.batches).replace("66", "6") == "12345678"
+    assert_fields(output.tally, records_skipped=4, separated=3, further_items=1, items_lost=8)
+    assert [bad.number for bad in read_skipped(letters.node.files["bad-records"])] == [3, 4, 4, 5]
+    assert skipper.counters == {f"record {number}": 1 for number in (0, 1, 2, 4, 5, 6)}
+    letters.run("1", limit=5, careful=True)
+    assert skipper.limit == 5
+    assert skipper.check([Unpicklable()]) is None
+
+
+@pytest.mark.parametrize(
+    ("size", "record", "is_cached"),
+    [(0, "2x", True), (0, "2f", False), (3, "X", True), (3, "F", False)],
+)
+def test_output_is_not_cached_if_a_transient_failure_is_mixed_into_it(
+    tmp_path, size, record, is_cached
+):
+    letters = Letters(tmp_path, size, skipper=ItemSkipper(BorderLabel(*HEAD)))
+    assert letters.run(["1", record, "3"], cache=CACHE).tally.records_skipped == 1
+    assert any(name.startswith("0-") for name in letters.node.files) == is_cached
+
+
+@pytest.mark.parametrize("size", [0, 3])
+def test_broken_worker_releases_the_records_from_its_second_failure(tmp_path, size):
+    HEALTH.is_tracked = True
+    output = Letters(tmp_path, size).run("1g2g34")
+    assert (text_of(output), output.rest.first, output.counts.records_in) == ("12", 3, 3)
+    assert output.tally.records_skipped == 1
+    letters = Letters(tmp_path, size)
+    assert (letters.run("g1").is_worker_broken, letters.records) == (True, ["g"])
+
+
+def test_counted_steps_include_their_final_pairs(tmp_path):
+    function = CountingMap(Letters(tmp_path, 2, end=lambda: [(0, "!")]))
+    functions = LoadedFunctions(function, reducers.sum, reducers.sum.combine)
+    work = WholeWork(items_split([*"1X23"]))
+    output = Node(tmp_path).attempt(work, functions, skipping=Skipping(), careful=True)
+    assert results_of(output, None) == [(0, 4)]
+
+
+def test_bad_row_is_reported_with_the_columns_that_map_does_not_need(tmp_path):
+    text_format = TextFormat(rows=Rows("csv", ",", ("n", "note")))
+    split = write_split(tmp_path / "in.csv", b"1,a\nx,b\n3,c\n", format=text_format)
+    functions = map_only(lambda _, row: [(0, int(row["n"]))], unread=("note",))
+    node = Node(tmp_path)
+    output = node.attempt(MapWork(split, 1), functions, skipping=Skipping())
+    assert load_values(output.kept.part.inline) == [1, 3]
+    assert [bad.record for bad in read_skipped(node.files["bad-records"])] == [
+        {"n": "x", "note": "b"}
+    ]
+    assert "'note': 'b'" in node.attempt(MapWork(split, 1), functions, careful=True).failure.message
+
+
+def test_reused_list_is_copied_for_each_pair(tmp_path):
+    def map(key, record):
+        pair = [0, None]
+        for pair[1] in record:
+            yield pair
+
+    work = MapWork(items_split(["123"]), 1)
+    assert text_of(Node(tmp_path).attempt(work, map_only(map), skipping=Skipping())) == "123"
+
+
+def test_probe_stops_at_first_record_that_does_not_fail_again(tmp_path):
+    for third in "1x":
+        letters = Letters(tmp_path)
+        probed = letters.run(f"tt0f{third}t", Skipping(probe=(1, 3, 4, 5)))
+        assert probed == Probed((hash(("map", 1)), hash(("map", 3))), True)
+        assert letters.records == ["t", "f", third]
+        assert (letters.node.tracker.origin(), letters.node.tracker.locate()) == (None, ("", "", 0))
+    assert "ImportError" in letters.run("i", Skipping(probe=(0,))).failure.message
+    HEALTH.is_tracked = True
+    assert len(letters.run("gg", Skipping(probe=(0, 1))).doubtful) == 1
+    split = write_split(tmp_path / "in.txt", b"a\n\xff\n")
+    functions = map_only(lambda *_: fail(type("BadGzipFile", (OSError,), {})()))
+    probed = letters.node.attempt(MapWork(split, 1), functions, skipping=Skipping(probe=(0, 1)))
+    assert probed == Probed((hash(("map", f"line 1 of {split.path}")),), False)
