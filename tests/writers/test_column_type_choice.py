@@ -138,6 +138,7 @@ def test_frame_column_returns_to_its_saved_type_only_if_the_values_fit():
         ([300], INT8, INT64),
         ([2], pa.bool_(), INT64),
         ([1], NARROW, NARROW),
+        ([Decimal("123456789.1")], FLOAT32, pa.decimal128(10, 1)),
         ([Decimal(2**63)], pa.uint64(), pa.uint64()),
         ([0.5, nan, None], FLOAT32, FLOAT32),
         ([0.1, nan], FLOAT32, FLOAT64),

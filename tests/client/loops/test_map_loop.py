@@ -15,6 +15,7 @@ from map_reduce.client.loops.map_loop import MapLoop, StartedRun
 from map_reduce.client.loops.skip_limit import SkipLimit
 from map_reduce.errors import MapReduceWarning
 from map_reduce.job import Skip
+from map_reduce.messages.jobs import Progress
 from map_reduce.messages.tally import BAD_RECORDS_SHOWN_MAX, EQUAL_ITEM_ERROR, BadRecord
 from map_reduce.messages.work import Failure
 from map_reduce.scheduling.jobs.job_failures import make_skip_limit_failure
@@ -38,7 +39,7 @@ class Loop:
     has_memory_for_items = True
     is_inline = has_outcomes = False
     last_state = None
-    progress = "progress"
+    progress = Progress("map")
 
     def __init__(self, items, size=1, capacity=99, **arguments):
         self.input = make_input(items, **arguments)
@@ -69,7 +70,7 @@ class Loop:
     def feed(self):
         first = self.input.count
         batch = "".join(self.input.read(self.size))
-        if batch.isupper():
+        if batch.isalpha() and batch.isupper():
             return [ReusedResults(first, self.input.count, [*batch], 0)]
         if batch:
             skipped = [number for number, item in enumerate(batch, first) if item == "!"]
@@ -246,7 +247,7 @@ def test_bar_is_erased_whenever_user_code_runs(monkeypatch, is_inline):
     assert bar.method_calls == [
         call.erase(),
         call.erase() if is_inline else call.restore(),
-        call.show("progress"),
+        call.show(loop.progress),
         call.erase(),
         call.summarize(loop.last_state, 8, "item"),
     ]

@@ -285,6 +285,7 @@ def test_stored_results_are_downloaded_in_ranges(node, monkeypatch):
         return [
             BatchEnded(ATTEMPT, output),
             BatchEnded(ATTEMPT, MapOutput("empty", (), Counts())),
+            BatchEnded(ATTEMPT, "failed"),
             BatchProgressed(ATTEMPT, 6, part),
             LaneAnswers(ATTEMPT, answers, given_back=(8,)),
         ]
