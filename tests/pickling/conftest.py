@@ -1,0 +1,1 @@
+from fake_processes import sandbox  # noqa: F401
