@@ -34,6 +34,11 @@ def test_format_names_determine_extension_kind_and_stored_name():
         assert formats.is_join_byte_identical(name) is is_identical
 
 
+def test_parquet_encoders_keep_values_as_cells():
+    assert formats.result_encoder("parquet")("key", 1) == 1
+    assert formats.item_encoder("parquet")({"a": 1}) == ((("0", "a"),), [1])
+
+
 def test_file_name_implies_a_format():
     for path, name in [
         ("a.b.CSV.GZ", "csv.gz"),

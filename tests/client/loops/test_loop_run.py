@@ -98,6 +98,7 @@ def test_arguments_become_settings_and_identity(fakes):
     assert rules.avoided_nodes == (make_member(1), make_member(2))
     assert fakes.identity == (run.id, "map(abs)", ANY, "ada", ANY, 9, "map(abs) at job.py:3", True)
     assert run.latest == RunUpdate(batches_wanted=6)
+    assert run.progress is fakes.driver.progress
     fakes.start()
     assert not fakes.settings.rules.sends_lines
     assert fakes.session.plain_loops == {run.id}
