@@ -9,6 +9,7 @@ from collections import namedtuple
 from decimal import Decimal
 from operator import itemgetter, methodcaller
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from shuffle_fakes import Unpicklable
@@ -111,7 +112,7 @@ def test_appends_after_slicing_match_list_and_move_to_disk(file):
 
 
 def test_comparisons_and_conversions_match_list(file):
-    plain = [1, 2, 3, 4, 5]
+    plain = [1.0, 2, 3, 4, 5]
     values = on_disk(file, plain)
     for other in ([], plain, plain[:4], [*plain, 0], [1, 2, 3, 4, 6], [1, 1, 9, 9, 9], [2]):
         for name in ("eq", "ne", "lt", "le", "gt", "ge", "add"):
@@ -285,3 +286,24 @@ def test_only_outside_references_put_values_in_use(monkeypatch):
     in_use = values_in_use.objects_in_use(values)
     assert set(in_use) == {id(held[0][0]), id(held[1]), id(held[1][0][0])}
     assert values_in_use.find_indices_containing(in_use, values) == [63, 64, 130]
+
+
+def test_sort_loads_batches_of_limited_length_and_size(file, monkeypatch):
+    for bytes_max, expected in [(1 << 20, [8, 8, 4]), (1, [4] * 5)]:
+        monkeypatch.setattr(disk_list, "SORT_BATCH_BYTES", bytes_max)
+        sort = Mock(side_effect=sorted)
+        on_disk(file, range(20)).sort_with(sort, lambda: None)
+        assert [len(call.args[0]) for call in sort.call_args_list] == expected
+
+
+def test_conversions_see_unsaved_changes_and_appends(file):
+    values = on_disk(file, [[1]])
+    values[0].append(2)
+    values.append([3])
+    values.append([4])
+    assert values.convert(lambda some: [*map(sum, some)]) == [3, 3, 4]
+    assert list.__len__(values) == 3
+    with pytest.raises(IndexError, match="pop index out of range"):
+        values.pop(3)
+    with pytest.raises(TypeError, match="needs a list in memory"):
+        str(on_disk(file, range(101)))

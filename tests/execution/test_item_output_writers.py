@@ -132,7 +132,9 @@ def test_many_rows_for_a_table_are_stored_as_columns(path):
 
 def test_counting_batch_and_reversing_writers_cover_all_flushes(path):
     chunks = ["a", Placed("p", "bcd")], ["ef"], ["g", "h"]
-    counted = write_values(outputs.CountingWriter(path), *chunks)
+    writer = outputs.CountingWriter(path)
+    counted = write_values(writer, *chunks)
+    assert not writer.values
     assert (counted.records, read_values(counted)) == (5, [])
     batches = write_values(outputs.BatchWriter(path), *chunks)
     assert (batches.records, batches.batched_items) == (5, 8)
@@ -290,3 +292,18 @@ def test_combiner_can_return_several_values(later_writer):
     combiner = SimpleNamespace(combine=lambda key, values: MultiValueResult(values[:2]))
     part = write_values(later_writer(tuple, combiner), ["b0"], ["a1", "a2", "a3"])
     assert read_values(part)[1:] == [("a", "1"), ("a", "2")]
+
+
+def test_later_results_are_stored_in_growing_chunks_of_limited_size(later_writer, monkeypatch):
+    monkeypatch.setattr(later_steps, "RESULTS_AT_A_TIME_MAX", 10)
+    monkeypatch.setattr(later_steps, "PIECE_BYTES", 7000)
+    for width, lengths in [(1, [1, 8, 10, 1]), (1000, [1, 6, 6, 6, 1])]:
+        part = write_values(later_writer(tuple), [("k", f"{n:{width}}") for n in range(20)])
+        assert [len(values) for _, values in read_chunks(part.inline)] == lengths
+
+
+def test_error_of_a_nested_iterator_is_passed_on(path):
+    for kind in (ResultWriter, outputs.PairWriter):
+        with pytest.raises(UserCodeFailure) as caught:
+            write_values(kind(path), [[(1 / n for n in [0])]])
+        assert type(caught.value.original) is ZeroDivisionError

@@ -149,8 +149,8 @@ def test_unusual_items_leave_the_fast_path(tmp_path):
         with pytest.raises(StepFailure) as caught:
             broadcast(tmp_path, semi, [], [*rows, bad])
         assert caught.value.item is bad
-    stored = plan.ProbeStored("semi", True, "k", 1, keeps_keys=True)
-    assert broadcast(tmp_path, stored, [(1, None)], [(1, "a"), (2, "b")]) == [(1, "a")]
+    stored = plan.ProbeStored("semi", True, 1, 1, keeps_keys=True)
+    assert broadcast(tmp_path, stored, [(1, None)], [(1, "a"), (2, "b")] * 2) == [(1, "a")] * 2
 
 
 def test_broadcast_join_warns_about_suspicious_keys(tmp_path):
@@ -234,13 +234,16 @@ def test_samples_supply_the_columns_of_a_shuffled_side(tmp_path):
 
 def test_merged_row_has_each_column_once():
     merge = MergeRows.for_keys(("k", "a", "k", len), ("k", "b", "k", len))
-    assert merge == MergeRows.for_keys("k", "k") == MergeRows(("k",))
+    assert merge == MergeRows(("k",))
+    assert MergeRows.for_keys("id", "id") == MergeRows(("id",))
     blanks = dict.fromkeys("ka"), dict.fromkeys("kb")
     cases = [
         (({"k": 1, "a": 2}, {"k": 1.0, "b": 3}), {"k": 1, "a": 2, "b": 3}),
         (({"k": 1, "a": 2}, {"a": 3, "k": 1}), {"k": 1, "a": 2, "a_right": 3}),
         (({"k": 1, "a": 2}, {"K": 1, "a": 3}), {"k": 1, "a": 2, "K": 1, "a_right": 3}),
         (({"K": 1}, {"K": 1}), {"K": 1}),
+        (({"a": 1}, {"k": 2}), {"a": 1, "k": 2}),
+        ((None, {"b": 3}, (blanks[0], {})), {"k": None, "a": None, "b": 3}),
         ((None, {"k": 1, "b": 3}, blanks), {"k": 1, "a": None, "b": 3}),
         (({"k": 1, "a": 2}, None, blanks), {"k": 1, "a": 2, "b": None}),
         (({"k": 1}, {"k": 1.0, "b": 3}, blanks), {"k": 1, "a": None, "b": 3}),

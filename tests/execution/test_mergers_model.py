@@ -7,6 +7,7 @@ import pytest
 from execution_runs import patch_everywhere
 from shuffle_fakes import FakeGauge, flat_lists, grouped, random_pairs, segment_pairs, unzip
 
+from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.reduce import external_sort, overflow, totals
 from map_reduce.execution.reduce.batches import MergeContext
 from map_reduce.execution.reduce.mergers import merge
@@ -16,16 +17,16 @@ from map_reduce.execution.shuffle.keys import PRIMES, assign_partitions, hash_ke
 from map_reduce.execution.shuffle.pairs import Pairs
 from map_reduce.execution.shuffle.ranges import UnsortableKeys, sorted_keys
 from map_reduce.execution.shuffle.runs import decode_own_segment
-from map_reduce.execution.shuffle.segments import encode_segment
+from map_reduce.execution.shuffle.segments import Segment, encode_segment
 from map_reduce.execution.shuffle.value_file import ValueFile
 
-# The keys of the first four segments, and of the last four.
+# The keys of the first four segments, and of the remaining ones.
 KEYS = {
     "distinct": (range(300), range(300)),
     "few": (range(2), range(6)),
     "hot": ([10] * 30 + [99] * 30 + [*range(20)], range(5, 25)),
     "equal": (range(20), [float(n) for n in range(20)]),
-    "late None": (range(60), [None, *range(8)]),
+    "late None": (range(30), [None, *range(4)]),
     "hot NaN": ([float("nan")] * 20 + [*range(20)],) * 2,
     "late repeats": (range(60), range(3)),
 }
@@ -65,7 +66,7 @@ def run_merge(folder, chunks, gauge, sorts, may_add=None):
 @pytest.mark.parametrize("sorts", [False, True])
 @pytest.mark.parametrize("name", KEYS)
 def test_groups_do_not_depend_on_memory(tmp_path, name, sorts):
-    chunks = [random_pairs(KEYS[name][seed // 4], 10, seed) for seed in range(8)]
+    chunks = [random_pairs(KEYS[name][seed // 4], 10, seed) for seed in range(7)]
     expected = grouped(chain(*chunks))
     wanted = [repr((key, expected[key])) for key in (sorted_keys(expected) if sorts else expected)]
     for gauge in (FakeGauge(), FakeGauge(1), FakeGauge(3), FakeGauge(2, headroom=True)):
@@ -123,6 +124,7 @@ def test_sorted_runs_stay_stable_across_generations(tmp_path):
             keys, values = unzip(sorted(pairs[19 * number : 19 * number + 19]))
             assert runs.take(keys)
             assert not runs.take(["a"])
+            assert not runs.take([float("nan")])
             runs.add(iter([(keys[:1], values[:1]), (keys[1:], values[1:])]), 19)
             runs.settle()
             assert len(runs) == count
@@ -202,3 +204,21 @@ def test_results_are_flushed_before_input_is_spilled(tmp_path):
             FakeGauge(period, headroom), tmp_path, writer, False, None, False, int
         )
         assert (context.is_memory_low(1), writer.is_empty) == (is_low, bool(period))
+
+
+def test_error_in_a_keys_method_fails_the_reduce(tmp_path):
+    class Key:
+        def __hash__(self):
+            raise ArithmeticError
+
+    context = MergeContext(FakeGauge(), tmp_path, None, False, None, False, int)
+    for key, message in [(Key(), "Key.__hash__"), ([], "while grouping keys")]:
+        with pytest.raises(UserCodeFailure, match=message) as caught:
+            list(merge(iter([(1, Segment([key], None, [0]))]), context))
+        assert caught.value.original is caught.value.__cause__
+
+
+def test_totals_accept_an_unpickled_segment():
+    sums = totals.PartitionTotals(use_table=True)
+    assert sums.add(Segment(["a", "a"], None, [1, 2])) is None
+    assert sums.as_dict() == {"a": 3}

@@ -1,5 +1,6 @@
 """The reduce loop, and the window of partitions that it works through."""
 
+from contextlib import suppress
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -197,3 +198,26 @@ def test_window_releases_only_unstarted_partitions_of_slow_tasks(monkeypatch):
         assert rest == (Rest(2 * started, 25, 0, spent_s / started, 0.0) if releases else None)
         assert window.last == (2 * started if releases else 25)
         assert [*taken, *partitions] == [*window] == (taken if releases else filled)
+
+
+def test_key_is_skipped_if_its_result_is_not_valid_lines(start):
+    reduce = FormattingReduce(lambda _, values: values, "lines")
+    phase = start(reduce, bad=Mock(caution=CheckLevel.ALL, has_known=False))
+    phase.add([segment({"a": [{}], "b": ["good"]})])
+    assert phase.results.finish().inline == b"good\n"
+
+
+def test_builtin_reducer_skips_keys_only_with_full_checks(start):
+    for level in CheckLevel:
+        bad = Mock(caution=level, has_known=False)
+        with suppress(UserCodeFailure):
+            start(reducers.sum, bad=bad).add([segment({"a": [1, "x"]})])
+        assert bad.failed.called is (level is CheckLevel.ALL)
+
+
+def test_full_parts_are_written_before_the_task_finishes(start, monkeypatch):
+    patch_everywhere(monkeypatch, PART_RECORDS_MAX=2)
+    for reduce in (add_up, reducers.sum):
+        phase = start(reduce, reduce)
+        phase.add([segment({"a": [1], "b": [2]})])
+        assert phase.results.records == 2

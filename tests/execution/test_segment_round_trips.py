@@ -2,6 +2,7 @@
 
 import io
 import pickle
+import random
 from contextlib import closing
 
 import pytest
@@ -169,6 +170,14 @@ def test_compression_preserves_pairs_marks_and_sizes(tmp_path):
             assert (header.added, header.is_compressed) == (data != plain, keys is words)
 
 
+def test_values_that_repeat_the_keys_are_compressed_away():
+    keys = random.Random(0).randbytes(40_000).hex().encode()
+    body = bytes(11) + keys * 2 + b"t."
+    data = compress(segments.with_header(0, 1, 1, 0, body))
+    assert len(data) < len(keys)
+    assert decode_own_segment(data)[1].body == body
+
+
 def test_every_changed_byte_is_detected():
     data = one_pair(1)
     for at in range(len(data)):
@@ -250,3 +259,10 @@ def test_unpickling_errors_have_the_requested_type_and_a_hint():
     data = pickle.dumps(pickle.PickleBuffer(b"ab"), 5, buffer_callback=lambda _: None)
     for source in (data, io.BytesIO(data)):
         assert serialization.load(source, "", buffers=[memoryview(b"ab")]) == b"ab"
+
+
+def test_groups_are_encoded_without_the_c_extension(monkeypatch):
+    patch_everywhere(monkeypatch, compiled=None)
+    groups = grouped(random_pairs(range(9), 30))
+    written = partitions.encode_groups(groups, 3, plain=True)
+    assert grouped(pair for _, data, _ in written for pair in segment_pairs(data)) == groups

@@ -111,7 +111,7 @@ def test_groups_match_dict(monkeypatch, in_python):
     if in_python:
         patch_everywhere(monkeypatch, compiled=None)
     groups = Groups()
-    for some in (range(30), [1, 1.0, "a", "b", None, (1, None), 2.5], ["a", None], "ab"):
+    for some in (range(999), [1, 1.0, "a", "b", None, (1, None), 2.5], ["a", None], "ab"):
         groups.clear()
         expected = []
         for seed in range(8):

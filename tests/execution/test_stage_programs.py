@@ -7,6 +7,7 @@ from operator import itemgetter
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import pyarrow as pa
 import pytest
 from execution_runs import order_for
 from msgspec.structs import replace
@@ -28,7 +29,14 @@ from map_reduce.errors import BadKeyError, BadPairError
 from map_reduce.execution.calls.function import FailedItem
 from map_reduce.execution.failures import UserCodeFailure
 from map_reduce.execution.map.map_errors import RejectedPair
-from map_reduce.execution.pipeline import early_save, equal_items, later_steps, partitions, plan
+from map_reduce.execution.pipeline import (
+    early_save,
+    equal_items,
+    files,
+    later_steps,
+    partitions,
+    plan,
+)
 from map_reduce.execution.pipeline.job_stages import JobProgram
 from map_reduce.execution.pipeline.keys import make_flat_hashable, make_hashable
 from map_reduce.execution.pipeline.packing import pack_items
@@ -37,7 +45,9 @@ from map_reduce.execution.pipeline.program import SHUFFLE_GROWTH_BYTES_MAX, Pipe
 from map_reduce.execution.pipeline.rows import KeyAndValues
 from map_reduce.execution.pipeline.sorting import PositionedKey
 from map_reduce.execution.placed import Placed
+from map_reduce.execution.reduce import output_writer
 from map_reduce.execution.step_failures import BorderLabel, StepFailure, StepLabel
+from map_reduce.messages.identifiers import UNCHECKED
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.stages import StageInput
@@ -157,6 +167,7 @@ def test_builtin_map_replaces_only_equivalent_feeds():
         (plan.MapItems(KeyAndValues(("k",), ())), SUM, AggregateFields(("k",), False, ())),
         (plan.MapItems(KeyAndValues("k", (len,))), SUM, None),
         (plan.KeyItems(("a", "b"), "count"), plan.CountGroups(), maps.fields(("a", "b"))),
+        (plan.KeyItems(len, "count"), plan.CountGroups(), None),
         (plan.KeyItems(("a", 0), "count"), plan.CountGroups(), None),
     ]
     for operation, output, expected in cases:
@@ -640,3 +651,68 @@ def test_sorting_job_weighs_sampled_keys_unless_it_combines(path):
         is job().for_task(stage_task(3)).bounds
         is None
     )
+
+
+def test_each_writer_computes_a_digest_only_on_request_and_closes_its_file(path, monkeypatch):
+    monkeypatch.setattr(output_writer, "INLINE_BYTES_MAX", 0)
+    kinds = [
+        STORE,
+        PAIRS,
+        plan.StoreRows(),
+        plan.StoreBest(1, False),
+        plan.WriteFiles("jsonl"),
+        plan.WriteFiles("csv"),
+        plan.WritePartitions("csv", ("a",)),
+    ]
+    for output in kinds:
+        functions = build(stage(plan.FilterItems(bool), output=output))
+        for digests in (False, True):
+            part = write_pairs(
+                functions.open_writer(path, digests), run_map(functions, [(1, {"a": 1})])
+            )
+            assert (part.ref.digest != UNCHECKED, part.size_bytes) == (digests, path.stat().st_size)
+
+
+def test_only_parquet_and_table_outputs_take_whole_frames():
+    frame = pa.table({"a": [1, 1], "b": [2, 3]})
+    cases = [
+        (plan.WriteFiles("parquet"), True),
+        (plan.WritePartitions("parquet", ("a",)), True),
+        (plan.WriteFiles("csv"), False),
+        (STORE, False),
+    ]
+    for output, is_whole in cases:
+        pairs = run_map(build(stage(plan.FlatMapItems(pa.table), output=output)), [frame])
+        assert (len(pairs), "<2 rows of" in repr(pairs)) == (2, is_whole)
+    assert not files.accepts_frames(plan.WriteResults("parquet"))
+    planned = stage(plan.MapFrames(lambda parts: parts[0].table, 2, True), plan.KeepFrames())
+    assert [rows.table for rows in run_map(build(planned), frame.to_batches())] == [frame]
+
+
+def test_meter_counts_the_items_of_the_tasks_feed():
+    planned = stage(plan.FilterItems(bool, label=ONE), output=replace(SUM, label=TWO))
+    program = program_of(stage(), replace(planned, feeds=stage().feeds + planned.feeds))
+    meter = program.create_meter(stage_task(2, 1))
+    run_map(program.for_task(stage_task(2, 1, meter=meter)), [(), (1, 1)])
+    assert {one.name: one.items_out for one in meter.finish(Counts(2))} == {
+        "read": 2,
+        "one": 1,
+        "two": None,
+    }
+    assert [one.name for one in program.create_meter(stage_task(2, None)).finish(Counts())] == [
+        "two"
+    ]
+
+
+def test_idle_slots_matter_only_if_the_following_stages_can_be_shared(path, monkeypatch):
+    monkeypatch.setattr(later_steps, "CHECK_S", -1)
+    shuffling = stage(BATCHES, BATCHES, output=SUM, later=plan.LaterSteps((REPR,)))
+    for following, shared, expected in [
+        (stage(), 2, True),
+        (stage(), 0, False),
+        (shuffling, 2, False),
+    ]:
+        task = stage_task(1, None, has_idle_slots=Mock())
+        functions = program_of(shuffling, following, shared_stages=shared).for_task(task)
+        write_values(functions.open_writer(path, False), [1])
+        assert task.has_idle_slots.called is expected

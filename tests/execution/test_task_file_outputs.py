@@ -241,7 +241,7 @@ def folder(tmp_path, monkeypatch):
     return folder
 
 
-def stage(path, folder, output=None, header=None, host=None, number=2):
+def stage(path, folder, output=None, header=None, host=None, number=2, rows=ROWS):
     """Save the rows in a task. Return the staged files, or else the task's ordinary output."""
     planned = plan.PlannedStage("", (plan.Feed(StageInput()),), output or plan.WriteFiles("csv"))
     target = staging.Staging(
@@ -250,7 +250,7 @@ def stage(path, folder, output=None, header=None, host=None, number=2):
     functions = target.program_for(plan.PipelinePlan((planned, planned))).for_task(
         stage_task(number)
     )
-    part = write_pairs(functions.open_writer(path, True), functions.map.begin().stream(None, ROWS))
+    part = write_pairs(functions.open_writer(path, True), functions.map.begin().stream(None, rows))
     assert part.records == 5
     data = content(part, path)
     return (
@@ -348,3 +348,23 @@ def test_upload_is_kept_only_if_the_token_exists_and_has_the_same_owner(path, fo
     assert uploaded == {f"s/{file.name}" for file in files}
     assert run(FileNotFoundError) == run({}, {}) == CSV
     request.wait.assert_not_called()
+
+
+def test_small_output_is_not_staged_and_a_small_listing_is_inline(path, folder, monkeypatch):
+    output = plan.WriteFiles("jsonl")
+    patch_everywhere(monkeypatch, INLINE_BYTES_MAX=2000)
+    assert [*map(json.loads, stage(path, folder, output))] == ROWS
+    [file] = stage(path, folder, output, rows=["x" * 1000] * 5)
+    assert file.size_bytes > 5000
+    assert not path.exists()
+
+
+def test_failed_rewrite_leaves_only_the_original_file(path, monkeypatch):
+    monkeypatch.setattr(csv_files, "replace_file", Mock(side_effect=PermissionError))
+    with pytest.raises(PermissionError):
+        save(path, "csv", [{"a": 1}], [{"b": 1}])
+    assert [*path.parent.iterdir()] == [path]
+
+
+def test_job_without_results_writes_an_empty_parquet_file(path):
+    assert parquet(save_results(path, "parquet", []).inline).shape == (0, 2)
