@@ -11,6 +11,7 @@ import random
 import re
 import sys
 import threading
+import types
 import typing
 import weakref
 
@@ -131,6 +132,7 @@ MAKERS = {
     "descriptor": lambda n: [Slotted.a, Slotted.b][n],
     "method": lambda n: [Slotted().first, Slotted().second][n],
     "installed method": lambda n: random.Random(n).randint,
+    "hidden method": lambda n: types.MethodType([Slotted.first, Slotted.second][n], range(1)),
     "code": lambda n: eval(f"lambda: {n}.5"),
     "instruction": lambda n: [lambda a: -a, lambda a: ~a][n],
     "member name": lambda n: enum.Enum("Mode", {f"A{n}": 1}, module="enum")(1),

@@ -1,6 +1,7 @@
 """Which parts of a fingerprint an edit changes."""
 
 import builtins
+import os
 
 import pytest
 
@@ -112,6 +113,7 @@ SCRIPTS = {
     "shared list": ("A = []; B = [A, []][§]\ndef f(): return A, B", {"the sharing of objects"}),
     "shared sentinel": ("A = object(), object(); f = A, A[§]", {"the sharing of objects"}),
     "shared instance": ("class A: pass\na = A(); f = a, [a, A()][§]", {"the sharing of objects"}),
+    "shared value": ("class A: __eq__ = len\na = A(); f = a, [a, A()][§]", set()),
     "installed code": (
         """
         import vendor
@@ -244,7 +246,17 @@ MODULES = {
         {"rules": ""},
         {"B"},
     ),
-    "frame of script": ("from rules import f; N = §", {"rules": "def f(x): x.f_globals"}, {"N"}),
+    "frame of script": (
+        "from rules import f; N = f.__globals__['M'] = §",
+        {"rules": "def f(x): x.f_globals"},
+        {"N", "rules.M"},
+    ),
+    "module without functions": ("import rules as f", {"rules": "len('§')"}, {"the module rules"}),
+    "relative computed import": (
+        "def f(): import rules",
+        {"rules": "import_module('a', package)"},
+        {f"a module that rules imports{UNKNOWN_PART} (its name is computed)"},
+    ),
 }
 
 
@@ -353,3 +365,10 @@ def test_subclass_of_options_is_digested_with_its_own_fields(sandbox):
         "from map_reduce.job import Options\nclass A(Options, frozen=True): n: int = §\nf = A()"
     )
     assert find_changed_parts(sandbox, script, {}) == {"A", "the argument map"}
+
+
+def test_walk_stops_at_installed_class_and_records_environment_object(sandbox):
+    sandbox.write(VENDOR, installed=True)
+    walk = Walk()
+    walk.add_part("values", [__import__("vendor").Model, os.environ])
+    assert ([*walk.finish()], walk.words) == (["values"], {"Model", "environ"})

@@ -76,6 +76,7 @@ def test_unpicklable_object_is_sent_by_attribute_up_to_a_depth(sandbox):
         with pytest.warns(MapReduceWarning, match=r"Box\.inner does not have"):
             changes.apply(target, change)
         assert (target.n, target.lock, inner.n) == (1, lock, 2)
+    assert changes.encode_change(Stateful(lock=lock), dumps) is NotImplemented
     others = Stateful(), Table(), Box, dumps, enum.Enum, FunctionError("a"), object()
     assert not any(map(changes.has_plain_state, others))
 

@@ -4,6 +4,7 @@ import copyreg
 import functools
 import io
 import itertools
+import math
 import pickle
 import sys
 import textwrap
@@ -541,3 +542,49 @@ def test_hidden_metaclass_is_found_through_one_of_its_classes(sandbox):
     source = "class Meta(type): pass\nclass A(metaclass=Meta): pass\ndel Meta"
     meta = sandbox.send(type(sandbox.load("vendor", source, installed=True).A))
     assert meta is type(sys.modules["vendor"].A)
+
+
+def test_earlier_run_does_not_modify_class_of_script(sandbox):
+    old = sandbox.run(RULES).Item
+    pickled, token = dump_bytes(old, Pickler), pickler.get_class_token(old)
+    current = sandbox.run(RULES.replace("1", "2")).Item
+    found = aliases.load_with_aliases(
+        pickle.loads, pickled, {token: pickler.get_class_token(current)}
+    )
+    assert (found, found.size) == (current, 2)
+
+
+def test_provisional_global_is_replaced_only_in_main_by_current_run(sandbox):
+    main, other = vars(PROCESS.main), {}
+    PROCESS.loading_earlier = {int}
+    for value in (1, 2):
+        aliases.add_globals(main, {"A": value})
+        aliases.add_globals(other, {"A": value, "B": value})
+    PROCESS.loading_earlier = set()
+    aliases.add_globals(other, {"A": 3})
+    assert (main["A"], other["A"], PROCESS.provisional_globals) == (1, 1, {"A"})
+
+
+def test_moved_module_is_found_through_alias_of_its_file(sandbox):
+    old = sandbox.load("rules", RULES)
+    pickled = dump_bytes(old.scale, DataPickler)
+    sandbox.move()
+    new = sandbox.load("rules", RULES)
+    assert (
+        aliases.load_with_aliases(pickle.loads, pickled, {old.__file__: new.__file__}) is new.scale
+    )
+
+
+def test_worker_imports_only_definitions_that_it_cannot_recreate(sandbox):
+    sandbox.write({"orm": "class Base:\n def __init_subclass__(cls): pass"}, installed=True)
+    source = "import orm\nclass Model(orm.Base): size = 1\nclass Locked: rows = (n for n in [1])"
+    rules = sandbox.load("rules", RULES + source)
+    rules.RATE = rules.Model.size = 2
+    scale, model, locked = sandbox.send((rules.scale, rules.Model, rules.Locked), DataPickler)
+    assert (scale(), model.size, next(locked.rows)) == (2, 1, 1)
+
+
+def test_original_of_patched_builtin_function_is_picklable(sandbox, monkeypatch):
+    original = PROCESS.replaced["math", "erf"] = math.erf
+    monkeypatch.setattr(math, "erf", sandbox.run(RULES).scale)
+    assert pickle.loads(pickling.dumps(original)) is original

@@ -235,6 +235,7 @@ def test_cache_key_has_the_changed_settings_that_code_names(django, sandbox, mon
     django.holder.SIZE = django.holder.FLAG = 2
     django.zones.activate("CET")
     assert list_parts("def f(s): s.SIZE, s.HOSTS, s.ORDER, s.DATABASES") == {"SIZE", "ORDER"}
+    assert list_parts("def f(s, name='SIZE'): getattr(s, name)") == {"SIZE"}
     assert list_parts("f = len", "django.utils.formats") == {"time zone"}
     script = "from django import settings\ndef f(): settings.SIZE, settings.FLAG, lambda s: s.FLAG"
     assert list_parts(script) == {"FLAG"}

@@ -315,3 +315,21 @@ def test_import_cannot_truncate_file_of_memmap(tmp_path):
             assert file.read() == b"data"
     assert open is plain_open
     assert script_files.find_log_file(logging.FileHandler(os.devnull, delay=True)) == ""
+
+
+def test_formatter_is_sent_only_if_user_defines_it(logs, sandbox):
+    vendor = sandbox.load(
+        "vendor", "import logging\nclass F(logging.Formatter): pass", installed=True
+    )
+    formatters = [Prefixed(), vendor.F(), logging.Formatter(), None]
+    logs.reset().handlers += [make_handler(sys.stdout, 0, formatter) for formatter in formatters]
+    pickled = []
+    log_settings.get_logging_settings(pickled.append, forwards=True)
+    assert pickled == formatters[:1]
+
+
+def test_imported_formatter_of_another_class_is_not_used(logs):
+    script, imported = (type(name, (Prefixed,), {})() for name in "AB")
+    logs.reset().addHandler(make_handler(sys.stdout, formatter=script))
+    logs.start_worker(make_handler(sys.stdout, formatter=imported)).error("a")
+    assert logs.sent[0][0].texts == {}
