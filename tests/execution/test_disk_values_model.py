@@ -19,6 +19,14 @@ from map_reduce.execution.shuffle import disk_list, value_file, values_in_use
 from map_reduce.util.ordering import in_order
 
 
+class Singleton:
+    def __reduce__(self):
+        return "SINGLETON"
+
+
+SINGLETON = Singleton()
+
+
 @pytest.fixture
 def file(tmp_path, monkeypatch):
     limits = {
@@ -307,3 +315,9 @@ def test_conversions_see_unsaved_changes_and_appends(file):
         values.pop(3)
     with pytest.raises(TypeError, match="needs a list in memory"):
         str(on_disk(file, range(101)))
+
+
+def test_objects_that_are_pickled_by_name_need_no_pin(file):
+    values = on_disk(file, [[SINGLETON]])
+    assert values[0][0] is SINGLETON
+    assert file.cache.flush() == {}

@@ -63,7 +63,7 @@ def test_frame_step_counts_the_rows_that_it_reads():
         plan.keep_batch, 3, LABEL, fusion.AS_PAIRS, reads_batches=True
     )
     record = frames.FrameRecord([ArrowRows(table(0, 2))])
-    batches = chain.many([record, *table(2, 6).to_batches(), record])
+    batches = chain.many([record, *table(2, 6).to_batches(), record, ArrowRows(table(6, 7))])
     assert [*map(numbers, batches)] == [[0, 1], [2, 3, 4], [0, 1]]
     assert [count.items_out for count in chain.counts] == [8, 3]
 

@@ -334,3 +334,25 @@ def test_none_from_a_writing_batch_function_warns_unless_only_counted():
     assert check_batch_results(list, writing, [])([1]) == [1]
     with pytest.raises(TypeError, match="wrote twice"):
         check_batch_results(len, other, [])([1])
+
+
+def test_rows_that_a_join_skips_are_counted_for_the_steps_before_it(lazy):
+    lookup = fusion.Lookup(("n",), {2: "x"}, {}, True, False, True, (), int)
+    chain = fusion.drop_columns(dict, TWO, fusion.probe(None, lookup, THREE, END))
+    chain = fusion.select(lambda row: row["n"] > 0, ONE, chain)
+    for _ in range(2):
+        assert [*chain.many(lazy([0, 1, 2, 3]))] == [{"n": 2, "text": "2"}]
+    assert counts_of(chain) == [6, 6, 2]
+
+
+def test_stream_can_be_closed_within_a_generators_results():
+    chain = fusion.expand(count, ONE, END)
+    results = chain.one(0)
+    assert next(results) == 0
+    results.close()
+    assert counts_of(chain) == [fusion.ITEMS_AT_FIRST]
+
+
+def test_ordinary_items_are_not_wrapped_as_lazy_rows():
+    watcher = iter([])
+    assert lazy_rows.keep_lazy(iter([]), watcher) is watcher

@@ -170,6 +170,7 @@ def test_folds_work_on_deep_copies():
         for copied in fold("k", [value, value]):
             assert (copied, type(copied)) == (value, type(value))
             assert copied[0] is not inner
+    assert FoldValues(iadd)("k", [(1,), ("a",)]) == (1, "a")
     assert FoldValues(iadd)("k", [inner, {0: 2}.values(), inner]) == [1, 2, 1]
     assert folding.fold(iadd, (inner,), "k", [[2], [3]]) == [1, 2, 3]
     assert folding.fold(iadd, (), "k", "ab") == "ab"

@@ -187,6 +187,9 @@ def test_overflow_keeps_a_bounded_sample_of_all_runs(tmp_path, monkeypatch):
             pairs.add([*range(first, first + 12)], [0] * 12)
             spill.spill_sorted(pairs)
         assert spill.get_part_samples() == [[2], [6], [10, 14, 18, 22, 24, 28, 32]]
+        assert [
+            sum(len(segment_pairs(data)) for data in spill.runs.segments(at)) for at in range(3)
+        ] == [4, 4, 28]
     assert gauge.spills == 3
 
 
@@ -222,3 +225,26 @@ def test_totals_accept_an_unpickled_segment():
     sums = totals.PartitionTotals(use_table=True)
     assert sums.add(Segment(["a", "a"], None, [1, 2])) is None
     assert sums.as_dict() == {"a": 3}
+
+
+def test_sorted_run_omits_groups_that_are_on_disk(tmp_path):
+    groups = Groups()
+    groups.take([3, 2, 1], [1, 14, 1], [*range(16)])
+    with closing(overflow.PartitionOverflow(FakeGauge(), tmp_path, 1, True, True)) as spill:
+        spill.free_memory(groups)
+        assert [pair for _, one in spill.merging.segments() for pair in segment_pairs(one)] == [
+            (1, 15),
+            (3, 0),
+        ]
+    assert [*groups] == [2]
+
+
+def test_group_that_is_too_large_for_the_packed_merger_is_complete(tmp_path, monkeypatch):
+    patch_everywhere(monkeypatch, GROUP_VALUES_MAX=1)
+    assert run_merge(tmp_path, [[(1, "a")], [(1, "b")]], FakeGauge(), False)[0] == [(1, ["a", "b"])]
+
+
+def test_incomparable_keys_in_one_segment_are_reported(tmp_path):
+    for period in (0, 1):
+        with pytest.raises(UnsortableKeys):
+            run_merge(tmp_path, [[((0, 1), 0), ((0, "a"), 0)]], FakeGauge(period), True)

@@ -1,9 +1,12 @@
 """Pairs survive partitioning, encoding, spilling and reading."""
 
 import io
+import os
 import pickle
 import random
 from contextlib import closing
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from execution_runs import patch_everywhere
@@ -19,7 +22,7 @@ from shuffle_fakes import (
 
 from map_reduce.errors import BadKeyError, BadPairError, BlockCorruptError, InputUnreadableError
 from map_reduce.execution.failures import UserCodeFailure
-from map_reduce.execution.shuffle import partitions, segments, serialization, tables
+from map_reduce.execution.shuffle import partitions, segments, serialization, sources, tables
 from map_reduce.execution.shuffle.keys import assign_partitions, fingerprint_keys, hash_keys
 from map_reduce.execution.shuffle.pairs import Pairs
 from map_reduce.execution.shuffle.ranges import RangePartitioner
@@ -266,3 +269,12 @@ def test_groups_are_encoded_without_the_c_extension(monkeypatch):
     groups = grouped(random_pairs(range(9), 30))
     written = partitions.encode_groups(groups, 3, plain=True)
     assert grouped(pair for _, data, _ in written for pair in segment_pairs(data)) == groups
+
+
+def test_reader_closes_each_file(tmp_path, monkeypatch):
+    close = Mock(side_effect=os.close)
+    monkeypatch.setattr(sources, "os", SimpleNamespace(close=close, O_RDONLY=os.O_RDONLY))
+    reader = open_sources(tmp_path, one_pair(1) * 2, one_pair(1))
+    assert close.call_count == 2
+    list(reader.segments(1))
+    assert close.call_count == 4

@@ -1,11 +1,14 @@
 """Equality, hashes and order of the keys in a shuffle."""
 
 import dataclasses
+import enum
 import functools
+import pickle
 from collections import namedtuple
 from decimal import Decimal
 from operator import itemgetter
 
+import pandas as pd
 import pytest
 from execution_runs import patch_everywhere
 from shuffle_fakes import flat_lists, grouped, random_pairs, unzip
@@ -42,6 +45,9 @@ def irregular_keys():
         dict,
         Box,
         functools.wraps,
+        enum.Enum,
+        pd.NA,
+        pd.NaT,
         nan,
         complex(nan),
         range(0),
@@ -185,3 +191,23 @@ def test_error_is_attributed_to_a_key_only_if_its_method_raised():
         caught.value,
         False,
     )
+
+
+def test_dataclass_with_its_own_hash_rule_is_trusted():
+    @dataclasses.dataclass
+    class Custom:
+        value: object
+
+        def __hash__(self):
+            return 5
+
+    @dataclasses.dataclass(frozen=True)
+    class Unhashed:
+        value: object = dataclasses.field(hash=False)
+
+    for key in (Custom(None), Custom([]), Unhashed(None)):
+        assert keys.canonical_form(key) is key
+
+
+def test_bounds_are_loaded_from_a_pickle():
+    assert ranges.RangePartitioner.loaded(pickle.dumps(([5],))).cuts([4, 5]) == [0, 1, 2]

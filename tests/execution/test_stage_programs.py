@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 from execution_runs import order_for
 from msgspec.structs import replace
@@ -39,6 +40,7 @@ from map_reduce.execution.pipeline import (
 )
 from map_reduce.execution.pipeline.job_stages import JobProgram
 from map_reduce.execution.pipeline.keys import make_flat_hashable, make_hashable
+from map_reduce.execution.pipeline.narrow_rows import DropColumns
 from map_reduce.execution.pipeline.packing import pack_items
 from map_reduce.execution.pipeline.placed_items import PlacedKey
 from map_reduce.execution.pipeline.program import SHUFFLE_GROWTH_BYTES_MAX, PipelineProgram
@@ -111,6 +113,8 @@ def test_each_operation_and_output_produces_its_pairs():
         (stage(plan.PlaceByPosition(), plan.MapPlaced(len, None)), [("7 0 f", 1)]),
         (stage(plan.NumberBatches(3), output=plan.StoreAtOrigins(True)), [(2, ROW)]),
         (stage(plan.KeepFirst(7)), []),
+        (stage(plan.MapItems(DropColumns(("a",)))), [{}]),
+        (stage(plan.DigestItems()), [(equal_items.digest_item(ROW), ("f", "line", 7), ROW)]),
         (stage(plan.KeepFirst(8), output=STORE), [(None, ROW)]),
         (stage(plan.SampleItems(0, 1)), []),
         (stage(plan.KeyForJoin("inner", True, len)), [(1, ROW)]),
@@ -163,6 +167,8 @@ def test_builtin_map_replaces_only_equivalent_feeds():
     cases = [
         (plan.ApplyReadyMade(max), SUM, max),
         (plan.ApplyReadyMade(max), STORE, None),
+        (REPR, SUM, None),
+        (plan.MapItems(DropColumns(())), SUM, None),
         (plan.MapItems(KeyAndValues("key", ("v",))), SUM, AggregateFields(("key",), True, ("v",))),
         (plan.MapItems(KeyAndValues(("k",), ())), SUM, AggregateFields(("k",), False, ())),
         (plan.MapItems(KeyAndValues("k", (len,))), SUM, None),
@@ -716,3 +722,15 @@ def test_idle_slots_matter_only_if_the_following_stages_can_be_shared(path, monk
         functions = program_of(shuffling, following, shared_stages=shared).for_task(task)
         write_values(functions.open_writer(path, False), [1])
         assert task.has_idle_slots.called is expected
+
+
+def test_partition_files_get_the_known_column_types(path):
+    column = Column("b", arrow=pa.schema({"b": pa.date32()}).serialize().to_pybytes())
+    functions = build(
+        stage(output=plan.WritePartitions("parquet", ("a",), schema=Schema((column,))))
+    )
+    data = write_pairs(
+        functions.open_writer(path, False), run_map(functions, [{"a": 1, "b": None}])
+    ).inline
+    [file] = partitions.list_files(io.BytesIO(data))
+    assert pq.read_schema(io.BytesIO(data[: file.size_bytes])).types == [pa.date32()]

@@ -1,11 +1,16 @@
 """The wrappers of the C extension's containers, which do not exist without the extension."""
 
+from unittest.mock import Mock
+
 import pytest
+from execution_runs import patch_everywhere
 from shuffle_fakes import grouped, random_pairs, segment_pairs
 
+from map_reduce.execution.reduce.mergers import merge_packed
 from map_reduce.execution.shuffle import tables
 from map_reduce.execution.shuffle.keys import assign_partitions, fingerprint_keys, hash_keys
 from map_reduce.execution.shuffle.runs import decode_own_segment
+from map_reduce.execution.shuffle.segments import encode_segment
 
 __test__ = tables.compiled is not None
 
@@ -64,3 +69,15 @@ def test_large_groups_are_left_to_the_general_merger(monkeypatch):
         packed = tables.PackedPairs()
         assert packed.take(decode_own_segment(data)[1])
         assert (packed.group_by_key(in_order=True) is not None) is fits
+
+
+def test_conversion_is_abandoned_if_a_pair_is_rejected():
+    assert fill(tables.GroupTable(), [(1, 1), (2, object())]).packed() is None
+
+
+def test_packed_merger_flushes_results_after_many_values(monkeypatch):
+    patch_everywhere(monkeypatch, GROUP_BATCH_VALUES=2, UNWRITTEN_VALUES_MAX=4)
+    data = encode_segment(0, [*range(6)], [3] * 6, [0] * 18)
+    context = Mock(sorts=False, is_memory_low=lambda _: False)
+    batches = merge_packed(iter([(1, decode_own_segment(data)[1])]), context)
+    assert [context.results.flush.call_count for _ in batches] == [0, 0, 1, 1, 2, 2]
