@@ -1,6 +1,7 @@
 """What an attempt takes from its order, and what it reports in its outcome."""
 
 import gc
+from unittest.mock import Mock
 
 import pytest
 from execution_runs import items_split, reduce_work, results_of
@@ -21,7 +22,7 @@ from worker_fakes import (
 
 from map_reduce import counter, maps, origin, reducers
 from map_reduce.errors import ProtocolError
-from map_reduce.execution.attempt import GC_THRESHOLD
+from map_reduce.execution.attempt import GC_THRESHOLD, run_attempt
 from map_reduce.execution.error_causes import SetUpAborted
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.placed import Placed
@@ -29,6 +30,7 @@ from map_reduce.execution.shuffle.memory import MemoryGauge
 from map_reduce.execution.stages import StagedFunctions, select_functions
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.execution.task_view import SPLITS_MAX, TaskView
+from map_reduce.messages.cache import CachedSplit, CacheWork
 from map_reduce.messages.identifiers import UNCHECKED, digest_of
 from map_reduce.messages.local_files import LocalInput
 from map_reduce.messages.splits import BlockRef, BlockText, SplitGroup, TextFormat
@@ -267,6 +269,7 @@ def test_pipeline_is_told_about_its_task(node):
     assert not task.has_idle_slots()
     node.tracker.has_idle_slots = True
     assert task.has_idle_slots()
+    assert not select_task(node, MapWork(SPLIT, 1)).is_keyed
     assert select_task(node, CheckWork()) is None
     with pytest.raises(ProtocolError, match="no pipelines"):
         select_task(node, work, stage=0)
@@ -312,3 +315,33 @@ def test_task_view_describes_the_task_and_the_bytes_of_its_lines(node, tmp_path,
     view.keep_alive()
     assert node.tracker.is_alive
     assert TaskView(make_order(ReduceWork.of(4, 6, 9, [])), LocalInput(), node.tracker).number == 4
+
+
+def test_step_counts_are_committed_discarded_and_reported(node):
+    steps = node.tracker.steps = Mock()
+    work = MapWork(SPLIT, 1, cache=CacheWork(CachedSplit("0" * 32)))
+    output = node.attempt(work, PAIRS._replace(map=lambda *_: ["no pair"]), skipping=Skipping())
+    assert [call[0] for call in steps.method_calls] == ["commit_counts", "discard_counts", "finish"]
+    assert output.tally.steps is steps.finish.return_value
+    assert node.attempt(WholeWork(SPLIT), PAIRS).tally.steps is steps.finish.return_value
+
+
+def test_small_map_output_stays_in_memory_with_and_without_a_cache(node, tmp_path):
+    for cache in (None, CacheWork(CachedSplit("0" * 32))):
+        small = bytearray(b"stale")
+        arguments = make_order(MapWork(SPLIT, 2, cache=cache)), LocalInput(compresses=True)
+        output, path = run_attempt(
+            *arguments, tmp_path / "out", node.tracker, PAIRS, "", None, small
+        )
+        assert (path, sum(output.stored_sizes), output.counts.records_out) == (None, len(small), 4)
+
+
+def test_task_boundaries_matter_unless_the_job_is_divided_by_time(node):
+    for by_time, depends, expected in (
+        (False, False, True),
+        (True, True, True),
+        (True, False, False),
+    ):
+        functions = PAIRS._replace(combiner_depends_on_boundaries=depends)
+        node.attempt(MapWork(SPLIT, 1), functions, rules=TaskRules(divide_by_time=by_time))
+        assert node.tracker.window.shows_borders == expected

@@ -12,8 +12,10 @@ from worker_fakes import (
     FakeCache,
     HttpError,
     Node,
+    Unpicklable,
     assert_fields,
     catch,
+    fail,
     fresh_process,  # noqa: F401
     load_values,
     map_only,
@@ -22,6 +24,7 @@ from worker_fakes import (
 )
 
 from map_reduce import Retry, counter, origin
+from map_reduce.errors import InputUnreadableError
 from map_reduce.execution import seeding
 from map_reduce.execution.calls import attempt as call_attempt
 from map_reduce.execution.calls import partial_outputs
@@ -29,6 +32,8 @@ from map_reduce.execution.calls.function import ManagedFunction
 from map_reduce.execution.calls.invocation import CallTimeoutError
 from map_reduce.execution.calls.journal import read_journal
 from map_reduce.execution.placed import Placed
+from map_reduce.execution.skipping import buffer_limit
+from map_reduce.execution.worker_health import HEALTH
 from map_reduce.messages import calls as call_messages
 from map_reduce.messages.calls import Allowance, CallLimits, CallWork
 from map_reduce.messages.local_files import LocalInput
@@ -75,7 +80,7 @@ class Stage:
         work = MapWork(split, 1, b"", *span, calls=call_work)
         local = LocalInput(journals=tuple(journals), has_answers=bool(self.cache.rows))
         with worker_for_calls() as self.stdout, pytest.MonkeyPatch.context() as patch:
-            patch.setattr(call_attempt._state, "stage", None)
+            patch.setattr(call_attempt, "_state", call_attempt._StageState())
             return self.node.attempt(
                 work, map_only(self.map, managed=self.managed), local, **fields
             )
@@ -283,3 +288,62 @@ def test_users_thread_has_no_origin_while_calls_overlap(stage):
     error, number = values(stage.run("a", CallLimits(2)))
     assert "several records are in flight" in error
     assert number == 0
+
+
+def test_unusable_or_large_results_are_checked_in_the_only_pass(stage, monkeypatch):
+    monkeypatch.setattr(buffer_limit, "HELD_ITEMS_MAX", 2)
+    pairs = {"A": [(0, Unpicklable())], "B": [(0, 1)] * 99}
+    stage.map = lambda key, record: pairs[stage.managed(record)]
+    assert values(stage.run("ab", skipping=Skipping())) == [1] * 99
+    assert stage.events == [*"ab"]
+
+
+def test_records_are_not_released_while_their_calls_can_run_ahead(stage):
+    def map(key, record):
+        stage.node.tracker.window.release(0, is_full=True)
+        return [(None, stage.managed(record))]
+
+    stage.map = map
+    assert values(stage.run("ab", CallLimits(2))) == [*"AB"]
+    assert values(stage.run("ab")) == ["A"]
+
+
+def test_partial_output_with_an_unconfirmed_failure_is_not_handed_over(stage, monkeypatch):
+    monkeypatch.setattr(partial_outputs, "PARTIAL_OUTPUT_S", 0)
+    stage.errors = {"b": [FileNotFoundError()]}
+    failed = stage.run("abc", calls={"pieces_max": 9}, skipping=Skipping(has_other_nodes=True))
+    assert (len(failed.doubtful), stage.starts) == (1, [1])
+
+
+def test_error_of_the_read_ahead_thread_fails_the_attempt(stage):
+    stage.managed.pick = lambda _: fail(InputUnreadableError("damaged"))
+    assert "damaged" in stage.run("a").failure.message
+
+
+def test_item_that_broke_the_worker_becomes_the_suspect(stage):
+    HEALTH.is_tracked = True
+    stage.managed.per_item = True
+    stage.errors = {letter: [RuntimeError("CUDA error: device-side assert")] for letter in "bc"}
+    failed = stage.run([[*"abc"]], skipping=Skipping(broken_workers=1))
+    assert_fields(failed.suspect, phase="item", position=1)
+
+
+def test_cache_lookups_grow_up_to_a_length_and_a_size(stage, monkeypatch):
+    monkeypatch.setattr(call_attempt, "GROUP_RECORDS_MAX", 5)
+    lengths = []
+    stage.cache.add(b"other")
+    stage.cache.find = lambda keys: lengths.append(len(keys)) or [None] * len(keys)
+    stage.managed.stand_in = str
+    stage.run("abcdefghijkl", CACHED)
+    monkeypatch.setattr(call_attempt, "GROUP_BYTES_MAX", 1)
+    stage.run("abcdef", CACHED)
+    assert lengths == [2, 4, 5, 1, 1, 4, 1]
+
+
+def test_worker_keeps_its_rate_limiter_only_within_a_stage():
+    state = call_attempt._StageState()
+    pacers = []
+    for number in (1, 1, 2):
+        state.enter(("job", number), None, is_serial=True)
+        pacers.append(state.pacer)
+    assert pacers[0] is pacers[1] is not pacers[2]

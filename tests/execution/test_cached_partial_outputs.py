@@ -2,6 +2,7 @@
 
 import random
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 from execution_runs import items_split, reduce_work, results_of
@@ -19,10 +20,11 @@ from worker_fakes import (
 )
 
 from map_reduce import counter, reducers
+from map_reduce.counters import PlainSum
 from map_reduce.errors import FunctionError
 from map_reduce.execution.batches import Batch
 from map_reduce.execution.cache import attempt as cached_attempt
-from map_reduce.execution.cache import outputs
+from map_reduce.execution.cache import outputs, state_guard
 from map_reduce.execution.cache.output_file import (
     OutputSummary,
     append_summary,
@@ -33,6 +35,8 @@ from map_reduce.execution.cache.reader import ResumingReader
 from map_reduce.execution.cache.state_guard import StateGuard
 from map_reduce.execution.functions import LoadedFunctions
 from map_reduce.execution.loops.function import LoopFunction
+from map_reduce.execution.map.collectors import general
+from map_reduce.execution.map.counting import CountingMap
 from map_reduce.execution.step_failures import BorderLabel, StepLabel
 from map_reduce.execution.text_batches import TextChunk
 from map_reduce.execution.work_stealing import RecordWindow
@@ -164,7 +168,9 @@ def test_group_maps_its_unusable_members_from_their_own_bytes(runs, tmp_path):
 
 @pytest.mark.parametrize("token", ["old", "new"])
 def test_entries_keep_their_bad_records_but_not_transient_failures(runs, token):
-    runs.errors = {0: ValueError(), 2: KeyError(), 3: FileNotFoundError()}
+    runs.errors = {0: ValueError(), 2: KeyError(), 3: FileNotFoundError(), 4: KeyError()}
+    runs.run()
+    assert [bad.record for bad in read_skipped(runs.node.files["bad-records"])] == [0, 2, 3, 4]
     first = runs.run(last=4, tokens=(("Point", "old"),))
     entries = runs.take_entries()
     assert [*entries] == ["0-2.1.s.at-ab", "2-3.1.s.at-ab"]
@@ -351,3 +357,41 @@ def test_guard_rejects_only_changes_between_attempts_of_unversioned_functions():
         with pytest.raises(FunctionError, match="since this run began"):
             guard.check()
     versioned.check()
+
+
+def test_cached_single_values_and_sums_are_repartitioned_and_counted(runs):
+    def reduce_output(output, functions):
+        work, local = reduce_work(
+            [(runs.node.path.replace(runs.folder / "segments"), output.sizes)], 0, 2
+        )
+        return dict(results_of(Node(runs.folder).attempt(work, functions, local), None))
+
+    listing = LoadedFunctions(lambda _, number: [(number, 5)], as_list, None)
+    counting = LoadedFunctions(CountingMap(listing.map), reducers.sum, reducers.sum.combine)
+    summing = listing._replace(reduce=PlainSum(lambda _, values: sum(values)))
+    for first, second, result in (
+        (listing, listing, [5]),
+        (listing, counting, 1),
+        (counting, counting, 1),
+        (summing, summing, 5),
+    ):
+        runs.run((), first)
+        entries = runs.take_entries()
+        assert reduce_output(runs.run(entries, second, 2), second) == dict.fromkeys(
+            range(8), result
+        )
+    assert [*entries] == ["0-end.1.sums" if general.compiled else "0-end.1"]
+
+
+def test_guard_ignores_steps_with_a_version(monkeypatch):
+    monkeypatch.setattr(state_guard, "CallItems", SimpleNamespace)
+    monkeypatch.setattr(state_guard, "PipelineProgram", SimpleNamespace)
+    monkeypatch.setattr(state_guard, "list_parts", list)
+    steps = [SimpleNamespace(policy=SimpleNamespace(version=version)) for version in ("1", None)]
+    guard = StateGuard(JobFunctions(SimpleNamespace(plan=steps), None, None))
+    steps[0].prompt = "new"
+    guard.check()
+    guard.end_wait()
+    steps[1].prompt = "new"
+    with pytest.raises(FunctionError, match="since this run began"):
+        guard.check()

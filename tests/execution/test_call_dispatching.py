@@ -20,7 +20,7 @@ from worker_fakes import (
 )
 
 from map_reduce import Retry, counter, origin
-from map_reduce.execution.calls import backoff, dispatcher
+from map_reduce.execution.calls import backoff, caller, dispatcher
 from map_reduce.execution.calls.function import FailedItem, ManagedFunction
 from map_reduce.execution.calls.invocation import CallTimeoutError, Invoker
 from map_reduce.execution.calls.journal import JournalWriter, read_journal
@@ -245,6 +245,8 @@ def test_failed_batch_is_probed_and_bisected_without_repeating_an_item(service):
 
 @pytest.mark.parametrize("reason", ["calls_max", "fails_whole", "stops", "outage", "single item"])
 def test_failed_batch_is_not_searched(service, reason):
+    HEALTH.is_tracked = True
+    service.culprits.batches_left = int(reason in ("calls_max", "fails_whole", "stops"))
     service.errors = {"a": [HttpError(503 if reason == "outage" else 400)]}
     service.managed.fails_whole = reason == "fails_whole"
     batch = make_batch_call("a" if reason == "single item" else "ab")
@@ -294,3 +296,11 @@ def test_batch_that_breaks_the_worker_is_inconclusive(service, broken_workers, c
     service.run([make_batch_call("abc")])
     assert service.called == called
     assert HEALTH.is_inconclusive(service.calls[0].error)
+
+
+def test_record_without_retries_is_held_after_initial_connection_errors(service):
+    count = caller.INITIAL_ERRORS_MAX
+    service.errors = {"a": [ConnectionError()] * 99}
+    script = [0.1 + count * CALL_S, service.grant(verdict=HoldVerdict((count,))), 0.5]
+    held, settled = service.run("a" * (count + 2), script=script, can_move=True)
+    assert (held.started, held.held, settled.finished) == (count, (count,), count + 2)

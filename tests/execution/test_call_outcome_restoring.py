@@ -19,7 +19,7 @@ from worker_fakes import (
     make_call,
 )
 
-from map_reduce.execution.calls import previous_outcomes, shared_results
+from map_reduce.execution.calls import cached_results, previous_outcomes, shared_results
 from map_reduce.execution.calls.alternate_keys import DEPTH_MAX, iter_decimal_variants
 from map_reduce.execution.calls.cached_results import REJECTED_MAX, CacheQuery, CallResultLookup
 from map_reduce.execution.calls.function import ManagedFunction
@@ -30,6 +30,7 @@ from map_reduce.execution.seeding import Seeder
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.messages.call_cache import SCRIPT_PREFIX, AnswerKey
+from map_reduce.pickling import PROCESS
 from map_reduce.pickling.aliases import resolve
 
 
@@ -114,6 +115,8 @@ def test_decimal_variants_rescale_each_column_as_a_whole():
         (Decimal(2**63), [Decimal(f"{2**63}.000000000"), 2**63]),
         (Decimal(2**64), [Decimal(f"{2**64}.000000000")]),
         (Decimal("1E77"), []),
+        ([short, "text", 1], [[long, "text", 1]]),
+        (Decimal(f"{2**63}.5"), [Decimal(f"{2**63}.500000000")]),
     ]:
         assert repr([*iter_decimal_variants(item)]) == repr(expected)
     nested = short
@@ -183,3 +186,38 @@ def test_repeated_result_id_is_reported_while_it_is_tracked(monkeypatch):
     assert used.add("step", [6, 5, 1]) == ()
     assert sorted(used.get_attempt_ids().ids) == [1, 2, 3]
     assert_fields(used.get_job_ids(), step="step", ids=(1, 2))
+
+
+def test_former_digests_are_tried_only_if_the_items_can_have_them(monkeypatch):
+    def list_digests(has_classes=False, with_code=True, values=("a",)):
+        cache = FakeCache()
+        asker = SimpleNamespace(has_generated_classes=has_classes)
+        same = SimpleNamespace(digest=lambda _: b"own")
+        lookup = CallResultLookup(
+            cache.find, ItemDigester(with_code=with_code), (), pickle.loads, asker, same
+        )
+        assert lookup.look_up([CacheQuery(AnswerKey(b"own", b""), values)]) == [None]
+        return [key.digest for key in cache.keys]
+
+    monkeypatch.setattr(
+        cached_results, "LegacyItemDigester", lambda: SimpleNamespace(digest=lambda _: b"old")
+    )
+    monkeypatch.setattr(
+        cached_results,
+        "GeneratedClassDigester",
+        lambda has_imported: SimpleNamespace(digest=lambda _: b"%d" % has_imported),
+    )
+    assert list_digests() == [b"own"]
+    PROCESS.from_items = {1: None}
+    assert list_digests(True) == [b"own", b"old", b"0", b"1"]
+    assert list_digests(True, with_code=False) == list_digests(True, values=()) == [b"own"]
+
+
+def test_tokens_of_later_items_apply_to_later_lookups():
+    cache = FakeCache()
+    cache.add(b"d", "old", tokens=(("Point", "old"),))
+    digester = SimpleNamespace()
+    lookup = CallResultLookup(cache.find, digester, (), lambda data: resolve(pickle.loads(data)))
+    for tokens, expected in (((), "old"), ((("Point", "new"),), "new")):
+        digester.tokens = tokens
+        assert lookup.look_up([CacheQuery(AnswerKey(b"d", b""), ())])[0].result == expected

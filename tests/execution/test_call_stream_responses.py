@@ -28,16 +28,18 @@ from worker_fakes import (
 )
 
 from map_reduce import Retry, counter, origin
+from map_reduce.counters import Origin
 from map_reduce.errors import FunctionError
 from map_reduce.execution import inline
 from map_reduce.execution.calls.invocation import CallTimeoutError, Invoker
 from map_reduce.execution.calls.journal import read_journal, read_open_journal
 from map_reduce.execution.calls.rate_limiter import Pacer
-from map_reduce.execution.loops import call_results, call_stream
+from map_reduce.execution.loops import call_results, call_stream, linked_calls
 from map_reduce.execution.loops.function import LoopFunction
-from map_reduce.execution.loops.linked_calls import read_item
+from map_reduce.execution.loops.linked_calls import CallLinker, LinkedCall, read_item
 from map_reduce.execution.loops.outbox import GROUP_BYTES, GROUP_S, CallStreamOutbox
 from map_reduce.execution.step_failures import StepLabel
+from map_reduce.fingerprints.items import ItemDigester
 from map_reduce.messages.call_cache import SCRIPT_PREFIX
 from map_reduce.messages.call_streams import FeedLane, ItemAnswer, LaneAnswers, LaneItem
 from map_reduce.messages.calls import Allowance, CallLimits, CallStatus, CallWork, FailureStreak
@@ -46,6 +48,7 @@ from map_reduce.messages.splits import BlockRef
 from map_reduce.messages.tally import Skipping, Tally
 from map_reduce.messages.work import AttemptId, Counts, Failed, Failure, LaneWork
 from map_reduce.pickling import PROCESS
+from map_reduce.pickling.aliases import resolve
 from map_reduce.util.job_local import JobLocal
 from map_reduce.util.user_warnings import logged_warnings, warn
 
@@ -183,7 +186,7 @@ def test_large_result_is_handed_over_as_a_file(stream, monkeypatch):
     monkeypatch.setattr(call_results, "INLINE_BYTES_MAX", 100)
     stream.run(["a", "b" * 99])
     data = stream.files["1"].read_bytes()
-    assert load_values(data) == ["b" * 198]
+    assert (load_values(data), stream.count_calls()) == (["b" * 198], 2)
     assert_fields(stream.outcomes[1].kept.part, records=1, size_bytes=len(data))
     assert stream.outcomes[1].counts == Counts(records_in=1, records_out=1)
 
@@ -369,3 +372,51 @@ def test_outbox_journals_successes_with_their_own_tokens(stream, tmp_path):
     outbox.send()
     journals = map(read_journal, stream.files.values())
     assert [(tokens, len(rows)) for tokens, rows in journals] == [((), 1), (TOKENS, 2)]
+
+
+def test_linker_looks_up_only_missing_results_and_also_their_former_digests(stream, monkeypatch):
+    def link(linker, **fields):
+        call = LinkedCall(0, Origin("", 0), "item", SCRIPT_DIGEST, **fields)
+        linker.link(FeedLane(LANE, ()), [call])
+        return call
+
+    monkeypatch.setattr(ItemDigester, "digest_unregistered", lambda *_: b"former")
+    monkeypatch.setattr(
+        linked_calls, "pickle", SimpleNamespace(loads=lambda data: resolve(data.decode()))
+    )
+    stream.cache.add(b"former", pickled=b"old", tokens=(("Point", "old"),))
+    linker = CallLinker(stream.loop, stream.tracker, has_answers=True)
+    linker.link(FeedLane(LANE, (), tokens=TOKENS), [])
+    assert link(linker, is_restored=True).to_rows() == []
+    link(CallLinker(stream.loop, stream.tracker, has_answers=False))
+    assert stream.cache.keys == []
+    assert_fields(link(linker), result="1", digest=b"former")
+    linker.close()
+    assert not link(linker).is_cached
+
+
+def test_ended_stream_abandons_a_waiting_call_and_reports_that_it_closes(stream):
+    stream.when_done = lambda: None
+    stream.during_call = lambda: stream.feed(ends=True)
+    stream.loop.retry = Retry(backoff_s=60)
+    assert stream.run([KeyError(), "a"]).calls_started == 1
+    assert (stream.outcomes, stream.released, stream.messages[-1].is_closing) == ({}, [1], True)
+
+
+def test_recalled_item_neither_prints_nor_blocks_the_output_of_later_items(stream):
+    [row] = make_call(printed=[("stdout", "recalled")]).to_rows()
+
+    def recall(*_):
+        stream.tracker.note = None
+        stream.feed(recalls=True)
+
+    def send_another():
+        stream.count += 1
+        stream.when_done = lambda: stream.feed(ends=True)
+        stream.tracker.update_quota(Allowance())
+        stream.feed([make_item(1, "b")])
+
+    stream.tracker.note = recall
+    stream.when_done = send_another
+    stream.run([make_item(0, "a", rescued=msgspec.msgpack.encode(row))], quota=Allowance(calls=0))
+    assert (stream.released, stream.stdout.getvalue()) == ([0], "1")

@@ -189,7 +189,8 @@ def test_library_errors_are_retried_only_if_another_node_can_succeed():
         )
 
 
-def test_outcome_says_whether_to_retry_and_whom_to_suspect():
+def test_outcome_says_whether_to_retry_and_whom_to_suspect(monkeypatch):
+    monkeypatch.setattr(exceptions, "pickle_exception", lambda _: b"")
     for error, headline, retry, is_local, position, cause in [
         (KeyError(), "", True, False, 7, "KeyError"),
         (KeyError(), "bad pair", False, False, 7, "KeyError"),
@@ -202,6 +203,7 @@ def test_outcome_says_whether_to_retry_and_whom_to_suspect():
     ]:
         failed = make_failure(error, headline=headline).failed(ATTEMPT, "n")
         assert_fields(failed, retry=retry, is_local=is_local)
+        assert failed.suspect.bad.error.endswith(headline or type(error).__name__)
         assert_fields(failed.suspect, phase="map", position=position, cause=cause)
     moved = make_failure(CallsMovedError((1, 2))).failed(ATTEMPT, "n")
     assert_fields(moved, retry=True, disconnected=(1, 2), is_moved=True, suspect=None)
@@ -345,7 +347,9 @@ def test_signature_hint_is_given_only_for_functions_of_jobs():
         hint = "".join(error_text.call_hint(kind, catch(in_library, function)))
         assert ("called with two arguments" in hint) == has_hint, (kind, module)
         assert ("fold_by_key" in hint) == (has_hint and kind is not MapError)
-    assert "breakpoint()" in "".join(error_text.call_hint(MapError, bdb.BdbQuit()))
+    assert "breakpoint()" in make_failure(bdb.BdbQuit()).failure(ATTEMPT, "n").message
+    report = make_failure(TypeError(), ReduceError).failure(AttemptId("job", "reduce", 0, 0), "n")
+    assert report.message.endswith("on node n, reduce task 0, attempt 1")
 
 
 def test_step_hint_depends_on_the_item_and_the_error():

@@ -32,6 +32,7 @@ from map_reduce.execution.loops.submitted_calls import (
     run_chunk,
     with_submit_time,
 )
+from map_reduce.execution.map import mapper
 from map_reduce.execution.step_failures import StepLabel
 from map_reduce.execution.work_stealing import STUCK_S
 from map_reduce.execution.worker_health import HEALTH
@@ -187,3 +188,10 @@ def test_call_gets_private_buffers_from_the_message_and_from_files(
     plain = with_submit_time(((b"f", [b"ab"], True), ("text", 1.5)))
     assert plain == ((b"f", [b"ab", START_S], True), ("text", 1.5))
     assert (count_call_bytes(plain), find_submit_time(plain)) == (7, START_S)
+
+
+def test_pickled_results_no_longer_count_as_waiting(tmp_path, monkeypatch):
+    monkeypatch.setattr(batch, "UNPICKLED_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(mapper, "BATCH_RECORDS_MAX", 1)
+    work = MapWork(items_split([600_000] * 4), 1)
+    assert Node(tmp_path).attempt(work, map_only(LoopFunction(bytes, LABEL))).rest is None

@@ -29,7 +29,7 @@ from worker_fakes import (
 from map_reduce import counter, maps, origin, reducers
 from map_reduce.counters import PlainSum
 from map_reduce.execution.map import builtin_maps, column_groups, mapper
-from map_reduce.execution.map.collectors import general
+from map_reduce.execution.map.collectors import choose_collector, general
 from map_reduce.execution.map.collectors.contract import CollectorContext
 from map_reduce.execution.map.mutable_values import (
     ChangeDetector,
@@ -167,13 +167,14 @@ def test_values_can_be_filled_after_they_were_emitted_despite_spills(tmp_path, k
         assert sorted(results) == expected
 
 
-def test_shared_value_is_spilled_with_all_its_pairs_and_must_not_change(tmp_path):
+def test_shared_value_is_spilled_with_all_its_pairs_and_must_not_change(tmp_path, monkeypatch):
     def map(number, key):
         if key is None:
             shared.append(1)
             return []
         return [(key, shared)]
 
+    patch_everywhere(monkeypatch, SAMPLE=1000)
     shared = []
     for keys in ([*range(24)], [*range(3)] * 8, [date.min] * 24):
         functions = assemble(map, as_list, None)
@@ -468,3 +469,45 @@ def test_change_of_an_object_from_an_earlier_spill_is_detected_at_the_next_spill
     changes.check()
     first[0] = 2
     assert catch(changes.watch, []).where == "from map, the list [2]"
+
+
+def test_sweep_keeps_values_that_map_can_still_change():
+    context = CollectorContext(None, None, lambda key, values: len(values), False)
+    collector = general.GroupCollector(context)
+    held = []
+    for value in (0, 0, 0, held, 1):
+        collector.add_pair("k", value)
+    assert collector.optimize(general.PAIRS_PER_SWEEP).groups == {"k": [3, held, 1]}
+
+
+def test_all_nan_keys_are_summed_together(tmp_path):
+    for count in (1, 9):
+        functions = assemble(lambda n, _: [((float("nan"), n % 3), 1)], reducers.sum, None)
+        parts = run_job(functions, [items_split([0] * 3 * count)] * 2, 3)
+        assert [total for part in parts for _, total in part] == [2 * count] * 3
+
+
+def test_builtin_map_passes_all_values_to_a_reducer_that_does_not_sum(tmp_path):
+    split = write_split(tmp_path / "text", b"a a")
+    assert run(tmp_path, assemble(maps.words, as_list, None), split)[0] == [("a", [1, 1])]
+    for function in TEXT_MAPS.values():
+        functions = assemble(function, reducers.count, None)
+        assert builtin_maps.has_text_fast_path(functions) == (general.compiled is not None)
+    split = write_split(tmp_path / "text", b"a\nthe rare")
+    functions = assemble(TEXT_MAPS["rare"], reducers.count, None)
+    assert run(tmp_path, functions, split)[0] == [("the rare", 1)]
+
+
+def test_unsorted_task_packs_distinct_keys_and_groups_repeating_ones(monkeypatch):
+    patch_everywhere(monkeypatch, SAMPLE=64)
+    context = CollectorContext(None, None, None, False)
+    functions = assemble(max, as_list, None)
+    collector, _ = choose_collector(functions, MapWork(items_split([]), 1), context)
+    tables = []
+    for keys in (range(255), range(255, 300), [0] * 299, [*range(9)] * 900):
+        for key in keys:
+            collector = collector.add_pair(f"k{key}", 1)
+        collector = collector.optimize(0)
+        tables.append(type(getattr(collector, "table", collector)).__name__)
+    with_extension = ["GroupTable", "PackedPairs", "PackedPairs", "GroupTable"]
+    assert tables == (with_extension if general.compiled else ["GroupCollector"] * 4)

@@ -7,6 +7,7 @@ from execution_runs import items_split, results_of
 from worker_fakes import (
     Node,
     Unpicklable,
+    as_list,
     assert_fields,
     fail,
     fresh_process,  # noqa: F401
@@ -34,6 +35,7 @@ from map_reduce.messages.cache import CachedSplit, CacheWork
 from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.messages.tally import BadRecord, Skipping, Suspect
 from map_reduce.messages.work import BatchSearch, MapWork, Probed, WholeWork
+from map_reduce.pickling import PROCESS
 
 HEAD, BATCH = StepLabel(1, "head"), StepLabel(2, "batch", True)
 CACHE = CacheWork(CachedSplit("0" * 32))
@@ -265,3 +267,72 @@ def test_probe_stops_at_first_record_that_does_not_fail_again(tmp_path):
     functions = map_only(lambda *_: fail(type("BadGzipFile", (OSError,), {})()))
     probed = letters.node.attempt(MapWork(split, 1), functions, skipping=Skipping(probe=(0, 1)))
     assert probed == Probed((hash(("map", f"line 1 of {split.path}")),), False)
+
+
+def test_record_with_any_kind_of_unusable_pair_is_skipped(tmp_path):
+    pairs = ["ab", (1, 2, 3), ([], 1), (object(), 1), (0, Unpicklable())]
+    work = WholeWork(items_split([0, 1, 2]))
+    for bad in [*([pair] for pair in pairs), pairs[::-1]]:
+        functions = LoadedFunctions(
+            lambda n, _, bad=bad: [(n + 5, n), *bad] if n == 1 else [(n, n)], as_list, None, True
+        )
+        output = Node(tmp_path).attempt(work, functions, skipping=Skipping())
+        assert results_of(output, None) == [(0, [0]), (2, [2])]
+    functions = functions._replace(map=lambda n, _: [(n, Unpicklable() if n else 0)])
+    output = Node(tmp_path).attempt(work, functions, skipping=Skipping(), careful=True)
+    assert results_of(output, None) == [(0, [0])]
+
+
+def test_task_is_not_restarted_if_more_caution_cannot_help(tmp_path):
+    for error, left in ((MemoryError(), -1), (ImportError(), -1), (KeyError(), 0)):
+        node = Node(tmp_path)
+        node.tracker.on_restart = lambda: pytest.fail("restarted")
+        functions = map_only(lambda *_, error=error: fail(error))
+        failed = node.attempt(MapWork(items_split([0]), 1), functions, skipping=Skipping(left))
+        assert type(error).__name__ in failed.failure.message
+
+
+def test_large_record_gets_a_trial_run_only_if_it_overflows_the_buffer(tmp_path, monkeypatch):
+    record = "x" + "1" * 300
+    for items_max, calls in ((999, 1), (4, 2)):
+        monkeypatch.setattr(buffer_limit, "HELD_ITEMS_MAX", items_max)
+        letters = Letters(tmp_path, skipper=ItemSkipper(BorderLabel(*HEAD)))
+        output = letters.run([record], careful=True)
+        assert (text_of(output), output.tally.records_skipped) == (record[1:], 1)
+        assert len(letters.records) == calls
+
+
+def test_large_record_that_fails_late_is_skipped_after_one_restart(tmp_path, monkeypatch):
+    monkeypatch.setattr(buffer_limit, "HELD_ITEMS_MAX", 4)
+    letters = Letters(tmp_path, 2)
+    assert text_of(letters.run([*"12", "3" * 300 + "x", *"45"])) == "1245"
+    assert (letters.records.count("1"), letters.batches[-1]) == (2, "45")
+
+
+def test_transient_failures_stay_unconfirmed_if_the_worker_can_be_their_cause(tmp_path):
+    assert Letters(tmp_path).run("ttttt1").doubtful == (hash(("map", 4)),)
+    assert text_of(Letters(tmp_path).run("1t")) == "1"
+    PROCESS.holds_values = True
+    assert Letters(tmp_path).run("1t").doubtful == (hash(("map", 1)),)
+    errors = [OSError()] * 3
+    functions = map_only(lambda _, item: fail(errors.pop()) if errors else [(0, item)])
+    output = Node(tmp_path).attempt(
+        MapWork(items_split([*"12"]), 1), functions, skipping=Skipping()
+    )
+    assert text_of(output) == "2"
+
+
+def test_bad_records_in_an_unfilled_batch_reach_the_limit_early(tmp_path, monkeypatch):
+    monkeypatch.setattr(single_pass, "WAITING_REPORTS_MAX", 2)
+    letters = Letters(tmp_path, 2)
+    assert letters.run("1" + "x" * 9, Skipping(3)).failure.kind == "BadRecordsError"
+    assert letters.records == [*"1xxxx"]
+
+
+def test_output_without_an_unavailable_file_is_not_cached(tmp_path):
+    split = write_split(tmp_path / "gone", b"1")
+    (tmp_path / "gone").unlink()
+    node = Node(tmp_path)
+    skipping = Skipping(confirmed=(hash(("file", split.path)),))
+    node.attempt(MapWork(split, 1, cache=CACHE), map_only(max), skipping=skipping)
+    assert [*node.files] == ["bad-records"]
