@@ -17,7 +17,7 @@ from map_reduce.counters import Origin, providing_origins
 from map_reduce.execution import inline, random_warnings, seeding
 from map_reduce.execution.places import InputPlaces, seed_path_of_key
 from map_reduce.execution.seeding import Seeder
-from map_reduce.pickling import PROCESS
+from map_reduce.pickling import PROCESS, generators
 from map_reduce.util.job_local import JobLocal, is_in_script
 from map_reduce.util.running_task import running
 from map_reduce.util.user_warnings import logged_warnings
@@ -194,7 +194,9 @@ def test_monitor_can_allow_a_function_to_seed_an_unseeded_generator():
         assert check_generators() == expected
 
 
-def test_unseeded_job_warns_about_copied_generators_and_lost_seeds(job):
+def test_unseeded_job_warns_about_copied_generators_and_lost_seeds(job, monkeypatch):
+    # The real check is slow, and depends on the state that earlier tests have left.
+    monkeypatch.setattr(generators, "is_seeded", lambda _: False)
     copied, lost, new = map(random.Random, range(3))
     PROCESS.lost_seeds = [lost]
     PROCESS.new_generators = [new]
