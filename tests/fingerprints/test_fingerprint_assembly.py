@@ -164,6 +164,20 @@ def test_change_is_described_by_most_specific_parts():
         assert describe_change(before, dict.fromkeys([*edited, *added], b"1") | same) == text
 
 
+def test_digest_of_script_class_is_that_in_existing_cache_keys(sandbox):
+    main = sandbox.run("class A: n = 1\nM = object()")
+    items = (main.A(), main.M)
+    digests = [
+        fingerprint.fingerprint_items(items, with_code=flag).digest for flag in (True, False)
+    ]
+    digests.append(fingerprint_code({"map": items}, Cache()).parts["the argument map"])
+    assert [digest.hex()[:12] for digest in digests] == [
+        "decda3ae4796",
+        "bfcad1e3eafd",
+        "36c78f081ec1",
+    ]
+
+
 def test_digests_of_earlier_releases_default_to_current_one():
     assert Fingerprint(b"a", {}, ()).digests == (b"a",) * 4
     assert Fingerprint(b"a", {}, (), released=(b"b", b"c")).digests == (b"a", b"a", b"b", b"c")

@@ -15,7 +15,15 @@ import pytest
 from fake_processes import Unloadable
 
 from map_reduce.errors import FunctionError, MapReduceWarning
-from map_reduce.pickling import PROCESS, arrival, markers, process_settings, relative_paths, state
+from map_reduce.pickling import (
+    PROCESS,
+    arrival,
+    log_settings,
+    markers,
+    process_settings,
+    relative_paths,
+    state,
+)
 from map_reduce.pickling.comparison import digest_variable
 from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.pickling.module_loader import ENDLESS_IMPORT, ModuleSource
@@ -340,3 +348,18 @@ def test_folder_of_node_is_named_if_it_can_be_the_cause(sandbox):
         assert PROCESS.explain(error) == ""
     PROCESS.relative_path = "used"
     assert PROCESS.explain(ValueError())
+
+
+def test_first_bundle_sets_up_django_and_logging(load, monkeypatch):
+    calls = []
+    monkeypatch.setattr(process_settings, "prepare_django", lambda _: calls.append("django"))
+    monkeypatch.setattr(log_settings, "apply_logging_settings", lambda _: calls.append("logging"))
+    for PROCESS.adds_bundles in (False, True):
+        load(settings={"logging": {"loggers": {}}})
+    assert calls == ["django", "logging"]
+
+
+def test_hook_for_missing_module_does_not_hide_import_error(sandbox):
+    when_imported({"absent_module": pytest.fail})
+    with pytest.raises(ModuleNotFoundError):
+        importlib.import_module("absent_module")

@@ -588,3 +588,14 @@ def test_original_of_patched_builtin_function_is_picklable(sandbox, monkeypatch)
     original = PROCESS.replaced["math", "erf"] = math.erf
     monkeypatch.setattr(math, "erf", sandbox.run(RULES).scale)
     assert pickle.loads(pickling.dumps(original)) is original
+
+
+def test_closed_or_write_only_file_is_rejected(tmp_path):
+    with open(tmp_path / "rows", "w") as file, pytest.raises(pickle.PicklingError, match="reading"):
+        dump_bytes(file, Pickler)
+    with pytest.raises(pickle.PicklingError, match="closed"):
+        dump_bytes(file, Pickler)
+
+
+def test_main_module_is_sent_with_its_globals(sandbox):
+    assert sandbox.send(sandbox.run("N = 1")).N == 1

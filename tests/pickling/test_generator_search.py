@@ -96,6 +96,7 @@ def test_generator_can_be_found_seeded_and_rewound(make):
 
 def test_explicit_seed_is_detected_after_draws(monkeypatch):
     monkeypatch.setattr(generators, "_seed_check_cache", {})
+    monkeypatch.setattr(generators, "_TWISTS_MAX", 8)
     entropy = random.Random(0).getrandbits(624 * 32)
     for seed in (0, entropy, "text", entropy >> 592 * 32):
         generator = random.Random(seed)

@@ -213,3 +213,11 @@ def test_seeds_set_by_imports_are_discarded(monkeypatch, has_run):
     assert plain.random() == random.Random(1).random()
     drawn = legacy.rand()
     assert [drawn == numpy.random.RandomState(seed).rand() for seed in (1, 2)] == [has_run, False]
+
+
+def test_random_is_reseeded_if_a_module_imports_it_first(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.delitem(sys.modules, "random")
+        with process_settings.preserve_randomness(has_run_user_code=True):
+            sys.modules["random"] = generator = random.Random(1)
+    assert generator.random() != random.Random(1).random()
