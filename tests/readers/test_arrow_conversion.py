@@ -3,12 +3,14 @@
 import json
 import operator
 import pickle
+import sys
 import uuid
 from datetime import datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
 from itertools import product
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pandas as pd
@@ -16,7 +18,7 @@ import pyarrow as pa
 import pytest
 from direct_reading import NO_WARNINGS, raises, warns_once
 
-from map_reduce.errors import InputTypeError
+from map_reduce.errors import ConfigError, InputTypeError
 from map_reduce.readers import frames, placeholders
 from map_reduce.readers.frames import DataFrameRows
 from map_reduce.readers.tables import arrow_values, plain_columns
@@ -377,3 +379,23 @@ def test_only_streams_without_own_items_are_read_as_rows(monkeypatch):
             assert [*frames.open_if_stream(empty)] == []
     with raises("column 'd'"):
         list(frames.open_if_stream(ArrowStream(pa.table({"d": INVALID_DATES}))))
+
+
+def test_rows_beside_a_bad_row_are_still_converted_exactly():
+    column = pa.StructArray.from_arrays([INVALID_DATES, pa.array([0, 0, 0], NS)], ["d", "t"])
+    assert type(column_values("c", pa.field("c", column.type), column, {})[0]["t"]) is datetime
+
+
+def test_object_cells_can_be_string_arrays_and_distant_times():
+    cells = [np.array(["a"]), pd.Timestamp(datetime.min), pd.Timestamp(datetime.max)]
+    rows = DataFrameRows.of(pd.DataFrame({"c": pd.Series(cells, dtype=object)}))
+    assert repr([row["c"] for row in rows]) == repr([["a"], datetime.min, datetime.max])
+
+
+def test_missing_dependencies_are_named(monkeypatch):
+    monkeypatch.setattr(arrow_values, "plain_values", Mock(side_effect=KeyError("zone")))
+    with raises("column 'c'", "tzdata", kind=ConfigError):
+        convert(pa.array([0], pa.timestamp("s", "+02:00")))
+    monkeypatch.setitem(sys.modules, "pyarrow", None)
+    with raises("pyarrow", "a list of its rows", kind=InputTypeError):
+        DataFrameRows.of(object())

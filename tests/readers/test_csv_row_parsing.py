@@ -261,3 +261,40 @@ def test_generated_column_names_never_replace_written_names():
         assert ",".join(name_columns(dict(enumerate(written.split(",")))).values()) == expected
     assert deduplicate_explicit_header("xyxx") == ("x.1", "y", "x.2", "x")
     assert [*map(column_letter, [0, 25, 26, 52, 701, 702])] == ["A", "Z", "AA", "BA", "ZZ", "AAA"]
+
+
+def test_unterminated_row_after_long_row_is_reported_at_its_own_line():
+    for size in range(1, 30):
+        with raises("line 11 of f", "does not end: '2,"):
+            parse('a,b\n1,"' + "x\n" * 8 + '"\n2,"y\n', CSV, size)
+
+
+def test_skip_lines_is_suggested_only_for_wide_rows_near_the_top():
+    for number, row, is_suggested in [
+        (100, "1,2,3", True),
+        (101, "1,2,3", False),
+        (5, "note", False),
+    ]:
+        bad = parse_values("a,b\n" + "1,2\n" * (number - 1) + row, CSV, keep_bad=True)[-1]
+        assert ("skip_lines" in bad.reason) == is_suggested
+
+
+def test_normalized_text_no_longer_has_an_escape_character():
+    format = csv_format(escape="\\")
+    assert get_record_kind(format).unwrap_container(Lines("f", format), [])[0] == CSV
+
+
+def test_title_can_have_up_to_99_rows():
+    format = csv_format(guesses_title=True)
+    assert parse("# note\n" * 99 + "a,b\n1,2\n", format) == [(100, {"a": "1", "b": "2"})]
+
+
+def test_undecodable_last_line_can_close_a_quoted_field():
+    [(number, bad)] = parse(b'a,b\n1,"x\n\xff"\n', CSV, 1, keep_bad=True)
+    assert (number, bad.data) == (1, b'\xff"')
+
+
+def test_stray_quotes_are_located_within_a_batch_and_punctuation_is_ignored():
+    with warns_once("join lines 4 to 6"):
+        parse('a,b\n\n0,0\n1,"x\n2,y\n3,z"\n', CSV)
+    assert len(parse('a,b\n1,"x\ny,\nz,\nw"\n', CSV)) == 1

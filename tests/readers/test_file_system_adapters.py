@@ -303,6 +303,7 @@ def test_conditional_delete_fails_only_if_another_version_exists():
     store, send = s3_store(*conflicts, FileNotFoundError, *conflicts, {})
     conditional_writes.delete_if_version(store, "b/f", "v")
     assert send.mock_calls[0] == call("delete_object", Bucket="b", Key="f", IfMatch='"v"')
+    send.assert_called_with("head_object", Bucket="b", Key="f")
     with pytest.raises(FileExistsError):
         conditional_writes.delete_if_version(store, "b/f", "v")
     store = make_store()
@@ -408,3 +409,12 @@ def test_matching_uploads_are_aborted_on_every_page():
             call("abort_multipart_upload", Bucket="b", Key="d/y", UploadId="y"),
             listing(KeyMarker="m"),
         ]
+
+
+def test_libhdfs_reads_ranges_from_seekable_files():
+    base = type("Base", (), {"cat_file": Mock(), "_open": Mock()})
+    files = type("Files", (hdfs.LibhdfsMixin, base), {})()
+    files.cat_file("/f", 2, 5)
+    base.cat_file.assert_called_once_with("/f", 2, 5, seekable=True)
+    files._open("/f", "wb", block_size=9)
+    base._open.assert_called_once_with("/f", "wb", block_size=9)

@@ -73,6 +73,8 @@ RULES = {
 
 def extract_facts(message):
     """Return a message's numbers and quoted strings, so that its wording can change."""
+    # Newer versions of the csv module mention this argument in their errors.
+    message = message.replace("newline=''", "")
     return " ".join(re.findall(r"(?<!\w)'[^']*'|\d+", message))
 
 

@@ -1,8 +1,10 @@
 """JSON documents and lines give the same records and errors for every chunk size."""
 
 import json
+import sys
 from functools import partial
 from itertools import product
+from unittest.mock import Mock
 
 import pytest
 from direct_reading import NO_WARNINGS, chunked, format_of, parse, parse_values, raises
@@ -158,3 +160,27 @@ def test_concatenated_objects_are_distinguished_from_corrupt_lines():
     for text in ("[\n1]", "{}\n{}", '{"a":', "{}{}\n{}\n{}", '{\n"a":x' + " " * 99):
         assert not documents.is_concatenated_json(text), text
     assert parse_values('{\n"a":[{}]}', format_of("json")) == [{"a": [{}]}]
+
+
+def test_top_level_values_are_returned_in_bounded_batches(monkeypatch):
+    monkeypatch.setattr(documents, "BATCH_CHARACTERS", 6)
+    items = documents.JsonItems(Lines("f", TextFormat()), chunked(b"{}" * 5), "")
+    assert [data.count(b"\n") for data, _ in items] == [2, 2, 1]
+
+
+def test_recursion_error_is_reported_as_unreadable_input(monkeypatch):
+    with raises("nested too deeply"):
+        parse('{"a":' * (sys.getrecursionlimit() + 1), format_of("array", part="b"))
+    too_deep = Mock(side_effect=RecursionError("too deep"))
+    monkeypatch.setattr(documents, "_decode", too_deep)
+    monkeypatch.setattr(json.JSONDecoder, "raw_decode", too_deep)
+    assert not documents.is_concatenated_json("{}{}")
+    for text in ("[1]", "{}"):
+        with raises("too deep"):
+            parse(text, format_of("array"))
+
+
+def test_invalid_item_fails_before_the_rest_is_read():
+    parser = array.ArrayParser("f")
+    assert parser.items("[x" + " " * 99, False) == []
+    assert "item 0" in str(parser.failure)

@@ -147,6 +147,7 @@ def test_encoding_hint_depends_on_surrounding_bytes():
         ("f", "é ".encode() + b"\xff", "", "cp1252"),
         ("f", b"caf\xe9\t\n", "csv", "Csv('f', encoding=\"cp1252\")"),
         ("f", "мир".encode("cp1251"), "json", "JsonLines('f', encoding=\"cp1251\")"),
+        ("f", "мир".encode("cp1251"), "", "Cyrillic"),
         ("f", "für".encode("cp850"), "whole", 'pass encoding="cp850"'),
         ("f", b"\0" + b"a" * 2000 + b"\xe9 ", "", "Files("),
     ]:
@@ -238,3 +239,41 @@ def test_multiline_records_do_not_depend_on_chunks_or_splits(options):
             assert boundaries == [*progress] == sorted(allowed)
         first = min(starts, default=8)
         assert kind.skip(iter(lines), format, False) == (offsets[first], first)
+
+
+def test_record_kinds_declare_how_files_can_be_split():
+    names = [
+        "",
+        "csv",
+        "json",
+        "items",
+        "array",
+        "values",
+        "grouped",
+        "separated",
+        "whole",
+        "bytes",
+        "members",
+        "table",
+        "batches",
+        "workbook",
+        "sheet",
+    ]
+    kinds = {name: get_record_kind(format_of(name)) for name in names}
+    for attribute, value, expected in [
+        ("is_splittable", False, "array values whole bytes members workbook"),
+        ("is_scanned", True, "array values"),
+        ("is_packed", True, "workbook"),
+        ("unpacks", False, "bytes table batches workbook"),
+        ("follows_lines", False, "csv grouped whole bytes members table batches"),
+        ("unit", "row", "table batches workbook sheet"),
+        ("unit", "item", "items array values"),
+        ("unit", "record", "separated"),
+        ("unit", "", "whole bytes members"),
+    ]:
+        assert [
+            name for name in names if getattr(kinds[name], attribute) == value
+        ] == expected.split()
+    assert kinds[""].count(Lines("f", TextFormat(line_end="\r")), b"a\rb\r") == 2
+    assert [*kinds["whole"].whole(None, chunked(b"abc", 2))] == [(b"abc", 3)]
+    assert parse(b"", format_of("whole")) == [(0, "")]

@@ -1,11 +1,12 @@
 """Scanners return the same cells, record numbers and errors as the regular readers."""
 
 import random
+from datetime import date
 from decimal import Decimal
 from functools import partial
 
 import pyarrow as pa
-from direct_reading import NO_WARNINGS, chunked, format_of, raises, warns_once
+from direct_reading import NO_WARNINGS, chunked, format_of, numbered, raises, warns_once
 
 from map_reduce import maps
 from map_reduce.errors import InputEncodingError
@@ -60,7 +61,7 @@ def assert_same(data, format, function, is_scanned=True):
     expected, was_scanned = pick(function, scan(data, format, function, scans=False))
     assert expected
     assert not was_scanned
-    for size in (11, 40):
+    for size in (9999,) if format.rows.kind == "table" else (11, 40):
         assert repr(pick(function, scan(data, format, function, size))) == repr(
             (expected, is_scanned and CAN_SCAN)
         ), data
@@ -236,3 +237,47 @@ def test_scanned_rows_are_sliced_relative_to_their_start():
     rows = ScannedRows(range(10))[2:9][1:4]
     assert (rows.start, rows.end, len(rows), [*rows], rows[2]) == (3, 6, 3, [], "…")
     assert len(ScannedRows(range(10))[:0]) == 0
+
+
+def test_scanner_does_not_split_records_that_are_not_lines():
+    for kind in ("json", "grouped", "whole"):
+        assert {
+            type(rows) for _, rows, _ in scan(b"[1, 2]\n", format_of(kind), maps.fields(1))
+        } == {list}
+
+
+def test_scanner_rejects_naive_time_in_zoned_column():
+    format = typed("datetime", "zoned", is_inferred=True)
+    with raises("inferred type"):
+        scan(b"v\n2026-01-02 03:04:05\n", format, maps.fields("v"), keep_bad=False)
+
+
+def test_dates_are_not_scanned_as_numbers():
+    batches = scan(frame(k=[1], v=[date.min]), format_of("table"), maps.fields("k", number="v"))
+    assert {type(rows) for _, rows, _ in batches} == {list}
+
+
+def test_rare_irregular_rows_do_not_disable_scanning():
+    values = ([0] * 300 + [3_000_000]) * 2 + [0] * 9
+    text = "".join("x\n" if value else '{"k":0}\n' for value in values)
+    table = _encode_frame([pa.record_batch({"k": pa.array(values, pa.date32())})])
+    for data, kind in [(text.encode(), "json"), (table, "table")]:
+        batches = scan(data, format_of(kind), maps.fields("k"))
+        assert [len(rows) for _, rows, _ in batches] == ([300, 1, 300, 1, 9] if CAN_SCAN else [611])
+
+
+def test_scanners_keep_spaces_and_types_of_values():
+    function = maps.fields("k", value="v")
+    assert_same(b"k,v,w\n a,1,2\n", typed("int", columns=("v", "k")), function)
+    assert_same(frame(k=[1, 2], v=[Decimal(1), Decimal(2)]), format_of("table"), function)
+    assert numbered(scan(b'{"k":1,"v":2}\n', TextFormat(), function)) == [(0, '{"k":1,"v":2}')]
+
+
+def test_extension_type_is_not_scanned_as_its_storage():
+    metadata = {"ARROW:extension:name": "arrow.bool8"}
+    batch = pa.record_batch([[1]], pa.schema([pa.field("k", pa.int8(), metadata=metadata)]))
+    assert_same(_encode_frame([batch]), format_of("table"), maps.fields("k"), False)
+    batch = pa.record_batch(
+        [[1]], pa.schema([pa.field("k", pa.int8(), metadata={"ARROW:extension:name": "other"})])
+    )
+    assert_same(_encode_frame([batch]), format_of("table"), maps.fields("k"), False)

@@ -196,3 +196,11 @@ def test_range_is_read_in_growing_aligned_chunks():
     ]
     with pytest.raises(InputChangedError):
         list(line_counts.read_range(file, "f", 0, len(DATA) + 1, 1))
+
+
+def test_lines_after_split_start_are_not_counted(tmp_path, monkeypatch):
+    monkeypatch.setattr(split_reader, "CHUNK_BYTES", 4)
+    monkeypatch.setattr(split_reader, "LINES_BEFORE_BYTES_MAX", 5)
+    split = write_split(tmp_path / "f", b"\n" * 20, start=5)
+    assert split_reader.lines_before(split) == 5
+    assert split_reader.lines_before(replace(split, start=6)) is None

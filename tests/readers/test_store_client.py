@@ -550,3 +550,43 @@ def test_only_listed_s3_keys_are_literal():
         if found != storage:
             changed[address, is_listed] = found
     assert changed == {("s3a://b/f?versionId=1", True): Storage("u", '{"a":1,"literal_keys":true}')}
+
+
+def test_empty_remote_file_needs_no_request(files):
+    assert read_split(replace(SPLIT, end=0, file_size=0)) == []
+    assert not files.ranges
+
+
+def test_footer_is_fetched_directly_without_download_folder(files):
+    file = RemoteFile(replace(SPLIT_FROM_5, format=format_of("table")))
+    assert [file.read_at(96, 2), file.read_at(90, 10)] == [DATA[96:98], DATA[90:]]
+    assert files.ranges == [(90, 100)]
+
+
+def test_version_digests_differ_even_without_options():
+    current, legacy = file_status.version_digests(StoredFile("a", 5, 0), Storage())
+    assert current != legacy
+
+
+def test_async_file_system_is_called_through_its_coroutines():
+    async def cat_file(path, start, end):
+        return path, start, end
+
+    store = make_store(async_impl=True, _cat_file=cat_file)
+    assert store.head(5) == ("b/f", 0, 5)
+    assert store.retries_itself
+
+
+def test_download_reports_file_size_as_progress(tmp_path):
+    store = make_store()
+    store.start_request = Mock(return_value=SimpleNamespace(wait=lambda: INFO))
+    assert store.download(tmp_path / "f") == ()
+    progress = store.start_request.mock_calls[0].kwargs["progress"]
+    assert progress() == 0
+    (tmp_path / "f").write_bytes(b"abc")
+    assert progress() == 3
+
+
+def test_store_that_validates_each_response_needs_no_status(files, monkeypatch):
+    monkeypatch.setattr(RemoteStore, "check", WebStore.check)
+    assert read_split(replace(SPLIT, format=format_of("bytes"))) == [(0, DATA)]

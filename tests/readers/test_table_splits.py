@@ -382,3 +382,65 @@ def test_only_selected_chunks_are_requested_and_partial_groups_are_shared(monkey
         assert (file.requests, [*{*file.shared}]) == (
             ([], wanted) if folder and (left or right) else (wanted, [])
         )
+
+
+def test_int96_timestamps_are_repaired_without_stored_schema():
+    table = pa.table({"t": [datetime(9999, 1, 2)]})
+    data = as_parquet(table, use_deprecated_int96_timestamps=True, store_schema=False)
+    assert to_rows(MemoryFile(data).batches()) == table.to_pylist()
+
+
+def test_batch_length_depends_on_how_rows_are_used(monkeypatch):
+    monkeypatch.setattr(table_rows, "ROWS_MAX", 2)
+    monkeypatch.setattr(table_rows, "BATCH_ROWS_MAX", 4)
+    for kind, needed, length in [
+        ("table", None, 2),
+        ("table", ("absent",), 2),
+        ("table", (), 4),
+        ("table", ("n",), 4),
+        ("batches", None, 4),
+    ]:
+        assert {*map(len, MemoryFile(as_parquet(TABLE), kind=kind).batches(needed=needed))} == {
+            length
+        }
+
+
+def test_frames_grow_only_without_explicit_chunk_size(tmp_path, monkeypatch):
+    monkeypatch.setattr("map_reduce.readers.split_reader.CHUNK_BYTES", 64)
+    split = write_split(tmp_path / "f", as_arrow(TABLE.select(["n"]), 4), format_of("table"))
+    assert [len([*text.pieces]) for size in (0, 64) for text in read_text_streams(split, size)] == [
+        1,
+        3,
+    ]
+
+
+def test_requests_cover_only_own_groups_and_large_groups_go_to_disk(tmp_path):
+    data = as_parquet(TABLE)
+    start = parquet.read_metadata(io.BytesIO(data)).row_group(2).column(0).dictionary_page_offset
+    for run_bytes in (9999, 50):
+        file = MemoryFile(data)
+        table = file.open()
+        file.requests.clear()
+        context = copy_context()
+        context.run(DOWNLOADS.set, tmp_path)
+        context.run(table.plan_requests, file, *table.places[2:], run_bytes)
+        assert (
+            to_rows(batch for batch, _ in table.batches(*table.places[2:], 9999, 99)) == ROWS[16:]
+        )
+        assert [one.start for one in file.requests] == ([start] if run_bytes == 9999 else [])
+
+
+def test_int96_row_that_needs_both_units_uses_microseconds():
+    def batches(values, unit):
+        return iter([pa.record_batch({"t": pa.array([values], pa.list_(pa.timestamp(unit)))})])
+
+    repaired = int96.repair_overflows(
+        batches([1, 0], "ns"), batches([0, 10**17], "us"), from_pyarrow=False
+    )
+    assert [*repaired] == [*batches([0, 10**17], "us")]
+
+
+def test_scanner_cannot_read_a_column_that_was_not_selected():
+    assert to_rows(MemoryFile(as_parquet(TABLE), columns=("n",)).batches(needed=("x",)))[0] == {
+        "n": 0
+    }

@@ -62,7 +62,8 @@ def typed(*types, unread=(), **rules):
 
 
 @pytest.mark.parametrize("extension", [compiled, None], ids=["default", "python"])
-def test_column_conversion_equals_cell_conversion(monkeypatch, extension):
+@pytest.mark.parametrize("mode", ["specified", "inferred", "missing"])
+def test_column_conversion_equals_cell_conversion(monkeypatch, extension, mode):
     monkeypatch.setattr(cell_types, "compiled", extension)
     monkeypatch.setattr(cell_types, "CACHED_CELLS_MAX", 3)
     columns = [
@@ -73,14 +74,15 @@ def test_column_conversion_equals_cell_conversion(monkeypatch, extension):
         ("bool", "", ["true", "FALSE", "1", "x", ""]),
     ]
     for kind, form, cells in columns:
-        for inferred, missing in [(False, ()), (kind != "Decimal", ()), (False, cells[:1])]:
-            reader = CellReader(ColumnType("a", kind, form), missing, is_inferred=inferred)
-            for cell in cells:
-                for texts in ([cell], [cells[0], cell]):
-                    expected = [*map(reader.read_cell, texts)]
-                    assert repr(reader.read(texts)) == repr(
-                        (expected, TypeMismatch in map(type, expected))
-                    ), (kind, form, texts)
+        inferred = mode == "inferred" and kind != "Decimal"
+        missing = cells[:1] if mode == "missing" else ()
+        reader = CellReader(ColumnType("a", kind, form), missing, is_inferred=inferred)
+        for cell in cells:
+            for texts in ([cell], [cells[0], cell]):
+                expected = [*map(reader.read_cell, texts)]
+                assert repr(reader.read(texts)) == repr(
+                    (expected, TypeMismatch in map(type, expected))
+                ), (kind, form, texts)
 
 
 def test_cells_have_exact_values():
@@ -288,3 +290,22 @@ def test_partition_folders_are_filtered_and_typed():
         "b",
         "d",
     )
+
+
+def test_declared_missing_values_apply_to_every_type():
+    for kind in ("int", "float", "Decimal", "bool", "date", "datetime", "str"):
+        assert (
+            parse_values("a,b\n0,x\n ? ,x\n", typed(ColumnType("a", kind), missing=("0", "?")))
+            == [{"a": None, "b": "x"}] * 2
+        )
+
+
+def test_bad_row_is_shown_as_valid_csv():
+    assert parse_values('a\n"x\ny"\n', typed(INT_A), keep_bad=True)[0].data == '"x\ny"'
+
+
+def test_partition_type_without_parser_or_arrow_type_is_tolerated():
+    metadata = {partitions.TYPES_KEY: b'[["k","future"]]'}
+    assert partitions.restore_types({"k": 1}, "k=1/", metadata) == {"k": 1}
+    rows = Rows(partitions=(("k", "Decimal"),))
+    assert read_partition_scalars("k=__HIVE_DEFAULT_PARTITION__/f", rows) == {"k": None}

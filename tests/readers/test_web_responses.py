@@ -355,3 +355,24 @@ def test_proxy_depends_on_scheme_port_and_network(monkeypatch):
     ]:
         monkeypatch.setenv("https_proxy", proxy)
         assert find_proxy("https", "h", 443) == expected
+
+
+def test_transfers_report_progress_to_their_timeout(tmp_path, monkeypatch):
+    reported = []
+
+    def pending_request(future, progress):
+        reported.append(progress())
+        return SimpleNamespace(wait=future.result)
+
+    monkeypatch.setattr(web_store, "PendingRequest", pending_request)
+    serve(Response(200, b"abc")).download(tmp_path / "f")
+    serve(part(0, b"a"), part(1, b"b")).range(0, 2, SPLIT)
+    assert reported == [3, 2]
+
+
+def test_netrc_defaults_to_home_folder(logins, monkeypatch):
+    logins.rename(logins.with_name(".netrc"))
+    for name in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(name, str(logins.parent))
+    monkeypatch.setenv("NETRC", "")
+    assert find_login("a.invalid") == ("u", "p")
