@@ -57,9 +57,9 @@ def _module_of(definition: object) -> object:
 def _wrap(function, observe):
     """Return a function that calls ``function``, and then ``observe`` with the same arguments."""
 
-    def wrapper(*arguments):
-        result = function(*arguments)
-        observe(*arguments)
+    def wrapper(*arguments, **keywords):
+        result = function(*arguments, **keywords)
+        observe(*arguments, **keywords)
         return result
 
     # The library inspects stack frames and functions to tell the user's code from its own.

@@ -143,8 +143,12 @@ def interrupt_wait(job):
 
 def read_awaited_id(script):
     """Return the job id in the command that a waiting script prints."""
-    line = next(line for line in script.stderr if WAITING in line)
-    return line.partition("map-reduce cancel ")[2].split()[0]
+    errors = ""
+    for line in script.stderr:
+        if WAITING in line:
+            return line.partition("map-reduce cancel ")[2].split()[0]
+        errors += line
+    pytest.fail(f"the script exited with status {script.wait()} instead of waiting:\n{errors}")
 
 
 def finish(script):
