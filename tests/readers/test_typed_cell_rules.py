@@ -309,3 +309,10 @@ def test_partition_type_without_parser_or_arrow_type_is_tolerated():
     assert partitions.restore_types({"k": 1}, "k=1/", metadata) == {"k": 1}
     rows = Rows(partitions=(("k", "Decimal"),))
     assert read_partition_scalars("k=__HIVE_DEFAULT_PARTITION__/f", rows) == {"k": None}
+
+
+@pytest.mark.parametrize(("folder", "value"), [("k=True/", True), ("k=False/", False)])
+def test_partitions_of_numpy_booleans_keep_their_value(folder, value):
+    metadata = {partitions.TYPES_KEY: json.dumps([["k", "bool"]])}
+    parsed = partitions.parse_partition_columns(folder, None, ())
+    assert partitions.restore_types(parsed, folder, metadata)["k"] is value

@@ -30,7 +30,8 @@ TYPES_KEY = b"map_reduce.partition_types"
 PARTITION_TYPES: dict[str, Callable[[str], Any]] = {
     "str": str,
     "int": int,
-    "bool": "true".__eq__,
+    # NumPy's booleans are saved as "True".
+    "bool": {"true", "True"}.__contains__,
     "date": date.fromisoformat,
 }
 """Maps each type that ``save`` writes into folder names to its parser."""
