@@ -42,7 +42,7 @@ class _PostImportFinder:
     """
 
     def __init__(self, pending: dict[str, ImportHook]) -> None:
-        self._pending = pending
+        self._pending = pending.copy()
         roots = {name: name.partition(".")[0] for name in pending}
         self._awaited = {name if root in sys.modules else root for name, root in roots.items()}
 

@@ -268,6 +268,8 @@ class Restorer:
         is_data = type(part) is tuple and self._nodes[part[0]].form >= state.INSTANCE
         if is_data and levels and part[0] in self._unfilled:
             self._fill(part[0], levels - 1)
+            # If the contents could not be restored, a placeholder has replaced the object.
+            value = self._get_value(part)
         return value
 
     def _make(self, number: int, node: ObjectNode) -> Any:

@@ -293,7 +293,7 @@ def test_import_hooks_run_once_and_end_with_inline_attempt(sandbox):
     hooks = dict.fromkeys(["shop", "shop.a", "shopping", "space.a", "late"], seen.append)
     token = SCRIPT_JOB.set(job := ScriptJob())
     try:
-        when_imported({**hooks, "os": lambda _: __import__("shop")})
+        when_imported({"os": lambda _: __import__("shop"), **hooks})
     finally:
         SCRIPT_JOB.reset(token)
     exec("import shop.a, space.a, shopping", {})

@@ -291,6 +291,15 @@ def test_values_that_cannot_be_restored_raise_on_use(sandbox):
         module.bad()
 
 
+def test_unrestorable_list_in_a_tuple_raises_instead_of_being_empty(sandbox):
+    change = "table = [0] * 101 + [vendor.Broken()]; pair = (table, 2)"
+    restorer, module, _ = start_worker(sandbox, "", change)
+    restorer.restore()
+    assert module.pair[1] == 2
+    with pytest.raises(UnsentValueError, match="could not be sent"):
+        len(module.pair[0])
+
+
 def test_unused_table_is_available_only_if_import_reproduces_it(sandbox, monkeypatch):
     monkeypatch.setattr(module_state, "TABLE_ENTRIES", 100)
     source = "same = [[n] for n in range(200)]; changed = [0] * 200"
