@@ -208,6 +208,7 @@ class UserCodeFailure(Exception):
             suspect = Suspect(self.location.phase, position, self.bad_record(), cause)
         failure = self.failure(attempt, node, advice)
         if isinstance(self.original, CallsMovedError):
+            failure = replace(failure, exception=b"")
             return Failed(failure, retry=True, disconnected=self.original.numbers, is_moved=True)
         retry = not self.is_final and (
             fault is not Fault.RECORD or not self.is_deterministic_failure

@@ -159,6 +159,8 @@ class CallWork(msgspec.Struct, frozen=True, array_like=True):
         pieces_max: the maximum number of partial outputs that the attempt can emit while it runs.
         can_move: whether another node could take the records whose calls cannot connect.
         moved: the numbers of the records that have already moved for that reason.
+        repeat_before: the first record that moved from a node without any success, or 0. That
+            node's connection errors for earlier records are unconfirmed (``calls/dispatcher.py``).
     """
 
     limits: CallLimits
@@ -169,6 +171,7 @@ class CallWork(msgspec.Struct, frozen=True, array_like=True):
     pieces_max: Count = 0
     can_move: bool = False
     moved: tuple[int, ...] = ()
+    repeat_before: Count = 0
 
 
 class CallProgress(msgspec.Struct, frozen=True, array_like=True):

@@ -304,3 +304,18 @@ def test_record_without_retries_is_held_after_initial_connection_errors(service)
     script = [0.1 + count * CALL_S, service.grant(verdict=HoldVerdict((count,))), 0.5]
     held, settled = service.run("a" * (count + 2), script=script, can_move=True)
     assert (held.started, held.held, settled.finished) == (count, (count,), count + 2)
+
+
+@pytest.mark.parametrize(
+    ("repeat_before", "errors", "called"), [(2, 0, "cab"), (2, 1, "c"), (0, 0, "c")]
+)
+def test_unconfirmed_failures_are_repeated_only_after_success(
+    service, repeat_before, errors, called
+):
+    failed = {"error": ConnectionRefusedError(), "is_restored": True}
+    calls = [make_call(0, "a", **failed), make_call(1, "b", **failed), make_call(2, "c")]
+    service.errors = {"c": [ConnectionRefusedError()] * errors}
+    [status] = service.run(calls, repeat_before=repeat_before)
+    assert service.called == [*called]
+    assert status.finished == 3
+    assert service.buffer.peek(0, 0).result == (["A"] if "a" in called else None)

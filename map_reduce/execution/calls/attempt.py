@@ -157,6 +157,7 @@ class AttemptCalls:
         self._counts: Counter[str] = Counter()
         self._answers = UsedResultIds()
         self._warnings: Warnings = ()
+        self._has_reconnected = False
         self._streak = FailureStreak()
         self._streak_since_s = 0.0
         end = count_split_records(order.work.split) if order.work.last is None else order.work.last
@@ -231,6 +232,12 @@ class AttemptCalls:
 
     def _create_dispatcher(self) -> Dispatcher:
         order = self._order
+        probe = self._calls.repeat_before
+        is_pending = probe in self._records and probe not in self._known_bad
+        if self._managed.retry or self._managed.per_item or not is_pending:
+            probe = 0
+        if probe and self._is_serial:
+            self._tracker.window.reserve_records_before(probe + 1)
         rules = DispatchRules(
             self._calls.allowance,
             records=len(self._records),
@@ -238,6 +245,7 @@ class AttemptCalls:
             journal_s=JOURNAL_S_AFTER_FAILURE if order.careful else JOURNAL_S,
             stops_at_error=order.skipping is None,
             can_move=self._calls.can_move,
+            repeat_before=probe,
         )
         invoker = ScriptInvoker(self._buffer.hand_over) if is_in_script() else _state.invoker
         parts = invoker, _state.pacer, self._journal, self._buffer, _state.search
@@ -375,6 +383,7 @@ class AttemptCalls:
         if limits.cache_key and not (self._managed.dedupes or self._warnings):
             self._warnings = self._answers.add(limits.step, call.list_result_ids())
         self._streak = FailureStreak(self._streak.successes + 1)
+        self._has_reconnected |= call.is_moved
         return call.result
 
     def _end_partial_output_if_due(self, following: int) -> None:
@@ -464,4 +473,10 @@ class AttemptCalls:
         self._retried = status.retried
         self._counts.clear()
         self._answers = UsedResultIds()
-        return replace(output, counts=counts, tally=tally, streak=self._streak)
+        return replace(
+            output,
+            counts=counts,
+            tally=tally,
+            streak=self._streak,
+            has_reconnected=self._has_reconnected,
+        )

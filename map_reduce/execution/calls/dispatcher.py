@@ -2,6 +2,9 @@
 
 If the attempt is preempted, no more records are admitted ahead of the map loop. Once the loop has
 caught up, the remaining records are released as in any attempt (``execution/work_stealing.py``).
+
+If a task without retries has moved from a node that never connected, that node's connection errors
+are *unconfirmed*. Their records wait for the next outcome, and are called again if it is a success.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from map_reduce.execution.calls.outcomes import RecordCall, is_job_wide_error
 from map_reduce.execution.calls.rate_limiter import Pacer
 from map_reduce.execution.calls.read_ahead import ReadAhead, RecordGroups
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
+from map_reduce.execution.error_causes import is_connection_error
 from map_reduce.execution.failures import CallsMovedError
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.skipping.batch_search import (
@@ -47,7 +51,7 @@ class DispatchRules(NamedTuple):
         records: the attempt's number of records, as far as it is known at the start.
         journal_s: the interval at which the journal is passed to the node.
         stops_at_error: whether a failed record fails the job, which makes later calls unnecessary.
-        can_move: as in ``CallWork``.
+        can_move, repeat_before: as in ``CallWork``.
     """
 
     allowance: Allowance
@@ -56,6 +60,7 @@ class DispatchRules(NamedTuple):
     journal_s: float
     stops_at_error: bool
     can_move: bool = False
+    repeat_before: int = 0
 
 
 class Dispatcher(CallRunner):
@@ -89,6 +94,8 @@ class Dispatcher(CallRunner):
         self._culprits = culprits
         self._unread = rules.records
         self._is_admitting = True
+        self._unconfirmed: list[RecordCall] = []
+        self._repeats: list[RecordCall] = []
 
     def end(self) -> None:
         """Stop starting new calls, and make :meth:`run` return."""
@@ -123,6 +130,8 @@ class Dispatcher(CallRunner):
                     raise JobCancelledError("the attempt was stopped")
                 self._allowance = self._tracker.allowance or self._allowance
                 self._apply_preemption(records.peek())
+                while self._repeats and self._has_quota:
+                    self._begin(self._repeats.pop(0))
                 for _ in range(RECORDS_PER_ROUND):
                     if (upcoming := records.peek()) is None or not self._can_admit(upcoming):
                         break
@@ -149,7 +158,7 @@ class Dispatcher(CallRunner):
 
         They can run ahead again once the preemption is over.
         """
-        if upcoming is None:
+        if upcoming is None or self._unconfirmed or upcoming.number < self._rules.repeat_before:
             return
         buffer = self._buffer
         window = self._tracker.window
@@ -162,6 +171,9 @@ class Dispatcher(CallRunner):
     def _can_admit(self, call: RecordCall) -> bool:
         if not self._is_admitting:
             return False
+        # The map loop is waiting for an unconfirmed record, so one call has to run ahead of it.
+        if self._unconfirmed and not self._admitted:
+            return self._has_quota
         # A record with a restored outcome needs no call, so it can be admitted without a quota.
         if call.is_restored:
             return not self._buffer.is_closed or self._buffer.has_capacity_for(call.number)
@@ -171,6 +183,8 @@ class Dispatcher(CallRunner):
         self._unread -= 1
         if needs_call(call):
             self._begin(call)
+        elif call.number < self._rules.repeat_before and is_connection_error(call.error):
+            self._unconfirmed.append(call)
         else:
             self._deliver(call)
 
@@ -232,6 +246,14 @@ class Dispatcher(CallRunner):
             # Another node would repeat the calls of a record whose outcome is not journaled.
             self._can_move &= bool(rows) or call.is_restored
         self._buffer.put(call)
+        while self._unconfirmed:
+            earlier = self._unconfirmed.pop(0)
+            if self._held.last_success:
+                earlier.is_restored = False
+                self._repeats.append(earlier)
+            else:
+                self._count_outcome(earlier)
+                self._buffer.put(earlier)
 
     def _count_outcome(self, call: RecordCall) -> None:
         self._finished += call.length

@@ -1,6 +1,6 @@
 """Holds records whose calls cannot connect, until it is known whether their node is the cause.
 
-A record is only held *before* its last call, so that another node can make that call. A move
+A record is only held *before* its last call, so that another node can make that call. A hold
 therefore never adds a call. If a later call of the same attempt succeeds, the node works, and the
 record continues. If all admitted records are held, the scheduler decides whether they continue or
 move to another node (``scheduling/jobs/connectivity.py``).

@@ -84,7 +84,7 @@ class Connectivity:
         """Record a finished task, and exclude the nodes on which its records could not connect."""
         if not isinstance(task, MapTask):
             return
-        if isinstance(output, MapOutput):
+        if isinstance(output, MapOutput) and not output.has_reconnected:
             counts = output.counts
             if output.tally.records_skipped or 0 < counts.records_in <= counts.records_reused:
                 return

@@ -86,6 +86,8 @@ class TaskDivider:
         if records >= length or not (capacity := self._ledger.count_divisions_left(task)):
             return
         records = max(records, length * waiting // capacity)
+        # A moved record's call decides whether the failed records before it are called again.
+        records = max(records, max(task.moved, default=-1) + 1 - task.first)
         records += -records % self._ledger.stage.records_at_a_time
         if records < length:
             at = task.first + records

@@ -82,9 +82,15 @@ def test_serial_calls_keep_their_order_after_connection_errors(run, tmp_path):
 
 def test_task_without_retry_leaves_disconnected_node_after_its_first_items(server):
     limits = {"concurrency": 4, "calls_max": len(ITEMS)}
-    with pytest.warns(MapReduceWarning, match="default"):
+    with pytest.warns(MapReduceWarning, match="default|cannot reach a service"):
         results = server.read(ITEMS).map(make_proxied_fetch(), default=None, **limits).collect()
     assert results.count(None) <= INITIAL_ERRORS_MAX + 4
+
+
+def test_task_without_retry_or_calls_max_loses_no_items(server):
+    pipeline = server.read(ITEMS).map(make_proxied_fetch(), default=None, concurrency=4)
+    with pytest.warns(MapReduceWarning, match="cannot reach a service"):
+        assert pipeline.collect() == [*ITEMS]
 
 
 def test_moved_item_gets_no_additional_retries_after_another_error(run, tmp_path):

@@ -4,7 +4,8 @@ import pytest
 
 from map_reduce.messages.calls import CallStatus, FailureStreak
 from map_reduce.messages.identifiers import Address, Member
-from map_reduce.messages.work import AttemptId, Failed, Failure
+from map_reduce.messages.tally import Tally
+from map_reduce.messages.work import AttemptId, Counts, Failed, Failure, MapOutput
 from map_reduce.scheduling.jobs.circuit_breaker import CircuitBreaker
 from map_reduce.scheduling.jobs.connectivity import EXCLUSION_S, HOLD_S_MAX, Connectivity
 from map_reduce.scheduling.jobs.events import NodeSlots
@@ -111,3 +112,12 @@ def test_failures_restored_after_move_count_once():
     breaker.retract(ID)
     breaker.record(AttemptId("job", "map", 0, 1), FailureStreak(failures=61, outages=61), 1)
     assert breaker.verdict() is None
+
+
+@pytest.mark.parametrize("has_reconnected", [False, True])
+def test_task_with_skipped_record_warns_only_if_moved_record_succeeded(ring, has_reconnected):
+    moved = Failed(Failure("", ""), True, disconnected=(0,), is_moved=True)
+    ring.policy.record_failure(ring.own, moved)
+    output = MapOutput("", (), Counts(), Tally(records_skipped=1), has_reconnected=has_reconnected)
+    ring.policy.record_output(ring.other.node, ring.own.task, output, 0)
+    assert bool(ring.warnings) == has_reconnected
