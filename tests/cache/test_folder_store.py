@@ -131,6 +131,7 @@ def test_store_and_eviction_work_without_file_locks(folder, monkeypatch):
     assert [*store.find([A, B])] == [B]
 
 
+@pytest.mark.long
 def test_many_tiny_entries_do_not_exceed_disk_limit(folder, monkeypatch):
     scans, scan = [], folder_eviction.stored_keys
     monkeypatch.setattr(folder_eviction, "stored_keys", lambda keys: scans.append(1) or scan(keys))

@@ -7,6 +7,8 @@ import pytest
 from map_reduce import Options, ServerInterface
 from map_reduce.cache.folder_store import FolderStore
 
+pytestmark = pytest.mark.long
+
 CACHED = Options(cache=True)
 FILES = 70
 

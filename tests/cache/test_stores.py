@@ -174,7 +174,6 @@ class TestBothStores:
         assert read(store, A) == entries
 
 
-@pytest.mark.long
 @pytest.mark.posix
 def test_ring_reads_corrupt_result_from_another_replica(ring, tmp_path):
     answer = b"paid for, and kept three times"
@@ -217,6 +216,7 @@ def test_ring_keeps_entries_across_node_crashes_and_restarts(ring, put, read, ca
         assert [*session.cache.find([A, B])] == [B]
 
 
+@pytest.mark.long
 def test_long_index_response_is_paginated(monkeypatch):
     monkeypatch.setattr(ring_index, "CACHE_ROWS_MAX", 2)
     blocks, group = MemoryBlockStore(), names.cache_group(bytes(32))

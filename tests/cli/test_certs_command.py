@@ -138,6 +138,7 @@ def test_new_certificates_tolerate_one_hour_of_clock_skew(run: Run, folder: Path
         assert read.not_valid_before_utc < an_hour_ago
 
 
+@pytest.mark.long
 def test_roll_over_trusts_old_authority_until_finished(run: Run, folder: Path) -> None:
     run("init")
     run("issue", "n1", "--host", "::1")

@@ -19,8 +19,6 @@ from map_reduce.cli.functions import BUILT_IN_FUNCTIONS, load_function
 from map_reduce.cli.parser import build_parser
 from map_reduce.cli.run_flags import EXAMPLES
 
-pytestmark = pytest.mark.long
-
 JOBS = """
 def numbered(n, line):
     yield line.split()[0], n
@@ -42,6 +40,7 @@ def files(working_folder):
     Path("shell_jobs.py").write_text(JOBS)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
@@ -95,16 +94,19 @@ def test_table_output_has_all_columns_and_escapes_control_characters(shell):
     assert shell("x.jsonl --table") == "a          b\n日本\n\\x1b  0.1235\n"
 
 
+@pytest.mark.long
 def test_head_does_not_read_whole_file(shell):
     Path("long.txt").write_text("1\n" * 2_000_000 + "x\n")
     assert shell("long.txt --map 'int(line)' --head 2") == "1\n1\n"
 
 
+@pytest.mark.long
 def test_ip_address_does_not_affect_decimal_mark_detection(shell):
     Path("times.log").write_text("192.168.100.200 1.200\n")
     assert shell("times.log --map 'f[1], f[2]' --reduce sum") == "192.168.100.200\t1.2\n"
 
 
+@pytest.mark.long
 def test_head_does_not_wait_for_end_of_pipe(shell):
     os.mkfifo("endless")
 
@@ -123,11 +125,13 @@ def test_head_does_not_wait_for_end_of_pipe(shell):
     assert not writer.is_alive()
 
 
+@pytest.mark.long
 def test_cache_distinguishes_different_expressions(shell):
     for status, page in ((200, "/a\t2\n"), (500, "/a\t1\n/b\t1\n"), (200, "/a\t2\n")):
         assert shell(f"a.log --where 'f[2] == {status}' -g 1 --reduce count --sort --cache") == page
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("format", "expected"),
     [
@@ -141,11 +145,13 @@ def test_query_results_are_saved_in_requested_format(shell, format, expected):
     assert "".join(path.read_text() for path in Path("o").glob("part-*")) == expected
 
 
+@pytest.mark.long
 def test_bad_records_are_saved_with_head_flag(shell):
     shell("a.log --map 'int(f[3])' --head 9 --on-bad-record skip --bad-records bad.jsonl")
     assert "/a 500 -" in json.loads(Path("bad.jsonl").read_text()).values()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("start", "wrong", "status", "advice", "expected"),
     [
@@ -163,6 +169,7 @@ def test_flags_suggested_by_error_hint_work(shell, start, wrong, status, advice,
     assert shell(f"{start} {flags}") == (expected or "/a 200 8982\t1\n")
 
 
+@pytest.mark.long
 def test_hint_for_bare_column_name_works(shell):
     column = re.search(r"column write (\S+),", shell("t.csv --where 'amount > 15'", 1))[1]
     assert shell(f"t.csv --where '{column} > 15' --key city") == "Oslo\n"
@@ -188,6 +195,7 @@ def test_invalid_queries_are_rejected_with_explanation(shell, arguments, status,
     assert says in shell(f"a.log {arguments}", status)
 
 
+@pytest.mark.long
 def test_help_starts_with_examples_and_lists_all_builtin_functions(capsys):
     with pytest.raises(SystemExit):
         main(["run", "--help"])
@@ -200,6 +208,7 @@ def test_help_starts_with_examples_and_lists_all_builtin_functions(capsys):
             assert re.search(rf"\b{name.partition('(')[0]}\b", EXAMPLES)
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
 def test_bad_records_are_saved_even_if_no_result_is_printed(shell, tmp_path):
     (tmp_path / "n.txt").write_text("1\nx\n")

@@ -25,6 +25,7 @@ def test_single_file_is_replaced_only_in_overwrite_mode(shell):
     assert Path("o.csv").read_text() == "Oslo,2\nRome,1\n"
 
 
+@pytest.mark.long
 def test_append_mode_adds_files_to_partitions(shell):
     shell("t.csv --output o --partition-by city")
     shell("t.csv --key city --value n --output o --partition-by city --mode append")
@@ -32,6 +33,7 @@ def test_append_mode_adds_files_to_partitions(shell):
     assert [row["n"] for row in rows] == ["1", "1"]
 
 
+@pytest.mark.long
 def test_output_files_respect_row_and_byte_limits(shell):
     shell("t.csv --key city --reduce count --sort --output o.csv --rows-per-file 1")
     shell("t.csv --output o.csv.gz --bytes-per-file 1")

@@ -10,6 +10,7 @@ def numbers(tmp_path):
     return path
 
 
+@pytest.mark.long
 def test_seed_makes_random_numbers_reproducible(shell, numbers):
     command = f"{numbers} --where 'random.random() < 0.5' --seed"
     assert shell(f"{command} 0") == shell(f"{command} 0") != shell(f"{command} 1")

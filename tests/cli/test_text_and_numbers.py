@@ -182,6 +182,7 @@ def test_commands_print_expected_output_and_warnings(shell, arguments, expected,
     assert says in "".join(messages) if says else not messages
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_files")
 @pytest.mark.parametrize(("column", "reduce"), [("k", "max"), ("n", "count,max")])
 def test_ranking_check_does_not_change_cache_keys(shell, monkeypatch, column, reduce):

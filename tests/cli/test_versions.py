@@ -80,7 +80,6 @@ def test_doctor_reports_code_mismatch_between_client_and_nodes() -> None:
     assert "run `map-reduce up`" in other.text
 
 
-@pytest.mark.long
 def test_node_computes_code_digest_at_startup(monkeypatch):
     ring = MemoryRing(1)
     try:

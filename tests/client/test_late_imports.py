@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 SCRIPT = """
 import os, sys, threading
 from map_reduce import ServerInterface
@@ -26,6 +28,7 @@ with ServerInterface(quiet=True, slots=1) as server:
 """
 
 
+@pytest.mark.long
 def test_lazy_import_finds_library_module_after_chdir(tmp_path: Path) -> None:
     (tmp_path / "failures.py").write_text("raise SystemExit('the wrong module')")
     (tmp_path / "text.txt").write_text("a\n")

@@ -63,6 +63,7 @@ def pairs(index: int, item: Any) -> list[tuple[Any, int]]:
     return [(item, 1)]
 
 
+@pytest.mark.long
 def test_only_queued_attempt_can_be_withdrawn(pool: WorkerPool, gate: Gate, way_on: Gate) -> None:
     running = order(held(gate, way_on), [1])
     first = start(pool, running)
@@ -98,17 +99,20 @@ def test_pool_reports_slot_count(make: Make) -> None:
         assert pool.slots == 3
 
 
+@pytest.mark.long
 def test_combined_map_and_reduce_task_returns_result(pool: WorkerPool) -> None:
     words = ["a", "b", "a"]
     assert run(pool, lambda index, word: [(word, 1)], words, reduce=total) == {"a": 2, "b": 1}
 
 
+@pytest.mark.long
 def test_outcome_reports_input_and_output_record_counts(pool: WorkerPool) -> None:
     outcome = start(pool, order(lambda index, item: [(item, 1)] * 2, [1, 2, 3])).outcome()
     assert isinstance(outcome, ReduceOutput)
     assert (outcome.counts.records_in, outcome.part.records) == (3, 3)
 
 
+@pytest.mark.long
 def test_large_map_output_is_passed_to_callback_as_file(pool: WorkerPool) -> None:
     large = "x" * (1 << 20)
     outcome, path = start(pool, order(lambda index, item: [(item, large)], [1], phase="map")).next()
@@ -118,6 +122,7 @@ def test_large_map_output_is_passed_to_callback_as_file(pool: WorkerPool) -> Non
     path.unlink()
 
 
+@pytest.mark.long
 def test_small_map_output_is_passed_as_bytes_or_file(pool: WorkerPool) -> None:
     outcome, made = start(pool, order(lambda index, item: [(item, 1)], [1], phase="map")).next()
     assert isinstance(outcome, MapOutput)
@@ -130,6 +135,7 @@ def test_small_map_output_is_passed_as_bytes_or_file(pool: WorkerPool) -> None:
     assert len(data) == sum(outcome.sizes) > 0
 
 
+@pytest.mark.long
 def test_functions_can_be_loaded_from_file(pool: WorkerPool, tmp_path: Path) -> None:
     functions = functions_of(lambda index, item: [(item, index)])
     file = tmp_path / "functions"
@@ -138,10 +144,12 @@ def test_functions_can_be_loaded_from_file(pool: WorkerPool, tmp_path: Path) -> 
     assert result_of(start(pool, wanted, LocalInput(functions=file)).outcome()) == {"x": [0]}
 
 
+@pytest.mark.long
 def test_function_check_succeeds_for_loadable_functions(pool: WorkerPool) -> None:
     assert start(pool, order(the_list, [], phase="check")).outcome() == Checked()
 
 
+@pytest.mark.long
 def test_function_unpickling_failure_is_reported_as_function_error(pool: WorkerPool) -> None:
     broken = type(functions_of(the_list))(b"no pickle", None, b"digest")
     failed = start(pool, order(the_list, [], phase="check", functions=broken)).failed()
@@ -149,6 +157,7 @@ def test_function_unpickling_failure_is_reported_as_function_error(pool: WorkerP
     assert not failed.retry
 
 
+@pytest.mark.long
 def test_user_code_exception_is_reported_as_failed_outcome(pool: WorkerPool) -> None:
     failed = start(pool, order(lambda index, item: 1 // 0, [1])).failed()
     assert failed.failure.kind == "MapError"
@@ -170,6 +179,7 @@ def test_exit_exception_fails_task_and_pool_stays_usable(
     assert run(pool, lambda index, item: [(item, 1)], [1]) == {1: [1]}
 
 
+@pytest.mark.long
 def test_attempts_are_queued_when_all_slots_are_busy(make: Make) -> None:
     with make(2) as pool:
         ends = [
@@ -179,6 +189,7 @@ def test_attempts_are_queued_when_all_slots_are_busy(make: Make) -> None:
         assert pool.busy() == 0
 
 
+@pytest.mark.long
 def test_attempts_in_different_slots_run_concurrently(make: Make, gate: Gate) -> None:
     path = gate.path
 
@@ -197,6 +208,7 @@ def test_attempts_in_different_slots_run_concurrently(make: Make, gate: Gate) ->
         assert result_of(writer.outcome()) == {}
 
 
+@pytest.mark.long
 def test_running_and_busy_methods_reflect_current_attempts(
     pool: WorkerPool, gate: Gate, way_on: Gate
 ) -> None:
@@ -214,6 +226,7 @@ def test_running_and_busy_methods_reflect_current_attempts(
     assert pool.running() == ()
 
 
+@pytest.mark.long
 def test_running_attempt_reports_record_progress(
     pool: WorkerPool, gate: Gate, way_on: Gate
 ) -> None:
@@ -226,6 +239,7 @@ def test_running_attempt_reports_record_progress(
     ends.outcome()
 
 
+@pytest.mark.long
 def test_stopped_running_task_reports_no_outcome(
     pool: WorkerPool, gate: Gate, way_on: Gate
 ) -> None:
@@ -282,6 +296,7 @@ def test_stop_removes_matching_attempts_from_the_queue(
     assert all(ends.is_empty for name, ends in queued.items() if name not in left)
 
 
+@pytest.mark.long
 def test_failing_callback_does_not_block_later_attempts(
     pool: WorkerPool, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -293,6 +308,7 @@ def test_failing_callback_does_not_block_later_attempts(
     assert "a mistake of the caller's" in caplog.text
 
 
+@pytest.mark.long
 def test_callback_can_submit_new_attempt(pool: WorkerPool) -> None:
     ends = Ends()
     wanted = order(lambda index, item: [(item, 1)], [5])
@@ -301,6 +317,7 @@ def test_callback_can_submit_new_attempt(pool: WorkerPool) -> None:
     assert result_of(ends.outcome()) == {5: [1]}
 
 
+@pytest.mark.long
 def test_close_drops_running_and_queued_attempts_and_rejects_submissions(
     make: Make, gate: Gate, way_on: Gate
 ) -> None:
@@ -326,6 +343,7 @@ def test_close_drops_running_and_queued_attempts_and_rejects_submissions(
     assert waiting.is_empty
 
 
+@pytest.mark.long
 def test_loaded_functions_are_cached_per_job_until_job_stops(pool: WorkerPool) -> None:
     seen: list[int] = []
 

@@ -39,6 +39,7 @@ class Losing(Threads):
         return super().run(call)
 
 
+@pytest.mark.long
 def test_calls_lost_by_engine_are_retried():
     ballast = b"x" * 200_000  # so that the functions are handed over by themselves
     with ServerInterface(Losing(1), quiet=True) as server:
@@ -53,6 +54,7 @@ def test_job_fails_if_engine_loses_every_call():
             job.result(WAIT_S)
 
 
+@pytest.mark.long
 def test_functions_are_sent_to_engine_once():
     ballast = b"x" * 200_000
     engine = Threads()
@@ -65,6 +67,7 @@ def test_functions_are_sent_to_engine_once():
     assert sum(size > 100_000 for size in arguments) == 1
 
 
+@pytest.mark.long
 def test_plain_executor_works_as_engine_and_stays_open(capsys):
     with ThreadPoolExecutor(3) as executor:
         with ServerInterface(executor) as server:

@@ -14,8 +14,6 @@ import pytest
 import map_reduce
 from map_reduce import errors
 
-pytestmark = pytest.mark.long
-
 REPOSITORY = Path(__file__).parents[2]
 EXAMPLES = REPOSITORY / "examples"
 NAMES = sorted(path.stem for path in EXAMPLES.glob("*.py") if path.stem != "embeddings")
@@ -65,6 +63,7 @@ def expected_of(name):
     return (EXAMPLES / "expected" / f"{name}.txt").read_text()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", sorted({*NAMES} - {"clean_posts", "simulate_queue"}))
 def test_an_example_prints_its_expected_output(name, tmp_path, request):
     """The two others have tests of their own, which compare their output too."""
@@ -72,6 +71,7 @@ def test_an_example_prints_its_expected_output(name, tmp_path, request):
     assert output(name, cwd=folder) == expected_of(name)
 
 
+@pytest.mark.long
 def test_clean_posts_saves_nonempty_posts_in_order(clone):
     assert output("clean_posts", cwd=clone) == expected_of("clean_posts")
     files = sorted((clone / "cleaned").iterdir())
@@ -113,6 +113,7 @@ def test_store_once_action_remains_available_for_old_examples(capsys):
     assert "takes one value" in capsys.readouterr().err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", WITH_FILE_FLAG)
 def test_example_rejects_a_second_file(name, tmp_path):
     done = run(name, "--file", "a.txt", "--file", "b.txt", cwd=tmp_path)
@@ -120,6 +121,7 @@ def test_example_rejects_a_second_file(name, tmp_path):
     assert "--file takes one value" in done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", WITH_FILE_FLAG)
 def test_missing_input_file_gives_error_without_traceback(name, tmp_path):
     done = run(name, "--file", "no_such.txt", cwd=tmp_path)
@@ -157,6 +159,7 @@ class SentenceTransformer:
 """
 
 
+@pytest.mark.long
 def test_embeddings_example_runs_with_stub_model(clone):
     pytest.importorskip("numpy")
     script = clone / "embeddings.py"
@@ -167,6 +170,7 @@ def test_embeddings_example_runs_with_stub_model(clone):
     assert [line[:4] for line in printed.splitlines()] == [b"1.00"] * 3
 
 
+@pytest.mark.long
 def test_word_count_of_several_files(tmp_path):
     (tmp_path / "a.txt").write_text("one two\nTwo THREE three\n")
     (tmp_path / "b.txt").write_text("three don't\r\n")
@@ -175,18 +179,21 @@ def test_word_count_of_several_files(tmp_path):
     )
 
 
+@pytest.mark.long
 def test_inverted_index_prints_requested_words(tmp_path):
     (tmp_path / "a.txt").write_text("sea\n\nland and Sea, sea\n")
     arguments = ("--file", "a.txt", "--word", "SEA", "--word", "sky")
     assert output("inverted_index", *arguments, cwd=tmp_path) == "sea: 1, 3\nsky: nowhere\n"
 
 
+@pytest.mark.long
 def test_log_summary_of_an_empty_log(tmp_path):
     (tmp_path / "empty.log").touch()
     first, *_ = output("log_summary", "--file", "empty.log", cwd=tmp_path).splitlines()
     assert first == "0 requests, 0 bytes sent, 0 lines not understood"
 
 
+@pytest.mark.long
 def test_sort_lines_of_several_files(tmp_path):
     (tmp_path / "a.txt").write_text("pear\nApple\n\nfig\n")
     (tmp_path / "b.txt").write_text("fig\napple\n")

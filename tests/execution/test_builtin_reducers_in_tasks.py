@@ -88,6 +88,7 @@ def spelt(results):
     return sorted((repr(key), repr(value)) for key, value in results.items())
 
 
+@pytest.mark.long
 @given(data=st.data())
 def test_random_job_matches_sequential_run(data):
     check_a_job(*data.draw(st.sampled_from(CASES)), data)

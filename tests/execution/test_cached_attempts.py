@@ -129,6 +129,7 @@ def test_only_uncached_records_are_mapped_regardless_of_task_boundaries(runs):
             assert sum(out.counts.records_reused for out in made) == len(stored)
 
 
+@pytest.mark.long
 def test_long_task_caches_partial_outputs_and_reads_its_file_once(tmp_path, monkeypatch):
     path = tmp_path / "lines.txt"
     path.write_text("".join(f"{number:03999}\n" for number in range(600)))

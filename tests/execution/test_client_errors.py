@@ -15,8 +15,6 @@ from map_reduce.execution.calls.backoff import choose_wait_s
 from map_reduce.execution.calls.outages import looks_like_outage
 from map_reduce.util.retry_after import is_throttled, read_http_status
 
-pytestmark = pytest.mark.long
-
 
 class Service(BaseHTTPRequestHandler):
     """Gives the answer that its server has been told."""
@@ -129,6 +127,7 @@ def fail_bedrock(service, status, code):
     return raised.value
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("status", "code", "is_throttling"),
     [
@@ -150,6 +149,7 @@ def test_boto3_errors_are_retried_and_throttling_is_recognised(
     assert looks_like_outage(error, None) == (status == 429)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_async", [False, True])
 def test_gemini_retry_delay_sets_the_wait(service, is_async):
     genai = pytest.importorskip("google.genai")

@@ -195,6 +195,7 @@ def compare(function, reduce, split, settings):
         assert sorted(on_columns[0]) == run_sequentially(function, reduce, split)
 
 
+@pytest.mark.long
 @given(TEXT_JOBS, REDUCERS, SETTINGS, st.sampled_from([16, 1 << 17]))
 def test_columnar_and_row_paths_agree_on_text_input(job, reduce, settings, piece_bytes):
     rows, text, function = job
@@ -225,6 +226,7 @@ ARROW_COLUMNS = [
 ]
 
 
+@pytest.mark.long
 @given(st.data(), fields_of("k", "o", "v"), REDUCERS, SETTINGS, st.booleans())
 def test_columnar_and_row_paths_agree_on_table_input(data, function, reduce, settings, is_parquet):
     pa, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
@@ -243,7 +245,6 @@ def test_columnar_and_row_paths_agree_on_table_input(data, function, reduce, set
         compare(function, reduce, split_of(here / "table", Rows("table", columns=used)), settings)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "reduce", [reducers.sum, reducers.mean, SUMMARY], ids=["sum", "mean", "all"]
 )

@@ -107,6 +107,7 @@ def result_of(step: Callable[..., Any], *given: Any) -> Any:
         return type(error)
 
 
+@pytest.mark.long
 @settings(deadline=None)
 @given(
     LISTS,
@@ -336,6 +337,7 @@ def test_appended_value_can_be_mutated_after_being_written_to_disk(tmp_path) -> 
     assert values[10] == [1]
 
 
+@pytest.mark.long
 def test_released_values_and_singletons_do_not_stay_in_memory(tmp_path) -> None:
     values = stored(tmp_path, [{"n": n, "log": logging.getLogger()} for n in range(400)])
     assert max(values, key=lambda value: value["n"])["n"] == 399

@@ -35,6 +35,7 @@ texts = st.text("ab", max_size=4)
 tuples = st.tuples(st.integers(0, 3), texts)
 
 
+@pytest.mark.long
 @given(
     st.one_of(*(st.lists(st.lists(keys, min_size=1, max_size=30)) for keys in (numbers, texts))),
     st.integers(1, 4),
@@ -127,6 +128,7 @@ plain = st.dictionaries(st.one_of(texts, texts, texts), st.integers(), max_size=
 any_keys = st.one_of(plain, st.dictionaries(st.one_of(texts, st.none()), st.integers()))
 
 
+@pytest.mark.long
 @given(st.lists(any_keys, min_size=1, max_size=12), st.integers(1, 4))
 def test_keys_of_another_type_do_not_change_the_merged_results(
     splits: list[dict[Any, int]], every: int

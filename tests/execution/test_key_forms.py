@@ -57,6 +57,7 @@ print(partitions_of(hashes_of(keys, False), {PARTITIONS}))
 """
 
 
+@pytest.mark.long
 def test_partitions_are_the_same_in_every_process() -> None:
     seen = {in_child(_PARTITIONS_OF) for _ in range(3)}
     assert len(seen) == 1

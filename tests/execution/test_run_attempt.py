@@ -137,6 +137,7 @@ def test_attempt_reports_record_and_byte_counts(tmp_path: Path) -> None:
     assert reduced.counts.bytes_out == len(reduced.part.inline)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("unfrozen_heap")
 def test_gc_settings_are_restored_after_attempt() -> None:
     before = gc.get_threshold(), gc.get_freeze_count()
@@ -208,6 +209,7 @@ def _mapped(here: Path, text: str = "a b c d e f") -> tuple[Path, tuple[int, ...
     return path, outcome.sizes
 
 
+@pytest.mark.long
 def test_any_corrupted_byte_in_map_output_is_detected(tmp_path: Path) -> None:
     path, sizes = _mapped(tmp_path)
     good = path.read_bytes()
@@ -226,6 +228,7 @@ def test_any_corrupted_byte_in_map_output_is_detected(tmp_path: Path) -> None:
             assert output is None
 
 
+@pytest.mark.long
 def test_truncated_map_output_is_detected(tmp_path: Path) -> None:
     path, sizes = _mapped(tmp_path)
     good = path.read_bytes()

@@ -189,6 +189,7 @@ def check(found: list[Pairs], expected: Pairs, ordered: bool) -> None:
     assert len(met) == len(expected)
 
 
+@pytest.mark.long
 @given(
     records=inputs(),
     functions=jobs,

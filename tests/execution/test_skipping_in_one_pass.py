@@ -73,6 +73,7 @@ STEP = st.tuples(
 )
 
 
+@pytest.mark.long
 @given(st.lists(STEP, min_size=1, max_size=4), st.integers(0, 90), st.sampled_from([3, 20, 10**6]))
 def test_results_match_processing_each_record_separately(drawn, length, held_items_max):
     functions = [partial(change, f"step {at}", *step[1:]) for at, step in enumerate(drawn)]

@@ -23,6 +23,8 @@ from map_reduce.messages import MapOutput, MapWork
 from map_reduce.pickling import dumps
 from map_reduce.util.native import compiled
 
+pytestmark = pytest.mark.long
+
 if compiled is None:
     pytest.skip("installed without the compiled part", allow_module_level=True)
 
@@ -84,7 +86,6 @@ def test_results_and_order_are_identical_with_and_without_c_table(
 WORDS = ["a", "é", "漢字", "\udc80", "a word of more than sixteen bytes", "\0"]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("with_tables", ["map", "reduce"])
 def test_nodes_with_and_without_c_extension_exchange_map_outputs(monkeypatch, with_tables):
     functions = dumps((lambda number, pairs: pairs, adds := lambda key, values: sum(values), adds))

@@ -122,6 +122,7 @@ numbers = st.one_of(
 keys = st.sampled_from(["a", "b", 1, 1.0, True, None, float("nan"), (1, None), b"a"])
 
 
+@pytest.mark.long
 @given(
     splits=st.lists(st.lists(st.lists(st.tuples(keys, numbers), max_size=6)), max_size=4),
     partitions=st.integers(1, 3),
@@ -151,6 +152,7 @@ split_values = st.one_of(
 )
 
 
+@pytest.mark.long
 @given(splits=st.lists(split_values, min_size=1, max_size=5))
 @example([[2**63, -(2**63)], [0.1] * 10])
 @example([[2**63], [-(2**63)], [0.1] * 10])

@@ -162,6 +162,7 @@ def fails_at_threes(key, values):
 MAPS = [lists, lists, lists, yields, lazily, as_lists, some_as_lists, some_as_lists_lazily]
 
 
+@pytest.mark.long
 @given(data=st.data())
 def test_sorted_job_results_match_general_collector(data):
     keys = KEYS[data.draw(st.sampled_from([*PLAIN * 2, *KEYS]))]
@@ -185,6 +186,7 @@ def test_sorted_job_results_match_general_collector(data):
     assert run(*given, per_task) == expected
 
 
+@pytest.mark.long
 @given(data=st.data())
 def test_hash_partitioned_results_match_general_collector(data):
     keys = KEYS[data.draw(st.sampled_from([*PLAIN * 2, *KEYS]))]
@@ -208,6 +210,7 @@ def test_error_after_list_pairs_matches_general_collector():
     assert run(*given, UnboundedGauge, 1) == expected
 
 
+@pytest.mark.long
 @given(st.lists(st.lists(st.tuples(st.integers(0, 9), st.integers(0, 9)), max_size=9), max_size=4))
 def test_results_match_general_collector_when_spilling(records):
     splits = [[pairs, pairs] for pairs in records]

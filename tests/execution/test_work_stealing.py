@@ -144,6 +144,7 @@ def test_released_records_are_mapped_exactly_once_by_other_tasks(
     assert sum(outcome.counts.bytes_in for outcome in outcomes) == len(split.data)
 
 
+@pytest.mark.long
 @given(
     lines=st.lists(st.text("ab \n", max_size=9), max_size=12),
     piece=st.integers(1, 20),

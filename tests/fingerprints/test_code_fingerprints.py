@@ -132,7 +132,6 @@ CHANGES = {
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("case", CHANGES)
 def test_edit_that_can_change_output_is_detected_and_described(run, case):
     script, modules, named = CHANGES[case]
@@ -168,7 +167,6 @@ NO_CHANGES = {
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("case", NO_CHANGES)
 def test_an_edit_that_cannot_change_the_output_is_ignored(run, case):
     first, _, edited = variants(run, *NO_CHANGES[case])

@@ -15,6 +15,7 @@ SLOW = {"channel": 300, "certificate": 300, "pieces": 500}
 MEMORY_BYTES_MAX = 32 << 20
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("target", TARGETS)
 def test_decoders_handle_mutated_input_within_memory_limit(target: str) -> None:
     seeds = seeds_of(target)

@@ -98,7 +98,6 @@ def test_sentinel_object_keeps_its_identity(server: ServerInterface, way: Way) -
     assert way(server, lambda item: item is MISSING, [MISSING, Marker()]) == [True, False]
 
 
-@pytest.mark.long
 @each_way
 @pytest.mark.parametrize("kind", [ValueError, OSError])
 def test_failed_call_is_not_retried(server: ServerInterface, way: Way, kind: type) -> None:
@@ -109,7 +108,6 @@ def test_failed_call_is_not_retried(server: ServerInterface, way: Way, kind: typ
     assert called == [*range(31)]
 
 
-@pytest.mark.long
 @each_way
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, SystemExit])
 def test_exit_exceptions_propagate_unchanged(server: ServerInterface, way: Way, kind: type) -> None:
@@ -121,7 +119,6 @@ def test_exit_exceptions_propagate_unchanged(server: ServerInterface, way: Way, 
     assert way(server, abs, [-1]) == [1]
 
 
-@pytest.mark.long
 @each_way
 def test_function_can_start_nested_run(server: ServerInterface, way: Way) -> None:
     assert way(server, lambda n: way(server, abs, [n, -n]), [1, 2]) == [[1, 1], [2, 2]]

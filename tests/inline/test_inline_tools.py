@@ -95,7 +95,6 @@ def test_post_mortem_starts_in_raising_frame(server: ServerInterface, way: Way) 
     assert "(Pdb) 'item 0'" in shown.getvalue()
 
 
-@pytest.mark.long
 @each_way
 def test_cprofile_counts_the_calls(server: ServerInterface, way: Way) -> None:
     with cProfile.Profile() as profile:
@@ -103,7 +102,6 @@ def test_cprofile_counts_the_calls(server: ServerInterface, way: Way) -> None:
     assert pstats.Stats(profile).get_stats_profile().func_profiles["invert"].ncalls == "3"
 
 
-@pytest.mark.long
 @each_way
 def test_coverage_measures_function_lines(server: ServerInterface, way: Way) -> None:
     coverage = pytest.importorskip("coverage").Coverage(None, config_file=False, include=__file__)

@@ -52,6 +52,7 @@ def test_protocols_read_mrjob_line_format(name, line, pair):
     assert getattr(protocols, name)().read(line) == pair
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["JSONProtocol", "PickleProtocol", "ReprProtocol"])
 @given(pairs=st.lists(st.tuples(PLAIN, PLAIN), max_size=3))
 def test_written_pairs_are_read_back(name, pairs):

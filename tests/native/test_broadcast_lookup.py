@@ -52,6 +52,7 @@ def answers(mapping, key):
     return repr((found, mapping.get(key), mapping.get(key, "default"), key in mapping))
 
 
+@pytest.mark.long
 @given(st.dictionaries(keys, values), st.lists(st.one_of(keys, others)))
 @example({"": 1, 0: 2, "\0": 3, "a": 4, 97: 5}, ["\0\0", False, 0.0])
 def test_lookup_behaves_like_a_dict(results, asked):
@@ -86,6 +87,7 @@ def test_lookup_with_other_key_types_does_not_build_a_dict():
     assert not isinstance(held._contents, dict)
 
 
+@pytest.mark.long
 def test_large_lookup_finds_all_keys_without_false_positives():
     results = {key: number for number in range(50_000) for key in (number, f"key {number}" * 2)}
     held = arrived(pickles_of(results, 4096))

@@ -133,6 +133,7 @@ USES_OF_A_LINE = {
 }
 
 
+@pytest.mark.long
 @only_compiled
 @given(ascii_bytes, st.lists(st.sampled_from([*USES_OF_A_LINE]), min_size=1))
 @example(b"", ["drops"])
@@ -286,6 +287,7 @@ def test_append_pairs_stops_at_first_unsupported_pair(lists):
         assert list(map(repr, got.items())) == list(map(repr, expected.items()))
 
 
+@pytest.mark.long
 @only_compiled
 @given(lists_of_pairs, st.sampled_from([None, 1, 10]))
 def test_add_pairs_stops_at_first_unsupported_pair(lists, each):
@@ -471,6 +473,7 @@ def test_other_threads_run_during_long_iteration():
     thread.join()
 
 
+@pytest.mark.long
 @only_compiled
 @given(lists_of_pairs)
 def test_pairs_with_any_keys_are_unzipped_into_keys_and_values(lists):
@@ -599,6 +602,7 @@ def test_reference_counts_are_unchanged():
     assert [sys.getrefcount(thing) for thing in (key, value, big)] == held
 
 
+@pytest.mark.long
 @only_compiled
 def test_c_functions_leak_no_memory():
     import tracemalloc
@@ -708,6 +712,7 @@ def test_joined_concatenates_lists_and_returns_none_for_tuples():
     assert loops.joined([[1], (2,)]) is None
 
 
+@pytest.mark.long
 @only_compiled
 @pytest.mark.skipif(
     platform.libc_ver()[0] != "glibc" or "LD_PRELOAD" in os.environ,

@@ -152,6 +152,7 @@ def mod3(number):
     return number % 3
 
 
+@pytest.mark.long
 @given(st.lists(values, min_size=1, max_size=4))
 def test_loaded_values_match_pickle_loads(some_values):
     lists = (list(range(len(some_values))), [], some_values)
@@ -216,6 +217,7 @@ SEGMENTS = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lists", SEGMENTS)
 def test_corrupt_bytes_are_read_safely_without_leaking_memory(lists):
     good = loops.dump_lists(lists)

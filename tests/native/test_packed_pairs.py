@@ -122,7 +122,6 @@ def test_sort_order_matches_python(pairs):
     assert list(made) == [key for key, _ in expected]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("bits", [1, 7, 8, 9, 17, 40, 64])
 @pytest.mark.parametrize("form", [int, str, "{:b}".format])
 def test_large_sort_is_correct_for_keys_of_any_bit_width(bits, form):
@@ -332,7 +331,6 @@ def test_out_of_range_positions_are_rejected():
         made[1]
 
 
-@pytest.mark.long
 def test_pairs_leak_no_references_or_memory():
     key, value, big = "a key of its own", "a value that is long enough to be known again", 1 << 70
     before = [sys.getrefcount(thing) for thing in (key, value, big)]
@@ -361,6 +359,7 @@ def test_adjacent_keys_are_grouped_only_if_equal(keys):
     ]
 
 
+@pytest.mark.long
 @pytest.mark.posix  # the least size of a stack
 def test_sorting_strings_with_long_common_prefix_does_not_overflow_stack():
     keys = ["a" * 7 * times for times in range(1000, 0, -1)]

@@ -32,6 +32,7 @@ def scan_numbers(texts):
     return compiled.scan_lines((0, 1), 1, True, b"", data, 0)[0]
 
 
+@pytest.mark.long
 def test_float_parsing_matches_python():
     chance = random.Random(1)
     texts = ["9007199254740993.0", "9007199254740995.00", "4503599627370497.5", "5e-324", "-0e9"]
@@ -70,6 +71,7 @@ def damage(chance, text):
     return text
 
 
+@pytest.mark.long
 def test_accepted_json_line_gives_same_fields_as_json_module():
     chance, taken = random.Random(1), 0
     lines = [

@@ -117,6 +117,7 @@ lists_of_pairs = st.lists(
 )
 
 
+@pytest.mark.long
 @given(lists_of_pairs, st.booleans())
 @example([[("a", HIGH), ("b", 1), ("a", 1), ("c", 1)]], False)
 @example([[("a", LOW), ("a", -1)]], False)
@@ -128,6 +129,7 @@ def test_add_stops_at_first_unsupported_pair(lists, counts):
         assert len(table) == len(sums)
 
 
+@pytest.mark.long
 @given(lists_of_pairs, st.booleans())
 def test_add_from_iterator_matches_add_and_loses_no_pairs(lists, counts):
     for pairs in lists:
@@ -261,6 +263,7 @@ def test_an_error_from_comparing_keys_stops_filling_the_dict():
     assert [*results.values()] == [0, 1]
 
 
+@pytest.mark.long
 @given(lists_of_pairs, st.integers(1, 5))
 def test_grouping_keeps_all_values_in_order(lists, partitions):
     table, groups = new_table(counts=True), defaultdict(list)
@@ -281,7 +284,6 @@ def test_grouping_keeps_all_values_in_order(lists, partitions):
     assert len(values) == sum(counts)
 
 
-@pytest.mark.long
 def test_many_values_are_grouped_and_freed_on_clear():
     pairs = [(f"{number % 997:x}" * (1 + number % 9), number) for number in range(50_000)]
     table = new_table(counts=True)

@@ -15,8 +15,6 @@ from simulation.figures.static_ring import StaticRing, key_of
 from simulation.figures.table import Table
 from simulation.ring.settled import direct_transport
 
-pytestmark = pytest.mark.long
-
 COMMANDS = {
     "paths": "--members 8 16 --lookups 20",
     "lengths": "--members 16 --lists 2 --lookups 20",
@@ -31,6 +29,7 @@ COMMANDS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("claim", COMMANDS)
 def test_each_subcommand_prints_table_and_writes_csv(
     claim: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -43,6 +42,7 @@ def test_each_subcommand_prints_table_and_writes_csv(
     assert len(capsys.readouterr().out.splitlines()) == len(rows) + 1
 
 
+@pytest.mark.long
 def test_same_seed_produces_same_table(capsys: pytest.CaptureFixture[str]) -> None:
     flags = ["churn", *["--members", "6", "--seconds", "20", "--rates", "0.1", "--seed", "4"]]
     outputs = []

@@ -24,6 +24,7 @@ def test_a_former_name_resolves(module, name):
     assert found.__module__ == f"map_reduce.{FORMER_NAMES[module][name][0]}"
 
 
+@pytest.mark.long
 def test_former_names_resolve_after_importing_only_the_pickling_package():
     pickles = [reference(*entry) for entry in ENTRIES]
     code = f"import pickle, map_reduce.pickling\nfor data in {pickles!r}: pickle.loads(data)"

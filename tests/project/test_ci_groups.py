@@ -14,6 +14,7 @@ def list_test_files(folders: list[str]) -> set[Path]:
     return {path for folder in folders for path in (ROOT / folder).rglob("test_*.py")}
 
 
+@pytest.mark.long
 def test_every_test_file_is_in_exactly_one_group() -> None:
     command = ["bash", "-c", ". .ci/test_groups.sh; list_test_groups"]
     runs: Counter[Path] = Counter()

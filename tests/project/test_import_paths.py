@@ -187,6 +187,7 @@ def list_loggers(folder: Path) -> set[str]:
     return names
 
 
+@pytest.mark.long
 def test_logger_names_of_last_release_still_exist(released_code):
     released = list_loggers(released_code)
     assert {"map_reduce.ring.service", "map_reduce.client.handle"} <= released

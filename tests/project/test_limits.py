@@ -56,8 +56,6 @@ from map_reduce.scheduling.master.change_notifier import ChangeListeners
 from map_reduce.scheduling.master.long_poll import HOLDS_MAX, LongPolls
 from map_reduce.shipping.functions import FUNCTIONS_BYTES_MAX, pickle_functions
 
-pytestmark = pytest.mark.long
-
 PAGE = Path(__file__).parents[2] / "docs/reference/limits.md"
 ROWS = dict(re.findall(r"^\| (.+?) \| (.+?) \| ", PAGE.read_text(encoding="utf-8"), re.MULTILINE))
 TRANSPORT = inspect.signature(PyroTransport).parameters
@@ -152,6 +150,7 @@ def test_oversized_functions_are_rejected_before_copying() -> None:
         pickle_functions(Job(looks_up, first))
 
 
+@pytest.mark.long
 @pytest.mark.timeout(20)
 def test_oversized_file_list_is_rejected_before_job_starts(
     server: ServerInterface, monkeypatch: pytest.MonkeyPatch
@@ -164,6 +163,7 @@ def test_oversized_file_list_is_rejected_before_job_starts(
         server.startup(["a"], same, first)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(20)
 @pytest.mark.parametrize(
     ("line", "size"),
@@ -207,6 +207,7 @@ def test_archive_nesting_depth_is_limited(tmp_path: Path) -> None:
         read(path)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("made", "error"),
     [
@@ -230,6 +231,7 @@ def names_without_end(key: int, value: int) -> Iterator[tuple[int, int]]:
         yield 0, number
 
 
+@pytest.mark.long
 @pytest.mark.timeout(20)
 def test_counters_per_job_are_limited(server: ServerInterface) -> None:
     options = Options(memory_mb_max=128)
@@ -246,6 +248,7 @@ def in_use_at_most(mib: int) -> Iterator[None]:
     assert process.memory_info().rss - before < mib << 20
 
 
+@pytest.mark.long
 @pytest.mark.timeout(30)
 def test_open_connections_per_node_are_limited() -> None:
     most = TRANSPORT["request_handlers_max"].default
@@ -271,6 +274,7 @@ def test_long_polls_per_node_are_limited() -> None:
     assert [hold is not None for hold in held].count(True) == HOLDS_MAX
 
 
+@pytest.mark.long
 @pytest.mark.timeout(20)
 def test_membership_view_size_is_limited() -> None:
     view = MembershipView(Member(Address("node", 1), 1))

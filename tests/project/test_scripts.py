@@ -185,6 +185,7 @@ def test_broken_python_shim_is_skipped(clone: Path) -> None:
     assert result.stdout.strip() == ".".join(map(str, sys.version_info[:3]))
 
 
+@pytest.mark.long
 def test_prepared_environment_is_reused_until_metadata_changes(prepared: Path) -> None:
     """Neither pip nor a search for an interpreter: PATH has none, and there is no network."""
     assert lib(prepared, "prepare core").stderr == ""
@@ -236,6 +237,7 @@ def test_uv_uses_pip_sources_and_pip_is_the_fallback(clone: Path, uv_status: int
         assert not (clone / "pip-call").exists()
 
 
+@pytest.mark.long
 def test_venv_not_created_by_scripts_is_not_deleted(clone: Path) -> None:
     precious = clone / ".venv/precious.txt"
     precious.parent.mkdir()

@@ -7,6 +7,7 @@ import pytest
 from faults.soak_phase import PersistentCluster, full_disk
 
 
+@pytest.mark.long
 def test_nodes_use_given_data_folders(tmp_path):
     with PersistentCluster([tmp_path]) as cluster:
         assert [node.data_folder for node in cluster.nodes] == [tmp_path]

@@ -11,6 +11,8 @@ import pytest
 from loopback_only import loopback_only
 from manual_pages import ROOT, like_a_clone, run_python_blocks
 
+pytestmark = pytest.mark.long
+
 GUIDE = (ROOT / "docs/guides/call-a-web-service.md").read_text(encoding="utf-8")
 VOTES = Counter({"Tea on the train": 5})
 

@@ -67,7 +67,6 @@ HIDDEN = [".profile", "s/.config/d.csv"]
 METADATA = ["s/.DS_Store", "__MACOSX/s/b.csv", "s/._b.csv", "s/Thumbs.db", "Desktop.ini"]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("members", "expected"),
     [

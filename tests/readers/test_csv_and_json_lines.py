@@ -31,6 +31,7 @@ CELLS = st.lists(LETTERS, max_size=4).map("".join)
 TABLES = st.lists(st.tuples(CELLS, CELLS, CELLS), max_size=6)
 
 
+@pytest.mark.long
 @given(
     table=TABLES,
     separator=st.sampled_from([",", ";", "\t"]),
@@ -202,6 +203,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.long
 @given(values=st.lists(VALUES), ascii=st.booleans(), split_bytes=st.integers(1, 60))
 def test_json_lines_are_read_back_for_any_split_size(
     values: list[Any], ascii: bool, split_bytes: int

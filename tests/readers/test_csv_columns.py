@@ -109,7 +109,6 @@ def test_every_column_gets_a_unique_name(
     assert rows_of(tmp_path, text, **how) == [expected]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("text", "message"),
     [
@@ -130,7 +129,6 @@ def test_an_inch_mark_does_not_hide_escaped_quotes(tmp_path: Path) -> None:
     assert found == [{"a": '5"', "b": "x\\\\y"}, {"a": "6", "b": 'c:\\ "d"'}]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("separator", ["\t", ",", ";"])
 @pytest.mark.parametrize("header", [True, False])
 @pytest.mark.parametrize(
@@ -173,6 +171,7 @@ def test_row_broken_by_stray_quotes_suggests_disabling_quoting(tmp_path: Path) -
             rows_of(tmp_path, f'n,title\n"1,Help\n2,b\n{last}\n')
 
 
+@pytest.mark.long
 def test_a_job_warns_once_of_stray_quotes_deep_in_a_large_file(tmp_path: Path) -> None:
     path = tmp_path / "a.tsv"
     filler = f"1\t{'x' * 100}\n" * 12_000

@@ -295,7 +295,6 @@ TOO_LARGE = {
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("shape", TOO_LARGE)
 def test_workbooks_exceeding_size_limits_are_rejected(path, low_limits, shape):
     arguments, message = TOO_LARGE[shape]
@@ -303,6 +302,7 @@ def test_workbooks_exceeding_size_limits_are_rejected(path, low_limits, shape):
     assert_refused_in_little_memory(path, message)
 
 
+@pytest.mark.long
 def test_forged_zip_size_does_not_bypass_size_limit(path):
     save_xml(path, others={STYLES: "<a>" + " " * (20 << 20)})
     data = bytearray(path.read_bytes())
@@ -311,6 +311,7 @@ def test_forged_zip_size_does_not_bypass_size_limit(path):
     assert_refused_in_little_memory(path, "is damaged")
 
 
+@pytest.mark.long
 def test_large_workbook_with_normal_compression_ratio_is_read(path, low_limits):
     texts = [f"{number:x>300}" for number in range(4000)]
     save_xml(

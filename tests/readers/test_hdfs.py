@@ -73,6 +73,7 @@ def read(splits: tuple[Split, ...]) -> list[tuple[int, Any]]:
     return list(records_of((split, None) for split in splits))
 
 
+@pytest.mark.long
 def test_files_are_listed_split_and_read(hdfs: HdfsServer) -> None:
     hdfs.files = {"logs/a b.txt": TEXT, "logs/sub/c.txt": b"one\ntwo", "logs/.d.txt": b"x"}
     hdfs.files["sales.csv"] = b"city;amount\nRome;3\n"

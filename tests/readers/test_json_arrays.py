@@ -25,6 +25,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.long
 @example(items=[0, -1.5], indent=None, encoding="utf-8", read_bytes=6)
 @example(items=[0, 1e99], indent=None, encoding="utf-8", read_bytes=6)
 @given(

@@ -32,18 +32,21 @@ def read(text, kind=JsonArray, read_bytes=7, **arguments):
         return [value for _, value in records(kind(path, **arguments), path.parent)]
 
 
+@pytest.mark.long
 @given(st.lists(VALUES, max_size=4), OBJECTS, OBJECTS, INDENTS, READ_BYTES)
 def test_nested_array_is_selected_by_dotted_path(items, before, after, indent, read_bytes):
     text = json.dumps({**before, "data": {"rows": items, **after}, "z": after}, indent=indent)
     assert read(text, read_bytes=read_bytes, array="data.rows") == items
 
 
+@pytest.mark.long
 @given(st.lists(OBJECTS, min_size=1, max_size=4), SCALARS, INDENTS, READ_BYTES)
 def test_sole_array_of_objects_is_selected_automatically(items, scalar, indent, read_bytes):
     text = json.dumps({"box": [scalar], "rows": items, "errors": [], "n": scalar}, indent=indent)
     assert read(text, read_bytes=read_bytes) == items
 
 
+@pytest.mark.long
 @given(
     st.lists(OBJECTS, min_size=2, max_size=4),
     INDENTS,

@@ -32,6 +32,7 @@ def test_csv_spectrum_cases_give_expected_rows(tmp_path: Path) -> None:
         assert [row for _, row in records(Csv(path), tmp_path)] == expected, name
 
 
+@pytest.mark.long
 def test_json_test_suite_cases_match_json_module(tmp_path: Path) -> None:
     """An array is as valid as for Python, and each value is the same, as an item and as a line."""
     path = tmp_path / "a.json"

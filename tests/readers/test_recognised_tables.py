@@ -105,6 +105,7 @@ def test_random_tables_match_csv_module(save, tmp_path, monkeypatch, seed):
     assert [row for _, row in records(Csv(path), tmp_path)] == expected
 
 
+@pytest.mark.long
 def test_cp1252_is_detected_even_in_large_or_compressed_files(save):
     text = TABLE + ("x" * 99 + ",0\n") * 4000 + "Köln,1\n"
     assert sums(Csv(save(text, encoding="cp1252")))["Köln"] == 1
@@ -126,6 +127,7 @@ def test_corrupt_utf_8_or_unsupported_code_page_raises_encoding_error(save, rows
         sums(Csv(save(TABLE.encode() + rows)))
 
 
+@pytest.mark.long
 def test_file_mixing_cp1252_and_utf_8_raises_encoding_error(save):
     data = (TABLE + "Köln,1\n" + ("x" * 99 + ",0\n") * 4000).encode("cp1252") + "Köln,1\n".encode()
     with pytest.raises(InputEncodingError, match="mixes two encodings"):
@@ -220,7 +222,6 @@ def test_decimal_mark_is_detected_in_pipe_without_losing_rows(server, tmp_path, 
     assert server.startup(pipe, AMOUNTS, reducers.sum).result() == {"Rome": 1200.5 * repeats}
 
 
-@pytest.mark.long
 def test_ambiguous_decimal_mark_in_dataset_raises_map_error(server, save):
     dataset = server.dataset(Csv(save("city;amount\nRome;1.200\n")))
     with pytest.raises(MapError, match=r"can be 1\.2 or 1200"):
@@ -249,7 +250,6 @@ def test_cache_is_not_reused_for_different_decimal_mark(server, save, tmp_path, 
         assert job.result() == {"Rome": total}
 
 
-@pytest.mark.long
 def test_column_names_can_differ_in_case_between_files(server, save):
     files = Csv(save(TABLE, "a.csv"), save("CITY, Amount\nRome,1\n", "b.csv"))
 

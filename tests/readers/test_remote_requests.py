@@ -68,6 +68,7 @@ def read(begins_small: bool = False, skips: bool = False, **options) -> list[dic
     return [row for split in splits for batch in read_batches(split, None) for row in batch.values]
 
 
+@pytest.mark.long
 def test_small_row_groups_share_a_request():
     table = TABLE.append_column("a.b", pa.array([{"x": 1, "y": [2]}] * len(TABLE)))
     store(table, 400)
@@ -91,6 +92,7 @@ def test_request_size_is_limited(monkeypatch):
     assert max(Hub.sizes) <= 200_000
 
 
+@pytest.mark.long
 def test_huge_row_group_is_streamed_in_small_requests(monkeypatch):
     monkeypatch.setattr(rows, "RUN_BYTES_MAX", 500_000)
     monkeypatch.setattr(files, "REMOTE_BUFFER_BYTES", 20_000)

@@ -82,7 +82,6 @@ def test_csv_rows_match_csv_module_for_any_split_boundaries(tmp_path: Path, seed
     check_cuts(draw, path, data, Csv(path, encoding=encoding), expected)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(70))
 def test_bad_rows_do_not_depend_on_split_boundaries(tmp_path: Path, seed: int) -> None:
     draw = random.Random(seed)

@@ -74,7 +74,6 @@ def test_lines_match_source_text_for_any_encoding(
             assert line_records(path, encoding="cp1252") == expected
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("encoding", CUT)
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 def test_large_file_is_split_for_each_encoding_and_line_ending(

@@ -78,6 +78,7 @@ def test_suspicious_header_row_causes_warning(tmp_path, first_lines, message):
         warn_of_non_data_rows(describe_input(Csv(path, skip_lines=0)))
 
 
+@pytest.mark.long
 def test_columnar_and_row_paths_use_same_generated_names(tmp_path):
     (path := tmp_path / "a.csv").write_text(("n,,n,,n,\n" + "1,a,2,b,3,c\n" * 100) * 2)
     with ServerInterface(quiet=True) as server:

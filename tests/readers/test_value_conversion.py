@@ -73,6 +73,7 @@ def arrow_columns(pa, draw):
         yield pa.array([n if n is None else Decimal(f"{n}e-{kind.scale}") for n in unscaled], kind)
 
 
+@pytest.mark.long
 def test_columns_converted_via_strings_match_pyarrow(monkeypatch):
     pa = pytest.importorskip("pyarrow")
     from map_reduce.readers.tables import arrow_values

@@ -229,7 +229,6 @@ def test_data_from_mirror_with_different_content_is_not_used(web):
     assert read(submit(web.address("a"))) == LINES
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("names", "date"), [("c", DATE), ("cd", DATE), (range(999), DATE.replace("08:", "09:"))]
 )

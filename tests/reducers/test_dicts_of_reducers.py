@@ -64,6 +64,7 @@ def test_dict_has_combiner_only_if_all_reducers_have_one():
     assert reduce("k", parts) == one_by_one(COMBINING, values) | {"inner": inner}
 
 
+@pytest.mark.long
 def test_combined_values_are_reduced_correctly_from_disk(tmp_path):
     reducer = as_reducer(COMBINING)
     parts = [reducer.combine("k", [number, 0.5]) for number in range(2100)]

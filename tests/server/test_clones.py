@@ -16,8 +16,6 @@ from map_reduce.messages.records import Replica
 from map_reduce.server.node import Node
 from map_reduce.server.node_count import NodeCounter
 
-pytestmark = pytest.mark.long
-
 
 @pytest.fixture
 def ring(tmp_path):
@@ -28,6 +26,7 @@ def ring(tmp_path):
         yield ring
 
 
+@pytest.mark.long
 def test_clone_is_rejected_until_its_folder_is_emptied(ring, tmp_path):
     with pytest.raises(ConfigError) as raised:
         ring.add()
@@ -37,6 +36,7 @@ def test_clone_is_rejected_until_its_folder_is_emptied(ring, tmp_path):
     ring.add()
 
 
+@pytest.mark.long
 def test_node_can_restart_at_a_new_address(ring):
     former = ring.nodes[1]
     former.close()
@@ -47,6 +47,7 @@ def test_node_can_restart_at_a_new_address(ring):
     moved._reject_clone([former.peers.member, Member(moved.address, 1)])
 
 
+@pytest.mark.long
 def test_clone_in_the_ring_is_reported_and_stops(ring):
     original = ring.nodes[1]
     records = ring.access.records

@@ -27,8 +27,6 @@ from map_reduce.server.snapshot import Vitals
 from map_reduce.session import local_cluster
 from map_reduce.session.local_cluster import LocalCluster
 
-pytestmark = pytest.mark.long
-
 ROOT = Path(__file__).resolve().parents[2]
 METRIC = r"\b(?:map_reduce|process)_[a-z_]+"
 
@@ -126,6 +124,7 @@ def test_readiness_ignores_cluster_wide_problems(
     assert ask(server.address, "/ready").status == status
 
 
+@pytest.mark.long
 def test_endpoints_return_503_while_node_is_frozen(
     server: MonitoringServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

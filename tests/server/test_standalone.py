@@ -107,6 +107,7 @@ def test_standalone_transport_cannot_contact_other_nodes() -> None:
         StandaloneTransport().call(Address("other", 1), Request("", None, Ping()), 1.0)
 
 
+@pytest.mark.long
 def test_embedded_node_with_data_folder_accepts_input_on_nearly_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

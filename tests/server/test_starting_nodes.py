@@ -21,6 +21,8 @@ from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.node import Node
 from map_reduce.server.tokens import credentials
 
+pytestmark = pytest.mark.long
+
 ANYWHERE = Address("127.0.0.1", 0)
 
 Start = Callable[..., Node]
@@ -64,7 +66,6 @@ def test_joining_node_waits_for_seed_node_to_start(
         assert second.result(timeout=30).peers.cluster_id == first.peers.cluster_id
 
 
-@pytest.mark.long
 def test_node_creates_ring_if_seed_node_is_in_no_ring(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:

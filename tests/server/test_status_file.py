@@ -136,6 +136,7 @@ def test_dashboard_shows_jobs_of_scripts_without_cluster(
         shown.get_data("secrets")
 
 
+@pytest.mark.long
 def test_current_command_is_shell_quoted(monkeypatch: pytest.MonkeyPatch) -> None:
     main = sys.modules["__main__"]
     monkeypatch.setattr(main, "__spec__", None)
@@ -153,6 +154,7 @@ def test_current_command_is_shell_quoted(monkeypatch: pytest.MonkeyPatch) -> Non
     assert current_command() == ""
 
 
+@pytest.mark.long
 def test_short_script_leaves_status_file_for_open_dashboard(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -97,6 +97,7 @@ def test_reachable_ports_need_no_ssh_even_if_node_is_down(site):
     assert site.hosts() == []
 
 
+@pytest.mark.long
 def test_fallback_to_ssh_uses_one_login_for_both_ports(site, monkeypatch):
     client = site.connect("a", "b", is_required=False)
     reject_direct_connections(monkeypatch)
@@ -105,6 +106,7 @@ def test_fallback_to_ssh_uses_one_login_for_both_ports(site, monkeypatch):
     assert site.hosts() == ["a"]
 
 
+@pytest.mark.long
 def test_blocked_port_and_failing_ssh_raise_generic_unreachable_error(site, monkeypatch):
     client = site.connect("locked", "off", is_required=False)
     reject_direct_connections(monkeypatch)
@@ -119,18 +121,21 @@ def test_blocked_port_and_failing_ssh_raise_generic_unreachable_error(site, monk
     assert site.hosts().count("locked") == 1  # a server bans clients that insist
 
 
+@pytest.mark.long
 def test_failing_ssh_hosts_are_skipped(site):
     client = site.connect("off", "locked", "strict", "a", "b")
     assert client.call(site.node, PING_REQUEST, PATIENCE_S) == Done()
     assert [host for host, pid in site.logins() if is_running(pid)] == ["a"]
 
 
+@pytest.mark.long
 def test_hanging_login_is_killed_when_next_host_succeeds(site, monkeypatch):
     monkeypatch.setattr(tunnel_module, "NEXT_HOST_S", 0.1)
     site.connect("frozen", "a")
     assert [host for host, pid in site.logins() if is_running(pid)] == ["a"]
 
 
+@pytest.mark.long
 def test_next_host_is_used_if_ssh_exits(site):
     client = site.connect("a", "b")
     assert client.call(site.node, PING_REQUEST, PATIENCE_S) == Done()
@@ -141,6 +146,7 @@ def test_next_host_is_used_if_ssh_exits(site):
     assert site.hosts() == ["a", "b"]
 
 
+@pytest.mark.long
 def test_connection_refused_and_untrusted_certificate_are_detected_through_ssh(site):
     client = site.connect("a")
     with pytest.raises(NotListening):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 
+import pytest
 from waiting import eventually
 
 from map_reduce.client.server_interface import ServerInterface
@@ -82,6 +83,7 @@ def test_change_wakes_only_matching_listeners() -> None:
     assert not changes._waiting
 
 
+@pytest.mark.long
 def test_job_completion_wakes_listener_in_nodes_process() -> None:
     with ServerInterface(slots=1, quiet=True) as server:
         job = server.startup(

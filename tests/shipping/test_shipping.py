@@ -205,7 +205,6 @@ UNPICKLABLE = {
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("case", UNPICKLABLE)
 @pytest.mark.parametrize("role", ["map", "reduce", "combine"])
 def test_unpicklable_object_is_named_in_the_error(case, role):

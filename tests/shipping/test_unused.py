@@ -52,7 +52,6 @@ def test_unused_attributes_that_do_not_pickle_are_not_sent():
     assert vars(app).keys() == {"poller", "database", "extra"}
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("method", ["rows", "by_name"])
 def test_unpicklable_attribute_used_by_method_is_named_in_the_error(method):
     with pytest.raises(FunctionError, match=r"has the attribute 'database' \(sqlite3.Connection\)"):

@@ -13,8 +13,6 @@ from simulation.blocks.mutants import MUTANTS
 from simulation.blocks.plan import draw_plan
 from simulation.blocks.run import run_plan
 
-pytestmark = pytest.mark.long
-
 DIGEST = "c3bf9539a34a7f4067ee485de0477607"
 """Of seed 1, on every Python. A change of the protocol or of the simulator changes it."""
 
@@ -35,10 +33,12 @@ def test_regression_seeds_pass(seed, capsys):
     assert main(["--seed", str(seed)]) == 0, capsys.readouterr().out
 
 
+@pytest.mark.long
 def test_sampled_seeds_pass(capsys):
     assert main(["--seeds", "25"]) == 0, capsys.readouterr().out
 
 
+@pytest.mark.long
 def test_uploads_survive_relay_node_death_and_deletion_of_another_job():
     outcomes = [run_plan(draw_plan(seed, uploads=True)) for seed in (*range(12), 27)]
     assert not [outcome.violation for outcome in outcomes if outcome.violation]
@@ -46,6 +46,7 @@ def test_uploads_survive_relay_node_death_and_deletion_of_another_job():
         assert any(outcome.work[event] for outcome in outcomes)
 
 
+@pytest.mark.long
 def test_same_seed_gives_same_run_across_processes():
     outcome = run_plan(draw_plan(1))
     assert outcome.violation is None
@@ -93,6 +94,7 @@ def test_no_block_is_lost_when_two_of_three_holders_die_simultaneously(deaths):
     assert outcome.work["reads done"] == 12
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("deaths", [[0, 1, 2, 3], [4, 3, 2, 1]])
 def test_no_block_is_lost_when_four_of_five_holders_die_in_sequence(deaths):
     outcome = run_plan(plan_deaths(2, deaths, apart_s=REPAIR_S))
@@ -100,6 +102,7 @@ def test_no_block_is_lost_when_four_of_five_holders_die_in_sequence(deaths):
     assert outcome.work["reads done"] == 12
 
 
+@pytest.mark.long
 def test_block_is_lost_only_if_all_holders_are_lost():
     assert blocks_lost(run_plan(plan_deaths(1, [0, 1, 2], holders=3))) == 1
     assert blocks_lost(run_plan(plan_deaths(1, [0, 1, 2], holders=3, data_folders=True))) == 0
@@ -107,6 +110,7 @@ def test_block_is_lost_only_if_all_holders_are_lost():
     assert blocks_lost(run_plan(plan_deaths(1, [0, 1, 2, 3, 4]))) >= 1
 
 
+@pytest.mark.long
 def test_failure_prints_reproduction_command(capsys):
     assert main(["--mutant", "acknowledge-one-copy", "--seed", "0"]) == 1
     printed = capsys.readouterr().out

@@ -9,8 +9,6 @@ from simulation.jobs.plan import with_cancels, with_overload, with_restarts
 from simulation.jobs.run import CheckedRun
 from simulation.jobs.work import SyntheticWork, carry_out
 
-pytestmark = pytest.mark.long
-
 FOUND_BY = {
     "reduce-before-the-ledger": 3,
     "tell-the-end-at-once": 0,
@@ -31,22 +29,26 @@ RARE = {"any-master-may-take-a-report"}
 """Mutants that thousands of seeds did not show: ``tests/scheduling`` has tests of their rules."""
 
 
+@pytest.mark.long
 def test_jobs_are_correct_despite_node_deaths_and_cancellations():
     outcomes = [carry_out(with_cancels(generate_plan(seed))) for seed in range(16)]
     assert [outcome.violation for outcome in outcomes] == [None] * 16
     assert sum(outcome.takeovers for outcome in outcomes) >= 3
 
 
+@pytest.mark.long
 def test_jobs_are_correct_when_nodes_restart_with_their_disks():
     outcomes = [carry_out(with_restarts(generate_plan(seed))) for seed in range(8)]
     assert [outcome.violation for outcome in outcomes] == [None] * 8
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [0, 1, 3])
 def test_job_finishes_on_overloaded_nodes(seed):
     assert carry_out(with_overload(generate_plan(seed))).violation is None
 
 
+@pytest.mark.long
 def test_consecutive_master_failures_do_not_slow_down_takeover():
     acts = tuple(JobFault(at_s * 1_000_000, "vanish", (-1,)) for at_s in (2, 6))
     run = CheckedRun(JobPlan(1, True, 5, 1, 60, True, 0.0, 0.0, acts), SyntheticWork())
@@ -57,6 +59,7 @@ def test_consecutive_master_failures_do_not_slow_down_takeover():
     assert epochs == [2, 3]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("heavy", [False, True])
 @pytest.mark.parametrize("down_s", [{0: 1, 1: 1.5, 2: 3}, {2: 1}], ids=["all", "not the master"])
 def test_restarted_nodes_reuse_their_map_outputs(down_s, heavy):
@@ -74,6 +77,7 @@ def test_restarted_nodes_reuse_their_map_outputs(down_s, heavy):
     assert figures.repeated >= len(down_s)
 
 
+@pytest.mark.long
 def test_repeating_map_task_after_takeover_is_not_a_violation():
     run = CheckedRun(with_cancels(generate_plan(1798319814)), SyntheticWork())
     assert run.run().violation is None

@@ -62,7 +62,6 @@ MUTANTS = {
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("owner", "name", "mutant", "rule", "seed"), MUTANTS.values(), ids=MUTANTS)
 def test_simulator_detects_mutants(monkeypatch, owner, name, mutant, rule, seed):
     monkeypatch.setattr(owner, name, mutant)

@@ -10,8 +10,6 @@ from simulation.records.mutants import MUTANTS
 from simulation.records.plan import draw_plan
 from simulation.records.run import run_plan
 
-pytestmark = pytest.mark.long
-
 DIGEST = "34cd8cd60db1cb1b58274d404dbef133"
 """Of seed 1, on every Python. A change of the protocol or of the simulator changes it."""
 
@@ -27,11 +25,13 @@ def test_regression_seeds_pass(seed, capsys):
     assert main(["--seed", str(seed)]) == 0, capsys.readouterr().out
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first", range(0, 60, 20))
 def test_sampled_seeds_pass(first, capsys):
     assert main(["--seed", str(first), "--seeds", "20"]) == 0, capsys.readouterr().out
 
 
+@pytest.mark.long
 def test_same_seed_gives_same_run_across_processes():
     outcome = run_plan(draw_plan(1))
     assert outcome.violation is None
@@ -56,6 +56,7 @@ def test_tracing_does_not_change_a_run():
     assert run_plan(draw_plan(1), readable=True).digest == DIGEST
 
 
+@pytest.mark.long
 def test_different_seed_gives_different_run():
     assert run_plan(draw_plan(2)).digest != DIGEST
 
@@ -76,6 +77,7 @@ def users_can_see(name, seeds):
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["new-majority-only", "current-successors", "blind-retry"])
 def test_quorum_mutants_are_detectable_from_client_histories(name):
     assert users_can_see(name, range(SEEDS_MAX))

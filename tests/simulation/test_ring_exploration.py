@@ -10,8 +10,6 @@ from simulation.ring.explore import explore
 from simulation.ring.small_ring import SmallRing, SmallState
 from simulation.ring.world import in_ring_order
 
-pytestmark = pytest.mark.long
-
 
 def test_three_member_ring_keeps_invariants_and_heals_in_every_state() -> None:
     findings = explore(SmallRing(in_ring_order(3), 2), 10_000, healing=True)
@@ -26,11 +24,13 @@ def test_three_member_ring_with_one_successor_keeps_invariants() -> None:
     assert findings.exhausted
 
 
+@pytest.mark.long
 def test_four_member_ring_keeps_invariants_in_explored_states() -> None:
     findings = explore(SmallRing(in_ring_order(4), 2), 3_000)
     assert findings.wrong == []
 
 
+@pytest.mark.long
 def test_ring_heals_after_late_replies_and_false_failure_detections() -> None:
     late = SmallRing(in_ring_order(3), 2, late_replies=True)
     assert explore(late, 1_000, healing=True).wrong == []
@@ -65,6 +65,7 @@ def test_exploration_detects_mutants(kind: type[RingMember], by_asking: bool, fo
     assert found in wrong
 
 
+@pytest.mark.long
 def test_exploration_detects_mutant_whose_ring_never_heals() -> None:
     ring = SmallRing(
         in_ring_order(4),

@@ -15,8 +15,6 @@ from simulation.ring.plan import RingRunSettings, draw_plan
 from simulation.ring.run import run_plan
 from simulation.verdict import Verdict
 
-pytestmark = pytest.mark.long
-
 TRACES = {True: "19f229b42b70c9ae43b5dda92d9eaa38", False: "018a8f0942b347c2a2df661ba293c5bd"}
 """Of seed 7: equal on every version of Python."""
 
@@ -53,11 +51,13 @@ def run(settings: RingRunSettings, kind: type[RingMember] = RingMember) -> Verdi
     return run_plan(settings, draw_plan(settings), kind=kind)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("settings", REGRESSIONS, ids=lambda s: f"seed {s.seed}")
 def test_regression_seeds_pass(settings: RingRunSettings) -> None:
     assert run(settings).violation is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("accurate", [True, False])
 @pytest.mark.parametrize("members", [3, 6, 9])
 def test_sampled_seeds_pass(members: int, accurate: bool) -> None:
@@ -72,10 +72,12 @@ def test_same_seed_gives_same_trace_on_every_python_version(accurate: bool) -> N
     assert run(settings).digest == run(settings).digest == TRACES[accurate]
 
 
+@pytest.mark.long
 def test_different_seeds_give_different_traces() -> None:
     assert len({run(RingRunSettings(seed, members=3, seconds=10)).digest for seed in range(4)}) == 4
 
 
+@pytest.mark.long
 def test_trace_is_independent_of_hash_seed() -> None:
     flags = [
         "--seed",
@@ -119,6 +121,7 @@ def test_simulator_detects_mutants(kind: type[RingMember], settings: RingRunSett
     assert run(settings, kind).violation is not None
 
 
+@pytest.mark.long
 def test_failure_prints_reproduction_command(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -142,6 +145,7 @@ def test_multi_seed_run_prints_summary(capsys: pytest.CaptureFixture[str]) -> No
     assert "2 runs, 0 failed" in capsys.readouterr().out
 
 
+@pytest.mark.long
 def test_no_new_seed_starts_after_time_limit(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "1000000", "--minutes", "0"]) == 0
     assert capsys.readouterr().out.startswith("1 runs")

@@ -6,6 +6,7 @@ import logging
 import tempfile
 from pathlib import Path
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -81,6 +82,7 @@ def perform(one, step):
     return None if kind == "delete_prefix" else answer
 
 
+@pytest.mark.long
 @given(st.lists(steps, max_size=25))
 @settings(max_examples=150, deadline=None)
 def test_simulated_store_behaves_like_real_store(steps):

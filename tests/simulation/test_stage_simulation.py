@@ -6,6 +6,8 @@ from map_reduce.dht.blocks import anti_entropy, transfer
 from simulation import stages
 from simulation.blocks import judge
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2, 4))]
@@ -17,7 +19,6 @@ def test_node_losses_cause_no_lost_items_or_stage_reruns(seed):
     assert verdict.work["nodes lost"] == sum(plan.losses)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("module", "seed"), [(transfer, 0), (anti_entropy, 3)], ids=["stored", "repaired"]
 )

@@ -6,16 +6,16 @@ from map_reduce.scheduling.master.registry import MasterRegistry
 from simulation.jobs.mutants import mutated
 from simulation.together import draw_plan, main, run_plan
 
+pytestmark = pytest.mark.long
+
 TAKEN_OVER = 4
 """A seed under which a master is lost."""
 
 
-@pytest.mark.long
 def test_jobs_are_correct_on_fully_simulated_nodes(capsys):
     assert main(["--seed", "0", "--seeds", "6"]) == 0, capsys.readouterr().out
 
 
-@pytest.mark.long
 def test_simulator_is_deterministic_and_detects_missing_takeover():
     first, again = (run_plan(draw_plan(TAKEN_OVER)) for _ in range(2))
     assert first.violation is None

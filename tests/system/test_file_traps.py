@@ -21,8 +21,6 @@ from map_reduce.readers.storage.local import open_file
 from map_reduce.system import IS_WINDOWS
 from map_reduce.util.scratch import ScratchFolder
 
-pytestmark = pytest.mark.long
-
 ROWS = [{"city": city, "name": city * 2} for city in ("Köln", "東京", "Inc.")]
 
 
@@ -44,6 +42,7 @@ class Created:
         return getattr(self._status, name)
 
 
+@pytest.mark.long
 def test_cache_detects_change_with_same_size_and_timestamps(server, tmp_path, monkeypatch):
     fstat, path = os.fstat, tmp_path / "in.txt"
     monkeypatch.setattr(os, "fstat", lambda descriptor: Created(fstat(descriptor)))
@@ -102,6 +101,7 @@ def deep(tmp_path, short_paths_only):
     return tmp_path.joinpath(*["ä b" * 30] * 3)
 
 
+@pytest.mark.long
 def test_all_save_modes_work_with_long_unicode_paths(server, deep):
     for mode in ("error", "overwrite", "append"):
         saved = server.read(ROWS).save(deep / "out.csv", mode=mode)
@@ -111,6 +111,7 @@ def test_all_save_modes_work_with_long_unicode_paths(server, deep):
     assert server.read(Csv(deep / "on*.csv")).collect() == ROWS
 
 
+@pytest.mark.long
 def test_partitioned_parquet_works_with_long_paths(server, deep):
     pytest.importorskip("pyarrow")
     server.read(ROWS).save(deep / "out.parquet", partition_by="city")

@@ -226,7 +226,6 @@ def test_idle_worker_count_respects_open_files_limit(hard, expected, monkeypatch
 
 
 @pytest.mark.skipif(not IS_WINDOWS, reason="only Windows has such folders")
-@pytest.mark.long
 def test_workers_inherit_add_dll_directory_paths(run, tmp_path):
     body = """
 import ctypes, shutil, _bz2

@@ -17,8 +17,6 @@ from map_reduce import Csv, Files, ServerInterface, origin, reducers
 from map_reduce.errors import InputMissingError
 from map_reduce.testing import run_under_chaos, sequential, simulate
 
-pytestmark = pytest.mark.long
-
 
 def describe(key: Any, value: Any) -> Iterator[tuple[str, Any]]:
     yield "records", (key, str(value), tuple(origin()))
@@ -37,6 +35,7 @@ def check(server: ServerInterface, data: Any) -> None:
     assert server.startup(data, describe, reducers.collect).result(60) == found
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", SAMPLES)
 def test_testing_tools_accept_every_file_kind(
     server: ServerInterface, tmp_path: Path, kind: str
@@ -46,6 +45,7 @@ def test_testing_tools_accept_every_file_kind(
     check(server, SAMPLES[kind].files(path))
 
 
+@pytest.mark.long
 def test_testing_tools_accept_paths_globs_and_collections(
     server: ServerInterface, tmp_path: Path
 ) -> None:
@@ -60,6 +60,7 @@ def test_testing_tools_accept_paths_globs_and_collections(
         check(server, data)
 
 
+@pytest.mark.long
 def test_testing_tools_accept_jobs_and_datasets(
     server: ServerInterface, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -125,6 +125,7 @@ def test_counters_that_differ_are_reported():
         simulate(LINES, uneven, total, seeds=range(9))
 
 
+@pytest.mark.long
 def test_the_smallest_failing_set_of_faults_is_reported():
     plans = [plan for plan in map(generate_plan, range(0, 60, 3)) if plan.submitted and plan.acts]
     with mutated("nobody-takes-over"), pytest.raises(AssertionError) as raised:
@@ -160,6 +161,7 @@ def test_unpicklable_function_raises_clear_error():
         simulate(["a"], lambda n, x: [(lock.locked(), 1)], total)
 
 
+@pytest.mark.long
 def test_duplicate_attempt_does_not_touch_other_attempts_files():
     simulated = simulate([1e16, *[1] * 39], by_one_key, added, seeds=[20920])
     assert simulated.result == {"a": 1e16}

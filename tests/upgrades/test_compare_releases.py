@@ -21,6 +21,7 @@ def test_the_changelog_names_each_accepted_difference(accepted):
     assert accepted.words in " ".join(section.split())
 
 
+@pytest.mark.long
 def test_generated_program_is_deterministic_and_compiles():
     for seed in range(200):
         assert draw_program(seed) == draw_program(seed)
@@ -34,6 +35,7 @@ def test_programs_generated_in_ci_cover_key_features(step):
     assert any(step in program and '"id": list(range(0))' not in program for program in programs)
 
 
+@pytest.mark.long
 def test_comparison_fails_in_clone_without_release_commit(tmp_path, monkeypatch):
     monkeypatch.delenv(SHARED_FOLDER_VARIABLE, raising=False)
     subprocess.run(["git", "init", "--quiet", "--bare", tmp_path], check=True)

@@ -7,6 +7,8 @@ import pytest
 
 from map_reduce.util.gc_pause import MANY_OBJECTS, USES_PER_COLLECTION, gc_paused
 
+pytestmark = pytest.mark.long
+
 
 class Knot:
     def __init__(self):

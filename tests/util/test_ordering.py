@@ -179,7 +179,6 @@ def nested(depth, leaf):
     return leaf
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("depth", [30, 500, 5000])
 def test_deeply_nested_values_are_compared_in_one_pass(depth):
     """Passes at each level are 2 ** 30, and recursion ends at 1,000."""

@@ -14,10 +14,7 @@ from map_reduce.shipping.installed_imports import find_requested_modules, reques
 from map_reduce.shipping.modules import UsedModules
 from map_reduce.system import processes
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.skipif(not processes.HAS_FORK_SERVER, reason="none on this system"),
-]
+pytestmark = pytest.mark.skipif(not processes.HAS_FORK_SERVER, reason="none on this system")
 
 FAKE_SDK = """
 import multiprocessing, os, string, time
@@ -92,6 +89,7 @@ def run_script(script: str, folder: Path) -> None:
     subprocess.check_call([sys.executable, "script.py"], cwd=folder, env=os.environ | variables)
 
 
+@pytest.mark.long
 def test_embedded_job_can_configure_package_that_earlier_job_preloaded(tmp_path: Path) -> None:
     script = f"""
 with ServerInterface("embedded", slots=1, quiet=True) as server:
@@ -103,6 +101,7 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
     run_script(script, tmp_path)
 
 
+@pytest.mark.long
 def test_cluster_job_can_configure_package_that_earlier_job_preloaded(tmp_path: Path) -> None:
     script = f"""
 with (
@@ -116,6 +115,7 @@ with (
     run_script(script, tmp_path)
 
 
+@pytest.mark.long
 def test_pool_preloads_package_unless_initializer_can_configure_it(tmp_path: Path) -> None:
     script = """
 with Pool(1) as pool:
@@ -128,6 +128,7 @@ with Pool(1, get_mode, [0]) as pool:
     run_script(script, tmp_path)
 
 
+@pytest.mark.long
 def test_package_ignores_variable_that_is_set_after_pool_creation(tmp_path: Path) -> None:
     script = """
 for initializer in (None, get_mode):
@@ -139,6 +140,7 @@ for initializer in (None, get_mode):
     run_script(script, tmp_path)
 
 
+@pytest.mark.long
 def test_script_patch_of_other_module_is_applied_before_import(tmp_path: Path) -> None:
     script = """
 string.digits = "patched"
@@ -148,6 +150,7 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
     run_script(script, tmp_path)
 
 
+@pytest.mark.long
 def test_worker_imports_package_itself_if_import_starts_thread(tmp_path: Path) -> None:
     script = """
 with open(openai.__file__, "a") as file:

@@ -2,7 +2,6 @@
 
 from collections import Counter
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -75,7 +74,6 @@ def test_slots_are_shared_by_priority():
     assert 1.8 < counts["two"] / counts["one"] < 2.2
 
 
-@pytest.mark.long
 def test_jobs_on_one_slot_get_equal_time_not_equal_task_counts():
     slots = Slots(1)
     slots.add("quick", 5000)

@@ -109,7 +109,6 @@ def _use(worker: Worker) -> int:
     return int(worker.used_bytes)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("workers", "limit_mb", "gib_per_s", "late_s"),
     [
@@ -206,6 +205,7 @@ def start() -> Iterator[Start]:
         process.communicate(b"\n")
 
 
+@pytest.mark.long
 def test_largest_worker_is_determined_including_its_children(start: Start) -> None:
     script, small, large = start(90, "script"), start(1), start(30)
     assert find_largest_worker([small, large], [script, small, large]).pid == large

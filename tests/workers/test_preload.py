@@ -38,10 +38,7 @@ from map_reduce.workers.interface import JobKey
 from map_reduce.workers.launch import LaunchSettings
 from map_reduce.workers.pool import forkserver_client, spawner
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.skipif(not processes.HAS_FORK_SERVER, reason="none on this system"),
-]
+pytestmark = pytest.mark.skipif(not processes.HAS_FORK_SERVER, reason="none on this system")
 
 
 def make_preloadable(monkeypatch: pytest.MonkeyPatch, *names: str) -> None:
@@ -49,6 +46,7 @@ def make_preloadable(monkeypatch: pytest.MonkeyPatch, *names: str) -> None:
         monkeypatch.setattr(module, "PRELOADABLE_MODULES", module.PRELOADABLE_MODULES | {*names})
 
 
+@pytest.mark.long
 def test_fork_server_preloads_packages_only_after_two_jobs(scratch: Path) -> None:
     drawn: list[Any] = []
     was_ahead: list[bool] = []
@@ -74,6 +72,7 @@ def test_fork_server_preloads_packages_only_after_two_jobs(scratch: Path) -> Non
         assert len(set(numbers)) == len(drawn)  # a fork that begins with packages has its own seeds
 
 
+@pytest.mark.long
 def test_preloaded_packages_do_not_count_against_memory_limit(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -105,6 +104,7 @@ def test_preloaded_packages_do_not_count_against_memory_limit(
         assert "MemoryError" in str(outcome_of_filling(300))
 
 
+@pytest.mark.long
 def test_cluster_jobs_share_preloaded_packages_only_if_imports_match(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -150,6 +150,7 @@ def test_cluster_jobs_share_preloaded_packages_only_if_imports_match(
         assert not is_ahead(b"two", "2")
 
 
+@pytest.mark.long
 def test_first_job_imports_slow_packages_once_for_all_workers(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -173,6 +174,7 @@ def test_first_job_imports_slow_packages_once_for_all_workers(
             assert [result_of(end.outcome()) for end in ends] == [{"is ahead": [is_ahead]}] * 2
 
 
+@pytest.mark.long
 def test_package_of_loop_items_is_preloaded() -> None:
     script = (
         "import os, map_reduce\n"
@@ -234,6 +236,7 @@ def test_repeated_jobs_preload_only_listed_modules(scratch: Path, in_script: boo
         assert [*server.modules] == ["numpy", "numpy.random"]
 
 
+@pytest.mark.long
 def test_failed_preload_does_not_break_later_patched_import(
     scratch: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -275,6 +278,7 @@ def packages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(tmp_path)
 
 
+@pytest.mark.long
 def test_fork_server_preloads_more_packages_only_while_it_has_no_workers(
     scratch: Path, packages: None
 ) -> None:
@@ -288,6 +292,7 @@ def test_fork_server_preloads_more_packages_only_while_it_has_no_workers(
         assert importers_of(pool, "third") not in ([server.pid], [None])
 
 
+@pytest.mark.long
 def test_unlisted_package_of_a_job_is_not_preloaded(
     scratch: Path, tmp_path: Path, packages: None
 ) -> None:
@@ -298,6 +303,7 @@ def test_unlisted_package_of_a_job_is_not_preloaded(
     assert unlisted is None
 
 
+@pytest.mark.long
 def test_job_does_not_wait_for_preloading_of_unrelated_packages(
     scratch: Path, packages: None
 ) -> None:
@@ -306,6 +312,7 @@ def test_job_does_not_wait_for_preloading_of_unrelated_packages(
         assert importers_of(pool, "first") != [None]
 
 
+@pytest.mark.long
 def test_parquet_packages_are_preloaded_for_workers_that_save_parquet(tmp_path: Path) -> None:
     parquet = pytest.importorskip("pyarrow.parquet")
 
@@ -317,6 +324,7 @@ def test_parquet_packages_are_preloaded_for_workers_that_save_parquet(tmp_path: 
     assert parquet.read_table(tmp_path / "a.parquet").to_pydict() == {"is ahead": [True, True]}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("action", ["pipeline", "job"])
 def test_pyarrow_is_preloaded_for_first_workers_that_read_a_table(tmp_path: Path, action) -> None:
     pa = pytest.importorskip("pyarrow")

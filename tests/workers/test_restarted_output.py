@@ -7,12 +7,14 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import pytest
 from worker_orders import files_in, order, start
 
 from map_reduce.messages import MapOutput, MapWork, Skipping
 from map_reduce.workers.pool.pool import ProcessWorkerPool
 
 
+@pytest.mark.long
 def test_restarted_attempt_deletes_partial_output_file(
     pool: ProcessWorkerPool, scratch: Path
 ) -> None:

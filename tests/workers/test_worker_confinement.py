@@ -18,7 +18,6 @@ from map_reduce.workers.interpreter import without_secrets
 if os.name == "posix":
     import resource
 
-pytestmark = pytest.mark.long
 
 SECRETS = {
     "MAP_REDUCE_TOKEN_FILE": "/home/a/token",
@@ -51,6 +50,7 @@ def _environment(index: int, item: Any) -> Any:
     return [(name, 1) for name in os.environ]
 
 
+@pytest.mark.long
 def test_user_code_does_not_see_secret_variables(
     scratch: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -72,6 +72,7 @@ def _descriptors(index: int, item: Any) -> Any:
             continue  # that of the listing itself
 
 
+@pytest.mark.long
 @pytest.mark.linux
 def test_user_code_does_not_inherit_file_descriptors_of_node(scratch: Path, tmp_path: Path) -> None:
     secret = tmp_path / "secret"
@@ -111,6 +112,7 @@ def _open_much(index: int, item: Any) -> Any:
     return [(len(kept), 1)]
 
 
+@pytest.mark.long
 @pytest.mark.posix
 def test_resource_limits_are_enforced_and_reported(scratch: Path, tmp_path: Path) -> None:
     with process_pool(scratch, limits=Limits(open_files_max=100, file_mb_max=1)) as pool:
@@ -125,6 +127,7 @@ def test_resource_limits_are_enforced_and_reported(scratch: Path, tmp_path: Path
         assert run(pool, _limits, ["x"]) == seen
 
 
+@pytest.mark.long
 @pytest.mark.posix
 def test_zero_open_files_limit_keeps_system_limit(scratch: Path) -> None:
     with process_pool(scratch, limits=Limits(open_files_max=0)) as pool:

@@ -185,7 +185,6 @@ def forms_with_marks(number: int, forms: list[str]) -> list[tuple[str, Any]]:
     ]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("column", "expected", "form"),
     [

@@ -111,6 +111,7 @@ def outcome(make_table, *arguments):
     return table.schema, repr(table.to_pydict()), chunks, warn.mock_calls
 
 
+@pytest.mark.long
 @given(batches(), st.sampled_from([None, None, ["x", "y"]]), st.sampled_from([UNKNOWN, KNOWN]))
 @example(tasks({"a": 1}, {"a": 0.5}, {"A": True}, {}), None, UNKNOWN)
 @example(tasks({"a": 1, "b": 2}, {"a": "x", "b": 3}), ["x", "y"], UNKNOWN)

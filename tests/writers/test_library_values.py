@@ -46,6 +46,7 @@ def test_torch_tensor_is_written_like_numpy_array(shape, dtype):
     assert cells_to_array([tensor]).to_pylist() == [tensor.tolist()]
 
 
+@pytest.mark.long
 def test_a_sqlalchemy_row_loses_no_column():
     engine = pytest.importorskip("sqlalchemy").create_engine("sqlite://")
     with engine.connect() as connection:

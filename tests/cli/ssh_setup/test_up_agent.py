@@ -51,6 +51,7 @@ def test_new_agent_terminates_previous_agent_on_same_host_only(connect):
         earlier.request("a", "try_ports", targets=[])
 
 
+@pytest.mark.long
 def test_stopping_node_is_awaited_and_not_reported_as_running(connect):
     first = connect()
     folder = Path(first.facts["a"].folder)

@@ -14,7 +14,6 @@ from map_reduce.cli.ssh_setup.agent import KERNEL_SOURCES, describe_platform, un
 from map_reduce.cli.ssh_setup.hosts import HostError
 from map_reduce.cli.ssh_setup.planning import HostPlatform
 
-pytestmark = pytest.mark.long
 pytest.importorskip("pip")
 
 HERE = HostPlatform(*describe_platform())
@@ -69,6 +68,7 @@ def test_pinning_one_package_does_not_upgrade_others(build, tmp_path):
     assert note.startswith("left is 2 for the hosts but 1 on this machine;")
 
 
+@pytest.mark.long
 def test_dependency_on_this_library_is_never_fetched_from_index(build, tmp_path):
     write_wheel(tmp_path, "mine", 1, "map-reduce[lz4]")
     write_wheel(tmp_path, "lz4", 99)
@@ -85,11 +85,13 @@ def test_changed_local_package_creates_new_release(build, tmp_path):
     assert names[0] != names[1]
 
 
+@pytest.mark.long
 def test_nonexistent_package_is_named_in_error(build):
     with pytest.raises(HostError, match=r"nowhere.*correct the requirements"):
         build("nowhere")
 
 
+@pytest.mark.long
 def test_environment_markers_are_evaluated_for_target_hosts(build, tmp_path):
     there, here = "platform_machine == 'other'", "platform_machine != 'other'"
     write_wheel(tmp_path, "model", 1, f"driver; {there}", f"apple; {here}")
@@ -170,6 +172,7 @@ def laptop(tmp_path, monkeypatch):
     return laptop
 
 
+@pytest.mark.long
 def test_package_scope_selects_which_packages_are_sent(laptop):
     laptop.install("openpyxl", "xml", "unused; extra == 'more'", "old; python_version < '3'")
     laptop.install("xml", "openpyxl")
@@ -236,6 +239,7 @@ def test_dependency_needed_only_on_hosts_is_fetched_or_reported(laptop, tmp_path
     assert choose().chosen.keys() == {"lz4", "driver", "tool"}
 
 
+@pytest.mark.long
 def test_release_name_is_computed_from_package_contents(laptop, monkeypatch):
     monkeypatch.delattr(release, "_write_wheel")
     names = []
@@ -245,6 +249,7 @@ def test_release_name_is_computed_from_package_contents(laptop, monkeypatch):
     assert names[0] == names[1] != names[2]
 
 
+@pytest.mark.long
 def test_package_scripts_and_data_files_work_on_host(laptop, tmp_path):
     code = "import sys; print(open(sys.prefix + '/share/word').read())"
     files = {"../../../bin/tool": f"#!/laptop/python\n{code}", "../../../share/word": "hello"}

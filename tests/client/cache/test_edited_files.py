@@ -13,8 +13,6 @@ from map_reduce.client.inputs.stable.path_items import PROBES, PathFinder
 from map_reduce.client.loops import windows
 from map_reduce.errors import MapReduceWarning
 
-pytestmark = pytest.mark.long
-
 CACHED = Options(cache=True)
 
 
@@ -88,6 +86,7 @@ def run(server, request):
     return lambda function, items: list_reported(RUNS[request.param], server, function, items)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make_item", [Path, lambda path: (str(path), "label")])
 def test_each_stale_rerun_names_first_edited_file(run, paths, make_item):
     items = [*map(make_item, paths)]
@@ -99,6 +98,7 @@ def test_each_stale_rerun_names_first_edited_file(run, paths, make_item):
     assert run(read, items) == ["10.txt"]
 
 
+@pytest.mark.long
 def test_items_with_modification_times_do_not_warn(run, paths):
     for text in "2", "33":
         paths[3].write_text(text)
@@ -113,6 +113,7 @@ def test_function_that_writes_its_file_does_not_warn(run, paths):
         append(paths[1])
 
 
+@pytest.mark.long
 def test_edited_function_does_not_warn(run, paths):
     run(read, paths[:1])
     paths[0].write_text("2")
@@ -120,6 +121,7 @@ def test_edited_function_does_not_warn(run, paths):
         assert run(lambda path: -read(path), paths[:1]) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("form", ["loop with calls", "calls"])
 def test_call_result_is_reported_after_its_item_has_moved(server, paths, form):
     list_reported(RUNS[form], server, read, paths[1:])
@@ -128,6 +130,7 @@ def test_call_result_is_reported_after_its_item_has_moved(server, paths, form):
     assert list_reported(RUNS[form], server, read, paths) == ["5.txt"]
 
 
+@pytest.mark.long
 def test_repaired_file_of_failed_call_is_not_reported(server, paths):
     collect = steps(server, paths).map(read, retry=1, default=0).collect
     paths[2].write_text("damaged")
@@ -137,6 +140,7 @@ def test_repaired_file_of_failed_call_is_not_reported(server, paths):
     assert list_reported(collect) == ["5.txt"]
 
 
+@pytest.mark.long
 def test_declared_files_do_not_warn(server, paths):
     options = Options(cache=Cache(files=paths))
     for text in "1", "2", "1":
@@ -144,6 +148,7 @@ def test_declared_files_do_not_warn(server, paths):
         assert list_reported(list, server.map(read, paths, options=options)) == []
 
 
+@pytest.mark.long
 def test_loop_with_several_windows_warns_once(server, paths, monkeypatch):
     monkeypatch.setattr(windows, "FIRST_ITEMS", 2)
     list_reported(RUNS["loop"], server, read, (str(path) for path in paths))

@@ -5,6 +5,7 @@ import os
 import pytest
 
 
+@pytest.mark.long
 def test_each_future_has_its_own_result_or_error(server):
     with server.executor() as pool:
         futures = [pool.submit(int, text, base=16) for text in ("a", "x", "ff")]
@@ -35,12 +36,14 @@ def joblib(server):
         yield joblib
 
 
+@pytest.mark.long
 def test_joblib_runs_calls_in_workers_and_preserves_order(joblib):
     results = joblib.Parallel()(joblib.delayed(lambda n: (n, os.getpid()))(n) for n in range(200))
     assert [n for n, _ in results] == [*range(200)]
     assert os.getpid() not in {pid for _, pid in results}
 
 
+@pytest.mark.long
 def test_joblib_reraises_exception_from_call(joblib):
     with pytest.raises(ValueError, match="invalid literal"):
         joblib.Parallel()(joblib.delayed(int)(text) for text in "1x3")

@@ -18,7 +18,7 @@ from waiting import eventually, hang, take_time
 from map_reduce import ServerInterface
 from map_reduce.session.local_cluster import LocalCluster
 
-pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 
 WAIT_S = 30
 MORE_THAN_ARE_SENT = 12
@@ -64,6 +64,7 @@ def decline(text):
     raise Declined(text)
 
 
+@pytest.mark.long
 def test_submit_passes_arguments_and_keywords_of_any_name(pool):
     assert isinstance(pool, futures.Executor)
     future = pool.submit(dict, [("a", 1)], fn=2, self=3)
@@ -71,6 +72,7 @@ def test_submit_passes_arguments_and_keywords_of_any_name(pool):
     assert pool.submit(os.getpid).result(WAIT_S) != os.getpid()
 
 
+@pytest.mark.long
 def test_map_preserves_order_and_raises_at_failing_item(pool):
     assert list(pool.map(pow, range(500), [2] * 600, chunksize=7)) == [n * n for n in range(500)]
     results = pool.map(operator.truediv, [1, 1, 1], [2, 0, 4])
@@ -133,6 +135,7 @@ def test_executor_works_with_asyncio_run_in_executor(pool):
     assert asyncio.run(main()) == [0, 1, 2]
 
 
+@pytest.mark.long
 def test_shutdown_waits_for_all_calls_and_rejects_new_ones(new_pool):
     with new_pool() as pool:
         submitted = [pool.submit(abs, -n) for n in range(50)]
@@ -142,6 +145,7 @@ def test_shutdown_waits_for_all_calls_and_rejects_new_ones(new_pool):
     pool.shutdown()
 
 
+@pytest.mark.long
 def test_shutdown_with_cancel_futures_cancels_queued_calls(new_pool, gate):
     pool = new_pool()
     pool.submit(abs, 1).result(WAIT_S)
@@ -181,6 +185,7 @@ def measure_too():
     return measure()
 
 
+@pytest.mark.long
 def test_single_worker_runs_calls_sequentially_in_submit_order(new_pool, pool):
     assert pool._max_workers == 2
     with new_pool(1) as single:
@@ -206,12 +211,14 @@ def count_factors():
     return len(factors)
 
 
+@pytest.mark.long
 def test_initializer_runs_once_per_process_and_applies_to_all_functions(new_pool):
     with new_pool(2, FORK, add_factors, (3, 4)) as pool:
         assert [*pool.map(list_factors, range(20))] == [[3, 4]] * 20
         assert pool.submit(count_factors).result(WAIT_S) == 2
 
 
+@pytest.mark.long
 def test_failing_initializer_breaks_the_pool(new_pool, gate):
     with new_pool(1, initializer=decline_after, initargs=(gate.path,)) as pool:
         submitted = [pool.submit(abs, 1) for _ in range(MORE_THAN_ARE_SENT)]
@@ -226,6 +233,7 @@ def decline_after(path):
     decline("no")
 
 
+@pytest.mark.long
 def test_worker_is_replaced_after_max_tasks_per_child(new_pool, pool):
     needs_python(pool, (3, 11))
     with new_pool(1, SPAWN, max_tasks_per_child=2) as pool:
@@ -248,6 +256,7 @@ class ExitsOnArrival:
         return sys.exit, (1,)
 
 
+@pytest.mark.long
 def test_call_that_kills_its_worker_sets_exception_on_future(new_pool):
     with new_pool() as pool:
         assert pool.submit(ExitsOnArrival).exception(WAIT_S) is not None
@@ -260,6 +269,7 @@ def begin_and_hang(path):
     hang()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["terminate_workers", "kill_workers"])
 def test_terminating_or_killing_workers_fails_running_call(new_pool, gate, method):
     with new_pool() as pool:

@@ -46,6 +46,7 @@ def run(tmp_path):
     return run
 
 
+@pytest.mark.long
 def test_pool_methods_return_same_results_as_multiprocessing_pool(pool):
     assert pool._processes == len(pool._pool) == 2
     assert pool.map(len, [(1, 2), ()], 1) == [2, 0]
@@ -110,6 +111,7 @@ def test_close_lets_pending_work_finish_and_join_waits_for_callbacks(pool, gate)
     assert called == [True]
 
 
+@pytest.mark.long
 def test_imap_reads_only_a_few_large_items_ahead(pool):
     numbers = itertools.count()
     items = ((number, bytes(2 << 20)) for number in numbers)

@@ -36,6 +36,7 @@ def pack_calls(server, *functions):
     return [packer.pack((function, (), {}))[1] for function in functions]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "create",
     [
@@ -64,7 +65,6 @@ def test_secret_in_large_global_is_reported_to_workers(server, script, monkeypat
     assert "SERVICE_API_KEY" in dict(needs.shared[0].secrets)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("setup", "expression"),
     [

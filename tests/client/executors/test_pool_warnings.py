@@ -80,6 +80,7 @@ def test_delivered_errors_and_user_exceptions_do_not_warn(server, recorded):
     assert list_warnings(recorded) == []
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("error")
 def test_warnings_as_errors_are_printed_and_results_still_finish(server, shared_array, capsys):
     with server.pool() as pool:

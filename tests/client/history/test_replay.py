@@ -16,6 +16,8 @@ from map_reduce.client.history.listing import past_jobs
 from map_reduce.client.history.sources import open_script_history
 from map_reduce.errors import ConfigError, JobError, MapError, ReduceError
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 60.0
 SEEN: list[str] = []
 
@@ -44,7 +46,6 @@ def test_replay_reruns_failed_map_call_in_current_process() -> None:
             job.replay(2)
 
 
-@pytest.mark.long
 def test_replay_command_uses_stored_functions(tmp_path: Path) -> None:
     (tmp_path / "jobs.py").write_text(
         "def numbers(number, line):\n    return [('sum', int(line))]\n"

@@ -73,6 +73,7 @@ def shrink(patch, piece_bytes, read_bytes):
     patch.setattr(line_counts, "BYTES_PER_THREAD_MIN", piece_bytes)
 
 
+@pytest.mark.long
 @given(
     contents=st.lists(CONTENTS, min_size=1, max_size=3),
     piece_bytes=st.integers(1, 40),

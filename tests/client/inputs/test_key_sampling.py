@@ -64,6 +64,7 @@ def test_fewer_items_are_sampled_if_items_are_large(monkeypatch):
     assert len(pairs) >= 5
 
 
+@pytest.mark.long
 def test_lines_are_sampled_evenly_across_files(tmp_path):
     large, small = tmp_path / "large.txt", tmp_path / "small.txt"
     large.write_text("".join(f"line {n:07}\r\n" for n in range(300_000)))
@@ -81,6 +82,7 @@ def test_lines_are_sampled_evenly_across_files(tmp_path):
             assert abs(number - int(line[5:])) < 3000  # about
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("files", [1, 8])
 def test_larger_text_input_is_sampled_at_more_offsets(files, tmp_path, monkeypatch):
     """Or else a sorted input would have partitions that grow with it."""

@@ -43,6 +43,7 @@ def numbered_lines(text: str) -> list[tuple[int, str]]:
     return list(enumerate([*lines, last] if last else lines))
 
 
+@pytest.mark.long
 @given(
     texts=st.lists(TEXTS, min_size=1, max_size=9),
     encoding=st.sampled_from(ENCODINGS),

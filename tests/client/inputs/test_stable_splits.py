@@ -469,7 +469,6 @@ def test_contents_of_iterator_items_affect_digest():
     assert digests([iter([1])]) != digests([iter([2])])
 
 
-@pytest.mark.long
 def test_appended_rows_change_only_the_last_chunk():
     pa = pytest.importorskip("pyarrow")
     before, after = (digests(pa.table({"n": range(count)})) for count in (100, 200))

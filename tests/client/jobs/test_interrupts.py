@@ -95,6 +95,7 @@ def test_ctrl_c_cancels_job_and_frees_all_workers_for_next_job(
     assert [job.result(WAIT_S) for job in again] == [{0: 1}, {0: 1}]
 
 
+@pytest.mark.long
 def test_ctrl_c_also_cancels_other_running_jobs(
     server: ServerInterface, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -104,6 +105,7 @@ def test_ctrl_c_also_cancels_other_running_jobs(
     assert [job.state for job in jobs] == ["cancelled", "cancelled"]
 
 
+@pytest.mark.long
 def test_ctrl_c_while_reading_input_reports_job_as_not_started(
     server: ServerInterface, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -119,6 +121,7 @@ def test_ctrl_c_while_reading_input_reports_job_as_not_started(
     assert server.jobs() == []
 
 
+@pytest.mark.long
 def test_ctrl_c_inside_with_block_reports_cancelled_jobs(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -146,6 +149,7 @@ def test_interrupt_during_cleanup_stops_waiting_but_cleanup_finishes() -> None:
     assert done.wait(WAIT_S)
 
 
+@pytest.mark.long
 def test_an_unfinished_job_causes_a_warning_at_close(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

@@ -14,6 +14,7 @@ parquet = pytest.importorskip("pyarrow.parquet")
 RECORD = [("a", "i4"), ("b", "f8")]
 
 
+@pytest.mark.long
 def test_arrays_round_trip_unchanged_and_writable(server):
     arrays = [np.array(3.0), np.zeros((0, 3)), np.arange(12).reshape(3, 4)[:, ::2], np.ones(40_000)]
     arrays += [np.array([[1, None]]), np.array([(1, 2.0)], RECORD)]

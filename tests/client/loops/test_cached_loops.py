@@ -46,6 +46,7 @@ def sent(monkeypatch):
     return numbers
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [list, iter])
 def test_only_uncached_items_are_sent_to_workers(server, cached, sent, kind):
     first = [*server.map(ask, kind(range(0, 600, 2)), concurrency=4, options=cached)]
@@ -93,6 +94,7 @@ def test_equal_items_that_share_a_cached_result_warn(server, cached):
             assert [*server.map(ask, [Decimal(1)] * 2, retry=1, options=cached)] == stored * 2
 
 
+@pytest.mark.long
 def test_second_loop_reuses_results_of_loop_that_is_still_open(server, cached):
     results = server.map(ask, "abc", retry=1, options=cached)
     first = [*itertools.islice(results, 3)]
@@ -121,6 +123,7 @@ def test_changed_limits_warn_once_before_any_call(server, cached, is_loop, befor
     assert run(before) == first
 
 
+@pytest.mark.long
 def test_long_loop_with_duplicate_items_suggests_dedupe_once(server, cached, monkeypatch):
     monkeypatch.setattr(loop_cache, "WATCHED_ITEMS", 4)
     with pytest.warns(MapReduceWarning) as caught:
@@ -231,6 +234,7 @@ def test_result_is_cached_under_item_contents_at_call_time(server, cached):
     assert [*server.map(sum, items, concurrency=8, options=cached)] == [*range(200)]
 
 
+@pytest.mark.long
 def test_equal_items_share_one_call_and_each_has_a_copy(server, sent, monkeypatch):
     monkeypatch.setattr(equal_items, "MEMORY_BYTES_MAX", 1)
     items = itertools.islice(itertools.cycle("abc"), 3000)

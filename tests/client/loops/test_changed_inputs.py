@@ -12,6 +12,7 @@ from map_reduce.errors import MapReduceWarning
 COUNT = 60
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [list, set, deque, dict.fromkeys])
 def test_processed_items_can_be_removed_from_input_during_loop(server, kind):
     todo = kind(range(COUNT))

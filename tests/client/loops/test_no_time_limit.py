@@ -8,6 +8,8 @@ import pytest
 
 from map_reduce import Options
 
+pytestmark = pytest.mark.long
+
 
 def test_async_calls_accept_infinite_timeout(server):
     async def double(n):
@@ -17,7 +19,6 @@ def test_async_calls_accept_infinite_timeout(server):
     assert numbers.map(double, concurrency=2).collect() == [2]
 
 
-@pytest.mark.long
 def test_run_command_accepts_infinite_task_timeout(tmp_path):
     (tmp_path / "in.txt").write_text("a\n")
     flags = [tmp_path / "in.txt", "--mapper", "cat", "--task-timeout", "inf"]

@@ -18,6 +18,7 @@ from map_reduce.client.progress import format_percent_done
 from map_reduce.errors import JobCancelledError, JobLostError, MapError, MapReduceWarning
 
 
+@pytest.mark.long
 def test_loop_over_unsized_input_shows_no_completion_percentage(server):
     results = server.map(abs, count())
     next(results)
@@ -27,6 +28,7 @@ def test_loop_over_unsized_input_shows_no_completion_percentage(server):
     results.close()
 
 
+@pytest.mark.long
 def test_loop_appears_in_dashboard_and_can_be_cancelled(server, gate):
     wait = gate.waiter()
     results = server.map(lambda n: n < 1 or wait(), range(2))
@@ -60,6 +62,7 @@ def test_the_explanation_of_a_loop_lists_its_steps(server, limits):
     assert steps[1].name.startswith("map(float) at test_open_loops.py:")
 
 
+@pytest.mark.long
 def test_history_records_final_state_of_each_loop(server):
     eventually(lambda: not server.jobs())
     known = {job.id for job in server.history()}
@@ -110,6 +113,7 @@ def test_script_that_only_runs_loops_does_not_import_cluster_modules():
     }
 
 
+@pytest.mark.long
 def test_iterating_after_server_close_raises_with_hint(gate, capfd):
     wait = gate.waiter()
 

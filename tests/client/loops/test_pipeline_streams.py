@@ -15,6 +15,7 @@ def waiting_at(number, gate):
     return lambda item: wait() if item == number else item
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("get", [iter, lambda steps: steps.start()], ids=["pipeline", "handle"])
 def test_iteration_yields_results_before_last_item_finishes(server, gate, get):
     got = []
@@ -24,6 +25,7 @@ def test_iteration_yields_results_before_last_item_finishes(server, gate, get):
     assert got == [*range(39), True]
 
 
+@pytest.mark.long
 def test_unordered_stream_is_not_blocked_by_slow_item(server, gate):
     items = server.read(range(9)).map(waiting_at(0, gate)).stream(ordered=False)
     assert sorted(next(items) for _ in range(8)) == list(range(1, 9))
@@ -31,6 +33,7 @@ def test_unordered_stream_is_not_blocked_by_slow_item(server, gate):
     assert list(items) == [True]
 
 
+@pytest.mark.long
 def test_breaking_out_of_pipeline_iteration_cancels_run(server, gate):
     for _ in server.read(range(9)).map(waiting_at(8, gate)):
         break
@@ -53,6 +56,7 @@ def test_stream_timeout_raises_and_run_continues(server, gate):
     assert list(handle) == [True]
 
 
+@pytest.mark.long
 def test_error_for_bad_line_is_raised_after_preceding_results(server, tmp_path):
     path = tmp_path / "numbers.txt"
     path.write_text("".join(f"{number}\n" for number in [*range(5000), "x", 1, "y"]))
@@ -62,6 +66,7 @@ def test_error_for_bad_line_is_raised_after_preceding_results(server, tmp_path):
     assert got == list(range(5000))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("door", ["pipeline", "file", "map"])
 def test_unpicklable_result_raises_after_preceding_results(server, tmp_path, door):
     def convert(item):
@@ -76,6 +81,7 @@ def test_unpicklable_result_raises_after_preceding_results(server, tmp_path, doo
     assert got == list(range(2345))
 
 
+@pytest.mark.long
 def test_batch_error_is_raised_after_preceding_complete_batches(server):
     got = []
     with pytest.raises(MapError):

@@ -49,6 +49,7 @@ def results_before(error, results):
     return got, caught.value
 
 
+@pytest.mark.long
 @each_way
 def test_results_are_yielded_in_input_order(server, way):
     assert list(server.map(lambda n: n * n, range(3000), **way)) == [n * n for n in range(3000)]
@@ -135,6 +136,7 @@ def test_unordered_results_are_yielded_as_they_complete(server, gate):
     assert sorted(got[:-1]) == list(range(1, 100))
 
 
+@pytest.mark.long
 @each_way
 def test_error_is_raised_after_results_of_preceding_items(server, way):
     got, error = results_before(
@@ -144,6 +146,7 @@ def test_error_is_raised_after_results_of_preceding_items(server, way):
     assert "at item 700" in str(error)
 
 
+@pytest.mark.long
 def test_error_of_earliest_item_is_raised_even_if_later_item_fails_first(server, gate):
     wait, path = gate.waiter(), gate.path
 

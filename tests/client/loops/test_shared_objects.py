@@ -53,6 +53,7 @@ def check_refused(server, shared, use, words):
         list(server.map(lambda _: use(shared), [0]))
 
 
+@pytest.mark.long
 def test_manager_proxies_work_in_workers(server, manager):
     progress, lock, total = manager.Queue(), manager.Lock(), manager.Value("i", 0)
     done, names, nested = manager.Event(), manager.Namespace(), manager.dict(seen=manager.list())

@@ -41,6 +41,7 @@ def own_server():
         yield server
 
 
+@pytest.mark.long
 def test_close_warns_once_of_the_calls_that_it_cancels(own_server, capsys):
     future = own_server.executor().submit(hang)
     with pytest.warns(MapReduceWarning, match="cancelled calls"):
@@ -49,6 +50,7 @@ def test_close_warns_once_of_the_calls_that_it_cancels(own_server, capsys):
     assert "has not finished" not in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_close_is_silent_after_the_last_result(own_server, recwarn):
     executor = own_server.executor()
     assert executor.submit(abs, -1).result() == 1
@@ -56,6 +58,7 @@ def test_close_is_silent_after_the_last_result(own_server, recwarn):
     assert not recwarn.list
 
 
+@pytest.mark.long
 def test_close_is_silent_during_an_exception(own_server):
     own_server.executor().submit(hang)
     with pytest.raises(KeyError), closing(own_server):
@@ -111,6 +114,7 @@ def test_close_warns_once_about_each_unfinished_run(own_server, capsys, start, w
     del kept
 
 
+@pytest.mark.long
 def test_close_reports_id_of_job_that_it_stops(own_server, capsys):
     job = own_server.read([1]).map(lambda _: hang()).start()
     own_server.close()

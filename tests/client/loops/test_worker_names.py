@@ -2,12 +2,14 @@
 
 import os
 
+import pytest
 from waiting import eventually
 
 from map_reduce import ServerInterface
 from map_reduce.errors import WorkerDiedError
 
 
+@pytest.mark.long
 def test_replacement_worker_reuses_name_of_crashed_worker(tmp_path_factory):
     def meet(folder):
         import multiprocessing

@@ -39,6 +39,7 @@ def embed(read, tmp_path):
     return build
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -61,6 +62,7 @@ def test_bad_items_in_same_batch_count_once_toward_limit(embed, arguments):
     assert step.take(40) == good[:40]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("dedupe", [False, True])
 def test_percentage_limit_counts_items_not_batches(embed, dedupe):
     assert len(embed([1, 20, 40], "skip:5%", dedupe=dedupe).collect()) == 61
@@ -68,6 +70,7 @@ def test_percentage_limit_counts_items_not_batches(embed, dedupe):
         embed([1, 2, 20, 40], "skip:5%", dedupe=dedupe).collect()
 
 
+@pytest.mark.long
 def test_a_second_run_sends_only_the_bad_item(embed, sent):
     first = embed([21], cache=True).collect()
     assert len(first) == 63

@@ -14,6 +14,7 @@ def sales(read, tmp_path):
     return read(Csv(tmp_path / "sales.csv"))
 
 
+@pytest.mark.long
 def test_fields_map_yields_key_value_pairs(sales):
     prices = maps.fields("city", number="price")
     for pairs in (sales.map(prices), sales.flat_map(prices)):

@@ -35,7 +35,6 @@ def test_async_map_filter_flat_map_and_map_batches_return_expected_items(read):
     assert steps.collect() == [(number, 8) for number in (0, 0, 2, 2, 4, 4, 6, 6)]
 
 
-@pytest.mark.long
 def test_explain_shows_a_stage_for_each_step_and_calls_nothing(read, calls):
     ask = calls.noting("ask")
     steps = read([1]).map(ask, concurrency=5, rate="600/min").map_batches(ask, 4, retry=2)
@@ -68,7 +67,6 @@ def test_function_is_called_once_per_item(read, calls, finish, expected):
     assert calls.count("ask") == 6
 
 
-@pytest.mark.long
 def test_take_processes_only_the_items_that_it_returns(read, calls):
     first, second = calls.noting("first"), calls.noting("second")
     steps = read(itertools.count()).map(first, concurrency=50).map(str).map(second, retry=2)
@@ -139,7 +137,6 @@ def test_skipped_bad_record_does_not_shrink_later_batches(tmp_path):
         assert numbers.map_batches(lambda batch: [batch], 4, retry=2).collect() == [[1, 2, 3]]
 
 
-@pytest.mark.long
 def test_invalid_call_limits_are_rejected_when_step_is_defined(read):
     items = read([1])
     for write, kind, message in [

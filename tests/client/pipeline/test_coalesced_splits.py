@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from map_reduce import ServerInterface
 from map_reduce.client.inputs.files import text_splits
 from map_reduce.client.jobs import submission
 from map_reduce.scheduling.runner import fetch
 
 
+@pytest.mark.long
 def test_sort_is_stable_when_splits_are_coalesced(tmp_path, monkeypatch):
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX"):
         monkeypatch.setattr(text_splits, name, 20_000)

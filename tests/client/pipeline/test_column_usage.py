@@ -172,6 +172,7 @@ def test_closure_variable_is_not_analyzed_if_it_can_be_reassigned():
     }
 
 
+@pytest.mark.long
 def test_random_functions_return_same_result_for_pruned_rows():
     row, chance, pruned = dict(zip("abcde", range(1, 6), strict=True)), random.Random(1), 0
     forms = ["({}, {})", "{} if {} else 0", "{} and {}", "second({}, row), {}", "[{}, str({})]"]

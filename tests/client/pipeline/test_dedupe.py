@@ -162,7 +162,6 @@ def test_output_of_map_batches_can_be_deduplicated(server):
     assert server.read(WORDS).map_batches(list, 3).map(str, dedupe=True).collect() == WORDS
 
 
-@pytest.mark.long
 def test_non_boolean_dedupe_is_rejected(server):
     with pytest.raises(ConfigError, match="True or False"):
         server.read(WORDS).map(len, dedupe="yes")

@@ -53,7 +53,6 @@ def test_file_sizes_are_close_to_bytes_per_file(server, tmp_path, format):
         assert server.read(READERS[format.split(".")[0]](tmp_path / folder)).collect() == ROWS
 
 
-@pytest.mark.long
 def test_custom_header_counts_toward_bytes_per_file(server, tmp_path):
     header = ["a" * 300, "b"]
     paths = server.read(ROWS[:99]).save(tmp_path, "csv", header=header, bytes_per_file=1000)
@@ -80,13 +79,11 @@ def test_rows_per_file_applies_in_all_save_modes(server, tmp_path, partition_by,
     assert server.read(Parquet(tmp_path)).count() == 6000
 
 
-@pytest.mark.long
 def test_empty_result_is_saved_as_one_file(server, tmp_path):
     nothing = server.read([1]).filter(lambda _: False)
     assert count_rows(nothing.save(tmp_path, "parquet", rows_per_file=5)) == [0]
 
 
-@pytest.mark.long
 def test_invalid_or_unsupported_file_limits_are_rejected(server, tmp_path, monkeypatch):
     rows = server.read(ROWS[:5])
     with pytest.raises(ConfigError, match="rows_per_file needs a folder"):

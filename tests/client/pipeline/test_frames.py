@@ -126,7 +126,6 @@ def test_pairs_become_key_and_value_columns(read):
     ]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "make",
     [
@@ -160,7 +159,6 @@ def test_step_can_return_series_or_arrow_reader_but_not_lazy_frame(read):
         run(lambda frame: frame.lazy(), "polars")
 
 
-@pytest.mark.long
 def test_frames_and_rows_with_different_columns_are_saved_in_one_schema(read, tmp_path):
     def make(n):
         frames = [pl.DataFrame({"a": [1], "s": ["x"]}), pd.DataFrame({"b": [2], "a": [0.5]})]
@@ -173,19 +171,16 @@ def test_frames_and_rows_with_different_columns_are_saved_in_one_schema(read, tm
     assert steps.map_batches(same, format="arrow").collect() == expected
 
 
-@pytest.mark.long
 def test_frame_that_arrow_cannot_represent_falls_back_to_python_rows(read):
     steps = read([0]).flat_map(lambda _: pd.DataFrame({"a": [1, "x"]}))
     assert (steps.collect(), steps.count()) == ([{"a": 1}, {"a": "x"}], 2)
 
 
-@pytest.mark.long
 def test_one_branch_can_use_rows_while_another_uses_frames(read, table):
     rows = read(table)
     assert rows.map_batches(same, format="arrow").concat(rows).collect() == ROWS * 2
 
 
-@pytest.mark.long
 def test_frames_work_with_take_and_async_calls(read, table):
     async def later(frame):
         return frame
@@ -200,7 +195,6 @@ def refuse_seven(frame):
     return frame
 
 
-@pytest.mark.long
 def test_an_error_names_the_step(read, table):
     with pytest.raises(ValueError, match=r"step 1, map_batches\(refuse_seven\) at test_frames.py"):
         read(table).map_batches(refuse_seven, format="pandas").collect()
@@ -244,7 +238,6 @@ def test_cache_key_includes_function_and_frame_format(read, table, tmp_path, cal
     assert run("4", "arrow", "b")[0] == {"b": ["Table"] * 10}
 
 
-@pytest.mark.long
 def test_count_reports_rows_not_frames(read, table):
     def count(frame):
         counter("rows").add(len(frame))
@@ -255,7 +248,6 @@ def test_count_reports_rows_not_frames(read, table):
     handle.release()
 
 
-@pytest.mark.long
 def test_unknown_format_or_missing_library_is_rejected_immediately(read, monkeypatch):
     with pytest.raises(ConfigError, match=r"'panda'.*pandas"):
         read([]).map_batches(same, format="panda")

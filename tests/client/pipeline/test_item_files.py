@@ -134,7 +134,6 @@ def test_new_columns_can_appear_within_and_between_tasks(save, format, count):
     assert cells(format, read(format, paths)) == cells(format, rows)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("format", ["csv", "parquet"])
 @pytest.mark.parametrize("batch", [1, 10])
 @pytest.mark.parametrize("cuts", [(), (1,), (2,), (1, 2)])
@@ -158,7 +157,6 @@ HOSTILE = [
 ]
 
 
-@pytest.mark.long
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("text", HOSTILE)
 @pytest.mark.parametrize("format", ["csv-raw", "jsonl"])

@@ -38,6 +38,7 @@ def test_other_items_do_not_warn(server, tmp_path, item):
     assert json.loads(path.read_text()) == item
 
 
+@pytest.mark.long
 @pytest.mark.workers
 def test_cached_strings_warn_only_when_saved_as_json_lines(server, tmp_path):
     (path := tmp_path / "a.jsonl").write_text(STRINGS[0])

@@ -99,6 +99,7 @@ def test_group_key_check_suggests_types_for_mixed_keys(keys, name):
     assert [f'types={{"{name}": str}}' in text for _, text in groups.check()] == [True] * bool(name)
 
 
+@pytest.mark.long
 def test_grouping_by_mixed_string_and_int_keys_warns_once(read):
     rows = read(column("k", [1, "1", 2]))
     for groups in (rows.count_by("k"), rows.group_by("k"), rows.aggregate("k", n=reducers.count)):
@@ -110,6 +111,7 @@ def test_grouping_by_mixed_string_and_int_keys_warns_once(read):
     assert count == 6000
 
 
+@pytest.mark.long
 def test_concat_warns_about_type_conflict_only_if_column_is_used(read, tmp_path):
     (tmp_path / "a.csv").write_text("zip,n\n10115,1\n")
     (tmp_path / "b.csv").write_text("zip,n\n10115,1\n01067,1\n")
@@ -124,6 +126,7 @@ def test_concat_warns_about_type_conflict_only_if_column_is_used(read, tmp_path)
     assert told(both.assign(zip=lambda row: str(row["zip"])).count_by("zip").count) == (2, [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_shuffled", [False, True])
 def test_join_on_mismatched_or_empty_string_keys_warns_once(read, monkeypatch, is_shuffled):
     if is_shuffled:
@@ -141,6 +144,7 @@ def test_join_on_mismatched_or_empty_string_keys_warns_once(read, monkeypatch, i
     assert told(read(column("k", ["1"])).join(texts, "k", "left").count) == (1, [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [None, 1])
 def test_sort_and_top_on_numeric_strings_warn_once(read, seed):
     rows = column("n", ["9", "100", "25"])

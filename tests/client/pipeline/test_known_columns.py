@@ -85,6 +85,7 @@ def test_parquet_input_is_detected_from_its_path(read, tmp_path):
     assert read([*map(read, inputs)]).collect() == [*ROWS * 4, "let"]
 
 
+@pytest.mark.long
 def test_excel_workbook_is_detected_from_path(read, tmp_path):
     book = pytest.importorskip("openpyxl").Workbook()
     for row in (["city", "amount"], ["Rome", 5]):

@@ -38,14 +38,12 @@ def test_step_after_limit_is_called_only_for_kept_items(read, either_way, calls)
     assert paid.filter(lambda n: n > 7).take(3) == [8]
 
 
-@pytest.mark.long
 def test_limit_on_infinite_input_processes_only_first_items(read, calls):
     endless = read(itertools.count()).map(calls.noting("paid"), concurrency=4)
     assert endless.limit(5).count() == 5
     assert calls.count("paid") == 5
 
 
-@pytest.mark.long
 def test_step_shared_by_limit_and_another_branch_runs_once(read, calls):
     numbers = read(range(6)).map(calls.noting("map"))
     assert numbers.limit(2).concat(numbers).collect() == [0, 1, *range(6)]
@@ -119,7 +117,6 @@ def test_persist_runs_again_after_a_failure(read, tmp_path):
     assert kept.collect() == ["here"]
 
 
-@pytest.mark.long
 def test_only_a_persisted_pipeline_can_be_released(read):
     with pytest.raises(ConfigError, match=r"the pipeline that persist\(\) returned"):
         read([1]).persist().map(str).release()

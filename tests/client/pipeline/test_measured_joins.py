@@ -23,6 +23,7 @@ def check(pipeline, expected):
     assert handle.report.shuffled_bytes == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_left", [True, False])
 def test_join_broadcasts_side_that_is_small_after_filtering(read, calls, is_left):
     few = read([*FEW, *[None] * 5000]).filter(calls.noting("filter"))

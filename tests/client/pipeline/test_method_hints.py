@@ -267,7 +267,6 @@ def test_every_hint_has_a_test_case(hints, cases):
     assert sorted(hints) == sorted(" ".join(cases).split())
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("names", CASES, ids=lambda names: names.split()[0])
 def test_code_in_method_hints_gives_expected_results(read, tmp_path, names):
     results, items, variables = CASES[names]

@@ -11,8 +11,6 @@ from map_reduce.cli.input_flags import files_from_flags
 from map_reduce.errors import ConfigError, InputUnreadableError, MapError, MapReduceWarning
 from map_reduce.testing.input_records import read_records
 
-pytestmark = pytest.mark.long
-
 FOLDERS = ("paid=true/day=2026-01-02", "paid=false/day=__HIVE_DEFAULT_PARTITION__")
 TYPES = {"paid": bool, "day": date}
 ROWS = [{"n": "1", "paid": False, "day": None}, {"n": "1", "paid": True, "day": date(2026, 1, 2)}]
@@ -37,6 +35,7 @@ def write_folders(root, kind):
     return root if kind is Parquet else root / "**" / "data"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [Csv, JsonLines, JsonArray, Parquet])
 def test_partition_columns_get_declared_types(read, tmp_path, kind):
     path = write_folders(tmp_path, kind)
@@ -56,6 +55,7 @@ def day_of(row):
     return row.get("day")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [Csv, JsonLines, Parquet])
 def test_undeclared_partition_column_warns_only_if_used(server, tmp_path, kind):
     files = kind(write_folders(tmp_path / "in", kind))
@@ -75,6 +75,7 @@ def test_undeclared_partition_column_warns_only_if_used(server, tmp_path, kind):
     assert "the column 'day' of" in text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [Csv, JsonLines, Parquet])
 def test_using_whole_rows_warns_if_partition_columns_are_missing(server, tmp_path, kind):
     rows = server.read(kind(write_folders(tmp_path / "in", kind)))
@@ -90,6 +91,7 @@ def test_using_whole_rows_warns_if_partition_columns_are_missing(server, tmp_pat
         assert are_missing == ([] if kind is Parquet else [True])
 
 
+@pytest.mark.long
 def test_warning_is_issued_if_partition_type_depends_on_glob_pattern(server, tmp_path):
     parquet, pyarrow = map(pytest.importorskip, ("pyarrow.parquet", "pyarrow"))
     for month in ("09", "10", "11"):
@@ -109,6 +111,7 @@ def test_warning_is_issued_if_partition_type_depends_on_glob_pattern(server, tmp
     assert count("month=1?", 10) == count("*", 10, partitions={"month": int}) == (1, [])
 
 
+@pytest.mark.long
 def test_no_partition_warning_if_folder_is_explicit_or_files_have_column(read, tmp_path):
     path = write_folders(tmp_path, Csv)
     assert told(read(Csv(tmp_path / FOLDERS[0] / "*")).map(day_of).collect) == ([None], [])
@@ -117,6 +120,7 @@ def test_no_partition_warning_if_folder_is_explicit_or_files_have_column(read, t
     assert told(read(Csv(path)).map(day_of).collect) == (["y"] * 2, [])
 
 
+@pytest.mark.long
 def test_equal_files_in_different_partitions_have_separate_cache_entries(read, tmp_path):
     files = Csv(write_folders(tmp_path / "in", Csv), partitions=TYPES, columns=["n", "paid"])
     options = Options(cache=Cache(version=str(tmp_path)))
@@ -162,6 +166,7 @@ def test_explicit_types_override_inferred_types(tmp_path):
         list(read_records(Csv(path, types={"town": str, "*": "infer"})))
 
 
+@pytest.mark.long
 def test_warning_names_cells_that_prevent_type_inference(read, tmp_path):
     columns = {
         "marker": ["1.5", "n/a"] * 30,
@@ -184,6 +189,7 @@ def test_warning_names_cells_that_prevent_type_inference(read, tmp_path):
     assert ([row["marker"] for row in rows[:2]], texts) == ([1.5, None], [])
 
 
+@pytest.mark.long
 def test_column_that_is_empty_in_inference_sample_warns(read, tmp_path):
     text = "id,stars,note\n" + f"{'x' * 999},,\n" * 700 + "y,5,fine\n"
     (path := tmp_path / "a.csv.gz").write_bytes(gzip.compress(text.encode()))
@@ -193,6 +199,7 @@ def test_column_that_is_empty_in_inference_sample_warns(read, tmp_path):
         assert "types={'stars': int, '*': 'infer'}" in text
 
 
+@pytest.mark.long
 def test_empty_rows_are_kept_with_a_warning_that_says_how_to_skip_them(read, tmp_path):
     (path := tmp_path / "a.csv").write_text("a,b\n1,2\n,\n,\n")
     count, [text] = told(read(Csv(path, types={"a": int})).count)

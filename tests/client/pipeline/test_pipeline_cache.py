@@ -113,6 +113,7 @@ def summed(read, calls, logs, options=CACHE):
     return pairs.reduce_by_key(calls.noting("add", lambda key, values: sum(values)))
 
 
+@pytest.mark.long
 def test_cached_stage_is_reused_after_later_step_changes(read, calls, logs):
     def action(function, options=CACHE):
         handle = summed(read, calls, logs, options).map(calls.noting("later", function)).start()
@@ -151,7 +152,6 @@ def test_two_equal_branches_are_both_reused(read, calls, logs):
     assert run(calls, totals.collect) == (expected, {})
 
 
-@pytest.mark.long
 @pytest.mark.workers
 def test_error_names_step_of_unpicklable_function(read, logs):
     unsendable = (letter for letter in "ab")
@@ -159,7 +159,6 @@ def test_error_names_step_of_unpicklable_function(read, logs):
         read(logs / "*", options=CACHE).map(lambda line: unsendable).collect()
 
 
-@pytest.mark.long
 def test_items_that_do_not_pickle_can_be_counted(read, logs):
     generators = read(logs / "*", options=CACHE).map(lambda line: (letter for letter in line))
     assert generators.count() == generators.count() == 30

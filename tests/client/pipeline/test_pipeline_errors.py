@@ -53,7 +53,6 @@ def after_a_branch(lines):
     return shared.concat(shared.map(refuse_b))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("step", "build"),
     [
@@ -76,7 +75,6 @@ def test_an_error_names_step_and_line_and_can_be_replayed(read, letters, step, b
         handle.replay()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("size", "last"), [(2, 1), (1000, 2)])
 def test_an_error_in_a_batch_names_its_last_line(read, letters, size, last):
     text = error_of(read(letters).map_batches(refuse_b, size=size))
@@ -84,7 +82,6 @@ def test_an_error_in_a_batch_names_its_last_line(read, letters, size, last):
     assert "the step got ['a', 'b'" in text
 
 
-@pytest.mark.long
 def test_stages_have_the_same_numbers_in_plans_progress_and_errors(read, monkeypatch):
     monkeypatch.setenv("MAP_REDUCE_TRACEBACK", "full")
     joined = read([(1, 0)] * 9).join(read([(1, 2)]), on=0).count_by(lambda pair: 1 / pair[0][1])
@@ -104,14 +101,12 @@ def test_an_error_after_a_shuffle_names_the_key(read, letters):
     assert re.search(rf"in step 1, reduce_by_key\(lambda\) {HERE}, at key 'k'", text)
 
 
-@pytest.mark.long
 def test_an_item_that_cannot_be_saved_is_named_and_leaves_no_files(read, letters, tmp_path):
     with pytest.raises(MapReduceError, match=rf"in save\('jsonl'\) {HERE}, at line 1 of "):
         read(letters).map(lambda _: object()).save(tmp_path / "out")
     assert not list(tmp_path.glob("out/*"))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("advice", "build"),
     [
@@ -141,7 +136,6 @@ def test_error_hints_refer_to_pipeline_steps(read, advice, build):
     assert "map returned" not in text
 
 
-@pytest.mark.long
 def test_misspelled_column_error_suggests_correct_name(read, tmp_path):
     (tmp_path / "t.csv").write_text("city,n\nLima,1\n")
     assert "did you mean 'city'" in error_of(read(Csv(tmp_path / "t.csv")).count_by("citty"))
@@ -281,7 +275,6 @@ def test_bad_record_is_skipped_and_listed_with_its_step(read, build, result):
     assert re.match(rf"(item 1|key 'b'), in step \d, .* {HERE}$", skipped.where)
 
 
-@pytest.mark.long
 def test_bad_record_limit_applies_across_all_stages(read):
     def twice(options):
         return read([1, 0, 2], options=options).map(invert).sort().map(invert)
@@ -293,7 +286,6 @@ def test_bad_record_limit_applies_across_all_stages(read):
     assert "collect()" not in text
 
 
-@pytest.mark.long
 def test_take_and_top_skip_bad_records(read):
     numbers = read([1, 0, 2, 0, 0], options=allowing(1))
     assert numbers.map(invert).take(2) == [1, 0]

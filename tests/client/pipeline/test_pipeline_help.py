@@ -24,7 +24,6 @@ def empty_folder(tmp_path_factory, monkeypatch):
     monkeypatch.chdir(folder)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", ["Pipeline", *METHODS])
 def test_the_example_of_a_docstring_runs(server, name, empty_folder):
     if name in PACKAGES:

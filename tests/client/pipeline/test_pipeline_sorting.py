@@ -8,8 +8,6 @@ import pytest
 
 from map_reduce.errors import BadKeyError
 
-pytestmark = pytest.mark.long
-
 
 class Version:
     """It has an order, but only the default hash and equality."""
@@ -33,6 +31,7 @@ KEYS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize("key", KEYS.values(), ids=KEYS)
 def test_a_sort_is_stable(read, key, reverse):
@@ -56,6 +55,7 @@ def test_none_is_first_and_nan_is_last(read):
     assert str(read([math.nan, 2, None, 1.5]).sort().collect()) == "[None, 1.5, 2, nan]"
 
 
+@pytest.mark.long
 def test_top_keeps_ties_in_their_order(read):
     assert read(range(9000)).top(4, key=lambda n: n % 3) == [2, 5, 8, 11]
     assert read([1, 2]).top(5) == [2, 1]

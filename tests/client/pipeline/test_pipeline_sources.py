@@ -11,8 +11,6 @@ import pytest
 from map_reduce import Csv, Files, JsonLines, Parquet, WholeFiles, origin, reducers
 from map_reduce.errors import InputError, InputMissingError, InputTypeError
 
-pytestmark = pytest.mark.long
-
 ROWS = [{"k": "1", "v": "a"}, {"k": "2", "v": "b"}]
 
 
@@ -32,6 +30,7 @@ def test_mapping_input_yields_key_value_pairs(read):
     assert_gives(read({"b": 1, "a": 2}), [("b", 1), ("a", 2)])
 
 
+@pytest.mark.long
 def test_text_files_are_read_as_lines_or_whole_files(read, letters, tmp_path):
     (tmp_path / "more.txt.gz").write_bytes(gzip.compress(b"d\n"))
     (tmp_path / "empty.txt").touch()
@@ -41,6 +40,7 @@ def test_text_files_are_read_as_lines_or_whole_files(read, letters, tmp_path):
     assert read(letters).map(lambda _: origin()).collect() == [(str(letters), n) for n in range(3)]
 
 
+@pytest.mark.long
 def test_dataframe_csv_jsonl_and_parquet_are_read_as_rows(read, tmp_path):
     frame = pd.DataFrame(ROWS)
     frame.to_csv(tmp_path / "t.csv", index=False)
@@ -51,6 +51,7 @@ def test_dataframe_csv_jsonl_and_parquet_are_read_as_rows(read, tmp_path):
     assert read([*files, Parquet(tmp_path / "t.parquet")]).take(9) == ROWS * 3
 
 
+@pytest.mark.long
 def test_named_pipe_can_be_read_by_several_runs(read, tmp_path):
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
@@ -60,6 +61,7 @@ def test_named_pipe_can_be_read_by_several_runs(read, tmp_path):
     writer.join()
 
 
+@pytest.mark.long
 def test_jobs_datasets_and_handles_can_be_inputs(server, read, letters):
     job = server.startup(["a"], lambda _, word: [(word, 1)], reducers.sum)
     dataset, started = server.dataset({"b": 2}), read([3, 4]).start()
@@ -73,6 +75,7 @@ def test_a_list_of_pipelines_is_concatenated(read):
     assert_gives(read([read([1]).map(str), read([2, 3])]), ["1", 2, 3])
 
 
+@pytest.mark.long
 def test_take_can_be_repeated_on_infinite_generator(read):
     numbers = read(itertools.count())
     assert numbers.filter(lambda n: n % 1000 == 0).take(3) == [0, 1000, 2000]

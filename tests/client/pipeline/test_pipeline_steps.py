@@ -26,6 +26,7 @@ def test_steps_on_items_keep_the_order(read):
     assert result == [str(m) for n in numbers if n % 3 for m in (n, -n)]
 
 
+@pytest.mark.long
 def test_pipeline_with_thousand_steps_runs(read):
     pipeline = read([1, 2])
     for _ in range(1000):
@@ -120,6 +121,7 @@ def test_mutation_in_one_branch_does_not_affect_another(read):
         assert rows.map(mark).concat(rows).collect() == [{"a": 1, "marked": True}, {"a": 1}]
 
 
+@pytest.mark.long
 def test_batches_are_full_after_a_filter(read):
     few = read(range(40_000)).filter(lambda n: n % 10 == 0)
     handle = few.map_batches(lambda batch: [len(batch)], size=50).start()

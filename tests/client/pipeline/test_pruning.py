@@ -15,8 +15,6 @@ from map_reduce.client.pipeline.planning import pruning, reduce_fusion, safe_ste
 from map_reduce.errors import InputUnreadableError, MapReduceWarning
 from map_reduce.scheduling.jobs import stages
 
-pytestmark = pytest.mark.long
-
 pa = pytest.importorskip("pyarrow")
 pq = pytest.importorskip("pyarrow.parquet")
 
@@ -109,6 +107,7 @@ def draw_pipeline(chance, sales, shops):
     return left.join(right, on="id", how=how, merge=True).aggregate(by, n=reducers.count)
 
 
+@pytest.mark.long
 def test_random_pipelines_return_same_results_with_and_without_pruning(
     sales, shops, ending, monkeypatch
 ):
@@ -141,6 +140,7 @@ def join_lists(left, right):
     return [(one, other) for one in left for other in right if one["id"] == other["id"]]
 
 
+@pytest.mark.long
 def test_random_dict_unions_match_plain_python_results(sales, shops, ending, monkeypatch):
     chance = random.Random(ending)
     for number, first in enumerate(UNIONS):
@@ -174,6 +174,7 @@ def test_dict_union_is_pruned_only_if_result_is_unaffected(read, sales, shops):
     assert " of " not in notes(copies.map(price, dedupe=True))[0]
 
 
+@pytest.mark.long
 def test_pruning_does_not_change_seeded_random_numbers(read, sales, monkeypatch):
     seeded = read(sales, options=Options(seed=3)).filter(price).distinct("id")
     drawn = seeded.map(lambda row: (row["id"], random.random()))
@@ -182,6 +183,7 @@ def test_pruning_does_not_change_seeded_random_numbers(read, sales, monkeypatch)
     assert pruned == drawn.collect()
 
 
+@pytest.mark.long
 def test_misspelled_column_error_also_considers_pruned_columns(sales, shops):
     joined = sales.filter(price).join(shops, on="id", merge=True)
     with pytest.raises(KeyError, match=r"'note'.*the columns are id, city, Unit Price, note, day"):
@@ -195,6 +197,7 @@ SKIP = Options(on_bad_record="skip")
 STORED = "all columns, for on_bad_record: the rows are stored, and a bad one is shown whole"
 
 
+@pytest.mark.long
 def test_stored_rows_are_not_pruned_if_bad_records_are_skipped(read, sales, shops, monkeypatch):
     sales = read(sales, options=SKIP)
     counts = sales.filter(price).count_by("id")
@@ -232,6 +235,7 @@ FAILING = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "broadcasts"), [*((name, True) for name in FAILING), ("merge", False)]
 )
@@ -260,6 +264,7 @@ SAFE = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("broadcasts", [True, False])
 @pytest.mark.parametrize("name", SAFE)
 def test_rows_are_pruned_despite_skip_policy_if_later_steps_cannot_fail(
@@ -331,6 +336,7 @@ def test_corrupt_pruned_column_counts_as_bad_record(read, tmp_path):
     assert (kept, len(saved)) == ([], 1)
 
 
+@pytest.mark.long
 @pytest.mark.workers
 def test_record_that_crashes_worker_is_saved_with_all_columns(read, sales):
     ending = read(sales, options=SKIP).map(lambda row: price(row) != 3 or os._exit(1))
@@ -339,6 +345,7 @@ def test_record_that_crashes_worker_is_saved_with_all_columns(read, sales):
     assert "n3" in shown
 
 
+@pytest.mark.long
 def test_pruning_handles_nested_partition_and_file_specific_columns(read, tmp_path):
     write(tmp_path / "year=1/a.parquet", [{"user": {"id": 1}, "x": 1.5, "y": "y"}])
     write(tmp_path / "year=2/b.parquet", [{"user": {"id": 2}, "x": 2.5, "late": 3}])
@@ -363,6 +370,7 @@ BAD_COLUMNS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", BAD_COLUMNS)
 def test_bad_value_in_pruned_column_is_detected_only_when_skipping(read, tmp_path, kind):
     other = BAD_COLUMNS[kind]

@@ -61,6 +61,7 @@ def test_unused_seeded_generator_does_not_warn(read):
     assert read(range(3)).map(eval("lambda _: unused and used.random()", variables)).count() == 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make", [random.Random, np.random.RandomState])
 def test_function_that_seeds_its_own_generator_does_not_warn(read, make):
     closed = make()
@@ -88,7 +89,6 @@ def test_correct_programs_get_no_warning(read):
     assert read(range(3)).map(trial).count() == 3
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("draws", [0, 1, 5000])
 @pytest.mark.parametrize("seed", [None, 0, 42, 1 << 100, "a text"])
 def test_explicitly_seeded_generator_is_detected_after_draws(seed, draws):

@@ -61,6 +61,7 @@ def test_the_cases_have_all_combinations_of_options():
     assert len({draw_options(seed) for seed in range(112)}) == 2 ** len(OPTIONS)
 
 
+@pytest.mark.long
 @seeds(6, 50)
 def test_results_match_plain_python_inline(server, broadcasts, seeds):
     for seed in seeds:
@@ -225,6 +226,7 @@ def test_results_are_correct_under_simulated_faults(server, seeds):
     assert sum(verdict.takeovers for verdict in verdicts.values()) >= 3
 
 
+@pytest.mark.long
 @seeds(2, 12)
 @pytest.mark.workers
 def test_results_are_correct_under_simulated_node_restarts(server, seeds):

@@ -10,8 +10,6 @@ from waiting import take_time
 from map_reduce import errors, reducers
 from map_reduce.client.pipeline.planning import reduce_fusion
 
-pytestmark = pytest.mark.long
-
 SHUFFLES = {
     "distinct": lambda numbers: numbers.distinct(),
     "sort": lambda numbers: numbers.sort(),
@@ -47,6 +45,7 @@ def test_sums_are_combined_in_preceding_reduce_tasks(read):
     assert stages[0].items < 100
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.workers
 def test_slow_steps_are_deferred_to_next_stage_in_order_and_called_once(read, calls, reverse):
@@ -67,6 +66,7 @@ def test_steps_are_not_fused_if_there_are_few_items(read, monkeypatch):
     assert (items, stages[0].items) == ([3], 10)
 
 
+@pytest.mark.long
 @pytest.mark.workers
 def test_slow_items_after_many_fast_ones_are_deferred_to_next_stage(read):
     def drop(n):
@@ -110,6 +110,7 @@ def test_explain_shows_steps_fused_into_reduce_tasks(read):
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("reverse", [False, True])
 def test_rows_and_bytes_items_pass_through_sort_and_join_unchanged(read, reverse):
     items = [{"n": 1}, pickle.dumps("trap"), {"a": 1, "b": 2}, b"abc"]

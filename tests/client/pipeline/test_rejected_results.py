@@ -142,7 +142,6 @@ def test_numpy_scalar_is_rejected_unless_it_is_iterable(read):
         read([0]).flat_map(np.int64).collect()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("arguments", [{}, {"retry": 2}, {"format": "arrow"}])
 @pytest.mark.parametrize("seed", [None, 1])
 @pytest.mark.parametrize("on_bad_record", ["fail", "skip"])

@@ -44,7 +44,6 @@ def by_id(rows: Any) -> list[Any]:
     return sorted(rows, key=itemgetter("id"))
 
 
-@pytest.mark.long
 def test_file_extension_selects_format_unless_format_is_given(server, tmp_path):
     rows = server.read(ROWS[:1])
     [path] = rows.save(tmp_path / "a.CSV.gz")
@@ -54,7 +53,6 @@ def test_file_extension_selects_format_unless_format_is_given(server, tmp_path):
     assert rows.save(tmp_path / "v1.2")[0].name == "part-00000.jsonl"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "arguments", "message"),
     [
@@ -85,7 +83,6 @@ def test_pipeline_can_overwrite_its_own_input_folder(server, tmp_path):
     assert [row["city"] for row in server.read(Csv(out))] == ["Rome", "Oslo"]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", ["notes.txt", "city=Rome/mine.csv", "part-00000-a1.parquet"])
 @pytest.mark.parametrize("mode", ["overwrite", "append"])
 def test_folder_with_unrelated_files_is_rejected_before_run(server, tmp_path, name, mode):
@@ -97,7 +94,6 @@ def test_folder_with_unrelated_files_is_rejected_before_run(server, tmp_path, na
     assert path.exists()
 
 
-@pytest.mark.long
 def test_save_does_not_delete_unfinished_file_of_another_program(server, tmp_path):
     (out := tmp_path / "out").mkdir()
     for name in ("part-00000.csv", ".notes.txt.unfinished"):
@@ -128,7 +124,6 @@ def test_overwrite_replaces_only_files_written_by_save(server, tmp_path, name):
     assert contents(out) == before
 
 
-@pytest.mark.long
 @pytest.mark.usefixtures("either_mark")
 def test_save_never_rewrites_files_from_other_programs(server, tmp_path):
     (out := tmp_path / "out.parquet").mkdir()
@@ -143,7 +138,6 @@ def test_save_never_rewrites_files_from_other_programs(server, tmp_path):
     assert contents(out) == before
 
 
-@pytest.mark.long
 @pytest.mark.usefixtures("either_mark")
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_an_interrupted_overwrite_keeps_the_old_files(server, tmp_path, monkeypatch, is_killed):
@@ -201,7 +195,6 @@ def test_append_widens_the_types_of_earlier_files(server, tmp_path):
     assert parquet.read_table(out)["price"].to_pylist() == [row["price"] for row in rows]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("first", "second", "new", "reason"),
     [
@@ -226,7 +219,6 @@ def test_rejected_append_leaves_existing_files_unchanged(
     assert {path: path.read_bytes() for path in out.iterdir()} == before
 
 
-@pytest.mark.long
 def test_overwrite_keeps_old_files_if_syncing_new_files_fails(server, tmp_path, monkeypatch):
     def fail(path):
         raise OSError(5, "Input/output error")
@@ -271,7 +263,6 @@ def test_partitioned_jsonl_and_csv_files_keep_partition_columns(server, tmp_path
     }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("row", "message"),
     [({"b": 1}, "no column 'a'"), ({"a": 1.5}, "of type float"), ({"a": "x" * 300}, "too long")],
@@ -281,7 +272,6 @@ def test_missing_or_invalid_partition_value_raises(server, tmp_path, row, messag
         server.read([row]).save(tmp_path / "out", partition_by="a")
 
 
-@pytest.mark.long
 def test_single_file_has_one_header_with_all_columns(server, tmp_path):
     rows = in_two_tasks(server, [{"a\nb": 1}, {"a\nb": 2.5, "c": "x"}])
     out = tmp_path / "out"
@@ -291,7 +281,6 @@ def test_single_file_has_one_header_with_all_columns(server, tmp_path):
     assert parquet.read_table(path).to_pydict() == {"a\nb": [1, 2.5], "c": [None, "x"]}
 
 
-@pytest.mark.long
 @pytest.mark.usefixtures("either_mark")
 def test_single_file_is_overwritten_only_if_written_by_save(server, tmp_path):
     path = tmp_path / "out" / "a.txt"
@@ -308,7 +297,6 @@ def test_single_file_is_overwritten_only_if_written_by_save(server, tmp_path):
         server.read(["third"]).save(path, single_file=True, mode="overwrite")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("save_as", ["", "csv"])
 def test_job_save_supports_append_and_single_file(server, tmp_path, save_as):
     def start(reduce: Any) -> Any:
@@ -323,14 +311,12 @@ def test_job_save_supports_append_and_single_file(server, tmp_path, save_as):
     assert server.read(Csv(tmp_path / "b.csv", header=False)).count() == 4
 
 
-@pytest.mark.long
 def test_a_job_without_input_saves_a_parquet_file(server, tmp_path):
     job = server.startup([], lambda _, key: [(key, 1)], reducers.sum, save_as="parquet")
     [path] = job.save(tmp_path / "out")
     assert parquet.read_table(path).num_rows == 0
 
 
-@pytest.mark.long
 def test_existing_folder_is_detected_through_path_with_missing_parent(read, tmp_path):
     read([1]).save(tmp_path / "mine")
     with pytest.raises(OutputError, match="overwrite"):

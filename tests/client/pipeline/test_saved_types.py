@@ -88,7 +88,6 @@ PARTITIONERS = {
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("program", PARTITIONERS)
 def test_partitions_written_by_other_libraries_keep_their_types(server, program):
     draw, kinds = random.Random(program), {"paid": bool, "day": date, "shop": int}
@@ -139,7 +138,6 @@ def test_select_merges_column_names_that_differ_in_case(server):
     assert (table["City"].to_pylist(), table["price"].type) == (["Rome", "Oslo"], MONEY)
 
 
-@pytest.mark.long
 def test_empty_inferred_column_is_saved_with_null_type(server):
     Path("1.csv").write_text("id,note\n1,\n")
     Path("2.csv").write_text("id,note\n2,5\n")
@@ -252,7 +250,6 @@ def test_warning_is_issued_if_rows_spell_column_name_differently():
         append([{"Unit Price": 1}, {"unit_price": 2}], "csv")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("format", ["arrow", "pandas", "polars"])
 def test_map_batches_with_frames_preserves_parquet_column_types(server, format):
     append([{"x": 7, "price": Decimal("12.99")}], "parquet", stored(pa.int32()))

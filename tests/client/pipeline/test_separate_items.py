@@ -11,7 +11,6 @@ from map_reduce.execution.skipping import buffer_limit
 from map_reduce.scheduling.jobs import stages
 
 pytestmark = [
-    pytest.mark.long,
     pytest.mark.filterwarnings("ignore:.*skipped, as on_bad_record allows"),
     pytest.mark.filterwarnings("ignore:An item failed after"),
 ]
@@ -63,6 +62,7 @@ def run(pipeline):
     return items, bad, handle.counters.get("checked")
 
 
+@pytest.mark.long
 @pytest.mark.workers
 @pytest.mark.parametrize("rule", ["skip:1", "skip:34%"])
 @pytest.mark.parametrize("make", [joined, joined_twice, grouped, grouped_rows])
@@ -75,6 +75,7 @@ def test_shuffled_join_skips_same_pairs_as_broadcast_join(read, monkeypatch):
     assert run(joined(read).map(check)) == (GOOD, BAD, len(GOOD))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make", [joined, grouped])
 class TestAfterABorder:
     def test_exceeding_bad_record_limit_raises(self, read, make):
@@ -184,6 +185,7 @@ LATER = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("later", LATER)
 @pytest.mark.parametrize("make", [joined, grouped])
 class TestBeforeAStageThatCanFail:
@@ -219,6 +221,7 @@ def test_row_is_counted_once_even_if_batch_step_changes_item_count(read):
         assert numbers.map_batches(double_or_drop, size=3).sort().map(check_later).collect() == [0]
 
 
+@pytest.mark.long
 def test_good_items_of_bad_row_are_kept_if_only_sorted_or_aggregated(read, recwarn):
     numbers = joined(read, rule="skip:1").map(check)
     assert numbers.sort().collect() == numbers.sort().limit(99).collect() == GOOD
@@ -270,6 +273,7 @@ def in_batches(read, step=check, rule="skip:1", dedupe=False, **options):
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("dedupe", [False, True])
 def test_whole_batch_is_skipped_unless_separate_items_is_set(read, dedupe):
     numbers = in_batches(read, dedupe=dedupe)
@@ -288,6 +292,7 @@ SAVED = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", SAVED)
 def test_good_items_of_bad_row_are_kept_only_if_they_can_be_saved(read, tmp_path, name):
     def count_saved(step, path):
@@ -299,6 +304,7 @@ def test_good_items_of_bad_row_are_kept_only_if_they_can_be_saved(read, tmp_path
         assert count_saved(lambda n: b"\xff" if n == 1 else check(n), tmp_path / "some.jsonl") == 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make", [joined, grouped])
 def test_cache_is_not_shared_between_separate_items_settings(read, make):
     for separate_items in False, True, False:
@@ -306,6 +312,7 @@ def test_cache_is_not_shared_between_separate_items_settings(read, make):
         assert numbers.sort().collect() == ([0, 1, 2] if separate_items else [0, 2])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make", [joined, grouped])
 @pytest.mark.parametrize("order", [1, -1])
 def test_adding_step_repeats_no_calls_if_bad_row_has_only_one_item(read, make, order):
@@ -330,6 +337,7 @@ ENDINGS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("make", [joined, grouped])
 def test_good_items_from_bad_row_are_cached_for_later_steps(read, make, ending, calls, tmp_path):
@@ -343,6 +351,7 @@ def test_good_items_from_bad_row_are_cached_for_later_steps(read, make, ending, 
     assert calls.count("check") == 5
 
 
+@pytest.mark.long
 def test_changing_bad_record_limit_repeats_no_call(read, calls):
     noted = calls.noting("check", check)
     for rule in "skip", "skip:1":
@@ -351,6 +360,7 @@ def test_changing_bad_record_limit_repeats_no_call(read, calls):
     assert calls.count("check") == 5
 
 
+@pytest.mark.long
 def test_limit_error_for_cached_items_suggests_disabling_separate_items(read, calls):
     noted = calls.noting("check", check)
 
@@ -364,6 +374,7 @@ def test_limit_error_for_cached_items_suggests_disabling_separate_items(read, ca
     assert sort(separate_items=False).map(check_later).collect() == [0, 2]
 
 
+@pytest.mark.long
 def test_limit_error_in_reducer_suggests_disabling_separate_items(read):
     def add_up(rule):
         numbers = joined(read, [0, 1, 2, 4], rule=rule, cache=True).map(check)
@@ -381,6 +392,7 @@ def test_limit_error_omits_separate_items_hint_if_it_would_not_help(read):
     assert "separate_items=False" not in str(raised.value)
 
 
+@pytest.mark.long
 def test_enabling_separate_items_recomputes_stage_that_skipped_whole_rows(read, calls):
     noted = calls.noting("check", check)
 

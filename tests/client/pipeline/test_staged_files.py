@@ -112,6 +112,7 @@ def test_staged_files_support_append_and_overwriting_their_input(server, tmp_pat
     assert server.read(table).count() == 9 * ROWS // 2
 
 
+@pytest.mark.long
 def test_failed_save_leaves_no_files(server, tmp_path):
     with pytest.raises(MapError):
         three_tasks(server, "wide").map(lambda row: row | {"n": range(row["n"]).stop}).save(
@@ -161,7 +162,6 @@ def finish_task(folder: Path, output: Path, host: str = "elsewhere"):
     return writer.finish()
 
 
-@pytest.mark.long
 def test_staging_folder_without_token_file_is_not_used(tmp_path):
     (folder := tmp_path / "same path").mkdir()
     part = finish_task(folder, tmp_path / "output")
@@ -169,7 +169,6 @@ def test_staging_folder_without_token_file_is_not_used(tmp_path):
     assert (tmp_path / "output").stat().st_size == 100_000
 
 
-@pytest.mark.long
 @pytest.mark.skipif(os.name != "posix" or os.geteuid() != 0, reason="only root can give files away")
 @pytest.mark.parametrize("can_give", [True, False])
 def test_files_belong_to_the_user_of_the_script(tmp_path, monkeypatch, can_give):

@@ -96,6 +96,7 @@ def test_progress_shows_the_calls(server):
         job.cancel()
 
 
+@pytest.mark.long
 def test_sorted_job_calls_map_once_per_record(server, calls):
     spread = calls.noting("map", lambda _, number: [(number * 7 % 300, "x" * 5000)])
     job = server.startup(range(300), spread, reducers.count, sort=True, options=LIMITED)
@@ -177,7 +178,6 @@ def test_an_estimate_makes_few_calls(server, calls):
     assert "(about 6,000); at its rate they take at least" in text
 
 
-@pytest.mark.long
 def test_only_map_can_be_async(server):
     with pytest.raises(FunctionError, match="reduce is an async function"):
         server.startup(LINES, words, async_words)

@@ -126,6 +126,7 @@ def test_rows_are_counted_in_columnar_steps(read, tmp_path):
     assert counts(run(first)) == {1: (200, 10)}
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::map_reduce.errors.MapReduceWarning")
 def test_bad_record_is_counted_once_as_step_input(read):
     numbers = read(range(-50, 50), options=Options(on_bad_record="skip"))
@@ -142,7 +143,6 @@ def test_slow_step_gets_largest_fraction_of_time(read, limits):
     assert step.share > 0.5
 
 
-@pytest.mark.long
 def test_explain_shows_item_counts_of_last_run(read):
     pipeline = read([1, 2, 3, 4]).flat_map(twice)
     assert "last run" not in pipeline.explain()
@@ -169,7 +169,6 @@ def step_tally(*numbers):
     return Tally(steps=tuple(StepFigures("step", n, f"{n:100}", 4, 2, n) for n in numbers))
 
 
-@pytest.mark.long
 def test_step_metrics_are_correct_after_lost_output_and_takeover():
     total = JobTally()
     lost = total.add("map", (0, 0), step_tally(1))
@@ -200,6 +199,7 @@ def test_only_slowest_steps_are_kept_if_there_are_thousands():
     assert stored.tally.steps[-2] == tally.steps[-2]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("persists", [False, True])
 def test_duration_of_last_run_includes_generators_and_earlier_jobs(read, monkeypatch, persists):
     clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s)

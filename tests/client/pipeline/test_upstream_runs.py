@@ -7,8 +7,6 @@ import pytest
 from map_reduce import Options, counter
 from map_reduce.errors import MapReduceWarning
 
-pytestmark = pytest.mark.long
-
 SKIP = Options(on_bad_record="skip")
 
 

@@ -154,6 +154,7 @@ def test_server_map_and_with_column_share_cached_results(fresh, function, names,
     assert in_column(changed, 0) == in_loop(changed, 0) == paid[::-1]
 
 
+@pytest.mark.long
 def test_next_run_repeats_only_failed_calls(fresh, calls):
     call = calls.noting("call", int)
     assert [*fresh.map(call, TEXTS, default=None, options=CACHED)] == NUMBERS

@@ -64,6 +64,7 @@ def total(key: str, values: list[int]) -> int:
     return sum(values)
 
 
+@pytest.mark.long
 def test_a_pipeline_shows_its_rows_as_a_table(notebook: Notebook) -> None:
     with ServerInterface(slots=1, quiet=True, progress=False) as server:
         job = server.read([{"<i>": "a", "n": n} for n in range(12)]).map(dict, retry=1).start()
@@ -87,12 +88,14 @@ def test_notices_are_displayed_in_notebook_instead_of_stderr(
     assert capsys.readouterr() == ("", "")
 
 
+@pytest.mark.long
 def test_only_the_last_state_of_a_nested_bar_is_shown(notebook: Notebook, capsys: Any) -> None:
     with ServerInterface("embedded", slots=1, progress=False) as server:
         list(server.map(print, ["\rmodel 0%\x1b[A\n\rmodel 100%"]))
     assert capsys.readouterr().out == "[map 0] model 100%\n"
 
 
+@pytest.mark.long
 def test_job_shows_its_results_with_user_strings_escaped(notebook: Notebook) -> None:
     with ServerInterface(slots=1, quiet=True, progress=False) as server:
         job = server.startup([str(n) for n in range(20)], tagged, total, name="<u>")
@@ -107,6 +110,7 @@ def test_job_shows_its_results_with_user_strings_escaped(notebook: Notebook) -> 
         assert "and more" in output["text/html"]
 
 
+@pytest.mark.long
 def test_running_job_display_updates_until_job_fails(notebook: Notebook, tmp_path: Path) -> None:
     gate = str(tmp_path / "gate")
 
@@ -140,6 +144,7 @@ def test_progress_bar_is_cleared_and_final_message_remains(
     assert [output["text/plain"] for output in notebook.outputs] == ["", "it is done"]
 
 
+@pytest.mark.long
 def test_rich_display_is_disabled_outside_notebook() -> None:
     with ServerInterface(slots=1, quiet=True) as server:
         job = server.startup(["1"], tagged, total)

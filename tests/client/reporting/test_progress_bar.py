@@ -193,6 +193,7 @@ def test_the_bar_counts_the_items_of_batches(server, screen, tmp_path, action, k
     assert summary.endswith(f" calls, {failed} failed")
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:.*given the default")
 def test_the_summary_counts_the_rows_of_batches(screen, tmp_path, monkeypatch):
     monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path))

@@ -158,7 +158,6 @@ def join_to_six_rows(server):
     return orders.join(customers, on="id", merge=True)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("format", ["jsonl", "csv.gz", "parquet"])
 @pytest.mark.parametrize(
     "layout", [{}, {"partition_by": "city"}, {"single_file": True}, {"rows_per_file": 2}], ids=str

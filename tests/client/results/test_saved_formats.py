@@ -31,6 +31,7 @@ def read_csv(text: str) -> list[list[str]]:
     return list(csv.reader(io.StringIO(text, newline="")))
 
 
+@pytest.mark.long
 @given(st.lists(st.lists(st.text(alphabet="a,;\"'\r\n\t =é"), min_size=1), min_size=1))
 def test_csv_round_trips(rows: list[list[str]]) -> None:
     line = result_encoder("csv-raw")
@@ -211,6 +212,7 @@ JSON = st.recursive(
 )
 
 
+@pytest.mark.long
 @given(JSON)
 def test_json_round_trips(value: Any) -> None:
     text = json_encoder()(value)

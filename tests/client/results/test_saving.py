@@ -180,6 +180,7 @@ save(parts(), place_of(sys.argv[1]), "text")
 """
 
 
+@pytest.mark.long
 def test_killed_save_does_not_block_next_save(tmp_path):
     out = tmp_path / "out"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}

@@ -38,6 +38,7 @@ def short_by_brute_force(world: World) -> int:
     return sum(bool(world.group(ref) - world.holders(ref)) for ref in world.everywhere())
 
 
+@pytest.mark.long
 @given(st.integers(1, 9), st.integers(1, 5), st.integers(0, 40), st.randoms(use_true_random=False))
 def test_under_replicated_count_matches_brute_force_count(size, replicas, blocks, draw):
     world = world_with(size, replicas, blocks, draw)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from repair_world import World, block, members
 
 from map_reduce.messages import EndedJob
+
+pytestmark = pytest.mark.long
 
 few = settings(max_examples=40)
 """Each builds rings and repairs them many times over."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from repair_world import block, members
@@ -64,6 +65,7 @@ def beliefs(draw):
     return world, replicas, turns
 
 
+@pytest.mark.long
 @given(beliefs())
 @settings(max_examples=300)
 def test_discarding_surplus_copies_never_drops_below_full_replication(drawn):

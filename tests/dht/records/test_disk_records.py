@@ -43,6 +43,7 @@ def compacts_often(monkeypatch):
 # ------------------------------------------------------------------ crashes
 
 
+@pytest.mark.long
 @given(data=st.data())
 def test_synced_records_survive_any_crash(data):
     def pick(low, high):

@@ -81,6 +81,7 @@ def test_lookup_with_full_view_needs_at_most_two_requests(ring: SmallRing) -> No
     assert not any(member.fingers.members() for member in ring.up.values())
 
 
+@pytest.mark.long
 def test_fingers_keep_lookups_short_in_ring_larger_than_view() -> None:
     ring = settled(ADDRESSES, successors_max=4, view_max=5)
     ring.rounds(20)  # for the fingers

@@ -120,6 +120,7 @@ def test_frame_with_any_flag_closes_connection(
     node.assert_unharmed()
 
 
+@pytest.mark.long
 def test_decompression_bomb_is_rejected(node: Node, hands: Hands, trap: list[str]) -> None:
     bomb = zlib.compress(bytes(1 << 26), 9)
     for kind, flags in product((CONNECT, INVOKE), (0, COMPRESSED)):

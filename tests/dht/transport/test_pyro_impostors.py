@@ -59,7 +59,6 @@ def instead_of_a_reply(answer: bytes) -> Callable[[socket.socket], None]:
 PICKLED = pickle.dumps(ValueError("hello"))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "answer",
     [

@@ -328,6 +328,7 @@ def run_python(script: str, *options: str, **environment: str) -> str:
     return done.stdout
 
 
+@pytest.mark.long
 def test_pyro4_is_imported_only_by_pyro_transport() -> None:
     run_python(
         "import sys, map_reduce, map_reduce.dht.transport\n"
@@ -352,6 +353,7 @@ def exchange():
 """
 
 
+@pytest.mark.long
 def test_transport_neither_uses_nor_changes_global_pyro4_settings() -> None:
     run_python(
         "import Pyro4, Pyro4.util, logging\n"
@@ -407,6 +409,7 @@ def test_transport_works_in_parent_and_child_after_fork() -> None:
     assert printed == "both\n"
 
 
+@pytest.mark.long
 def test_plain_pyro4_proxy_can_call_node(transport: Transports, tmp_path: Path) -> None:
     """Over Pyro4's own TLS, with our serializer entered where Pyro4 looks for it."""
     server = transport(Certificates(make_folder(tmp_path / "node")))

@@ -60,7 +60,6 @@ def ref_of(name: str, digest: bytes = bytes(DIGEST_BYTES)) -> BlockRef:
     return BlockRef(name, 1, digest)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
 def test_client_can_send_only_client_requests(kind: type[Message]) -> None:
     reason = explain_denial(CLIENT, Request("", None, blank(kind)))
@@ -71,14 +70,12 @@ def test_client_can_send_only_client_requests(kind: type[Message]) -> None:
         assert "client bob" in reason
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
 def test_client_cannot_claim_to_be_ring_member(kind: type[Message]) -> None:
     sender = Member(Address("10.0.0.5", 1), 1)
     assert "not a member" in str(explain_denial(CLIENT, Request("", sender, blank(kind))))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
 def test_node_can_claim_only_hosts_in_its_certificate(kind: type[Message]) -> None:
     for host in ("10.0.0.5", "N1.example"):

@@ -90,6 +90,7 @@ requests = st.builds(
 )
 
 
+@pytest.mark.long
 @given(requests)
 def test_request_round_trips(request: Request) -> None:
     back = wire.decode_request(wire.encode_request(request))
@@ -206,7 +207,6 @@ def parts_of_messages() -> list[type[msgspec.Struct]]:
     return sorted(found - {msgspec.Struct, Message, Ask}, key=lambda kind: kind.__name__)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", parts_of_messages(), ids=lambda kind: kind.__name__)
 def test_every_nested_message_type_accepts_extra_fields(kind: type[msgspec.Struct]) -> None:
     """Nodes can be upgraded one by one only while this holds."""

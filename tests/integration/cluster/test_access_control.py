@@ -33,8 +33,6 @@ from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.session.embedded import embed
 from map_reduce.session.local_cluster import LocalCluster
 
-pytestmark = pytest.mark.long
-
 WAIT_S = 60.0
 TEXT = ["a b a", "b c", "a"]
 COUNTS = {"a": 3, "b": 2, "c": 1}
@@ -77,6 +75,7 @@ os.rmdir(home)
 """
 
 
+@pytest.mark.long
 @pytest.mark.skipif(os.getuid() != 0, reason="needs to become another user")
 def test_other_local_user_is_denied_access(tmp_path: Path) -> None:
     with LocalCluster(1, slots=1) as cluster:
@@ -96,6 +95,7 @@ def test_other_local_user_is_denied_access(tmp_path: Path) -> None:
             assert server.startup(TEXT, words, total).result(WAIT_S) == COUNTS
 
 
+@pytest.mark.long
 def test_ring_supports_certificate_renewal_and_enforces_roles(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -133,6 +133,7 @@ def test_ring_supports_certificate_renewal_and_enforces_roles(
         assert [one.process.wait(WAIT_S) for one in cluster.nodes] == [0, 0]
 
 
+@pytest.mark.long
 def test_non_loopback_node_requires_certificates(
     capsys: pytest.CaptureFixture[str], monkeypatch
 ) -> None:
@@ -180,6 +181,7 @@ def test_background_request_is_resent_unless_it_succeeded(answer: Message, repea
             asked_again.clear()
 
 
+@pytest.mark.long
 def test_data_folder_created_by_node_is_private(tmp_path: Path) -> None:
     folder = tmp_path / "made" / "data"
     with contextlib.closing(embed(ClusterConfig(), NodeConfig(slots=1, data_folder=folder))):

@@ -26,8 +26,6 @@ from map_reduce.messages.records import ListRecords, RecordLines, Replica
 from map_reduce.session.cluster import Session
 from map_reduce.session.waiter import ChangeWaiter
 
-pytestmark = pytest.mark.long
-
 ITEMS = 40
 WAIT_S = 60.0
 CLEAN_S = 90.0  # a node that a busy machine let miss a job's end hears of it when it next repairs
@@ -74,6 +72,7 @@ def is_clean(ring: MemoryRing) -> bool:
     return not any(status.blocks or status.jobs or status.watched for status in abouts)
 
 
+@pytest.mark.long
 def test_job_is_resubmitted_if_most_nodes_are_lost_during_upload(
     ring: MemoryRing, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -91,6 +90,7 @@ def test_job_is_resubmitted_if_most_nodes_are_lost_during_upload(
     eventually(lambda: is_clean(ring), CLEAN_S)
 
 
+@pytest.mark.long
 def test_accepted_job_has_record_on_majority_of_nodes(ring: MemoryRing) -> None:
     submitted = submit(ring.access, Job(by_rest, total), describe_inputs([LONG] * ITEMS), 2)
     held = [
@@ -101,6 +101,7 @@ def test_accepted_job_has_record_on_majority_of_nodes(ring: MemoryRing) -> None:
     assert held.count(submitted.job_id) >= 2
 
 
+@pytest.mark.long
 def test_nodes_drop_cached_record_locations_when_job_is_deleted(ring: MemoryRing) -> None:
     submitted = submit(ring.access, Job(by_rest, total), describe_inputs([LONG] * ITEMS), 2)
     job = JobHandle(ring.access, submitted, "", show_progress=False)

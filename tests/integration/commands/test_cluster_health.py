@@ -30,9 +30,8 @@ from map_reduce.messages.identifiers import Address, Member
 from map_reduce.server.discovery import ClusterLocation
 from map_reduce.session import cluster
 
-pytestmark = pytest.mark.long
 
-
+@pytest.mark.long
 def test_embedded_node_reports_healthy():
     with ServerInterface("embedded", slots=1, quiet=True) as server:
         before_s = time.time()
@@ -41,6 +40,7 @@ def test_embedded_node_reports_healthy():
     assert health.seen_at_s >= before_s
 
 
+@pytest.mark.long
 def test_all_health_views_show_same_problem_first(local_cluster, monkeypatch, capsys):
     address, call = str(local_cluster.nodes[0].address), PyroTransport.call
     assert main(["ring", "--wait", "60", "--address", address]) == 0
@@ -75,6 +75,7 @@ def test_all_health_views_show_same_problem_first(local_cluster, monkeypatch, ca
         job.release()
 
 
+@pytest.mark.long
 def test_script_reports_each_problem_once(local_cluster, monkeypatch, capsys):
     address, call = str(local_cluster.nodes[0].address), PyroTransport.call
     problems = [HealthProblem("disk", "the disk is full")]
@@ -102,6 +103,7 @@ def test_script_reports_each_problem_once(local_cluster, monkeypatch, capsys):
         assert told_by_a_job(server).count("problem with") == 1
 
 
+@pytest.mark.long
 def test_all_health_views_explain_why_isolated_node_is_unavailable(
     local_cluster, monkeypatch, capsys
 ):
@@ -196,6 +198,7 @@ def test_every_command_belongs_to_a_help_group():
     assert OTHER not in text, "add the command to GROUPS in cli/command_groups.py"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("blocked", "is_slow", "status"), [(1, False, 0), (2, False, 1), (3, True, 0)]
 )
@@ -225,6 +228,7 @@ def test_blocked_bulk_ports_fail_only_doctor_and_only_if_jobs_cannot_run(
         assert server.health().status == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("factor", "is_reported"), [(0.9, True), (1.1, True), (1, False), (0, False)]
 )

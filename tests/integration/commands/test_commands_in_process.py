@@ -10,8 +10,6 @@ from map_reduce import ServerInterface
 from map_reduce.cli import run
 from map_reduce.cli.entry_point import main
 
-pytestmark = pytest.mark.long
-
 FILES = {
     "text.txt": "one two two\nthree three three\n",
     "visits.txt": "ann 12\nbob 7\ncid 7\nann 3\ndan 1\n",
@@ -56,12 +54,14 @@ def call(capsys):
     return output_of
 
 
+@pytest.mark.long
 def test_run_sorts_results_by_key(call):
     assert (
         call("run text.txt --map words --reduce count --sort").out == "one\t1\nthree\t3\ntwo\t2\n"
     )
 
 
+@pytest.mark.long
 def test_run_prints_top_results_of_builtin_functions(call, folder):
     top = "run visits.txt --map 'fields(1, number=2)' --reduce sum --top"
     assert call(f"{top} 3").out == "ann\t15\nbob\t7\ncid\t7\n"
@@ -73,12 +73,14 @@ def test_run_prints_top_results_of_builtin_functions(call, folder):
     assert not (folder / "out").exists()
 
 
+@pytest.mark.long
 def test_run_sorts_values(call):
     line = "run hours.txt --map own_steps.py:visits --reduce collect --sort --sort-values"
     assert call(f"{line} own_steps.py:hour").out == "ann\t['3', '12', '25']\nbob\t['7']\n"
     assert call(line).out == "ann\t['12', '25', '3']\nbob\t['7']\n"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("format", ["csv", "jsonl"])
 def test_run_reads_tables(call, format):
     line = f"run sales_{format} --input-format {format} --map own_steps.py:amount --reduce sum"

@@ -17,8 +17,6 @@ from map_reduce.pickling import comparison
 from map_reduce.shipping.fresh_import import call_in_new_process
 from map_reduce.shipping.script import running_commands
 
-pytestmark = pytest.mark.long
-
 
 def write(folder, files):
     for name, text in files.items():
@@ -77,6 +75,7 @@ def main():
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", [("bin/shop",), ("-m", "shop")])
 def test_workers_see_option_set_by_installed_command(command, tmp_path):
     write(tmp_path, SHOP)
@@ -119,6 +118,7 @@ def main():
 """
 
 
+@pytest.mark.long
 def test_pool_and_executor_warn_about_constants_that_workers_miss(tmp_path):
     write(tmp_path, SHOP | {"lib/shop/cli.py": POOL_COMMAND})
     done = run(tmp_path, "bin/shop")
@@ -151,6 +151,7 @@ def main():
 """
 
 
+@pytest.mark.long
 def test_search_for_missed_constants_runs_no_user_code(tmp_path):
     write(tmp_path, SHOP | {"lib/shop/cli.py": COMMAND_WITH_HOOKS})
     done = run(tmp_path, "bin/shop")
@@ -168,6 +169,7 @@ def test_cache_key_covers_only_options_used_by_function(tmp_path):
     assert run(tmp_path, "bin/shop", "5", "0", "0").stdout == "(10, 1, 3)\n"
 
 
+@pytest.mark.long
 def test_warning_is_raised_if_workers_miss_state_set_by_cli_tool(tmp_path):
     write(tmp_path, SHOP)
     done = run(tmp_path, "bin/shop", "1", "7", "0")
@@ -193,6 +195,7 @@ def test_regex_built_from_set_triggers_no_warning(
     assert len(recwarn) == count
 
 
+@pytest.mark.long
 def test_extra_state_is_sent_with_option_and_affects_cache_key(tmp_path):
     write(tmp_path, SHOP)
     assert run(tmp_path, "bin/shop", "5", "7", "0").stdout == "(3, 1, 3)\n"
@@ -221,6 +224,7 @@ def main():
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("empty", "fill", "sent"),
     [
@@ -267,6 +271,7 @@ def test_mutating_a_table_in_place_invalidates_cache_in_inline_mode(tmp_path):
     assert (tmp_path / "calls").read_text() == "xxx"  # the workers had nothing left to do
 
 
+@pytest.mark.long
 def test_module_unimportable_in_new_process_triggers_warning():
     with pytest.warns(MapReduceWarning, match="variables of absent.*No module named 'absent'"):
         assert call_in_new_process(partial(importlib.import_module, "absent"), "absent") is None
@@ -305,6 +310,7 @@ with ServerInterface("embedded", slots=1, quiet=True) as server:
 }
 
 
+@pytest.mark.long
 def test_mock_is_used_by_workers_or_triggers_warning(tmp_path):
     write(tmp_path, MOCKS)
     done = run(tmp_path, "job.py")
@@ -455,6 +461,7 @@ for function in (in_script, rates.in_module, in_both):
 }
 
 
+@pytest.mark.long
 def test_django_setting_assigned_by_script_does_not_change_cache_key(tmp_path):
     pytest.importorskip("django")
     write(tmp_path, ASSIGNED)
@@ -485,6 +492,7 @@ for rate in (1, 5, 7, 1):
 }
 
 
+@pytest.mark.long
 def test_django_setting_affects_cache_key_only_while_changed(tmp_path):
     pytest.importorskip("django")
     write(tmp_path, IN_PLACE)

@@ -16,8 +16,6 @@ from map_reduce.errors import BadRecordsError, JobError, OutputError
 from map_reduce.scheduling.master import journal
 from map_reduce.testing import ChaosCluster
 
-pytestmark = pytest.mark.long
-
 ANY = Options(on_bad_record="skip")
 
 
@@ -29,6 +27,7 @@ def texts(count):
     return [f"bad {n} {'x' * 300}" if n % 3 == 0 else str(n) for n in range(count)]
 
 
+@pytest.mark.long
 def test_bad_records_stay_available_after_server_closes():
     data = texts(3000)
     with ServerInterface(slots=2, quiet=True) as server:
@@ -82,6 +81,7 @@ def test_unpicklable_bad_record_is_reported_as_none(server):
     assert [(bad.record, bad.source) for bad in job.bad_records()] == [(None, 7)]
 
 
+@pytest.mark.long
 @pytest.mark.workers
 def test_record_that_crashes_worker_is_listed(server):
     job = server.startup(
@@ -134,6 +134,7 @@ with ServerInterface(slots=2, quiet=True) as server:
 """
 
 
+@pytest.mark.long
 def test_cached_rerun_returns_all_bad_records(tmp_path):
     script = tmp_path / "job.py"
     script.write_text(CACHED)
@@ -144,6 +145,7 @@ def test_cached_rerun_returns_all_bad_records(tmp_path):
         assert ran.stdout.splitlines() == expected, ran.stderr
 
 
+@pytest.mark.long
 def test_cli_saves_all_bad_records(tmp_path):
     (tmp_path / "in.txt").write_text("a 1\nb\n" * 150)
     command = [sys.executable, "-m", "map_reduce", "run", "in.txt", "--map", "fields(2)"]

@@ -15,7 +15,7 @@ from map_reduce.errors import FunctionError, JobError, JobTimeoutError
 from map_reduce.pickling import dumps, results
 from map_reduce.util.native import compiled
 
-pytestmark = [pytest.mark.long, pytest.mark.workers]
+pytestmark = pytest.mark.workers
 
 WAIT_S = 60
 
@@ -48,6 +48,7 @@ def seen_by_a_job(server, broadcast):
     return job.result(WAIT_S)["seen"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", RESULTS)
 def test_functions_can_read_broadcast_results(server, name):
     job = job_with(server, RESULTS[name])
@@ -77,6 +78,7 @@ def test_workers_look_up_plain_results_without_building_dict(server, name):
     assert later.result(WAIT_S) == RESULTS[name]
 
 
+@pytest.mark.long
 @pytest.mark.skipif(compiled is None, reason="only compiled code writes plain results")
 @pytest.mark.parametrize("name", ["none", "counts", "many", "plain"])
 def test_broadcasting_plain_results_does_not_build_a_dict_in_script(server, name, monkeypatch):
@@ -131,6 +133,7 @@ class Size:
 """
 
 
+@pytest.mark.long
 def test_broadcast_objects_use_scripts_current_state(tmp_path):
     (tmp_path / "script.py").write_text(STEPS_WITH_OBJECTS)
     (tmp_path / "helpers.py").write_text(HELPERS)
@@ -149,6 +152,7 @@ def max_of(key, values):
     return max(values)
 
 
+@pytest.mark.long
 def test_iterative_jobs_pass_broadcasts_on_ring(ring_of):
     server, ranks = on(ring_of(3)), {}
     for _ in range(3):
@@ -161,6 +165,7 @@ def test_iterative_jobs_pass_broadcasts_on_ring(ring_of):
     assert ranks == {str(n): 3 * n for n in range(20_000)}
 
 
+@pytest.mark.long
 def test_script_can_read_broadcast_results_through_every_api(server, tmp_path):
     job = job_with(server, {"a": 1, "b": 2})
     broadcast = job.broadcast(WAIT_S)
@@ -196,6 +201,7 @@ def test_broadcast_reuses_already_fetched_results(server):
     assert job.result(WAIT_S) is job.broadcast()
 
 
+@pytest.mark.long
 def test_broadcast_raises_same_errors_as_result(server):
     with pytest.raises(ZeroDivisionError):
         server.startup([1], lambda *_: 1 / 0, reducers.sum).broadcast(WAIT_S)
@@ -209,6 +215,7 @@ def test_broadcast_raises_same_errors_as_result(server):
     endless.release()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["counts", "many"])
 def test_released_results_are_reported_as_released(server, name):
     job = job_with(server, RESULTS[name])

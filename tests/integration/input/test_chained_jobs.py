@@ -13,8 +13,6 @@ from waiting import eventually
 from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import JobError, JobLostError, UserCodeError
 
-pytestmark = pytest.mark.long
-
 WAIT_S = 60
 
 
@@ -57,6 +55,7 @@ def len_of(number, items):
 LINES = [f"{word} {number % 7}" for number, word in enumerate(["some", "words", "of", "text"] * 60)]
 
 
+@pytest.mark.long
 @settings(max_examples=10)
 @given(st.lists(st.sampled_from(["a b", "", "cab", "b b b", "ä"]), max_size=30))
 def test_second_job_reads_first_jobs_results(inline_server, lines):
@@ -126,6 +125,7 @@ def count(key, ones):
     return len(ones)
 
 
+@pytest.mark.long
 def test_dataset_gives_same_records_as_its_source(server, tmp_path):
     text = "".join(f"{line}\n" for line in LINES)
     (tmp_path / "a.txt").write_text(text)

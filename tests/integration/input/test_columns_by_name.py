@@ -11,8 +11,6 @@ from input_samples import table, workbook
 from map_reduce import Options, ServerInterface, maps, reducers
 from map_reduce.testing import sequential
 
-pytestmark = pytest.mark.long
-
 NAMES = ["ann", "bob", "ann"]
 COUNTS = {"ann": 2, "bob": 1}
 ROWS = [{"name": name} for name in NAMES]
@@ -45,6 +43,7 @@ def test_format_is_detected_from_pipe(server, tmp_path, content):
     assert server.startup(path, maps.fields("name"), reducers.sum).result() == COUNTS
 
 
+@pytest.mark.long
 def test_only_steps_using_column_names_get_parsed_rows(server, tmp_path):
     (path := tmp_path / "a.csv").write_bytes(CSV)
     data = server.read(path)
@@ -69,6 +68,7 @@ def test_dotted_names_select_nested_columns(server, tmp_path):
     assert maps.fields("user.id")(0, {"user": {"id": 1}, "user.id": 2}) == [(2, 1)]
 
 
+@pytest.mark.long
 def test_detected_json_array_is_reported_once(tmp_path, capfd):
     (path := tmp_path / "a.json").write_bytes(FILES["wrapped.json"]())
     with ServerInterface() as server:

@@ -10,8 +10,6 @@ import pytest
 from map_reduce import Csv, JsonLines, Options, ServerInterface, reducers
 from map_reduce.errors import MapError
 
-pytestmark = pytest.mark.long
-
 
 def amount(line_number: int, row: dict[str, str]) -> list[tuple[str, float]]:
     return [(row["city"], float(row["amount"]))]
@@ -25,6 +23,7 @@ def sales(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", [{}, {"sort": True}])
 def test_job_sums_csv_column_by_key(
     server: ServerInterface, sales: Path, how: dict[str, Any]

@@ -25,8 +25,6 @@ from map_reduce.errors import ConfigError
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.messages import BlockRef, BlockText, Split
 
-pytestmark = pytest.mark.long
-
 ROOT = Path(__file__).parents[3]
 
 
@@ -56,6 +54,7 @@ def test_every_file_kind_works_as_dataset_and_among_other_inputs(
         assert server.startup(inputs, names, places, sort=True).result() == EXPECTED
 
 
+@pytest.mark.long
 def test_bad_records_are_skipped_for_every_file_kind(
     server: ServerInterface, sample: Sample, tmp_path: Path
 ) -> None:
@@ -152,6 +151,7 @@ def test_format_flags_apply_only_to_their_format() -> None:
         files_from_flags("jsonl", ["a"], "utf-8", {"skip_lines": 2, "begin": None})
 
 
+@pytest.mark.long
 def test_dataframe_is_accepted_as_input(server: ServerInterface) -> None:
     import pandas
 

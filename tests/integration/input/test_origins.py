@@ -12,8 +12,6 @@ import pytest
 from map_reduce import Csv, Files, JsonLines, Options, ServerInterface, origin, reducers
 from map_reduce.errors import CombineError, ReduceError
 
-pytestmark = pytest.mark.long
-
 
 def where(key: Any, value: Any) -> list[tuple[Any, Any]]:
     return [(tuple(origin()), 1)]
@@ -56,6 +54,7 @@ def names(tmp_path: Path) -> list[str]:
     return [str(tmp_path / name) for name in ("a.txt", "b.gz", "c.txt", "d.txt")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("map_", "reduce", "how", "times"),
     [
@@ -92,6 +91,7 @@ def test_origin_gives_line_numbers_for_csv_and_json_lines(server: ServerInterfac
     assert set(results) == {(events, 0), (events, 2)}
 
 
+@pytest.mark.long
 def test_origin_gives_index_for_items_and_none_for_job_results(server: ServerInterface):
     numbers = {("", number): 1 for number in range(9000)}
     assert server.startup(range(9000), where, reducers.sum, sort=True).result() == numbers

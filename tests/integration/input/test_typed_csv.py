@@ -17,8 +17,6 @@ from map_reduce import Csv, Options, ServerInterface, maps, reducers
 from map_reduce.errors import ConfigError, FunctionError, InputUnreadableError, MapReduceWarning
 from map_reduce.testing.input_records import read_records
 
-pytestmark = pytest.mark.long
-
 SALES = "City,amount,day,zip\nRome,1.10,2026-01-02,00100\nOslo,,2026-01-03,0150\nRome,2.20,,00118\n"
 
 TYPES = {"amount": Decimal, "day": date}
@@ -45,6 +43,7 @@ def rows_of(data: Any) -> list[Any]:
     return [record.value for record in read_records(data)]
 
 
+@pytest.mark.long
 def test_jobs_pipelines_and_datasets_get_typed_rows(
     server: ServerInterface, tmp_path: Path
 ) -> None:
@@ -57,6 +56,7 @@ def test_jobs_pipelines_and_datasets_get_typed_rows(
     assert job.result() == {date(2026, 1, 2): Decimal("1.10"), None: Decimal("2.20")}
 
 
+@pytest.mark.long
 def test_builtin_steps_apply_types_and_column_selection(
     server: ServerInterface, tmp_path: Path
 ) -> None:
@@ -65,6 +65,7 @@ def test_builtin_steps_apply_types_and_column_selection(
     assert dict(server.read(Csv(path, columns=["m"])).count_by("m").collect()) == {"2": 1000}
 
 
+@pytest.mark.long
 def test_converter_functions_run_in_workers_and_are_separate_per_input(
     server: ServerInterface, tmp_path: Path
 ) -> None:
@@ -83,6 +84,7 @@ def test_converter_functions_run_in_workers_and_are_separate_per_input(
         server.read(Csv(path, types={"City": lambda text: next(unsendable)})).collect()
 
 
+@pytest.mark.long
 def test_cache_key_covers_types_and_converter_functions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -109,6 +111,7 @@ def test_cache_key_covers_types_and_converter_functions(
     assert Path(calls).read_text() == "xx"
 
 
+@pytest.mark.long
 def test_unconvertible_cell_makes_row_a_bad_record(server: ServerInterface, tmp_path: Path) -> None:
     sales = Csv(write(tmp_path, SALES + "Bern,N/A,2026-01-04,3000\n"), types=TYPES)
     with pytest.raises(InputUnreadableError, match=r"line 5 of .*sales.csv.*'N/A' in column 'amou"):
@@ -184,6 +187,7 @@ def test_unconvertible_cell_after_sample_suggests_explicit_types(
         rows_of(Csv(path, types="infer"))
 
 
+@pytest.mark.long
 def test_multiline_cells_do_not_break_type_inference(tmp_path: Path) -> None:
     row = '1,"' + "a line, with a comma\n" * 50 + '"\n'
     assert rows_of(Csv(write(tmp_path, "n,note\n" + row * 900), types="infer"))[0]["n"] == 1
@@ -208,6 +212,7 @@ def test_column_absent_from_sample_is_read_as_string_with_warning(tmp_path: Path
         assert rows_of(Csv(tmp_path / "*.csv", types="infer"))[23] == {"n": 1, "late": "2"}
 
 
+@pytest.mark.long
 def test_explain_prints_inferred_types_as_valid_python_argument(
     server: ServerInterface, tmp_path: Path
 ) -> None:
@@ -221,6 +226,7 @@ def test_explain_prints_inferred_types_as_valid_python_argument(
     assert rows_of(Csv(*sales.paths, **eval(f"dict({argument})"))) == rows_of(sales)
 
 
+@pytest.mark.long
 def test_types_are_inferred_from_pipe(server: ServerInterface) -> None:
     reading, writing = os.pipe()
     with open(writing, "w") as file:

@@ -16,8 +16,6 @@ from map_reduce import Files, Options, ServerInterface
 from map_reduce.errors import BadRecordsError, InputError
 from map_reduce.session.local_cluster import LocalCluster
 
-pytestmark = pytest.mark.long
-
 
 def words(number: int, line: str) -> list[tuple[str, int]]:
     return [(word, 1) for word in line.split()]
@@ -47,6 +45,7 @@ def logs(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", [{}, {"sort": True}])
 def test_unreadable_files_are_skipped_and_listed(
     anywhere: ServerInterface, logs: Path, how: dict[str, Any]
@@ -100,6 +99,7 @@ def test_corrupt_archive_member_is_skipped_and_other_members_are_read(
     assert [where for where, *_ in job.skipped] == [f"{path}/two"]
 
 
+@pytest.mark.long
 def test_growing_log_file_is_read_consistently(anywhere: ServerInterface, tmp_path: Path) -> None:
     log = tmp_path / "access.log"
     log.write_text("GET /page\n" * 200_000)
@@ -125,6 +125,7 @@ def test_growing_log_file_is_read_consistently(anywhere: ServerInterface, tmp_pa
         writer.join()
 
 
+@pytest.mark.long
 def test_explain_and_dataset_accept_same_files_as_job(
     anywhere: ServerInterface, logs: Path
 ) -> None:

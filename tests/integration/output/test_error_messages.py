@@ -36,8 +36,6 @@ from map_reduce.server.configs import NodeConfig
 from map_reduce.server.node import Node
 from map_reduce.server.tokens import credentials
 
-pytestmark = pytest.mark.long
-
 WAIT_S = 60
 
 
@@ -97,6 +95,7 @@ def test_map_returning_unawaited_coroutine_gets_async_hint(server):
     assert "async def" in fails(server, BadPairError, ["a"], lambda n, x: later(n, x), total)
 
 
+@pytest.mark.long
 def test_binary_reduce_error_explains_reduce_signature(server):
     text = fails(server, ReduceError, ["a b"], words, lambda a, b: a + b)
     assert "reduce is called with two arguments, a key and the list of its values" in text
@@ -124,6 +123,7 @@ def test_ungroupable_key_error_names_key_type(server):
     assert "Anonymous" in text
 
 
+@pytest.mark.long
 def test_an_exception_in_map_names_file_and_line(server, tmp_path):
     path = tmp_path / "numbers.txt"
     path.write_text("1\n2\n0\n4\n")
@@ -142,6 +142,7 @@ def test_an_exception_in_map_names_file_and_line(server, tmp_path):
     assert "map_reduce/execution" not in text
 
 
+@pytest.mark.long
 def test_error_in_large_file_has_correct_line_number(server, tmp_path, monkeypatch):
     path = tmp_path / "numbers.txt"
     path.write_text("1000000\n" * 400_000 + "0\n")  # several parts, whose lines nobody has counted
@@ -149,6 +150,7 @@ def test_error_in_large_file_has_correct_line_number(server, tmp_path, monkeypat
     assert f"line 400001 of {path}" in fails(server, MapError, path, invert, total)
 
 
+@pytest.mark.long
 def test_an_exception_in_reduce_names_the_key(server):
     def refuse(key, values):
         raise LookupError(f"no {key} here")
@@ -199,6 +201,7 @@ def test_corrupt_archive_error_names_file(server, tmp_path):
     assert str(path) in fails(server, InputUnreadableError, path, words, total)
 
 
+@pytest.mark.long
 def test_invalid_utf8_error_gives_location_and_encoding_hint(server, tmp_path):
     path = tmp_path / "latin.txt"
     path.write_bytes("früher\n".encode("latin-1"))
@@ -220,6 +223,7 @@ def test_closed_port_raises_no_node_error(capsys):
         ServerInterface(address)
 
 
+@pytest.mark.long
 def test_unresponsive_server_raises_no_node_error(monkeypatch):
     monkeypatch.setattr("map_reduce.server.contact.CLUSTER_SILENT_S", 0.5)
     monkeypatch.setattr("map_reduce.server.contact.CONNECT_TIMEOUT_S", 0.2)
@@ -248,6 +252,7 @@ def test_await_results_before_startup_raises_job_error(server):
         fresh.await_results()
 
 
+@pytest.mark.long
 def test_result_timeout_reports_job_still_running(server):
     job = server.startup(["a"], lambda number, item: hang(), total)
     with pytest.raises(JobTimeoutError, match="still running"):
@@ -258,6 +263,7 @@ def test_result_timeout_reports_job_still_running(server):
     assert job.state == "cancelled"
 
 
+@pytest.mark.long
 def test_task_timeout_error_names_record_and_setting(monkeypatch):
     """For its functions a worker imports nothing large, which would count against the limit."""
 
@@ -273,6 +279,7 @@ def test_task_timeout_error_names_record_and_setting(monkeypatch):
         assert job.result(WAIT_S) == {"a": 1}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("end", "says"),
     [
@@ -294,6 +301,7 @@ def test_worker_crash_error_names_record(server, end, says):
     assert server.startup(["a"], words, total).result(WAIT_S) == {"a": 1}
 
 
+@pytest.mark.long
 def test_out_of_memory_in_map_raises_map_error(server):
     text = fails(server, MapError, ["a"], lambda n, x: [(x, bytearray(1 << 62))], total)
     assert "MemoryError" in text

@@ -20,8 +20,6 @@ from map_reduce.writers.columns import JOB
 from map_reduce.writers.formats import result_encoder
 from map_reduce.writers.items import items_to_table
 
-pytestmark = pytest.mark.long
-
 
 @dataclass(frozen=True)
 class Sale:
@@ -131,6 +129,7 @@ def test_pipeline_saves_csv_with_expected_header(server, tmp_path, items, header
     assert text_of(pipeline.start().save(tmp_path / "here", "csv", header=header)) == text
 
 
+@pytest.mark.long
 def test_cli_writes_header(tmp_path):
     (tmp_path / "a.txt").write_text("a a\n")
     command = ["run", str(tmp_path / "a.txt"), "--map", "words", "--reduce", "sum"]

@@ -76,6 +76,7 @@ def test_every_result_accessor_warns_about_skipped_records(server, tmp_path, act
     assert server.record(job.id).warnings == (text,)
 
 
+@pytest.mark.long
 def test_downstream_job_warns_about_records_skipped_upstream(server):
     first = server.startup(PRICES, to_pair, reducers.sum, options=SKIP)
     assert only_warning(lambda: server.read(first).collect()).startswith("137 bad records")
@@ -164,6 +165,7 @@ def test_submission_warning_is_raised_once_and_recorded(server, tmp_path):
         assert text in str(record)
 
 
+@pytest.mark.long
 def test_notebook_card_shows_skipped_records_warning(server):
     job = server.read(PRICES, options=SKIP).map(int).start()
     job.bad_records()

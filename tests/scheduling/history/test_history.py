@@ -176,6 +176,7 @@ def test_truncated_line_does_not_affect_other_entries(tmp_path: Path) -> None:
     assert numbers(history(tmp_path)) == [3, 1]
 
 
+@pytest.mark.long
 def test_large_history_is_listed_in_bounded_pages(tmp_path: Path) -> None:
     store = history(tmp_path)
     store.add([encode_entry(job(number)) for number in range(10_100)])

@@ -118,6 +118,7 @@ def test_stored_parts_are_coalesced_into_larger_splits(size_bytes, count):
     assert ([split.first_index for split in spec.splits], total) == (firsts, 10 * count)
 
 
+@pytest.mark.long
 def test_parts_are_not_coalesced_for_legacy_or_cached_jobs():
     old_fields = msgspec.msgpack.encode([STAGES, (0,), SLOTS, False])
     old_plan, parts = msgspec.msgpack.decode(old_fields, type=StagePlan), stored(TIB, 16_384)

@@ -333,6 +333,7 @@ def test_queued_task_moves_to_idle_node():
     cluster.check_result()
 
 
+@pytest.mark.long
 def test_number_of_concurrent_backups_is_bounded():
     nodes = [member(port) for port in range(1, 9)]
     cluster = cluster_of(job(*map(items, range(9))))

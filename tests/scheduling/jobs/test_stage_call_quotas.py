@@ -105,7 +105,6 @@ class Story:
             self.step(lanes, 0.0)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 def test_quotas_never_exceed_limits_and_no_attempt_starves(seed):
     story = Story(seed)

@@ -40,6 +40,7 @@ def test_job_waits_for_lost_gpu_node_until_timeout(is_new_scheduler):
     assert not cluster.scheduler.awaits_gpus
 
 
+@pytest.mark.long
 def test_timeout_restarts_each_time_gpu_node_is_lost():
     cluster = start_gpu_job(CPU_NODE, had_gpus=True)
     for _ in range(2):

@@ -1,5 +1,6 @@
 """A map task runs again, with a flag, if a reduce task cannot use its output."""
 
+import pytest
 from scheduling_fakes import FakeCluster, items, job, member, scheduler_of
 
 A, B, C = member(1), member(2), member(3)
@@ -69,6 +70,7 @@ def test_rerun_after_node_loss_is_not_flagged_as_unusable_output():
     assert not again(cluster)
 
 
+@pytest.mark.long
 def test_new_master_also_detects_unusable_outputs():
     for done in range(len(USELESS) + 1):
         cluster = reducing(A, B, C)

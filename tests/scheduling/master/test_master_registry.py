@@ -132,6 +132,7 @@ def test_master_of_released_job_exits_immediately() -> None:
     assert masters._context.leases._masters == 0
 
 
+@pytest.mark.long
 def test_long_job_creates_all_shard_records_early() -> None:
     run = run_of(1000)
     after(run, 3)
@@ -141,6 +142,7 @@ def test_long_job_creates_all_shard_records_early() -> None:
     assert len(records) == 1 + wanted > 5
 
 
+@pytest.mark.long
 def test_replaced_master_steps_down() -> None:
     run = run_of(60, submitted_at_s=time.time() - 91)
     after(run, 1)

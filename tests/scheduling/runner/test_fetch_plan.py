@@ -33,6 +33,7 @@ def content(name, offset, length):
 SHAPES = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 30), st.integers(0, 40)), max_size=12)
 
 
+@pytest.mark.long
 @given(SHAPES, st.data())
 def test_every_byte_is_written_at_correct_offset_despite_failures_and_reordering(shapes, data):
     work = work_of(shapes)
