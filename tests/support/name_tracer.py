@@ -188,7 +188,9 @@ class Tracer:
         self._record_definition(KEY, value)
 
     def _observe_digested(self, digester: object, value: object, first_seen: object) -> None:
-        self._record_object(KEY, value)
+        # The digester replaces our conditions and events with those of the standard library.
+        if _module_of(type(value)) != "map_reduce.system.signals":
+            self._record_object(KEY, value)
 
     def _observe_code(self, code) -> None:
         if code.co_filename.startswith(self._package):

@@ -31,9 +31,9 @@ def other(value: Any) -> Any:
 
 
 LEFT_OUT = {
-    status_json: {"watched", "log", "job_bytes", "claims"},
+    status_json: {"watched", "log", "job_bytes", "claims", "clock_s"},
     status_text: {"block_bytes", "predecessor", "successors", "python"}
-    | {"gpus", "nodes_known", "log", "job_bytes", "claims"},
+    | {"gpus", "nodes_known", "log", "job_bytes", "claims", "clock_s"},
 }
 
 
