@@ -22,6 +22,8 @@ from map_reduce.session.embedded import embed
 from map_reduce.workers.trace_file import read_trace
 from map_reduce.workers.user import WorkerUser
 
+pytestmark = pytest.mark.long
+
 NOBODY = pwd.getpwuid(65534).pw_name if os.getuid() == 0 else ""
 
 needs_root = pytest.mark.skipif(os.getuid() != 0, reason="needs to become another user")

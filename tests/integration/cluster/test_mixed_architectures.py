@@ -19,6 +19,7 @@ from map_reduce.util import native
 
 OTHER_PYTHON = os.environ.get("OTHER_PYTHON", "")
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.timeout(600),
     pytest.mark.skipif(not OTHER_PYTHON, reason="scripts/suites/arm64 runs this"),
 ]
