@@ -174,6 +174,7 @@ class TestBothStores:
         assert read(store, A) == entries
 
 
+@pytest.mark.long
 @pytest.mark.posix
 def test_ring_reads_corrupt_result_from_another_replica(ring, tmp_path):
     answer = b"paid for, and kept three times"

@@ -39,6 +39,7 @@ def run(folder: Path, capsys: pytest.CaptureFixture[str]) -> Run:
     return certs
 
 
+@pytest.mark.long
 def test_init_and_issue_create_node_and_client_certificates(run: Run, folder: Path) -> None:
     assert "map-reduce certs issue NODE --host ADDRESS" in run("init")
     output = run("issue", "n1", "--host", "10.0.0.5", "--host", "node1.example.org")
@@ -116,6 +117,7 @@ def test_issue_renews_an_expired_certificate(run: Run, folder: Path) -> None:
     assert "cannot be renewed" in run("issue", "n1", "--renew", status=2)
 
 
+@pytest.mark.long
 def test_renew_affects_only_certificates_that_expire_soon(run: Run, folder: Path) -> None:
     run("init")
     for name in ("n1", "n2"):

@@ -84,11 +84,13 @@ def test_query_prints_expected_output(shell, arguments, expected):
     assert shell(arguments) == expected
 
 
+@pytest.mark.long
 def test_printed_csv_is_read_back_unchanged(shell):
     with Path("t.csv").open(newline="") as file:
         assert [*csv.reader(io.StringIO(shell("t.csv --csv")))] == [*csv.reader(file)]
 
 
+@pytest.mark.long
 def test_table_output_has_all_columns_and_escapes_control_characters(shell):
     Path("x.jsonl").write_text('{"a": "\\u65e5\\u672c"}\n{"a": "\\u001b", "b": 0.123456}\n')
     assert shell("x.jsonl --table") == "a          b\n日本\n\\x1b  0.1235\n"

@@ -110,6 +110,7 @@ def test_requests_are_handled_concurrently(world: World, body: Message) -> None:
         assert [reply.result(PATIENCE_S) for reply in replies] == [Done()] * callers
 
 
+@pytest.mark.long
 def test_concurrent_callers_receive_their_own_replies(world: World) -> None:
     _, address = world.node(lambda request: request.body)
     transport = world.transport()

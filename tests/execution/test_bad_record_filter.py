@@ -109,6 +109,7 @@ def of_good_ones(items: list[str]) -> tuple[dict[Any, Any], dict[str, int]]:
     return results, counted
 
 
+@pytest.mark.long
 @given(
     st.lists(st.sampled_from([*"abc", *BAD]), max_size=30),
     st.booleans(),
@@ -324,6 +325,7 @@ def test_key_with_unpicklable_result_is_skipped(tmp_path: Path) -> None:
     assert "cannot be pickled: TypeError: not this one" in bad.error
 
 
+@pytest.mark.long
 def test_only_some_bad_records_are_reported_but_all_are_counted(tmp_path: Path) -> None:
     long = "x" * 10_000
     functions = LoadedFunctions(lambda i, item: 1 // 0, listed, None)

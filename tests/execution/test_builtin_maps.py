@@ -107,6 +107,7 @@ def split_of(path: Path, **format: Any) -> FileText:
     return FileText(str(path), 0, size, 0, size, status.st_mtime_ns, TextFormat(**format))
 
 
+@pytest.mark.long
 @given(
     text=st.one_of(TEXTS, TABLES, TABLES, DAMAGED),
     function=FUNCTIONS,

@@ -122,6 +122,7 @@ def check_a_job(reducer, values, data):
     assert spelt(got) == spelt(sequential(records, reducer))
 
 
+@pytest.mark.long
 @given(st.lists(st.lists(NUMBERS, min_size=1), min_size=1, max_size=5))
 @example([[1.7e308, 1.7e308], [-1.7e308]])
 @example([[1.7e308], [1.7e308]])

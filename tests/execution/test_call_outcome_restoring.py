@@ -82,6 +82,7 @@ def test_links_are_followed_until_one_leads_to_a_result():
     assert look_up(cache, "bca", SCRIPT_PREFIX) == [("found", b"target")]
 
 
+@pytest.mark.long
 def test_result_is_found_under_first_matching_alternative_digest():
     cache = FakeCache()
     for form in ("1.500", "1.5000", "2.500000000"):

@@ -256,6 +256,7 @@ def test_error_of_retry_predicate_or_journal_ends_the_stream(stream):
         stream.run("a", cache_key="key")
 
 
+@pytest.mark.long
 def test_scripts_digest_is_linked_to_the_result_which_later_needs_no_quota(stream):
     def read_rows():
         journals = [*map(read_journal, stream.files.values())]

@@ -208,6 +208,7 @@ def test_broadcast_side_supplies_the_columns_of_all_its_rows(tmp_path):
     assert broadcast(tmp_path, operation, side, [(1,), (None,), (2,)] * 2) == expected * 2
 
 
+@pytest.mark.long
 def test_samples_supply_the_columns_of_a_shuffled_side(tmp_path):
     writer = side_columns.RowSamplingWriter(tmp_path / "out")
     write_values(

@@ -58,6 +58,7 @@ def saved(reduce, keys, careful=False, sorts=True):
         return part.records, data, part.form
 
 
+@pytest.mark.long
 @given(st.lists(RESULTS, max_size=12), st.booleans())
 def test_c_extension_and_python_write_identical_lines(wanted, again):
     mutable = []

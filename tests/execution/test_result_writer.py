@@ -35,6 +35,7 @@ def parts_in(data: bytes) -> list[tuple[list, list]]:
     return parts
 
 
+@pytest.mark.long
 @settings(max_examples=40, deadline=None)
 @given(
     st.lists(st.lists(st.integers(), max_size=20), max_size=6),

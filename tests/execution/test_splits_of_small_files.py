@@ -56,6 +56,7 @@ def three(tmp_path: Path) -> list[Path]:
     return written(tmp_path, b"one\ntwo\n", b"three\nfour\nfive", b"six\nseven\n")
 
 
+@pytest.mark.long
 @given(
     contents=st.lists(texts, min_size=1, max_size=5),
     piece=st.integers(1, 8),

@@ -124,6 +124,7 @@ def test_class_is_traversed_only_once(monkeypatch):
     assert len({first, *(digester.digest([Point(x)]) for x in range(5))}) == 5
 
 
+@pytest.mark.long
 def test_closure_digest_changes_when_captured_variable_changes():
     digester, digests = ItemDigester(with_code=True), set()
 
@@ -135,6 +136,7 @@ def test_closure_digest_changes_when_captured_variable_changes():
     assert len(digests) == 3
 
 
+@pytest.mark.long
 def test_items_that_cannot_be_compared_never_have_equal_digests():
     digester = ItemDigester(with_code=True)
     for item in (object(), (number for number in range(3))):

@@ -18,6 +18,7 @@ def digest(items):
     return fingerprint_items(items).digest
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [1, 50])
 def test_distinguishable_items_have_different_digests(count):
     items = [
@@ -60,6 +61,7 @@ def test_data_frame_slice_digest_depends_only_on_its_rows():
     assert digest(first) != digest(other)
 
 
+@pytest.mark.long
 def test_dynamically_created_classes_are_digested_by_definition():
     first, again, other = ([*pd.DataFrame({name: [1]}).itertuples()] for name in "aab")
     assert digest(first) == digest(again) != digest(other)

@@ -97,6 +97,7 @@ def run_attempt(digester, module, item):
     return digest
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("change", VARIABLE_CHANGES + DEEP_CHANGES)
 def test_earlier_attempt_does_not_change_item_digest(load, change):
     module, digester = load(change), StageDigester()
@@ -107,6 +108,7 @@ def test_earlier_attempt_does_not_change_item_digest(load, change):
     assert run_attempt(digester, module, item) == original
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("change", VARIABLE_CHANGES)
 def test_earlier_call_does_not_change_digest_of_new_item_types(load, change):
     module, digester = load(change), StageDigester()
@@ -116,6 +118,7 @@ def test_earlier_call_does_not_change_digest_of_new_item_types(load, change):
     assert [run_attempt(digester, module, item) for item in late] == originals
 
 
+@pytest.mark.long
 def test_digest_is_stable_after_memoization_limit_is_reached(load, monkeypatch):
     monkeypatch.setattr(items, "MEMOIZED_OBJECTS_MAX", 1)
     module, digester = load("service.client = connect()"), StageDigester()
@@ -131,6 +134,7 @@ def test_digest_changes_when_global_inside_item_is_mutated(load):
     assert run_attempt(digester, module, item) != run_attempt(digester, module, item)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "change", ["MODEL = 'large'", "memo['a'] = 1", "table[3] = [1]", "Review.rate = 2"]
 )

@@ -102,6 +102,7 @@ def test_cprofile_counts_the_calls(server: ServerInterface, way: Way) -> None:
     assert pstats.Stats(profile).get_stats_profile().func_profiles["invert"].ncalls == "3"
 
 
+@pytest.mark.long
 @each_way
 def test_coverage_measures_function_lines(server: ServerInterface, way: Way) -> None:
     coverage = pytest.importorskip("coverage").Coverage(None, config_file=False, include=__file__)
@@ -131,6 +132,7 @@ def test_freezegun_controls_time_inside_calls(server: ServerInterface, way: Way)
     assert way(server, abs, [-1]) == [1]
 
 
+@pytest.mark.long
 def test_retries_and_rate_limits_work_while_time_is_frozen(server: ServerInterface) -> None:
     function = mock.Mock(side_effect=[OSError(), 1, 2] * 2)
     limits: Any = {"retry": Retry(2, backoff_s=0.01), "rate": "100/s"}

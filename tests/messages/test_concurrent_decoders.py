@@ -30,6 +30,7 @@ print(told == [GetCluster()] * 8)
 """
 
 
+@pytest.mark.long
 def test_threads_can_decode_their_first_message_concurrently():
     done = subprocess.run(
         [sys.executable, "-c", FIRST_MEETING], capture_output=True, text=True, timeout=60

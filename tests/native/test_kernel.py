@@ -274,6 +274,7 @@ def fits_int(key, value) -> bool:
     return fits_any(key, value) and type(value) is int
 
 
+@pytest.mark.long
 @only_compiled
 @given(lists_of_pairs)
 def test_append_pairs_stops_at_first_unsupported_pair(lists):
@@ -311,6 +312,7 @@ def from_all(function, of_dict, given_, *each):
     return odd
 
 
+@pytest.mark.long
 @only_compiled
 @given(lists_of_pairs, st.sampled_from([None, 1, 10]))
 def test_append_from_and_add_from_return_unsupported_pairs(lists, each):
@@ -508,6 +510,7 @@ def test_keys_are_assigned_to_partitions_by_hash(batch, partitions, prime):
     assert repr(hands) == repr(expected)
 
 
+@pytest.mark.long
 @only_compiled
 @given(
     st.lists(st.tuples(st.one_of(plain_keys, keys), st.lists(st.integers(), max_size=3))),
@@ -637,6 +640,7 @@ dumped = st.one_of(
 )
 
 
+@pytest.mark.long
 @only_compiled
 @given(st.lists(st.lists(dumped, max_size=9), min_size=1, max_size=3).map(tuple))
 @example(([-(2**31), 2**31, 2**31 - 1, -(2**63), 2**63 - 1, 255, 256, 65535, 65536, -1],))
@@ -658,6 +662,7 @@ def test_dump_lists_round_trips_or_falls_back_to_pickle(lists):
 signs = st.one_of(st.integers(0, 255), st.sampled_from([*b"](e)t.NKMJ\x85\x86\x87\x88"]))
 
 
+@pytest.mark.long
 @only_compiled
 @given(st.lists(st.lists(dumped, max_size=9), min_size=1, max_size=3).map(tuple), st.data())
 def test_corrupt_lists_load_as_with_pickle_or_fall_back(lists, draws):
@@ -688,6 +693,7 @@ def test_equal_ints_share_one_object_after_many_distinct_ints():
     assert all(one is other for one, other in zip(found[0], found[-1], strict=True))
 
 
+@pytest.mark.long
 @only_compiled
 @given(st.lists(st.one_of(st.text(alphabet="ab\0é\xff", max_size=12), hard_texts), max_size=40))
 def test_sort_pairs_sorts_latin_1_keys_and_leaves_others_unchanged(keys_):

@@ -109,6 +109,7 @@ def groups_of(pairs, in_order, most=3, most_values=5) -> list[tuple[Any, list[An
     return found
 
 
+@pytest.mark.long
 @given(lists_of_pairs)
 @example([("a" * 30 + end, at) for at, end in enumerate(["b", "", "\0", "ab", "b", "é" * 9])])
 @example([("a" * size, size) for size in range(99, 0, -1)])
@@ -188,6 +189,7 @@ def test_inconsistent_value_counts_are_rejected(counts):
         taken.pickled(0, 2, 99)
 
 
+@pytest.mark.long
 @given(lists_of_pairs, odd_pairs, lists_of_pairs)
 def test_adding_stops_at_first_unsupported_pair(before, odd, after):
     made = loops.Pairs()

@@ -75,6 +75,7 @@ def c(request, tmp_path_factory):
     return made
 
 
+@pytest.mark.long
 @pytest.mark.posix
 def test_int64_operations_match_python(c):
     for x in filter(None, numbers(64)):

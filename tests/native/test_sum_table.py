@@ -146,6 +146,7 @@ def test_add_from_iterator_matches_add_and_loses_no_pairs(lists, counts):
             assert stop + len(done) <= bad + 1  # what is no pair is the last that was taken
 
 
+@pytest.mark.long
 @given(st.lists(texts, unique=True), st.integers(1, 9))
 def test_partitions_match_python_hash(keys, partitions):
     table = new_table()

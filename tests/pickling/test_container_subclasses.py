@@ -41,6 +41,7 @@ def test_contents_and_attributes_survive_pickling(kind):
     assert (loaded, loaded.label) == (container, "x")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", MAKERS)
 def test_digest_depends_on_contents(kind):
     digests = [Walk().digest(make_labeled(kind, number)) for number in (1, 1, 2)]

@@ -27,6 +27,7 @@ def test_every_test_file_is_in_exactly_one_group() -> None:
     assert runs == Counter(list_test_files(["tests"]))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("failing", ["", "tests/project", "tests"])
 @pytest.mark.parametrize("side_steps_run", [False, True])
 def test_each_group_runs_once_and_any_failure_fails_the_step(

@@ -97,6 +97,7 @@ def test_documented_path_works_as_first_import(path):
     check_first_import(path, ROOT)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", CURRENT_PATHS)
 def test_star_import_of_moved_module_works_as_first_import(path):
     check_first_import(path, ROOT, f"from {path} import *")

@@ -446,6 +446,7 @@ esac
 """A client of an engine that answers while there is a file of that name."""
 
 
+@pytest.mark.long
 def test_nodes_are_restarted_after_docker_engine_restart(prepared: Path) -> None:
     client = stand_in(prepared / "engine", "docker", ENGINE)
     nodes = "map-reduce-server-1\nmap-reduce-server-2\n"

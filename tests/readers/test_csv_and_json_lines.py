@@ -65,6 +65,7 @@ def test_rows_written_by_csv_module_are_read_back(
         assert [row for _, row in rows] == [["x", "y", "z"], *expected]
 
 
+@pytest.mark.long
 @given(
     table=st.lists(st.tuples(*[st.text('a\\",\n', max_size=6)] * 2), max_size=6),
     read_bytes=st.integers(1, 60),
@@ -87,6 +88,7 @@ def test_backslash_escaped_quotes_are_decoded(
     assert [row for _, row in found] == [{'x"': x, "y": y} for x, y in table if x or y]
 
 
+@pytest.mark.long
 @given(
     table=st.lists(st.tuples(*[st.text('a"; ', min_size=1, max_size=6)] * 2)),
     split_bytes=st.integers(1, 60),

@@ -320,6 +320,7 @@ def test_large_workbook_with_normal_compression_ratio_is_read(path, low_limits):
     assert [row["a"] for row in read(path, header=["a"])] == texts
 
 
+@pytest.mark.long
 def test_cells_in_last_row_and_column_are_read(path):
     save_xml(
         path, f'<row>{inline("a", "XFD1")}</row><row r="1048576">{inline("b", "XFD1048576")}</row>'

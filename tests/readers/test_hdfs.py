@@ -199,6 +199,7 @@ class LocalHadoop:
         return getattr(self._files, name)
 
 
+@pytest.mark.long
 def test_hdfs_urls_are_read_through_pyarrow_file_system(
     hdfs: HdfsServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -61,6 +61,7 @@ def test_concatenated_objects_are_read_as_records(items, indent, between, kind, 
     assert read(text, kind, read_bytes) == [{"a": 1}, *items]
 
 
+@pytest.mark.long
 @given(OBJECTS, st.data(), READ_BYTES)
 def test_corrupt_document_fails_exactly_when_json_module_fails(other, data, read_bytes):
     text = json.dumps({"x": other, "rows": [other, 1], "y": other})

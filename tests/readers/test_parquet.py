@@ -228,6 +228,7 @@ def test_partition_column_with_numbers_and_strings_is_read_as_strings(tmp_path: 
     assert rows == [{"n": 1, "year": 2024, "grade": grade} for grade in ("1", "K")]
 
 
+@pytest.mark.long
 def test_large_data_frame_is_chunked_and_sampled() -> None:
     source = describe_input(pl.DataFrame({"n": range(100_000)}))
     assert isinstance(source, ItemInput)

@@ -168,6 +168,7 @@ def test_ambiguous_decimal_mark_error_suggests_decimal_argument(text, mark):
         parse_number(text, mark)
 
 
+@pytest.mark.long
 def test_decimal_mark_detection_uses_whole_file_and_other_columns(save):
     text = "city;amount\nRome;1.200\n" + "Oslo;1\n" * 9000 + "Rome;0,5\n"
     assert sums(Csv(save(text))) == {"Rome": 1200.5, "Oslo": 9000}
@@ -250,6 +251,7 @@ def test_cache_is_not_reused_for_different_decimal_mark(server, save, tmp_path, 
         assert job.result() == {"Rome": total}
 
 
+@pytest.mark.long
 def test_column_names_can_differ_in_case_between_files(server, save):
     files = Csv(save(TABLE, "a.csv"), save("CITY, Amount\nRome,1\n", "b.csv"))
 

@@ -30,6 +30,7 @@ print(before - used_kib())
 """
 
 
+@pytest.mark.long
 def test_free_pages_between_live_objects_are_returned_to_os():
     done = subprocess.run(
         [sys.executable, "-c", HOLED], capture_output=True, text=True, check=False

@@ -37,6 +37,7 @@ sys.exit(7)
 """
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="containers are Linux's")
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 7), (signal.SIGUSR1, 138)])
 def test_init_process_reaps_orphans_forwards_signals_and_returns_node_status(

@@ -155,12 +155,14 @@ def test_connection_refused_and_untrusted_certificate_are_detected_through_ssh(s
         client.call(site.serve("other", authority=FOREIGN_AUTHORITY), PING_REQUEST, PATIENCE_S)
 
 
+@pytest.mark.long
 def test_routing_error_behind_tunnel_is_not_reported_as_connection_refused(site):
     with pytest.raises(Unreachable, match=r"apart cannot reach it .*No route") as caught:
         site.connect("apart").call(site.node, PING_REQUEST, PATIENCE_S)
     assert type(caught.value) is Unreachable
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("host", "words", "has_answered"),
     [
@@ -189,6 +191,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.long
 def test_ssh_process_and_folder_are_cleaned_up_when_script_is_killed(site):
     command = [sys.executable, "-c", KILLED_SCRIPT, *site.ssh]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as script:

@@ -230,6 +230,7 @@ def in_a_notebook(monkeypatch, *cells):
     return main
 
 
+@pytest.mark.long
 def test_hint_for_unpicklable_global_is_runnable_code(monkeypatch):
     main = in_a_notebook(
         monkeypatch,

@@ -43,6 +43,7 @@ class App:
         return getattr(self, "database")  # noqa: B009
 
 
+@pytest.mark.long
 def test_unused_attributes_that_do_not_pickle_are_not_sent():
     app = App()
     map, reduce, *_ = pickle.loads(pickle_functions(Job(app.map, app.reduce)))
@@ -52,12 +53,14 @@ def test_unused_attributes_that_do_not_pickle_are_not_sent():
     assert vars(app).keys() == {"poller", "database", "extra"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["rows", "by_name"])
 def test_unpicklable_attribute_used_by_method_is_named_in_the_error(method):
     with pytest.raises(FunctionError, match=r"has the attribute 'database' \(sqlite3.Connection\)"):
         pickle_functions(Job(getattr(App(), method), App().reduce))
 
 
+@pytest.mark.long
 class Cases(unittest.TestCase):
     """A test whose functions use it. While it runs, it holds what belongs to this process."""
 

@@ -85,6 +85,7 @@ def test_repeating_map_task_after_takeover_is_not_a_violation():
     assert "mapped again" in run._check_repeated_work()
 
 
+@pytest.mark.long
 def test_same_seed_gives_same_run():
     assert carry_out(generate_plan(7)) == carry_out(generate_plan(7))
     assert generate_plan(7) != generate_plan(8)

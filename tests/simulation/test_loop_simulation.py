@@ -33,6 +33,7 @@ def test_loops_that_compete_for_memory_blame_no_good_item(seed):
     assert run_plan(draw_plan(seed)).violation is None
 
 
+@pytest.mark.long
 def test_same_seed_gives_same_run():
     first, again, other = (run_plan(draw_plan(seed)).digest for seed in (1, 1, 3))
     assert first == again != other

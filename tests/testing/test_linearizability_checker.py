@@ -159,6 +159,7 @@ def test_checker_agrees_with_brute_force(history):
     assert (find_violation(history) is None) == linearizable_by_brute_force(history)
 
 
+@pytest.mark.long
 def test_long_history_with_unknown_outcomes_is_tractable():
     history = [op("write", 1000 + i, at=(i,)) for i in range(12)]
     history += [op("add", 1, at=(100 + 3 * i, 105 + 3 * i), result=i + 1) for i in range(200)]

@@ -95,6 +95,7 @@ def test_results_larger_than_message_limit_are_returned_intact():
     assert len(simulated.result["a"]) == 200_000
 
 
+@pytest.mark.long
 def test_stateful_function_is_detected():
     def numbered(number, line, seen=[0]):  # noqa: B006  that is the mistake
         seen[0] += 1
@@ -115,6 +116,7 @@ def test_stateful_function_is_detected():
         simulate(LINES, numbered, first, seeds=[seed])
 
 
+@pytest.mark.long
 def test_counters_that_differ_are_reported():
     def uneven(number, line, seen=[]):  # noqa: B006
         counter("new").add(not seen)
@@ -140,6 +142,7 @@ def test_user_function_exception_is_raised():
         simulate([1, 0], lambda n, x: [(1 // x, 1)], total)
 
 
+@pytest.mark.long
 def test_function_that_raises_only_in_workers_fails_simulation():
     here = []
 

@@ -162,6 +162,7 @@ def test_inspecting_thread_frames_does_not_deadlock():
     subprocess.run([sys.executable, "-c", LOOKS_AMONG_THREADS], check=True, timeout=60)
 
 
+@pytest.mark.long
 @pytest.mark.linux
 def test_node_memory_usage_includes_its_workers(monkeypatch, tmp_path):
     no_groups = tmp_path, tmp_path / "cgroup"

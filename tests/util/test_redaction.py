@@ -216,6 +216,7 @@ def test_commands_and_scripts_leak_no_secrets_to_output_or_state_folder(
         assert not any(HIDDEN.encode() in part for part in (data, *pickles))
 
 
+@pytest.mark.long
 def test_input_repr_shows_arguments_but_not_credentials() -> None:
     table = Csv("a", types={"n": int}, missing=["-"], columns=["n"], storage_options={"k": HIDDEN})
     assert repr(table).endswith("types={'n': <class 'int'>}, missing=('-',), columns=('n',))")

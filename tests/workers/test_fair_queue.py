@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -83,6 +84,7 @@ def test_jobs_on_one_slot_get_equal_time_not_equal_task_counts():
     assert 0.8 < counts["quick"] * 0.1 / (counts["slow"] * 2) < 1.25
 
 
+@pytest.mark.long
 def test_late_job_shares_slot_equally_with_earlier_job():
     slots = Slots(1)
     slots.add("early", 1000)

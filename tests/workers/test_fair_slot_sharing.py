@@ -142,6 +142,7 @@ def test_job_is_not_penalized_for_time_when_it_ran_alone():
     assert node.slot_s["long"]
 
 
+@pytest.mark.long
 def test_new_job_gets_equal_share_even_if_another_job_uses_few_slots():
     node = busy_node(slots=2, has_memory=False)
     node.add("one task", tasks=1, priority=100)
@@ -171,6 +172,7 @@ def test_a_stream_of_small_jobs_does_not_starve_a_long_one(priority, share_min, 
     assert len(node.slot_s) > 5
 
 
+@pytest.mark.long
 def test_low_priority_job_gets_shorter_gpu_time_slice():
     node = busy_node(gpus=1, priority=2, gpus_per_worker=1)
     node.add("new", gpus_per_worker=1)

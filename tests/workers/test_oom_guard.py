@@ -219,6 +219,7 @@ def test_largest_worker_is_determined_including_its_children(start: Start) -> No
     )
 
 
+@pytest.mark.long
 def test_workers_and_their_children_are_pinned_to_one_cpu_and_restored(start: Start) -> None:
     usual = os.sched_getaffinity(0)
     worker, other = start(1), start(1, "script")

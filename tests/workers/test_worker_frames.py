@@ -55,6 +55,7 @@ def received(data: bytes, pieces: list[int]) -> list[FromWorker]:
     return found
 
 
+@pytest.mark.long
 @settings(max_examples=30)
 @given(st.lists(MESSAGES, max_size=5), st.lists(st.integers(1, 20)))
 def test_messages_are_reassembled_for_any_stream_fragmentation(

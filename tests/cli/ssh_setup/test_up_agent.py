@@ -43,6 +43,7 @@ def connect(tmp_path):
         yield connect
 
 
+@pytest.mark.long
 def test_new_agent_terminates_previous_agent_on_same_host_only(connect):
     earlier, other = connect("a"), connect("b")
     connect("a")

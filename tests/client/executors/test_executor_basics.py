@@ -4,6 +4,8 @@ import os
 
 import pytest
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.long
 def test_each_future_has_its_own_result_or_error(server):

@@ -81,6 +81,7 @@ def test_map_preserves_order_and_raises_at_failing_item(pool):
         next(results)
 
 
+@pytest.mark.long
 def test_exception_is_set_on_its_future_with_remote_traceback(pool):
     bad, good, exits = pool.submit(decline, "no"), pool.submit(abs, -1), pool.submit(sys.exit, 3)
     error = bad.exception(WAIT_S)

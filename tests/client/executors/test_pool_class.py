@@ -81,12 +81,14 @@ def test_module_globals_are_not_sent_back_with_results(run):
     assert run(script, models=models) == ["True"]
 
 
+@pytest.mark.long
 def test_inline_pool_runs_calls_in_script_process():
     with ServerInterface("inline", quiet=True) as server, server.pool(4) as pool:
         assert pool.apply(os.getpid) == os.getpid()
         assert [*pool.imap(abs, [-1, -2])] == pool.map(abs, [-1, -2]) == [1, 2]
 
 
+@pytest.mark.long
 def test_imap_continues_after_an_error(pool):
     results = pool.imap(int, "x2")
     with pytest.raises(ValueError, match="invalid literal") as caught:
@@ -95,6 +97,7 @@ def test_imap_continues_after_an_error(pool):
     assert [*results] == [2]
 
 
+@pytest.mark.long
 def test_close_lets_pending_work_finish_and_join_waits_for_callbacks(pool, gate):
     items = queue.SimpleQueue()
     called = []
@@ -121,6 +124,7 @@ def test_imap_reads_only_a_few_large_items_ahead(pool):
     assert next(numbers) < 10
 
 
+@pytest.mark.long
 def test_a_callback_can_terminate_the_running_calls(server, gate):
     path = gate.path
     with server.pool() as pool:
@@ -153,6 +157,7 @@ def test_failure_affects_only_its_own_call(pool, capsys):
     assert pool.apply(abs, [-1]) == 1
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:the pool could not run a call")
 def test_failing_initializer_stops_infinite_imap(server):
     with server.pool(1, int, ["x"]) as pool:

@@ -11,6 +11,8 @@ from map_reduce.client.executors.pool import check_standard_arguments
 from map_reduce.client.executors.pool_pickling import PoolCallSerializer
 from map_reduce.job import Options
 
+pytestmark = pytest.mark.long
+
 MIB = 1 << 20
 TEXT = "x" * MIB
 

@@ -108,6 +108,7 @@ def test_splits_and_blocks_contain_every_line_exactly_once(
             assert all(block.format.compression == "" for block in of_file)
 
 
+@pytest.mark.long
 @given(lines=st.lists(st.integers(0, 30), min_size=1, max_size=60), pieces=st.integers(1, 12))
 def test_file_splits_are_contiguous_and_evenly_sized(lines, pieces):
     content = b"".join(b"x" * length + b"\n" for length in lines)

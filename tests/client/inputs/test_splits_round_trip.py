@@ -18,6 +18,8 @@ from map_reduce.files import Files
 from map_reduce.messages import BlockRef, BlockText
 from map_reduce.readers import line_counts
 
+pytestmark = pytest.mark.long
+
 TEXTS = st.lists(
     st.sampled_from(["\n", "\r\n", "\r", "a", "some words", "é", "\u2028", "\x0b", "\x85"])
 ).map("".join)

@@ -33,6 +33,7 @@ def test_map_over_dataframe_iterates_over_column_names(server):
     assert doubled.equals(frame * 2)
 
 
+@pytest.mark.long
 def test_map_batches_can_return_dataframe(server):
     rows = server.read([{"a": 1}]).map_batches(lambda batch: pd.DataFrame(batch).assign(b=2))
     assert rows.collect() == [{"a": 1, "b": 2}]

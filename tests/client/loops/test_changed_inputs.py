@@ -22,6 +22,7 @@ def test_processed_items_can_be_removed_from_input_during_loop(server, kind):
     assert not todo
 
 
+@pytest.mark.long
 def test_items_appended_during_loop_are_processed_with_warning(server):
     todo = [*range(COUNT)]
     results = server.map(abs, todo, concurrency=1, dedupe=True)
@@ -46,6 +47,7 @@ def test_removing_items_during_loop_warns_that_items_may_be_missed(server):
         [todo.remove(number) for number in server.map(abs, todo, concurrency=1)]
 
 
+@pytest.mark.long
 def test_loop_warns_if_its_body_reuses_input_cursor(server):
     with closing(sqlite3.connect(":memory:")) as database:
         cursor = database.execute("create table todo (number)")

@@ -49,6 +49,7 @@ def test_job_list_shows_remaining_time_for_loop_over_list(server):
     results.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limits", [{}, {"concurrency": 2}], ids=["batches", "lanes"])
 def test_the_explanation_of_a_loop_lists_its_steps(server, limits):
     known = {job.id for job in server.history()}

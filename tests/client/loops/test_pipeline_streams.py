@@ -40,6 +40,7 @@ def test_breaking_out_of_pipeline_iteration_cancels_run(server, gate):
     eventually(lambda: not server.jobs())
 
 
+@pytest.mark.long
 def test_breaking_out_of_handle_iteration_does_not_cancel_run(server, gate):
     handle = server.read(range(9)).map(waiting_at(8, gate)).start()
     for _ in handle:
@@ -48,6 +49,7 @@ def test_breaking_out_of_handle_iteration_does_not_cancel_run(server, gate):
     assert handle.result() == [*range(8), True]
 
 
+@pytest.mark.long
 def test_stream_timeout_raises_and_run_continues(server, gate):
     handle = server.read([0]).map(waiting_at(0, gate)).start()
     with pytest.raises(JobTimeoutError):

@@ -29,6 +29,7 @@ def test_job_results_stay_available_after_save(server, tmp_path):
     assert job.result() == {"a": 2}
 
 
+@pytest.mark.long
 def test_task_output_files_can_be_saved_again_until_released(server, tmp_path):
     lines = [f"{number:099}" for number in range(3000)]
     handle = server.read(lines).start(save_as="lines")

@@ -73,6 +73,7 @@ def test_items_are_not_interpreted_as_files_or_key_value_pairs(server, items, wa
     assert list(server.map(repr, items, **way)) == list(map(repr, items))
 
 
+@pytest.mark.long
 def test_an_async_function_gets_several_arguments(server):
     async def add(left, right):
         return left + right
@@ -80,6 +81,7 @@ def test_an_async_function_gets_several_arguments(server):
     assert list(server.map(add, [1, 2], [10, 20])) == [11, 22]
 
 
+@pytest.mark.long
 def test_item_mutated_by_generator_after_yield_is_snapshotted(server):
     def rows():
         row = {}
@@ -89,6 +91,7 @@ def test_item_mutated_by_generator_after_yield_is_snapshotted(server):
     assert list(server.map(lambda row: row["n"], rows())) == list(range(500))
 
 
+@pytest.mark.long
 def test_loop_over_infinite_input_limits_read_ahead_and_can_be_closed(server, gate):
     # Later calls wait: otherwise one worker can make thousands of them while the other starts.
     wait, numbers = gate.waiter(), itertools.count()
@@ -99,6 +102,7 @@ def test_loop_over_infinite_input_limits_read_ahead_and_can_be_closed(server, ga
     eventually(lambda: not server.jobs())
 
 
+@pytest.mark.long
 def test_slow_item_does_not_block_later_calls(server, gate):
     wait, path = gate.waiter(), gate.path
 
@@ -110,6 +114,7 @@ def test_slow_item_does_not_block_later_calls(server, gate):
     assert list(server.map(work, range(1000))) == [True, *range(1, 1000)]
 
 
+@pytest.mark.long
 def test_results_behind_a_slow_item_take_bounded_memory(server, gate, monkeypatch):
     monkeypatch.setattr(map_loop, "WAITING_BYTES_MAX", 1)
     wait, numbers, seen = gate.waiter(), itertools.count(), []
@@ -126,6 +131,7 @@ def test_results_behind_a_slow_item_take_bounded_memory(server, gate, monkeypatc
     assert seen[0] < 100
 
 
+@pytest.mark.long
 def test_unordered_results_are_yielded_as_they_complete(server, gate):
     wait, got = gate.waiter(), []
     for result in server.map(lambda n: n or wait(), range(100), ordered=False):
@@ -160,6 +166,7 @@ def test_error_of_earliest_item_is_raised_even_if_later_item_fails_first(server,
     assert "KeyError: True" in str(error)
 
 
+@pytest.mark.long
 def test_worker_crash_is_raised_after_results_of_preceding_items(server):
     results = server.map(lambda n: os._exit(1) if n == 300 else n, range(500))
     assert results_before(WorkerDiedError, results)[0] == list(range(300))

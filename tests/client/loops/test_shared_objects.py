@@ -84,6 +84,7 @@ def test_manager_with_custom_authkey_works_in_every_api(server, other_manager):
     assert sorted(found) == [1, 2, 3, 4, 5, 6]
 
 
+@pytest.mark.long
 def test_managed_object_survives_killed_worker(server, manager):
     found = manager.list()
 
@@ -103,6 +104,7 @@ def test_pickles_do_not_contain_manager_authkey(other_manager):
     assert list(pickle.loads(items)[0]) == [1]
 
 
+@pytest.mark.long
 def test_manager_proxy_is_rejected_on_another_machine(server, other_manager, monkeypatch):
     stamp = managers.get_file_identity
     monkeypatch.setattr(managers, "_key_files", {})

@@ -21,6 +21,7 @@ def test_discarded_unread_results_warn_at_line_of_map_call(server, kind):
     assert [warning.filename for warning in caught] == [__file__]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("use", [list, next, lambda results: results.close()])
 def test_consumed_or_empty_results_do_not_warn(server, recwarn, use):
     use(server.map(str, [1, 2]))

@@ -95,6 +95,7 @@ def test_outage_does_not_trigger_search_for_bad_items(embed, sent, error):
     assert len(sent()) == 4
 
 
+@pytest.mark.long
 def test_outage_with_unknown_error_causes_few_extra_calls(embed, sent):
     assert embed(NUMBERS, size=2).collect() == []
     assert len(sent()) <= 32 + 8 + 32 / 4

@@ -24,12 +24,14 @@ def test_fields_map_yields_key_value_pairs(sales):
     assert dict(pairs.count_by().collect()) == {("Oslo", 0.1): 100, ("Rome", 2): 100}
 
 
+@pytest.mark.long
 def test_count_by_accepts_one_or_several_column_names(sales):
     both = sales.concat(sales.filter(lambda row: row["shop"] == "a"))
     assert dict(both.count_by("city").collect()) == {"Oslo": 200, "Rome": 100}
     assert sorted(sales.count_by(["shop", "city"]).collect())[0] == (("a", "Oslo"), 100)
 
 
+@pytest.mark.long
 def test_builtin_text_maps_work_in_flat_map(read, tmp_path):
     (tmp_path / "text").write_text("A b\n\na\n")
     for function, counts in [

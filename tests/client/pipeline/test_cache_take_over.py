@@ -162,6 +162,7 @@ def test_take_over_code_applies_only_to_the_reported_change(run, calls):
     assert "stored, the attribute `model` of `Client` has changed." in said[0]
 
 
+@pytest.mark.long
 def test_warning_suggests_take_over_after_project_is_moved(read, calls, version, monkeypatch):
     def plan(folder, options=CACHE, **limits):
         monkeypatch.setattr(fingerprint, "project_folder", lambda: folder)

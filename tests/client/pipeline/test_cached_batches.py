@@ -8,6 +8,8 @@ from releases import Versions
 from map_reduce import Options, counter
 from map_reduce.errors import ConfigError, MapError
 
+pytestmark = pytest.mark.long
+
 TEXTS = [f"review {number}" for number in range(600)]
 EDITED = ["new 1", *TEXTS[:300], "new 2", *TEXTS[300:500], *TEXTS[501:]]
 

@@ -12,6 +12,8 @@ from map_reduce import Cache, Options, Retry, reducers
 from map_reduce.cli import main
 from map_reduce.errors import CallLimitError
 
+pytestmark = pytest.mark.long
+
 SCRIPT = """
 import os, signal, sys, threading
 from map_reduce import Options, ServerInterface

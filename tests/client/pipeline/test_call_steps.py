@@ -67,6 +67,7 @@ def test_function_is_called_once_per_item(read, calls, finish, expected):
     assert calls.count("ask") == 6
 
 
+@pytest.mark.long
 def test_take_processes_only_the_items_that_it_returns(read, calls):
     first, second = calls.noting("first"), calls.noting("second")
     steps = read(itertools.count()).map(first, concurrency=50).map(str).map(second, retry=2)

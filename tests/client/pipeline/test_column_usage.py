@@ -244,6 +244,7 @@ def test_find_union_reports_operands_that_must_be_dicts():
     assert find_union(lambda row: {**row} if row["a"] else None) is None
 
 
+@pytest.mark.long
 def test_pruning_does_not_change_used_columns_of_function_result():
     pair, pruned = ({"a": 1, "c": 3, "d": 4}, {"b": 2, "c": 5, "e": 6}), 0
 

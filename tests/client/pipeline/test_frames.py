@@ -181,6 +181,7 @@ def test_one_branch_can_use_rows_while_another_uses_frames(read, table):
     assert rows.map_batches(same, format="arrow").concat(rows).collect() == ROWS * 2
 
 
+@pytest.mark.long
 def test_frames_work_with_take_and_async_calls(read, table):
     async def later(frame):
         return frame

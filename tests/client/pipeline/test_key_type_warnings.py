@@ -161,6 +161,7 @@ def test_sort_and_top_on_numeric_strings_warn_once(read, seed):
         assert 'types={"n": int}' in text
 
 
+@pytest.mark.long
 def test_max_aggregate_of_numeric_strings_warns_once(read):
     amounts = read(column("n", ["9", "100", "25"]))
     figures = {"most": ("n", reducers.max), "long": ("n", reducers.top(1, key=len))}

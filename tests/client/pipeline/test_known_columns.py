@@ -112,6 +112,7 @@ def test_cache_distinguishes_different_renames(read):
     assert [rows.rename(id=name).collect() for name in "ab"] == [[{"a": 1}], [{"b": 1}]]
 
 
+@pytest.mark.long
 def test_invalid_drop_and_rename_arguments_raise(read, orders):
     with pytest.raises(KeyError, match=r"no column 'amont'.*amount"):
         orders.drop("amont").count()

@@ -81,6 +81,7 @@ def test_step_numbers_in_errors_include_persist_and_limit(read):
         read(["a"]).map(str).persist().map(str).limit(1).map(int).collect()
 
 
+@pytest.mark.long
 def test_persist_runs_once_until_it_is_released(read, calls, tmp_path):
     kept = read(range(4)).map(calls.noting("map")).persist()
     assert "map(noted)" in kept.explain()

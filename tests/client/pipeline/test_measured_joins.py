@@ -117,6 +117,7 @@ def test_counting_join_does_not_store_flat_map_output(read):
     assert handle.report.stored_bytes < 10_000
 
 
+@pytest.mark.long
 def test_join_converts_iterators_from_flat_map_to_lists(read):
     joined = join_expanded_side(read, lambda number: (0, number, iter("ab")))
     assert joined.count_by(lambda item: len(item[2])).collect() == [(2, 50)]

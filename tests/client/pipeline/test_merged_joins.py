@@ -68,6 +68,7 @@ def rows(names, *cells):
     return sorted(([*zip(names.split(), row, strict=True)] for row in cells), key=repr)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [None, 1])
 def test_unmatched_rows_are_padded_with_none(read, either_way, seed):
     left = read([{"n": "a", "k": 1}, {"n": "b", "k": 2}], options=Options(seed=seed))

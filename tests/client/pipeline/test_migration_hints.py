@@ -265,6 +265,7 @@ def test_jsonl_file_read_as_lines_suggests_json_lines_reader(read, tmp_path):
         read(path).save(tmp_path / "out")
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("error::map_reduce.errors.MapReduceWarning")
 def test_saving_rows_or_explicit_lines_does_not_warn(read, sales, letters, tmp_path):
     pipelines = [Csv(sales), Files(sales), letters, read(sales).map(len), read(sales).sort("city")]

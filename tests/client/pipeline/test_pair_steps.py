@@ -124,6 +124,7 @@ def test_map_values_sees_all_columns_of_table(read, tmp_path):
     assert joined.map_values(len).collect() == [({"id": "1", "a": "2", "b": "3"}, 3)]
 
 
+@pytest.mark.long
 def test_seed_applies_to_map_values(read):
     def draw(seed):
         return dict(read(PAIRS, options=Options(seed=seed)).map_values(lambda _: random.random()))

@@ -32,11 +32,13 @@ def test_take_maps_only_required_items(read, terabyte, calls):
     assert calls.count("map") == 13
 
 
+@pytest.mark.long
 def test_take_continues_until_enough_items_pass_filter(read, terabyte):
     rare = read(terabyte).map(int).filter(lambda n: n % 10_000 == 0)
     assert rare.take(3) == [0, 10_000, 20_000]
 
 
+@pytest.mark.long
 def test_take_works_after_map_batches_that_changes_item_count(read, terabyte, calls):
     numbers = read(terabyte).map(int)
     sums = numbers.map_batches(calls.noting("batch", lambda batch: [sum(batch)]), size=2)
@@ -69,6 +71,7 @@ def test_a_handle_can_be_awaited_and_attached_to(server, read):
     assert server.attach(handle.id).result() == [1, 2]
 
 
+@pytest.mark.long
 def test_to_arrow_and_to_pandas_return_all_rows(read):
     assert read(ROWS).to_arrow().to_pylist() == ROWS
     assert read([("a", 1)]).to_pandas(["word", "n"]).to_dict("list") == {"word": ["a"], "n": [1]}

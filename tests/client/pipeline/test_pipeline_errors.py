@@ -304,6 +304,7 @@ def test_replay_command_reruns_failed_step(read):
     assert "1 // n" in done.stderr
 
 
+@pytest.mark.long
 def test_bad_parquet_rows_are_reported_with_all_columns(server, tmp_path):
     parquet = pytest.importorskip("pyarrow.parquet")
     rows = [{"a": number, "b": -number} for number in range(3000)]

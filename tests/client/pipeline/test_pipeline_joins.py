@@ -35,6 +35,7 @@ LEFTS = [(key, f"l{n}") for n, key in enumerate([1, 1, 1.0, 2, None, math.nan, "
 RIGHTS = [(key, f"r{n}") for n, key in enumerate([1.0, True, 1, 3, None, math.nan, 5])]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", KINDS)
 def test_every_join_type_matches_nested_loop_result(read, how):
     for lefts, rights in [(LEFTS, RIGHTS), (RIGHTS, LEFTS), (LEFTS, []), ([], RIGHTS)]:
@@ -58,6 +59,7 @@ def test_every_shuffled_join_type_matches_nested_loop_result(read, how):
     assert handle._monitor.status().progress.stages[2].items, "the shuffle was skipped"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("on", [0, -2, [0, 1], [-2, 1]])
 def test_join_by_position_works_on_tuples_lists_and_dicts(read, on):
     # The first keys of a task are checked for mistakes, and bypass the fast path.

@@ -84,6 +84,7 @@ def test_reduce_by_key_accepts_function_or_dict_of_reducers(read):
     ]
 
 
+@pytest.mark.long
 def test_distinct_keeps_first_of_equal_items(read):
     @dataclass
     class Point:
@@ -95,6 +96,7 @@ def test_distinct_keeps_first_of_equal_items(read):
     assert read([Point([1]), Point([1])]).distinct().collect() == [Point([1])]
 
 
+@pytest.mark.long
 def test_sample_is_determined_by_its_seed(read):
     sample = read(range(4000)).sample(0.25, seed=1).collect()
     assert 850 < len(sample) < 1150
@@ -150,6 +152,7 @@ def test_counters_and_printed_output_are_collected_from_all_stages(read, printed
     assert "seen in a step: (7, [7])" in printed.getvalue()
 
 
+@pytest.mark.long
 @pytest.mark.workers
 def test_a_profile_names_the_function_of_a_step(read):
     handle = read([1], options=Options(profile=True)).map(spin).count_by().start()

@@ -406,6 +406,7 @@ def test_bad_csv_row_is_detected_even_in_pruned_column(read, tmp_path, line, pro
     assert problem in saved
 
 
+@pytest.mark.long
 def test_typed_csv_row_of_empty_cells_becomes_none_values(read, tmp_path):
     (path := tmp_path / "a.csv").write_text("id,text\n1,a\n,\n\n2,b\n,\n")
     rows = read(Csv(path, types={"id": int, "text": str}, empty_rows="keep")).collect()

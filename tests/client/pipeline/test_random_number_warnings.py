@@ -39,11 +39,13 @@ def test_copied_random_generator_warns_only_if_used(read, make):
         read(range(3)).map(lambda _: copied.random()).collect()
 
 
+@pytest.mark.long
 def test_seeded_generator_in_global_variable_warns(read):
     with pytest.warns(MapReduceWarning, match="global variable"):
         read(range(3)).map(with_global(np.random.default_rng(42))).collect()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("module", [random, np.random], ids=["random", "numpy"])
 def test_ignored_module_level_seed_warns(read, module):
     def seeds_itself(number):
@@ -56,6 +58,7 @@ def test_ignored_module_level_seed_warns(read, module):
         read(range(3)).map(lambda _: module.random()).collect()
 
 
+@pytest.mark.long
 def test_unused_seeded_generator_does_not_warn(read):
     variables = {"unused": np.random.default_rng(42), "used": np.random.default_rng()}
     assert read(range(3)).map(eval("lambda _: unused and used.random()", variables)).count() == 3
@@ -72,6 +75,7 @@ def test_function_that_seeds_its_own_generator_does_not_warn(read, make):
         read(range(3)).map(with_global(make(1))).collect()
 
 
+@pytest.mark.long
 def test_correct_programs_get_no_warning(read):
     unseeded = with_global(np.random.default_rng())
     own = [random.Random(number) for number in range(3)]

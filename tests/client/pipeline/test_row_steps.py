@@ -66,6 +66,7 @@ def test_assign_rejects_items_that_are_not_dicts(read):
     assert "two arguments" not in str(raised.value)
 
 
+@pytest.mark.long
 def test_using_column_names_reads_bare_path_as_table(read, table):
     sales = read(table)
     assert sales.select("city").take(1) == [{"city": "Rome"}]
@@ -173,6 +174,7 @@ def test_aggregate_does_not_load_on_disk_values_into_memory(tmp_path):
     assert not file.cache.flush(), "rows are kept in memory"
 
 
+@pytest.mark.long
 def test_seed_applies_to_assign_and_aggregate_functions(read):
     rows = read(SALES, options=Options(seed=1)).assign(drawn=lambda row: random.random())
     totals = rows.aggregate(sum=("drawn", reducers.sum), own=lambda key, rows: random.random())
@@ -301,6 +303,7 @@ def test_each_method_call_counts_as_one_numbered_step(read):
         failing.collect()
 
 
+@pytest.mark.long
 def test_row_steps_read_bare_path_as_table_even_without_column_names(read, table, tmp_path):
     def city(row):
         return row["city"]

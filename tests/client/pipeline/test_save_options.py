@@ -44,6 +44,7 @@ def by_id(rows: Any) -> list[Any]:
     return sorted(rows, key=itemgetter("id"))
 
 
+@pytest.mark.long
 def test_file_extension_selects_format_unless_format_is_given(server, tmp_path):
     rows = server.read(ROWS[:1])
     [path] = rows.save(tmp_path / "a.CSV.gz")
@@ -73,6 +74,7 @@ def test_invalid_arguments_are_rejected_without_creating_files(
     assert not (tmp_path / name).exists()
 
 
+@pytest.mark.long
 def test_pipeline_can_overwrite_its_own_input_folder(server, tmp_path):
     out = tmp_path / "out"
     in_two_tasks(server, ROWS).save(out, partition_by="city")
@@ -138,6 +140,7 @@ def test_save_never_rewrites_files_from_other_programs(server, tmp_path):
     assert contents(out) == before
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("either_mark")
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_an_interrupted_overwrite_keeps_the_old_files(server, tmp_path, monkeypatch, is_killed):
@@ -281,6 +284,7 @@ def test_single_file_has_one_header_with_all_columns(server, tmp_path):
     assert parquet.read_table(path).to_pydict() == {"a\nb": [1, 2.5], "c": [None, "x"]}
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("either_mark")
 def test_single_file_is_overwritten_only_if_written_by_save(server, tmp_path):
     path = tmp_path / "out" / "a.txt"
@@ -297,6 +301,7 @@ def test_single_file_is_overwritten_only_if_written_by_save(server, tmp_path):
         server.read(["third"]).save(path, single_file=True, mode="overwrite")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("save_as", ["", "csv"])
 def test_job_save_supports_append_and_single_file(server, tmp_path, save_as):
     def start(reduce: Any) -> Any:

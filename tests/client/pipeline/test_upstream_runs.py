@@ -7,6 +7,8 @@ import pytest
 from map_reduce import Options, counter
 from map_reduce.errors import MapReduceWarning
 
+pytestmark = pytest.mark.long
+
 SKIP = Options(on_bad_record="skip")
 
 

@@ -41,6 +41,7 @@ async def repeat_later(text, times):
     return repeat(text, times)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limits", LIMITS, ids=str)
 def test_default_replaces_result_of_failed_item(server, limits):
     results = server.map(int, TEXTS, default=None, options=Options(on_bad_record="skip"), **limits)
@@ -91,6 +92,7 @@ def test_warning_mentions_default_only_if_it_was_used(read):
         texts.map(int, default=0).sort().collect()
 
 
+@pytest.mark.long
 def test_defaults_count_toward_bad_record_limit(server):
     options = Options(on_bad_record="skip:2")
     results = []
@@ -101,6 +103,7 @@ def test_defaults_count_toward_bad_record_limit(server):
         server.read(TEXTS, options=options).map(int, default=None).collect()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limits", LIMITS, ids=str)
 def test_default_does_not_hide_failure_of_another_step(read, limits):
     with pytest.raises(MapError, match="step 2"):
@@ -132,6 +135,7 @@ def test_several_columns_are_passed_as_arguments_and_one_can_be_replaced(
     assert rows.collect() == [{**row, "id": row["text"] * row["id"]} for row in ROWS]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("version", [None, "1"])
 @pytest.mark.parametrize(
     ("function", "names"),
@@ -170,6 +174,7 @@ def test_an_estimate_counts_values_and_batches(read):
     assert entry[:5] == ("parse", 7, 5, 0, 1)
 
 
+@pytest.mark.long
 def test_other_columns_keep_their_types_and_unused_ones_are_not_read(read, tmp_path):
     path = tmp_path / "rows.csv"
     path.write_text("id,text,note,spare\n1,ab,c,\n")

@@ -166,6 +166,7 @@ def test_an_error_is_shown_while_it_is_retried(server, screen, tmp_path, way, li
     assert "hunter22" not in retry
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", [in_loop, in_pipeline])
 def test_failed_run_reports_number_of_calls_made(server, screen, way):
     with redirect_stderr(screen), pytest.raises(ZeroDivisionError):

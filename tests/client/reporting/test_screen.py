@@ -102,6 +102,7 @@ def test_bar_returns_below_printed_line_while_loop_waits(terminal, tmp_path, mon
     assert re.fullmatch(r"2 (items|input rows) in [^|]+", summary)
 
 
+@pytest.mark.long
 def test_inline_function_prints_clean_lines(terminal, inline):
     with terminal.attached():
         list(inline.map(print, range(5)))
@@ -169,6 +170,7 @@ def test_summary_of_save_counts_saved_rows(terminal, inline, tmp_path, format, l
     assert summary.startswith("6 saved rows in ")
 
 
+@pytest.mark.long
 def test_summaries_distinguish_saved_rows_from_input_rows(terminal, inline, tmp_path):
     def by_parity(_, number):
         yield number % 2, number

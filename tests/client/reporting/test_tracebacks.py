@@ -146,6 +146,7 @@ def test_ipython_shows_only_frames_missing_from_message(ipython):
     assert "invert" not in names
 
 
+@pytest.mark.long
 def test_ipython_traceback_omits_future_internals(server, ipython):
     with server.executor() as executor:
         future = executor.submit(invert, 0)
@@ -203,6 +204,7 @@ def test_full_traceback_setting_shows_library_frames_and_node(monkeypatch):
     assert "collect" in [entry.name for entry in caught.traceback]
 
 
+@pytest.mark.long
 def test_library_bug_keeps_library_frames(server, monkeypatch):
     monkeypatch.setattr(PipelineHandle, "_read_list", None)
     with pytest.raises(TypeError) as caught:

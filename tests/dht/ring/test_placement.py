@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -47,6 +48,7 @@ def fullest(ring, choices, blocks=8000):
     return max(placement.loads.values()) * len(ring) / blocks
 
 
+@pytest.mark.long
 def test_more_candidate_names_improve_load_balance():
     ring = members(100)
     one, two, four = (fullest(ring, choices) for choices in (1, 2, CHOICES))

@@ -295,6 +295,7 @@ def test_trickling_bytes_does_not_extend_connection_timeout(
     assert ended
 
 
+@pytest.mark.long
 def test_node_keeps_serving_during_concurrent_connection_attacks(
     node: Node, client: PyroTransport
 ) -> None:

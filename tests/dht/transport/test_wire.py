@@ -99,6 +99,7 @@ def test_request_round_trips(request: Request) -> None:
     assert type(back.body) is type(request.body)
 
 
+@pytest.mark.long
 @given(messages)
 def test_reply_round_trips(reply: Message) -> None:
     for data in (wire.encode_reply(reply), memoryview(wire.encode_reply(reply))):

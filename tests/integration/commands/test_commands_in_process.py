@@ -87,6 +87,7 @@ def test_run_reads_tables(call, format):
     assert call(line).out == "Rome\t5\n"
 
 
+@pytest.mark.long
 def test_run_writes_json(call):
     lines = call("run text.txt --map words --reduce sum --json").out.splitlines()
     assert sorted(map(json.loads, lines)) == [["one", 1], ["three", 3], ["two", 2]]

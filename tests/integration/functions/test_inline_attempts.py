@@ -39,6 +39,7 @@ def describe_process():
     )
 
 
+@pytest.mark.long
 @LIMITS
 @pytest.mark.usefixtures("unfrozen_heap")
 def test_process_state_is_unchanged_during_and_after_run(script, limits):
@@ -172,6 +173,7 @@ def test_bad_record_is_not_retried(script):
     assert seen == [*range(11)]
 
 
+@pytest.mark.long
 @LIMITS
 def test_a_nested_job_has_its_own_counters(script, limits):
     def count(number):

@@ -62,6 +62,7 @@ def test_bad_lines_and_keys_are_saved_to_file(server, tmp_path):
         job.save_bad_records(path / "bad.jsonl")
 
 
+@pytest.mark.long
 def test_bad_records_of_all_stages_can_be_input_of_next_job(server):
     pipeline = server.read(["1 a", "2", "0"], options=ANY).flat_map(str.split).map(int)
     job = pipeline.sort().map(lambda n: 4 // n).start()
@@ -90,6 +91,7 @@ def test_record_that_crashes_worker_is_listed(server):
     assert [(bad.record, bad.error_type) for bad in job.bad_records()] == [(2, "WorkerDiedError")]
 
 
+@pytest.mark.long
 def test_bad_records_is_empty_for_clean_job_and_raises_if_failed_or_released(server):
     assert list(server.startup(["1"], parse, reducers.sum).bad_records()) == []
     failed = server.startup(["a", "b"], parse, reducers.sum, options=Options("skip:1"))

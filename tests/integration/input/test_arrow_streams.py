@@ -21,6 +21,7 @@ class Stream:
         return self._source.__arrow_c_stream__(requested_schema)
 
 
+@pytest.mark.long
 def test_each_run_of_a_pipeline_gets_all_rows(server):
     rows = server.read(Stream(TABLE.to_reader(2)))
     assert rows.take(1) == ROWS[:1]
@@ -40,6 +41,7 @@ def test_a_stream_is_read_only_as_far_as_needed(server):
     assert next(batches, None) is not None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("wrap", "items"), [(Stream, ROWS), (iter, TABLE.to_batches())])
 def test_consumed_stream_warns_when_read_again(server, wrap, items):
     stream = wrap(TABLE.to_reader())

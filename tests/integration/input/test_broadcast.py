@@ -141,6 +141,7 @@ def test_broadcast_objects_use_scripts_current_state(tmp_path):
     assert output == b"{0: (100, 200, 15)}\n"
 
 
+@pytest.mark.long
 def test_bound_methods_of_broadcast_can_be_sent_to_workers(server):
     broadcast = job_with(server, {"a": 1}).broadcast(WAIT_S)
     at, get, values = broadcast.__getitem__, broadcast.get, broadcast.values

@@ -106,6 +106,7 @@ def test_value_order_follows_first_jobs_result_order(server):
     assert order == list(first.result(WAIT_S).items())
 
 
+@pytest.mark.long
 def test_multiple_inputs_are_read_in_order(server, tmp_path):
     (tmp_path / "b.txt").write_text("from a file\n")
     counts = server.startup(["x y", "x"], lambda n, line: [(w, 1) for w in line.split()], count)
@@ -158,6 +159,7 @@ def spoil(key, value):
     return [(key, list(value))]
 
 
+@pytest.mark.long
 def test_dataset_of_equal_items_keeps_every_item(server):
     """Its blocks are equal, and stand for other items."""
     with server.dataset([0] * 3000) as stored:
@@ -166,6 +168,7 @@ def test_dataset_of_equal_items_keeps_every_item(server):
             assert found == dict.fromkeys(range(3000), 1)
 
 
+@pytest.mark.long
 def test_mutation_by_map_function_does_not_affect_next_job(server):
     with server.dataset([[number] for number in range(1000)]) as dataset:
         for _ in range(3):
@@ -197,6 +200,7 @@ def ids(server):
     return {info.id for info in server.jobs()}
 
 
+@pytest.mark.long
 def test_first_jobs_failure_is_raised_when_second_job_starts(server):
     first = server.startup([1], lambda key, item: 1 / 0, count)
     with pytest.raises(ZeroDivisionError):

@@ -56,6 +56,7 @@ def test_only_steps_using_column_names_get_parsed_rows(server, tmp_path):
     assert server.startup(path, maps.fields(1, ","), reducers.sum).result() == {**COUNTS, "name": 1}
 
 
+@pytest.mark.long
 def test_dotted_names_select_nested_columns(server, tmp_path):
     import pyarrow.parquet
 

@@ -86,6 +86,7 @@ def test_s3_delta_file_with_deletion_vector_triggers_warning(tmp_path):
             describe_input(Parquet(f"s3://books/sales/{FILE}", storage_options=s3.options))
 
 
+@pytest.mark.long
 def test_column_missing_from_older_files_gives_working_hint(server, tmp_path):
     parquet.write_table(pa.table({"a": [1]}), tmp_path / "1.parquet")
     parquet.write_table(pa.table({"a": [2], "b": [3]}), tmp_path / "2.parquet")

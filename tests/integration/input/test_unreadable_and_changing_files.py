@@ -16,6 +16,8 @@ from map_reduce import Files, Options, ServerInterface
 from map_reduce.errors import BadRecordsError, InputError
 from map_reduce.session.local_cluster import LocalCluster
 
+pytestmark = pytest.mark.long
+
 
 def words(number: int, line: str) -> list[tuple[str, int]]:
     return [(word, 1) for word in line.split()]

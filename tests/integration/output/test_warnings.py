@@ -9,6 +9,8 @@ from map_reduce import Csv, Options, reducers
 from map_reduce.client.reporting.notebook import JobCard
 from map_reduce.errors import MapReduceWarning
 
+pytestmark = pytest.mark.long
+
 SKIP = Options(on_bad_record="skip")
 PRICES = ["2.50"] * 137 + ["3"] * 263
 

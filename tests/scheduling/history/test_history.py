@@ -298,6 +298,7 @@ def members(count: int) -> list[Member]:
     return [Member(Address("node", port), 1) for port in range(1, count + 1)]
 
 
+@pytest.mark.long
 def test_returning_node_fetches_each_missed_entry_once(tmp_path: Path) -> None:
     there, here = history(tmp_path / "there"), history(tmp_path / "here")
     there.add([encode_entry(job(number)) for number in range(1200)])

@@ -1,5 +1,6 @@
 """The scheduler's writes to the ledger, and how the next master goes on from them."""
 
+import pytest
 from scheduling_fakes import FakeCluster, items, job, member, raised, scheduler_of
 
 from map_reduce.messages import AttemptEnded, AttemptId, MapWork, ReduceWork
@@ -201,6 +202,7 @@ def test_attempt_ids_differ_between_master_epochs():
     assert ids == [AttemptId("job", "map", 0, 0, 1), AttemptId("job", "map", 0, 0, 2)]
 
 
+@pytest.mark.long
 def test_output_lost_before_commit_is_not_committed():
     cluster = slow_ledger(40, A, B)
     for _ in range(6):

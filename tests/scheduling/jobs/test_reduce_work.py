@@ -29,6 +29,7 @@ SOURCES = st.builds(
 )
 
 
+@pytest.mark.long
 @given(st.lists(SOURCES, max_size=8))
 def test_reduce_work_preserves_sources_and_round_trips(sources):
     work = ReduceWork.of(2, 5, 9, iter(sources))

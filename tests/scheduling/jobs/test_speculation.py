@@ -204,6 +204,7 @@ def test_backup_never_runs_on_same_node():
     assert not backups_of(cluster)
 
 
+@pytest.mark.long
 def test_backup_avoids_nodes_without_input_or_with_earlier_failure():
     spec = job(*map(lines, range(3)), readers=(A.address,))
     cluster = cluster_of(spec)
@@ -422,6 +423,7 @@ def test_reduce_backup_waits_until_recomputed_map_outputs_are_committed():
     assert attempts_at(cluster, slow) == 2
 
 
+@pytest.mark.long
 def test_slow_reduce_task_gets_backup():
     cluster, slow = lagging_reduce()
     pass_time(cluster, 20 * TASK_S)

@@ -222,6 +222,7 @@ def test_new_master_starts_no_tasks_of_cancelled_job() -> None:
     assert all(node.masters.epoch_of(job_id) == OVER for node in run.nodes if node.up)
 
 
+@pytest.mark.long
 def test_new_master_counts_only_map_outputs_on_known_nodes() -> None:
     run = run_of(60)
     after(run, 4)

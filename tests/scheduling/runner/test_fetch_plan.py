@@ -85,6 +85,7 @@ def test_plan_uses_minimum_number_of_requests(shapes, bytes_max):
     assert set(plan.nodes) == {NODES[place] for place, _, _ in shapes}
 
 
+@pytest.mark.long
 def test_thousands_of_tiny_sources_are_fetched_in_few_requests():
     plan = FetchPlan(work_of([(1, 0, 3)] * 2500), range(2500), NODES[0])
     assert plan.runs(NODES[1], 1 << 20) == 3

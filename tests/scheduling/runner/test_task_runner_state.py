@@ -2,6 +2,8 @@
 
 from itertools import count
 
+import pytest
+
 from map_reduce.messages import (
     AdoptJob,
     AttemptId,
@@ -136,6 +138,7 @@ def test_rejected_jobs_are_notified_of_capacity_by_priority_then_arrival():
     assert invited(again=True) == ["later"], "nothing came of the others"
 
 
+@pytest.mark.long
 def test_heartbeats_are_throttled_if_node_has_many_jobs():
     now = [0.0]
     few, many = services(lambda: now[0]), services(lambda: now[0])
