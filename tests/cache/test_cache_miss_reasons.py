@@ -1,6 +1,7 @@
 """What a run says about entries that are in the cache, but do not suit it."""
 
 import pytest
+from expected_warnings import warns_of_skipped
 
 from map_reduce import Options, ServerInterface, reducers
 from map_reduce.cli.entry_point import main
@@ -25,7 +26,8 @@ def test_report_explains_why_cache_was_missed(tmp_path, monkeypatch):
             with pytest.raises(MapError):
                 job.result()
         else:
-            job.result()
+            with warns_of_skipped("1 bad record"):
+                job.result()
         return job.report.cache
 
     with ServerInterface(slots=1, quiet=True) as server:

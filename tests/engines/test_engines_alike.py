@@ -8,6 +8,7 @@ import os
 
 import pytest
 from engines_here import ENGINES, REAL
+from expected_warnings import may_skip_records, warns_of_skipped
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from random_pipelines import draw_case
@@ -116,7 +117,8 @@ def test_bad_records_are_skipped_and_reported_once(engine):
     job = engine.startup(
         range(120), inverse, lambda k, v: len(v), options=Options(on_bad_record="skip:3")
     )
-    assert sum(job.result(WAIT_S).values()) == 117
+    with warns_of_skipped("3 bad records"):
+        assert sum(job.result(WAIT_S).values()) == 117
     assert [bad.where for bad in job.skipped] == ["item 0", "item 50", "item 100"]
     assert job.counters == {"records": 117}
 
@@ -237,6 +239,7 @@ def test_pipeline_with_broadcast_and_shuffle_joins_saves_sorted_files(engine, tm
     assert sum(stage.is_broadcast and stage.phase != "skipped" for stage in stages) == 1
 
 
+@may_skip_records
 def test_random_pipelines_give_expected_results(engine):
     for seed in range(4):
         problem, _ = draw_case(engine, seed, options=("seed", "on_bad_record")).run(WAIT_S)
@@ -246,5 +249,6 @@ def test_random_pipelines_give_expected_results(engine):
 def test_bad_records_returns_all_skipped_records(engine):
     options = Options(on_bad_record="skip")
     job = engine.startup(range(600), lambda _, n: [(n % 2, 1 // (n % 3))], add, options=options)
-    job.result(WAIT_S)
+    with warns_of_skipped("200 bad records"):
+        job.result(WAIT_S)
     assert [bad.record for bad in job.bad_records()] == [*range(0, 600, 3)]

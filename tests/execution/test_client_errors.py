@@ -151,6 +151,7 @@ def test_boto3_errors_are_retried_and_throttling_is_recognised(
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.filterwarnings("ignore:Inheritance class AiohttpClientSession:DeprecationWarning")
 def test_gemini_retry_delay_sets_the_wait(service, is_async):
     genai = pytest.importorskip("google.genai")
     details = [

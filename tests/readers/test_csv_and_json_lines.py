@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from expected_warnings import may_have_stray_quotes, warns_of_unreadable_remainder
 from hypothesis import given
 from hypothesis import strategies as st
 from reader_helpers import records, shrink
@@ -70,6 +71,7 @@ def test_rows_written_by_csv_module_are_read_back(
     table=st.lists(st.tuples(*[st.text('a\\",\n', max_size=6)] * 2), max_size=6),
     read_bytes=st.integers(1, 60),
 )
+@may_have_stray_quotes
 def test_backslash_escaped_quotes_are_decoded(
     table: list[tuple[str, str]], read_bytes: int
 ) -> None:
@@ -286,7 +288,8 @@ def test_bad_records_are_reported_and_good_records_are_kept(
     assert describe_record(split, *places[2]) == f"line 4 of {path}"
     path.write_text('a,b\n1,2\n1,"2\n3,4\n')
     [split] = plan_file_splits(describe_input(Csv(path)), 2).splits  # type: ignore[arg-type]
-    *_, last = read_batches(split, None, keep_bad=True)
+    with warns_of_unreadable_remainder():
+        *_, last = read_batches(split, None, keep_bad=True)
     assert type(last.values[-1]) is UnreadableInput
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from expected_warnings import warns_of_unreadable_remainder
 from hypothesis import example, given
 from hypothesis import strategies as st
 from reader_helpers import records, records_of, shrink
@@ -80,9 +81,12 @@ def test_large_array_is_divided_into_several_splits(
     assert min(map(len, parts)) > 100
     path.write_text(json.dumps(items).replace('"a": {"b": [800,', '"a" {"b": [800,'))
     source = describe_input(JsonArray(path))
-    found = list(
-        records_of([(split, None) for split in plan_file_splits(source, 4).splits], keep_bad=True)
-    )
+    with warns_of_unreadable_remainder():
+        found = list(
+            records_of(
+                [(split, None) for split in plan_file_splits(source, 4).splits], keep_bad=True
+            )
+        )
     assert found[:-1] == [*enumerate(items[:800])]  # and one that stands for the rest
     assert "item 800 of" in found[-1][1].reason
 
@@ -95,7 +99,8 @@ def test_remainder_of_corrupt_array_becomes_one_bad_record(tmp_path: Path) -> No
     path.write_text("[1, 2, x" + " " * 100 + "]")
     source: Any = describe_input(JsonArray(path))
     splits = plan_file_splits(source, 2).splits
-    *good, (number, bad) = records_of([(split, None) for split in splits], keep_bad=True)
+    with warns_of_unreadable_remainder():
+        *good, (number, bad) = records_of([(split, None) for split in splits], keep_bad=True)
     assert good == [(0, 1), (1, 2)]
     assert number == 2
     assert isinstance(bad, UnreadableInput)

@@ -14,6 +14,7 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from expected_warnings import warns_of_skipped
 
 from map_reduce import Options, Parquet, ServerInterface, maps, reducers
 from map_reduce.errors import OutputError
@@ -101,4 +102,5 @@ def test_unrepresentable_time_is_a_bad_record_only_if_job_uses_it(tmp_path: Path
             job = server.startup(source, lambda n, row: [(row["k"], row)], lambda k, v: len(v))
             assert job.result(60) == {"a": 3}
             job = server.startup(source, maps.fields("x"), reducers.sum, options=skip)
-            assert job.result(60) == {time(0): 1}
+            with warns_of_skipped("2 bad records"):
+                assert job.result(60) == {time(0): 1}

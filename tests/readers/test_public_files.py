@@ -33,6 +33,7 @@ def test_csv_spectrum_cases_give_expected_rows(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.filterwarnings("ignore:the rest of .* is skipped, and counts as one bad record")
 def test_json_test_suite_cases_match_json_module(tmp_path: Path) -> None:
     """An array is as valid as for Python, and each value is the same, as an item and as a line."""
     path = tmp_path / "a.json"

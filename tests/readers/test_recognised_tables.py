@@ -10,12 +10,13 @@ import random
 import subprocess
 import sys
 import threading
+from contextlib import nullcontext
 
 import pytest
 from reader_helpers import records, shrink
 
 from map_reduce import Csv, JsonLines, Options, Parquet, ServerInterface, maps, reducers
-from map_reduce.errors import InputEncodingError, InputUnreadableError, MapError
+from map_reduce.errors import InputEncodingError, InputUnreadableError, MapError, MapReduceWarning
 from map_reduce.testing import sequential
 from map_reduce.util.written_numbers import EITHER, UNKNOWN, DecimalMarkError, parse_number
 
@@ -44,20 +45,22 @@ def sums(data, function=AMOUNTS):
 
 
 @pytest.mark.parametrize(
-    "title",
+    ("title", "is_ambiguous"),
     [
-        "Sales report\n",
-        "Sales, March 2024\n\n",
-        "Sales, March 2024\n",
-        "Sales,\n,\n",
-        "\n# made by a program, version 2, today\n# second remark\n",
-        "sep=,\nSales\n",
-        '"Sales\nof March"\nExported:,2024-03-01\n\n',
-        "Sales; all cities\n\n",
+        ("Sales report\n", False),
+        ("Sales, March 2024\n\n", True),
+        ("Sales, March 2024\n", True),
+        ("Sales,\n,\n", False),
+        ("\n# made by a program, version 2, today\n# second remark\n", True),
+        ("sep=,\nSales\n", False),
+        ('"Sales\nof March"\nExported:,2024-03-01\n\n', True),
+        ("Sales; all cities\n\n", False),
     ],
 )
-def test_title_lines_are_skipped_but_counted_in_line_numbers(save, tmp_path, title):
-    found = records(Csv(save(title + TABLE)), tmp_path)
+def test_title_lines_are_skipped_but_counted_in_line_numbers(save, tmp_path, title, is_ambiguous):
+    warns = pytest.warns(MapReduceWarning, match="skipped as a title")
+    with warns if is_ambiguous else nullcontext():
+        found = records(Csv(save(title + TABLE)), tmp_path)
     assert found[0] == (title.count("\n") + 1, {"city": "Rome", "amount": "10"})
     assert len(found) == 3
 
@@ -90,6 +93,7 @@ def test_explicit_arguments_override_detection(save):
 
 
 @pytest.mark.parametrize("seed", range(30))
+@pytest.mark.filterwarnings("ignore:the column names in .* are skipped as a title")
 def test_random_tables_match_csv_module(save, tmp_path, monkeypatch, seed):
     draw = random.Random(seed)
     shrink(monkeypatch, draw.choice([40, 1000]), draw.choice([16, 1000]))
@@ -171,8 +175,10 @@ def test_ambiguous_decimal_mark_error_suggests_decimal_argument(text, mark):
 @pytest.mark.long
 def test_decimal_mark_detection_uses_whole_file_and_other_columns(save):
     text = "city;amount\nRome;1.200\n" + "Oslo;1\n" * 9000 + "Rome;0,5\n"
-    assert sums(Csv(save(text))) == {"Rome": 1200.5, "Oslo": 9000}
-    assert sums(Csv(save("city;amount;tax\nRome;1.200;0,19\n"))) == {"Rome": 1200}
+    with pytest.warns(MapReduceWarning, match="only one other cell has a decimal comma"):
+        assert sums(Csv(save(text))) == {"Rome": 1200.5, "Oslo": 9000}
+    with pytest.warns(MapReduceWarning, match="only one other cell has a decimal comma"):
+        assert sums(Csv(save("city;amount;tax\nRome;1.200;0,19\n"))) == {"Rome": 1200}
     assert sums(Csv(save("city,amount\nRome,1.200\n"))) == {"Rome": 1.2}
 
 
@@ -201,7 +207,7 @@ def test_too_few_header_names_raise_error_with_hint(save):
 
 @pytest.mark.long
 def test_job_reports_detected_format_once_and_counts_empty_cells(server, save, capsys):
-    text = "Umsatz\n\nCity;Amount\nKöln;1.200\nKöln;\nOslo;7,50 €\n"
+    text = "Umsatz\n\nCity;Amount\nKöln;1.200,00\nKöln;\nOslo;7,50 €\n"
     files = Csv(path := save(text, encoding="cp1252"))
     job = server.startup(path, AMOUNTS, reducers.sum)
     assert job.result() == {"Köln": 1200, "Oslo": 7.5}
@@ -220,7 +226,12 @@ def test_decimal_mark_is_detected_in_pipe_without_losing_rows(server, tmp_path, 
     os.mkfifo(pipe := tmp_path / "pipe")
     text = "city;amount\n" + "Rome;0,5\nRome;1.200\n" * repeats
     threading.Thread(target=pipe.write_text, args=(text,), daemon=True).start()
-    assert server.startup(pipe, AMOUNTS, reducers.sum).result() == {"Rome": 1200.5 * repeats}
+    with (
+        pytest.warns(MapReduceWarning, match="only one other cell has a decimal comma")
+        if repeats == 1
+        else nullcontext()
+    ):
+        assert server.startup(pipe, AMOUNTS, reducers.sum).result() == {"Rome": 1200.5 * repeats}
 
 
 def test_ambiguous_decimal_mark_in_dataset_raises_map_error(server, save):

@@ -39,6 +39,7 @@ def make_function_missing_on(nodes):
     return eval("lambda _: node", {"node": LoadsAsNode(), "__name__": "__main__"})
 
 
+@pytest.mark.filterwarnings("ignore:the pool could not run a call.*JobCancelledError")
 def test_cancel_fails_queued_and_later_pool_calls(server, tmp_path):
     def work(number):
         (tmp_path / str(number)).touch()

@@ -10,6 +10,7 @@ from pathlib import Path
 from types import TracebackType
 
 import pytest
+from expected_warnings import warns_of_skipped
 
 from map_reduce import Options, ServerInterface
 from map_reduce.client.history.listing import past_jobs
@@ -91,7 +92,8 @@ def test_skipped_bad_records_can_be_replayed() -> None:
     with ServerInterface(slots=1, quiet=True) as server:
         lines = ["1", "two", "three"]
         job = server.startup(lines, numbers, inverse, options=Options(on_bad_record="skip:2"))
-        assert job.result(WAIT_S) == {"sum": 1.0}
+        with warns_of_skipped("2 bad records"):
+            assert job.result(WAIT_S) == {"sum": 1.0}
         for number, line in enumerate(lines[1:], 1):
             with pytest.raises(ValueError, match=line):
                 job.replay(number)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from decimal import Decimal
 
 import pytest
+from expected_warnings import may_start_over
 
 from map_reduce import Cache, Options, Retry, counter, origin
 from map_reduce.client.loops import dedupe as equal_items
@@ -48,6 +49,7 @@ def sent(monkeypatch):
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [list, iter])
+@may_start_over
 def test_only_uncached_items_are_sent_to_workers(server, cached, sent, kind):
     first = [*server.map(ask, kind(range(0, 600, 2)), concurrency=4, options=cached)]
     sent.clear()
@@ -60,6 +62,7 @@ def test_only_uncached_items_are_sent_to_workers(server, cached, sent, kind):
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [None, 1])
 @pytest.mark.parametrize("step", [{"retry": 2}, {"version": "1"}, {"dedupe": True}], ids=str)
+@may_start_over
 def test_loops_and_pipelines_share_cached_results(server, step, seed):
     run = uuid.uuid4().hex
     items, options = [run, Review(run), {run: Decimal("1.5")}], Options(cache=True, seed=seed)
@@ -95,6 +98,7 @@ def test_equal_items_that_share_a_cached_result_warn(server, cached):
 
 
 @pytest.mark.long
+@may_start_over
 def test_second_loop_reuses_results_of_loop_that_is_still_open(server, cached):
     results = server.map(ask, "abc", retry=1, options=cached)
     first = [*itertools.islice(results, 3)]
@@ -108,6 +112,7 @@ def test_second_loop_reuses_results_of_loop_that_is_still_open(server, cached):
     ("before", "after", "advice"),
     [({}, {"retry": 3}, "remove them"), ({"retry": 3}, {}, "pass one")],
 )
+@may_start_over
 def test_changed_limits_warn_once_before_any_call(server, cached, is_loop, before, after, advice):
     def run(limits, items="abc"):
         if is_loop:
@@ -165,6 +170,7 @@ def test_cached_results_keep_their_classes_and_counters(server, cached):
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [str, Review])
+@may_start_over
 def test_result_that_depends_on_origin_is_not_reused_at_another_position(server, cached, kind):
     def locate(item):
         return item, origin().number

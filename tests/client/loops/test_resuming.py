@@ -5,6 +5,7 @@ import random
 import warnings
 
 import pytest
+from expected_warnings import may_change_limits, warns_of_skipped
 
 from map_reduce import Options, origin
 from map_reduce.calls import choose_policy
@@ -60,6 +61,7 @@ def test_rate_limit_delays_next_window(server, small_windows, monkeypatch):
 
 
 @each_way
+@may_change_limits
 def test_items_are_numbered_continuously_across_windows(server, way, small_windows):
     got = []
     with pytest.raises(MapError, match="at item 30 "):
@@ -68,6 +70,7 @@ def test_items_are_numbered_continuously_across_windows(server, way, small_windo
 
 
 @pytest.mark.parametrize("retry", [None, 2])
+@may_change_limits
 def test_random_numbers_do_not_depend_on_windows(server, retry, small_windows):
     def draw(_):
         return random.random()
@@ -103,7 +106,10 @@ def test_bad_record_limit_applies_across_windows(server, limit, fails, small_win
 def test_bad_records_are_added_up_over_more_than_two_windows(server, small_windows):
     options = Options(on_bad_record="skip:2", cache=True)
     results = server.map(lambda n: 1 / (n not in (1, 21, 71)), range(80), options=options)
-    with pytest.raises(BadRecordsError, match="2 items before item 64"):
+    with (
+        warns_of_skipped("1 bad record"),
+        pytest.raises(BadRecordsError, match="2 items before item 64"),
+    ):
         list(results)
 
 
@@ -116,6 +122,7 @@ def test_results_are_yielded_while_later_calls_run(server, gate):
 
 
 @each_way
+@may_change_limits
 def test_longer_list_reuses_cached_results_of_abandoned_loop(server, way):
     items = [f"{random.random()} {n}" for n in range(40)]
 

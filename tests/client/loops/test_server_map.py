@@ -11,9 +11,11 @@ import random
 import threading
 import weakref
 from collections.abc import Sized
+from contextlib import closing
 from pathlib import Path
 
 import pytest
+from expected_warnings import may_change_limits
 from tqdm import tqdm
 from waiting import eventually, hang, take_time
 
@@ -51,12 +53,14 @@ def results_before(error, results):
 
 @pytest.mark.long
 @each_way
+@may_change_limits
 def test_results_are_yielded_in_input_order(server, way):
     assert list(server.map(lambda n: n * n, range(3000), **way)) == [n * n for n in range(3000)]
 
 
 @pytest.mark.long
 @each_way
+@may_change_limits
 def test_multiple_iterables_stop_at_shortest(server, way):
     assert list(server.map(pow, itertools.count(), [2, 3, 4], **way)) == [0, 1, 16]
 
@@ -69,6 +73,7 @@ def test_empty_input_yields_no_results(server, way):
 @pytest.mark.long
 @each_way
 @pytest.mark.parametrize("items", [[Path("a.txt")], "a.txt", {"key": 1}, b"ab"], ids=repr)
+@may_change_limits
 def test_items_are_not_interpreted_as_files_or_key_value_pairs(server, items, way):
     assert list(server.map(repr, items, **way)) == list(map(repr, items))
 
@@ -144,6 +149,7 @@ def test_unordered_results_are_yielded_as_they_complete(server, gate):
 
 @pytest.mark.long
 @each_way
+@may_change_limits
 def test_error_is_raised_after_results_of_preceding_items(server, way):
     got, error = results_before(
         MapError, server.map(lambda n: n + 0 // (n - 700), range(900), **way)
@@ -173,6 +179,7 @@ def test_worker_crash_is_raised_after_results_of_preceding_items(server):
 
 
 @each_way
+@may_change_limits
 def test_input_error_is_raised_after_results_of_preceding_items(server, way):
     items = (10 // n for n in (5, 2, 0, 1))
     assert results_before(ZeroDivisionError, server.map(str, items, **way))[0] == ["2", "5"]
@@ -246,6 +253,7 @@ def test_arguments_are_validated_before_iteration(server, arguments, keywords, e
 
 @pytest.mark.long
 @pytest.mark.parametrize("way", ["batches", "limits", "cached calls", "dedupe"])
+@may_change_limits
 def test_unpicklable_item_raises_after_results_of_preceding_items(server, way):
     items = [*range(700), threading.Lock(), *range(50)]
     got, error = results_before(InputTypeError, server.map(abs, items, **WAYS[way]))
@@ -255,6 +263,7 @@ def test_unpicklable_item_raises_after_results_of_preceding_items(server, way):
 
 @pytest.mark.long
 @each_way
+@may_change_limits
 def test_stop_iteration_in_the_function_is_an_error_that_names_the_item(server, way):
     got, error = results_before(MapError, server.map(lambda row: next(iter(row)), ["a", ""], **way))
     assert got == ["a"]
@@ -264,6 +273,7 @@ def test_stop_iteration_in_the_function_is_an_error_that_names_the_item(server, 
 
 @pytest.mark.long
 @each_way
+@may_change_limits
 def test_each_call_gets_own_copy_of_repeated_array(server, way):
     numpy = pytest.importorskip("numpy")
     array = numpy.zeros(1 << 18)
@@ -288,18 +298,20 @@ def test_results_support_len_until_iteration_starts(server):
     assert next(results) == 1
     assert tqdm(results, file=io.StringIO()).total is None
     assert list(results) == [2, 3]
-    assert len(server.map(pow, range(5), {1, 2})) == 2
+    with closing(server.map(pow, range(5), {1, 2})) as results:
+        assert len(results) == 2
 
 
 def test_the_results_have_no_length_if_it_could_be_wrong(server):
     frame = pytest.importorskip("pandas").DataFrame({"column": [1, 2]})
-    assert len(server.map(abs, frame["column"])) == 2
+    with closing(server.map(abs, frame["column"])) as results:
+        assert len(results) == 2
     for results in (
         server.map(abs, iter([1])),
         server.map(len, frame),
         server.map(abs, [1], options=Options(on_bad_record="skip")),
     ):
-        with pytest.raises(TypeError):
+        with closing(results), pytest.raises(TypeError):
             len(results)
 
 

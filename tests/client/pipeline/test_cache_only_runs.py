@@ -1,6 +1,7 @@
 """With ``calls_max=0`` and a default, a run gives the stored answers and calls nothing."""
 
 import pytest
+from expected_warnings import may_start_over
 
 from map_reduce import Options
 
@@ -9,6 +10,7 @@ pytestmark = pytest.mark.long
 
 @pytest.mark.parametrize("dedupe", [False, True])
 @pytest.mark.parametrize("form", ["loop", "column", "batches"])
+@may_start_over
 def test_uncached_items_get_default_if_calls_max_is_zero(worker_server, calls, form, dedupe):
     spell = calls.noting("call", str)
     options = Options(cache=True, on_bad_record="skip:5%")

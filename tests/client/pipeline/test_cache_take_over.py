@@ -136,9 +136,9 @@ def test_results_cached_under_old_secret_are_reused_only_with_take_over(run, cal
             run_with(KEYS[1])
         run_with(KEYS[1], code := find_code(str(offer.value)))
         run_with(KEYS[1])
-    assert calls.count("ask") == 1
-    with pytest.warns(MapReduceWarning, match="only the value of a secret"):
-        run_with("a-third-key-0123456789", code)
+        assert calls.count("ask") == 1
+        with pytest.warns(MapReduceWarning, match="only the value of a secret"):
+            run_with("a-third-key-0123456789", code)
     assert calls.count("ask") == 2
 
 

@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from expected_warnings import may_start_over
 from releases import Versions
 
 from map_reduce import Options, counter
@@ -52,12 +53,14 @@ def test_batches_are_full_without_a_cache(embed):
 
 @pytest.mark.long
 @pytest.mark.parametrize("arguments", [{}, {"concurrency": 4, "seed": 1}], ids=["plain", "seed"])
+@may_start_over
 def test_only_new_items_are_sent(embed, arguments):
     embed(TEXTS, per_item=True, **arguments)
     assert sorted(embed(EDITED[::-1], per_item=True, **arguments)) == [["new 1"], ["new 2"]]
 
 
 @pytest.mark.long
+@may_start_over
 def test_per_item_mode_reuses_results_cached_for_whole_batches(embed):
     embed(TEXTS, concurrency=4)
     assert embed(TEXTS, per_item=True) == []

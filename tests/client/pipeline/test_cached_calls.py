@@ -3,8 +3,10 @@
 import uuid
 
 import pytest
+from expected_warnings import warns_of_skipped
 
 from map_reduce import Cache, Options, reducers
+from map_reduce.errors import MapReduceWarning
 
 pytestmark = pytest.mark.long
 
@@ -37,7 +39,8 @@ def test_rerun_updates_later_stages_when_failed_call_succeeds(read, calls, optio
     asked = read(range(4), options=skipping).map(ask, concurrency=2)
     joined = read(range(50), options=skipping).join(asked, on=abs, how="semi")
     steps = joined.count_by(lambda n: n % 2).sort()
-    assert steps.collect() == [(0, 1), (1, 2)]
+    with warns_of_skipped("1 bad record"):
+        assert steps.collect() == [(0, 1), (1, 2)]
     marker.touch()
     for reused in 3, 4:
         result, report = run(steps.start())
@@ -71,11 +74,15 @@ def test_inserting_line_repeats_calls_only_if_map_uses_line_numbers(server, lett
 
 
 def test_the_report_says_that_the_function_has_changed(server, options):
-    for factor in 1, 2:
+    def run_with(factor):
         job = server.startup(
             [1], lambda _, n, by=factor: [(n, by)], reducers.sum, options=options(retry=2)
         )
-        result, report = run(job)
+        return run(job)
+
+    run_with(1)
+    with pytest.warns(MapReduceWarning, match="starts over"):
+        result, report = run_with(2)
     assert result == {1: 2}
     assert report.startswith("reused 0 of 1 call. map differs from its last run: ")
 

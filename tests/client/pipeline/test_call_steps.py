@@ -4,6 +4,7 @@ import asyncio
 import itertools
 
 import pytest
+from expected_warnings import warns_of_skipped
 
 from map_reduce import Options, Retry, ServerInterface, maps, origin
 from map_reduce.client.history.records import find_script_record
@@ -135,7 +136,8 @@ def test_skipped_bad_record_does_not_shrink_later_batches(tmp_path):
     (path := tmp_path / "numbers.txt").write_text("1\nx\n2\n3\n")
     with ServerInterface("embedded", slots=1, quiet=True) as server:  # so no task is divided
         numbers = server.read(path, options=Options(on_bad_record="skip:1")).map(int)
-        assert numbers.map_batches(lambda batch: [batch], 4, retry=2).collect() == [[1, 2, 3]]
+        with warns_of_skipped("1 bad record"):
+            assert numbers.map_batches(lambda batch: [batch], 4, retry=2).collect() == [[1, 2, 3]]
 
 
 def test_invalid_call_limits_are_rejected_when_step_is_defined(read):

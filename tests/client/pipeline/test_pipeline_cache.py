@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from expected_warnings import warns_of_skipped
 from waiting import eventually
 
 from map_reduce import Cache, Options, ServerInterface, counter, origin, reducers
@@ -201,9 +202,12 @@ def test_cached_stage_still_reports_its_bad_records(read, calls, logs):
         handle = summed(read, calls, logs, options).map(str).start()
         return sorted(handle.result()), handle.counters, handle.skipped
 
-    expected = action(Options(on_bad_record="skip:5"))
-    assert action() == expected
-    assert run(calls, action) == (expected, {})
+    with warns_of_skipped("2 bad records"):
+        expected = action(Options(on_bad_record="skip:5"))
+    with warns_of_skipped("2 bad records"):
+        assert action() == expected
+    with warns_of_skipped("2 bad records"):
+        assert run(calls, action) == (expected, {})
     with pytest.raises(BadRecordsError):
         action(Options(cache=True, on_bad_record="skip:1"))
     with pytest.raises(MapError):
@@ -223,7 +227,8 @@ def test_stage_is_not_reused_if_it_skipped_a_transient_failure(read, logs, tmp_p
         .count_by(lambda _: "all")
         .map(lambda pair: pair[1])
     )
-    assert total.collect() == [29]
+    with warns_of_skipped("1 bad record"):
+        assert total.collect() == [29]
     service.write_text("0")
     assert total.collect() == [30]
 

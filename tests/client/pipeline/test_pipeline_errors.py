@@ -8,6 +8,7 @@ import sys
 import threading
 
 import pytest
+from expected_warnings import warns_of_skipped
 from waiting import hang, take_time
 
 from map_reduce import Csv, Options, origin, reducers
@@ -270,7 +271,8 @@ def test_timeout_error_identifies_hanging_call_among_many(read, build, place):
 @pytest.mark.workers
 def test_bad_record_is_skipped_and_listed_with_its_step(read, build, result):
     handle = build(read(["a", "b", "c"], options=allowing(1))).start()
-    assert sorted(handle.result()) == result
+    with warns_of_skipped("1 (bad record|key)"):
+        assert sorted(handle.result()) == result
     [skipped] = handle.skipped
     assert re.match(rf"(item 1|key 'b'), in step \d, .* {HERE}$", skipped.where)
 
@@ -279,7 +281,8 @@ def test_bad_record_limit_applies_across_all_stages(read):
     def twice(options):
         return read([1, 0, 2], options=options).map(invert).sort().map(invert)
 
-    assert twice(allowing(2)).collect() == [1]
+    with warns_of_skipped("2 bad records"):
+        assert twice(allowing(2)).collect() == [1]
     text = error_of(twice(allowing(1)), BadRecordsError)
     assert "in step 1, map(invert)" in text
     assert "in step 3, map(invert)" in text
@@ -288,8 +291,10 @@ def test_bad_record_limit_applies_across_all_stages(read):
 
 def test_take_and_top_skip_bad_records(read):
     numbers = read([1, 0, 2, 0, 0], options=allowing(1))
-    assert numbers.map(invert).take(2) == [1, 0]
-    assert read([1, 0, 2], options=allowing(1)).top(2, key=invert) == [1, 2]
+    with warns_of_skipped("1 bad record"):
+        assert numbers.map(invert).take(2) == [1, 0]
+    with warns_of_skipped("1 bad record"):
+        assert read([1, 0, 2], options=allowing(1)).top(2, key=invert) == [1, 2]
 
 
 @pytest.mark.long

@@ -10,6 +10,7 @@ from itertools import count, islice
 
 import pytest
 import random_pipelines
+from expected_warnings import may_skip_records, may_start_over
 from msgspec import structs
 from random_pipelines import JOINS, OPTIONS, Case, draw_case, draw_options, join_lists
 from simulated_pipelines import full_memory, simulate_case
@@ -63,6 +64,7 @@ def test_the_cases_have_all_combinations_of_options():
 
 @pytest.mark.long
 @seeds(6, 50)
+@may_skip_records
 def test_results_match_plain_python_inline(server, broadcasts, seeds):
     for seed in seeds:
         seed = 2 * seed + broadcasts
@@ -71,6 +73,7 @@ def test_results_match_plain_python_inline(server, broadcasts, seeds):
 
 @pytest.mark.long
 @seeds(2, 27, are_costly=True)
+@may_skip_records
 def test_results_match_plain_python_on_embedded_node(worker_server, broadcasts, seeds):
     for seed in seeds:
         seed = 6000 + 2 * seed + broadcasts
@@ -78,6 +81,7 @@ def test_results_match_plain_python_on_embedded_node(worker_server, broadcasts, 
 
 
 @pytest.mark.long
+@may_skip_records
 def test_inline_and_worker_runs_share_cache_entries(inline_server, worker_server):
     for seed in (seed for seed in range(7000, 7008) if "cache" in draw_options(seed)):
         first, second = (inline_server, worker_server)[:: 1 if seed % 2 else -1]
@@ -92,6 +96,8 @@ def test_inline_and_worker_runs_share_cache_entries(inline_server, worker_server
 
 @pytest.mark.long
 @seeds(6, 40)
+@may_skip_records
+@may_start_over
 def test_results_match_plain_python_with_bad_records(server, seeds):
     drawn = (seed for seed in count(5000) if "on_bad_record" in draw_options(seed))
     for seed in islice(drawn, seeds.start, seeds.stop):
@@ -105,6 +111,7 @@ def steps_in_small_reduce_tasks(monkeypatch):
 
 @pytest.mark.long
 @seeds(2, 10)
+@may_skip_records
 def test_results_match_plain_python_without_reduce_fusion(server, broadcasts, seeds, monkeypatch):
     monkeypatch.setattr(reduce_fusion, "fuse_into_reduce_tasks", lambda plan, **_: plan)
     for seed in seeds:
@@ -113,6 +120,7 @@ def test_results_match_plain_python_without_reduce_fusion(server, broadcasts, se
 
 @pytest.mark.long
 @seeds(4, 30)
+@may_skip_records
 def test_results_match_plain_python_with_tiny_join_thresholds(server, seeds, monkeypatch):
     """Only some sides are broadcast, all rows are packed, and large sides are narrowed."""
     monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 600)

@@ -6,7 +6,7 @@ from functools import partial
 import numpy as np
 import pytest
 
-from map_reduce import Options
+from map_reduce import Options, reducers
 from map_reduce.errors import BadPairError, MapReduceWarning, OutputError, UserCodeError
 from map_reduce.execution.pipeline.empty_results import returns_only_none
 
@@ -117,7 +117,9 @@ def test_unwritable_row_is_retried(worker_server, calls, tmp_path, format):
 
 def test_invalid_pair_is_not_retried(worker_server, calls):
     with pytest.raises(BadPairError):
-        worker_server.read(ROWS).map(calls.noting("call", len)).reduce_by_key(max).collect()
+        worker_server.read(ROWS).map(calls.noting("call", len)).reduce_by_key(
+            reducers.max
+        ).collect()
     assert calls.count("call") == 1
 
 

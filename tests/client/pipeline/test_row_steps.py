@@ -182,7 +182,7 @@ def test_seed_applies_to_assign_and_aggregate_functions(read):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("cache", [True, Cache(version="1")])
+@pytest.mark.parametrize("cache", [True, Cache(version="select and aggregate")])
 def test_cache_distinguishes_select_and_aggregate_arguments(read, calls, table, cache):
     def run(function, name, reducer):
         rows = read(table, options=Options(cache=cache)).select("city", x=function)

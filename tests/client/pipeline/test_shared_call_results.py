@@ -5,6 +5,7 @@ import warnings
 from contextlib import contextmanager
 
 import pytest
+from expected_warnings import may_start_over
 
 from map_reduce import Cache, Options
 from map_reduce.errors import CallLimitError, MapReduceWarning
@@ -63,6 +64,7 @@ def test_warning_is_issued_if_duplicates_outnumber_cached_results(read, cached):
         assert vote(5).filter(lambda answer: False).take(1) == []
 
 
+@may_start_over
 def test_duplicate_items_in_different_tasks_warn(read, cached):
     def answer(items):
         return read(items, options=cached).map(ask, concurrency=4).collect()
@@ -89,6 +91,7 @@ def test_loop_warns_once_if_duplicate_items_share_cached_result(server, cached):
 
 
 @pytest.mark.parametrize("per_item", [False, True])
+@may_start_over
 def test_map_batches_warns_if_duplicates_share_cached_results(read, cached, per_item):
     def answer(count):
         questions = read(["a"] * count, options=cached)

@@ -4,6 +4,7 @@ import asyncio
 import sys
 
 import pytest
+from expected_warnings import warns_of_skipped
 from waiting import eventually
 
 from map_reduce import JobHandle, Options, ServerInterface, origin, reducers
@@ -143,7 +144,8 @@ def test_bad_records_are_skipped_and_can_be_replayed(server):
 
     options = Options(on_bad_record="skip:2")
     job = server.startup({"a": "1", "b": "two", "c": ""}, parse, total, options=options)
-    assert job.result() == {"a": 1}
+    with warns_of_skipped("2 bad records"):
+        assert job.result() == {"a": 1}
     assert [(bad.where, bad.record) for bad in job.skipped] == [
         ("key 'b'", "'two'"),
         ("key 'c'", "''"),
@@ -156,7 +158,8 @@ def test_bad_records_are_skipped_and_can_be_replayed(server):
 def test_bad_records_report_original_keys_and_values(server):
     options = Options(on_bad_record="skip:50%", retry=1)
     job = server.startup(["1", "x"], lambda _, text: [(0, int(text))], total, options=options)
-    assert job.result() == {0: 1}
+    with warns_of_skipped("1 bad record"):
+        assert job.result() == {0: 1}
     assert [(bad.key, bad.record) for bad in job.bad_records()] == [(1, "x")]
 
 

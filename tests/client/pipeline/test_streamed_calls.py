@@ -6,6 +6,7 @@ import threading
 from itertools import islice
 
 import pytest
+from expected_warnings import warns_of_skipped
 from waiting import eventually, take_time
 
 from map_reduce import Options, ServerInterface, counter
@@ -70,7 +71,8 @@ def test_partial_outputs_report_results_counters_and_bad_records_once(server, tm
     (tmp_path / "gate-3").touch()
     got += islice(results, 3)
     (tmp_path / "gate-7").touch()
-    assert handle.count() == 9
+    with warns_of_skipped("3 bad records"):
+        assert handle.count() == 9
     assert (handle.counters["answers"], handle.skipped_total) == (9, 3)
     assert [bad.record for bad in handle.bad_records()] == [0, 4, 8]
     assert [*got, *results] == [bytes([number]) * 300_000 for number in range(12) if number % 4]

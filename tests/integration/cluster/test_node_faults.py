@@ -10,6 +10,7 @@ from pathlib import Path
 from urllib.error import HTTPError
 
 import pytest
+from expected_warnings import warns_of_skipped
 
 from map_reduce import Options, ServerInterface, counter, reducers
 from map_reduce.engines import ExecutorEngine
@@ -72,7 +73,8 @@ def test_persistent_http_errors_skip_only_affected_records(server, records, work
 
     options = Options(on_bad_record="skip:10%")
     job = server.startup(range(records), fetch, reducers.sum, options=options)
-    assert job.result(WAIT_S) == {number: 1 for number in range(records) if number % 20 != 3}
+    with warns_of_skipped(f"{records // 20:,} bad records"):
+        assert job.result(WAIT_S) == {number: 1 for number in range(records) if number % 20 != 3}
     assert job.skipped_total == records // 20
 
 
@@ -135,7 +137,8 @@ def test_good_records_are_mapped_once_while_three_nodes_confirm_bad_records(
     with ServerInterface(str(local_cluster.nodes[0].address), quiet=True) as server:
         run = server.read(range(400), options=options).map(decode).map_batches(list, size=8).start()
         bad = [*range(7, 400, 50)]
-        assert run.result() == [number for number in range(400) if number not in bad]
+        with warns_of_skipped("8 bad records"):
+            assert run.result() == [number for number in range(400) if number not in bad]
         assert [one.record for one in run.bad_records()] == bad
         assert run.counters == {"decoded": 392}
         assert len(run.logs()) == 400

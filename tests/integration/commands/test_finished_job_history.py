@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from expected_warnings import warns_of_skipped
 from memory_ring import MemoryRing
 from waiting import eventually
 
@@ -51,7 +52,8 @@ def test_embedded_jobs_are_listed_in_history_afterwards(
     with ServerInterface(slots=1, quiet=True) as server:
         skip = Options(on_bad_record="skip:1")
         done = server.startup(["1 2", "\x1b[2Jx"], words, total, name="a\x1b[2J\nb", options=skip)
-        assert done.result(WAIT_S) == {"1": 1, "2": 2}
+        with warns_of_skipped("1 bad record"):
+            assert done.result(WAIT_S) == {"1": 1, "2": 2}
         failed = server.startup(["\x07"], words, total)
         with pytest.raises(MapError):
             failed.result(WAIT_S)

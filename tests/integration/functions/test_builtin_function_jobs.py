@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from expected_warnings import warns_of_skipped
 from sequential import comparable, run_sequentially
 
 from map_reduce import Csv, Files, JsonLines, Options, ServerInterface, maps, reducers
@@ -91,5 +92,6 @@ def test_line_with_missing_field_is_reported_or_skipped(
     job = server.startup(
         path, maps.fields(2), reducers.count, options=Options(on_bad_record="skip:1")
     )
-    assert job.result() == {"1": 1, "3": 1}
+    with warns_of_skipped("1 bad record"):
+        assert job.result() == {"1": 1, "3": 1}
     assert job.skipped[0].record == "'b'"

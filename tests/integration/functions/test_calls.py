@@ -10,6 +10,7 @@ from urllib.error import HTTPError
 
 import pytest
 from counting_service import CountingService, client_of
+from expected_warnings import warns_of_skipped
 from waiting import eventually
 
 from map_reduce import Options, Retry, counter, origin
@@ -113,7 +114,8 @@ def test_concurrent_calls_keep_their_origins_counters_and_output_separate(server
 
     job = server.read(range(1, 41), options=SKIP).map(noisy, concurrency=8).start()
     good = [number for number in range(1, 41) if number % 7]
-    assert job.result(WAIT_S) == [(number - 1, 1 // (number % 7)) for number in good]
+    with warns_of_skipped("5 bad records"):
+        assert job.result(WAIT_S) == [(number - 1, 1 // (number % 7)) for number in good]
     assert job.counters == {"calls": len(good)}
     assert [bad.record for bad in job.skipped] == ["7", "14", "21", "28", "35"]
     assert set(service.calls.values()) == {1}
@@ -220,14 +222,16 @@ def test_record_that_always_crashes_worker_is_skipped(server):
         return os._exit(1) if number == 9 else number
 
     job = server.read(range(12), options=SKIP).map(crash_at_9, concurrency=4).start()
-    assert job.result(WAIT_S) == [number for number in range(12) if number != 9]
+    with warns_of_skipped("1 bad record"):
+        assert job.result(WAIT_S) == [number for number in range(12) if number != 9]
     assert job.skipped_total == 1
 
 
 def test_cached_rerun_processes_only_failed_and_new_records(server, service):
     service.answer = lambda number, count: count == 1 and number % 9 == 4 and 500
     ask, options = client_of(service), Options(on_bad_record="skip:20", cache=True)
-    first = server.read(range(50), options=options).map(ask, concurrency=5).collect()
+    with warns_of_skipped("6 bad records"):
+        first = server.read(range(50), options=options).map(ask, concurrency=5).collect()
     assert first == [number**2 for number in range(50) if number % 9 != 4]
     service.calls.update(range(50))  # no call is a first one any more
     before = service.calls.copy()

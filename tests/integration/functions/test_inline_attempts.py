@@ -14,6 +14,7 @@ import threading
 import warnings
 
 import pytest
+from expected_warnings import may_start_over
 
 from map_reduce import Options, Retry, ServerInterface, counter, origin, per_worker, reducers
 from map_reduce.errors import FunctionError
@@ -204,6 +205,7 @@ def test_memory_gauge_ignores_memory_allocated_before_the_run(monkeypatch):
 @pytest.mark.long
 @pytest.mark.parametrize("limits", [{}, {"retry": 2}], ids=["outputs", "answers"])
 @pytest.mark.parametrize("script_first", [True, False])
+@may_start_over
 def test_inline_mode_and_workers_share_cache(script, server, tmp_path, script_first, limits):
     """Unless PYTHONHASHSEED is 0 here, they put the words into different partitions."""
     log, words = str(tmp_path / "calls"), [f"word {number % 50}" for number in range(200)]

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from expected_warnings import warns_of_skipped
 
 from map_reduce import Cache, Options, ServerInterface, reducers
 from map_reduce.client.history.records import find_script_record
@@ -64,7 +65,8 @@ def test_cache_stores_no_failed_calls_or_printed_lines(
     pipeline = server.read(TEXTS, options=SKIPPING).map(asking(key), concurrency=2)
     for reused in (0, 2):
         job = pipeline.start()
-        assert job.result() == [("cat", 1), ("cow", 1)]
+        with warns_of_skipped("1 bad record"):
+            assert job.result() == [("cat", 1), ("cow", 1)]
         assert job.report.cache == f"reused {reused} of 3 calls"
     assert files_with(key, own_surroundings / "cache") == []
 
@@ -77,7 +79,8 @@ def test_results_containing_secret_are_reused_without_storing_secret(
     for each in (pipeline, pipeline.distinct().sort()):
         for is_reused in (False, True):
             job = each.start(name=f"links of {key}")
-            assert job.result() == [f"cat/{key}", f"cow/{key}"]
+            with warns_of_skipped("1 bad record"):
+                assert job.result() == [f"cat/{key}", f"cow/{key}"]
             assert [bad.record for bad in job.bad_records()] == [f"dog/{key}"]
             assert job.report.cache.startswith("reused") == is_reused
     assert files_with(key, own_surroundings / "cache", own_surroundings / "state") == []

@@ -8,6 +8,7 @@ import signal
 import sys
 
 import pytest
+from expected_warnings import warns_of_skipped
 from sequential import run_sequentially
 from waiting import eventually, hang, take_time
 
@@ -111,7 +112,8 @@ def deeds(number, item):
 def test_several_records_that_crash_worker_are_skipped(server):
     items = ["a", "exit", "crash", "kill", "b", "raise", "exit"]
     handle = server.startup(items, deeds, sum_of, options=Options(on_bad_record="skip:10"))
-    assert handle.result(WAIT_S) == {"a": 0, "b": 4}
+    with warns_of_skipped("5 bad records"):
+        assert handle.result(WAIT_S) == {"a": 0, "b": 4}
     assert handle.counters == {"mapped": 2}
     assert handle.skipped_total == 5
     skipped = [(bad.where, bad.record, bad.error) for bad in handle.skipped]
@@ -134,7 +136,8 @@ def test_line_that_crashes_worker_is_skipped_among_many_files(server, tmp_path):
         items = ["a", "b", "exit" if number == 13 else "raise" if number == 17 else "c", "d"]
         paths[-1].write_text("\n".join(items))
     handle = server.startup(paths, deeds, sum_of, options=Options(on_bad_record="skip:10"))
-    assert handle.result(WAIT_S) == {"a": 0, "b": 30, "c": 56, "d": 90}
+    with warns_of_skipped("2 bad records"):
+        assert handle.result(WAIT_S) == {"a": 0, "b": 30, "c": 56, "d": 90}
     assert handle.report.tasks < 30
     assert {bad.where for bad in handle.skipped} == {
         f"line 3 of {paths[13]}",
@@ -152,7 +155,8 @@ def test_hanging_record_is_skipped_after_timeout(server):
 
     options = Options(on_bad_record=Skip(up_to=1), timeout_s=1.0)
     handle = server.startup(["a", "hang", "b"], stuck, reducers.sum, options=options)
-    assert handle.result(WAIT_S) == {"a": 0, "b": 2}
+    with warns_of_skipped("1 bad record"):
+        assert handle.result(WAIT_S) == {"a": 0, "b": 2}
     [bad] = handle.skipped
     assert (bad.where, bad.record) == ("item 1", "'hang'")
     assert "still running after 1 s" in bad.error
@@ -168,7 +172,8 @@ def test_keys_that_crash_reducer_process_are_skipped(server):
 
     items = ["a", "exit", "b", "raise", "crash"] * 20
     handle = server.startup(items, plain, refuse, options=Options(on_bad_record="skip:60%"))
-    assert handle.result(WAIT_S) == {"a": 20, "b": 20}
+    with warns_of_skipped("3 keys"):
+        assert handle.result(WAIT_S) == {"a": 20, "b": 20}
     assert sorted(bad.where for bad in handle.skipped) == [
         "key 'crash'",
         "key 'exit'",
@@ -179,7 +184,8 @@ def test_keys_that_crash_reducer_process_are_skipped(server):
 def test_exceeding_skip_limit_fails_job_and_names_first_bad_record(server):
     items = ["a"] * 98 + ["raise"] * 2
     allowed = server.startup(items, deeds, sum_of, options=Options(on_bad_record="skip:2%"))
-    assert allowed.result(WAIT_S) == {"a": sum(range(98))}
+    with warns_of_skipped("2 bad records"):
+        assert allowed.result(WAIT_S) == {"a": sum(range(98))}
     for policy in ("skip:1", "skip:1.9%"):
         handle = server.startup(items, deeds, sum_of, options=Options(on_bad_record=policy))
         with pytest.raises(BadRecordsError, match="on_bad_record") as caught:
@@ -195,7 +201,8 @@ def test_undecodable_lines_are_skipped(server, tmp_path):
         return [(line, number)]
 
     handle = server.startup(path, numbered, sum_of, options=Options(on_bad_record="skip:1"))
-    assert handle.result(WAIT_S) == {"one": 0, "three": 2}
+    with warns_of_skipped("1 bad record"):
+        assert handle.result(WAIT_S) == {"one": 0, "three": 2}
     assert [(bad.where, bad.record) for bad in handle.skipped] == [
         (f"line 2 of {path}", r"b'tw\xf6'")
     ]
@@ -251,13 +258,18 @@ def test_job_memory_limit_is_enforced(server):
     assert "MR_WORKER_MEMORY_MB_MAX" in str(caught.value)
     assert server.startup([1 << 24], greedy, sum_of, options=options).result(WAIT_S) == {0: 1 << 24}
     handle = server.startup([1, 1 << 30], greedy, sum_of, options=Options("skip:1", None, 400))
-    assert handle.result(WAIT_S) == {0: 1}
+    with warns_of_skipped("1 bad record"):
+        assert handle.result(WAIT_S) == {0: 1}
     assert "MemoryError" in handle.skipped[0].error
 
 
 def test_a_record_that_runs_out_of_memory_in_a_batch_is_skipped(server):
     sizes = server.read([1, 1 << 50, 2], options=Options(on_bad_record="skip"))
-    assert sizes.map_batches(lambda batch: ["a" * size for size in batch]).collect() == ["a", "aa"]
+    with warns_of_skipped("1 bad record"):
+        assert sizes.map_batches(lambda batch: ["a" * size for size in batch]).collect() == [
+            "a",
+            "aa",
+        ]
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="no such bound elsewhere")

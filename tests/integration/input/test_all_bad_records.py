@@ -10,6 +10,7 @@ import sys
 import threading
 
 import pytest
+from expected_warnings import warns_of_skipped
 
 from map_reduce import Options, ServerInterface, SkippedRecord, reducers
 from map_reduce.errors import BadRecordsError, JobError, OutputError
@@ -32,7 +33,8 @@ def test_bad_records_stay_available_after_server_closes():
     data = texts(3000)
     with ServerInterface(slots=2, quiet=True) as server:
         job = server.startup(data, parse, reducers.sum, options=ANY)
-        job.result()
+        with warns_of_skipped("1,000 bad records"):
+            job.result()
     bad = job.bad_records()
     assert [(one.key, one.number, one.record) for one in bad] == [
         (n, n, data[n]) for n in range(0, 3000, 3)
@@ -48,7 +50,8 @@ def test_bad_lines_and_keys_are_saved_to_file(server, tmp_path):
         path, lambda n, line: [(int(line), n)], lambda key, values: 1 / key, options=ANY
     )
     assert job.save_bad_records(tmp_path / "bad.jsonl") == 3
-    assert job.result() == {1: 1.0}
+    with warns_of_skipped("2 bad records and 1 key"):
+        assert job.result() == {1: 1.0}
     undecodable, word, key = job.bad_records()
     assert (undecodable.record, undecodable.step) == (b"\xff\xfe", "read")
     assert (word.record, word.file, word.number) == ("x", str(path), 3)
@@ -66,7 +69,8 @@ def test_bad_lines_and_keys_are_saved_to_file(server, tmp_path):
 def test_bad_records_of_all_stages_can_be_input_of_next_job(server):
     pipeline = server.read(["1 a", "2", "0"], options=ANY).flat_map(str.split).map(int)
     job = pipeline.sort().map(lambda n: 4 // n).start()
-    assert job.result() == [2]
+    with warns_of_skipped("2 bad records"):
+        assert job.result() == [2]
     word, zero = job.bad_records()
     assert (word.record, word.source, word.number, zero.record) == ("a", "1 a", 0, 0)
     assert "map(int)" in word.step
@@ -98,7 +102,8 @@ def test_bad_records_is_empty_for_clean_job_and_raises_if_failed_or_released(ser
     with pytest.raises(BadRecordsError):
         failed.bad_records()
     released = server.startup(["a"], parse, reducers.sum, options=ANY)
-    released.wait()
+    with warns_of_skipped("1 bad record"):
+        released.wait()
     released.release()
     with pytest.raises(JobError, match="released"):
         released.bad_records()

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from expected_warnings import warns_of_skipped
 
 from map_reduce import Csv, JsonLines, Options, ServerInterface, reducers
 from map_reduce.errors import MapError
@@ -50,7 +51,8 @@ def test_bad_csv_row_is_reported_or_skipped(server: ServerInterface, tmp_path: P
             Csv(path, header=["city", "amount", "x"], skip_lines=1), amount, max
         ).result()
     job = server.startup(Csv(path), amount, reducers.sum, options=Options(on_bad_record="skip:2"))
-    assert job.result() == {"Rome": 5}
+    with warns_of_skipped("2 bad records"):
+        assert job.result() == {"Rome": 5}
     assert [where.partition(" of ")[0] for where, _, _ in job.skipped] == ["line 3", "line 4"]
 
 

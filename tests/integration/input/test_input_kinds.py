@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from expected_warnings import warns_of_skipped
 from input_samples import SAMPLES, Sample
 from names_of_records import names, names_but_one, places
 
@@ -60,7 +61,8 @@ def test_bad_records_are_skipped_for_every_file_kind(
 ) -> None:
     files, allowed = sample.files(tmp_path / "*"), Options(on_bad_record="skip:2")
     job = server.startup(files, names_but_one, places, options=allowed)
-    assert job.result() == ({} if sample.is_whole else {"ann": ["a", "b"], "bob": ["a", "b"]})
+    with warns_of_skipped("2 bad records"):
+        assert job.result() == ({} if sample.is_whole else {"ann": ["a", "b"], "bob": ["a", "b"]})
     assert sorted(bad.where.rpartition(" of ")[2] for bad in job.skipped) == [
         str(tmp_path / name) for name in ("a", "b")
     ]

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from expected_warnings import warns_of_skipped
 
 from map_reduce import Csv, Files, JsonLines, Options, ServerInterface, origin, reducers
 from map_reduce.errors import CombineError, ReduceError
@@ -111,7 +112,8 @@ def test_origin_is_correct_for_file_dataset_with_skipped_records(
     allowed = Options(on_bad_record="skip:1")
     with server.dataset(name) as stored:
         job = server.startup(stored, where_with_a_bad_one, as_list, options=allowed)
-        assert job.result() == {(name, 0): ["3"], (name, 2): ["5"]}
+        with warns_of_skipped("1 bad record"):
+            assert job.result() == {(name, 0): ["3"], (name, 2): ["5"]}
 
 
 def test_origin_raises_in_reduce_and_combine(server: ServerInterface):

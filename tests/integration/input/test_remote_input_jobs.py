@@ -6,6 +6,7 @@ import gzip
 from collections.abc import Iterator
 
 import pytest
+from expected_warnings import warns_of_skipped
 
 pytest.importorskip("moto", reason="of the extra test")
 
@@ -100,7 +101,8 @@ def test_worker_error_reveals_no_credentials(
     address = s3.put("a.txt", b"odd\nbroken\n\n")
     files = Files(address, storage_options=s3.options)
     job = here.startup(files, first, reducers.sum, options=Options(on_bad_record="skip:1"))
-    assert job.result() == {"odd": 1, "broken": 1}
+    with warns_of_skipped("1 bad record"):
+        assert job.result() == {"odd": 1, "broken": 1}
     assert [bad.where for bad in job.skipped] == [f"line 3 of {address}"]
     assert SECRET not in repr(job.skipped) + str(job.explain()) + str(job.report)
 

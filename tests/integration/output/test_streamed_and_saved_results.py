@@ -7,6 +7,7 @@ import json
 from hashlib import sha512
 
 import pytest
+from expected_warnings import warns_of_skipped
 from pyarrow import parquet
 
 from map_reduce import Options, ServerInterface, reducers
@@ -186,7 +187,8 @@ def test_unserializable_result_fails_with_its_key_or_is_skipped(server, tmp_path
     assert not (tmp_path / "fails").exists()
     options = Options(on_bad_record="skip:1")
     job = server.startup(TEXT, fields, some, save_as="jsonl", options=options)
-    found = dict(map(json.loads, together(job.save(tmp_path / "skips")).splitlines()))
+    with warns_of_skipped("1 key"):
+        found = dict(map(json.loads, together(job.save(tmp_path / "skips")).splitlines()))
     assert found == {key: key for key in range(700) if key != 13}
 
 
@@ -197,7 +199,8 @@ def test_parquet_files_written_by_tasks_share_one_schema(server, tmp_path):
 
     options = Options(on_bad_record="skip:1")
     job = server.startup(TEXT, fields, some, save_as="parquet", sort=True, options=options)
-    paths = job.save(tmp_path / "skips")
+    with warns_of_skipped("1 key"):
+        paths = job.save(tmp_path / "skips")
     assert {path.suffix for path in paths} == {".parquet"}
     assert len({parquet.read_schema(path) for path in paths}) == 1
     table = parquet.read_table(tmp_path / "skips")
