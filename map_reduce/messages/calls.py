@@ -17,6 +17,12 @@ OUTAGE_RECORDS = 100
 LASTING_RECORDS, LASTING_S = 10, 60.0
 """Number and duration of consecutive failures that abort a job, whatever their cause."""
 
+INITIAL_ERRORS_MAX = 8
+"""Without retries, an attempt pauses once it has started with this many connection errors.
+
+A few dead addresses must not be enough to make a node suspect.
+"""
+
 
 class CallLimits(msgspec.Struct, frozen=True, array_like=True):
     """The limits on a stage's calls, as stored in the job's specification.
@@ -44,10 +50,15 @@ class CallLimits(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HoldVerdict(msgspec.Struct, frozen=True, array_like=True):
-    """Specifies whether these held records move to another node, or continue where they are."""
+    """Specifies whether these held records move to another node, or continue where they are.
+
+    Attributes:
+        repeats: whether spent records move too, which repeats their calls.
+    """
 
     numbers: tuple[int, ...] = ()
     moves: bool = False
+    repeats: bool = False
 
 
 class Allowance(msgspec.Struct, frozen=True, array_like=True):
@@ -130,7 +141,7 @@ class CallStatus(msgspec.Struct, frozen=True, array_like=True):
             enforces their timeouts itself.
         refused, refused_retries: how many of the ``started`` and of the ``retried`` calls were
             rejected with HTTP status 429.
-        last_success, held: see ``execution/calls/held_calls.py``.
+        last_success, held, spent: see ``execution/calls/held_calls.py``.
     """
 
     allowance: Allowance
@@ -148,6 +159,7 @@ class CallStatus(msgspec.Struct, frozen=True, array_like=True):
     failures: Failures = Failures()
     last_success: Count = 0
     held: tuple[int, ...] = ()
+    spent: Count = 0
 
 
 class CallWork(msgspec.Struct, frozen=True, array_like=True):
@@ -159,8 +171,6 @@ class CallWork(msgspec.Struct, frozen=True, array_like=True):
         pieces_max: the maximum number of partial outputs that the attempt can emit while it runs.
         can_move: whether another node could take the records whose calls cannot connect.
         moved: the numbers of the records that have already moved for that reason.
-        repeat_before: the first record that moved from a node without any success, or 0. That
-            node's connection errors for earlier records are unconfirmed (``calls/dispatcher.py``).
     """
 
     limits: CallLimits
@@ -171,7 +181,6 @@ class CallWork(msgspec.Struct, frozen=True, array_like=True):
     pieces_max: Count = 0
     can_move: bool = False
     moved: tuple[int, ...] = ()
-    repeat_before: Count = 0
 
 
 class CallProgress(msgspec.Struct, frozen=True, array_like=True):

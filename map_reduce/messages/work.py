@@ -645,7 +645,7 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
         unconfirmed: if set, the output must not count until probes have confirmed the failures of
             its skipped records.
         stored_sizes: if the output is compressed, the sizes of the partitions in its block.
-        is_disconnected: whether a loop's item was skipped because its only call could not connect.
+        has_succeeded: whether any call of an attempt with call limits has succeeded.
         has_reconnected: whether a call has succeeded for a record that moved from another node.
     """
 
@@ -658,7 +658,7 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
     streak: FailureStreak | None = None
     unconfirmed: Unconfirmed | None = None
     stored_sizes: tuple[Count, ...] = ()
-    is_disconnected: bool = False
+    has_succeeded: bool = False
     has_reconnected: bool = False
 
 

@@ -298,24 +298,40 @@ def test_batch_that_breaks_the_worker_is_inconclusive(service, broken_workers, c
     assert HEALTH.is_inconclusive(service.calls[0].error)
 
 
-def test_record_without_retries_is_held_after_initial_connection_errors(service):
+@pytest.mark.parametrize(("total", "spent"), [(None, caller.INITIAL_ERRORS_MAX), (99, 0)])
+@pytest.mark.parametrize("repeats", [False, True])
+def test_failed_records_move_only_with_permission_and_without_calls_max(
+    service, total, spent, repeats
+):
     count = caller.INITIAL_ERRORS_MAX
     service.errors = {"a": [ConnectionError()] * 99}
-    script = [0.1 + count * CALL_S, service.grant(verdict=HoldVerdict((count,))), 0.5]
-    held, settled = service.run("a" * (count + 2), script=script, can_move=True)
-    assert (held.started, held.held, settled.finished) == (count, (count,), count + 2)
+    numbers = tuple(range(count - spent, count + 1))
+    verdict = HoldVerdict(numbers, moves=True, repeats=repeats)
+    script = [0.1 + count * CALL_S, service.grant(verdict=verdict), 0.5]
+    held, _ = service.run("a" * (count + 1), Allowance(total=total), script, can_move=True)
+    assert_fields(held, started=count, held=numbers, spent=spent, admitted=1)
+    moved = [call.number for call in service.calls if isinstance(call.error, CallsMovedError)]
+    assert moved == ([*numbers] if repeats else [count])
+
+
+def test_later_success_settles_failed_records_of_serial_attempt(service):
+    service.buffer.has_capacity_for = lambda number: number == 0
+    service.errors = {letter: [ConnectionError()] for letter in "abc"}
+    [status] = service.run("abcde", can_move=True)
+    assert service.called == [*"abcd"]
+    assert_fields(status, finished=4, spent=0)
 
 
 @pytest.mark.parametrize(
-    ("repeat_before", "errors", "called"), [(2, 0, "cab"), (2, 1, "c"), (0, 0, "c")]
+    ("total", "errors", "called"), [(None, 0, "cab"), (None, 1, "c"), (9, 0, "c")]
 )
-def test_unconfirmed_failures_are_repeated_only_after_success(
-    service, repeat_before, errors, called
-):
-    failed = {"error": ConnectionRefusedError(), "is_restored": True}
+def test_failures_of_previous_node_are_repeated_only_after_success(service, total, errors, called):
+    failed = {"error": ConnectionRefusedError(), "is_restored": True, "is_moved": True}
     calls = [make_call(0, "a", **failed), make_call(1, "b", **failed), make_call(2, "c")]
     service.errors = {"c": [ConnectionRefusedError()] * errors}
-    [status] = service.run(calls, repeat_before=repeat_before)
+    script = [1, service.grant(verdict=HoldVerdict((0, 1, 2))), 0.5]
+    _, status = service.run(calls, Allowance(total=total), script, can_move=True)
     assert service.called == [*called]
+    assert len({*service.starts_s}) == len(called)
     assert status.finished == 3
     assert service.buffer.peek(0, 0).result == (["A"] if "a" in called else None)

@@ -232,12 +232,6 @@ class AttemptCalls:
 
     def _create_dispatcher(self) -> Dispatcher:
         order = self._order
-        probe = self._calls.repeat_before
-        is_pending = probe in self._records and probe not in self._known_bad
-        if self._managed.retry or self._managed.per_item or not is_pending:
-            probe = 0
-        if probe and self._is_serial:
-            self._tracker.window.reserve_records_before(probe + 1)
         rules = DispatchRules(
             self._calls.allowance,
             records=len(self._records),
@@ -245,7 +239,6 @@ class AttemptCalls:
             journal_s=JOURNAL_S_AFTER_FAILURE if order.careful else JOURNAL_S,
             stops_at_error=order.skipping is None,
             can_move=self._calls.can_move,
-            repeat_before=probe,
         )
         invoker = ScriptInvoker(self._buffer.hand_over) if is_in_script() else _state.invoker
         parts = invoker, _state.pacer, self._journal, self._buffer, _state.search
@@ -387,6 +380,10 @@ class AttemptCalls:
         return call.result
 
     def _end_partial_output_if_due(self, following: int) -> None:
+        quota = self._tracker.allowance
+        # Do not stream failures whose calls the task's next node might repeat.
+        if quota and quota[0].verdict and quota[0].verdict.moves:
+            return
         stops = self._order.skipping is None
         if self.can_end_partial_output() and self._cutter.ends_before(
             following, stops_at_error=stops
@@ -478,5 +475,6 @@ class AttemptCalls:
             counts=counts,
             tally=tally,
             streak=self._streak,
+            has_succeeded=status.last_success > 0,
             has_reconnected=self._has_reconnected,
         )

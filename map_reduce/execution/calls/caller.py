@@ -21,7 +21,7 @@ from collections.abc import Callable
 from map_reduce.counters import serve_call
 from map_reduce.execution.calls.backoff import choose_wait_s
 from map_reduce.execution.calls.function import ManagedFunction
-from map_reduce.execution.calls.held_calls import INITIAL_ERRORS_MAX, HeldCalls
+from map_reduce.execution.calls.held_calls import HeldCalls
 from map_reduce.execution.calls.inline import ScriptInvoker
 from map_reduce.execution.calls.invocation import Invoker
 from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wide_error
@@ -30,7 +30,7 @@ from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
 from map_reduce.execution.error_causes import is_connection_error
 from map_reduce.execution.progress import CALL_NUMBER, ProgressTracker
 from map_reduce.execution.worker_health import HEALTH
-from map_reduce.messages.calls import Allowance, CallStatus
+from map_reduce.messages.calls import INITIAL_ERRORS_MAX, Allowance, CallStatus
 from map_reduce.messages.tally import Failures
 from map_reduce.util.job_local import is_in_script
 from map_reduce.util.retry_after import is_throttled
@@ -47,6 +47,7 @@ class CallRunner:
 
     Args:
         can_move: as in ``CallWork``.
+        skips: whether the job continues after a record has failed.
     """
 
     def __init__(
@@ -59,6 +60,7 @@ class CallRunner:
         pacer: Pacer,
         *,
         can_move: bool,
+        skips: bool,
     ) -> None:
         self.beats = 0
         self._managed = managed
@@ -67,6 +69,9 @@ class CallRunner:
         self._invoker = invoker
         self._pacer = pacer
         self._can_move = can_move
+        self._calls_per_record = 1 if managed.retry is None else managed.retry.attempts
+        # A repeated call could exceed ``calls_max``.
+        self._can_repeat = skips and self._calls_per_record == 1 and allowance.total is None
         self._connection_errors = 0
         self._held = HeldCalls()
         self._calls_max = 1 if is_in_script() else math.inf
@@ -89,7 +94,7 @@ class CallRunner:
         quota = self._allowance[0]
         # Read this before `_waiting`, so that a waiting record is never also counted as started.
         started = self._started
-        admitted = len(self._admitted)
+        admitted = max(0, len(self._admitted) - self._held.spent)
         return CallStatus(
             quota,
             admitted=admitted,
@@ -104,7 +109,8 @@ class CallRunner:
             refused=self._refused,
             refused_retries=self._refused_retries,
             last_success=self._held.last_success,
-            held=self._held.describe(admitted),
+            held=self._held.describe(len(self._admitted)),
+            spent=self._held.spent,
         )
 
     def wake(self) -> None:
@@ -130,7 +136,8 @@ class CallRunner:
 
     @property
     def _has_quota(self) -> bool:
-        return len(self._admitted) < min(self._allowance[0].calls, self._calls_max)
+        admitted = len(self._admitted) - self._held.spent
+        return admitted < min(self._allowance[0].calls, self._calls_max)
 
     async def _await_change(self, timeout_s: float = CHECK_S) -> None:
         """Let the calls run until :meth:`wake` is called or ``timeout_s`` has passed."""
@@ -183,21 +190,22 @@ class CallRunner:
 
     async def _complete(self, call: RecordCall) -> bool:
         """Run a record's calls until it has an outcome. Return False if the runner stops first."""
-        return await self._call(call, lambda _: False, can_move=not call.is_moved)
+        return await self._call(call, lambda _: False, can_hold=True)
 
     async def _call(
         self,
         call: RecordCall,
         needs_no_retry: Callable[[BaseException], bool],
         *,
-        can_move: bool = False,
+        can_hold: bool = False,
     ) -> bool:
         """Call the user's function, with retries. Return False if the runner stops first."""
         managed = self._managed
         arguments = tuple(call.item) if managed.spreads else (call.item,)
         collect_printed(call.printed)
         CALL_NUMBER.set(call.number)
-        calls_max = 1 if managed.retry is None else managed.retry.attempts
+        calls_max = self._calls_per_record
+        can_move = can_hold and not call.is_moved
         is_suspect = self._connection_errors >= INITIAL_ERRORS_MAX and not self._held.last_success
         if can_move and calls_max == 1 and is_suspect and await self._try_move(call, 0):
             return True
@@ -228,6 +236,8 @@ class CallRunner:
                 self._refused_retries += number > 1
             is_disconnected = is_connection_error(call.error) and is_final(call.error)
             self._connection_errors += is_disconnected
+            if can_hold and is_disconnected and self._can_repeat:
+                await self._try_move(call, 0, is_spent=True)
             if (wait_s := self._retry_wait_s(call.error, number)) is None:
                 break
             if not self._failures.first_retried:
@@ -239,12 +249,12 @@ class CallRunner:
                 break
         return True
 
-    async def _try_move(self, call: RecordCall, started: int) -> bool:
-        """Hold a record before its last call, and return whether another node makes that call."""
+    async def _try_move(self, call: RecordCall, started: int, *, is_spent: bool = False) -> bool:
+        """Hold a record, and return whether it moves to another node."""
         if not self._can_move:
             return False
         self.wake()
-        error = await self._held.hold(call.number, started)
+        error = await self._held.hold(call.number, started, is_spent=is_spent)
         # Another record's outcome can have ruled out a move in the meantime.
         if error is None or not self._can_move:
             self._connection_errors = 0

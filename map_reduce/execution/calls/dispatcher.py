@@ -3,8 +3,8 @@
 If the attempt is preempted, no more records are admitted ahead of the map loop. Once the loop has
 caught up, the remaining records are released as in any attempt (``execution/work_stealing.py``).
 
-If a task without retries has moved from a node that never connected, that node's connection errors
-are *unconfirmed*. Their records wait for the next outcome, and are called again if it is a success.
+If a task moves to an untested node, its spent records (``held_calls.py``) are restored with their
+errors and held again. They are only called again if another call succeeds there.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class DispatchRules(NamedTuple):
         records: the attempt's number of records, as far as it is known at the start.
         journal_s: the interval at which the journal is passed to the node.
         stops_at_error: whether a failed record fails the job, which makes later calls unnecessary.
-        can_move, repeat_before: as in ``CallWork``.
+        can_move: as in ``CallWork``.
     """
 
     allowance: Allowance
@@ -60,7 +60,6 @@ class DispatchRules(NamedTuple):
     journal_s: float
     stops_at_error: bool
     can_move: bool = False
-    repeat_before: int = 0
 
 
 class Dispatcher(CallRunner):
@@ -86,6 +85,7 @@ class Dispatcher(CallRunner):
             invoker,
             pacer,
             can_move=rules.can_move,
+            skips=not rules.stops_at_error,
         )
         self._rules = rules
         self._journal = journal
@@ -94,7 +94,6 @@ class Dispatcher(CallRunner):
         self._culprits = culprits
         self._unread = rules.records
         self._is_admitting = True
-        self._unconfirmed: list[RecordCall] = []
         self._repeats: list[RecordCall] = []
 
     def end(self) -> None:
@@ -158,7 +157,7 @@ class Dispatcher(CallRunner):
 
         They can run ahead again once the preemption is over.
         """
-        if upcoming is None or self._unconfirmed or upcoming.number < self._rules.repeat_before:
+        if upcoming is None:
             return
         buffer = self._buffer
         window = self._tracker.window
@@ -171,9 +170,9 @@ class Dispatcher(CallRunner):
     def _can_admit(self, call: RecordCall) -> bool:
         if not self._is_admitting:
             return False
-        # The map loop is waiting for an unconfirmed record, so one call has to run ahead of it.
-        if self._unconfirmed and not self._admitted:
-            return self._has_quota
+        # The map loop is waiting for a spent record, so the next call has to run ahead of it.
+        if 0 < self._held.spent == len(self._admitted) and not self._held.last_success:
+            return self._has_quota and self._tracker.window.reserve_record(call.number)
         # A record with a restored outcome needs no call, so it can be admitted without a quota.
         if call.is_restored:
             return not self._buffer.is_closed or self._buffer.has_capacity_for(call.number)
@@ -181,14 +180,20 @@ class Dispatcher(CallRunner):
 
     def _admit(self, call: RecordCall, needs_call: Callable[[RecordCall], bool]) -> None:
         self._unread -= 1
-        if needs_call(call):
+        is_spent = call.is_moved and self._can_repeat and is_connection_error(call.error)
+        if needs_call(call) or is_spent:
             self._begin(call)
-        elif call.number < self._rules.repeat_before and is_connection_error(call.error):
-            self._unconfirmed.append(call)
         else:
             self._deliver(call)
 
     async def _complete(self, call: RecordCall) -> bool:
+        if call.is_restored:
+            if await self._try_move(call, 0, is_spent=True) or not self._held.last_success:
+                return True
+            # The record has to wait for a quota again.
+            call.is_restored = False
+            self._repeats.append(call)
+            return False
         if not isinstance(call, BatchCall) or self._rules.stops_at_error:
             return await super()._complete(call)
         if self._culprits.omit_known(call):
@@ -246,14 +251,6 @@ class Dispatcher(CallRunner):
             # Another node would repeat the calls of a record whose outcome is not journaled.
             self._can_move &= bool(rows) or call.is_restored
         self._buffer.put(call)
-        while self._unconfirmed:
-            earlier = self._unconfirmed.pop(0)
-            if self._held.last_success:
-                earlier.is_restored = False
-                self._repeats.append(earlier)
-            else:
-                self._count_outcome(earlier)
-                self._buffer.put(earlier)
 
     def _count_outcome(self, call: RecordCall) -> None:
         self._finished += call.length

@@ -1,9 +1,11 @@
 """Holds records whose calls cannot connect, until it is known whether their node is the cause.
 
-A record is only held *before* its last call, so that another node can make that call. A hold
-therefore never adds a call. If a later call of the same attempt succeeds, the node works, and the
-record continues. If all admitted records are held, the scheduler decides whether they continue or
-move to another node (``scheduling/jobs/connectivity.py``).
+A record is held *before* its last call, so that another node can make that call. If a later call of
+the same attempt succeeds, the node works, and the record continues. If all admitted records are
+held, the scheduler decides whether they continue or move (``scheduling/jobs/connectivity.py``).
+
+Without retries, a record is also held *after* its only call, until the attempt's first success.
+Such a *spent* record uses no quota, so that further records can show whether the node works.
 """
 
 from __future__ import annotations
@@ -14,15 +16,10 @@ from typing import NamedTuple
 from map_reduce.execution.failures import CallsMovedError
 from map_reduce.messages.calls import HoldVerdict
 
-INITIAL_ERRORS_MAX = 8
-"""Without retries, records are held once an attempt has started with this many connection errors.
-
-Their own calls have not failed yet, so a few dead addresses must not be enough.
-"""
-
 
 class _Hold(NamedTuple):
     started: int  # the number of calls that the attempt had started when the record failed
+    is_spent: bool
     released: asyncio.Future[CallsMovedError | None]
 
 
@@ -31,10 +28,12 @@ class HeldCalls:
 
     Attributes:
         last_success: the sequence number of the latest call that has succeeded, or 0.
+        spent: the number of spent records.
     """
 
     def __init__(self) -> None:
         self.last_success = 0
+        self.spent = 0
         self._holds: dict[int, _Hold] = {}  # by record number
 
     def describe(self, admitted: int) -> tuple[int, ...]:
@@ -43,15 +42,17 @@ class HeldCalls:
         numbers = tuple(number for number, hold in holds if not hold.released.done())
         return () if len(numbers) < admitted else numbers
 
-    async def hold(self, number: int, started: int) -> CallsMovedError | None:
+    async def hold(self, number: int, started: int, *, is_spent: bool) -> CallsMovedError | None:
         """Wait until a record can continue. If it must move instead, return its new error."""
         if self.last_success > started:
             return None
-        hold = _Hold(started, asyncio.get_running_loop().create_future())
+        hold = _Hold(started, is_spent, asyncio.get_running_loop().create_future())
         self._holds[number] = hold
+        self.spent += is_spent
         try:
             return await hold.released
         finally:
+            self.spent -= is_spent
             del self._holds[number]
 
     def release(self, verdict: HoldVerdict | None, admitted: int) -> None:
@@ -63,4 +64,4 @@ class HeldCalls:
         error = CallsMovedError(verdict.numbers) if is_decided and verdict.moves else None
         for hold in self._holds.values():
             if (is_decided or self.last_success > hold.started) and not hold.released.done():
-                hold.released.set_result(error)
+                hold.released.set_result(error if verdict.repeats or not hold.is_spent else None)

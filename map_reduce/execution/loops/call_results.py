@@ -13,7 +13,6 @@ from map_reduce.execution.batches import Batch
 from map_reduce.execution.calls.invocation import CallTimeoutError
 from map_reduce.execution.calls.outages import looks_like_outage
 from map_reduce.execution.calls.outcomes import RecordCall, is_final
-from map_reduce.execution.error_causes import is_connection_error
 from map_reduce.execution.failures import UserCodeFailure, to_failed_outcome
 from map_reduce.execution.loops.function import LoopFunction
 from map_reduce.execution.map.cursor import SplitCursor
@@ -120,8 +119,7 @@ class ResponseBuilder:
         if error is not None:
             is_outage = looks_like_outage(error, self._loop.retry)
             streak = FailureStreak(failures=1, outages=int(is_outage), error=bad.error)
-        is_disconnected = self._loop.retry is None and is_connection_error(error)
-        return MapOutput("", (), _NO_RESULT, tally, streak=streak, is_disconnected=is_disconnected)
+        return MapOutput("", (), _NO_RESULT, tally, streak=streak)
 
     def _make_attempt_id(self, fed: ReceivedItem) -> AttemptId:
         return AttemptId(self._order.attempt.job_id, "map", fed.number, fed.item.failures)

@@ -220,6 +220,7 @@ class _CallStreamRunner(CallRunner):
             invoker,
             _pacer.get(),
             can_move=calls.can_move,
+            skips=order.skipping is not None,
         )
         self.feeds_begun = self._feeds_taken = 0
         self._is_single = is_in_script()

@@ -164,7 +164,6 @@ class CallStage:
         allowance = self.shares.start_attempt(id_, openings, now_s, total)
         tokens = () if self._spec.cache is None else self._spec.cache.tokens
         is_repeat = task.is_repeat or self._is_taken_over
-        moves = [number for node, number in task.disconnects if not node.has_succeeded]
         calls = CallWork(
             self.limits,
             allowance,
@@ -173,7 +172,6 @@ class CallStage:
             self._spec.name,
             can_move=self._can_move,
             moved=tuple(task.moved),
-            repeat_before=max(moves, default=0) if self.budget is None else 0,
         )
         if (
             self._ledger.stage.has_partial_outputs

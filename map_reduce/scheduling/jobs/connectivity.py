@@ -5,9 +5,11 @@ record has a fixed number of calls, so workers *hold* such records before their 
 (``execution/calls/held_calls.py``). This module moves them to a node that is doing better,
 preferably one whose calls succeed.
 
-A record moves at most once. If records that could not connect succeed elsewhere, and their node has
-still had no success, that node is *excluded*: while other nodes remain, it only gets tasks that
-have failed elsewhere.
+A *spent* record has no call left. It is only called again if its node has never had a success, and
+another node has.
+
+If records that could not connect succeed elsewhere, and their node has still had no success, that
+node is *excluded*: while other nodes remain, it only gets tasks that have failed elsewhere.
 
 None of this state is stored. A new master collects it again.
 """
@@ -25,6 +27,9 @@ SUSPECT_ERRORS = 3
 
 HOLD_S_MAX = 5.0
 """Maximum time that held records wait for the first outcome of another node's calls."""
+
+GRACE_S = 0.5
+"""Time that spent records wait for more items, or for other nodes to start."""
 
 EXCLUSION_S = 300.0
 """Time after which an excluded node is tried again, so that a long job does not lose it forever."""
@@ -51,6 +56,8 @@ class Connectivity:
             self._record_success(node, now_s)
         if not held:
             return None
+        if status.spent and node.has_succeeded:
+            return HoldVerdict(held)
         if new := {*held} - {*attempt.held}:
             # A record is usually held after at least two errors.
             node.connection_errors += 2 * len(new)
@@ -59,9 +66,15 @@ class Connectivity:
         targets = self._list_targets(attempt)
         # A record has only one call left, so wait if a node is about to show whether it works.
         is_pending = any(other.attempts and not other.has_succeeded for other in targets)
-        if is_pending and now_s < attempt.held_since_s + HOLD_S_MAX:
+        if status.spent:
+            is_pending |= not all(other.held for other in node.attempts.values())
+        has_calls_left = len(held) > status.spent
+        wait_s = 0 if has_calls_left else GRACE_S
+        if targets and now_s < attempt.held_since_s + (HOLD_S_MAX if is_pending else wait_s):
             return None
-        return HoldVerdict(held, moves=bool(targets))
+        repeats = any(other.has_succeeded for other in targets)
+        moves = bool(targets) and (repeats or has_calls_left)
+        return HoldVerdict(held, moves=moves, repeats=repeats)
 
     def record_failure(self, attempt: Attempt, failed: Failed) -> None:
         """Record an attempt's connection errors, and direct moved records to the best nodes."""
@@ -85,6 +98,8 @@ class Connectivity:
         if not isinstance(task, MapTask):
             return
         if isinstance(output, MapOutput) and not output.has_reconnected:
+            if output.has_succeeded:
+                self._record_success(node, now_s)
             counts = output.counts
             if output.tally.records_skipped or 0 < counts.records_in <= counts.records_reused:
                 return
@@ -103,7 +118,8 @@ class Connectivity:
         for other in self._list_nodes(attempt.task.readers_only):
             fails_less = other.connection_errors < SUSPECT_ERRORS or not node.has_succeeded
             is_better = not other.connection_errors or (other.has_succeeded and fails_less)
-            if is_better and other is not node and not other.is_excluded:
+            is_usable = not other.is_excluded and other.member not in attempt.task.unfit
+            if is_better and is_usable and other is not node:
                 better.append(other)
         tested = [other for other in better if other.has_succeeded]
         return [other for other in tested if not other.connection_errors] or tested or better

@@ -27,8 +27,7 @@ attempts of a job's stage (``scheduling/jobs/call_quotas.py``).
 9. Too many consecutive failures stop the loop (``outages.py``).
 10. If all admitted items of a stream cannot connect, the retry policy decides whether they move
     (``scheduling/jobs/connectivity.py``). With ``concurrency=1`` they stay, to keep the call order.
-11. Without retries, a connection error on a node without any success is *unconfirmed*. Its item is
-    called again if that node is excluded soon afterwards, and is skipped otherwise.
+    A stream with spent items first gets a few more, which can show that its node works.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ from map_reduce.errors import TaskTimeoutError, WorkerDiedError
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.call_streams import FeedLane, LaneAnswers, LaneItem
 from map_reduce.messages.calls import (
-    OUTAGE_RECORDS,
+    INITIAL_ERRORS_MAX,
     Allowance,
     CallLimits,
     CallProgress,
@@ -60,7 +59,6 @@ from map_reduce.messages.tally import Failures, Suspect, Tally
 from map_reduce.messages.work import AttemptId, Counts, Failed, LaneWork, MapOutput
 from map_reduce.scheduling.jobs.call_budget import CallBudget
 from map_reduce.scheduling.jobs.call_quotas import CallQuotas
-from map_reduce.scheduling.jobs.connectivity import HOLD_S_MAX
 from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, NodeState
 from map_reduce.scheduling.loops.ledger import LoopBatch
 from map_reduce.scheduling.loops.outages import OutageDetector
@@ -171,8 +169,6 @@ class CallStreamScheduler(LoopScheduler):
         self._tokens: ObjectTokens = ()
         self._crashes: Counter[int] = Counter()  # batch index -> crashes involving its item
         self._rescued: dict[int, bytes] = {}  # batch index -> result recovered from a journal
-        # The node, outcome and time of each item with an unconfirmed failure.
-        self._unconfirmed: dict[MapTask, tuple[NodeState, MapOutput, float]] = {}
         self._item_bytes = self._result_bytes = 0.0
         self._is_ending = False
         # When to preempt a call stream for an urgent item.
@@ -185,12 +181,7 @@ class CallStreamScheduler(LoopScheduler):
     @property
     def batches_wanted(self) -> int:
         concurrency = self._limits.concurrency or max(1, self.slots)
-        prefetched = sum(map(self._count_prefetch_items, self._streams.values()))
-        return 2 * concurrency + prefetched + len(self._unconfirmed)
-
-    @property
-    def _can_move(self) -> bool:
-        return len(self.nodes) + len(self.pending_nodes) > 1 and self._limits.concurrency != 1
+        return 2 * concurrency + sum(map(self._count_prefetch_items, self._streams.values()))
 
     @property
     def calls(self) -> CallProgress:
@@ -259,7 +250,6 @@ class CallStreamScheduler(LoopScheduler):
         # A stream that is waiting for a slot sends no status, but its lease must be renewed too.
         for lane in lanes:
             self._on_status(lane, lane.status)
-        self._settle_unconfirmed()
         if all(lane.is_idle for lane in lanes):
             self._heard_s = now_s
         elif now_s - self._heard_s > SLOW_RESPONSE_S:
@@ -394,6 +384,8 @@ class CallStreamScheduler(LoopScheduler):
         return 1 if is_single else 2 * max(1, lane.calls) + self._count_prefetch_items(lane)
 
     def _count_prefetch_items(self, lane: _OpenCallStream) -> int:
+        if lane.status.spent:
+            return INITIAL_ERRORS_MAX
         round_trip_s = self.round_trip_s + lane.store_s
         in_time = lane.answers_per_s * (AHEAD_S + AHEAD_ROUND_TRIPS * round_trip_s)
         return int(min(in_time, AHEAD_BYTES_MAX / (1 + self._item_bytes + self._result_bytes)))
@@ -437,10 +429,10 @@ class CallStreamScheduler(LoopScheduler):
             self._reserve()
             total = None if budget is None else budget.start_attempt(id_, openings)
             allowance = self._quotas.start_attempt(id_, openings, now_s, total)
+            has_other_node = len(self.nodes) + len(self.pending_nodes) > 1
+            can_move = has_other_node and self._limits.concurrency != 1
             work = LaneWork(
-                CallWork(
-                    self._limits, allowance, label=self._settings.label, can_move=self._can_move
-                ),
+                CallWork(self._limits, allowance, label=self._settings.label, can_move=can_move),
                 self._has_cached_results,
             )
             attempt = self._begin(id_, task, node, work, is_isolated=is_isolated)
@@ -528,8 +520,6 @@ class CallStreamScheduler(LoopScheduler):
                 continue
             if isinstance(outcome, Failed):
                 self._on_failure(lane.attempt.node, task, outcome)
-            elif isinstance(outcome, MapOutput) and outcome.is_disconnected and self._can_move:
-                self._unconfirmed[task] = lane.attempt.node, outcome, self._heard_s
             else:
                 self._complete(task, outcome)
                 if answer.stored_id is not None:
@@ -537,29 +527,9 @@ class CallStreamScheduler(LoopScheduler):
                 else:
                     connectivity = self._retries.connectivity
                     connectivity.record_output(lane.attempt.node, task, outcome, self._heard_s)
-        self._settle_unconfirmed()
         ahead = len(lane.items) - self._count_capacity(lane)
         if event.answers and ahead * self._result_bytes > RECALL_BYTES:
             self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), recalls=True))
-
-    def _settle_unconfirmed(self) -> None:
-        """Requeue or skip the items with unconfirmed failures, if they are due (rule 11)."""
-        # Stop halfway to an outage, so that delayed failures neither postpone nor imitate one.
-        failures = len(self._unconfirmed) + self.ledger.items_done - self.ledger.results
-        is_outage = failures >= max(OUTAGE_RECORDS // 2, self._limits.concurrency)
-        is_over = is_outage or self._budget is not None
-        wait_s = HOLD_S_MAX if len(self.ledger) > len(self._unconfirmed) else SLOW_RESPONSE_S
-        for task, (node, output, since_s) in [*self._unconfirmed.items()]:
-            is_due = is_over or self._now_s() > since_s + wait_s
-            is_final = is_due or node.has_succeeded or bool(task.moved)
-            if node.is_excluded and not is_final:
-                task.moved |= {0}
-                self.ledger.put_back(task)
-            elif not is_final:
-                continue
-            elif self.ledger.is_open(task):
-                self._complete(task, output)
-            del self._unconfirmed[task]
 
     def _complete(self, task: MapTask, output: bytes | MapOutput) -> None:
         self._crashes.pop(task.index, None)

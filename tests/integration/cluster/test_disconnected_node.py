@@ -7,7 +7,7 @@ import pytest
 
 from map_reduce import Retry
 from map_reduce.errors import MapReduceWarning
-from map_reduce.execution.calls.held_calls import INITIAL_ERRORS_MAX
+from map_reduce.messages.calls import INITIAL_ERRORS_MAX
 from map_reduce.testing import ChaosCluster
 
 pytestmark = pytest.mark.slow
@@ -51,7 +51,7 @@ def run(request, server):
 
 @pytest.mark.parametrize(
     "limits",
-    [{"retry": RETRY}, {"retry": RETRY, "concurrency": 4}],
+    [{"retry": RETRY}, {"retry": RETRY, "concurrency": 4}, {"concurrency": 4}, {"rate": "200/s"}],
     ids="-".join,
 )
 def test_items_of_disconnected_node_move_with_one_warning(run, limits):
@@ -87,10 +87,11 @@ def test_task_without_retry_leaves_disconnected_node_after_its_first_items(serve
     assert results.count(None) <= INITIAL_ERRORS_MAX + 4
 
 
-def test_task_without_retry_or_calls_max_loses_no_items(server):
-    pipeline = server.read(ITEMS).map(make_proxied_fetch(), default=None, concurrency=4)
+@pytest.mark.parametrize("concurrency", [2, 8])
+def test_streamed_pipeline_without_retry_loses_no_items(server, concurrency):
+    pipeline = server.read(ITEMS).map(make_proxied_fetch(), default=None, concurrency=concurrency)
     with pytest.warns(MapReduceWarning, match="cannot reach a service"):
-        assert pipeline.collect() == [*ITEMS]
+        assert list(pipeline) == [*ITEMS]
 
 
 def test_moved_item_gets_no_additional_retries_after_another_error(run, tmp_path):

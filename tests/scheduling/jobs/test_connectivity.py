@@ -26,8 +26,8 @@ class TwoNodes:
         for attempt in (self.own, self.other):
             attempt.node.attempts[ID] = attempt
 
-    def hold(self, attempt, now_s):
-        status = CallStatus(None, held=(0,))
+    def hold(self, attempt, now_s, spent=0):
+        status = CallStatus(None, held=(0,), spent=spent)
         return self.policy.record_status(attempt, status, now_s)
 
     def add_idle_node(self):
@@ -62,6 +62,33 @@ def test_held_records_move_only_if_other_node_can_help(ring, event):
         ring.nodes.update([NodeSlots(ring.own.node.member, 1)], 1)
     verdict = ring.hold(ring.own, HOLD_S_MAX if event == "hangs" else 1)
     assert verdict.moves == (event in ("succeeds", "hangs"))
+
+
+@pytest.mark.parametrize("own", [False, True])
+@pytest.mark.parametrize("other", [False, True])
+def test_spent_record_moves_if_only_another_node_has_succeeded(ring, own, other):
+    assert ring.hold(ring.own, 0, spent=1) is None
+    for attempt, has_succeeded in ((ring.own, own), (ring.other, other)):
+        output = MapOutput("", (), Counts(), Tally(records_skipped=1), has_succeeded=has_succeeded)
+        ring.policy.record_output(attempt.node, attempt.task, output, 1)
+    verdict = ring.hold(ring.own, HOLD_S_MAX, spent=1)
+    assert verdict.moves == verdict.repeats == (other and not own)
+
+
+def test_spent_record_waits_for_other_attempts_of_its_node(ring):
+    ring.succeed(ring.other, 0)
+    sibling = Attempt(AttemptId("job", "map", 1, 0), MapTask(1, size_bytes=1), ring.own.node, 0)
+    ring.own.node.attempts[sibling.id] = sibling
+    ring.hold(ring.own, 0, spent=1)
+    assert ring.hold(ring.own, 1, spent=1) is None
+    ring.hold(sibling, 1, spent=1)
+    assert ring.hold(ring.own, 1, spent=1).repeats
+
+
+def test_held_records_do_not_move_to_node_that_cannot_run_their_task(ring):
+    ring.succeed(ring.other, 0)
+    ring.own.task.unfit = frozenset([ring.other.node.member])
+    assert not ring.hold(ring.own, 0).moves
 
 
 def test_held_records_wait_for_busy_node_although_untested_node_is_idle(ring):

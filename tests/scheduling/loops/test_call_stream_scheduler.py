@@ -9,7 +9,6 @@ from map_reduce.messages.loops import BatchEnded, BatchWithdrawn, LaneStatus, Lo
 from map_reduce.messages.orders import AllowCalls, StopAttempt
 from map_reduce.messages.tally import Tally
 from map_reduce.messages.work import Counts, Failed, Failure, MapOutput, StartAttempt
-from map_reduce.scheduling.jobs.connectivity import HOLD_S_MAX
 from map_reduce.scheduling.loops.call_streams import FEW_ITEMS, SLOW_RESPONSE_S, STREAM_COST_S
 from map_reduce.scheduling.loops.pending_errors import URGENT_WAIT_S
 
@@ -376,28 +375,3 @@ def test_stream_prefetches_more_items_if_node_stores_results_slowly():
     before = len(lane.fed)
     lane.say(store_s=1.0)
     assert len(lane.fed) >= before + 5
-
-
-DISCONNECTED = MapOutput("", (), Counts(), Tally(records_skipped=1), is_disconnected=True)
-
-
-@pytest.mark.parametrize("calls_max", [None, 99])
-def test_failed_item_of_excluded_node_is_repeated_unless_calls_max_is_set(calls_max):
-    _, broken, working = begin({A: 1, B: 1}, 2, 4, calls_max=calls_max)
-    broken.answer(0, DISCONNECTED)
-    broken.answer(1, Failed(Failure("", ""), True, disconnected=(1,), is_moved=True))
-    working.answer(1)
-    assert working.fed == ([1] if calls_max else [1, 0])
-
-
-@pytest.mark.parametrize("event", ["success", "timeout"])
-def test_unconfirmed_failure_becomes_final_without_another_call(event):
-    story, lane, other = begin({A: 1, B: 1}, 2, 4)
-    lane.answer(0, DISCONNECTED)
-    assert not story.answered
-    if event == "success":
-        lane.answer(1)
-    else:
-        story.tick(HOLD_S_MAX + 1)
-    assert 0 in story.answered
-    assert lane.fed + other.fed == [0, 1]
