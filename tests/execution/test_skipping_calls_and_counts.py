@@ -336,3 +336,11 @@ def test_output_without_an_unavailable_file_is_not_cached(tmp_path):
     skipping = Skipping(confirmed=(hash(("file", split.path)),))
     node.attempt(MapWork(split, 1, cache=CACHE), map_only(max), skipping=skipping)
     assert [*node.files] == ["bad-records"]
+
+
+@pytest.mark.parametrize("position", range(6))
+def test_default_of_known_bad_record_survives_failure_of_next_record(tmp_path, position):
+    letters = Letters(tmp_path, defaults=lambda records: [f"<{record}>" for record in records])
+    known = Suspect("map", position, BadRecord("", "", "crashed"))
+    output = letters.run(["1"] * position + ["2", "x", "3"], Skipping(known=(known,)))
+    assert text_of(output) == "1" * position + "<2><x>3"
