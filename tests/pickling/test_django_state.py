@@ -125,7 +125,11 @@ def test_setup_has_innermost_overrides_and_sends_user_apps(django, sandbox):
 
 def test_secrets_and_containers_are_sent_only_to_private_workers(django):
     assigned = {"FLAG": True, "NEW": None, "TIME_ZONE": "CET"}
-    secrets = {"SECRET_KEY": "x", "CACHES": [{"PASSWORD": "x"}], "URLS": ("pg://me:pw@localhost",)}
+    secrets = {
+        "SECRET_KEY": "x",
+        "CACHES": [{"PASSWORD": "x"}],
+        "URLS": ("pg://me:pw@localhost",),  # pragma: allowlist secret
+    }
     vars(django.holder).update(assigned | secrets, HOSTS=["a"], lower=[], HIDDEN=[])
     django.holder.ORDER["c"] = None, pathlib.PurePath("c")
     django.holder.DATABASES["default"] = {}
