@@ -50,11 +50,7 @@ _RESOURCE_MESSAGES = re.compile(
 
 _CONNECTION_CLASSES = re.compile(r"Connect|Proxy|URLError|gaierror")
 
-_UNSENT_CLASSES = re.compile(r"ConnectionRefused|Connect(or|Error|Timeout)|ProxyError|gaierror")
-
-_UNSENT_ERRNOS = (errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH)
-
-_CONNECTION_ERRNOS = (*_UNSENT_ERRNOS, errno.ETIMEDOUT)
+_CONNECTION_ERRNOS = (errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ETIMEDOUT)
 
 _DAMAGED_DATA_CLASSES = ("BadGzipFile", "UnidentifiedImageError")
 
@@ -133,20 +129,9 @@ def classify(error: BaseException | None) -> Fault:
 
 def is_connection_error(error: BaseException | None) -> bool:
     """Return whether an error or one of its causes shows that a service was unreachable."""
-    return _has_cause(error, _CONNECTION_CLASSES, _CONNECTION_ERRNOS)
-
-
-def is_unsent_request(error: BaseException | None) -> bool:
-    """Return whether an error shows that no connection was opened, so nothing was sent."""
-    return _has_cause(error, _UNSENT_CLASSES, _UNSENT_ERRNOS)
-
-
-def _has_cause(
-    error: BaseException | None, classes: re.Pattern[str], errnos: tuple[int, ...]
-) -> bool:
     return any(
-        classes.search(type(cause).__name__)
-        or (isinstance(cause, OSError) and cause.errno in errnos)
+        _CONNECTION_CLASSES.search(type(cause).__name__)
+        or (isinstance(cause, OSError) and cause.errno in _CONNECTION_ERRNOS)
         for cause, is_cause in _related_errors(error)
         if is_cause
     )

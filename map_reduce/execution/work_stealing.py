@@ -380,10 +380,6 @@ class RecordWindow:
             self._kept_before = number
             return self.rest is None
 
-    def reserve_record(self, number: int) -> bool:
-        """Extend the reservation to record ``number``. Return False if records were released."""
-        return self.reserve_records_before(max(self._kept_before, number + 1))
-
     def end_early(self) -> None:
         """Stop after the current record, without releasing the rest to other workers."""
         with self._lock:

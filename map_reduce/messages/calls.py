@@ -18,7 +18,7 @@ LASTING_RECORDS, LASTING_S = 10, 60.0
 """Number and duration of consecutive failures that abort a job, whatever their cause."""
 
 INITIAL_ERRORS_MAX = 8
-"""Without retries, an attempt pauses once it has started with this many connection errors.
+"""Without retries, a worker pauses after this many consecutive connection errors.
 
 A few dead addresses must not be enough to make a node suspect.
 """
@@ -50,15 +50,10 @@ class CallLimits(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HoldVerdict(msgspec.Struct, frozen=True, array_like=True):
-    """Specifies whether these held records move to another node, or continue where they are.
-
-    Attributes:
-        repeats: whether spent records move too, which repeats their calls.
-    """
+    """Specifies whether these held records move to another node, or continue where they are."""
 
     numbers: tuple[int, ...] = ()
     moves: bool = False
-    repeats: bool = False
 
 
 class Allowance(msgspec.Struct, frozen=True, array_like=True):
@@ -141,7 +136,7 @@ class CallStatus(msgspec.Struct, frozen=True, array_like=True):
             enforces their timeouts itself.
         refused, refused_retries: how many of the ``started`` and of the ``retried`` calls were
             rejected with HTTP status 429.
-        last_success, held, spent: see ``execution/calls/held_calls.py``.
+        last_success, held: see ``execution/calls/held_calls.py``.
     """
 
     allowance: Allowance
@@ -159,7 +154,6 @@ class CallStatus(msgspec.Struct, frozen=True, array_like=True):
     failures: Failures = Failures()
     last_success: Count = 0
     held: tuple[int, ...] = ()
-    spent: Count = 0
 
 
 class CallWork(msgspec.Struct, frozen=True, array_like=True):

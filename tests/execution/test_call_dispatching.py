@@ -22,7 +22,6 @@ from worker_fakes import (
 from map_reduce import Retry, counter, origin
 from map_reduce.execution.calls import backoff, caller, dispatcher
 from map_reduce.execution.calls.function import FailedItem, ManagedFunction
-from map_reduce.execution.calls.held_calls import HeldCalls
 from map_reduce.execution.calls.invocation import CallTimeoutError, Invoker
 from map_reduce.execution.calls.journal import JournalWriter, read_journal
 from map_reduce.execution.calls.rate_limiter import CHECK_S, Pacer
@@ -300,50 +299,21 @@ def test_batch_that_breaks_the_worker_is_inconclusive(service, broken_workers, c
     assert HEALTH.is_inconclusive(service.calls[0].error)
 
 
-@pytest.mark.parametrize(("total", "spent"), [(None, caller.INITIAL_ERRORS_MAX), (99, 0)])
-@pytest.mark.parametrize("repeats", [False, True])
-def test_failed_records_move_only_with_permission_and_without_calls_max(
-    service, total, spent, repeats
-):
+def test_only_uncalled_record_moves_without_retry(service):
     count = caller.INITIAL_ERRORS_MAX
     service.errors = {"a": [ConnectionRefusedError()] * 99}
-    numbers = tuple(range(count - spent, count + 1))
-    verdict = HoldVerdict(numbers, moves=True, repeats=repeats)
+    verdict = HoldVerdict((count,), moves=True)
     script = [0.1 + count * CALL_S, service.grant(verdict=verdict), 0.5]
-    held, _ = service.run("a" * (count + 1), Allowance(total=total), script, can_move=True)
-    assert_fields(held, started=count, held=numbers, spent=spent, admitted=1)
+    held, _ = service.run("a" * (count + 1), script=script, can_move=True)
+    assert_fields(held, started=count, held=(count,), admitted=1)
     moved = [call.number for call in service.calls if isinstance(call.error, CallsMovedError)]
-    assert moved == ([*numbers] if repeats else [count])
+    assert moved == [count]
 
 
-def test_later_success_settles_failed_records_of_serial_attempt(service):
-    service.buffer.has_capacity_for = lambda number: number == 0
-    service.errors = {letter: [ConnectionRefusedError()] for letter in "abc"}
-    [status] = service.run("abcde", can_move=True)
-    assert service.called == [*"abcd"]
-    assert_fields(status, finished=4, spent=0)
-
-
-@pytest.mark.parametrize(
-    ("total", "errors", "called"), [(None, 0, "cab"), (None, 1, "c"), (9, 0, "c")]
-)
-def test_failures_of_previous_node_are_repeated_only_after_success(service, total, errors, called):
-    failed = {"error": ConnectionRefusedError(), "is_restored": True, "is_moved": True}
-    calls = [make_call(0, "a", **failed), make_call(1, "b", **failed), make_call(2, "c")]
-    service.errors = {"c": [ConnectionRefusedError()] * errors}
-    script = [1, service.grant(verdict=HoldVerdict((0, 1, 2))), 0.5]
-    _, status = service.run(calls, Allowance(total=total), script, can_move=True)
-    assert service.called == [*called]
-    assert len({*service.starts_s}) == len(called)
-    assert status.finished == 3
-    assert service.buffer.peek(0, 0).result == (["A"] if "a" in called else None)
-
-
-def test_call_that_may_have_been_received_is_not_repeated(service):
-    restored = make_call(0, "a", error=ConnectionResetError(), is_restored=True, is_moved=True)
-    service.errors = {"b": [ConnectionResetError()]}
-    [status] = service.run([restored, make_call(1, "b")], can_move=True)
-    assert_fields(status, finished=2, held=())
+def test_failure_of_previous_node_is_not_repeated(service):
+    restored = make_call(0, "a", error=ConnectionRefusedError(), is_restored=True, is_moved=True)
+    service.run([restored, make_call(1, "b")], can_move=True)
+    assert service.called == ["b"]
 
 
 def test_moved_record_gets_no_call_beyond_its_retries(service):
@@ -368,44 +338,12 @@ def test_worker_that_succeeds_after_pause_tolerates_more_errors(service):
     assert status.held == (1 + 4 * caller.INITIAL_ERRORS_MAX,)
 
 
-def test_failed_record_is_not_held_after_success_in_earlier_attempt(service):
-    service.errors = {"x": [ConnectionRefusedError()]}
-    service.run("a", can_move=True)
-    [status] = service.run([make_call(1, "x")], can_move=True)
-    assert_fields(status, finished=1, held=())
-
-
 def test_consecutive_errors_are_counted_across_attempts(service):
     service.errors = {"x": [ConnectionResetError()] * 99}
     service.pacer.connection_errors = caller.INITIAL_ERRORS_MAX - 1
     script = [1, service.grant(verdict=HoldVerdict((1,))), 1]
     paused, resumed = service.run("xxxx", script=script, can_move=True)
     assert (paused.started, resumed.started) == (1, 4)
-
-
-@pytest.mark.parametrize(
-    ("moves", "moves_task", "expected"),
-    [
-        (False, True, ["stays", "held"]),
-        (True, True, ["stays", "moves"]),
-        (True, False, ["held", "moves"]),
-    ],
-)
-def test_verdict_without_repeats_moves_only_uncalled_record(moves, moves_task, expected):
-    outcomes = ["held", "held"]
-    held = HeldCalls()
-
-    async def hold(number):
-        outcomes[number] = "moves" if await held.hold(number, 0, is_spent=number == 0) else "stays"
-
-    async def run():
-        tasks = [asyncio.create_task(hold(number)) for number in (0, 1)]
-        await asyncio.sleep(0)
-        held.release(HoldVerdict((0, 1), moves), 2, moves_task=moves_task)
-        await asyncio.wait(tasks, timeout=0)
-
-    asyncio.run(run())
-    assert outcomes == expected
 
 
 def test_no_record_starts_while_held_record_is_about_to_fail_the_job(service):
@@ -452,3 +390,12 @@ def test_concurrent_holds_count_as_one_false_alarm(service):
     script = [1, service.grant(calls=3, verdict=HoldVerdict((0, 1, 2))), 1]
     service.run("abc", Allowance(calls=3), script, can_move=True)
     assert service.pacer.false_alarms == 1
+
+
+def test_worker_risks_only_one_call_after_a_move(service):
+    service.errors = {"x": [ConnectionRefusedError()] * 9}
+    service.pacer.connection_errors = caller.INITIAL_ERRORS_MAX
+    script = [1, service.grant(verdict=HoldVerdict((0,), moves=True)), 1]
+    service.run("x", script=script, can_move=True)
+    [status] = service.run([make_call(number, "x") for number in (1, 2, 3)], can_move=True)
+    assert_fields(status, started=1, held=(2,))

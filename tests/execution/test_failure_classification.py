@@ -36,7 +36,6 @@ from map_reduce.execution.error_causes import (
     classify,
     is_connection_error,
     is_inline_interruption,
-    is_unsent_request,
 )
 from map_reduce.execution.failures import (
     CallsMovedError,
@@ -141,13 +140,6 @@ def test_errors_are_classified_by_their_possible_cause():
     PROCESS.problems = ["a module"]
     assert (classify(NameError()), classify(KeyError())) == (Fault.NODE, Fault.RECORD)
     assert [fault.is_local for fault in Fault] == [False, False, True, True, True]
-
-
-def test_request_is_unsent_only_if_no_connection_was_opened():
-    for cause in (ConnectionRefusedError(), named("ConnectTimeout"), named("gaierror")):
-        assert is_unsent_request(caused_by(named("APIConnectionError"), cause))
-    for cause in (None, ConnectionResetError(), named("ReadError"), OSError(errno.ETIMEDOUT, "")):
-        assert not is_unsent_request(caused_by(named("APIConnectionError"), cause))
 
 
 def test_connection_errors_are_found_among_causes_only():

@@ -179,8 +179,7 @@ def test_current_batch_is_filled_unless_that_takes_too_long(clock):
 
 def test_reserved_records_are_not_released(clock):
     task = Task(clock).map(3, 1)
-    assert task.window.reserve_record(3)
-    assert task.window.reserve_record(1)
+    assert task.window.reserve_records_before(4)
     assert not task.release()
     assert not task.window.release_from(2)
     assert task.map(1).release().first == 4

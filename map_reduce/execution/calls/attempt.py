@@ -383,10 +383,6 @@ class AttemptCalls:
         return call.result
 
     def _end_partial_output_if_due(self, following: int) -> None:
-        quota = self._tracker.allowance
-        # Do not stream failures whose calls the task's next node might repeat.
-        if quota and quota[0].verdict and quota[0].verdict.moves:
-            return
         stops = self._order.skipping is None
         if self.can_end_partial_output() and self._cutter.ends_before(
             following, stops_at_error=stops

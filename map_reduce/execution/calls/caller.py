@@ -27,7 +27,7 @@ from map_reduce.execution.calls.invocation import Invoker
 from map_reduce.execution.calls.outcomes import RecordCall, is_final, is_job_wide_error
 from map_reduce.execution.calls.printing import collect_printed
 from map_reduce.execution.calls.rate_limiter import CHECK_S, PacedQueue, Pacer
-from map_reduce.execution.error_causes import is_connection_error, is_unsent_request
+from map_reduce.execution.error_causes import is_connection_error
 from map_reduce.execution.progress import CALL_NUMBER, ProgressTracker
 from map_reduce.execution.worker_health import HEALTH
 from map_reduce.messages.calls import INITIAL_ERRORS_MAX, Allowance, CallStatus
@@ -50,8 +50,6 @@ class CallRunner:
         skips: whether the job continues after a record has failed.
     """
 
-    _moves_task = False
-
     def __init__(
         self,
         managed: ManagedFunction,
@@ -72,9 +70,6 @@ class CallRunner:
         self._pacer = pacer
         self._can_move = can_move
         self._skips = skips
-        self._calls_per_record = 1 if managed.retry is None else managed.retry.attempts
-        # A repeated call could exceed ``retry`` or ``calls_max``.
-        self._can_repeat = skips and self._calls_per_record == 1 and allowance.total is None
         self._held = HeldCalls()
         self._calls_max = 1 if is_in_script() else math.inf
         self._allowance = allowance, time.monotonic()
@@ -96,7 +91,7 @@ class CallRunner:
         quota = self._allowance[0]
         # Read this before `_waiting`, so that a waiting record is never also counted as started.
         started = self._started
-        admitted = max(0, len(self._admitted) - self._held.spent)
+        admitted = len(self._admitted)
         return CallStatus(
             quota,
             admitted=admitted,
@@ -111,8 +106,7 @@ class CallRunner:
             refused=self._refused,
             refused_retries=self._refused_retries,
             last_success=self._held.last_success,
-            held=self._held.describe(len(self._admitted)),
-            spent=self._held.spent,
+            held=self._held.describe(admitted),
         )
 
     def wake(self) -> None:
@@ -141,8 +135,7 @@ class CallRunner:
         # If the service is down, a held record is about to fail the job.
         if not (self._skips or self._held.last_success) and self._held.describe(0):
             return False
-        admitted = len(self._admitted) - self._held.spent
-        return admitted < min(self._allowance[0].calls, self._calls_max)
+        return len(self._admitted) < min(self._allowance[0].calls, self._calls_max)
 
     async def _await_change(self, timeout_s: float = CHECK_S) -> None:
         """Let the calls run until :meth:`wake` is called or ``timeout_s`` has passed."""
@@ -159,9 +152,7 @@ class CallRunner:
             await asyncio.sleep(0)
         await self._changed.wait()
         self._changed.clear()
-        self._held.release(
-            self._allowance[0].verdict, len(self._admitted), moves_task=self._moves_task
-        )
+        self._held.release(self._allowance[0].verdict, len(self._admitted))
         now_s = time.monotonic()
         turns_per_s = self._allowance[0].pace_per_s * len(self._admitted)
         self._paced.advance(turns_per_s * (now_s - self._paced_s))
@@ -211,15 +202,15 @@ class CallRunner:
         arguments = tuple(call.item) if managed.spreads else (call.item,)
         collect_printed(call.printed)
         CALL_NUMBER.set(call.number)
-        calls_max = self._calls_per_record
+        calls_max = 1 if managed.retry is None else managed.retry.attempts
         can_move = can_hold and not call.is_moved
-        can_repeat = can_hold and self._can_repeat and not self._pacer.has_succeeded
         pacer = self._pacer
         # Pauses are slow, so they become rarer if the input has long runs of dead addresses.
         errors_max = INITIAL_ERRORS_MAX * (1 + pacer.false_alarms) ** 2
         if can_hold and calls_max == 1 and pacer.connection_errors >= errors_max:
             moves = await self._try_move(call, self._started)
-            pacer.connection_errors = 0
+            # After a move, a single call shows whether the worker can connect again.
+            pacer.connection_errors = errors_max - 1 if moves else 0
             if moves:
                 return True
         # A moved record has used its other calls on the previous node.
@@ -243,7 +234,6 @@ class CallRunner:
             if call.error is None:
                 pacer.connection_errors = 0
                 pacer.false_alarms = pacer.pauses
-                pacer.has_succeeded = True
                 self._held.last_success = max(self._held.last_success, sequence_number)
             if call.error is None or needs_no_retry(call.error):
                 break
@@ -252,8 +242,6 @@ class CallRunner:
                 self._refused_retries += number > 1
             is_disconnected = is_connection_error(call.error) and is_final(call.error)
             pacer.connection_errors += is_disconnected
-            if can_repeat and is_disconnected and is_unsent_request(call.error):
-                await self._try_move(call, 0, is_spent=True)
             if (wait_s := self._retry_wait_s(call.error, number)) is None:
                 break
             if not self._failures.first_retried:
@@ -268,16 +256,16 @@ class CallRunner:
                 break
         return True
 
-    async def _try_move(self, call: RecordCall, started: int, *, is_spent: bool = False) -> bool:
+    async def _try_move(self, call: RecordCall, started: int) -> bool:
         """Hold a record, and return whether it moves to another node."""
         if not self._can_move:
             return False
         self.wake()
         # Concurrent holds count as one pause.
         pauses = self._pacer.pauses + 1
-        error = await self._held.hold(call.number, started, is_spent=is_spent)
+        error = await self._held.hold(call.number, started)
         # Only count holds that had to wait for the scheduler.
-        if not is_spent and self._held.last_success <= started:
+        if self._held.last_success <= started:
             self._pacer.pauses = pauses
             if error is None:
                 self._pacer.false_alarms = pauses

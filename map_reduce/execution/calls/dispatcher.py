@@ -2,9 +2,6 @@
 
 If the attempt is preempted, no more records are admitted ahead of the map loop. Once the loop has
 caught up, the remaining records are released as in any attempt (``execution/work_stealing.py``).
-
-If a task moves to an untested node, its spent records (``held_calls.py``) are restored with their
-errors and held again. They are only called again if another call succeeds there.
 """
 
 from __future__ import annotations
@@ -26,7 +23,6 @@ from map_reduce.execution.calls.outcomes import RecordCall, is_job_wide_error
 from map_reduce.execution.calls.rate_limiter import Pacer
 from map_reduce.execution.calls.read_ahead import ReadAhead, RecordGroups
 from map_reduce.execution.calls.reorder_buffer import ReorderBuffer
-from map_reduce.execution.error_causes import is_unsent_request
 from map_reduce.execution.failures import CallsMovedError
 from map_reduce.execution.progress import ProgressTracker
 from map_reduce.execution.skipping.batch_search import (
@@ -65,8 +61,6 @@ class DispatchRules(NamedTuple):
 class Dispatcher(CallRunner):
     """Admits the records of a split in order, runs their calls, and journals the outcomes."""
 
-    _moves_task = True
-
     def __init__(
         self,
         managed: ManagedFunction,
@@ -96,7 +90,6 @@ class Dispatcher(CallRunner):
         self._culprits = culprits
         self._unread = rules.records
         self._is_admitting = True
-        self._repeats: list[RecordCall] = []
 
     def end(self) -> None:
         """Stop starting new calls, and make :meth:`run` return."""
@@ -131,8 +124,6 @@ class Dispatcher(CallRunner):
                     raise JobCancelledError("the attempt was stopped")
                 self._allowance = self._tracker.allowance or self._allowance
                 self._apply_preemption(records.peek())
-                while self._repeats and self._has_quota:
-                    self._begin(self._repeats.pop(0))
                 for _ in range(RECORDS_PER_ROUND):
                     if (upcoming := records.peek()) is None or not self._can_admit(upcoming):
                         break
@@ -172,9 +163,6 @@ class Dispatcher(CallRunner):
     def _can_admit(self, call: RecordCall) -> bool:
         if not self._is_admitting:
             return False
-        # The map loop is waiting for a spent record, so the next call has to run ahead of it.
-        if 0 < self._held.spent == len(self._admitted) and not self._held.last_success:
-            return self._has_quota and self._tracker.window.reserve_record(call.number)
         # A record with a restored outcome needs no call, so it can be admitted without a quota.
         if call.is_restored:
             return not self._buffer.is_closed or self._buffer.has_capacity_for(call.number)
@@ -182,20 +170,12 @@ class Dispatcher(CallRunner):
 
     def _admit(self, call: RecordCall, needs_call: Callable[[RecordCall], bool]) -> None:
         self._unread -= 1
-        is_spent = call.is_moved and self._can_repeat and is_unsent_request(call.error)
-        if needs_call(call) or is_spent:
+        if needs_call(call):
             self._begin(call)
         else:
             self._deliver(call)
 
     async def _complete(self, call: RecordCall) -> bool:
-        if call.is_restored:
-            if await self._try_move(call, 0, is_spent=True) or not self._held.last_success:
-                return True
-            # The record has to wait for a quota again.
-            call.is_restored = False
-            self._repeats.append(call)
-            return False
         if not isinstance(call, BatchCall) or self._rules.stops_at_error:
             return await super()._complete(call)
         if self._culprits.omit_known(call):

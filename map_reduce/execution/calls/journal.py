@@ -190,8 +190,7 @@ class JournalIndex:
             raise OSError(f"the outcomes of earlier calls cannot be indexed: {error}") from error
 
     def find_by_number(self, number: int) -> JournalRow | None:
-        # A record has two rows if its call was repeated on another node.
-        return self._select("number = ? ORDER BY is_reusable DESC", (number, 0))
+        return self._select("number = ?", (number, 0))
 
     def find_item(self, key: AnswerKey) -> JournalRow | None:
         """Find a successful outcome for an item of a batch, which has no record number."""

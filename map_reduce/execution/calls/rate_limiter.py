@@ -32,12 +32,10 @@ class Pacer:
         pauses: the number of times that the worker has paused because of such errors.
         false_alarms: the number of pauses up to the worker's last success, or up to the last pause
             after which its records stayed.
-        has_succeeded: whether any of the worker's calls in this stage has succeeded.
     """
 
     def __init__(self) -> None:
         self.connection_errors = self.pauses = self.false_alarms = 0
-        self.has_succeeded = False
         # The time at which the last call was due.
         self._last_s: float | None = None
         # An asyncio lock is fair, so it serves as a FIFO queue for the waiting calls.

@@ -5,9 +5,6 @@ record has a fixed number of calls, so workers *hold* such records before their 
 (``execution/calls/held_calls.py``). This module moves them to a node that is doing better,
 preferably one whose calls succeed.
 
-A *spent* record belongs to a step without retries, and has had its only call. It is only called
-again if its node has never had a success, and another node has.
-
 If records that could not connect succeed elsewhere, and their node has still had no success, that
 node is *excluded*: while other nodes remain, it only gets tasks that have failed elsewhere.
 
@@ -33,9 +30,6 @@ That attempt might need the quota of the held records.
 
 FIRST_CALL_S_MAX = 300.0
 """Maximum time that held records wait while another attempt's first calls are in flight."""
-
-GRACE_S = 0.5
-"""Time that spent records wait for more items, or for other nodes to start."""
 
 EXCLUSION_S = 300.0
 """Time after which an excluded node is tried again, so that a long job does not lose it forever."""
@@ -76,30 +70,22 @@ class Connectivity:
             )
         elif attempt.verdict is not None:
             return attempt.verdict
-        attempt.verdict = self._decide(attempt, status.spent, now_s)
+        attempt.verdict = self._decide(attempt, now_s)
         return attempt.verdict
 
-    def _decide(self, attempt: Attempt, spent: int, now_s: float) -> HoldVerdict | None:
+    def _decide(self, attempt: Attempt, now_s: float) -> HoldVerdict | None:
         """Return the verdict on an attempt's held records, or None if they should wait."""
-        node = attempt.node
-        held = attempt.held
         targets = self._list_targets(attempt)
-        if not targets or (spent and node.has_succeeded):
-            return HoldVerdict(held)
-        repeats = targets[0].has_succeeded
+        if not targets:
+            return HoldVerdict(attempt.held)
         # Wait for the attempts that are about to show whether their nodes work.
-        pending = [] if repeats else [each for other in targets for each in other.attempts.values()]
-        if spent:
-            # A queued attempt might need the slot of the held records.
-            pending += [each for each in node.attempts.values() if not (each.held or each.waits)]
-        has_calls_left = len(held) > spent
-        wait_s = 0 if has_calls_left else GRACE_S
-        if pending:
+        pending = [each for other in targets for each in other.attempts.values()]
+        if pending and not targets[0].has_succeeded:
             is_calling = any(each.awaits_first_results for each in pending)
             wait_s = FIRST_CALL_S_MAX if is_calling else HOLD_S_MAX
-        if now_s < attempt.held_since_s + wait_s:
-            return None
-        return HoldVerdict(held, moves=repeats or has_calls_left, repeats=repeats)
+            if now_s < attempt.held_since_s + wait_s:
+                return None
+        return HoldVerdict(attempt.held, moves=True)
 
     def record_failure(self, attempt: Attempt, failed: Failed) -> None:
         """Record an attempt's connection errors, and direct moved records to the best nodes."""
@@ -165,6 +151,6 @@ class Connectivity:
         subject = f"node {node.member.address} cannot reach a service"
         text = (
             f"{subject} that other nodes can reach, so its items were moved to them. Check that "
-            "node's proxy settings, DNS and firewall"
+            "node's proxy settings, DNS and firewall. If items have failed there, add retry=3"
         )
         self._warn(subject, text)

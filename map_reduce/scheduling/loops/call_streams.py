@@ -27,7 +27,6 @@ attempts of a job's stage (``scheduling/jobs/call_quotas.py``).
 9. Too many consecutive failures stop the loop (``outages.py``).
 10. If all admitted items of a stream cannot connect, the retry policy decides whether they move
     (``scheduling/jobs/connectivity.py``). With ``concurrency=1`` they stay, to keep the call order.
-    A stream with spent items first gets a few more, which can show that its node works.
 11. If a failure would stop a loop that has no result yet, no new item is sent during a moved item's
     last call. Otherwise, the freed quota would cause additional calls to a service that is down.
 """
@@ -47,7 +46,6 @@ from map_reduce.errors import TaskTimeoutError, WorkerDiedError
 from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.call_streams import FeedLane, LaneAnswers, LaneItem
 from map_reduce.messages.calls import (
-    INITIAL_ERRORS_MAX,
     Allowance,
     CallLimits,
     CallProgress,
@@ -398,8 +396,6 @@ class CallStreamScheduler(LoopScheduler):
         return 1 if is_single else 2 * max(1, lane.calls) + self._count_prefetch_items(lane)
 
     def _count_prefetch_items(self, lane: _OpenCallStream) -> int:
-        if lane.status.spent:
-            return INITIAL_ERRORS_MAX
         round_trip_s = self.round_trip_s + lane.store_s
         in_time = lane.answers_per_s * (AHEAD_S + AHEAD_ROUND_TRIPS * round_trip_s)
         return int(min(in_time, AHEAD_BYTES_MAX / (1 + self._item_bytes + self._result_bytes)))

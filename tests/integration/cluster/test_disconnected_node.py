@@ -49,15 +49,11 @@ def run(request, server):
     return run
 
 
-@pytest.mark.parametrize(
-    "limits",
-    [{"retry": RETRY}, {"retry": RETRY, "concurrency": 4}, {"concurrency": 4}, {"rate": "200/s"}],
-    ids="-".join,
-)
-def test_items_of_disconnected_node_move_with_one_warning(run, limits):
+@pytest.mark.parametrize("concurrency", [None, 4])
+def test_items_of_disconnected_node_move_with_one_warning(run, concurrency):
     fetch = make_proxied_fetch()
     with pytest.warns(MapReduceWarning, match=r"node \S+ cannot reach a service") as caught:
-        assert run(fetch, **limits) == [*ITEMS]
+        assert run(fetch, retry=RETRY, concurrency=concurrency) == [*ITEMS]
     assert len(caught) == 1
 
 
@@ -80,18 +76,25 @@ def test_serial_calls_keep_their_order_after_connection_errors(run, tmp_path):
     assert [*map(int, log.read_text().split())] == [0, 0, *ITEMS]
 
 
-def test_task_without_retry_leaves_disconnected_node_after_its_first_items(server):
-    limits = {"concurrency": 4, "calls_max": len(ITEMS)}
-    with pytest.warns(MapReduceWarning, match="default|cannot reach a service"):
-        results = server.read(ITEMS).map(make_proxied_fetch(), default=None, **limits).collect()
-    assert results.count(None) <= INITIAL_ERRORS_MAX + 4
+@pytest.mark.parametrize(
+    "limits",
+    [{"concurrency": 4}, {"concurrency": 4, "calls_max": len(ITEMS)}, {"rate": "200/s"}],
+    ids="-".join,
+)
+def test_step_without_retry_leaves_disconnected_node_after_its_first_items(run, limits):
+    with pytest.warns(MapReduceWarning, match="default|cannot reach a service") as caught:
+        results = run(make_proxied_fetch(), **limits)
+    assert results.count(None) <= 2 * INITIAL_ERRORS_MAX + 4
+    assert any("add retry=3" in str(warning.message) for warning in caught)
 
 
 @pytest.mark.parametrize("concurrency", [2, 8])
-def test_streamed_pipeline_without_retry_loses_no_items(server, concurrency):
+def test_streamed_task_that_moves_yields_each_item_once(server, concurrency):
     pipeline = server.read(ITEMS).map(make_proxied_fetch(), default=None, concurrency=concurrency)
-    with pytest.warns(MapReduceWarning, match="cannot reach a service"):
-        assert list(pipeline) == [*ITEMS]
+    with pytest.warns(MapReduceWarning, match="default|cannot reach a service"):
+        results = list(pipeline)
+    assert all(result in (None, item) for item, result in zip(ITEMS, results, strict=True))
+    assert results.count(None) <= 2 * INITIAL_ERRORS_MAX + concurrency
 
 
 def test_moved_item_gets_no_additional_retries_after_another_error(run, tmp_path):
@@ -110,12 +113,15 @@ def test_moved_item_gets_no_additional_retries_after_another_error(run, tmp_path
 
 
 @pytest.mark.parametrize(
-    "dead", [ITEMS, range(5, 40, 17), [0, 1, 2, *range(42, 48)]], ids=["all", "some", "adjacent"]
+    "dead",
+    [ITEMS, range(5, 40, 17), [0, 1, 2, *range(42, 48)], range(20)],
+    ids=["all", "some", "adjacent", "first"],
 )
 @pytest.mark.parametrize(
     ("calls", "limits"), [(3, {"retry": RETRY}), (1, {"concurrency": 4})], ids=["retry", "once"]
 )
-def test_dead_address_gets_no_additional_calls(run, tmp_path, dead, calls, limits):
+@pytest.mark.parametrize("has_budget", [False, True])
+def test_dead_address_gets_no_additional_calls(run, tmp_path, dead, calls, limits, has_budget):
     log = tmp_path / "calls"
 
     def fetch(number):
@@ -126,7 +132,7 @@ def test_dead_address_gets_no_additional_calls(run, tmp_path, dead, calls, limit
         return number
 
     expected = Counter({str(number): calls if number in dead else 1 for number in ITEMS})
-    with pytest.warns(MapReduceWarning, match="default"):
-        results = run(fetch, calls_max=expected.total(), **limits)
+    with pytest.warns(MapReduceWarning, match="default|cannot reach a service"):
+        results = run(fetch, calls_max=expected.total() if has_budget else None, **limits)
     assert results == [None if number in dead else number for number in ITEMS]
     assert Counter(log.read_text().split()) == expected

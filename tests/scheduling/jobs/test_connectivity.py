@@ -31,8 +31,8 @@ class TwoNodes:
         for attempt in (self.own, self.other):
             attempt.node.attempts[ID] = attempt
 
-    def hold(self, attempt, now_s, spent=0):
-        status = CallStatus(None, held=tuple(range(spent or 1)), spent=spent)
+    def hold(self, attempt, now_s, count=1):
+        status = CallStatus(None, held=tuple(range(count)))
         return self.policy.record_status(attempt, status, now_s)
 
     def add_idle_node(self):
@@ -67,27 +67,6 @@ def test_held_records_move_only_if_other_node_can_help(ring, event):
         ring.nodes.update([NodeSlots(ring.own.node.member, 1)], 1)
     verdict = ring.hold(ring.own, HOLD_S_MAX if event == "hangs" else 1)
     assert verdict.moves == (event in ("succeeds", "hangs"))
-
-
-@pytest.mark.parametrize("own", [False, True])
-@pytest.mark.parametrize("other", [False, True])
-def test_spent_record_moves_if_only_another_node_has_succeeded(ring, own, other):
-    assert ring.hold(ring.own, 0, spent=1) is None
-    for attempt, has_succeeded in ((ring.own, own), (ring.other, other)):
-        output = MapOutput("", (), Counts(), Tally(records_skipped=1), has_succeeded=has_succeeded)
-        ring.policy.record_output(attempt.node, attempt.task, output, 1)
-    verdict = ring.hold(ring.own, HOLD_S_MAX, spent=1)
-    assert verdict.moves == verdict.repeats == (other and not own)
-
-
-def test_spent_record_waits_for_other_attempts_of_its_node(ring):
-    ring.succeed(ring.other, 0)
-    sibling = Attempt(AttemptId("job", "map", 1, 0), MapTask(1, size_bytes=1), ring.own.node, 0)
-    ring.own.node.attempts[sibling.id] = sibling
-    ring.hold(ring.own, 0, spent=1)
-    assert ring.hold(ring.own, 1, spent=1) is None
-    ring.hold(sibling, 1, spent=1)
-    assert ring.hold(ring.own, 1, spent=1).repeats
 
 
 def test_held_records_do_not_move_to_node_that_cannot_run_their_task(ring):
@@ -156,34 +135,29 @@ def test_task_with_skipped_record_warns_only_if_moved_record_succeeded(ring, has
 
 
 @pytest.mark.parametrize(
-    ("status", "now_s", "repeats"),
+    ("status", "now_s"),
     [
-        (CallStatus(None, last_success=1), 61, True),
-        (CallStatus(None, waiting=1), 61, False),
-        (CallStatus(None, in_flight=1, finished=INITIAL_ERRORS_MAX), 61, False),
-        (CallStatus(None, in_flight=1), FIRST_CALL_S_MAX, False),
+        (CallStatus(None, last_success=1), 61),
+        (CallStatus(None, waiting=1), 61),
+        (CallStatus(None, in_flight=1, finished=INITIAL_ERRORS_MAX), 61),
+        (CallStatus(None, in_flight=1), FIRST_CALL_S_MAX),
     ],
     ids=["succeeds", "needs quota", "keeps failing", "hangs"],
 )
-def test_spent_record_waits_for_slow_first_calls_of_other_node(ring, status, now_s, repeats):
+def test_held_record_waits_for_slow_first_calls_of_other_node(ring, status, now_s):
     ring.policy.record_status(ring.other, CallStatus(None, in_flight=1), 0)
-    assert ring.hold(ring.own, 0, spent=1) is None
-    assert ring.hold(ring.own, 60, spent=1) is None
+    assert ring.hold(ring.own, 0) is None
+    assert ring.hold(ring.own, 60) is None
     ring.policy.record_status(ring.other, status, now_s)
-    assert ring.hold(ring.own, now_s, spent=1).repeats == repeats
-
-
-def test_spent_records_are_not_repeated_while_no_node_has_succeeded(ring):
-    ring.other.node.attempts.clear()
-    ring.hold(ring.own, 0, spent=INITIAL_ERRORS_MAX)
-    assert not ring.hold(ring.own, 1, spent=INITIAL_ERRORS_MAX).moves
+    assert ring.hold(ring.own, now_s).moves
 
 
 def test_verdict_does_not_change_while_same_records_are_held(ring):
-    ring.hold(ring.own, 0, spent=1)
-    verdict = ring.hold(ring.own, HOLD_S_MAX, spent=1)
+    ring.hold(ring.other, 0)
+    verdict = ring.hold(ring.own, 0)
+    assert not verdict.moves
     ring.succeed(ring.other, HOLD_S_MAX)
-    assert ring.hold(ring.own, HOLD_S_MAX, spent=1) == verdict
+    assert ring.hold(ring.own, HOLD_S_MAX) == verdict
 
 
 def test_second_move_does_not_reopen_finished_records(ring):
@@ -196,7 +170,7 @@ def test_second_move_does_not_reopen_finished_records(ring):
 @pytest.mark.parametrize("fails_again", [False, True])
 def test_node_that_worked_is_not_excluded_if_its_task_also_fails_elsewhere(ring, fails_again):
     ring.succeed(ring.own, 0)
-    ring.hold(ring.own, 0, spent=2)
+    ring.hold(ring.own, 0, count=2)
     moved = Failed(Failure("", ""), True, disconnected=(0, 1), is_moved=True)
     ring.policy.record_failure(ring.own, moved)
     ring.other.task = ring.own.task
@@ -204,15 +178,6 @@ def test_node_that_worked_is_not_excluded_if_its_task_also_fails_elsewhere(ring,
         ring.hold(ring.other, 1)
     ring.succeed(ring.other, 2)
     assert ring.gets_task() == fails_again
-
-
-def test_spent_record_does_not_wait_for_attempt_queued_behind_it(ring):
-    ring.succeed(ring.other, 0)
-    queued = Attempt(AttemptId("job", "map", 1, 0), MapTask(1, size_bytes=1), ring.own.node, 0)
-    queued.waits = True
-    ring.own.node.attempts[queued.id] = queued
-    ring.hold(ring.own, 0, spent=1)
-    assert ring.hold(ring.own, 1, spent=1).repeats
 
 
 @pytest.mark.parametrize(("moved", "avoids"), [((), True), ((1, 2), True), ((0, 1), False)])
