@@ -105,17 +105,18 @@ class PersistedJob:
 
 
 def substitute_upstream_results(
-    last: steps.Step, get_items: Callable[[Any], list[Any] | PipelineHandle[Any] | None]
+    ordered: list[steps.Step], get_items: Callable[[Any], list[Any] | PipelineHandle[Any] | None]
 ) -> steps.Step:
     """Run the upstream jobs of a pipeline, and replace their steps with the resulting items.
 
-    Returns the last step of the rewritten pipeline, which is equivalent to ``last``.
+    Returns the last step of the rewritten pipeline.
 
     Args:
+        ordered: the pipeline's steps, in topological order.
         get_items: returns the items of a ``persist`` or a ``limit``. If it returns None, the step
             remains part of the job, which is how ``explain`` shows it.
     """
-    ordered = steps.topological_order(last)
+    last = ordered[-1]
     consumers = Counter(earlier for step in ordered for earlier in step.inputs)
     needed = {last}
     found = {}

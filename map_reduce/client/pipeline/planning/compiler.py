@@ -97,11 +97,13 @@ def compile_plan(
         persists: whether the action is a ``persist``.
         is_earlier_job: whether the action is a ``persist`` or a ``limit`` that other steps follow.
     """
-    last = with_frame_types(last)
-    if has_limit_or_persist(last):
+    # In an iteration, these are the steps of all earlier rounds, so sort them only once.
+    ordered = with_frame_types(steps.topological_order(last))
+    last = ordered[-1]
+    if has_limit_or_persist(ordered):
         from map_reduce.client.pipeline.upstream_runs import substitute_upstream_results
 
-        last = substitute_upstream_results(last, get_items)
+        last = substitute_upstream_results(ordered, get_items)
     if runs:
         warn_of_changed_variables(last)
     # make(reason) returns the stable plan, and make("") returns the tuned plan.
@@ -253,10 +255,10 @@ def _measure_reuse(
     return _PlanReuse(costly_reuse, sum(shares.values()), stages)
 
 
-def has_limit_or_persist(last: steps.Step) -> bool:
+def has_limit_or_persist(ordered: list[steps.Step]) -> bool:
     """Return whether the pipeline has a ``limit`` or ``persist``, which can need a separate job."""
     kinds = steps.LimitStep, steps.PersistStep
-    return any(isinstance(step, kinds) for step in steps.topological_order(last))
+    return any(isinstance(step, kinds) for step in ordered)
 
 
 def _with_seed_paths(last: steps.Step, options: Options, shows_order: bool) -> steps.Step:

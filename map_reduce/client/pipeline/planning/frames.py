@@ -37,11 +37,10 @@ def wrap_frame_function(function: Callable[[Any], Any], format: Any) -> plan.OnF
     return step
 
 
-def with_frame_types(last: steps.Step) -> steps.Step:
-    """Return an equivalent step, in which the steps on data frames know their column types."""
-    ordered = steps.topological_order(last)
+def with_frame_types(ordered: list[steps.Step]) -> list[steps.Step]:
+    """Return equivalent steps, of which those on data frames know their column types."""
     if not any(type(step.function) is plan.OnFrames for step in ordered):
-        return last
+        return ordered
     from map_reduce.client.pipeline.planning.known_columns import find_schema
 
     known: dict[steps.Step, Schema] = {}
@@ -53,7 +52,7 @@ def with_frame_types(last: steps.Step) -> steps.Step:
             if schema := Schema(tuple(column for column in columns if column.is_typed)):
                 typed = plan.OnTypedFrames(own.function, own.format, schema)
                 new[step] = replace(new[step], operation=replace(step.operation, function=typed))
-    return new[last]
+    return [*new.values()]
 
 
 def _takes_frames(feed: plan.Feed) -> bool:
