@@ -32,6 +32,7 @@ from map_reduce.util.environment import set_variables, set_worker_resources
 from map_reduce.workers.child.preload import (
     import_optional_modules,
     import_pipeline_modules,
+    import_public_classes,
     is_fork_safe,
     preload_modules,
     reseed_generators,
@@ -55,6 +56,9 @@ from map_reduce.workers.oom_guard import OomGuard, find_largest_worker
 
 SMALL_SCRIPT_FORKS = 2
 """Number of forks that a script with one small job needs: one worker and one spare."""
+
+MANY_FORKS = 8
+"""Number of forks after which it pays to import modules that the workers might not need."""
 
 FORK_PAUSE_S = 0.5
 """Minimum interval between forks while memory is short.
@@ -226,6 +230,8 @@ class ForkServerLoop:
             import_optional_modules()
             if with_pipelines:
                 import_pipeline_modules()
+        if self._forks > MANY_FORKS:
+            import_public_classes()
         if len(sys.modules) > known:
             gc.freeze()
 

@@ -83,6 +83,7 @@ def import_optional_modules() -> None:
 
 def import_pipeline_modules() -> None:
     """Import the modules that run pipelines and write tables, so that later workers share them."""
+    import map_reduce.execution.pipeline.folding
     import map_reduce.execution.pipeline.join_tasks
     import map_reduce.execution.pipeline.later_steps
     import map_reduce.execution.pipeline.program
@@ -95,6 +96,12 @@ def import_pipeline_modules() -> None:
         import map_reduce.readers.tables.rows
         import map_reduce.writers.items
         import map_reduce.writers.parquet  # noqa: F401
+
+
+def import_public_classes() -> None:
+    """Import ``Options`` and the input classes, which a user's module often imports in workers."""
+    import map_reduce.files
+    import map_reduce.job  # noqa: F401
 
 
 def is_fork_safe() -> bool:
