@@ -64,11 +64,11 @@ class Restorer:
         self._unfilled: dict[int, None] = {}
         self._loaded: dict[int, dict[int, Any]] = {}
         self._chunk_nodes = {node.piece: number for number, node in enumerate(modules_state.nodes)}
-        self._installed: dict[int, Any] = {}
+        self._installed = state.InstalledGlobals({})
 
     def restore(self, kept: Collection[str] = ()) -> None:
         """Apply the state to all imported user modules, except those named in ``kept``."""
-        self._installed = state.installed_globals()
+        self._installed = state.InstalledGlobals(sys.modules)
         self._keep_modules(kept)
         self._pair_modules(sys.modules)
         self._fill_all()
@@ -205,7 +205,7 @@ class Restorer:
             )
         if form == state.COMPOSED:
             return bool(_qualified_name(kind) == node.detail)
-        if id(current) in self._installed and not node.is_installed:
+        if self._installed.find(current) and not node.is_installed:
             return False
         if form == state.MARKER:
             return kind is object and markers.get_token(current) is None
@@ -332,7 +332,7 @@ class Restorer:
         if is_free and self._is_unchanged(node.piece, current, is_contents=False):
             return current
         value = self._load(node.piece)
-        is_free = is_free and (node.is_installed or id(current) not in self._installed)
+        is_free = is_free and (node.is_installed or not self._installed.find(current))
         if (
             is_free
             and node.detail

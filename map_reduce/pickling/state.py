@@ -15,7 +15,6 @@ import enum
 import functools
 import hashlib
 import pickle
-import sys
 import types
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
@@ -171,21 +170,34 @@ COMPOSITIONS: Mapping[type, tuple[Callable[[Any], Sequence[Any]], Callable[..., 
 """Maps immutable types that can contain mutable objects to (decompose, rebuild) functions."""
 
 
-def installed_globals() -> dict[int, tuple[str, str]]:
-    """Return the (module, name) of each data object in installed modules' globals, by ``id``."""
-    code_types = types.FunctionType, types.BuiltinFunctionType, type, types.ModuleType
-    ignored: set[Any] = {*ATOMS, *code_types, tuple}
-    index = {}
-    for module_name, module in reversed(sys.modules.copy().items()):
-        if type(module) is not types.ModuleType or ownership.is_user_module(module):
-            continue
+class InstalledGlobals:
+    """An index of the data objects that are currently global variables of installed modules.
+
+    Each job builds it anew, in the script and in every worker. There can be thousands of modules,
+    so only those that hold a requested object are classified.
+    """
+
+    def __init__(self, modules: dict[str, Any]) -> None:
+        self._modules = modules
+        code_types = types.FunctionType, types.BuiltinFunctionType, type, types.ModuleType
+        ignored: set[Any] = {*ATOMS, *code_types, tuple}
         if compiled is not None:
-            index.update(compiled.index_globals(module_name, vars(module), tuple(ignored)))
-            continue
-        for name, value in vars(module).copy().items():
-            if type(value) not in ignored:
-                index[id(value)] = module_name, name
-    return index
+            self._find_variables = compiled.index_globals(modules, tuple(ignored))
+            return
+        index: dict[int, Any] = defaultdict(dict)
+        for module_name, module in modules.copy().items():
+            if type(module) is types.ModuleType:
+                for name, value in vars(module).copy().items():
+                    if type(value) not in ignored:
+                        index[id(value)][module_name] = name
+        self._find_variables = index.__getitem__
+
+    def find(self, value: Any) -> tuple[str, str] | None:
+        """Return an object's (module, name) in the earliest installed module that has it."""
+        for module_name, name in self._find_variables(id(value)).items():
+            if not ownership.is_user_module(self._modules.get(module_name)):
+                return module_name, name
+        return None
 
 
 class PickleTooLargeError(Exception):

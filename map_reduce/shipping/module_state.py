@@ -123,7 +123,7 @@ class Snapshot:
         self._collector = collector
         self._bytes_max = bytes_max
         self._assigned = assigned
-        self._installed = state.installed_globals()
+        self._installed = state.InstalledGlobals(sys.modules)
         self._nodes: list[ObjectNode] = []
         # The values are kept alive so that their ids cannot be reused.
         self._values: list[Any] = []
@@ -155,7 +155,7 @@ class Snapshot:
                 node = ObjectNode(state.UNSENT, location.name, (fingerprint, repr(error), False))
                 self._known.pop(id(self._values[number]), None)
             self._nodes[number] = node._replace(
-                is_installed=id(self._values[number]) in self._installed
+                is_installed=self._installed.find(self._values[number]) is not None
             )
 
     def add_tables(self, reached: set[int]) -> bool:
@@ -373,7 +373,7 @@ class Snapshot:
                 owning_module(value.__globals__)
             )
             return None if is_users else (named[0].__name__, named[1])
-        home = self._installed.get(id(value))
+        home = self._installed.find(value)
         is_proxy = hasattr(kind, "__getattr__") and not ownership.is_user_class(kind)
         return home if home and (is_proxy or home[0] in ("sys", "os", "posix")) else None
 
@@ -395,7 +395,7 @@ class Snapshot:
         if kind is types.FunctionType:
             return self._choose_function_form(value)
         if kind is object:
-            return state.PICKLED if id(value) in self._installed else state.MARKER
+            return state.PICKLED if self._installed.find(value) else state.MARKER
         if kind in state.COMPOSITIONS:
             is_large = kind is tuple and len(value) > ENTRIES_MAX
             is_foreign = kind is types.MethodType and not ownership.is_user_class(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-import gc
 import random
 import sys
 import types
@@ -27,15 +26,17 @@ def test_installed_globals_equal_those_of_the_fallback(
     rng = random.Random(seed)
     data = [[], {}, object(), Text(), enum.Enum]
     values = [*data, None, 1 << 70, "a", (), len, Text, sys, lambda: 0]
-    modules = {}
+    own = types.ModuleType("own")
+    vars(own).update(shared=data[0], private=[])
+    modules = {"own": own, "blocked": None}
     for number in range(5):
         module = types.ModuleType(f"map_reduce.sample_{number}")
         vars(module).update({name: rng.choice(values) for name in [*"abcdefghijklmnop\ud800", 7]})
         modules[module.__name__] = module
-    monkeypatch.setattr(state, "sys", types.SimpleNamespace(modules=modules))
+    values.append(own.private)
 
-    index = state.installed_globals()
+    found = [*map(state.InstalledGlobals(modules).find, values)]
     monkeypatch.setattr(state, "compiled", None)
-    assert index == state.installed_globals()
-    assert index.keys() == {*map(id, data)}
-    assert gc.isenabled()
+    assert found == [*map(state.InstalledGlobals(modules).find, values)]
+    assert all(found[: len(data)])
+    assert not any(found[len(data) :])

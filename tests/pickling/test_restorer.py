@@ -401,7 +401,7 @@ def test_installed_globals_have_name_from_earliest_module(sandbox):
     vendor = sandbox.load("vendor", VENDOR, installed=True)
     sandbox.load("addon", "from vendor import REGISTRY as ALIAS", installed=True)
     rules = sandbox.load("rules", "OWN = []")
-    found = state.installed_globals()
-    assert found[id(vendor.REGISTRY)] == ("vendor", "REGISTRY")
-    assert not {id(rules.OWN), id(vendor.Client)} & found.keys()
+    found = state.InstalledGlobals(sys.modules)
+    assert found.find(vendor.REGISTRY) == ("vendor", "REGISTRY")
+    assert found.find(rules.OWN) is found.find(vendor.Client) is None
     assert dict(state.get_entries(state.MODULE, rules)).keys() == {"__doc__", "OWN"}

@@ -15,7 +15,7 @@ from cloudpickle import cloudpickle
 
 from map_reduce.errors import MapReduceWarning
 from map_reduce.fingerprints import tokens, walk
-from map_reduce.pickling import PROCESS, markers, ownership, special_types, state
+from map_reduce.pickling import PROCESS, markers, ownership, special_types
 from map_reduce.pickling.pickler import Pickler, dump_bytes
 from map_reduce.pickling.process_state import ProcessState
 
@@ -60,7 +60,7 @@ class Sandbox:
         patch.setattr(ownership, "install_folders", lambda: installed)
         patch.setattr(sys, "dont_write_bytecode", True)
         view = types.SimpleNamespace(**vars(sys) | {"modules": _SearchedModules(self.names)})
-        for module in (tokens, walk, state, special_types):
+        for module in (tokens, walk, special_types):
             patch.setattr(module, "sys", view)
         patch.setitem(sys.modules, "__main__", None)
         self.restart()

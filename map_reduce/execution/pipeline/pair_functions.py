@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 import copy
+import copyreg
 import functools
 import pickle
 from collections import Counter
 from collections.abc import Callable
 from datetime import date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
 from typing import Any
 
 from map_reduce.execution.map.map_errors import PAIR_TYPES, explain_bad_pair
 from map_reduce.execution.pipeline.plan import PlanFunction
 from map_reduce.execution.shuffle.serialization import SCALARS, dumps
 from map_reduce.pickling import markers
+from map_reduce.util.native import compiled
 
-_IMMUTABLE_TYPES = SCALARS | {date, datetime, timedelta, frozenset, object}
+_IMMUTABLE_TYPES = SCALARS | {date, datetime, timedelta, Decimal, frozenset, object}
+
+_IMMUTABLE, _RECORD, _OTHER = range(3)
+"""How ``native/copies.c`` treats an object: it keeps it, copies its fields, or falls back."""
 
 
 class MapValue(PlanFunction, frozen=True):
@@ -43,7 +50,18 @@ class FoldValues(PlanFunction, frozen=True):
     def __call__(self, key: Any, values: list[Any]) -> Any:
         if len(values) == 1:
             return values[0]
-        return functools.reduce(self.function, map(_copy, values))
+        copier = functools.partial(compiled.copy_tree, _choose_rule, _copy) if compiled else _copy
+        return functools.reduce(self.function, map(copier, values))
+
+
+@functools.lru_cache(maxsize=1024)
+def _choose_rule(kind: Any) -> int:
+    if kind in _IMMUTABLE_TYPES or issubclass(kind, Enum):
+        return _IMMUTABLE
+    if hasattr(kind, "__deepcopy__") or kind in copyreg.dispatch_table:
+        return _OTHER
+    is_named_tuple = kind.__base__ is tuple and hasattr(kind, "_make")
+    return _RECORD if is_named_tuple or markers.is_marker_class(kind) else _OTHER
 
 
 def _copy(value: Any) -> Any:
