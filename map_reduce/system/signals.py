@@ -15,6 +15,7 @@ import signal
 import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from operator import attrgetter
@@ -99,6 +100,15 @@ else:
 class Condition(threading.Condition):
     """A condition that Ctrl-C can interrupt at any point. Its lock must be an ``RLock``."""
 
+    def __init__(self, lock: Any = None) -> None:
+        # The base class would also bind the lock's methods, which slows down every call of a pool.
+        self._lock = lock or threading.RLock()
+        self._waiters: Any = deque()
+
+    acquire: Any = property(attrgetter("_lock.acquire"))
+    release: Any = property(attrgetter("_lock.release"))
+    _is_owned = property(attrgetter("_lock._is_owned"))
+
     def __enter__(self: Any) -> bool:
         try:
             self.acquire()
@@ -119,10 +129,10 @@ class Condition(threading.Condition):
         try:
             self._waiters.append(waiter)
             try:
-                state = self._release_save()
+                state = self._lock._release_save()
                 return _acquire_interruptibly(waiter, timeout)
             finally:
-                self._acquire_restore(state)
+                self._lock._acquire_restore(state)
         finally:
             if waiter in self._waiters:
                 self._waiters.remove(waiter)
@@ -136,8 +146,8 @@ class InterruptibleEvent(threading.Event):
     """An event that Ctrl-C can interrupt at any point."""
 
     def __init__(self) -> None:
-        super().__init__()
         self._cond = Condition()
+        self._flag = False
 
 
 def copy_as_standard(

@@ -71,7 +71,7 @@ def count_call_bytes(call: SerializedCall) -> int:
     """Return the approximate size of a serialized call in its batch."""
     (function, buffers, _), arguments = call
     parts = arguments if type(arguments) is tuple else (arguments[0], *arguments[1])
-    return sum(len(part) for part in (function, *buffers, *parts) if hasattr(part, "__len__"))
+    return sum(map(length_hint, (function, *buffers, *parts)))
 
 
 def with_submit_time(call: SerializedCall) -> SerializedCall:
