@@ -12,7 +12,7 @@
 #define SHARED_MAX 64
 
 /* The results of _choose_rule() in execution/pipeline/pair_functions.py. */
-enum { IMMUTABLE, RECORD, OTHER };
+enum { IMMUTABLE, RECORD, CUSTOM, OTHER };
 
 typedef struct {
     PyObject *choose_rule;
@@ -114,12 +114,33 @@ copy_record(Copier *copier, PyObject *value)
     PyObject *attributes = original == NULL || PyDict_GET_SIZE(original) == 0 ? NULL : copy_dict(copier, original);
     PyObject *no_arguments = attributes == NULL ? NULL : PyTuple_New(0);
     PyObject *copy = no_arguments == NULL ? NULL : PyBaseObject_Type.tp_new(Py_TYPE(value), no_arguments, NULL);
-    if (copy != NULL && PyObject_GenericSetDict(copy, attributes, NULL) < 0) {
+    PyObject *target = copy == NULL ? NULL : PyObject_GenericGetDict(copy, NULL);
+    if (target == NULL || PyDict_Update(target, attributes) < 0) {
         Py_CLEAR(copy);
     }
+    Py_XDECREF(target);
     Py_XDECREF(original);
     Py_XDECREF(attributes);
     Py_XDECREF(no_arguments);
+    return copy;
+}
+
+/* Copy an object that implements __deepcopy__ in C and contains no mutable objects, such as a numeric array. */
+static PyObject *
+copy_leaf(PyObject *value)
+{
+    PyObject *method = PyObject_GetAttrString((PyObject *)Py_TYPE(value), "__deepcopy__");
+    PyObject *memo = method != NULL && Py_IS_TYPE(method, &PyMethodDescr_Type) ? PyDict_New() : NULL;
+    PyObject *copy = memo == NULL ? NULL : PyObject_CallFunctionObjArgs(method, value, memo, NULL);
+    if (copy != NULL && PyDict_GET_SIZE(memo) > 0) {
+        Py_CLEAR(copy);
+    }
+    /* The fallback handles objects that have no such method, or whose members reject deepcopy. */
+    if (PyErr_Occurred() && (PyErr_ExceptionMatches(PyExc_AttributeError) || PyErr_ExceptionMatches(PyExc_TypeError))) {
+        PyErr_Clear();
+    }
+    Py_XDECREF(method);
+    Py_XDECREF(memo);
     return copy;
 }
 
@@ -138,8 +159,14 @@ copy_by_type(Copier *copier, PyObject *value)
     PyObject *chosen = PyObject_CallOneArg(copier->choose_rule, (PyObject *)Py_TYPE(value));
     long rule = chosen == NULL ? OTHER : PyLong_AsLong(chosen);
     Py_XDECREF(chosen);
+    if (PyErr_Occurred()) {
+        return NULL;
+    }
     if (rule == IMMUTABLE) {
         return Py_NewRef(value);
+    }
+    if (rule == CUSTOM) {
+        return copy_leaf(value);
     }
     return rule == RECORD ? copy_record(copier, value) : NULL;
 }

@@ -102,6 +102,16 @@ def test_special_and_repeated_objects_are_passed_to_fallback(value: Any) -> None
     assert copy_tree([value]) is NotImplemented
 
 
+def test_only_arrays_without_mutable_objects_are_plain() -> None:
+    numpy = pytest.importorskip("numpy")
+    vector = numpy.ones(2)
+    [copied] = copy_tree([vector])
+    vector += 1
+    assert copied.tolist() == [1, 1]
+    assert copy_tree([vector, vector]) is NotImplemented
+    assert copy_tree(numpy.array([Sentinel()])) is NotImplemented
+
+
 def test_cycle_is_passed_to_fallback() -> None:
     cycle: list[Any] = []
     cycle += cycle, cycle

@@ -21,8 +21,8 @@ from map_reduce.util.native import compiled
 
 _IMMUTABLE_TYPES = SCALARS | {date, datetime, timedelta, Decimal, frozenset, object}
 
-_IMMUTABLE, _RECORD, _OTHER = range(3)
-"""How ``native/copies.c`` treats an object: it keeps it, copies its fields, or falls back."""
+_IMMUTABLE, _RECORD, _CUSTOM, _OTHER = range(4)
+"""The kinds of types for ``native/copies.c``. A custom type defines how it is copied."""
 
 
 class MapValue(PlanFunction, frozen=True):
@@ -59,7 +59,7 @@ def _choose_rule(kind: Any) -> int:
     if kind in _IMMUTABLE_TYPES or issubclass(kind, Enum):
         return _IMMUTABLE
     if hasattr(kind, "__deepcopy__") or kind in copyreg.dispatch_table:
-        return _OTHER
+        return _CUSTOM
     is_named_tuple = kind.__base__ is tuple and hasattr(kind, "_make")
     return _RECORD if is_named_tuple or markers.is_marker_class(kind) else _OTHER
 
