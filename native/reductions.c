@@ -5,6 +5,7 @@
  */
 
 #include "reductions.h"
+#include "fragments.h"
 
 /* The numbers of the rules, as in type_rules.py. */
 enum { CUSTOM, DEFAULT, ATTRIBUTES, SLOTS, GET_STATE, ELEMENTS, BUFFER };
@@ -182,6 +183,9 @@ find_rule(PyObject *context, PyObject *type)
 static PyObject *
 reduce_value(PyObject *context, PyObject *value)
 {
+    if (is_fragment(value)) {
+        return fragment_reduce(value, NULL);
+    }
     PyObject *type = PyObject_Type(value);
     PyObject *rule = find_rule(context, type);
     Py_DECREF(type);

@@ -203,6 +203,11 @@ def _list_assigned_attributes(node: ast.AST) -> Iterator[str]:
 
 
 def _parse_class(cls: type) -> ast.ClassDef:
+    if inspect.ismethoddescriptor(vars(cls).get("__reduce_ex__")):
+        # A type of the C extension has no source, and is pickled without attributes.
+        [stub] = ast.parse("class Compiled:\n def __reduce_ex__(self): ...").body
+        assert isinstance(stub, ast.ClassDef)
+        return stub
     return _parse_classes(cls.__module__)[cls.__name__]
 
 

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from map_reduce.errors import BadKeyError, BadPairError
 from map_reduce.execution.error_text import format_value
 from map_reduce.execution.failures import UserCodeFailure
+from map_reduce.execution.pipeline.fragments import load_fragments
 from map_reduce.execution.pipeline.packing import (
     PackedItems,
     pack_items,
@@ -34,7 +35,7 @@ from map_reduce.execution.shuffle.serialization import (
 from map_reduce.messages.work import OutputPart
 from map_reduce.system.files import delete_file
 from map_reduce.util.key_type_warnings import KEYS_MAX
-from map_reduce.util.native import kinds_of
+from map_reduce.util.native import compiled, kinds_of
 from map_reduce.util.ordering import IncomparableError, in_order
 
 SAMPLED_KEYS_MAX = 512
@@ -90,10 +91,13 @@ class ItemWriter(PairWriter):
         if self._is_for_table and len(values) >= TABLE_ROWS_MIN:
             from map_reduce.writers.item_columns import pack_columns
 
+            values = load_fragments(values)
             if columns := pack_columns(unpack_items(values) if self._is_packed else values):
                 return dumps(([], columns))
         if self._is_packed and bytes in kinds_of(values):
-            return dumps(([], PackedItems(values)))
+            return dumps(([], PackedItems(load_fragments(values))))
+        if compiled and (data := compiled.dump_fragments(values, dumps)):
+            return data
         return dump_lists([], values)
 
 

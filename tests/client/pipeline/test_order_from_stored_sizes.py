@@ -31,3 +31,17 @@ def test_result_is_the_same_as_with_all_passes(run, monkeypatch):
         results = run(server)
         monkeypatch.setattr(program, "shows_sizes", lambda _stages: True)
         assert results == run(server)
+
+
+@pytest.mark.parametrize(
+    ("how", "limit", "size"),
+    [("inner", "BROADCAST_BYTES_MAX", 4000), ("outer", "STORED_PARTITION_BYTES", 500)],
+)
+def test_stored_size_determines_the_order_of_a_join(how, limit, size, monkeypatch):
+    def join_keys(server, width):
+        rows = server.read([(key, f"{key:{width}}") for key in range(200)])
+        return [left[0] for left, _ in rows.join(rows, on=0, how=how).collect()]
+
+    monkeypatch.setattr(stages, limit, size)
+    with ServerInterface("inline", quiet=True, progress=False) as server:
+        assert join_keys(server, 1) != join_keys(server, 30) == join_keys(server, 30)

@@ -1,0 +1,15 @@
+/* Loads a pickled (keys, values) tuple, but leaves most values as fragments (fragments.h).
+ *
+ * Only the pickle's *skeleton* is loaded, in which None replaces each of those values. A value stays in the skeleton
+ * if a later value refers to any part of it, so objects are shared exactly as in the whole pickle.
+ */
+
+#ifndef MAP_REDUCE_PICKLE_SPLIT_H
+#define MAP_REDUCE_PICKLE_SPLIT_H
+
+#include "support.h"
+
+/* Add split_pickle() to the module. Return -1 with an exception set on failure. */
+int add_split_functions(PyObject *module);
+
+#endif
