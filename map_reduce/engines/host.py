@@ -31,6 +31,7 @@ import msgspec
 from msgspec.structs import replace
 
 from map_reduce._version import PYTHON, VERSION
+from map_reduce.engines import input_cache
 from map_reduce.engines.stage_parts import make_lost_part_failure
 from map_reduce.engines.stored_objects import is_intact, running_checksums
 from map_reduce.errors import ClusterError
@@ -70,7 +71,7 @@ class HostedGap(msgspec.Struct, frozen=True, array_like=True):
     """The position in an input file at which a part of an earlier stage's output is inserted.
 
     Attributes:
-        file: the index of a side input. The index after the last side input denotes the split.
+        file: an index into ``HostedAttempt.keys``.
         checksums: the part's checksums; see ``stored_objects.py``.
     """
 
@@ -90,6 +91,9 @@ class HostedAttempt(msgspec.Struct, frozen=True, array_like=True):
         slots: the number of calls that the engine can run in one process.
         checksums: the checksums of each source of a reduce task (``stored_objects.py``).
         keeps_part: whether the attempt's part of the stage's output is stored in the engine.
+        keys: for the functions, each side input and the split, where present, the file's key in
+            the worker's cache, or "" if the file is not cached (``input_cache.py``).
+        omitted: the keys of the files whose data the call does not contain.
     """
 
     order: StartAttempt
@@ -102,6 +106,8 @@ class HostedAttempt(msgspec.Struct, frozen=True, array_like=True):
     checksums: tuple[tuple[int, int], ...] = ()
     gaps: tuple[HostedGap, ...] = ()
     keeps_part: bool = False
+    keys: tuple[str, ...] = ()
+    omitted: tuple[str, ...] = ()
 
 
 class HostedOutcome(msgspec.Struct, frozen=True, array_like=True):
@@ -114,6 +120,7 @@ class HostedOutcome(msgspec.Struct, frozen=True, array_like=True):
         checksums: the checksums of the map output or stage part that is stored in the engine
             (``stored_objects.py``).
         part_bytes: the size of that stage part.
+        missing: the omitted files that were not in the cache, so that the attempt did not run.
     """
 
     outcome: Outcome
@@ -123,6 +130,7 @@ class HostedOutcome(msgspec.Struct, frozen=True, array_like=True):
     bad_records: bytes = b""
     checksums: tuple[int, ...] = ()
     part_bytes: int = 0
+    missing: tuple[str, ...] = ()
 
 
 class WorkerVersions(msgspec.Struct, frozen=True, array_like=True):
@@ -139,7 +147,9 @@ class WorkerVersions(msgspec.Struct, frozen=True, array_like=True):
 @cache
 def _compute_site(pid: int) -> str:
     folder = current_folder()
-    facts = platform.node(), os.getuid(), folder, sys.executable, sorted(os.environ.items())
+    # Containers can share a host name, and still mount different disks.
+    mounts = Path("/proc/self/ns/mnt").resolve().name
+    facts = platform.node(), os.getuid(), folder, mounts, sys.executable, sorted(os.environ.items())
     return hashlib.sha256(ascii(facts).encode()).hexdigest()[:16]
 
 
@@ -159,6 +169,8 @@ class AttemptHost:
 
         A forked child must call this method, because the workers belong to its parent.
         """
+        # This lock prevents concurrent attempts from writing the same cached file.
+        self.caching = threading.Lock()
         self._changed = threading.Condition()
         self._workers: dict[tuple[int, int], NodeWorkers] = {}
         self._attempts: dict[EngineFuture, AttemptId] = {}
@@ -206,10 +218,9 @@ class AttemptHost:
             ]:
                 future.cancel()
 
-    def folder(self, hosted: HostedAttempt) -> Path:
+    def folder(self, hosted: HostedAttempt, name: str) -> Path:
         with self._changed:
-            scratch = self._get_worker_pool(hosted).scratch.folder("fetched")
-        return Path(tempfile.mkdtemp(dir=scratch))
+            return self._get_worker_pool(hosted).scratch.folder(name)
 
     def leave(self) -> None:
         """Terminate the worker processes unless an attempt is still running."""
@@ -309,9 +320,13 @@ def attempt(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
         return b"", b""
     if (failed := _check_inputs(hosted, inputs)) is not None:
         return msgspec.msgpack.encode(HostedOutcome(failed, (), None, site())), b""
-    folder = HOST.folder(hosted)
+    folder = Path(tempfile.mkdtemp(dir=HOST.folder(hosted, "fetched")))
     try:
-        outcome, output = HOST.run(hosted, _write_inputs(hosted, inputs, folder))
+        local, missing = _write_inputs(hosted, inputs, folder)
+        if missing:
+            failed = make_lost_sources_failure(())
+            return msgspec.msgpack.encode(HostedOutcome(failed, (), None, missing=missing)), b""
+        outcome, output = HOST.run(hosted, local)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     return msgspec.msgpack.encode(outcome), output
@@ -342,19 +357,33 @@ def make_lost_sources_failure(sources: Sequence[Source]) -> Failed:
     return Failed(failure, retry=True, lost_sources=tuple(sources))
 
 
-def _write_inputs(hosted: HostedAttempt, inputs: Sequence[bytes], folder: Path) -> LocalInput:
-    """Write an attempt's input to files."""
+def _write_inputs(
+    hosted: HostedAttempt, inputs: Sequence[bytes], folder: Path
+) -> tuple[LocalInput, tuple[str, ...]]:
+    """Write an attempt's input to files. Also return the keys of the files that are missing."""
     rest = iter([*inputs, *hosted.passed])
     parts = [(gap, next(rest)) for gap in hosted.gaps]
-    functions = split = None
-    if hosted.functions:
-        functions = folder / "functions"
-        functions.write_bytes(next(rest))
-    side_inputs = [folder / f"side-{number}" for number in range(len(hosted.order.side_inputs))]
-    if hosted.split:
-        split = folder / "split"
-    for number, path in enumerate(side_inputs if split is None else [*side_inputs, split]):
-        _fill_gaps(path, next(rest), [(g.offset, part) for g, part in parts if g.file == number])
+    cached = HOST.folder(hosted, input_cache.FOLDER)
+    files = []
+    missing = []
+    for number, key in enumerate(hosted.keys):
+        path = folder / f"file-{number}"
+        files.append(path)
+        if key in hosted.omitted:
+            if not input_cache.link(cached, key, path):
+                missing.append(key)
+            continue
+        data = next(rest)
+        own_parts = [(gap.offset, part) for gap, part in parts if gap.file == number]
+        if not key:
+            _fill_gaps(path, data, own_parts)
+            continue
+        with HOST.caching:
+            if not input_cache.link(cached, key, path):
+                _fill_gaps(path, data, own_parts)
+                input_cache.add(cached, key, path)
+    functions = files.pop(0) if hosted.functions else None
+    split = files.pop() if hosted.split else None
     sources = []
     # Sampling needs a separate file for each split.
     if isinstance(hosted.order.work, SampleWork):
@@ -370,7 +399,7 @@ def _write_inputs(hosted: HostedAttempt, inputs: Sequence[bytes], folder: Path) 
                 file.write(data)
                 sources.append(LocalSource(path, offset, len(data)))
                 offset += len(data)
-    return LocalInput(functions, split, tuple(sources), side_inputs=tuple(side_inputs))
+    return LocalInput(functions, split, tuple(sources), side_inputs=tuple(files)), tuple(missing)
 
 
 def _fill_gaps(path: Path, data: bytes, parts: Sequence[tuple[int, bytes]]) -> None:
@@ -406,9 +435,12 @@ def identify(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
 
 
 def check_files(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
-    """Return ``b"1"`` if this worker sees the same files as the client, and ``b""`` otherwise."""
+    """Return whether this worker sees the same files as the client, as an encoded ``FilesSeen``."""
     # Imported lazily because it is rarely needed.
-    from map_reduce.server.shared_files import is_same_file_visible
+    from map_reduce.server import shared_files
 
     stamps = msgpack_decoder(tuple[FileStamp, ...]).decode(argument)
-    return b"1" if all(map(is_same_file_visible, stamps)) else b"", b""
+    seen = shared_files.check_files(stamps, on_any_device=False)
+    if seen.on_other_device:
+        time.sleep(HOLD_S)
+    return msgspec.msgpack.encode(seen), b""

@@ -8,11 +8,13 @@ A single thread communicates with the engine and the node. Other threads post th
 as events. Attempts that are submitted in quick succession are sent as one batch, because some
 engines, such as Spark, work best with a few large requests.
 
-The input of reduce tasks and later stages, and data that several tasks read (large functions and
-datasets), stays in the engine until no stage needs it. If a call fails in the engine, the pool
-first determines which of its inputs are lost, and then resubmits the attempt. Lost uploads are
-repeated, lost map outputs are reported to the scheduler, and stage parts are replicated again
-(``stage_parts.py``).
+The input of reduce tasks and later stages, and data that several tasks read (large functions,
+datasets and persisted items), stays in the engine until it is no longer needed. Workers also cache
+large functions and side inputs on their disks (``input_cache.py``).
+
+If a call fails in the engine, the pool first determines which of its inputs are lost, and then
+resubmits the attempt. Lost uploads are repeated, lost map outputs are reported to the scheduler,
+and stage parts are replicated again (``stage_parts.py``).
 """
 
 from __future__ import annotations
@@ -28,11 +30,12 @@ from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import msgspec
 from msgspec.structs import replace
 
-from map_reduce.engines import Engine, EngineCall, Returned, Slice, host
+from map_reduce.engines import Engine, EngineCall, Returned, Slice, host, input_cache
 from map_reduce.engines.size import EngineSize
 from map_reduce.engines.stage_parts import (
     PartCopier,
@@ -46,10 +49,9 @@ from map_reduce.engines.worker_retries import SiteRegistry, SiteSearch
 from map_reduce.errors import BlockMissingError, ClusterError, Refused
 from map_reduce.messages import (
     AttemptId,
-    BlockItems,
-    BlockText,
     Failed,
     Failure,
+    FilesSeen,
     FileStamp,
     MapOutput,
     MapWork,
@@ -60,7 +62,9 @@ from map_reduce.messages import (
     names,
 )
 from map_reduce.messages.base import msgpack_decoder
+from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.local_files import BAD_RECORDS_FILE
+from map_reduce.messages.splits import get_largest_block_name, get_split_chunks
 from map_reduce.workers.interface import Assignment, entry_path, matches
 
 BATCH_PAUSE_S = 0.003
@@ -71,6 +75,9 @@ BATCH_S_MAX = 0.03
 
 RESENDS_MAX = 3
 """Maximum number of times that an attempt is resubmitted after its call fails in the engine."""
+
+MISSES_MAX = 2
+"""Number of cache misses after which an attempt is sent with all of its files."""
 
 JOIN_WAIT_S = 10.0
 CHECK_FILES_S_MAX = 60.0
@@ -114,6 +121,11 @@ class EnginePool:
         self._batch: list[Assignment] = []
         self._kept: dict[str, StoredBytes] = {}
         self._resends: dict[str, Counter[int]] = {}  # job -> attempt number -> resubmissions
+        # For each cache key, the number of calls that contained the file, minus the cache misses.
+        self._sends: Counter[str] = Counter()
+        self._misses: WeakKeyDictionary[Assignment, int] = WeakKeyDictionary()
+        # The first failure of each attempt that is waiting to be retried on other sites.
+        self._failures: WeakKeyDictionary[Assignment, host.HostedOutcome] = WeakKeyDictionary()
         # The attempts that are waiting for each upload in progress.
         self._awaiting_upload: dict[str, list[Assignment]] = {}
         self._thread = threading.Thread(target=self._run, name="map-reduce-engine", daemon=True)
@@ -210,18 +222,21 @@ class EnginePool:
         if self._thread.is_alive():
             raise RuntimeError("the engine does not answer")
 
-    def sees(self, files: Sequence[FileStamp]) -> bool:
+    def sees(self, files: Sequence[FileStamp]) -> FilesSeen:
         """Return whether the engine's workers see the same files as this process.
 
-        Submits one check per slot, up to a limit. Returns False if the workers do not respond.
+        Submits one check per slot, up to a limit. The files count as unseen if a check fails.
         """
         call = EngineCall(host.check_files, msgspec.msgpack.encode(tuple(files)))
         try:
             checks = self._engine.submit([call] * min(max(1, self.size.slots), 16))
-            return all(check.result(CHECK_FILES_S_MAX).told for check in checks)
+            decode = msgpack_decoder(FilesSeen).decode
+            replies = [decode(check.result(CHECK_FILES_S_MAX).told) for check in checks]
+            # The worker that sees the least decides.
+            return min(replies, key=msgspec.structs.astuple)
         except Exception as error:  # noqa: BLE001  an engine can raise anything
             _log.warning("the engine's workers could not be asked for files: %s", error)
-            return False
+            return FilesSeen(False)
 
     def _run(self) -> None:
         since_s = 0.0
@@ -261,8 +276,13 @@ class EnginePool:
                 self._report(task, host.make_lost_sources_failure(lost), None)
                 continue
             try:
-                calls.append(self._build_call(task))
-                tasks.append(task)
+                call = self._build_call(task)
+                if failure := self._failures.pop(task, None):
+                    search = SiteSearch(self._engine, self._sites, call, failure)
+                    self._watch_future(task, call, search.future, is_search=True)
+                else:
+                    calls.append(call)
+                    tasks.append(task)
             except UploadNeeded as needed:
                 self._upload(needed, task)
             except Exception as error:  # noqa: BLE001  the attempt needs an outcome
@@ -303,27 +323,38 @@ class EnginePool:
         local = task.local
         work = task.order.work
         slices: list[Slice] = []
-        files = [*local.side_inputs, local.split]
+        shared = _name_shared_files(task)
+        gapped = {gap.path for gap in local.gaps}
+        keys = [
+            input_cache.compute_key(name, path, has_gaps=path in gapped) for name, path in shared
+        ]
+        can_omit = self._misses.get(task, 0) < MISSES_MAX and task not in self._failures
+        cached = set(filter(None, keys)) if can_omit else set()
+        omitted = {key for key in cached if self._sends[key] >= self.size.slots}
+        uploads = [file for file, key in zip(shared, keys, strict=True) if key not in omitted]
+        passed: tuple[bytes, ...] = ()
+        if local.split is not None:
+            assert isinstance(work, MapWork | WholeWork)
+            keys.append("")
+            block = get_largest_block_name(work.split)
+            if block and not block.startswith(order.attempt.job_id):
+                # The items are a dataset or another job's result. The name starts with their
+                # owner's id, so that releasing them also frees the upload.
+                chunks = digest_of(msgspec.msgpack.encode(get_split_chunks(work.split)))
+                uploads.append((block + chunks.hex(), local.split))
+            else:
+                passed = (local.split.read_bytes(),)
+        files = [*(path for _, path in shared), local.split]
         gaps = []
         checksums = []
         for gap in local.gaps:
-            part = self._kept[gap.name]
-            slices.append(whole := part.slice())
-            gaps.append(host.HostedGap(files.index(gap.path), gap.offset, part.checksums(whole)))
-        passed: tuple[bytes, ...] = ()
-        if local.functions is not None:
-            assert order.functions.ref is not None
-            slices.append(self._uploaded_slice(order.functions.ref.name, local.functions))
-        for side, path in zip(order.side_inputs, local.side_inputs, strict=True):
-            [prefix] = names.stage_prefixes(order.attempt.job_id, (), [side.stage])
-            slices.append(self._uploaded_slice(prefix + path.name, path))
-        if local.split is not None:
-            assert isinstance(work, MapWork | WholeWork)
-            split = work.split
-            if isinstance(split, BlockItems | BlockText) and split.lasting:
-                slices.append(self._uploaded_slice(split.ref.name, local.split))
-            else:
-                passed = (local.split.read_bytes(),)
+            number = files.index(gap.path)
+            if keys[number] not in omitted:
+                part = self._kept[gap.name]
+                slices.append(whole := part.slice())
+                gaps.append(host.HostedGap(number, gap.offset, part.checksums(whole)))
+        slices += itertools.starmap(self._uploaded_slice, uploads)
+        self._sends.update(cached - omitted)
         if isinstance(work, ReduceWork):
             for source in work.sources:
                 output = self._kept[source.name]
@@ -346,6 +377,8 @@ class EnginePool:
             checksums=tuple(checksums),
             gaps=tuple(gaps),
             keeps_part=order.is_intermediate and self._copier.can_replicate,
+            keys=tuple(keys),
+            omitted=tuple(omitted),
         )
         stop = partial(host.stop, order.attempt)
         is_shuffled = isinstance(work, MapWork) and work.partitions > 1
@@ -383,7 +416,11 @@ class EnginePool:
         except (Exception, CancelledError) as error:  # noqa: BLE001  an engine can raise anything
             self._upload_failed(name, error)
         else:
-            self._batch += self._awaiting_upload.pop(name, [])
+            waiting = self._awaiting_upload.pop(name)
+            self._batch += waiting
+            # The data may have been released during the upload, and would then never be freed.
+            if all(task.stopped for task in waiting):
+                del self._kept[name]
 
     def _upload_failed(self, name: str, error: BaseException) -> None:
         for task in self._awaiting_upload.pop(name, []):
@@ -468,11 +505,17 @@ class EnginePool:
         except (Exception, CancelledError) as error:  # noqa: BLE001  an engine can raise anything
             self._resend(task, call.slices, error)
             return
+        if hosted.missing:
+            self._sends -= Counter(hosted.missing)
+            self._misses[task] = self._misses.get(task, 0) + 1
+            self._batch.append(task)
+            return
         outcome = hosted.outcome
         self._sites.record_response(hosted.site)
         if not is_search and isinstance(outcome, Failed) and outcome.is_local:
-            search = SiteSearch(self._engine, self._sites, call, hosted)
-            self._watch_future(task, call, search.future, is_search=True)
+            # Build a new call, because the other sites may not have cached the omitted files.
+            self._failures[task] = hosted
+            self._batch.append(task)
             return
         if hosted.part_bytes:
             name = names.result(task.order.attempt)
@@ -534,6 +577,19 @@ class EnginePool:
             self._resends.pop(prefix, None)
         for name in [name for name in self._kept if name.startswith(prefixes)]:
             del self._kept[name]
+
+
+def _name_shared_files(task: Assignment) -> list[tuple[str, Path]]:
+    """Return the name in the engine and the path of a task's functions and of each side input."""
+    order = task.order
+    files = []
+    if task.local.functions is not None:
+        assert order.functions.ref is not None
+        files.append((order.functions.ref.name, task.local.functions))
+    for side, path in zip(order.side_inputs, task.local.side_inputs, strict=True):
+        [prefix] = names.stage_prefixes(order.attempt.job_id, (), [side.stage])
+        files.append((prefix + path.name, path))
+    return files
 
 
 def _cancel(task: Assignment, future: Future[Returned]) -> None:

@@ -404,7 +404,7 @@ class Node:
         from map_reduce.server.shared_files import check_files
 
         if (remote := self._parts.local.remote_workers) is not None:
-            return FilesSeen(remote.sees(files))
+            return remote.sees(files)
         return check_files(files, on_any_device=bool(self.cluster.shared_cache_folder))
 
     def _describe_packages(self, request: GetPackages) -> Message:

@@ -22,7 +22,7 @@ from map_reduce.workers.pool.spawner import WorkerSpawner
 from map_reduce.workers.user import WorkerUser
 
 if TYPE_CHECKING:
-    from map_reduce.messages import FileStamp
+    from map_reduce.messages import FilesSeen, FileStamp
     from map_reduce.workers.interface import NodePool
     from map_reduce.workers.interpreter import PrestartedInterpreter
 
@@ -55,7 +55,7 @@ class RemoteWorkers(NamedTuple):
     """
 
     slots: Callable[[], int]
-    sees: Callable[[Sequence[FileStamp]], bool]
+    sees: Callable[[Sequence[FileStamp]], FilesSeen]
     follow: Callable[[Callable[[int], None]], None]
     has: Callable[[str], bool] = lambda name: False
 

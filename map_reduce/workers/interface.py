@@ -113,7 +113,7 @@ class JobKey(NamedTuple):
         return JobKey(self.job_id, b"", b"", self.workers_max, self.gpus)
 
 
-class Assignment(msgspec.Struct, eq=False):
+class Assignment(msgspec.Struct, eq=False, weakref=True):
     """The state and callbacks of an attempt, from its submission until its outcome is reported.
 
     The pool's lock guards the mutable fields. The callbacks run in a pool thread and must not

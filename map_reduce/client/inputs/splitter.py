@@ -376,8 +376,8 @@ class InputSplitter:
         # entries.
         if are_all and (self._stable or len(answers) == len(members)):
             return FileReaders(readers, are_all)
-        if check is None or session.uses_engine:
-            return FileReaders(reason="the engine's workers do not see it on the same device")
+        if check is None or (session.uses_engine and not readers):
+            return FileReaders(reason="it is missing or different on some of the engine's workers")
         from map_reduce.client.inputs.files import upload_policy
 
         eligible = [*filter(check.can_run_job, answers)]

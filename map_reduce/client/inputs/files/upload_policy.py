@@ -23,6 +23,7 @@ USUAL_REASON = (
     "for this run, every node has to see it, and a network disk counts only if the cluster has "
     "MR_SHARED_CACHE_FOLDER"
 )
+ENGINE_REASON = "this kind of run does not let an engine's workers read from a network disk"
 
 
 def find_upload_reason(
@@ -43,6 +44,9 @@ def find_upload_reason(
             f"it is missing or different on {len(others)} of {len(able)} nodes, such as "
             f"{others[0]}. Keep it on a disk that the nodes have mounted under the same path"
         )
+    # An engine's workers cannot be queried for packages. Uploaded tables need pyarrow as well.
+    if session.uses_engine and any(need.module != "pyarrow" for need in list_input_modules(splits)):
+        return "the engine's workers might not have the package that reads it"
     try:
         lacks_package = bool(require_modules(session, list_input_modules(splits)))
     except ConfigError:
@@ -59,4 +63,5 @@ def report_upload(session: Session, files: FileInput, reason: str) -> None:
     line = f"this script sends {format_size(files.size_bytes)} of input ({name})"
     if line not in session.notices:
         session.notices.add(line)
-        print_notice(f"{line}: {reason or USUAL_REASON}")
+        default = ENGINE_REASON if session.uses_engine else USUAL_REASON
+        print_notice(f"{line}: {reason or default}")

@@ -1,0 +1,63 @@
+"""Caches large functions and side inputs on the disks of an engine's workers.
+
+The engine chooses the worker for each call, so the script cannot know which files a call will find.
+It sends a file with one call per slot, and later calls carry only the file's key. If a worker is
+missing the file, it reports a cache miss without running any user code, and the script resubmits
+the attempt (``pool.py``).
+
+Each process caches files in its own scratch folder, and also searches the folders of the user's
+other processes. An attempt reads through its own hard link, so eviction never affects it.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+
+from map_reduce.messages.identifiers import digest_of
+from map_reduce.system.files import user_id
+from map_reduce.util.scratch import PREFIX
+
+FOLDER = "inputs"
+
+FILE_BYTES_MIN = 262_144
+"""Minimum size of a cached file. Sending a smaller file is cheaper than risking a miss."""
+
+FILES_MAX = 8
+"""Maximum number of cached files per process, unless running attempts need more."""
+
+
+@lru_cache(1024)
+def compute_key(name: str, path: Path, *, has_gaps: bool) -> str:
+    """Return the cache key of a file in the script, or "" if the file is too small to be cached.
+
+    The key depends only on the contents, so that later jobs can reuse the file. If parts of the
+    contents are stored in the engine (``has_gaps``), the file's unique name is used instead.
+    """
+    if has_gaps:
+        return digest_of(name.encode()).hex()
+    return digest_of(path.read_bytes()).hex() if path.stat().st_size >= FILE_BYTES_MIN else ""
+
+
+def link(cache: Path, key: str, path: Path) -> bool:
+    """Create ``path`` as a link to a cached file. Return False if this machine has no such file."""
+    for scratch in cache.parents[1].glob(PREFIX + "*"):
+        with suppress(OSError):
+            # The files are unpickled, so another user's folder must never be trusted.
+            if scratch.lstat().st_uid == user_id():
+                os.link(scratch / FOLDER / key, path)
+                return True
+    return False
+
+
+def add(cache: Path, key: str, path: Path) -> None:
+    """Add a file to the cache, and evict the least recently used files."""
+    # If the disk does not support hard links, each attempt receives its own copy.
+    with suppress(OSError):
+        os.link(path, cache / key)
+        # Creating or deleting a link updates the file's ctime.
+        for cached in sorted(cache.iterdir(), key=os.path.getctime)[:-FILES_MAX]:
+            if cached.stat().st_nlink == 1:
+                cached.unlink()
