@@ -1,0 +1,213 @@
+"""Models, persisted items and files on a network disk are not sent to an engine repeatedly."""
+
+from __future__ import annotations
+
+import gc
+import os
+from operator import itemgetter
+
+import msgspec
+import pytest
+from changing_engines import CHANGING, WAIT_S
+from engines_here import Threads
+from msgspec.structs import replace
+from waiting import eventually
+
+from map_reduce import ServerInterface
+from map_reduce.engines import host, input_cache
+from map_reduce.engines.connect import resolve_engine
+from map_reduce.messages import FileStamp
+from map_reduce.util.scratch import PREFIX, remove_abandoned
+
+SIZE_BYTES = 2_000_000
+
+
+class Meter:
+    """Wraps an engine, counts the bytes in its calls, and imitates a network disk.
+
+    Attributes:
+        uploads: the data that the script has sent, in multiples of ``SIZE_BYTES``.
+        reads: the stored data that calls have read, in the same unit.
+        has_disk: whether the workers see the script's files, under another device number.
+    """
+
+    def __init__(self, engine):
+        self.engine = engine
+        self.uploads = self.reads = 0
+        self.has_disk = True
+
+    def __getattr__(self, name):
+        return getattr(self.engine, name)
+
+    def submit(self, calls):
+        for call in calls:
+            self.uploads += len(call.argument) / SIZE_BYTES
+            self.reads += sum(last - first for _, first, last in call.slices) / SIZE_BYTES
+        return self.engine.submit([self.change_device(call) for call in calls])
+
+    def change_device(self, call):
+        if call.function is not host.check_files:
+            return call
+        changes = {"device": 0} if self.has_disk else {"device": 0, "fingerprint": 0}
+        stamps = msgspec.msgpack.decode(call.argument, type=list[FileStamp])
+        argument = msgspec.msgpack.encode([replace(stamp, **changes) for stamp in stamps])
+        return call._replace(argument=argument)
+
+
+@pytest.fixture
+def threads():
+    meter = Meter(Threads())
+    with ServerInterface(meter, quiet=True) as server:
+        yield meter, server
+
+
+def make_predictor():
+    model = os.urandom(SIZE_BYTES)
+    return lambda number: model[number]
+
+
+def make_pair(number):
+    return number, os.urandom(SIZE_BYTES // 20)
+
+
+def check_models(meter, server):
+    predictors = [make_predictor(), make_predictor()]
+    meter.reads = 0
+    for predict in predictors * 4:
+        assert list(server.map(predict, range(4))) == [*map(predict, range(4))]
+    # Each model is sent with one call per slot, and again if another call overtakes those.
+    assert meter.reads < 8
+
+
+def check_persisted_items(meter, server):
+    pairs = server.read(range(20)).map(make_pair).persist()
+    expected = pairs.collect()
+    meter.uploads = 0
+    assert pairs.collect() == expected
+    assert meter.uploads < 0.1
+    if hasattr(meter, "replicate"):
+        joined = server.read([(3,)]).join(pairs, on=itemgetter(0), broadcast=True)
+        assert joined.collect() == [((3,), expected[3])]
+        assert meter.uploads < 0.1
+    return pairs
+
+
+def check_network_disk(meter, server, folder):
+    path = folder / "numbers.txt"
+    path.write_text("".join(f"{1 / (n + 1):.197f}\n" for n in range(SIZE_BYTES // 200)))
+    sums = server.read(path).map(float).map_batches(lambda batch: [sum(batch)], size=777)
+    meter.uploads = 0
+    in_place = sums.collect()
+    assert meter.uploads < 0.1
+    meter.has_disk = False
+    assert sums.collect() == in_place
+    assert meter.uploads > 1
+
+
+@pytest.mark.long
+def test_alternating_models_are_written_once(threads, monkeypatch):
+    sizes = []
+    write = host._fill_gaps
+    monkeypatch.setattr(
+        host, "_fill_gaps", lambda *args: sizes.append(len(args[1])) or write(*args)
+    )
+    check_models(*threads)
+    assert sum(size > SIZE_BYTES for size in sizes) == 2
+
+
+@pytest.mark.long
+def test_persisted_items_are_uploaded_once(threads):
+    check_persisted_items(*threads)
+
+
+@pytest.mark.long
+def test_network_disk_gives_same_batches_as_upload(threads, tmp_path):
+    check_network_disk(*threads, tmp_path)
+
+
+@pytest.mark.long
+def test_cache_misses_do_not_repeat_calls(threads, monkeypatch, tmp_path):
+    _, server = threads
+    predict = make_predictor()
+
+    def record(number):
+        (tmp_path / str(number)).touch(exist_ok=False)
+        return predict(number)
+
+    monkeypatch.setattr(input_cache, "link", lambda *args: False)
+    with server.pool() as pool:
+        assert pool.map(record, range(20), 1) == [*map(predict, range(20))]
+
+
+@pytest.mark.long
+def test_retry_on_another_site_includes_the_model(threads, monkeypatch, tmp_path):
+    meter, server = threads
+    predict = make_predictor()
+    numbers = server.read([0]).map(lambda n: predict(n + len((tmp_path / "empty").read_text())))
+    (tmp_path / "empty").touch()
+    for _ in range(2):
+        numbers.collect()
+    (tmp_path / "empty").unlink()
+    run = meter.engine.run
+
+    def switch_site(call):
+        if call.function is host.identify:
+            monkeypatch.setattr(host, "site", lambda: "other")
+            monkeypatch.setattr(input_cache, "link", lambda *args: False)
+            (tmp_path / "empty").touch()
+        return run(call)
+
+    monkeypatch.setattr(meter.engine, "run", switch_site)
+    assert numbers.collect() == [predict(0)]
+
+
+@pytest.fixture
+def cache(tmp_path):
+    folder = tmp_path / f"{PREFIX}own" / input_cache.FOLDER
+    folder.mkdir(parents=True)
+    return folder
+
+
+def test_cache_evicts_only_unused_files(cache, tmp_path):
+    for number in range(3 * input_cache.FILES_MAX):
+        path = tmp_path / str(number)
+        path.touch()
+        input_cache.add(cache, path.name, path)
+        if number:
+            path.unlink()
+    assert (cache / "0").exists()
+    assert len(os.listdir(cache)) <= input_cache.FILES_MAX + 2
+
+
+def test_cache_is_shared_only_with_processes_of_same_user(cache, tmp_path, monkeypatch):
+    (cache / "key").touch()
+    other = tmp_path / f"{PREFIX}other" / input_cache.FOLDER
+    assert input_cache.link(other, "key", tmp_path / "first")
+    monkeypatch.setattr(input_cache, "user_id", lambda: os.getuid() + 1)
+    assert not input_cache.link(other, "key", tmp_path / "second")
+
+
+@pytest.mark.engines
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("kind", CHANGING)
+def test_real_engine_keeps_data_until_it_is_released(kind, tmp_path):
+    def is_empty():
+        gc.collect()
+        return not cluster.count_kept()
+
+    with CHANGING[kind]() as cluster:
+        cluster.add_worker()
+        cluster.add_worker()
+        meter = Meter(resolve_engine(cluster.target))
+        with ServerInterface(meter, quiet=True) as server:
+            check_network_disk(meter, server, tmp_path)
+            check_models(meter, server)
+            pairs = check_persisted_items(meter, server)
+            assert not is_empty()
+            pairs.release()
+            eventually(is_empty, WAIT_S)
+            expected = pairs.collect()
+            cluster.replace_workers()
+            assert pairs.collect() == expected
+        eventually(is_empty, WAIT_S)
+    remove_abandoned()
