@@ -26,6 +26,7 @@ class RayCopy(NamedTuple):
 
     node: str
     reference: Any
+    size_bytes: int
 
 
 RayKept = tuple[RayCopy, ...]
@@ -92,7 +93,8 @@ class RayEngine:
     def _slice_inputs(self, calls: Sequence[EngineCall]) -> list[list[Any]]:
         """Extract the byte ranges that the calls read from stored objects.
 
-        One Ray task per stored object extracts the ranges for all calls.
+        One Ray task per stored object extracts the ranges for all calls. An object that is read in
+        full is passed directly, so that Ray transfers it only once to each node.
         """
         wanted: dict[RayKept, list[tuple[int, int, int, int]]] = {}
         for number, call in enumerate(calls):
@@ -103,9 +105,11 @@ class RayEngine:
         for kept, requests in wanted.items():
             copy = random.choice([each for each in kept if each.node in alive] or kept)
             ranges = [(first, last) for _, _, first, last in requests]
-            references = self._read_ranges.options(num_returns=len(requests)).remote(
-                copy.reference, ranges
-            )
+            references = [copy.reference] * len(ranges)
+            if set(ranges) != {(0, copy.size_bytes)}:
+                references = self._read_ranges.options(num_returns=len(requests)).remote(
+                    copy.reference, ranges
+                )
             for (number, position, _, _), chunk in zip(requests, _as_list(references), strict=True):
                 inputs[number][position] = chunk
         return inputs
@@ -122,7 +126,7 @@ class RayEngine:
             task = self._copy.options(scheduling_strategy=affinity)
             done, reference = task.remote(copies[0].reference)
             ray.get(done, timeout=COPY_S_MAX)
-            copies += (RayCopy(node, reference),)
+            copies += (RayCopy(node, reference, copies[0].size_bytes),)
         return copies
 
     def close(self) -> None:
@@ -139,7 +143,7 @@ class RayFuture(Future[Returned]):
         self._kept = kept
         reply.future().add_done_callback(self._on_reply)
 
-    def _on_reply(self, reply: Future[tuple[bytes, str]]) -> None:
+    def _on_reply(self, reply: Future[tuple[bytes, str, int]]) -> None:
         kept = self._kept
         self._kept = None
         if not self.set_running_or_notify_cancel():
@@ -147,8 +151,8 @@ class RayFuture(Future[Returned]):
         if (error := reply.exception()) is not None:
             self.set_exception(error)
         else:
-            data, node = reply.result()
-            self.set_result(Returned(data, (RayCopy(node, kept),)))
+            data, node, size_bytes = reply.result()
+            self.set_result(Returned(data, (RayCopy(node, kept, size_bytes),)))
 
     def cancel(self) -> bool:
         """Cancel the call. Ray interrupts running tasks."""
@@ -170,9 +174,9 @@ def _list_nodes() -> dict[str, float]:
 
 def _call(
     function: EngineFunction, argument: bytes, *data: bytes
-) -> tuple[tuple[bytes, str], bytes]:
+) -> tuple[tuple[bytes, str, int], bytes]:
     reply, kept = function(argument, data)
-    return (reply, ray.get_runtime_context().get_node_id()), kept
+    return (reply, ray.get_runtime_context().get_node_id(), len(kept)), kept
 
 
 def _copy(kept: bytes) -> tuple[None, bytes]:
