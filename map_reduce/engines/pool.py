@@ -70,8 +70,8 @@ from map_reduce.workers.interface import Assignment, entry_path, matches
 BATCH_PAUSE_S = 0.003
 """A batch of attempts is sent to the engine once no event has occurred for this long."""
 
-BATCH_S_MAX = 0.03
-"""Maximum time to collect a batch of attempts before it is sent to the engine."""
+BATCH_PAUSES_MAX = 10
+"""Maximum time to collect a batch of attempts, as a multiple of the pause."""
 
 RESENDS_MAX = 3
 """Maximum number of times that an attempt is resubmitted after its call fails in the engine."""
@@ -239,10 +239,11 @@ class EnginePool:
             return FilesSeen(False)
 
     def _run(self) -> None:
+        pause_s = getattr(self._engine, "batch_pause_s", BATCH_PAUSE_S)
         since_s = 0.0
         while True:
             try:
-                event = self._events.get(timeout=BATCH_PAUSE_S if self._batch else None)
+                event = self._events.get(timeout=pause_s if self._batch else None)
             except Empty:
                 self._send_batch()
                 continue
@@ -257,7 +258,7 @@ class EnginePool:
             # Otherwise the event would keep its call's data alive in the engine until the next
             # event.
             del event
-            if self._batch and time.monotonic() - since_s > BATCH_S_MAX:
+            if self._batch and time.monotonic() - since_s > BATCH_PAUSES_MAX * pause_s:
                 self._send_batch()
 
     def _send_batch(self) -> None:
