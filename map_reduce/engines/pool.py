@@ -65,6 +65,7 @@ from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import digest_of
 from map_reduce.messages.local_files import BAD_RECORDS_FILE
 from map_reduce.messages.splits import get_largest_block_name, get_split_chunks
+from map_reduce.util.scratch import remove_abandoned
 from map_reduce.workers.interface import Assignment, entry_path, matches
 
 BATCH_PAUSE_S = 0.003
@@ -219,6 +220,8 @@ class EnginePool:
         self._engine.close()
         # Stop any local workers too, because some engines run their calls in this process.
         host.HOST.leave()
+        # A local engine may have killed its workers, which leaves their cached files behind.
+        remove_abandoned()
         if self._thread.is_alive():
             raise RuntimeError("the engine does not answer")
 

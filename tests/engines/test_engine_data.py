@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import gzip
 import os
 from operator import itemgetter
 
@@ -98,6 +99,9 @@ def check_network_disk(meter, server, folder):
     sums = server.read(path).map(float).map_batches(lambda batch: [sum(batch)], size=777)
     meter.uploads = 0
     in_place = sums.collect()
+    compressed = folder / "numbers.txt.gz"
+    compressed.write_bytes(gzip.compress(path.read_bytes(), 1))
+    assert server.read(compressed).collect() == path.read_text().splitlines()
     assert meter.uploads < 0.1
     meter.has_disk = False
     assert sums.collect() == in_place

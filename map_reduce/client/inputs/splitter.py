@@ -116,7 +116,7 @@ class InputSplitter:
             not on ``slots`` or ``numbered``, and the content of each split is described.
         counter: used to count the lines of large files on the nodes. If None, this process counts
             them.
-        is_awaited, hides_splits: see ``is_awaited`` and ``begins_small`` of ``PipelineStages``.
+        is_awaited, hides_splits: as in ``PipelineStages``.
     """
 
     def __init__(

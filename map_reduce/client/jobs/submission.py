@@ -165,6 +165,7 @@ class PipelineStages(NamedTuple):
             that outlives the job.
         is_hidden, source_names, streams, has_loop, begins_small, had_gpus: as in
             :class:`StagePlan`.
+        hides_splits: whether the result is independent of the input's split boundaries.
         is_awaited: whether the script blocks until the job finishes, so that its files stay in
             place.
         identify_code: if the cache is enabled, returns a digest of the cached code, or "" if the
@@ -182,6 +183,7 @@ class PipelineStages(NamedTuple):
     has_loop: bool = False
     begins_small: bool = False
     is_awaited: bool = False
+    hides_splits: bool = False
     had_gpus: bool = False
     identify_code: Callable[[SplitInput], str] | None = None
     list_keys: Callable[[SplitInput, CachePlan], Mapping[str, bool]] | None = None
@@ -253,7 +255,7 @@ def submit(
             stable=is_cached,
             counter=check,
             is_awaited=stages is not None and stages.is_awaited,
-            hides_splits=stages is not None and stages.begins_small,
+            hides_splits=stages is not None and stages.hides_splits,
         )
         keep_sample = job.sort and not is_cached
         sources = [splitter.prepare(source, keep_sample=keep_sample) for source in sources]
