@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import threading
 from collections.abc import Iterator
 
 import fsspec
@@ -15,9 +16,11 @@ from pyarrow import parquet
 from map_reduce import Parquet
 from map_reduce.client.inputs.describe import describe_input
 from map_reduce.client.inputs.files import text_splits
+from map_reduce.errors import InputUnreadableError, MapReduceWarning
 from map_reduce.execution.batch_reader import read_batches
 from map_reduce.readers.storage import connections, timeouts
 from map_reduce.readers.tables import files, rows
+from map_reduce.util.user_warnings import warn
 
 ADDRESS = "hf://a.parquet"
 TABLE = pa.table({f"c{number}": range(number, number + 8000) for number in range(20)})
@@ -126,3 +129,53 @@ def test_file_version_depends_on_hash_and_endpoint_but_not_credentials():
     assert version(client_kwargs={"endpoint_url": "other"}) != old
     Hub.data = b"new"
     assert version() != old
+
+
+@pytest.fixture
+def large_files(monkeypatch):
+    monkeypatch.setattr(text_splits, "REMOTE_SPLIT_BYTES_MIN", 1000)
+    store(TABLE.select(["c0"]), 400)
+    return describe_input(Parquet(ADDRESS, "hf://b.parquet"))
+
+
+def test_splits_are_the_same_if_no_inspection_thread_can_start(large_files, monkeypatch):
+    def reject(*arguments):
+        raise RuntimeError("cannot schedule new futures after interpreter shutdown")
+
+    plan = text_splits.plan_file_splits(large_files, 2)
+    assert len(plan.splits) == 8
+    monkeypatch.setattr("concurrent.futures.ThreadPoolExecutor.submit", reject)
+    assert text_splits.plan_file_splits(large_files, 2) == plan
+
+
+def plan_second_file_first(files, monkeypatch, report):
+    """Plan two files, of which the first waits until ``report`` was called for the second."""
+    reported = threading.Event()
+
+    def divide(whole, *arguments):
+        assert whole.path != ADDRESS or reported.wait(30)
+        try:
+            report(whole.path)
+        finally:
+            reported.set()
+        return [whole]
+
+    monkeypatch.setattr(text_splits, "_divide_file", divide)
+    return text_splits.plan_file_splits(files, 2)
+
+
+def test_concurrent_inspection_reports_errors_in_file_order(large_files, monkeypatch):
+    def fail(path):
+        raise InputUnreadableError(path)
+
+    with pytest.raises(InputUnreadableError, match=ADDRESS):
+        plan_second_file_first(large_files, monkeypatch, fail)
+    plan = plan_second_file_first(replace(large_files, skip_unreadable=True), monkeypatch, fail)
+    assert [file.path for file in plan.unread] == [*large_files.paths]
+
+
+def test_concurrent_inspection_warns_in_file_order(large_files, monkeypatch):
+    with pytest.warns(MapReduceWarning) as caught:
+        plan_second_file_first(large_files, monkeypatch, warn)
+    assert [str(warning.message) for warning in caught] == [*large_files.paths]
+    assert {warning.filename for warning in caught} == {__file__}

@@ -42,8 +42,11 @@ from map_reduce.readers.text.encoding import DETECTION_BYTES
 from map_reduce.readers.text.line_endings import line_ends
 from map_reduce.readers.text.lines import Lines, Undecodable
 from map_reduce.scheduling.jobs.partitioning import split_bytes_for, splits_max_for
+from map_reduce.util.user_warnings import Warnings, logged_warnings, warn
 
 if TYPE_CHECKING:
+    from concurrent.futures import Future
+
     from map_reduce.readers.storage.range_reader import RemoteFile
 
 
@@ -88,6 +91,14 @@ BLOCK_BYTES_MAX = 16 << 20
 
 WHOLE_BYTES_MAX = 1 << 20
 """Maximum size of a file to sample, for inputs in which each file is a single record."""
+
+
+INSPECTION_THREADS = 8
+"""Maximum number of remote files to inspect concurrently."""
+
+
+DividedFile = tuple[int, int, list[FileText]]
+"""A file's index in the input, its size, and its parts."""
 
 
 LineCounter = Callable[[Sequence[FileText]], Mapping[FileText, LineCount]]
@@ -189,20 +200,22 @@ class FileSplitPlanner:
         )
         self._bytes_max = max(SPLIT_BYTES_MAX, split_bytes_for(job_bytes))
         self._local_bytes = _clamp(self._even_bytes, SPLIT_BYTES_MIN, self._bytes_max)
-        # Each entry has a file's index in the input, its size, and its parts.
-        self._divided_files: list[tuple[int, int, list[FileText]]] = []
+        self._divided_files: list[DividedFile] = []
         self._unread: dict[int, UnreadFile] = {}
-        stamps: dict[str, FileStamp] = {}
-        for number, path in enumerate(files.paths):
-            try:
-                with open_input(path, files) as (file, whole, stamp):
-                    if stamp is not None:
-                        stamps[path] = msgspec.structs.replace(stamp, fingerprint=whole.fingerprint)
-                    parts = self._divide_input(whole, file, number, is_local=stamp is not None)
-                    self._divided_files.append((number, whole.end, parts))
-            except InputError as error:
-                self._skip_or_raise(number, error)
-        self.stamps = tuple(stamps.values())
+        self._stamps: dict[str, FileStamp] = {}
+        with self._inspect_large_remote_files() as futures:
+            for number in range(len(files.paths)):
+                try:
+                    if number in futures:
+                        divided, warnings = futures[number].result()
+                        for subject, text in warnings:
+                            warn(text, subject=subject)
+                    else:
+                        divided = self._inspect(number)
+                    self._divided_files.append(divided)
+                except InputError as error:
+                    self._skip_or_raise(number, error)
+        self.stamps = tuple(self._stamps.values())
 
     def parts(self) -> Iterator[FileText]:
         """Yield the parts of all files. Their lines have not been counted yet."""
@@ -261,6 +274,47 @@ class FileSplitPlanner:
                 )
             )
         return FilePlan(tuple(splits), self.stamps, sum(one.end - one.start for one in splits))
+
+    @contextlib.contextmanager
+    def _inspect_large_remote_files(
+        self,
+    ) -> Iterator[dict[int, Future[tuple[DividedFile, Warnings]]]]:
+        """Inspect large remote files in threads, and yield their futures by file index.
+
+        Each boundary costs a request, so latency dominates. The caller reports errors and warnings
+        in file order.
+        """
+        if len(self._files.stored) < 2:
+            yield {}
+            return
+        # Imported lazily, because few jobs read remote files.
+        from concurrent.futures import ThreadPoolExecutor
+
+        futures = {}
+        threads = ThreadPoolExecutor(INSPECTION_THREADS, "map-reduce-inspect")
+        try:
+            # If no thread can start, as during interpreter shutdown, the caller inspects the rest.
+            with contextlib.suppress(RuntimeError):
+                for number, path in enumerate(self._files.paths):
+                    stored = self._files.stored.get(path)
+                    if stored and stored.end > REMOTE_SPLIT_BYTES_MIN:
+                        futures[number] = threads.submit(self._inspect_in_thread, number)
+            yield futures
+        finally:
+            threads.shutdown(wait=False, cancel_futures=True)
+
+    def _inspect_in_thread(self, number: int) -> tuple[DividedFile, Warnings]:
+        with logged_warnings(raises=False) as log:
+            return self._inspect(number), log.as_tuple()
+
+    def _inspect(self, number: int) -> DividedFile:
+        """Divide the file at this index. If the file is local, also record its stamp."""
+        path = self._files.paths[number]
+        with open_input(path, self._files) as (file, whole, stamp):
+            if stamp is not None:
+                self._stamps[path] = msgspec.structs.replace(stamp, fingerprint=whole.fingerprint)
+            parts = self._divide_input(whole, file, number, is_local=stamp is not None)
+            return number, whole.end, parts
 
     def _divide_input(
         self, whole: FileText, file: OpenFile | RemoteFile, number: int, *, is_local: bool
