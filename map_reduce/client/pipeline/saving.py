@@ -36,7 +36,7 @@ from map_reduce.system.files import write_file
 from map_reduce.system.names import host_name
 from map_reduce.util.redaction import redact_url
 from map_reduce.util.schema import UNKNOWN, Schema
-from map_reduce.util.user_warnings import warning_scope
+from map_reduce.util.user_warnings import warn, warning_scope
 from map_reduce.writers.columns import JOB, PIPELINE
 from map_reduce.writers.file_limits import NO_LIMITS, FileLimits
 from map_reduce.writers.formats import (
@@ -49,6 +49,12 @@ FIRST_BATCH_ITEMS = 1 << 6
 BATCH_ITEMS_MAX = 1 << 12
 
 BATCH_BYTES_TARGET = 16 << 20
+
+MANY_FILES = 1000
+"""Minimum number of files for the warning about small partition files."""
+
+MANY_FILES_PER_TASK = 20
+"""Number of files per task at which the files count as small, given the usual size of a task."""
 
 
 @contextmanager
@@ -126,7 +132,23 @@ def save_parts(
         published = files.publish()
     for folder in staging_folders:
         remove_staging(folder, storage)
+    _warn_if_many_small_files(published, filled)
     return published
+
+
+def _warn_if_many_small_files(paths: list[Any], parts: list[OutputPart]) -> None:
+    """Warn if tasks wrote many small files, and sorting would at least halve their number."""
+    # A size limit can be the cause, in which case sorting would not help.
+    if len(paths) < MANY_FILES or any(partitions.get_file_size_limits(parts)):
+        return
+    folder_count = len(set(map(os.path.dirname, paths)))
+    if len(paths) >= 2 * folder_count + MANY_FILES_PER_TASK * len(parts):
+        warn(
+            f"save wrote {len(paths):,} small files for {folder_count:,} partitions, because each "
+            "task writes a file for each of its partitions. For about one file per partition, "
+            f"add .sort({[*partitions.partition_names(parts)]}) as the pipeline's last step. "
+            "Or partition by a column with fewer values"
+        )
 
 
 def _open_files(
