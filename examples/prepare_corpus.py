@@ -108,4 +108,6 @@ corpus = shuffled.assign(split=lambda doc: "test" if draw("split", doc) < TEST_S
 paths = corpus.start().save(
     "out/corpus", "jsonl.gz", partition_by="split", rows_per_file=SHARD_ROWS, mode="overwrite"
 )
+signatures.release()
+signing.release()
 print("shards:", dict(Counter(path.parent.name for path in sorted(paths))))
