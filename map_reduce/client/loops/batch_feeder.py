@@ -29,6 +29,11 @@ class BatchFeeder:
         # Until the first result is received, each batch holds a single item. Fill only half of the
         # queue with such batches.
         wanted = self._run.latest.batches_wanted // (1 if self._knows_speed else 2)
+        session = self._run.session
+        # An engine's queue can be long and its tasks are costly, so do not fill the queue with
+        # batches that are still too small.
+        if session.uses_engine and self._sizer.is_growing():
+            wanted = min(wanted, 2 * session.capacity()[0])
         return self._run.batches_in_flight < max(1, wanted) and self._input.can_read()
 
     def feed(self) -> Iterable[Outcomes]:

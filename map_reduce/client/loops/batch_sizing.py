@@ -73,6 +73,11 @@ class LoopBatchSizer:
         """The expected processing time per item in a worker, or 0 if it is unknown."""
         return self._work_s.value
 
+    def is_growing(self) -> bool:
+        """Return whether ``GROWTH`` still limits batches to much less than the items allow."""
+        # The first items seem slower than they are, because they include the batch's fixed cost.
+        return self.size(BATCH_S_MAX * GROWTH / 2) == self._items_max
+
     def size(self, batch_s: float) -> int:
         """Return the number of items in a batch that takes about ``batch_s`` seconds."""
         # Include the reading time. With a slow input, the first item would otherwise wait a long

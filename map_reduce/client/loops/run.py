@@ -108,7 +108,7 @@ class LoopRun:
         self.id = os.urandom(ID_BYTES).hex()
         self.items_added = 0
         self.last_state: PastJob | None = None
-        self._session = session
+        self.session = session
         self._job = job
         self._batches_added = 0
         self._bytes_added = 0
@@ -156,7 +156,7 @@ class LoopRun:
     @property
     def is_inline(self) -> bool:
         """Whether the run is in inline mode, where calls execute inside :meth:`receive`."""
-        return self._session.inline is not None
+        return self.session.inline is not None
 
     @property
     def progress(self) -> Progress:
@@ -271,7 +271,7 @@ class LoopRun:
         avoided = frozenset(member for shared in common for member in shared.avoided)
         batches = []
         for shared in common:
-            if shared.give is None and not self._session.is_embedded:
+            if shared.give is None and not self.session.is_embedded:
                 self._share_large_data(shared, is_code=shared is needs.code)
             self._data.setdefault(shared.name, shared)
         for chunk, digest in zip(chunks, digests, strict=True):
@@ -295,7 +295,7 @@ class LoopRun:
         is_new_argument = self._batches_added and not is_code and shared.name not in self._data
         kept_bytes_min = NEW_ARGUMENT_BYTES_MIN if is_new_argument else LARGE_BYTES_MIN
         if len(shared.data) >= kept_bytes_min:
-            shared.give = self._session.uploads.make_upload_callback(
+            shared.give = self.session.uploads.make_upload_callback(
                 shared.data, are_functions=is_code
             )
 
@@ -308,7 +308,7 @@ class LoopRun:
             MapReduceError: as for :meth:`JobHandle.result`, once the outcomes before the bad item
                 have been returned.
         """
-        self._session.check_usable()
+        self.session.check_usable()
         if self.latest.failure is not None:
             raise self.fail(self.latest.failure)
         if self._error is not None:
@@ -335,7 +335,7 @@ class LoopRun:
         starts one attempt at a time, so no call is made before its result is needed.
         """
         updates = self._driver.updates
-        if (pool := self._session.inline) is None:
+        if (pool := self.session.inline) is None:
             return updates.get(timeout=timeout_s)
         with pool.subscribe(self.id, self.wake):
             pool.run_next(self.id, unless=lambda: self.has_outcomes)
@@ -375,11 +375,11 @@ class LoopRun:
         # Drop the callback, so that its owner and the loop's input can be freed immediately.
         self.watch(lambda: None)
         self._driver.close()
-        if self._session.inline is not None:
-            self._session.inline.clean_up(self.id)
+        if self.session.inline is not None:
+            self.session.inline.clean_up(self.id)
 
     def _end(self, phase: str, failure: Failure | None) -> PastJob | None:
-        if self._driver.is_closing or not self._session.is_open:
+        if self._driver.is_closing or not self.session.is_open:
             return None
         self._driver.close(phase, failure)
         state = self._driver.last_state.get()

@@ -21,6 +21,7 @@ class Run:
 
     def __init__(self, is_inline=False, item_bytes=1, **latest):
         self.latest = RunUpdate(**latest)
+        self.session = Mock(uses_engine=False)
         self.is_inline = is_inline
         self.item_bytes = item_bytes
         self.items = []
@@ -60,6 +61,18 @@ def test_half_of_the_queue_is_filled_until_the_first_result():
                 feeder.feed()
             assert run.batches_in_flight == expected
             feeder.record_outcomes(make_outcomes(1))
+
+
+@pytest.mark.parametrize(("item_s", "later"), [(1e-6, 4), (1.0, 64)])
+def test_engine_queue_is_filled_only_after_batches_stop_growing(item_s, later):
+    run = Run(batches_wanted=64)
+    run.session = Mock(uses_engine=True, capacity=lambda: (2, {}))
+    feeder = BatchFeeder(make_input(range(999)), run, None)
+    for expected in (4, later):
+        while feeder.can_feed():
+            feeder.feed()
+        assert run.batches_in_flight == expected
+        feeder.record_outcomes(make_outcomes(1, item_s))
 
 
 def test_batch_size_follows_elapsed_time_round_trip_and_remaining_items(clock):
