@@ -1,6 +1,6 @@
 """Runs batches of engine calls as Spark jobs, and stores their output in cached RDDs.
 
-    calls ──▶ function ──▶ (number, error, reply, kept)  cached in memory and on disk
+    calls ──▶ function ──▶ (number, error, reply, kept)  cached on disk
                                              │
     calls with slices: slice ◀───────────────┘
                           └─▶ partitionBy(number of the call) ──▶ function ──▶ as above
@@ -63,6 +63,9 @@ class SparkEngine:
     """
 
     slots_per_process = 1
+
+    batch_pause_s = 0.05
+    """Time that the pool waits for further calls. A second Spark job would cost much more."""
 
     def __init__(self, context: Any, *, owned: bool = False) -> None:
         self.context = context
@@ -228,9 +231,10 @@ class SparkBatch:
             self.futures = []
 
     def _cache(self, rows: Any) -> Any:
+        """Persist the rows on disk. In the heap, they would leave too little space for tasks."""
         if not self._calls[0].is_replicated or self._engine.context._jsc.sc().isLocal():
-            return rows.persist(StorageLevel.MEMORY_AND_DISK)
-        rows.persist(StorageLevel.MEMORY_AND_DISK_2).localCheckpoint()
+            return rows.persist(StorageLevel.DISK_ONLY)
+        rows.persist(StorageLevel.DISK_ONLY_2).localCheckpoint()
         return rows
 
     def _fetch(self, rows: Any, number: int, reply: SparkReply) -> bytes:
@@ -263,16 +267,21 @@ class SparkBatch:
             for position, ((cached, number), first, last) in enumerate(call.slices):
                 ranges = wanted.setdefault(cached, {}).setdefault(number, [])
                 ranges.append(SparkSlice(reader, position, first, last))
-        call_rdd = context.parallelize(numbered, len(numbered))
         if not wanted and not overflow:
-            return call_rdd.map(_call)
+            return context.parallelize(numbered, len(calls)).map(_call)
         chunks = [
             cached.rows.flatMap(partial(_read_slices, spans)) for cached, spans in wanted.items()
         ]
         if overflow:
             chunks.append(context.parallelize(overflow, len(overflow)))
-        sent = context.union([call_rdd.map(_as_shuffle_record), *chunks])
-        return sent.partitionBy(len(calls), int).mapPartitions(_call_with_chunks)
+        # Spark tasks are costly, so a single task shuffles all calls if they fit into it.
+        is_small = sum(len(call.argument) for call in calls) <= step
+        records = [(number, (-1, call)) for number, call in numbered]
+        chunks.append(context.parallelize(records, 1 if is_small else len(calls)))
+        # A union of equally partitioned RDDs merges their partitions. A union before the shuffle
+        # would pass all data through a second Python process.
+        sent = context.union([chunk.partitionBy(len(calls), int) for chunk in chunks])
+        return sent.mapPartitions(_call_with_chunks)
 
     def cancel(self) -> None:
         """Cancel the Spark job if none of its calls is needed any more."""
@@ -329,11 +338,6 @@ def _read_slices(
     """Yield the slices of a row's stored output that later calls read, keyed by reader."""
     for reader, position, first, last in wanted.get(row[0], ()):
         yield reader, (position, row[3][first:last])
-
-
-def _as_shuffle_record(call: tuple[int, SparkCall]) -> tuple[int, tuple[int, SparkCall]]:
-    """Wrap a call as a shuffle record at position -1, which precedes the call's input."""
-    return call[0], (-1, call[1])
 
 
 def _call_with_chunks(sent: Iterable[tuple[int, tuple[int, Any]]]) -> Iterator[Row]:

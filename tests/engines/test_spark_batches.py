@@ -1,0 +1,37 @@
+"""The Spark tasks and the heap that a batch of engine calls needs."""
+
+import pytest
+from changing_engines import WAIT_S, spark_session
+from waiting import eventually
+
+from map_reduce.engines import EngineCall, Slice, host
+from map_reduce.engines.connect import resolve_engine
+
+
+@pytest.mark.engines
+@pytest.mark.timeout(600)
+def test_spark_shuffles_small_calls_in_one_task_and_stores_output_on_disk():
+    def join(argument, inputs):
+        return b"".join([argument, *inputs]), b""
+
+    with spark_session("local-cluster[2,1,512]", {"spark.rpc.message.maxSize": "1"}) as session:
+        context = session.sparkContext
+        engine = resolve_engine(session)
+        stored = [
+            engine.submit([EngineCall(host.keep, data)])[0].result(WAIT_S).kept
+            for data in (b"abc", b"xyz")
+        ]
+        slices = [tuple(Slice(kept, n, n + 1) for kept in stored) for n in range(3)]
+        # Together, the large arguments exceed Spark's limit for one task.
+        for argument in (b"small", bytes(400_000)):
+            futures = engine.submit([EngineCall(join, argument, each) for each in slices])
+            expected = [argument + data for data in (b"ax", b"by", b"cz")]
+            assert [future.result(WAIT_S).told for future in futures] == expected
+
+        tracker = context.statusTracker()
+        eventually(lambda: not tracker.getActiveJobsIds())
+        [job] = tracker.getJobIdsForGroup("map-reduce-2")
+        stages = map(tracker.getStageInfo, tracker.getJobInfo(job).stageIds)
+        assert sorted(stage.numTasks for stage in stages) == [1, 1, 1, 3]
+        assert {info.memSize() for info in context._jsc.sc().getRDDStorageInfo()} == {0}
+        engine.close()
