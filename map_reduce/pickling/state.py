@@ -195,7 +195,9 @@ class InstalledGlobals:
     def find(self, value: Any) -> tuple[str, str] | None:
         """Return an object's (module, name) in the earliest installed module that has it."""
         for module_name, name in self._find_variables(id(value)).items():
-            if not ownership.is_user_module(self._modules.get(module_name)):
+            # The module can have been unloaded since it was indexed.
+            module = self._modules.get(module_name)
+            if module is not None and not ownership.is_user_module(module):
                 return module_name, name
         return None
 

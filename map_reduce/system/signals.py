@@ -107,6 +107,7 @@ class Condition(threading.Condition):
 
     acquire: Any = property(attrgetter("_lock.acquire"))
     release: Any = property(attrgetter("_lock.release"))
+    locked: Any = property(attrgetter("_lock.locked"))
     _is_owned = property(attrgetter("_lock._is_owned"))
 
     def __enter__(self: Any) -> bool:

@@ -92,7 +92,6 @@ def import_path() -> list[str]:
 
 
 @functools.lru_cache(maxsize=1024)
-@functools.lru_cache(maxsize=1024)
 def looks_secret(name: str) -> bool:
     """Return whether a variable's name suggests a secret that cluster workers must not get."""
     name = name.upper()

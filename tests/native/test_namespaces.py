@@ -40,3 +40,12 @@ def test_installed_globals_equal_those_of_the_fallback(
     assert found == [*map(state.InstalledGlobals(modules).find, values)]
     assert all(found[: len(data)])
     assert not any(found[len(data) :])
+
+
+def test_global_of_unloaded_user_module_is_not_installed() -> None:
+    own = types.ModuleType("own")
+    vars(own).update(private=[])
+    modules = {"own": own}
+    installed = state.InstalledGlobals(modules)
+    del modules["own"]
+    assert installed.find(own.private) is None

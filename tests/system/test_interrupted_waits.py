@@ -30,3 +30,8 @@ def test_cache_keys_equal_those_of_the_standard_classes():
     standard[1].set()
     own[1].set()
     assert ValueDigester().digest(own) == ValueDigester().digest(standard)
+
+
+def test_condition_has_all_attributes_of_the_standard_class():
+    condition = signals.Condition()
+    assert [name for name in dir(threading.Condition()) if not hasattr(condition, name)] == []
