@@ -12,17 +12,17 @@ from typing import Any
 from map_reduce._version import PYTHON, VERSION
 from map_reduce.engines import SPARK_CONNECT, Engine, EngineCall, ExecutorEngine, host
 from map_reduce.engines.pool import EnginePool
+from map_reduce.engines.size import await_reply
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError, with_article
 from map_reduce.messages.base import msgpack_decoder
 from map_reduce.messages.identifiers import Address
+from map_reduce.scheduling.jobs.partitioning import REDUCE_TASK_BYTES_MAX
 from map_reduce.server.configs import ClusterConfig, NodeConfig
 from map_reduce.server.worker_pool import NodeWorkers, RemoteWorkers
 from map_reduce.session.cluster import Session
 from map_reduce.session.embedded import embed_with_workers
+from map_reduce.util.plurals import format_count
 from map_reduce.util.scratch import ScratchFolder
-
-VERSION_CHECK_S_MAX = 120.0
-"""Timeout for the version check. It is long because the engine may have to start workers."""
 
 FIRST_WORKER_S_MAX = 600.0
 """Time limit for waiting for an engine's first worker, whose machine may have to start."""
@@ -117,7 +117,12 @@ def open_engine(target: Any) -> tuple[Session, str]:
     with ExitStack() as undo:
         undo.callback(engine.close)
         worker = _query_worker_versions(engine)
-        _check_versions(worker)
+        if (worker.version, worker.python) != (VERSION, PYTHON):
+            raise ConfigError(
+                f"the engine's workers run map-reduce {worker.version} and Python "
+                f"{worker.python}, but this process runs {VERSION} and {PYTHON}; {INSTALL_HINT}"
+            )
+        task_bytes_max = min(getattr(engine, "task_bytes_max", 0), REDUCE_TASK_BYTES_MAX)
         cluster = ClusterConfig.from_environment()
         config = NodeConfig.from_environment()
         scratch = ScratchFolder()
@@ -125,12 +130,17 @@ def open_engine(target: Any) -> tuple[Session, str]:
         pool = EnginePool(engine, hash_seed=cluster.hash_seed, scratch=scratch.folder("workers"))
         # From here on, the pool and its node are responsible for closing the engine and the folder.
         undo.pop_all()
-    remote = RemoteWorkers(lambda: pool.size.slots, pool.sees, pool.watch_size, pool.has)
+    remote = RemoteWorkers(
+        lambda: pool.size.slots, pool.sees, pool.watch_size, pool.has, task_bytes_max
+    )
     workers = NodeWorkers(scratch, pool, remote)
     where = target if isinstance(target, str) else type(engine).__name__
     config = dataclasses.replace(config, slots=min(pool.slots, host.SLOTS_MAX))
     session = embed_with_workers(workers, cluster, config)
-    slots = f"{pool.size.slots} slot{'' if pool.size.slots == 1 else 's'}"
+    session.task_bytes_max = task_bytes_max
+    # This request starts the full node, which follows the engine's size. A loop would not start it.
+    session.members()
+    slots = format_count(pool.size.slots, "slot")
     if 0 < worker.slots_max < pool.size.slots_per_process:
         slots += f", of which MR_SLOTS lets each process use {worker.slots_max}"
     return session, f"using {where}, {slots}"
@@ -144,8 +154,7 @@ def _query_worker_versions(engine: Engine) -> host.WorkerVersions:
             _log.warning("the engine has no workers; waiting %d s for one", FIRST_WORKER_S_MAX)
             wait([future], FIRST_WORKER_S_MAX)
         if future.done() or engine.slots:
-            reply = future.result(VERSION_CHECK_S_MAX).told
-            return msgpack_decoder(host.WorkerVersions).decode(reply)
+            return msgpack_decoder(host.WorkerVersions).decode(await_reply(future))
         future.cancel()
     except Exception as error:  # engines can raise anything
         raise ClusterError(
@@ -155,12 +164,3 @@ def _query_worker_versions(engine: Engine) -> host.WorkerVersions:
         f"the engine has had no workers for {FIRST_WORKER_S_MAX:.0f} s; start one, or let the "
         "cluster autoscale"
     )
-
-
-def _check_versions(worker: host.WorkerVersions) -> None:
-    """Check that a worker runs the same versions as this process."""
-    if (worker.version, worker.python) != (VERSION, PYTHON):
-        raise ConfigError(
-            f"the engine's workers run map-reduce {worker.version} and Python {worker.python}, "
-            f"but this process runs {VERSION} and {PYTHON}; {INSTALL_HINT}"
-        )

@@ -22,7 +22,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
@@ -196,6 +196,9 @@ class AttemptHost:
                 )
             )
             try:
+                # Ray cancels a call with an interrupt, which cannot wake a blocked thread.
+                while not future.done():
+                    wait([future], HOLD_S)
                 outcome, produced = future.result()
             except BaseException:  # The attempt was cancelled by stop() or by the engine.
                 workers.pool.stop(*msgspec.structs.astuple(order.attempt))

@@ -8,28 +8,45 @@ task.
 Replicated output is not stored as a task result, because Dask would recompute it. It is stored like
 scattered data, with a separate key for each copy, since Dask deletes extra replicas of a key. A
 worker fetches its copy in its event loop, so the copy does not wait for the worker's running tasks.
+
+Dask can only load a spilled result as a whole. So the first request for a slice of a spilled result
+copies the result to a plain file, in which later requests can seek.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import pickle
 import random
+import threading
 import uuid
 import zlib
 from collections.abc import Sequence
 from concurrent.futures import CancelledError, Future
+from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import distributed
 from distributed.comm.addressing import get_address_host
 from distributed.utils import sync
+from distributed.worker import get_data_from_worker
 
 from map_reduce.engines import EngineCall, EngineFunction, Returned
+from map_reduce.engines.dask_cluster import DaskCluster
 from map_reduce.errors import BlockMissingError, ClusterError, ConfigError, NoNodeError
+from map_reduce.system.files import discard_file
 
 SCATTERED_BYTES_MIN = 1 << 20
 """Minimum size of an argument that is sent directly to a worker, bypassing the scheduler."""
+
+MEMORY_PER_TASK_BYTE = 32
+"""Ratio of a thread's memory to a task's input.
+
+Stored results can fill 70 % of a worker's memory. The rest must hold several copies of the input
+and output of each running task and transfer.
+"""
 
 COPY_S_MAX = 600.0
 
@@ -59,7 +76,7 @@ class DaskOutputRef(NamedTuple):
         return tuple(future.key for future in self.futures)
 
 
-class DaskEngine:
+class DaskEngine(DaskCluster):
     """An ``Engine`` for the cluster of a ``distributed.Client``.
 
     Args:
@@ -67,20 +84,28 @@ class DaskEngine:
     """
 
     def __init__(self, client: Any, *, owned: bool = False) -> None:
-        self._client = client
+        super().__init__(client)
         self._owned = owned
+        self._receiving: dict[str, threading.Lock] = {}
 
     @property
     def slots(self) -> int:
-        return sum(self._client.nthreads().values())
+        return sum(self.survey().values())
 
     @property
     def slots_per_process(self) -> int:
-        return max(self._client.nthreads().values(), default=1)
+        return max(self._usable.values(), default=1)
 
     @property
     def workers(self) -> frozenset[str]:
-        return frozenset(self._client.nthreads())
+        return frozenset(self.survey())
+
+    @property
+    def task_bytes_max(self) -> int:
+        """Target maximum input size of a task, or 0 if the workers have no memory limit."""
+        workers = self.client.scheduler_info()["workers"].values()
+        memory = (each["memory_limit"] // each["nthreads"] for each in workers)
+        return min(memory, default=0) // MEMORY_PER_TASK_BYTE
 
     @classmethod
     def at(cls, where: Any) -> DaskEngine:
@@ -118,10 +143,13 @@ class DaskEngine:
         plan = pickle.dumps((ranges, [*needed]))
         argument = self._send(call.argument)
         try:
-            results = self._client.submit(
-                _call, call.function, argument, plan, *needed.values(), pure=False
+            results = self.evaluate(
+                "map_reduce",
+                "__import__('pickle').loads(function)(*inputs)",
+                function=pickle.dumps(partial(_call, call.function)),
+                inputs=[argument, plan, *needed.values()],
             )
-            return DaskFuture(self._client, call, results)
+            return DaskFuture(self, call, results)
         except CancelledError as error:
             # A dependency is lost. Fail only this call, not the others in the batch.
             failed: Future[Returned] = Future()
@@ -132,14 +160,14 @@ class DaskEngine:
         """Scatter a large argument and return its future. Return other arguments unchanged."""
         if len(argument) >= SCATTERED_BYTES_MIN and self.slots:
             try:
-                return self._client.scatter(argument, hash=False)
+                return self.client.scatter(argument, hash=False)
             except (OSError, distributed.TimeoutError) as error:
                 _log.info("no worker took an argument, so it goes to the scheduler: %s", error)
         return argument
 
     def replicate(self, kept: DaskOutputRef) -> DaskOutputRef:
         """Copy the data to a second worker, preferably on another machine. See ``Engine``."""
-        holders = self._client.sync(self._client.scheduler.who_has, keys=kept.keys)
+        holders = self.client.sync(self.client.scheduler.who_has, keys=kept.keys)
         copies = {holders[each.key][0]: each for each in kept.futures if holders.get(each.key)}
         if not copies:
             raise BlockMissingError("no Dask worker has the data")
@@ -149,38 +177,40 @@ class DaskEngine:
         if len(copies) == 1 and (others := [*self.workers - {holder}]):
             apart = [each for each in others if get_address_host(each) != get_address_host(holder)]
             other = random.choice(apart or others)
-            copies[other] = self._copy(DaskOutputRef((copies[holder],), kept.size_bytes), other)
+            # A new worker gets copies of many parts, which together can exceed its memory.
+            with self._receiving.setdefault(other, threading.Lock()):
+                copies[other] = self._copy(DaskOutputRef((copies[holder],), kept.size_bytes), other)
         return DaskOutputRef((*copies.values(),), kept.size_bytes, True)
 
     def _copy(self, kept: DaskOutputRef, worker: str) -> Any:
         """Copy data to a worker. Dask deletes the copy once the returned future is released."""
-        future: Any = distributed.Future(f"map-reduce-part-{uuid.uuid4().hex}", self._client)
-        whole = kept.keys, 0, kept.size_bytes
-        self._client.run(
+        future: Any = distributed.Future(f"map-reduce-part-{uuid.uuid4().hex}", self.client)
+        self.client.run(
             _store_copy,
-            whole,
+            (kept.keys, 0, kept.size_bytes),
             kept.checksum,
             future.key,
-            self._client.id,
+            self.client.id,
             workers=[worker],
             callback_timeout=COPY_S_MAX,
         )
         return future
 
     def close(self) -> None:
+        self._placeholders = []
         if self._owned:
-            self._client.close()
+            self.client.close()
 
 
 class DaskFuture(Future[Returned]):
     """The future of a call on Dask. ``results`` is Dask's future of the (reply, output) pair."""
 
-    def __init__(self, client: Any, call: EngineCall, results: Any) -> None:
+    def __init__(self, cluster: DaskCluster, call: EngineCall, results: Any) -> None:
         super().__init__()
-        self._client = client
+        self._cluster = cluster
         self._call = call
         self._results = results
-        self._reply = client.submit(_summarize, results, pure=False)
+        self._reply = cluster.evaluate("map_reduce_reply", "pair[0], len(pair[1])", pair=results)
         self._reply.add_done_callback(self._on_reply)
 
     def _on_reply(self, reply: Any) -> None:
@@ -189,6 +219,9 @@ class DaskFuture(Future[Returned]):
         if not self.set_running_or_notify_cancel():
             return
         try:
+            if reply.status == "error":
+                # The call may have run on a new worker without map-reduce, which retries must skip.
+                self._cluster.survey()
             data, size_bytes = reply.result()
             checksum = zlib.crc32(data) if self._call.is_replicated else None
             self.set_result(
@@ -204,13 +237,9 @@ class DaskFuture(Future[Returned]):
         """Cancel the call and stop its attempt, since Dask would let a running task continue."""
         cancelled = super().cancel()
         if cancelled:
-            self._client.cancel([self._reply, self._results])
-            self._client.run(self._call.stop, on_error="ignore")
+            self._cluster.client.cancel([self._reply, self._results])
+            self._cluster.client.run(self._call.stop, on_error="ignore")
         return cancelled
-
-
-def _summarize(results: Results) -> tuple[bytes, int]:
-    return results[0], len(results[1])
 
 
 def _call(function: EngineFunction, argument: bytes, plan: bytes, *needed: Results) -> Results:
@@ -233,23 +262,59 @@ async def _fetch(worker: Any, ranges: Sequence[ResultRange]) -> dict[ResultRange
         address = worker.address if worker.address in addresses else random.choice(addresses)
         wanted.setdefault(address, []).append(span)
     local = wanted.pop(worker.address, [])
-    chunks = dict(zip(local, _read_ranges(local, worker), strict=True))
+    chunks = dict(zip(local, await _read_ranges(local, worker), strict=True))
     for address, remote in wanted.items():
         # Make the same request as Client.run, which would route the data through the scheduler.
-        response = await worker.rpc(address).run(
-            function=pickle.dumps(_read_ranges),
-            args=pickle.dumps((remote,)),
-            kwargs=pickle.dumps({}),
-        )
+        try:
+            response = await worker.rpc(address).run(
+                function=pickle.dumps(_read_ranges),
+                args=pickle.dumps((remote,)),
+                kwargs=pickle.dumps({}),
+            )
+        except ImportError:
+            # Dask has moved the results to a worker without map-reduce, which cannot slice them.
+            for keys, first, last in remote:
+                response = await get_data_from_worker(worker.rpc, keys, address)
+                _, (_, output) = response["data"].popitem()
+                chunks[keys, first, last] = output[first:last]
+            continue
         if response["status"] != "OK":
             raise ClusterError(f"{address} no longer has the output of an earlier task")
         chunks.update(zip(remote, response["result"], strict=True))
     return chunks
 
 
-def _read_ranges(ranges: Sequence[ResultRange], dask_worker: Any) -> list[bytes]:
-    data = dask_worker.data
-    return [data[max(keys, key=data.__contains__)][1][first:last] for keys, first, last in ranges]
+async def _read_ranges(ranges: Sequence[ResultRange], dask_worker: Any) -> list[bytes]:
+    # Yield after each range, so that the worker can send heartbeats and manage its memory.
+    return [await asyncio.sleep(0, _read_range(dask_worker, *span)) for span in ranges]
+
+
+def _read_range(worker: Any, keys: Sequence[str], first: int, last: int) -> bytes:
+    """Read a byte range of a result that this worker holds. Runs in the worker's event loop."""
+    key = max(keys, key=worker.data.__contains__)
+    path = Path(worker.local_directory, key)
+    if path.exists():
+        with path.open("rb") as file:
+            file.seek(first)
+            return file.read(last - first)
+    is_spilled = key in getattr(worker.data, "disk", ())
+    # Reading through ``worker.data`` would move a spilled result to memory, and spill another one.
+    output: bytes = (worker.data.disk if is_spilled else worker.data)[key][1]
+    if is_spilled and last - first < len(output):
+        worker.loop.add_callback(_delete_when_released, worker, path)
+        try:
+            path.write_bytes(output)
+        except OSError:
+            # The disk is full, so later requests must load the whole result again.
+            discard_file(path)
+    return output[first:last]
+
+
+async def _delete_when_released(worker: Any, path: Path) -> None:
+    """Delete a result's file once Dask has dropped the result, even if the script was killed."""
+    while path.name in worker.data:
+        await asyncio.sleep(1)
+    discard_file(path)
 
 
 async def _store_copy(

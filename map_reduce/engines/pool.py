@@ -36,7 +36,7 @@ import msgspec
 from msgspec.structs import replace
 
 from map_reduce.engines import Engine, EngineCall, Returned, Slice, host, input_cache
-from map_reduce.engines.size import EngineSize
+from map_reduce.engines.size import EngineSize, await_reply
 from map_reduce.engines.stage_parts import (
     PartCopier,
     StagePart,
@@ -81,7 +81,7 @@ MISSES_MAX = 2
 """Number of cache misses after which an attempt is sent with all of its files."""
 
 JOIN_WAIT_S = 10.0
-CHECK_FILES_S_MAX = 60.0
+STALL_WARNING_S = 20.0
 _log = logging.getLogger(__name__)
 
 
@@ -104,7 +104,7 @@ class EnginePool:
     """
 
     def __init__(self, engine: Engine, *, hash_seed: int, scratch: Path) -> None:
-        self.size = EngineSize(engine)
+        self.size = EngineSize(engine, self.busy)
         self.slots = self.size.at_once
         self._engine = engine
         self._sites = SiteRegistry(engine)
@@ -162,14 +162,9 @@ class EnginePool:
     def stop(self, job_id: str, *further: str | int) -> None:
         """Cancel the matching attempts. If only a job id is given, also release the job's data."""
         with self._lock:
-            stopped = {
-                task: future
-                for task, future in self._tasks.items()
-                if matches(task.order.attempt, job_id, *further)
-            }
-            for task, future in stopped.items():
+            for task in [t for t in self._tasks if matches(t.order.attempt, job_id, *further)]:
                 task.stopped = True
-                del self._tasks[task]
+                future = self._tasks.pop(task)
                 if future is not None:
                     self._events.put(partial(_cancel, task, future))
         if not further:
@@ -203,12 +198,11 @@ class EnginePool:
             RuntimeError: the engine or a callback has blocked the pool's thread for 10 s.
         """
         with self._lock:
-            was_open = not self._closed
+            if self._closed:
+                return
             self._closed = True
             submitted = {task: future for task, future in self._tasks.items() if future is not None}
             self._tasks.clear()
-        if not was_open:
-            return
         self.size.close()
         for task, future in submitted.items():
             self._events.put(partial(_cancel, task, future))
@@ -234,7 +228,7 @@ class EnginePool:
         try:
             checks = self._engine.submit([call] * min(max(1, self.size.slots), 16))
             decode = msgpack_decoder(FilesSeen).decode
-            replies = [decode(check.result(CHECK_FILES_S_MAX).told) for check in checks]
+            replies = [decode(await_reply(check)) for check in checks]
             # The worker that sees the least decides.
             return min(replies, key=msgspec.structs.astuple)
         except Exception as error:  # noqa: BLE001  an engine can raise anything
@@ -244,10 +238,17 @@ class EnginePool:
     def _run(self) -> None:
         pause_s = getattr(self._engine, "batch_pause_s", BATCH_PAUSE_S)
         since_s = 0.0
+        stall_s: float | None = STALL_WARNING_S
         while True:
             try:
-                event = self._events.get(timeout=pause_s if self._batch else None)
+                event = self._events.get(timeout=pause_s if self._batch else stall_s)
             except Empty:
+                if self._tasks and not self._batch:
+                    _log.warning(
+                        "waiting for the engine: all slots are busy, or the tasks are slow"
+                    )
+                    # Warn only once, because slow tasks can be normal.
+                    stall_s = None
                 self._send_batch()
                 continue
             if event is None:
@@ -311,15 +312,13 @@ class EnginePool:
             if wanted:
                 self._tasks[task] = future
         if wanted:
-            future.add_done_callback(partial(self._queue_finished_call, task, call, is_search))
+            self._when_done(future, self._on_call_finished, task, call, is_search)
         else:
             _cancel(task, future)
 
-    def _queue_finished_call(
-        self, task: Assignment, call: EngineCall, is_search: bool, future: Future[Returned]
-    ) -> None:
-        """Queue a finished call for the pool's thread. Runs in one of the engine's threads."""
-        self._events.put(partial(self._on_call_finished, task, call, is_search, future))
+    def _when_done(self, future: Future[Any], handler: Callable[..., None], *args: Any) -> None:
+        """Call ``handler(*args, future)`` in the pool's thread once the future is done."""
+        future.add_done_callback(lambda done: self._events.put(partial(handler, *args, done)))
 
     def _build_call(self, task: Assignment) -> EngineCall:
         """Build the engine call for a task. Raise UploadNeeded if shared input is missing."""
@@ -408,11 +407,7 @@ class EnginePool:
         except Exception as error:  # noqa: BLE001  an engine can raise anything
             self._upload_failed(needed.name, error)
             return
-
-        def on_uploaded(future: Future[Returned]) -> None:
-            self._events.put(partial(self._upload_done, needed.name, len(data), future))
-
-        future.add_done_callback(on_uploaded)
+        self._when_done(future, self._upload_done, needed.name, len(data))
 
     def _upload_done(self, name: str, size_bytes: int, future: Future[Returned]) -> None:
         try:
@@ -479,8 +474,7 @@ class EnginePool:
             name, each = suspects[-1]
             assert each.probe is not None
             if not each.probe.done():
-                resume = partial(self._await_probes, task, suspects)
-                each.probe.add_done_callback(partial(self._queue_event, resume))
+                self._when_done(each.probe, lambda _: self._await_probes(task, suspects))
                 return
             error = CancelledError() if each.probe.cancelled() else each.probe.exception()
             if isinstance(each, StagePart):
@@ -493,9 +487,6 @@ class EnginePool:
                 del self._kept[name]
             suspects.pop()
         self._batch.append(task)
-
-    def _queue_event(self, event: Callable[[], None], future: Future[Any]) -> None:
-        self._events.put(event)
 
     def _on_call_finished(
         self, task: Assignment, call: EngineCall, is_search: bool, future: Future[Returned]
@@ -524,10 +515,7 @@ class EnginePool:
         if hosted.part_bytes:
             name = names.result(task.order.attempt)
             self._kept[name] = part = StagePart(returned.kept, hosted.part_bytes, hosted.checksums)
-            secured = partial(self._on_replicated, task, hosted, name)
-            self._copier.replicate(part).add_done_callback(
-                lambda done: self._events.put(partial(secured, done))
-            )
+            self._when_done(self._copier.replicate(part), self._on_replicated, task, hosted, name)
             return
         if isinstance(outcome, MapOutput) and outcome.kept is None:
             name = names.map_output(task.order.attempt)
@@ -564,6 +552,8 @@ class EnginePool:
 
     def _report_engine_error(self, task: Assignment, error: BaseException) -> None:
         reason = str(error) or "it was cancelled or lost"
+        if "No module named 'map_reduce" in reason:
+            reason += "; install map-reduce on all of the engine's workers"
         attempt = task.order.display_attempt_id
         message = f"the engine could not run {attempt}: {type(error).__name__}: {reason}"
         self._report(task, Failed(Failure(ClusterError.__name__, message), retry=True), None)

@@ -5,15 +5,27 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable
+from concurrent.futures import Future, wait
 
-from map_reduce.engines import Engine
+from map_reduce.engines import Engine, Returned
 
 POLL_S = 1.0
+BUSY_WARNING_S = 10.0
 _log = logging.getLogger(__name__)
+
+
+def await_reply(future: Future[Returned]) -> bytes:
+    """Return the reply of a short call. Wait for as long as other work occupies the engine."""
+    if not wait([future], BUSY_WARNING_S).done:
+        _log.warning("all slots are busy or still starting; waiting for a free slot on the engine")
+    return future.result().told
 
 
 class EngineSize:
     """The most recently measured capacity of an engine. Reading it never blocks.
+
+    Args:
+        count_calls: returns the number of unfinished calls, which an adaptive Dask cluster needs.
 
     Attributes:
         slots: the number of calls that the engine can run concurrently.
@@ -23,7 +35,8 @@ class EngineSize:
         workers: the names of the workers, if the engine reports them.
     """
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, count_calls: Callable[[], int]) -> None:
+        self._count_calls = count_calls
         self._engine = engine
         self._closed = threading.Event()
         self.slots, self.at_once, self.slots_per_process, self.workers = self._measure()
@@ -48,6 +61,8 @@ class EngineSize:
         while not self._closed.wait(POLL_S):
             try:
                 size = self._measure()
+                if hasattr(self._engine, "follow_backlog"):
+                    self._engine.follow_backlog(self._count_calls())
             except Exception as error:  # noqa: BLE001  if the engine is gone, its calls fail too
                 _log.info("the engine did not report its size: %s", error)
                 continue

@@ -207,6 +207,8 @@ class Session:
         """The claims on this script's unfinished cached jobs, by job id."""
         self.loop_capacities: dict[Member, LoopCapacity] = {}
         """The slot and GPU counts that each node reported most recently."""
+        self.task_bytes_max = 0
+        """The target maximum input size of a task, if an engine's memory limits it."""
         self._lock = threading.Lock()
         self._unread: list[tuple[Posted, Callable[[], object]]] = []
         self._closers.callback(self.flush)

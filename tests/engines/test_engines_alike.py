@@ -6,6 +6,7 @@ import itertools
 import json
 import os
 
+import psutil
 import pytest
 from engines_here import ENGINES, REAL
 from expected_warnings import may_skip_records, warns_of_skipped
@@ -157,16 +158,18 @@ def test_timeout_and_memory_limit_are_enforced(engine):
         job.result(WAIT_S)
 
 
-def test_cancel_stops_running_tasks(engine, tmp_path):
+def test_cancel_stops_running_tasks(engine, tmp_path, request):
     def wait_for_ever(number, item):
-        (tmp_path / "runs").touch()
+        (tmp_path / str(os.getpid())).touch()
         hang()
 
     job = engine.startup(range(2), wait_for_ever, add)
-    eventually((tmp_path / "runs").exists)
+    eventually(lambda: os.listdir(tmp_path))
     job.cancel()
     with pytest.raises(JobCancelledError):
         job.result(WAIT_S)
+    if "spark" not in request.node.name:
+        eventually(lambda: not any(psutil.pid_exists(int(pid)) for pid in os.listdir(tmp_path)))
     assert engine.startup(range(64), lambda n, x: [(x % 3, 1)], add).result(WAIT_S) == {
         0: 22,
         1: 21,

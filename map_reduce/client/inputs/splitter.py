@@ -338,7 +338,9 @@ class InputSplitter:
         else:
             from map_reduce.client.inputs.files import text_splits
 
-            cuts = text_splits.FileSplitPlanner(files, self._slots, self._file_bytes)
+            cuts = text_splits.FileSplitPlanner(
+                files, self._slots, self._file_bytes, self._session.task_bytes_max
+            )
             contents = ()
             readers = self._find_readers(cuts.stamps, cuts.parts())
             if readers.nodes and (readers.are_all or self._hides_splits):

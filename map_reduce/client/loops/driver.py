@@ -249,6 +249,9 @@ class LoopDriver:
         self.progress = describe_progress(self._identity, scheduler, "map", scheduler.failures)
         for link in self._links.values():
             link.drop_unused_data()
+            if self._session.uses_engine:
+                # An engine's workers can join and leave during the loop.
+                self._on_capacity(link, LoopCapacity(self._session.count_slots(), 0))
         if len(self._members) > self._links_max and len(scheduler.attempts) >= scheduler.slots:
             self._links_max *= 2
             self._open_links()

@@ -110,12 +110,12 @@ def check_partition_count(splits: int, partitions: int) -> None:
         raise ProtocolError(f"no job has {partitions} partitions for each of {splits} splits")
 
 
-def reduce_tasks_max(total_bytes: int, slots: int, maps: int = 1) -> int:
+def reduce_tasks_max(total_bytes: int, slots: int, maps: int = 1, task_bytes_max: int = 0) -> int:
     """Return the maximum useful number of reduce tasks for the output of ``maps`` map tasks."""
     long_bytes = max(LONG_REDUCE_TASK_BYTES, maps * LONG_BYTES_PER_MAP)
     long_tasks = total_bytes // long_bytes // max(1, slots)
     per_slot = max(REDUCE_TASKS_PER_SLOT, min(long_tasks, LONG_REDUCE_TASKS_PER_SLOT))
-    wanted = max(per_slot * slots, -(-total_bytes // REDUCE_TASK_BYTES_MAX))
+    wanted = max(per_slot * slots, -(-total_bytes // (task_bytes_max or REDUCE_TASK_BYTES_MAX)))
     worthwhile = -(-total_bytes // REDUCE_TASK_BYTES_MIN)
     if slots < worthwhile < REDUCE_TASKS_PER_SLOT * slots:
         # With slightly more tasks than slots, most slots would be idle during the second wave.

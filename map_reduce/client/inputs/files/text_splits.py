@@ -183,6 +183,7 @@ class FileSplitPlanner:
 
     Args:
         job_bytes: the total size of the job's files, if the job has other inputs too.
+        bytes_max: a further limit on the target split size, or 0.
 
     Raises (also :meth:`plan`):
         InputMissingError, InputUnreadableError: a file cannot be opened or read.
@@ -190,7 +191,9 @@ class FileSplitPlanner:
         InputEncodingError: a file that has to be split clearly has a different encoding.
     """
 
-    def __init__(self, files: FileInput, slots: int, job_bytes: int = 0) -> None:
+    def __init__(
+        self, files: FileInput, slots: int, job_bytes: int = 0, bytes_max: int = 0
+    ) -> None:
         self._files = files
         self._slots = slots
         self._size_bytes = max(1, files.size_bytes)
@@ -198,7 +201,9 @@ class FileSplitPlanner:
         self._even_bytes = max(
             self._size_bytes // (slots * SPLITS_PER_SLOT), job_bytes // splits_max_for(slots)
         )
-        self._bytes_max = max(SPLIT_BYTES_MAX, split_bytes_for(job_bytes))
+        self._bytes_max = max(
+            min(bytes_max, SPLIT_BYTES_MAX) or SPLIT_BYTES_MAX, split_bytes_for(job_bytes)
+        )
         self._local_bytes = _clamp(self._even_bytes, SPLIT_BYTES_MIN, self._bytes_max)
         self._divided_files: list[DividedFile] = []
         self._unread: dict[int, UnreadFile] = {}

@@ -1,0 +1,161 @@
+"""Clusters that are busy, adaptive or short of memory, or whose workers do not have map-reduce."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
+
+import pytest
+from changing_engines import dask_cluster
+from engines_here import need
+from waiting import eventually
+
+from map_reduce import ServerInterface
+from map_reduce.engines import EngineCall, Slice, connect, host, pool, size
+from map_reduce.errors import ClusterError
+from map_reduce.util.scratch import remove_abandoned
+
+WAIT_S = 100
+
+
+@pytest.fixture(autouse=True)
+def _remove_folders_of_killed_workers():
+    yield
+    remove_abandoned()
+
+
+@pytest.mark.long
+def test_script_waits_for_busy_engine_and_says_so(monkeypatch, caplog, tmp_path):
+    monkeypatch.setattr(connect, "FIRST_WORKER_WARNING_S", 0)
+    monkeypatch.setattr(size, "BUSY_WARNING_S", 0.05)
+    monkeypatch.setattr(pool, "STALL_WARNING_S", 0.05)
+    (tmp_path / "lines.txt").write_text("a\nb\n")
+
+    def occupy_until_warning():
+        caplog.clear()
+        return executor.submit(eventually, lambda: "all slots are busy" in caplog.text)
+
+    with ThreadPoolExecutor(1) as executor:
+        other_work = occupy_until_warning()
+        with ServerInterface(executor, quiet=True) as server:
+            other_work.result()
+            for source in (["a", "b"], tmp_path / "lines.txt"):
+                other_work = occupy_until_warning()
+                assert server.read(source).map(str.upper).collect() == ["A", "B"]
+                other_work.result()
+
+
+@pytest.fixture
+def start_dask(tmp_path):
+    """Return a function that starts a Dask scheduler or worker, with or without map-reduce."""
+    need("distributed")
+
+    def start(kind, *flags, has_package):
+        hide = "" if has_package else "import sys; sys.modules['map_reduce'] = None;"
+        code = f"{hide}from distributed.cli.dask_{kind} import main; main()"
+        flags += ("--host=127.0.0.1", "--no-dashboard", "--dashboard-address=127.0.0.1:0")
+        flags += ("--no-nanny", "--nthreads=1") if kind == "worker" else ("--port=0",)
+        command = [sys.executable, "-c", code, f"--scheduler-file={tmp_path}/scheduler", *flags]
+        process = stack.enter_context(subprocess.Popen(command))
+        stack.callback(process.kill)
+        return process
+
+    with contextlib.ExitStack() as stack:
+        yield start
+
+
+@pytest.mark.engines
+@pytest.mark.timeout(600)
+def test_dask_processes_without_the_package_survive(start_dask, tmp_path, caplog):
+    from distributed import Client
+
+    started = tmp_path / "started"
+    moved = tmp_path / "moved"
+
+    def count_after_move(group):
+        started.touch()
+        while not moved.exists():
+            time.sleep(0.01)
+        return len(group[1])
+
+    def add_worker(has_package):
+        before = client.nthreads().keys()
+        start_dask("worker", has_package=has_package)
+        client.wait_for_workers(len(before) + 1, WAIT_S)
+        return (client.nthreads().keys() - before).pop()
+
+    start_dask("scheduler", has_package=False)
+    with Client(scheduler_file=str(tmp_path / "scheduler"), timeout=WAIT_S) as client:
+        early = add_worker(False)
+        with pytest.raises(ClusterError, match=r"no Dask worker can import.*install map-reduce"):
+            ServerInterface(client)
+        first = add_worker(True)
+        with ServerInterface(client, quiet=True) as server:
+            items = server.read(range(3000)).map(lambda n: (n % 100, os.urandom(2000))).sort()
+            job = items.group_by(lambda pair: pair[0]).map(count_after_move).start()
+            eventually(started.exists, WAIT_S)
+            late = add_worker(False)
+            second = add_worker(True)
+            client.retire_workers([first])
+            assert client.has_what()[early] or client.has_what()[late]
+            moved.touch()
+            assert list(job.result(WAIT_S)) == [30] * 100
+        assert client.nthreads().keys() == {early, late, second}
+    assert f"{late} is not used" in caplog.text
+
+
+@pytest.mark.engines
+@pytest.mark.timeout(600)
+def test_adaptive_dask_cluster_grows_from_zero_and_shrinks_again():
+    with dask_cluster(n_workers=0, processes=False, protocol="tcp") as cluster:
+        cluster.adapt(minimum=0, maximum=4)
+        with ServerInterface(cluster.scheduler_address, quiet=True) as server:
+            job = server.read([0.3] * 3000).map(time.sleep).start()
+            eventually(lambda: len(cluster.scheduler.workers) == 4, WAIT_S)
+            job.cancel()
+            eventually(lambda: not cluster.scheduler.workers, WAIT_S)
+
+
+def concatenate(argument, inputs):
+    return b"".join(inputs), b""
+
+
+@pytest.mark.engines
+def test_dask_loads_spilled_output_once_and_deletes_its_file():
+    data = os.urandom(1000)
+    with dask_cluster(n_workers=1, processes=False, protocol="tcp") as cluster:
+        worker = cluster.workers[0]
+        engine = connect.resolve_engine(cluster)
+        kept = engine.submit([EngineCall(host.keep, data)])[0].result(WAIT_S).kept
+        [key] = kept.keys
+        worker.data.fast.evict(key)
+        worker.data.disk.data.load = mock.Mock(wraps=worker.data.disk.data.load)
+        for n in range(5):
+            call = EngineCall(concatenate, b"", (Slice(kept, n, 9), Slice(kept, 9, 20)))
+            assert engine.submit([call])[0].result(WAIT_S).told == data[n:20]
+        assert worker.data.disk.data.load.call_count == 1
+        assert key in os.listdir(worker.local_directory)
+        engine.close()
+        eventually(lambda: key not in os.listdir(worker.local_directory), WAIT_S)
+
+
+@pytest.mark.engines
+def test_dask_tasks_are_sized_for_the_memory_per_thread(tmp_path):
+    path = tmp_path / "lines.txt"
+    path.write_text("".join(f"{os.urandom(5000).hex()}\n" for _ in range(2000)))
+    with (
+        dask_cluster(n_workers=1, memory_limit="1GiB") as cluster,
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        patch.setattr("map_reduce.engines.on_dask.MEMORY_PER_TASK_BYTE", 512)
+        with ServerInterface(cluster, quiet=True) as server:
+            job = server.startup(path, lambda n, line: [(n, line)], lambda n, lines: len(lines))
+            assert len(job.result(WAIT_S)) == 2000
+            progress = job._monitor.status().progress
+    assert progress.map_tasks_total >= 9
+    assert progress.reduce_tasks_total >= 4
