@@ -274,8 +274,8 @@ async def _fetch(worker: Any, ranges: Sequence[ResultRange]) -> dict[ResultRange
         except ImportError:
             # Dask has moved the results to a worker without map-reduce, which cannot slice them.
             for keys, first, last in remote:
-                response = await get_data_from_worker(worker.rpc, keys, address)
-                _, (_, output) = response["data"].popitem()
+                whole: Any = await get_data_from_worker(worker.rpc, keys, address)
+                _, (_, output) = whole["data"].popitem()
                 chunks[keys, first, last] = output[first:last]
             continue
         if response["status"] != "OK":
