@@ -34,6 +34,7 @@ class Hosts:
     file, or is Silent. A node with a small letter has no slots."""
 
     uses_engine = is_quiet = False
+    task_bytes_max = 0
 
     def __init__(self, letters):
         self.letters = letters

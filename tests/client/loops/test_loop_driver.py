@@ -45,7 +45,7 @@ class Loop:
             setattr(self.scheduler, name, Mock())
         self.scheduler.take_orders = Mock(return_value=[])
         self.session = SimpleNamespace(
-            loops=set(), loop_capacities={}, flags="", entries=[RING[0].address]
+            uses_engine=False, loops=set(), loop_capacities={}, flags="", entries=[RING[0].address]
         )
         self.links = []
         self.watch = Mock()
