@@ -59,6 +59,19 @@ has_fragments(PyObject *list)
     return 0;
 }
 
+int
+has_fragment_values(PyObject *pairs)
+{
+    for (Py_ssize_t at = 0; fragment_count > 0 && PyList_CheckExact(pairs) && at < PyList_GET_SIZE(pairs); at++) {
+        PyObject *pair = PyList_GET_ITEM(pairs, at);
+        PyObject *value = PyTuple_CheckExact(pair) && PyTuple_GET_SIZE(pair) == 2 ? PyTuple_GET_ITEM(pair, 1) : Py_None;
+        if (is_fragment(value) || is_tuple_with_fragment(value)) {
+            return 1;
+        }
+    }
+    return 0;
+}
+
 static int
 write_code(OutBuffer *out, const char *code, size_t bytes)
 {

@@ -186,3 +186,11 @@ def test_shared_objects_are_released():
     assert pickle.loads(splice(pairs))[1] == load_fragments(pairs) == [(shared, None)]
     del pairs
     assert sys.getrefcount(shared) == references
+
+
+@pytest.mark.parametrize("is_tagged", [False, True])
+def test_shuffle_does_not_copy_an_item_that_shares_a_list_with_fragments(is_tagged):
+    shared = []
+    values = split([{"shared": shared} for _ in range(9)])
+    pairs = [(0, (1, value) if is_tagged else value) for value in values]
+    assert compiled.Pairs().add_final(pairs) == 0
