@@ -1,4 +1,4 @@
-"""Late imports work after a script has changed its folder and its module path."""
+"""Lazy imports work after a script changes its working directory and ``sys.path``."""
 
 from __future__ import annotations
 

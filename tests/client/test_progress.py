@@ -1,4 +1,4 @@
-"""Progress as numbers and as a bar."""
+"""Progress statistics and the progress bar."""
 
 from __future__ import annotations
 
@@ -51,13 +51,14 @@ def test_a_finished_job_is_complete():
 
 
 TOLD = Progress(phase="done", elapsed_s=7.0)
-"""By the last master: of its own part alone, if there was another before."""
+"""The final master's report. After a takeover, it omits the time under earlier masters."""
 
 
 def test_waiting_client_measures_job_duration_locally():
     time = JobTimer(100.0)
     time.record_reply(False, 100.5, 100.5)
-    time.record_reply(True, 100.6, 190.0)  # held until then
+    # This long poll returns at 190 s.
+    time.record_reply(True, 100.6, 190.0)
     assert time.duration_s(TOLD) == 90.0
 
 

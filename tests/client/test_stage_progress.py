@@ -1,4 +1,4 @@
-"""The stages of a pipeline in its progress, its bar, its table and its advice."""
+"""How pipeline stages appear in progress reports, the progress bar, the stage table and hints."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SHUFFLED = StageProgress("count", "done", 1.0, 12, 12, 8000, 7, 43_200, 2.0)
 
 
 def joining(done, *later):
-    """A broadcast join whose large side has taken 100 s for this share."""
+    """Return the progress of a broadcast join that has probed the fraction ``done`` in 100 s."""
     probe = StageProgress("probe", "map", done, 1, 10, 1000, elapsed_s=100.0)
     return Progress(
         "map",

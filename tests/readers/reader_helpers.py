@@ -1,4 +1,4 @@
-"""Helpers that cut files into splits and read their records, as a job does."""
+"""Helpers that split files and read their records, as a job does."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from map_reduce.readers import line_counts, split_reader
 
 
 def shrink(patch: pytest.MonkeyPatch, split_bytes: int, read_bytes: int) -> None:
-    """Make splits and reads so small that small files are cut."""
+    """Lower the split and read sizes, so that even small files are split."""
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "BLOCK_BYTES_MIN", "BLOCK_BYTES_MAX"):
         patch.setattr(text_splits, name, split_bytes)
     patch.setattr(line_counts, "READ_BYTES", read_bytes)
@@ -40,7 +40,7 @@ def blocks(files: Any, folder: Path) -> Iterator[tuple[Split, Path]]:
 
 
 def records(files: Files, folder: Path) -> list[tuple[int, Any]]:
-    """Return the records of files, and check that splits of files and blocks give the same."""
+    """Return the files' records, and check that direct reads and uploaded blocks agree."""
     source: Any = describe_input(files)
     found = list(records_of((split, None) for split in plan_file_splits(source, 2).splits))
     assert list(records_of(blocks(source, folder))) == found

@@ -1,4 +1,4 @@
-"""The files of an archive or a pattern are read, or a warning says that they are not."""
+"""Each file in an archive or glob pattern is either read, or reported in a warning."""
 
 import gzip
 import io

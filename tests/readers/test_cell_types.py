@@ -1,4 +1,4 @@
-"""The values of typed cells of CSV, and the types that are inferred."""
+"""Parsing of typed CSV cells, and type inference."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ def test_c_extension_matches_python_on_mutated_cells(kind: str, is_inferred: boo
 
 @pytest.mark.parametrize("other", ["", "NA", "2026-01-01 00:00:00"])
 def test_equal_timestamps_are_deduplicated_only_in_columns_with_nulls(other: str) -> None:
-    """Sharing changes the pickles of rows, from which cache keys are computed."""
+    """Sharing objects changes the rows' pickles, from which cache keys are computed."""
     values, _ = CellReader(ColumnType("x", "datetime")).read(["2026-01-02 03:04:05"] * 2 + [other])
     assert (values[0] is values[1]) == (values[2] is None)
 

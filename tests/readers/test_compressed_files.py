@@ -1,4 +1,4 @@
-"""The compression of a file is recognised by its bytes, and archives are read member by member."""
+"""Compression is detected from a file's contents, and archives are read member by member."""
 
 from __future__ import annotations
 
@@ -103,7 +103,8 @@ def test_corrupt_file_is_named_in_the_error(tmp_path: Path, packing: str, damage
         list(read_batches(split, None, keep_bad=False))
 
 
-@pytest.mark.parametrize("packing", ["gzip", "xz", "lz4"])  # the others pack large blocks
+# The other formats use blocks that are too large to recover any lines from this small file.
+@pytest.mark.parametrize("packing", ["gzip", "xz", "lz4"])
 def test_lines_before_truncation_are_read(tmp_path: Path, packing: str) -> None:
     lines = [os.urandom(40).hex() for _ in range(900)]
     packed = PACKERS[packing]("\n".join(lines).encode())
@@ -150,7 +151,8 @@ def test_unsupported_zip_member_counts_as_one_unreadable_file(
     tmp_path: Path, flag: int, method: int, says: str
 ) -> None:
     data = bytearray(zipped({"a": b"one\n", "b": b"two\n", "c": b"three\n"}))
-    for mark, at in ((b"PK\3\4", 6), (b"PK\1\2", 8)):  # in both headers of the second file
+    # Patch the second member's local header and its central directory entry.
+    for mark, at in ((b"PK\3\4", 6), (b"PK\1\2", 8)):
         header = data.index(mark, data.index(mark) + 1)
         data[header + at : header + at + 4] = struct.pack("<HH", flag, method)
     path = tmp_path / "logs.zip"
@@ -241,7 +243,7 @@ TEXT = "\n".join(LINES).encode()
 
 @pytest.fixture
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Files are cut as if they were large."""
+    """Lower the size limits so that even small files are split."""
     monkeypatch.setattr(text_splits, "SPLIT_BYTES_MIN", 2000)
     monkeypatch.setattr(split_reader, "CHUNK_BYTES", 5000)
 
@@ -336,7 +338,7 @@ def test_corruption_is_reported_at_same_position_as_with_stdlib_gzip(
     damage: str,
     processes: int,
 ) -> None:
-    """Once, however many processes read the file; and what is before it is there."""
+    """The error is reported once for any number of readers, and the preceding lines are kept."""
     packed = gzip.compress(TEXT)
     middle = len(packed) // 2
     path = tmp_path / "a"

@@ -1,4 +1,4 @@
-"""A file with a plain reading is read that way, and a guess needs more evidence than one cell."""
+"""Layout detection prefers the plain interpretation, and never guesses from a single cell."""
 
 from __future__ import annotations
 

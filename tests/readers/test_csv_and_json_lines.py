@@ -1,4 +1,4 @@
-"""Rows of CSV and values of JSON lines are those of Python's readers, wherever the file is cut."""
+"""CSV and JSON Lines records match the standard library's parsers, for any split boundaries."""
 
 from __future__ import annotations
 
@@ -59,7 +59,8 @@ def test_rows_written_by_csv_module_are_read_back(
         found = records(Csv(path, encoding=encoding), path.parent)
         assert [list(row.values()) for _, row in found] == expected
         assert all(list(row) == ["x", "y", "z"] for _, row in found)
-        for number, row in found:  # numbered by the line that they begin in
+        # A row's number is the number of its first line.
+        for number, row in found:
             first = row["x"].partition("\n")[0].replace('"', '""')
             assert lines[number].removeprefix('"').startswith(first)
         rows = records(Csv(path, encoding=encoding, header=False, separator=separator), path.parent)
@@ -75,7 +76,7 @@ def test_rows_written_by_csv_module_are_read_back(
 def test_backslash_escaped_quotes_are_decoded(
     table: list[tuple[str, str]], read_bytes: int
 ) -> None:
-    """As Spark writes them: backslashes are doubled in quoted fields, and only there."""
+    """This is Spark's format, in which backslashes are doubled only inside quoted fields."""
 
     def quoted(cell: str) -> str:
         signs = re.sub(r'(["\\])', r"\\\1", cell)
@@ -222,7 +223,7 @@ def test_json_lines_are_read_back_for_any_split_size(
 
 
 def test_bom_and_eof_markers_in_concatenated_files_are_ignored(tmp_path: Path) -> None:
-    """As written by cat, or by Windows' copy command, which also adds its own end."""
+    """Concatenation leaves BOMs inside the file, and Windows' ``copy`` also appends Ctrl-Z."""
     path = tmp_path / "a"
     path.write_text('\ufeffa,b\r\n1,2\r\n\ufeffa,b\r\n"3",4\r\n\x1a')
     assert records(Csv(path), tmp_path) == [(1, {"a": "1", "b": "2"}), (3, {"a": "3", "b": "4"})]

@@ -1,4 +1,4 @@
-"""No column, cell or row of CSV is lost in silence: separators, names and stray quotes."""
+"""Separators, column names and stray quotes in CSV never cause silent data loss."""
 
 from __future__ import annotations
 
@@ -148,7 +148,8 @@ def test_rows_between_stray_quotes_are_reported(
     place = f"lines 3 to {len(lines) + 2} of .*quotes=False"
     with pytest.warns(UserWarning, match=place):
         assert len(rows_of(tmp_path, text, header=header)) == 3 + (not header)
-    with pytest.raises(MapReduceWarning, match=place):  # by this module's filter
+    # This module's warning filter turns the warning into an error.
+    with pytest.raises(MapReduceWarning, match=place):
         rows_of(tmp_path, text, header=header)
     assert len(rows_of(tmp_path, text, quotes=False)) == len(lines) + 2
 

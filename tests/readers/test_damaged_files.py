@@ -1,4 +1,4 @@
-"""One damaged line or cell changes no other record: these come out the same, or the run fails."""
+"""A corrupt line or cell either fails the run, or leaves all other records unchanged."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Form(NamedTuple):
     ending: str
     separator: str = ""
     names_separator: str = ""
-    """Between the names; "" if the file has none."""
+    """The separator in the header row, or "" if the file has no header."""
 
 
 FORMS = {
@@ -74,15 +74,17 @@ def write_lines(form: Form, rows: list[list[str]]) -> list[str]:
 
 
 def run(form: Form, lines: list[str], bad_max: int) -> Counter[Any] | None:
-    """Return the pairs of a job that may leave out some records, or None if it fails."""
+    """Return the pairs of a job that can skip up to ``bad_max`` records, or None if it fails."""
     has_names = form.names_separator or not form.separator
     fields = maps.fields(NAMES[:2], number="amount") if has_names else maps.fields([1, 2], number=3)
     pairs: Counter[Any] = Counter()
     bad = 0
     with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        warnings.filterwarnings("error", "rows of CSV may be lost")  # quotes can join lines
-        warnings.filterwarnings("error", "numbers are read with")  # 1.200,50 proves a mark
+        # A stray quote can merge lines, so treat the warning about that as a failure.
+        warnings.filterwarnings("error", "rows of CSV may be lost")
+        # Likewise, a cell such as 1.200,50 can change the detected decimal separator.
+        warnings.filterwarnings("error", "numbers are read with")
         path = Path(folder, f"a.{form.ending}")
         path.write_bytes("".join(f"{line}\n" for line in lines).encode(errors="surrogateescape"))
         try:
@@ -91,7 +93,8 @@ def run(form: Form, lines: list[str], bad_max: int) -> Counter[Any] | None:
             splits = [(split, None) for split in plan_file_splits(source, 1).splits]
             for key, record in records_of(splits, keep_bad=bad_max > 0):
                 if isinstance(record, UnreadableInput):
-                    return None  # the file is refused, and the job reports its error
+                    # The whole file is rejected, which fails the job.
+                    return None
                 try:
                     if isinstance(record, Undecodable):
                         bad += 1

@@ -1,4 +1,4 @@
-"""With types, rows of bare separators are kept or skipped, wherever the file is cut."""
+"""In typed CSV, rows with only separators are handled the same way for any split boundaries."""
 
 import gzip
 
@@ -11,7 +11,8 @@ from map_reduce.errors import ConfigError
 EMPTY = {"a": None, "b": ""}
 
 
-@pytest.mark.filterwarnings("ignore:rows of CSV may be lost")  # the last cell looks like a row
+# The last cell looks like a row, which triggers this warning.
+@pytest.mark.filterwarnings("ignore:rows of CSV may be lost")
 @pytest.mark.parametrize(("empty_rows", "kept"), [("keep", 1), ("skip", 0)])
 @pytest.mark.parametrize("split_bytes", [7, 30, 1 << 20])
 @pytest.mark.parametrize(

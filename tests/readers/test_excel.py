@@ -1,4 +1,4 @@
-"""Sheets as people save them give the rows of the clean table."""
+"""Messy real-world Excel sheets produce the same rows as the clean table."""
 
 import datetime as dt
 import random

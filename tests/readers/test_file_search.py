@@ -1,4 +1,4 @@
-"""Which files an input has: none is skipped in silence, and none is read twice."""
+"""Input file discovery never skips a file silently, and never reads a file twice."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("error::UserWarning")
 
 
 class ScriptedServer(WebServer):
-    """Also gives ``answers``: a status, a body and headers for a path with its query."""
+    """A web server whose ``answers`` map a path and query to (status, body, headers)."""
 
     def renew(self) -> None:
         super().renew()
@@ -112,7 +112,7 @@ def with_folders(request: pytest.FixtureRequest) -> Place:
 
 
 def values(data: Any) -> list[Any]:
-    """The records that map would get."""
+    """Return the records that ``map`` would receive."""
     files = describe_input(data)
     assert isinstance(files, FileInput)
     if files.pipes:

@@ -1,4 +1,4 @@
-"""Files in Google Cloud Storage, by an emulator on this machine."""
+"""Files in Google Cloud Storage, tested with a local emulator."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ TEXT = "\n".join(LINES).encode() + b"\n"
 
 @pytest.fixture
 def storage_options() -> Iterator[dict[str, Any]]:
-    """Those that lead to the emulator, which has the bucket ``books``."""
+    """Start the emulator with a bucket named ``books``, and yield the options to connect to it."""
     from gcp_storage_emulator.server import create_server
 
     with loopback_only(), nothing_kept(), pytest.MonkeyPatch.context() as patch:
-        # The emulator does not know these; gcsfs asks for them by gRPC unless it is told not to.
+        # Stop gcsfs from querying bucket types over gRPC, which the emulator does not support.
         patch.setenv("GCSFS_EXPERIMENTAL_ZB_HNS_SUPPORT", "false")
         server = create_server("127.0.0.1", 0, in_memory=True, default_bucket="books")
         server.start()
         try:
             port = server._api._httpd.server_port
-            # Anonymous: or else gcsfs looks for credentials elsewhere.
+            # The anonymous token stops gcsfs from searching for real credentials.
             yield {"endpoint_url": f"http://127.0.0.1:{port}", "token": "anon"}
         finally:
             connections.disconnect()
@@ -111,7 +111,8 @@ def test_folder_supports_append_recovery_and_overwrite(
         write("a", "error")
         write("b", "append")
         assert read() == ["a", "b"]
-        files.pipe_file("books/out/.saving", b'["part-00001.txt"]')  # as a killed append leaves it
+        # Create the manifest that a killed append would leave behind.
+        files.pipe_file("books/out/.saving", b'["part-00001.txt"]')
         with pytest.raises(InputUnreadableError, match="killed partway"):
             read()
         write("c", "append")

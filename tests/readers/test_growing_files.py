@@ -1,4 +1,4 @@
-"""A growing file is read up to its length when it was cut; one that was changed is named."""
+"""A growing file is read up to its size at planning time. Other changes raise an error."""
 
 from __future__ import annotations
 
@@ -90,7 +90,8 @@ def test_file_modified_after_planning_is_named_in_the_error(
     if during:
         next(records)
         if change is replaced:
-            change(log)  # an open file stays what it is
+            # Replacing the file does not affect a reader that already has it open.
+            change(log)
             assert list(records) == []
             return
     change(log)
@@ -101,7 +102,7 @@ def test_file_modified_after_planning_is_named_in_the_error(
 def test_partially_written_line_is_read_once_complete(
     log: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Most programs write a few kilobytes at a time, and so end in the middle of a line."""
+    """Most programs buffer their writes, so a growing file often ends in the middle of a line."""
     log.write_text("GET /page 200\nGET /pa")
     real = growing_files.os.fstat
     looks = []

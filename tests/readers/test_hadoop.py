@@ -1,4 +1,4 @@
-"""Input and results in HDFS, with Hadoop's own servers: ``scripts/suites/hadoop`` fetches them."""
+"""Reading and writing HDFS on real Hadoop servers, which ``scripts/suites/hadoop`` downloads."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def server(
 
 @pytest.fixture(scope="module", params=["hdfs", "webhdfs"])
 def root(server: Hadoop, request: pytest.FixtureRequest) -> str:
-    """The address of the file system, for either client."""
+    """The file system's root URL, for either the native client or WebHDFS."""
     if request.param == "hdfs":
         return server.address
     if not hadoop_server.has_web():
@@ -71,7 +71,7 @@ def root(server: Hadoop, request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(scope="module")
 def files(server: Hadoop, tmp_path_factory: pytest.TempPathFactory) -> Any:
-    """The file system, to put files there."""
+    """An HDFS client for uploading test files."""
     options = file_systems.file_system_class("hdfs")._get_kwargs_from_urls(server.address)
     files = file_systems.open_file_system("hdfs", options, (20, 20))
     large = tmp_path_factory.mktemp("words") / "large.txt"
@@ -102,7 +102,7 @@ def here() -> Iterator[ServerInterface]:
 
 
 def read(address: str) -> Iterator[str]:
-    """The lines of a file, read here, part by part."""
+    """Read a file's lines in this process, one split at a time."""
     splits = plan_file_splits(describe_input(address), 2).splits  # type: ignore[arg-type]
     return (line for _, line in records_of((split, None) for split in splits))
 

@@ -1,4 +1,4 @@
-"""Files in HDFS, read by its web interface from a server on this machine, and as hdfs://."""
+"""Reading HDFS files through a local WebHDFS server, and through hdfs:// URLs."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def module_hdfs() -> Iterator[HdfsServer]:
 
 @pytest.fixture
 def hdfs(module_hdfs: HdfsServer, monkeypatch: pytest.MonkeyPatch) -> HdfsServer:
-    """The server, and bounds so small that files are cut and read in many ranges."""
+    """The HDFS server, with limits lowered so that small files need several splits and ranges."""
     monkeypatch.setattr(text_splits, "REMOTE_SPLIT_BYTES_MIN", 5000)
     monkeypatch.setattr(range_reader, "RANGE_BYTES_MIN", 1000)
     monkeypatch.setattr(timeouts, "RETRY_DELAYS_S", (0.001, 0.001))
@@ -141,7 +141,7 @@ def test_unreachable_server_raises_connection_refused_error(hdfs: HdfsServer) ->
 
 
 class FailingFiles(storage_hdfs.LibhdfsMixin, LocalFileSystem):
-    """Local files that fail as those of hdfs-native do, one for each exception in ``failures``."""
+    """A local file system that imitates hdfs-native errors, once for each entry in ``failures``."""
 
     cachable = False
     failures: list[str]
@@ -174,9 +174,9 @@ def test_upload_restarts_if_block_is_not_yet_replicated(
 
 
 class LocalHadoop:
-    """What pyarrow has for Hadoop, with a local folder in the place of Hadoop's own library.
+    """A stand-in for pyarrow's ``HadoopFileSystem`` that is backed by a local folder.
 
-    All code of this library and of fsspec between an address and that library runs.
+    Only Hadoop's native library is replaced, so our code and fsspec's code still run.
     """
 
     type_name = "hdfs"
@@ -187,7 +187,7 @@ class LocalHadoop:
         self._files = pyarrow_fs.SubTreeFileSystem(self.folder, pyarrow_fs.LocalFileSystem())
 
     def get_file_info(self, which: Any) -> list[pyarrow_fs.FileInfo]:
-        """Name the files by their whole paths, as Hadoop does."""
+        """Return file information with absolute paths, as Hadoop does."""
         return [
             pyarrow_fs.FileInfo(
                 f"/{info.path.lstrip('/')}", info.type, mtime=info.mtime, size=info.size
@@ -231,7 +231,8 @@ def test_staged_files_are_renamed_and_only_saved_files_are_overwritten(
     hdfs: HdfsServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def create(self: LocalHadoop, path: str, **options: Any) -> Any:
-        os.makedirs(self.folder + path.rpartition("/")[0], exist_ok=True)  # as Hadoop does
+        # Hadoop creates missing parent folders.
+        os.makedirs(self.folder + path.rpartition("/")[0], exist_ok=True)
         return self._files.open_output_stream(path, **options)
 
     connections.disconnect()
@@ -241,7 +242,8 @@ def test_staged_files_are_renamed_and_only_saved_files_are_overwritten(
     monkeypatch.setattr(LocalHadoop, "open_output_stream", create, raising=False)
     address, session = "hdfs://node:8020/out", Mock()
     with saving.open_staging_area(address, None, SaveOptions(), None, bool) as staging:
-        for letter in b"a", b"b":  # only the second attempt counts
+        # Stage two attempts, of which only the second is published.
+        for letter in b"a", b"b":
             writer = StagingWriter(
                 staging, lambda path, _: TextWriter(path, "lines"), tmp_path / "output", False
             )

@@ -1,4 +1,4 @@
-"""The items of JSON arrays are those that Python reads, however the file is read."""
+"""JSON array items match the ``json`` module, regardless of how the file is read."""
 
 from __future__ import annotations
 
@@ -87,7 +87,8 @@ def test_large_array_is_divided_into_several_splits(
                 [(split, None) for split in plan_file_splits(source, 4).splits], keep_bad=True
             )
         )
-    assert found[:-1] == [*enumerate(items[:800])]  # and one that stands for the rest
+    # The last record is a bad record that represents the rest of the file.
+    assert found[:-1] == [*enumerate(items[:800])]
     assert "item 800 of" in found[-1][1].reason
 
 

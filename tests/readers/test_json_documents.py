@@ -1,4 +1,4 @@
-"""JSON in other forms than lines and bare arrays gives the values that Python reads."""
+"""JSON layouts other than JSON Lines and top-level arrays match the ``json`` module."""
 
 import json
 import tempfile
@@ -56,7 +56,7 @@ def test_sole_array_of_objects_is_selected_automatically(items, scalar, indent, 
 )
 def test_concatenated_objects_are_read_as_records(items, indent, between, kind, read_bytes):
     text = between.join(json.dumps(item, indent=indent) for item in [{"a": 1}, *items])
-    # Among lines that are whole objects, a first line "{" is a damaged one.
+    # If another line is a complete object, a first line of "{" is treated as corrupt JSON Lines.
     assume(kind is JsonArray or indent is None or "{}" not in text.split())
     assert read(text, kind, read_bytes) == [{"a": 1}, *items]
 

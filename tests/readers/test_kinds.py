@@ -1,4 +1,4 @@
-"""What a new kind of input files needs, so that nothing is forgotten."""
+"""Completeness checks that every kind of input file must pass."""
 
 from __future__ import annotations
 

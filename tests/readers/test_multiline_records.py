@@ -1,4 +1,4 @@
-"""Records of several lines, and whole files, wherever the text is cut and whoever saved it."""
+"""Multi-line and whole-file records, for any split boundaries and line endings."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ BYTES = st.integers(1, 60)
 
 
 def by_hand(text: str, separator: str) -> list[tuple[int, str]]:
-    """Records with the lines that they begin in, for separators that are whole lines."""
+    """Return the expected (line number, record) pairs, for a separator that is a whole line."""
     found, number = [], 0
     for record in re.split(rf"(?m)^{re.escape(separator[1:-1])}$\n?", text):
         if record.strip("\n"):

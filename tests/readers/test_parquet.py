@@ -1,4 +1,4 @@
-"""Rows of Parquet and Arrow files, however they are cut, and of data frames."""
+"""Reading rows from data frames, and from Parquet and Arrow files with any split boundaries."""
 
 from __future__ import annotations
 
@@ -157,7 +157,7 @@ def test_parquet_is_read_from_a_pipe(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("suffix", ["parquet", "arrow"])
 def test_partition_folders_become_columns(tmp_path: Path, suffix: str) -> None:
-    """As Spark, Dask and pyarrow save tables that are parted."""
+    """Spark, Dask and pyarrow use this layout for partitioned tables."""
     for number, town in enumerate(("Rome", "S%C3%A3o [x]", "__HIVE_DEFAULT_PARTITION__")):
         folder = tmp_path / "sales [1]" / f"year=202{number}" / f"town={town}"
         folder.mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""What can be read once is read once, and stored for whoever needs it again."""
+"""Pipes are read only once, and their data is stored for later reads."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from map_reduce.messages import UnreadFile
 
 @pytest.fixture
 def pipe(tmp_path: Path) -> Iterator[Path]:
-    """Gives what is in the file "text", once."""
+    """A named pipe that delivers the contents of the file "text" once."""
     path = tmp_path / "pipe"
     os.mkfifo(path)
 

@@ -1,4 +1,4 @@
-"""Cells without an exact value do not disturb a job until it uses them."""
+"""A cell without an exact Python value causes no error unless the job uses it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ USES = [str, hash, bool, "{}".format, lambda x: x == 1, lambda x: 1 + x, lambda 
 
 @pytest.fixture
 def no_pandas(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """Give a function that hides pandas from the code that makes its values, or shows it again."""
+    """Yield a function that makes pandas unimportable, or importable again."""
 
     def hide(is_hidden: bool) -> None:
         monkeypatch.setitem(sys.modules, "pandas", None if is_hidden else pd)

@@ -1,4 +1,4 @@
-"""The public test files of CSV, JSON, Parquet and Feather have the records of other readers."""
+"""Our readers match other readers on public CSV, JSON, Parquet and Feather test files."""
 
 from __future__ import annotations
 
@@ -35,13 +35,14 @@ def test_csv_spectrum_cases_give_expected_rows(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore:the rest of .* is skipped, and counts as one bad record")
 def test_json_test_suite_cases_match_json_module(tmp_path: Path) -> None:
-    """An array is as valid as for Python, and each value is the same, as an item and as a line."""
     path = tmp_path / "a.json"
     for name, text in cases("json_test_suite.jsonl"):
         path.write_bytes(text.encode())
-        text = text.removeprefix("\ufeff").strip(" \t\r\n")  # Python wants such a mark decoded
+        # json.loads rejects a string that starts with a BOM.
+        text = text.removeprefix("\ufeff").strip(" \t\r\n")
         if not text:
-            continue  # a file without a value has no records, whatever its kind
+            # An empty file is valid in every format, and has no records.
+            continue
         try:
             value = json.loads(text)
         except ValueError:
@@ -67,12 +68,12 @@ def test_json_test_suite_cases_match_json_module(tmp_path: Path) -> None:
 
 
 def same(found: Any, expected: Any) -> bool:
-    """Compare with the types, in which 1 is not 1.0, and NaN is NaN."""
+    """Compare by ``repr``, so that 1 differs from 1.0, and NaN equals NaN."""
     return repr(found) == repr(expected)
 
 
 def skipping(files: Files) -> list[Any]:
-    """The records, with one for all that cannot be read."""
+    """Return all records, including the bad records that represent unreadable data."""
     splits = plan_file_splits(describe_input(files), 2).splits  # type: ignore[arg-type]
     return [value for _, value in records_of(((split, None) for split in splits), keep_bad=True)]
 

@@ -1,4 +1,4 @@
-"""A table as people save it gives the result of the clean one, or an error that says why not."""
+"""A messy real-world table gives the same result as the clean table, or a clear error."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Files at addresses: on web servers and in S3, and the failures of these servers."""
+"""Reading remote files over HTTP and from S3, including server failures."""
 
 from __future__ import annotations
 
@@ -87,14 +87,14 @@ def web(module_web: WebServer) -> WebServer:
 
 @pytest.fixture
 def nobody() -> Iterator[str]:
-    """A port at which nobody listens."""
+    """A local port that refuses connections."""
     with refusing() as port:
         yield port
 
 
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Bounds so small that small files are cut, and read in many ranges."""
+    """Lower the size limits, so that small files need several splits and range requests."""
     monkeypatch.setattr(text_splits, "REMOTE_SPLIT_BYTES_MIN", 5000)
     monkeypatch.setattr(range_reader, "RANGE_BYTES_MIN", 100)
     monkeypatch.setattr(range_reader, "RANGE_BYTES_MAX", 1500)
@@ -373,7 +373,7 @@ def test_range_size_grows_while_responses_are_fast(
 @pytest.mark.usefixtures("small", "quick")
 @pytest.mark.parametrize("how", ["503", "truncated", "reset"])
 def test_failed_s3_request_is_retried(web: WebServer, how: str) -> None:
-    """The file systems of fsspec do much of it; what they are given here speaks as S3 does."""
+    """The web server imitates S3, so that fsspec's own retry logic is exercised too."""
     web.files["books/a.txt"] = TEXT
     options = {
         "key": KEY,
@@ -490,7 +490,8 @@ def test_a_file_that_changed_after_submission_is_an_error(
 def test_object_modified_during_read_raises_changed_error(
     s3: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(split_reader, "CHUNK_BYTES", 500)  # some ranges come after the change
+    # Use small chunks, so that some ranges are requested after the modification.
+    monkeypatch.setattr(split_reader, "CHUNK_BYTES", 500)
     split = splits_of(Files(s3.put("a.txt", TEXT), storage_options=s3.options))[1]
     batches = read_batches(split, None)
     next(batches)
@@ -547,7 +548,8 @@ def test_credentials_do_not_appear_in_errors_or_logs(
     fails(Files("s3://books/a.txt", storage_options=nowhere))
     for error in errors:
         seen: BaseException | None = error
-        while seen is not None:  # as a traceback shows them
+        # Follow the exception chain, as a traceback does.
+        while seen is not None:
             assert SECRET not in str(seen)
             seen = seen.__cause__ or (None if seen.__suppress_context__ else seen.__context__)
     assert "requesting" in caplog.text
@@ -611,7 +613,7 @@ def test_missing_optional_dependency_error_shows_install_command(
 
 
 def hide(monkeypatch: pytest.MonkeyPatch, package: str) -> None:
-    """Have it as if it were not installed."""
+    """Simulate that ``package`` is not installed."""
     uses = {"aiohttp": "fsspec.implementations.http", "requests": "fsspec.implementations.webhdfs"}
     known = sys.modules["fsspec.registry"]._registry
     for name in [name for name in sys.modules if name.startswith(f"{package}.")]:

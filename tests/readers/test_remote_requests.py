@@ -27,7 +27,7 @@ TABLE = pa.table({f"c{number}": range(number, number + 8000) for number in range
 
 
 class Hub(fsspec.AbstractFileSystem):
-    """Like that of Hugging Face, it reads ahead, and keeps what it has listed."""
+    """A fake Hugging Face file system, which reads ahead and caches its listings."""
 
     protocol = "hf"
     data = b""

@@ -1,5 +1,4 @@
-"""Files as people, Windows and spreadsheets save them have the records of the clean file, or an
-error that names the cause."""
+"""Files saved by hand, on Windows or by spreadsheets are read correctly, or fail clearly."""
 
 from __future__ import annotations
 
@@ -94,7 +93,6 @@ def test_csv_dialect_variants_give_same_rows(
 def test_title_is_skipped_automatically_or_with_suggested_skip_lines(
     tmp_path: Path, above: str
 ) -> None:
-    """They are recognised; and if that is turned off, the advice is right."""
     text = CLEAN[Csv]
     with pytest.raises(InputError, match="title") as caught:
         values(Csv, tmp_path / "a", f"{above}{text}".encode(), skip_lines=0)

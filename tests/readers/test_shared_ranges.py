@@ -80,7 +80,7 @@ def s3():
 
 @pytest.fixture
 def sizes() -> list[int]:
-    """Those of the store's answers."""
+    """A list that records the sizes of the store's responses."""
     return []
 
 

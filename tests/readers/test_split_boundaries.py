@@ -1,4 +1,4 @@
-"""The size of a text, its compression and its cuts never change its records."""
+"""A file's records do not depend on its size, its compression or its split boundaries."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from map_reduce.readers.text.lines import Undecodable
 
 
 def read_splits(splits: Any, **how: Any) -> list[tuple[int, Any]]:
-    """Bad records have only their text, since the advice depends on the rows before them."""
+    """Read the splits. Drop the messages of bad records, which depend on the preceding rows."""
     return [
         (number, Undecodable(value.data, "") if type(value) is Undecodable else value)
         for number, value in records_of(splits, **how)
@@ -65,9 +65,11 @@ def hostile_cell(draw: random.Random, separator: str) -> str:
 def test_csv_rows_match_csv_module_for_any_split_boundaries(tmp_path: Path, seed: int) -> None:
     draw = random.Random(seed)
     separator = draw.choice([",", ";", "\t", "|", ", "])
-    encoding = draw.choice(["utf-8", "utf-8-sig", "utf-16", "cp932"])  # there, ポ ends with "|"
+    # In cp932, the last byte of ポ is the same as "|".
+    encoding = draw.choice(["utf-8", "utf-8-sig", "utf-16", "cp932"])
     table = [[hostile_cell(draw, separator) for _ in range(3)] for _ in range(25)]
-    if separator == ", ":  # the quote after the space would open a field
+    # With this separator, a quote after the space would start a quoted field.
+    if separator == ", ":
         table = [[cell.replace(' "a', 'b "a', cell[:1] == " ") for cell in row] for row in table]
     text = "".join(separator.join(row) + "\n" for row in [["x", "y", "z"], *table])
     reader = csv.reader(
@@ -154,4 +156,4 @@ def test_planning_splits_reads_ordinary_file_only_once(
     assert len(plan_file_splits(describe_input(Csv(path)), 2).splits) >= 8
     assert (
         sum(sizes) < 4_500_000 + SAMPLE_POSITIONS * SAMPLE_BYTES_PER_POSITION
-    )  # the sample for the encoding
+    )  # encoding detection reads an additional sample

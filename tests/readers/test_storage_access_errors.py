@@ -1,4 +1,4 @@
-"""Expired credentials end a run, and no refusal of a store comes from the cache."""
+"""Expired credentials abort a run, and storage access errors are never cached."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.long
 
 
 class RefusingServer(WebServer):
-    """Answers as S3 does. It has a ``refusal`` for the file b, after ``reads_left`` downloads."""
+    """A fake S3 server that returns ``refusal`` for file b after ``reads_left`` downloads."""
 
     refusal: tuple[int, str] | None = None
     reads_left = 0

@@ -1,4 +1,4 @@
-"""A workbook in Strict Open XML gives the values of an ordinary one."""
+"""A Strict Open XML workbook has the same values as an ordinary workbook."""
 
 import zipfile
 from datetime import date, datetime, time, timedelta

@@ -1,6 +1,6 @@
-"""A generated table that a release has read rightly is still read rightly.
+"""Generated tables that an earlier release read correctly are still read correctly.
 
-The real code of each release reads all tables in one process. 0.1.0 had no tables.
+Each release's own code reads all tables in one process. 0.1.0 did not support tables.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ PLAIN = {
     "a summary below": [*TABLES["three columns"], [], ["what", "value", "unit"], ["sum", 9, "kg"]],
     "one column": [["remark"], *([f"very good {n}x"] for n in range(40)), ["a;b"], ["c;d"]],
 }
-"""Tables whose first row names the columns, although a later one could."""
+"""Tables whose header is the first row, although a later row also looks like a header."""
 
 THOUSANDS = [1200 + 531 * n for n in range(60)]
 
@@ -137,13 +137,13 @@ NUMBERS = {
 }
 
 TWO_READINGS = [
-    # The lines above can be the first rows of a table that gains columns.
+    # The lines above the header could be the first rows of a table that gains columns.
     r"settings without a gap above",
     r"the first columns above",
     r"settings of words above words",
-    # One cell can be a typing error, and it would change all others by a factor of 1,000.
+    # The single fraction could be a typo, and trusting it would scale all other cells by 1,000.
     r"(thousands|three places) and a fraction with",
-    # Between semicolons, 1.250 is usually 1250.
+    # In semicolon-separated files, 1.250 usually means 1250.
     r"three places with decimal points, separator ';'",
 ]
 
@@ -151,7 +151,11 @@ ENCODINGS = ["utf-8", "cp1252", "utf-8-sig", "utf-16", "utf-8"]
 
 
 class Table(NamedTuple):
-    """``answer`` has the rows or the sum of the amounts, and ``argument`` makes it explicit."""
+    """A generated table.
+
+    ``answer`` is the expected rows or sum. ``argument`` has the reader options that remove
+    ambiguity.
+    """
 
     description: str
     path: Path
@@ -220,7 +224,7 @@ def generate(folder: Path) -> list[Table]:
 
 @pytest.fixture(scope="module")
 def readings(tmp_path_factory) -> list[tuple[Table, dict[str | None, Outcome]]]:
-    """Each table with its outcomes by release. That of the present code is at None."""
+    """Each table with its outcomes by release. The key None stands for the current code."""
     versions = Versions(tmp_path_factory.mktemp("tables"))
     tables = generate(versions.home)
     listed = [(table.path.name, table.is_summed) for table in tables]

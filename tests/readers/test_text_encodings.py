@@ -1,4 +1,4 @@
-"""Text as people save it: byte-order marks, UTF-16, and the line ends of old Macs."""
+"""Text encodings: byte-order marks, UTF-16, and classic Mac OS line endings."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ NOT_CUT = ["utf-7", "iso2022_jp", "hz"]
 
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Bounds so small that small files are cut."""
+    """Lower the size limits so that even small files are split."""
     shrink(monkeypatch, 10, 7)
 
 
 def numbered(text: str) -> list[tuple[int, str]]:
-    """Letter by letter: where there is no line feed at all, carriage returns end lines."""
+    """Return the expected numbered lines. Lines end at LF, or at CR if the text contains no LF."""
     end = "\n" if "\n" in text else "\r"
     *lines, last = text.split(end)
     lines = [line.removesuffix("\r") if end == "\n" else line for line in lines]
@@ -63,14 +63,16 @@ def test_lines_match_source_text_for_any_encoding(
     data = text.encode(encoding, "ignore")
     expected = numbered(data.decode(encoding))
     if encoding in NOT_CUT and "\n" not in text:
-        return  # told apart where they are told into lines at all
+        # CR-only line endings are not tested for encodings that cannot be split.
+        return
     with tempfile.TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
         shrink(patch, split_bytes, read_bytes)
         path = Path(name, "a")
         path.write_bytes(data)
         assert line_records(path, encoding=encoding) == expected
         if encoding in MARKED:
-            assert line_records(path) == expected  # the mark says it
+            # The encoding is detected from the BOM.
+            assert line_records(path) == expected
             assert line_records(path, encoding="cp1252") == expected
 
 
@@ -108,7 +110,7 @@ def test_invalid_bytes_affect_only_their_line(small: None, tmp_path: Path, encod
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
 def test_utf_16_or_32_without_bom_needs_explicit_encoding(tmp_path: Path, encoding: str) -> None:
-    """Read as UTF-8 it would be letters with zeros between them."""
+    """Decoding such a file as UTF-8 would put NUL characters between the letters."""
     path = tmp_path / "a"
     path.write_bytes("name,größe\r\nx,1\r\n".encode(encoding))
     with pytest.raises(InputEncodingError, match=f'Pass encoding="{encoding}"'):
@@ -146,7 +148,8 @@ def test_file_with_only_a_bom_has_no_lines(tmp_path: Path) -> None:
     for mark in (codecs.BOM_UTF8, codecs.BOM_UTF16_LE):
         path.write_bytes(mark)
         assert line_records(path) == []
-        path.write_bytes(mark * 2)  # the second is a letter
+        # A second BOM is an ordinary character.
+        path.write_bytes(mark * 2)
         assert len(line_records(path)) == 1
 
 

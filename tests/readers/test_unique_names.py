@@ -1,4 +1,4 @@
-"""Columns with equal or empty names are read, by one rule in CSV and in sheets."""
+"""Duplicate and empty column names are handled the same way in CSV files and Excel sheets."""
 
 import openpyxl
 import pytest

@@ -1,4 +1,4 @@
-"""Servers that accept a connection and never answer, for libraries that would wait forever."""
+"""Timeouts for storage servers that accept a connection but never respond."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ TEXT = b"one\ntwo\n"
 
 @pytest.fixture
 def silent(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """The address of a server that never answers. There the limits are short."""
+    """Yield the address of a server that never responds, and shorten the timeouts."""
     monkeypatch.setattr(timeouts, "RESPONSE_S_MAX", 0.1)
     monkeypatch.setattr(timeouts, "LIST_S_MAX", 0.1)
     monkeypatch.setattr(timeouts, "RETRY_DELAYS_S", (0.001,))
@@ -40,12 +40,13 @@ def silent(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     connections.disconnect()
     for thread in threading.enumerate():
         if thread.name == "map-reduce-store":
-            thread.join()  # the server is gone, so it ends with an error
+            # The server is closed, so the thread's request fails and the thread exits.
+            thread.join()
     gc.collect()
 
 
 class Mute(fsspec.AbstractFileSystem):  # type: ignore[misc]
-    """Knows the file ``a.txt``, and asks the server for everything in ``mute``."""
+    """A file system with one file, ``a.txt``. The operations in ``mute`` block on the server."""
 
     protocol = "mute"
     mute: frozenset[str] = frozenset()

@@ -1,4 +1,4 @@
-"""The fast conversions of JSON lines and Arrow's columns give the values of the standard ones."""
+"""The fast conversions of JSON Lines and Arrow columns match the standard conversions."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_encoding_error_offset_accounts_for_earlier_chunks():
 
 
 def arrow_columns(pa, draw):
-    """Columns of ordinary values, of values at the limits of Python, and of values beyond them."""
+    """Generate columns with values within, at and beyond the limits of Python's types."""
 
     def numbers(low, high):
         edges = [low, high, 0, -1, 1000, *[None] * draw.randint(0, 1)]

@@ -1,4 +1,4 @@
-"""What web servers expect of a client: exact addresses, proxies, logins, patience."""
+"""HTTP client behaviour: exact URLs, proxies, authentication and backoff."""
 
 import base64
 import itertools
@@ -30,7 +30,7 @@ LOGIN = "Basic " + base64.b64encode(f"eva:{SECRET}".encode()).decode()
 
 
 class Site(WebServer):
-    """Gives one file at any path, after the ``refusals``, and remembers the requests."""
+    """Records requests, responds with the ``refusals``, and then serves one file at any path."""
 
     def renew(self):
         super().renew()
@@ -168,7 +168,7 @@ def test_no_proxy_matches_domains_subnets_and_ipv6(monkeypatch):
 
 @pytest.fixture
 def waits(monkeypatch):
-    """The pauses between requests, which take no real time."""
+    """A list that records the delays between requests, without actually sleeping."""
     waits = []
     clock = SimpleNamespace(sleep=waits.append, monotonic=lambda: time.monotonic() + sum(waits))
     monkeypatch.setattr(store, "time", clock)
@@ -219,7 +219,8 @@ def test_mirrors_with_different_etags_are_read_correctly(web, monkeypatch, choic
         "each new": mirrors(itertools.count()),
     }[choice]
     splits = submit(web.address("a"))
-    monkeypatch.setenv("AS_IN_ANOTHER_PROCESS", choice)  # gives new connections
+    # Changing the environment forces new connections, as in another process.
+    monkeypatch.setenv("AS_IN_ANOTHER_PROCESS", choice)
     assert read(splits) == LINES
 
 

@@ -1,4 +1,4 @@
-"""Rows of CSV are those of the csv module."""
+"""Our CSV output matches the ``csv`` module."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ CELLS = (None, "", " ", "plain", "é\\", "a,b", '"', "a\r", "\nb", "a;b", "\t", 
 @pytest.mark.parametrize("quoting", [csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
 def test_cell_quoting_matches_csv_module(also_quoted: str, quoting: int) -> None:
     format_row = csv_row_formatter(also_quoted, quote_all=quoting == csv.QUOTE_ALL)
-    end = "\r\n" + also_quoted  # the module quotes a cell with any of these characters
+    # The csv module quotes any cell that contains a character of the line terminator.
+    end = "\r\n" + also_quoted
     for cells in (cells for count in range(4) for cells in product(CELLS, repeat=count)):
         file = io.StringIO(newline="")
         csv.writer(file, lineterminator=end, quoting=quoting).writerow(cells)

@@ -1,4 +1,4 @@
-"""Dicts without keys in Parquet files."""
+"""Saving empty dicts to Parquet files."""
 
 import pytest
 

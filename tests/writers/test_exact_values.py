@@ -1,4 +1,4 @@
-"""Every type of Arrow and pandas, in and out: values are exact, or an error names the column.
+"""Every Arrow and pandas type is read and written exactly, or an error names the column.
 
 Values are compared by ``repr``, so that 1, 1.0 and True differ.
 """
@@ -53,11 +53,11 @@ BIG = (1 << 62) + 1
 ID = UUID(int=5)
 NS = pa.timestamp("ns")
 BAD: Any = object()
-"""Stands for a value that is refused."""
+"""A sentinel for a value that must be rejected."""
 
 
 def text_of(value: Any) -> str:
-    """A ``repr`` that does not depend on the library of time zones, or on NumPy's arrays."""
+    """Return a ``repr`` that ignores the time zone implementation, and treats arrays as lists."""
     if isinstance(value, list | np.ndarray):
         return f"[{', '.join(map(text_of, value))}]"
     if isinstance(value, dict):
@@ -68,7 +68,7 @@ def text_of(value: Any) -> str:
 
 
 def read(source: Any, *, keep_bad: bool = False) -> list[Any]:
-    """The records that map gets."""
+    """Return the records that ``map`` would receive."""
     job_input: Any = describe_input(source)
     splits = (
         plan_file_splits(job_input, 2).splits
@@ -179,7 +179,7 @@ ARROW_COLUMNS = [
 
 
 def forms_with_marks(number: int, forms: list[str]) -> list[tuple[str, Any]]:
-    """Each case runs every day in one form, which changes from case to case. The rest are long."""
+    """Mark all forms but one as ``long``. The unmarked form rotates with the case number."""
     return [
         (form, () if form == forms[number % len(forms)] else pytest.mark.long) for form in forms
     ]
@@ -419,7 +419,7 @@ RESULTS = [
 
 
 def written(values: list[Any], form: str, folder: Path) -> list[Any]:
-    """The values after they were written as results, and read again."""
+    """Write the values as results in the given form, and read them back."""
     if form in ("arrow", "pandas"):
         table = build_table(range(len(values)), values)
         if form == "arrow":
@@ -459,11 +459,13 @@ def test_results_are_written_exactly_or_raise_error_naming_the_column(
     if form not in ("arrow", "pandas") and {*map(type, expected)} == {Decimal}:
         assert {*map(type, found)} == {Decimal}
         found, expected = ([cell.as_integer_ratio() for cell in row] for row in (found, expected))
-    if form == "pandas":  # it has its own classes for numbers and times
+    # pandas uses its own classes for numbers and times.
+    if form == "pandas":
         found = [cell.tolist() if hasattr(cell, "tolist") else cell for cell in found]
         zones = [[getattr(cell, "utcoffset", int)() for cell in row] for row in (found, expected)]
         assert zones[0] == zones[1]
-        if expected[0] is REPEATED_HOUR:  # such a time is never equal to one of another zone object
+        # An ambiguous local time never equals a time with a different tzinfo object.
+        if expected[0] is REPEATED_HOUR:
             assert found[0].isoformat() == REPEATED_HOUR.isoformat()
         else:
             assert found == expected

@@ -1,4 +1,4 @@
-"""Columns that tasks have built give the same table, error and warnings as their items."""
+"""Building columns in tasks gives the same table, errors and warnings as converting the items."""
 
 import dataclasses
 import enum
@@ -81,7 +81,7 @@ def list_item_strategies(cell):
 
 @st.composite
 def batches(draw):
-    """Each task has one of at most two types, so that many tables have no error."""
+    """Draw one batch per task. Using at most two cell types keeps many of the tables valid."""
     kinds = draw(st.lists(st.sampled_from(CELLS), min_size=1, max_size=2))
     forms = draw(st.lists(st.integers(0, 5), min_size=1, max_size=2))
     drawn = []

@@ -1,4 +1,4 @@
-"""The columns of items, and their values as JSON and in tables."""
+"""How items are split into columns, and converted to JSON and to tables."""
 
 import enum
 import json

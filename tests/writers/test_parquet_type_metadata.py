@@ -1,4 +1,4 @@
-"""Saved files have steady types for others, and are read back with those of their values."""
+"""Saved Parquet files have stable column types, and metadata restores the original types."""
 
 from decimal import Decimal
 from itertools import groupby

@@ -1,4 +1,4 @@
-"""Results as tables."""
+"""Converting job results to tables."""
 
 from __future__ import annotations
 

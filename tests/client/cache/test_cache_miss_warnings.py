@@ -1,4 +1,4 @@
-"""A run that cannot use the answers of its last run says why."""
+"""A run warns, with the reason, if it cannot reuse the previous run's cached results."""
 
 import os
 import warnings

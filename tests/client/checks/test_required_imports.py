@@ -1,4 +1,4 @@
-"""Imports that look certain, and are not."""
+"""Imports that must not be reported as required, such as lazy imports."""
 
 import importlib.util
 import sys
@@ -39,7 +39,8 @@ def test_import_is_not_required_if_another_module_might_provide_it(
     (tmp_path / "own_work.py").write_text("import psutil\ndef use(): return psutil.pids\nuse()")
     monkeypatch.syspath_prepend(tmp_path)
     work = importlib.import_module("own_work")
-    spec = importlib.util.find_spec("own_other")  # it counts as loaded, but must not run here
+    # Register the module as loaded without executing it.
+    spec = importlib.util.find_spec("own_other")
     monkeypatch.setitem(sys.modules, "own_other", importlib.util.module_from_spec(spec))
 
     def late():

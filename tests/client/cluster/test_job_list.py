@@ -1,4 +1,4 @@
-"""The list of a cluster's jobs, made from the answers of its nodes."""
+"""Merging the nodes' responses into a cluster's job list."""
 
 from types import SimpleNamespace
 

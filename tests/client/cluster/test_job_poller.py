@@ -1,4 +1,4 @@
-"""Which nodes a client asks about a job, and which of them may hold their answer."""
+"""Which nodes a client polls for a job's status, and when it uses long polling."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ HOLD_S = 9.0
 
 
 class Ring:
-    """Three nodes of which each says who the master is, and what they were asked."""
+    """A fake ring of three nodes that each report a master. Records the requests."""
 
     def __init__(self) -> None:
         self.says: dict[Address, Member | None] = {node.address: MASTER for node in LINE}

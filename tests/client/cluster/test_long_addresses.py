@@ -1,4 +1,4 @@
-"""Tables of nodes keep their columns when addresses are long, as names of pods are."""
+"""Node tables stay aligned with long addresses, such as Kubernetes pod names."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NODES = {
 
 
 def columns_of_identifiers(text: str) -> set[int]:
-    """Return where the heading ``id`` and the nodes' identifiers begin."""
+    """Return the column offsets of the ``id`` heading and of the node identifiers."""
     lines = text.splitlines()
     starts = {line.index(" id ") + 1 for line in lines if " id " in line}
     for member in NODES:

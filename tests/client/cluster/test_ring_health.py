@@ -1,4 +1,4 @@
-"""The problems that ``map-reduce ring`` reports: words, exit statuses, and requests to nodes."""
+"""The health check of ``map-reduce ring``: its messages, exit statuses and requests."""
 
 from __future__ import annotations
 
@@ -162,7 +162,7 @@ def test_waiting_for_healthy_ring_ignores_newly_written_blocks(
 
 
 def watching(phase: str, *lost: Member) -> dict[Member, NodeStatus]:
-    """The nodes, of which one says this of a job."""
+    """Return two node statuses. Node B reports a job in ``phase`` that waits for ``lost``."""
     line = JobLine(JOB, "", Progress(phase), waiting_for=tuple(member.address for member in lost))
     reported = {"watched": (line,)} if phase == "watched" else {"jobs": (line,)}
     return {A: node(A), B: msgspec.structs.replace(node(B), **reported)}
@@ -172,8 +172,8 @@ def watching(phase: str, *lost: Member) -> dict[Member, NodeStatus]:
     ("phase", "lost", "blocked", "kept", "waits"),
     [
         ("watched", [A], [JOB], [JOB], True),
-        ("watched", [A], [], [], True),  # no node that is left was a member of its record
-        ("watched", [A], [], [JOB], False),  # a silent member, but enough others
+        ("watched", [A], [], [], True),  # no remaining node has the job's record
+        ("watched", [A], [], [JOB], False),  # enough other replicas still respond
         ("watched", [], [], [], False),  # a new job
         ("map", [], [f"{JOB}/maps-0"], [JOB], True),
         ("done", [], [JOB], [JOB], False),  # its master has the result

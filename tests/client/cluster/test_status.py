@@ -1,4 +1,4 @@
-"""The fields of ``map-reduce status``, and the check that a stopped node has ended."""
+"""The fields of ``map-reduce status``, and the check that a stopped node has exited."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from map_reduce.server.node import Node
 
 
 def other(value: Any) -> Any:
-    """Another value of the same type."""
+    """Return a different value of the same type."""
     if isinstance(value, msgspec.Struct):
         first = value.__struct_fields__[0]
         return msgspec.structs.replace(value, **{first: other(getattr(value, first))})
@@ -57,7 +57,8 @@ def test_node_fills_every_status_field() -> None:
 
 
 def test_zombie_node_process_is_not_reported_as_running() -> None:
-    access: Any = None  # nodes on this machine are not asked
+    # No session is needed, because local nodes are checked without a request.
+    access: Any = None
     command = [sys.executable, "-c", "input()"]
     with subprocess.Popen(command, stdin=subprocess.PIPE) as process:
         member = Member(Address("127.0.0.1", 1), 1)

@@ -65,7 +65,7 @@ class ManyNodes:
         return No("that is not for a page")
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing, because this fake has no connections."""
 
 
 @pytest.fixture
@@ -88,7 +88,8 @@ def test_all_views_together_query_at_most_100_nodes_per_refresh(
         jobs, ring = source.get_data("jobs"), source.get_data("ring")
     assert jobs["nodes"] == len(ring["nodes"]) == 1000
     assert sum(node["known"] for node in ring["nodes"]) == QUERIED_MAX == nodes.asked[GetNode]
-    assert nodes.asked[FindSuccessor] < 100  # one walk round the ring
+    # The ring is traversed only once.
+    assert nodes.asked[FindSuccessor] < 100
 
 
 def test_repeated_refreshes_eventually_query_every_node(
@@ -110,5 +111,6 @@ def test_task_output_is_fetched_from_100_nodes_per_request(
     for _ in range(9):
         response = source.get_data(f"prints/{JOB}")
     texts = [text for _, _, text in response["lines"]]
-    assert texts == [f"node:{port}" for port in range(501, 1001)]  # the latest, in order of time
+    # Only the most recent lines are returned, in chronological order.
+    assert texts == [f"node:{port}" for port in range(501, 1001)]
     assert response["before"] == 500

@@ -1,4 +1,4 @@
-"""The dashboard in Chromium, with jobs that run, fail and end, and a node that dies."""
+"""The dashboard in Chromium, with running, failed and finished jobs, and a node failure."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ EVIL = "<img src=x onerror=alert(1)>"
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Any]:
-    """Chromium without a window."""
+    """A headless Chromium browser."""
     playwright = pytest.importorskip("playwright.sync_api", reason="pip install --group browser")
     path = next(filter(None, map(shutil.which, BROWSERS)), None)
     if path is None:
@@ -51,14 +51,14 @@ def browser() -> Iterator[Any]:
 
 @pytest.fixture(scope="module")
 def script() -> Iterator[ServerInterface]:
-    """A program without a cluster, that serves the page."""
+    """A ``ServerInterface`` with an embedded node, which serves the dashboard."""
     with ServerInterface(slots=2, quiet=True) as interface:
         yield interface
 
 
 @contextmanager
 def opened(browser: Any, link: str, **options: Any) -> Iterator[Any]:
-    """A page in a browser that was never here; nothing goes wrong in it, or leaves the machine."""
+    """Open the link in a new browser context. Fail on page errors or external requests."""
     context = browser.new_context(**options)
     context.set_default_timeout(WAIT_MS)
     wrong: list[str] = []
@@ -77,7 +77,7 @@ def opened(browser: Any, link: str, **options: Any) -> Iterator[Any]:
 
 
 def fits(page: Any) -> None:
-    """At each width and in both themes, nothing sticks out."""
+    """Assert that the page does not overflow horizontally at any width, in either theme."""
     for width in WIDTHS:
         page.set_viewport_size({"width": width, "height": 800})
         for theme in ("light", "dark"):
@@ -86,7 +86,7 @@ def fits(page: Any) -> None:
 
 
 def blocking_map(number: int, path: str) -> list[tuple[str, int]]:
-    """Waits until somebody writes."""
+    """A map function that blocks until the test writes to the named pipe at ``path``."""
     return [(Path(path).read_text(), number)]
 
 
@@ -133,7 +133,8 @@ def test_pipeline_page_updates_until_later_stage_fails(
         fits(page)
         pipe.with_name("text").write_text("no number")
         with pipe.open("w") as first_attempt:
-            pipe.with_name("text").replace(pipe)  # for the second attempt
+            # Replace the pipe with a regular file, so that the second attempt does not block.
+            pipe.with_name("text").replace(pipe)
             first_attempt.write("no number")
         page.locator(".stages .state.failed").wait_for()
         assert page.locator(".stages .state").all_inner_texts() == ["done", "failed", "not run"]
@@ -164,7 +165,7 @@ def test_running_job_page_shows_first_failure_at_top(
 
 
 def busy(number: int, item: str) -> list[tuple[str, int]]:
-    """Long enough to be seen in a profile."""
+    """A map function that uses enough CPU time to appear in a profile."""
     print(item)
     until_s = time.process_time() + 0.5
     while time.process_time() < until_s:
@@ -174,7 +175,8 @@ def busy(number: int, item: str) -> list[tuple[str, int]]:
 
 def test_script_job_page_shows_printed_output_and_profile(browser: Any, script: Any) -> None:
     named = types.FunctionType(busy.__code__.replace(co_name=EVIL), globals(), "busy")
-    shown = DashboardServer(ScriptSource(None))  # as of map-reduce dashboard
+    # Serve the page as the ``map-reduce dashboard`` command does.
+    shown = DashboardServer(ScriptSource(None))
     try:
         with opened(browser, shown.link()) as page:
             page.get_by_role("heading", name="Jobs").wait_for()
@@ -276,7 +278,7 @@ def test_bad_record_table_is_readable_at_all_viewport_widths(browser: Any, scrip
 
 
 class Changed:
-    """Passes on the answers of a source with other values, or fails."""
+    """Wraps a data source to override values in its responses, or to simulate an outage."""
 
     def __init__(self, source: Any, **values: Any) -> None:
         self.source, self.values = source, values
@@ -311,7 +313,7 @@ def test_every_view_shows_cluster_problems_and_marks_stale_data(browser: Any, sc
 
 
 class ManyNodes:
-    """Answers the page with a ring of nodes that do not run."""
+    """A dashboard data source that reports a ring of ``count`` fake nodes."""
 
     def __init__(self, count: int) -> None:
         generated = (Member(Address(f"10.0.0.{number}", 9000), 1) for number in range(count))
@@ -323,7 +325,7 @@ class ManyNodes:
 
 
 class WarningNode(ManyNodes):
-    """Answers the page with a ring whose second node has logged a warning."""
+    """A dashboard data source whose second node has logged a warning."""
 
     def get_data(self, question: str) -> Any:
         log = ((1e9, "the disk <b>is</b> slow"),)

@@ -1,4 +1,4 @@
-"""The dashboard admits only users with its link, tested with real requests to loopback."""
+"""The dashboard's HTTP server and its authentication, tested with requests over loopback."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TEXT = '</script><img src=x onerror="alert(1)"> & \u202e \ud800'
 
 
 class FakeJobs:
-    """Tells one text, and what a test wants to go wrong."""
+    """A fake data source that returns a fixed response, or raises ``error`` if it is set."""
 
     def __init__(self) -> None:
         self.asked = 0
@@ -60,7 +60,7 @@ def page() -> Iterator[DashboardServer]:
 def ask(
     page: DashboardServer, path: str, method: str = "GET", body: str = "", **headers: str
 ) -> Reply:
-    """``headers``: with _ for -."""
+    """Send an HTTP request to the dashboard. Underscores in header names become hyphens."""
     host = page.address.removeprefix("http://").rstrip("/")
     connection = http.client.HTTPConnection(host, timeout=30)
     try:
@@ -83,9 +83,6 @@ def log_in(page: DashboardServer) -> str:
 
 def with_session(session: str) -> dict[str, str]:
     return {SESSION_HEADER: session}
-
-
-# ------------------------------------------------------------------ the link
 
 
 def test_login_link_works_only_once(page: DashboardServer) -> None:
@@ -133,7 +130,8 @@ def test_number_of_login_keys_and_sessions_is_bounded() -> None:
     assert second is not None
     for _ in range(KEYS_MAX):
         sessions.exchange_key_for_token(sessions.new_key())
-        assert sessions.is_valid(second)  # a session in use stays
+        # A recently used session is not evicted.
+        assert sessions.is_valid(second)
     assert not sessions.is_valid(first)
 
 
@@ -150,13 +148,10 @@ def test_login_link_uses_configured_proxy_url() -> None:
         server.close()
 
 
-# ------------------------------------------------------------------ strangers
-
-
 @pytest.mark.parametrize("path", ["/", "/page.js", "/answers/jobs"])
 @pytest.mark.parametrize("host", ["evil.example", "127.0.0.1.evil.example", "", "[::"])
 def test_unknown_host_header_is_rejected(page: DashboardServer, path: str, host: str) -> None:
-    """Else a domain that points to loopback could have a browser read the page."""
+    """Checking the Host header prevents DNS rebinding attacks."""
     reply = ask(page, path, Host=host, **with_session(log_in(page)))
     assert reply.status == 403
 
@@ -213,9 +208,6 @@ def test_page_assets_are_small_and_load_no_external_resources(page: DashboardSer
     assert sum(len(file.text) for file in files) < 100_000
 
 
-# ------------------------------------------------------------------ cancelling
-
-
 def test_cancel_requires_same_origin_post_with_session() -> None:
     jobs, job_id = FakeJobs(), "a" * 64
     with contextlib.closing(DashboardServer(jobs)) as page:
@@ -238,9 +230,6 @@ def test_cancel_requires_same_origin_post_with_session() -> None:
         jobs.error = ClusterError("no node answers")
         refused = ask(page, "/cancel", "POST", job_id, **session)
         assert (refused.status, refused.text) == (409, "no node answers")
-
-
-# ------------------------------------------------------------------ answers
 
 
 def test_user_strings_are_returned_unchanged_as_json(page: DashboardServer) -> None:
@@ -319,7 +308,8 @@ def test_close_waits_until_open_pages_receive_final_response() -> None:
     closing = threading.Thread(target=server.close, args=[60.0])
     closing.start()
     asked = jobs.asked
-    eventually(lambda: ask(server, "/answers/jobs", **session) and jobs.asked > asked)  # as a page
+    # Poll the server, as an open page does.
+    eventually(lambda: ask(server, "/answers/jobs", **session) and jobs.asked > asked)
     closing.join(30.0)
     assert not closing.is_alive()
 

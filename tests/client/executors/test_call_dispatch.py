@@ -1,4 +1,4 @@
-"""``CallDispatcher`` gives each outcome to its own call. A fake run stands for the workers."""
+"""``CallDispatcher`` routes each result or error to the right future, with fake workers."""
 
 import pickle
 import queue
@@ -27,8 +27,10 @@ SKIPPED = {"crashes": WorkerDiedError, "hangs": TaskTimeoutError}
 
 
 class FakeRun:
-    """Answers each call with its argument, unless that names a way to fail. It answers the second
-    half of a batch first."""
+    """A fake run that echoes each call's argument, unless the argument names a failure mode.
+
+    The second half of each batch completes first.
+    """
 
     latest = SimpleNamespace(slots=1, round_trip_s=0.0)
 
@@ -87,7 +89,7 @@ def answer(first, items):
 
 
 class Pool:
-    """A dispatcher whose run takes no batch before ``open``, so that calls pile up."""
+    """A dispatcher whose run accepts no batch until ``open`` is called, so that calls queue up."""
 
     def __init__(self):
         self.is_open, self.batches = threading.Event(), []
@@ -132,7 +134,8 @@ def test_each_future_gets_the_result_or_the_error_of_its_own_call(pool):
     pool.open()
     errors = {**SKIPPED, "raises": KeyError}
     assert [*map(get_outcome, futures)] == [errors.get(item, item) for item in items]
-    assert pool.batches[1] == items[:20]  # so the errors are in the middle of a batch
+    # Confirm that the errors occurred in the middle of a batch.
+    assert pool.batches[1] == items[:20]
 
 
 def test_map_yields_results_in_order_until_worker_crashes(pool):

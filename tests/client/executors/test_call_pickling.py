@@ -1,4 +1,4 @@
-"""What ``CallSerializer`` packs is what a worker calls. The calls are made in this process."""
+"""Round trips of calls through ``CallSerializer``, without worker processes."""
 
 import pickle
 import threading
@@ -31,7 +31,7 @@ def packer():
 
 @pytest.fixture
 def run(tmp_path):
-    """Return a function that makes a packed call as a worker would, and returns its result."""
+    """Return a function that executes a serialized call as a worker would."""
 
     def run_packed(packed):
         call, needs = pickle.loads(pickle.dumps(packed[0])), packed[1]
@@ -112,9 +112,11 @@ WEIGHTS = {
 @pytest.mark.parametrize("way", WAYS)
 def test_queued_calls_keep_one_copy_of_each_shared_object(packer, run, way, weights):
     scorers = [Scorer(WEIGHTS[weights]()) for _ in range(2)]
-    scorers[1].weights[1] = 1  # too small a difference for a sample of the bytes
+    # This difference is too small to detect by sampling the bytes.
+    scorers[1].weights[1] = 1
     size = len(scorers[0].weights)
-    WAYS[way](packer, Scorer(scorers[0].weights[:1]), "")  # imports what it needs
+    # Make a warm-up call to trigger lazy imports.
+    WAYS[way](packer, Scorer(scorers[0].weights[:1]), "")
     tracemalloc.start()
     try:
         calls = [WAYS[way](packer, scorers[n % 2], "x" * n) for n in range(40)]

@@ -1,4 +1,4 @@
-"""What ``server.executor`` does beyond the standard contract."""
+"""Features of ``server.executor`` beyond the ``concurrent.futures.Executor`` interface."""
 
 import os
 import signal
@@ -37,7 +37,7 @@ def run_script(folder, text):
 
 
 def record_data_sent(monkeypatch):
-    """Return a list that gets the size of all data that is sent to the node."""
+    """Return a list that records the size of each payload sent to the node."""
     sizes, put = [], node_links.PutData
     monkeypatch.setattr(
         node_links, "PutData", lambda name, data: sizes.append(len(data)) or put(name, data)

@@ -1,4 +1,4 @@
-"""The executor and joblib with real workers, in a few tests that are quick enough for every day."""
+"""Quick smoke tests of the executor and the joblib backend, with real workers."""
 
 import os
 

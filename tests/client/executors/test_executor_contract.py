@@ -36,7 +36,7 @@ def needs_python(pool, version):
 
 @pytest.fixture(scope="module", params=["standard", "embedded", "ring"])
 def new_pool(request):
-    """Makes executors, by default with two workers."""
+    """A factory for executors, which have two workers by default."""
     if request.param == "standard":
         yield new_standard_pool
     elif request.param == "embedded":
@@ -155,7 +155,8 @@ def test_shutdown_with_cancel_futures_cancels_queued_calls(new_pool, gate):
     try:
         pool.shutdown(cancel_futures=True)
     finally:
-        gate.open()  # if nothing was cancelled, the calls would keep this process alive
+        # If cancellation failed, the blocked calls would prevent this process from exiting.
+        gate.open()
     assert submitted[-1].cancelled()
     assert all(future.cancelled() or future.result(0) for future in submitted)
 
@@ -178,7 +179,8 @@ def test_invalid_constructor_arguments_raise(new_pool, pool, arguments, error, t
 
 def measure():
     start_s = time.monotonic()
-    take_time(0.02)  # others get the chance to begin
+    # Give the other calls time to start.
+    take_time(0.02)
     return start_s, time.monotonic(), os.getpid()
 
 

@@ -1,4 +1,4 @@
-"""``executor.map`` sends its calls in batches, and each still behaves as a call of its own."""
+"""``executor.map`` batches its calls without changing the behaviour of individual calls."""
 
 import gc
 import os
@@ -39,7 +39,8 @@ def test_script_class_definition_is_not_sent_back_with_results(pool):
     kind = namedtuple("Box", "number")
 
     def wrap(number):
-        kind.lock = threading.Lock()  # its definition could not be pickled
+        # Make the class definition unpicklable.
+        kind.lock = threading.Lock()
         return kind(number)
 
     assert [*map(type, pool.map(wrap, range(3)))] == [kind] * 3
@@ -116,4 +117,5 @@ def test_large_functools_partial_is_sent_once(pool, monkeypatch, way):
     else:
         results = [pool.submit(look_up, index).result() for index in range(20)]
     assert results == table[:20]
-    assert sum(sizes) // (2 * len(table)) == 1  # a byte takes two in the pickle
+    # Each element of the table takes two bytes in the pickle.
+    assert sum(sizes) // (2 * len(table)) == 1

@@ -42,7 +42,8 @@ def test_two_parallel_objects_can_run_concurrently(backend):
 def test_n_jobs_limits_concurrent_calls(tmp_path):
     def count_company(number):
         (tmp_path / str(number)).touch()
-        take_time(0.1)  # others get the chance to begin
+        # Give the other calls time to start.
+        take_time(0.1)
         company = len(os.listdir(tmp_path))
         (tmp_path / str(number)).unlink()
         return company

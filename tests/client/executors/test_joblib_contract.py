@@ -1,4 +1,4 @@
-"""The contract of a backend of joblib, for its own and for ours."""
+"""joblib's backend contract, tested against both joblib's own backend and ours."""
 
 import decimal
 import os

@@ -1,4 +1,4 @@
-"""``Pool`` does what programs expect of the standard class."""
+"""``Pool`` is compatible with ``multiprocessing.Pool``."""
 
 import gc
 import itertools
@@ -27,7 +27,7 @@ def pool(server):
 
 @pytest.fixture
 def run(tmp_path):
-    """Run a script with some modules beside it, and return the lines that it has printed."""
+    """Return a function that runs a script with helper modules, and returns its output lines."""
 
     def run(script, **modules):
         for name, text in {"script": script, **modules}.items():

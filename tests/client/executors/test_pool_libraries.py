@@ -1,4 +1,4 @@
-"""Real libraries get the results of a sequential run from a ``Pool``, even if a node is killed."""
+"""Third-party libraries get correct results from ``Pool``, even if a node is killed."""
 
 import itertools
 import random
@@ -84,7 +84,7 @@ def test_library_results_match_sequential_run_after_node_is_killed(program):
 
 
 def test_deap_individuals_can_be_returned_and_sent_again(server):
-    """Each time that DEAP unpickles a class, the new one replaces that in its module."""
+    """Unpickling a DEAP class creates a new class, which replaces the one in ``deap.creator``."""
     creator = pytest.importorskip("deap.creator")
     creator.create("Genes", list)
     population = [creator.Genes([1])]

@@ -1,4 +1,4 @@
-"""Runs the tests of ``multiprocessing.Pool`` that come with this interpreter on our class."""
+"""Runs CPython's own ``multiprocessing.Pool`` tests against our ``Pool``."""
 
 import gc
 import multiprocessing
@@ -15,7 +15,7 @@ DIFFERENCES = {
     "test_unpickleable_result": "MaybeEncodingError not raised",  # the result is a lambda
     "test_pool_worker_lifetime": "no attribute 'pid'",
 }
-"""The tests that must fail, each with a part of its error. docs/reference/pool.md lists them."""
+"""Expected failures, each with a substring of its error. docs/reference/pool.md lists them."""
 
 
 def test_cpython_pool_tests_pass_except_for_known_differences(monkeypatch):
@@ -28,7 +28,8 @@ def test_cpython_pool_tests_pass_except_for_known_differences(monkeypatch):
         case = type(tests.__name__, (tests, unittest.TestCase), {"TYPE": "processes", "Pool": Pool})
         suite.addTests(unittest.defaultTestLoader.loadTestsFromTestCase(case))
     outcome = suite.run(unittest.TestResult())
-    gc.collect()  # a failed test does not close its pool, which its traceback keeps in a cycle
+    # A failed test leaves its pool open, and its traceback holds the pool in a reference cycle.
+    gc.collect()
     failed = {
         test.id().rpartition(".")[2]: text for test, text in outcome.errors + outcome.failures
     }

@@ -23,7 +23,7 @@ def list_nodes(server):
 
 
 def make_function_missing_on(nodes):
-    """Return a function that returns its node, and that these nodes cannot load."""
+    """Return a function that reports the node it runs on, and that fails to load on ``nodes``."""
 
     def load():
         from map_reduce.pickling import PROCESS

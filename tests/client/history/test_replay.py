@@ -1,4 +1,4 @@
-"""A failed call is repeated in this process, with the same arguments."""
+"""Replay reruns a failed call in the current process, with the same arguments."""
 
 from __future__ import annotations
 
@@ -38,7 +38,8 @@ def test_replay_reruns_failed_map_call_in_current_process() -> None:
         job = server.startup(["1", "two"], numbers, inverse)
         with pytest.raises(MapError):
             job.result(WAIT_S)
-        assert SEEN == []  # it ran in a process of its own
+        # The original call ran in a worker process.
+        assert SEEN == []
         with pytest.raises(ValueError, match="two") as error:
             job.replay()
         assert traceback.extract_tb(error.tb)[-1].name == "numbers"
@@ -70,7 +71,8 @@ def test_replay_command_uses_stored_functions(tmp_path: Path) -> None:
     [job] = past_jobs(open_script_history(), 1)
     again = command("replay", job.id[:12])
     assert f'File "{tmp_path / "jobs.py"}", line 2, in numbers' in again
-    assert again.count('  File "') == 1  # none of the library's own calls
+    # The traceback contains no library frames.
+    assert again.count('  File "') == 1
     assert again.endswith("ValueError: invalid literal for int() with base 10: 'two'\n")
 
 

@@ -30,8 +30,11 @@ def path(tmp_path):
 
 
 class Hosts:
-    """A session. Each letter is a node: it has the script's Device, has Mounted the disk, Lacks the
-    file, or is Silent. A node with a small letter has no slots."""
+    """A fake session with one node per letter.
+
+    D: shares the script's device. M: has mounted the disk. L: lacks the file. S: does not respond.
+    A lowercase letter is a node without slots.
+    """
 
     uses_engine = is_quiet = False
     task_bytes_max = 0

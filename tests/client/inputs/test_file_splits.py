@@ -1,4 +1,4 @@
-"""Files are cut into splits and blocks that hold every line once, under its true number."""
+"""Splits and blocks contain each line of a file exactly once, with its correct line number."""
 
 import bz2
 import gzip
@@ -32,7 +32,7 @@ PACK = {".txt": bytes, ".gz": gzip.compress, ".bz2": bz2.compress, ".xz": lzma.c
 
 
 def numbered_lines(data: bytes, first_line: int) -> list[tuple[int, bytes]]:
-    """The reference: numbered lines."""
+    """Split ``data`` into (line number, line) pairs. This is the reference implementation."""
     *lines, last = data.split(b"\n")
     lines = [line.removesuffix(b"\r") for line in lines]
     return list(enumerate([*lines, last] if last else lines, first_line))
@@ -41,7 +41,8 @@ def numbered_lines(data: bytes, first_line: int) -> list[tuple[int, bytes]]:
 def lines_of_plan(plan):
     for split in plan.splits:
         data = Path(split.path).read_bytes()
-        if split.text_start or split.text_end:  # what begins there in the text as it is unpacked
+        # A compressed split has the lines that start in its range of the decompressed text.
+        if split.text_start or split.text_end:
             data = gzip.decompress(data)
             begins = 0
             for number, line in enumerate(re.findall(rb"[^\n]*\n|[^\n]+", data)):
@@ -54,7 +55,7 @@ def lines_of_plan(plan):
 
 
 def counted(split):
-    """A split that was cut without counting, as it is if lines are counted."""
+    """Return the split with its first line number filled in, if planning skipped the count."""
     if isinstance(split, FileTexts) or split.is_numbered:
         return split
     return msgspec.structs.replace(split, first_line=lines_before(split), is_numbered=True)
@@ -62,7 +63,7 @@ def counted(split):
 
 @pytest.fixture
 def small(monkeypatch):
-    """Bounds so small that small files are cut."""
+    """Lower the size limits so that even small files are split."""
     shrink(monkeypatch, 10, 7)
 
 
@@ -149,7 +150,8 @@ def test_split_count_grows_with_file_size_and_slots(tmp_path):
     path = write(tmp_path, "a", b"word\n" * 1_000_000)
     files = describe_input(path)
     assert len(plan_file_splits(files, 1).splits) == 4
-    assert len(plan_file_splits(files, 64).splits) == 5  # none under 1 MiB
+    # No split is smaller than 1 MiB.
+    assert len(plan_file_splits(files, 64).splits) == 5
     assert (
         len(plan_file_splits(describe_input(write(tmp_path, "b", b"word\n" * 1000)), 64).splits)
         == 1
@@ -276,7 +278,7 @@ def four_processors(monkeypatch):
 
 
 def test_lines_are_counted_by_several_threads(small, four_processors, tmp_path, monkeypatch):
-    """All threads there may be are in it at once, or this waits for them in vain."""
+    """The barrier times out unless all four threads count concurrently."""
     path = write(tmp_path, "a", b"line\n" * 1000)
     together = threading.Barrier(4, timeout=60)
     here = threading.local()
@@ -305,7 +307,8 @@ def test_an_error_in_any_counting_thread_is_raised(
         if threading.current_thread().name == "count-lines_1":
             failing.set()
             raise error
-        assert failing.wait(60)  # so that there is something left for it to count
+        # Wait, so that some work remains for the failing thread.
+        assert failing.wait(60)
         return real(*arguments)
 
     monkeypatch.setattr(line_endings, "count_line_ends", counted)

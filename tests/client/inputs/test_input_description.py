@@ -1,4 +1,4 @@
-"""The kind of an input is recognised, and invalid inputs are refused with advice."""
+"""Input types are detected, and invalid inputs are rejected with a hint."""
 
 import collections
 import os
@@ -140,7 +140,7 @@ def test_mapping_input_yields_key_value_pairs():
 
 
 class OldSequence:
-    """Iterable by the oldest of protocols."""
+    """An object that is iterable only through ``__getitem__``."""
 
     def __getitem__(self, index):
         return "abc"[index]

@@ -1,4 +1,4 @@
-"""A sample holds true records of the input, under their true keys, from all over it."""
+"""A sample contains real records with their original keys, drawn from the whole input."""
 
 import bz2
 import gzip

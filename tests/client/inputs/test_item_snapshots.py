@@ -1,4 +1,4 @@
-"""An item that an iterator changes after yielding it arrives as it was when it was yielded."""
+"""Items are captured when they are yielded, even if the iterator mutates them later."""
 
 import io
 import itertools
@@ -79,7 +79,7 @@ def pieces_of_a_file():
 
 
 class Counting:
-    """Gives itself."""
+    """An iterator that yields itself as every item."""
 
     def __init__(self):
         self.number = 0
@@ -103,7 +103,7 @@ class Sized:
 
 
 def as_seen(item):
-    """What a loop's body would see of an item."""
+    """Return a snapshot of the item's current value."""
     if isinstance(item, tuple):
         return tuple(map(as_seen, item))
     if isinstance(item, ElementTree.Element):

@@ -1,4 +1,4 @@
-"""Items are cut into chunks that lose nothing, grow with the input and stay within bounds."""
+"""Chunks contain every item, grow with the input, and respect the size limits."""
 
 import itertools
 import pickle
@@ -14,7 +14,7 @@ from map_reduce.errors import InputTypeError
 
 
 def read_records(chunks):
-    """The (key, value) records that a worker makes of the chunks."""
+    """Yield the (key, value) records that a worker would read from the chunks."""
     for chunk in chunks:
         loaded = pickle.loads(chunk.data)
         assert len(loaded) == chunk.count

@@ -19,7 +19,7 @@ from map_reduce.shipping.items import unpickle
 
 
 def picked(data):
-    """What is read in the place of ``data``, and the records."""
+    """Sample ``data``. Return its in-memory records (or None) and the sampled pairs."""
     [source] = describe_inputs(data)
     if hasattr(source, "records"):
         source = with_reservoir(source)
@@ -60,7 +60,8 @@ def test_fewer_items_are_sampled_if_items_are_large(monkeypatch):
     assert 4 <= len(pairs) <= 10
     _, pairs = picked(["x" * 100_000] * 3)
     assert len(pairs) == 1
-    _, pairs = picked([lambda: 0] * 10)  # plain pickle does not tell its size
+    # The standard pickle module cannot serialize a lambda to measure its size.
+    _, pairs = picked([lambda: 0] * 10)
     assert len(pairs) >= 5
 
 
@@ -73,19 +74,21 @@ def test_lines_are_sampled_evenly_across_files(tmp_path):
     assert reservoir.RECORDS_MAX / 2 <= len(pairs) <= reservoir.RECORDS_MAX
     lines = [line for _, line in pairs]
     numbers = sorted(int(line[5:]) for line in lines if line.startswith("line"))
-    assert set(lines) - {"only"} <= {f"line {n:07}" for n in range(300_000)}  # none is cut
+    # No sampled line is truncated.
+    assert set(lines) - {"only"} <= {f"line {n:07}" for n in range(300_000)}
     gaps = [after - before for before, after in itertools.pairwise(numbers)]
     assert max(gaps) < 300_000 / key_ranges.POSITIONS_MIN
     assert numbers[0] < 300
     for number, line in pairs[:100]:
         if line != "only":
-            assert abs(number - int(line[5:])) < 3000  # about
+            # The line numbers are estimates.
+            assert abs(number - int(line[5:])) < 3000
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("files", [1, 8])
 def test_larger_text_input_is_sampled_at_more_offsets(files, tmp_path, monkeypatch):
-    """Or else a sorted input would have partitions that grow with it."""
+    """With a fixed number of offsets, the partitions of a sorted input would grow with its size."""
     monkeypatch.setattr(key_ranges, "PARTITION_INPUT_BYTES", 8 * 2000)
     monkeypatch.setattr(key_ranges, "BYTES_MAX", key_ranges.POSITIONS_MIN * 8 * 200)
     each = 400_000 // files
@@ -139,7 +142,6 @@ def test_a_few_splits_of_an_input_in_the_ring_are_sampled(tmp_path):
 
 
 def test_sampling_many_files_makes_linear_number_of_path_comparisons(tmp_path):
-    """So that the time grows with their number, not with its square."""
     compared = 0
 
     class Path(str):

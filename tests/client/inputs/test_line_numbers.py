@@ -1,4 +1,4 @@
-"""The lines of a large file are counted only for jobs that can see their numbers."""
+"""A large file's lines are counted only if the job can observe line numbers."""
 
 import functools
 from collections.abc import Callable
@@ -61,7 +61,8 @@ USED = (
 @pytest.mark.parametrize("map_", UNUSED)
 def test_lines_are_not_counted_if_map_ignores_their_numbers(map_):
     assert not counted(map_)
-    assert counted(map_, on_bad_record="skip:1")  # which are listed with their numbers
+    # Skipped records are reported with their line numbers.
+    assert counted(map_, on_bad_record="skip:1")
 
 
 @pytest.mark.parametrize("map_", USED)

@@ -60,7 +60,7 @@ def test_folder_name_with_glob_characters_is_matched_literally(logs: Path) -> No
 
 
 def test_symlinks_to_files_outside_folder_are_matched(logs: Path) -> None:
-    """As /var/log/containers has them."""
+    """Kubernetes uses this layout in /var/log/containers."""
     (logs.parent / "elsewhere").write_text("x\n")
     (logs / "e.log").symlink_to("../elsewhere")
     assert matching_files("logs/*.log") == ["c.log", "e.log"]
@@ -149,9 +149,7 @@ def test_skip_unreadable_omits_unreadable_files(logs: Path) -> None:
     assert source.paths == (str(logs / "c.log"),)
     assert [file.path for file in source.unread] == [f"{logs}/gone.log", f"{logs}/\\xff.log"]
     with pytest.raises(InputUnreadableError, match="not valid UTF-8"):
-        describe_input(
-            Files(os.fsdecode(odd)), skip_unreadable=True
-        )  # nothing else is there to be read
+        describe_input(Files(os.fsdecode(odd)), skip_unreadable=True)
     with pytest.raises(InputMissingError, match="matches no file"):
         describe_input("logs/*.txt", skip_unreadable=True)
     source = describe_input(Files("logs/c.log", "logs/none.log"), skip_unreadable=True)

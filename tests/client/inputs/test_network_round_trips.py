@@ -1,4 +1,4 @@
-"""A run takes a few round trips, however many splits and parts it has."""
+"""A run needs only a few network round trips, regardless of its number of splits and parts."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def many_splits(monkeypatch):
 
 @pytest.fixture
 def watch(server, monkeypatch):
-    """Takes a function, which gets the messages of each round trip before they are sent."""
+    """Return a function that installs a callback for the outgoing messages of each round trip."""
     peers = server._session.peers
     send, send_series = peers.send, peers.send_series
 
@@ -108,7 +108,8 @@ def test_file_check_is_sent_to_all_nodes_concurrently(server, watch, tmp_path):
 
 def test_members_and_slot_counts_are_refreshed_in_one_round_trip(server, watch, monkeypatch):
     gate = threading.Barrier(2 + NODES, timeout=PATIENCE_S)
-    server._session.flush()  # a repeated release would wait at the gate
+    # Flush pending releases, because a resent release would block at the barrier.
+    server._session.flush()
     monkeypatch.setattr(server._session, "_capacity_expires_s", 0)
     watch(lambda messages: gate.wait())
     assert server._session.capacity()[0] == NODES

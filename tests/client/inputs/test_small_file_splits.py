@@ -1,4 +1,4 @@
-"""Small files share splits that are even and of bounded size, compared with a full search."""
+"""Small files are grouped into balanced, bounded splits, checked against a brute-force search."""
 
 from itertools import combinations, pairwise
 from pathlib import Path
@@ -32,7 +32,7 @@ def make_run_ends(lengths):
 
 
 def all_ways(sizes, run_ends):
-    """Every way to cut them into stretches that may share a split."""
+    """Enumerate every valid grouping of consecutive files into splits."""
     total = len(sizes)
     for inner in (cut for n in range(total) for cut in combinations(range(1, total), n)):
         way = [range(start, end) for start, end in pairwise((0, *inner, total))]
@@ -44,7 +44,7 @@ def all_ways(sizes, run_ends):
 
 
 def longest(sizes, way):
-    """Of those that several share."""
+    """Return the size of the largest split that contains more than one file."""
     return max((sum(sizes[at] for at in part) for part in way if len(part) > 1), default=0)
 
 
@@ -68,7 +68,8 @@ def test_the_grouping_has_the_fewest_and_most_even_splits(runs, bytes_max, split
     if len(sizes) <= splits_min:
         assert len(groups) == len(sizes)
         return
-    # The fewest for each bound: no bound gives fewer that are enough, none as few more evenly.
+    # Compute the minimum split count for each size limit. The grouping must use the lowest count
+    # that reaches splits_min, and be as balanced as possible for that count.
     fewest = {
         bound: min(len(way) for way in ways if longest(sizes, way) <= bound)
         for bound in range(bytes_max + 1)
@@ -76,9 +77,6 @@ def test_the_grouping_has_the_fewest_and_most_even_splits(runs, bytes_max, split
     assert len(groups) == min(count for count in fewest.values() if count >= splits_min)
     as_few = [longest(sizes, way) for way in ways if len(way) <= len(groups)]
     assert longest(sizes, groups) == min(as_few)
-
-
-# ---------------------------------------------------------------------- plans
 
 
 def write_all(folder: Path, sizes, ending=".txt"):
@@ -141,7 +139,8 @@ def test_splits_of_large_file_are_not_grouped_with_small_files(tmp_path, monkeyp
 
 def test_compressed_files_share_splits_with_plain_files(tmp_path):
     paths = [*write_all(tmp_path, [5] * 20), *write_all(tmp_path, [5] * 20, ".gz")]
-    paths.sort()  # one of each by turns
+    # Interleave the plain and the compressed files.
+    paths.sort()
     splits = make_plan(paths, 1)
     assert counts(splits) == [10] * 4
     assert [text.path for split in splits for text in split.texts()] == [*map(str, paths)]

@@ -27,7 +27,7 @@ ENCODINGS = ["utf-8", "utf-8-sig", "utf-16", "utf-32-be", "latin-1", "cp437", "u
 
 
 def read_records(splits):
-    """All (key, value) pairs, of (split, file with its bytes) pairs in order."""
+    """Return all (key, value) records of the given (split, block file) pairs, in order."""
     return [
         record
         for split, block in splits
@@ -37,8 +37,7 @@ def read_records(splits):
 
 
 def numbered_lines(text: str) -> list[tuple[int, str]]:
-    """What a sequential run maps: lines end at line feeds or, where there are none, at carriage
-    returns."""
+    """Return the expected numbered lines. Lines end at LF, or at CR if the text contains no LF."""
     end = "\n" if "\n" in text else "\r"
     *lines, last = text.split(end)
     lines = [line.removesuffix("\r") if end == "\n" else line for line in lines]

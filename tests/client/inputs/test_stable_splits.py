@@ -1,4 +1,4 @@
-"""Splits for jobs with a cache: what keeps their digests, and what changes them."""
+"""Which changes to an input alter the digests of a cached job's splits."""
 
 import csv
 import gzip
@@ -45,7 +45,7 @@ def small_parts(tmp_path, monkeypatch):
 
 @pytest.fixture
 def settled(monkeypatch):
-    """Files count as old. A test that then rewrites one uses ``rewrite``."""
+    """Treat all files as old enough to cache. Tests must then modify them with ``rewrite``."""
     monkeypatch.setattr(content_chunking, "_is_old_enough_to_cache", lambda *_: True)
 
 
@@ -63,7 +63,7 @@ def hashed(monkeypatch):
 
 
 class Cluster:
-    """A session with one node, which keeps blocks without digests, as an embedded one does."""
+    """A fake session with one node that, like an embedded node, stores blocks without digests."""
 
     def __init__(self, sees_files=True):
         self.blocks = {}
@@ -136,7 +136,7 @@ def append(path, text):
 
 
 def rewrite(path, text):
-    """Write in place with the old mtime, as soon as the clock of the file system has ticked."""
+    """Overwrite a file in place so that its ctime changes, but its mtime does not."""
     old = path.stat()
     while path.stat().st_ctime_ns == old.st_ctime_ns:
         os.utime(path, ns=(old.st_atime_ns, old.st_mtime_ns))
@@ -286,7 +286,7 @@ def test_unchanged_files_are_not_read_again(tmp_path, settled, hashed):
 
 
 def test_a_rewrite_with_the_same_inode_size_and_mtime_is_noticed(tmp_path, settled):
-    """That is also how copy-and-truncate, or a reused inode, looks at worst."""
+    """This is the worst case of copy-and-truncate log rotation, or of a reused inode."""
     path = write(tmp_path / "log", lines(30))
     [before] = split(path).contents
     rewrite(path, lines(30, first=30))

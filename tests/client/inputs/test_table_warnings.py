@@ -1,4 +1,4 @@
-"""Rows of a table that are not data cause a warning with advice, and data does not."""
+"""Warnings about table rows that do not look like data."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def test_total_row_at_end_of_large_table_warns(tmp_path: Path, encoding: str) ->
         "2024-01,2024-02\n5,6\n7,8\n9,1\n",
         "city,amount\n",
         "",
-        'a,b\n1,"2\n',  # told by whoever reads it
+        'a,b\n1,"2\n',  # the reader reports the unclosed quote later
     ],
 )
 def test_ordinary_data_rows_do_not_warn(tmp_path: Path, text: str) -> None:

@@ -29,7 +29,7 @@ HELD_S = HOLD_S_MAX - 1.0
 
 
 class Clock:
-    """Goes on where somebody waits."""
+    """A fake clock that advances only when the code under test waits."""
 
     def __init__(self) -> None:
         self.now_s = 100.0
@@ -50,7 +50,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 def make_job(clock: Clock, replies: Iterator[Any]) -> JobHandle:
-    """Each reply takes so long, and is a status or an error."""
+    """Return a job handle with scripted replies. Each has a duration, and a status or an error."""
     pauses = SimpleNamespace(wait=clock.wait, clear=lambda: None)
     waiter = ChangeWaiter(cast(threading.Event, pauses), is_notified=False)
     access = SimpleNamespace(
@@ -115,13 +115,14 @@ def test_unresponsive_nodes_get_longer_timeout(clock: Clock) -> None:
 
 
 def make_remote_job(clock, silent_s, probed=Unreachable):
-    """Its nodes are silent for so long, and a probe of the network ends with that error."""
+    """Return a job whose nodes are unreachable for ``silent_s``. Failed probes raise ``probed``."""
     job = make_job(clock, iter(()))
     session, until_s = job._session, clock.now_s + silent_s
     session.entries = (Address("192.0.2.1", 9),)
 
     def probe(*_):
-        if clock.now_s < until_s - 15.0:  # the network is back before the job answers
+        # The network recovers 15 seconds before the job responds.
+        if clock.now_s < until_s - 15.0:
             raise probed("from the probe")
 
     def status(*_, **__):

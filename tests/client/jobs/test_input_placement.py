@@ -1,4 +1,4 @@
-"""A client places the blocks of its input on the nodes that hold the least."""
+"""A client places its input blocks on the least loaded nodes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MEMBERS = [Member(Address("node", port), 1) for port in range(1, 9)]
 
 
 def owners(loads, count):
-    """Who owns the blocks that a submission puts."""
+    """Store ``count`` input blocks, and return the node that owns each block."""
     blocks = SimpleNamespace(put_all=lambda blocks: None, digest_of=digest_of)
     record = SimpleNamespace(choose_odd_members=lambda line: (Replica(MEMBERS[0].address, 1),))
     peers = SimpleNamespace(is_silent=lambda address: False)

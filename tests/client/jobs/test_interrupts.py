@@ -1,4 +1,4 @@
-"""Ctrl-C: jobs of a node in this process end, and leave their workers to the next one."""
+"""Ctrl-C cancels the jobs of an embedded node, and frees their workers for the next job."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def total(key: int, values: list[int]) -> int:
 
 
 def meeting(folder: Path) -> Callable[[int, int], list[tuple[int, int]]]:
-    """A map that waits for that of another job, so that they need two workers at a time."""
+    """Return a map function that blocks until two calls run concurrently, on two workers."""
 
     def meet(number: int, item: int) -> list[tuple[int, int]]:
         (folder / str(item)).touch()
@@ -44,7 +44,7 @@ def meeting(folder: Path) -> Callable[[int, int], list[tuple[int, int]]]:
 
 
 def interrupt(action: Callable[[], object], when: Callable[[], bool]) -> None:
-    """Have this process interrupted in an action, as soon as it is so."""
+    """Run ``action``, and send SIGINT to this process as soon as ``when()`` is true."""
 
     def watch() -> None:
         eventually(when)
@@ -64,7 +64,7 @@ def server() -> Iterator[ServerInterface]:
 
 
 def waits_and_works(server: ServerInterface, job: JobHandle) -> Callable[[], bool]:
-    """Whether the job is waited for, while all workers are busy."""
+    """Return a predicate for whether a thread waits for the job while both workers are busy."""
     pool = server._session._node.workers.pool
     return lambda: repr(job._wait_lock).startswith("<locked") and len(pool.running()) == 2
 
@@ -128,7 +128,8 @@ def test_ctrl_c_inside_with_block_reports_cancelled_jobs(
     def program() -> None:
         with ServerInterface(slots=2, quiet=True) as server:
             server.startup(ENDLESS, stuck, total, name="mine")
-            raise KeyboardInterrupt  # in the user's own code
+            # Simulate Ctrl-C while the user's own code is running.
+            raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
         program()
@@ -165,7 +166,7 @@ def test_an_unfinished_job_causes_a_warning_at_close(
 
 
 def test_server_created_inside_task_uses_embedded_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would wait for a slot of its cluster, while it has one itself."""
+    """Using the cluster could deadlock: the task would hold one slot and wait for another."""
     monkeypatch.setattr(bootstrap, "may_have_cluster_config", lambda: True)
     monkeypatch.delenv("MAP_REDUCE_ADDRESS", raising=False)
     monkeypatch.setattr(PROCESS, "is_worker", True)

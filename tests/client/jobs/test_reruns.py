@@ -1,4 +1,4 @@
-"""The choice of the jobs and waiting runs that a cached run waits for."""
+"""How a cached run selects the duplicate jobs and runs to wait for."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A script waits for nodes that accept connections, and does not take them for lost."""
+"""A script waits for slow nodes that still accept connections, and does not treat them as lost."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ OVERLOAD_S = SLOW_S_MAX / 2
 
 
 class Nodes:
-    """The transport and the clock of a client. Its nodes are slow, and then answer or are gone."""
+    """A fake transport and clock. The nodes are slow at first, and then either recover or die."""
 
     def __init__(self) -> None:
         self.now_s = 0.0

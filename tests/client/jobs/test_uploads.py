@@ -1,4 +1,4 @@
-"""A script sends its large data once, and all nodes of the group have it."""
+"""A script uploads large data once, and every node of the replica group receives it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def ring():
 
 
 class Script:
-    """Counts what it sends, in multiples of its ``data``."""
+    """A client that measures its uploads in multiples of the size of ``data``."""
 
     def __init__(self, server):
         self.server = server
@@ -97,7 +97,8 @@ def test_array_shared_by_different_functions_is_uploaded_once(ring, script):
 def test_damaged_cached_upload_is_restored_from_another_node_or_script(ring, script, losses, sent):
     digest = script.store(script.data).digest
     for path in find_files(ring, f"{KEPT}/{digest.hex()}*")[:losses]:
-        path.unlink()  # the first block stays sound
+        # Unlink before writing, so that the hard-linked original block stays intact.
+        path.unlink()
         path.write_bytes(bytes(len(script.data)))
     assert count_copies(ring, script.store(script.data)) == NODES
     assert script.sent == sent

@@ -1,4 +1,4 @@
-"""Loops whose scripts are killed, stopped or cut off, on an impatient node in this process."""
+"""Loops whose script is killed, suspended or disconnected, on a node with short timeouts."""
 
 import signal
 import subprocess
@@ -33,7 +33,8 @@ list(ServerInterface(sys.argv[1], quiet=True).map(time.sleep, [600]))
 
 @pytest.fixture
 def node(monkeypatch):
-    monkeypatch.setattr(lender, "SCRIPT_ABSENT_S", 2.5)  # longer than a lane without items lives
+    # This timeout must exceed the lifetime of an idle call stream.
+    monkeypatch.setattr(lender, "SCRIPT_ABSENT_S", 2.5)
     monkeypatch.setattr(health, "INTERVAL_S", 0.05)
     config = NodeConfig(host="127.0.0.1", port=0, slots=1)
     node = Node(PyroTransport(credentials(None)), config=config)
@@ -49,8 +50,7 @@ def server(node):
 
 @pytest.fixture
 def is_cut_off(monkeypatch):
-    """While this event is set, the links of this process have no connections, as if their tunnel
-    had closed."""
+    """An event that simulates a network outage: while it is set, links to nodes cannot send."""
     event, send = threading.Event(), node_links.RemoteLink._send
 
     def send_when_connected(link, message):

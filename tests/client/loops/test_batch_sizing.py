@@ -1,4 +1,4 @@
-"""How ``LoopBatchSizer`` shares the items of a map among the slots."""
+"""How ``LoopBatchSizer`` distributes a loop's items among the slots."""
 
 import pytest
 

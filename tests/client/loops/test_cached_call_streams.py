@@ -1,4 +1,4 @@
-"""Lanes store their answers in the cache, however their loop ends."""
+"""Call streams store their results in the cache, regardless of how the loop ends."""
 
 import os
 import pickle
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.long
 
 
 class CachedRun:
-    """A loop over so many numbers, without the lookup that ``server.map`` does first."""
+    """A loop over ``count`` numbers that skips the initial cache lookup of ``server.map``."""
 
     def __init__(self, server, function, count, concurrency):
         self.session, self.key, self.results = server._session, os.urandom(16).hex(), {}

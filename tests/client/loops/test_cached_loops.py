@@ -1,4 +1,4 @@
-"""A loop with limits on calls and the cache calls only the items that have no stored answer."""
+"""A cached loop with call limits calls its function only for items without a cached result."""
 
 import itertools
 import pickle
@@ -36,7 +36,7 @@ def cached():
 
 @pytest.fixture
 def sent(monkeypatch):
-    """The numbers of the items that have gone to workers."""
+    """A list that records the indexes of the items sent to workers."""
     numbers, add_calls = [], LoopRun.add_calls
 
     def note_and_add(run, calls, *arguments):
@@ -122,7 +122,8 @@ def test_changed_limits_warn_once_before_any_call(server, cached, is_loop, befor
     first = run(before)
     with pytest.raises(MapReduceWarning, match=advice):
         run(after)
-    with pytest.warns(MapReduceWarning, match=advice):  # so nothing was called and stored
+    # The warning repeats, which shows that the previous run cached nothing.
+    with pytest.warns(MapReduceWarning, match=advice):
         run(after)
     run(after, "abcd")
     assert run(before) == first

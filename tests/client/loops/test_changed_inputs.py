@@ -1,4 +1,4 @@
-"""A loop whose body changes its input gets all items, or a warning."""
+"""If a loop's body modifies its input, the loop either processes all items or warns."""
 
 import sqlite3
 from collections import deque

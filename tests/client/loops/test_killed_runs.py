@@ -1,4 +1,4 @@
-"""A cached run that is killed again and again repeats only what docs/reference/calls.md allows."""
+"""A repeatedly killed cached run repeats only the calls that docs/reference/calls.md allows."""
 
 import os
 import random
@@ -17,11 +17,11 @@ from waiting import WAIT_S, eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.posix]
 
-# Answers are stored every two seconds. The rest is a margin for a busy machine.
+# Results are stored every two seconds. The rest is a margin for a busy machine.
 LAST_SECONDS = 5
 CALLS_BEFORE_KILL = range(4 * CONCURRENCY, 60)
 CALLS_DURING_KILL_MAX = 30
-# So many slow calls take longer than LAST_SECONDS, so the first of them must outlast a SIGKILL.
+# These calls take longer than LAST_SECONDS in total, so the earliest results must survive SIGKILL.
 SLOW_CALLS_BEFORE_KILL = range(50, 60)
 
 
@@ -33,7 +33,7 @@ class Run(NamedTuple):
 
 @pytest.fixture(autouse=True)
 def _own_folders(tmp_path, monkeypatch):
-    """A killed program cannot delete its temporary files."""
+    """Redirect temporary files and the cache, because a killed program cannot clean up."""
     (tmp_path / "tmp").mkdir()
     monkeypatch.setenv("TMPDIR", str(tmp_path / "tmp"))
     monkeypatch.setenv("MR_CACHE_FOLDER", str(tmp_path / "cache"))
@@ -46,7 +46,7 @@ def is_alive(process):
 
 
 def kill(program, how):
-    """Send the signal as a terminal, a scheduler or a failing host does, and wait for the end."""
+    """Send a signal as a terminal, a scheduler or a host failure would, and wait for the exit."""
     script = psutil.Process(program.pid)
     family = [script, *script.children(recursive=True)]
     if how == signal.SIGINT:
@@ -59,7 +59,7 @@ def kill(program, how):
 
 
 def run_program(kind, folder, how=None, after_calls=ITEMS, is_slow=False):
-    """Run the program to its end, or until it gets the signal ``how`` after so many new calls."""
+    """Run the program to completion, or send it the signal ``how`` after ``after_calls`` calls."""
     (folder / "calls").touch()
     before, killed_s = count_calls(folder), 0.0
     drawn_answers.prepare(folder, before + after_calls + CALLS_DURING_KILL_MAX, is_slow)
@@ -94,7 +94,7 @@ def test_repeatedly_killed_run_resumes_with_consistent_results(kind, kills, tmp_
     rng = random.Random(f"{kind} {kills}")
     signals = ([signal.SIGKILL, signal.SIGINT, signal.SIGTERM] * kills)[:kills]
     rng.shuffle(signals)
-    # Two runs of the longer test have slow calls; the others store and merge at full speed.
+    # Use slow calls from the third SIGKILL on. All other runs write to the cache at full speed.
     slow = [n for n, how in enumerate(signals) if how == signal.SIGKILL][2:]
     killed = []
     for number, how in enumerate(signals):

@@ -1,4 +1,4 @@
-"""An input whose ``len`` fails has no length, and works wherever an iterable does."""
+"""An input whose ``len()`` raises is treated as an iterable of unknown length."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from map_reduce.errors import InputTypeError
 
 
 class Stream:
-    """Like a generator in tqdm, or a data loader over a stream."""
+    """An iterable whose ``len()`` raises, like tqdm around a generator."""
 
     def __init__(self, error=TypeError):
         self.error = error

@@ -1,4 +1,4 @@
-"""A loop stays within its bounds of memory, also if its items or results become large."""
+"""A loop respects its memory limits, even if its items or results become large."""
 
 import itertools
 from dataclasses import dataclass
@@ -87,7 +87,8 @@ def test_large_results_of_duplicate_items_are_delivered_in_small_groups(server, 
         return outcomes
 
     monkeypatch.setattr(call_feeder.CallFeeder, "feed", note)
-    monkeypatch.setattr(dedupe, "WAITING_ITEMS_MAX", 1)  # the others come after the call
+    # Make most duplicates be read only after the call for their value has finished.
+    monkeypatch.setattr(dedupe, "WAITING_ITEMS_MAX", 1)
     sizes = [MIB // 4, MIB // 2] * 200
     assert [*map(len, server.map(bytes, sizes, dedupe=True))] == sizes
     assert 1 < max(counts) <= 4

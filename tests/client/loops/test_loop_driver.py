@@ -1,4 +1,4 @@
-"""``LoopDriver`` with fake links. The tests run its turns themselves, instead of a thread."""
+"""``LoopDriver`` with fake links. The tests step the driver manually, without its thread."""
 
 from queue import SimpleQueue
 from types import SimpleNamespace

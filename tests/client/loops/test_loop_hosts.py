@@ -1,4 +1,4 @@
-"""Which nodes are told the state of a loop."""
+"""Which nodes receive a loop's status updates."""
 
 from unittest.mock import Mock
 

@@ -1,4 +1,4 @@
-"""A call of a loop gets its objects as they were when its item was read."""
+"""Each call of a loop sees objects in the state that they had when its item was read."""
 
 import itertools
 from functools import partial

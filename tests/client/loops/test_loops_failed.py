@@ -1,4 +1,4 @@
-"""What the commands say about a loop that has failed."""
+"""How the command line reports a failed loop."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Loops on rings whose nodes are killed, stopped and cut off."""
+"""Loops on rings whose nodes are killed, paused or disconnected."""
 
 import itertools
 import threading
@@ -21,7 +21,7 @@ MODEL_BYTES = 3 << 20
 
 @pytest.fixture(scope="module")
 def cluster():
-    """The last test that uses it kills a node."""
+    """A shared ring of three nodes. The last test that uses this fixture kills a node."""
     with ChaosCluster(3) as ring:
         yield ring
 
@@ -69,7 +69,8 @@ def test_idle_executor_stays_usable_after_job_cancel(cluster):
         assert pool.submit(abs, -1).result(30) == 1
         [job] = eventually(lambda: [job for job in server.jobs() if job.phase == "map"])
         server.attach(job.id).cancel()
-        eventually(lambda: not server._session.loops)  # the news has reached the script
+        # Wait until the script has noticed the cancellation.
+        eventually(lambda: not server._session.loops)
         assert list(pool.map(abs, range(-9, 0), timeout=30)) == [*range(9, 0, -1)]
 
 
@@ -131,7 +132,7 @@ def test_model_is_sent_directly_if_nodes_do_not_cache_it(cluster, monkeypatch, k
 
 
 def check_each_result_comes_once(cluster, gate, disturb):
-    """Run three loops side by side, and disturb the ring when one is in its middle."""
+    """Run three concurrent loops with a fault halfway. Each result must arrive exactly once."""
     wait, folder = gate.waiter(), gate.path.parent
     model = bytes(MODEL_BYTES)
 
@@ -159,7 +160,7 @@ def check_each_result_comes_once(cluster, gate, disturb):
 
 @pytest.fixture
 def impatient(monkeypatch):
-    """The script gives a silent node up after about two seconds."""
+    """Shorten the timeouts, so that the script abandons an unresponsive node after about 2 s."""
     monkeypatch.setattr(node_links, "TIMEOUT_S_MIN", 1.0)
     monkeypatch.setattr(node_links, "HOLD_S", 0.2)
     monkeypatch.setattr(driver, "UNRESPONSIVE_ROUNDS_MAX", 0)

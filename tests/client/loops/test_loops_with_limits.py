@@ -1,4 +1,4 @@
-"""``server.map`` with limits for calls, whose items go to lanes in real workers."""
+"""``server.map`` with call limits, using call streams in real workers."""
 
 import itertools
 import os

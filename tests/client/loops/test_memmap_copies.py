@@ -1,4 +1,4 @@
-"""A worker's copy of a memmap follows its file, and reads no more of it than it has to."""
+"""A worker's copy of a memmap stays in sync with its file, without unnecessary reads."""
 
 import itertools
 import math
@@ -29,7 +29,8 @@ def send(tmp_path, monkeypatch):
     monkeypatch.setattr(memmaps, "_watched", [])
     monkeypatch.setattr(memmaps, "REFRESH_TIME_FRACTION", 1e-12)
     PROCESS.is_worker = True
-    numbers = itertools.count()  # on Windows, a file that is still mapped cannot be overwritten
+    # Use a new file each time, because Windows cannot overwrite a file that is still mapped.
+    numbers = itertools.count()
 
     def send_array(array):
         load, arguments = memmaps.reduce_array(array)
@@ -43,7 +44,7 @@ def send(tmp_path, monkeypatch):
 
 @pytest.fixture
 def compared(monkeypatch):
-    """A list that gets the size of each block that is compared."""
+    """A list that records the size of each compared block."""
     sizes, are_equal = [], memmaps._are_equal
     monkeypatch.setattr(
         memmaps, "_are_equal", lambda one, other: sizes.append(one.nbytes) or are_equal(one, other)
@@ -59,7 +60,7 @@ def test_flushing_memmap_copy_does_not_overwrite_other_writes(
         monkeypatch.setattr(pages, "_pagemap_tracks_writes", lambda: False)
     expected = np.zeros(stored.shape, "i8")
     stored[1, 1] = expected[1, 1] = 9
-    # The second place lies just behind the end of a block, in a page that begins in that block.
+    # The second index is just past the end of a block, in a page that starts inside that block.
     for place in ((0, 0), (110, 0), (0, 47), (-1, -1)):
         copy = send(stored)
         stored[0, 1] = expected[0, 1] = expected[0, 1] + 1

@@ -1,4 +1,4 @@
-"""``math.inf`` is a time limit like any other."""
+"""``math.inf`` is accepted as a timeout."""
 
 import math
 import subprocess

@@ -1,4 +1,4 @@
-"""What people see of a loop, and what it leaves behind."""
+"""How loops appear in the job list, the dashboard and the history."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""The items of a pipeline arrive while its last stage runs."""
+"""A pipeline streams its results while its last stage is still running."""
 
 import threading
 

@@ -1,4 +1,4 @@
-"""What functions print reaches the script of a pool. Other scripts are told where it is."""
+"""Pools forward their workers' printed output. Other loops report where to find the output."""
 
 import os
 import sys

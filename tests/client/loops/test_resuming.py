@@ -1,4 +1,4 @@
-"""``server.map`` as jobs on windows of its input, short tasks for calls, and runs that go on."""
+"""``server.map`` with one job per input window, short tasks for calls, and resumed runs."""
 
 import itertools
 import random
@@ -23,7 +23,7 @@ each_way = pytest.mark.parametrize("way", WAYS.values(), ids=WAYS)
 
 @pytest.fixture
 def small_windows(monkeypatch):
-    """The windows end before the items 16, 64 and 256."""
+    """Shrink the input windows, so that their boundaries are at items 16, 64 and 256."""
     monkeypatch.setattr(windows, "FIRST_ITEMS", 16)
     monkeypatch.setattr(windows, "WHOLE_ITEMS_MAX", 16)
 

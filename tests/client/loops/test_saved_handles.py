@@ -1,4 +1,4 @@
-"""A handle's results stay after ``save``. Those who own their handle release it."""
+"""``handle.save`` keeps the results available, whereas ``pipeline.save`` releases its run."""
 
 import pytest
 

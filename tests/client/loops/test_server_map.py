@@ -1,4 +1,4 @@
-"""``server.map`` means what the built-in ``map`` means."""
+"""``server.map`` has the semantics of the built-in ``map``."""
 
 import gc
 import inspect
@@ -192,7 +192,7 @@ def test_input_error_is_raised_after_results_of_preceding_items(server, way):
         ("skip:3", list, {}, 151),
         ("skip:2", iter, {"concurrency": 4}, 150),
         ("skip:1%", list, {}, 150),
-        ("skip:1%", iter, {}, 200),  # the share is known only at the end
+        ("skip:1%", iter, {}, 200),  # the percentage is known only at the end
     ],
     ids=["count", "count in lanes", "share", "share of a generator"],
 )
@@ -319,9 +319,11 @@ def test_sized_results_still_behave_like_a_generator(server):
     results = server.map(abs, [])
     assert results
     assert iter(results) is results
-    assert not isinstance(results, Sized)  # or Polars would index them
+    # Polars would try to index a sized object.
+    assert not isinstance(results, Sized)
     assert not hasattr(results, "__len__")
-    assert find_length(results) is None  # a length would change the chunks in the cache
+    # A known length would change the chunk boundaries, and therefore the cache keys.
+    assert find_length(results) is None
     with pytest.raises(TypeError, match="cannot pickle 'generator' object"):
         pickle.dumps(results)
 
@@ -338,7 +340,8 @@ def test_exhausted_results_release_their_input(server):
 
 def test_repr_of_results_explains_lazy_evaluation(server):
     results = server.map(abs, [-1, -2])
-    assert inspect.isgenerator(results)  # or numpy.sum would return it without a word
+    # numpy.sum detects generators, but silently returns other iterators unchanged.
+    assert inspect.isgenerator(results)
     assert "as in list(server.map(...))" in repr(results)
     assert next(results) == 1
     results.close()

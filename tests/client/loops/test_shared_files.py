@@ -1,4 +1,4 @@
-"""What workers write to a memmap or a log of the script is not lost."""
+"""Workers' writes to the script's memmaps and log files are not lost."""
 
 import os
 import subprocess

@@ -1,5 +1,4 @@
-"""The objects of a manager work on the script's machine. The other objects that
-``multiprocessing`` shares get an error that says what to do."""
+"""``multiprocessing`` manager proxies work locally. Other shared objects fail with a hint."""
 
 import gc
 import multiprocessing
@@ -29,7 +28,7 @@ ADVICE = "Workers share no objects.*return the results"
 
 @pytest.fixture(scope="module", autouse=True)
 def collect_proxies():
-    """A connection to a manager ends with its last proxy, and tracebacks hold some in cycles."""
+    """Close manager connections by collecting proxies that tracebacks hold in reference cycles."""
     yield
     gc.collect()
 

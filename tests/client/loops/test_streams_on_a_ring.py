@@ -1,4 +1,4 @@
-"""Loops over results on a ring of real processes that are killed."""
+"""Streaming results from a ring of real processes while nodes are killed."""
 
 import os
 from itertools import islice

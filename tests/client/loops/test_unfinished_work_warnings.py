@@ -1,4 +1,4 @@
-"""A script is told of the calls that it has asked for, but that are never made."""
+"""A script is warned about calls that it requested but that never ran."""
 
 import gc
 import subprocess

@@ -1,4 +1,4 @@
-"""A result that is ready is handed out, also if the input is slow or waits."""
+"""Finished results are yielded even while the input iterator is slow or blocked."""
 
 import contextvars
 import itertools
@@ -103,7 +103,7 @@ def test_blocking_input_warns_once_without_read_in_thread(server, way, count, mo
     threads, wait = set(), gate.waiter()
 
     def hold_the_last(number):
-        """Otherwise all results could be out before the input waits, which needs no warning."""
+        """Block the last call, because the warning is issued only while a result is pending."""
         if number == count - 1:
             wait()
         return number

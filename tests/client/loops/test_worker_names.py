@@ -1,4 +1,4 @@
-"""Workers have names and numbers, as those of the standard pools do."""
+"""Workers have names and numbers, like the workers of the standard library's pools."""
 
 import os
 

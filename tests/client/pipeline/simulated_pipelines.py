@@ -1,4 +1,4 @@
-"""Runs a pipeline over lists in the simulator of jobs."""
+"""Helpers that run a pipeline over lists in the job simulator."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ from simulation.jobs.staged_work import StagedUserWork
 
 
 def full_memory():
-    """The gauge of a worker that has to spill whenever it looks, and can hold no broadcast."""
+    """Return a memory gauge that is always full, to force spills and prevent broadcasts."""
     return MemoryGauge(1, measure=partial(next, itertools.count(0, 1 << 30)))
 
 
 class PipelineWork(StagedUserWork):
-    """The work of a case of ``random_pipelines``. ``ending`` is the end that was judged."""
+    """A simulator workload for a ``random_pipelines`` case. ``ending`` is the checked outcome."""
 
     def __init__(self, case, folder, create_gauge, streams):
         self.case, self.ending, self.streams = case, None, streams
@@ -62,7 +62,7 @@ class PipelineWork(StagedUserWork):
         self.ending = ending
         try:
             return super().wrong(ending)
-        except ClusterError as error:  # a block of the result is gone
+        except ClusterError as error:  # a result block was lost
             return str(error)
 
     def judge(self, parts, counters):
@@ -74,9 +74,9 @@ class PipelineWork(StagedUserWork):
 
 
 def simulate_case(case, plan, create_gauge=None, *, streams=False):
-    """Return the verdict and the work of a run, with the plan's faults in any of its stages.
+    """Simulate a case with faults spread over its stages, and return the verdict and the workload.
 
-    With most seeds, even small outputs are stored as blocks, which can be deleted too early.
+    Most seeds store even small outputs as blocks, in order to detect premature deletion.
     """
     limits = {"KEPT_INLINE_BYTES_MAX": 0, "INLINE_RESULT_BYTES_MAX": 0}
     in_blocks = mock.patch.multiple(output_store, **limits) if plan.seed % 5 else nullcontext()

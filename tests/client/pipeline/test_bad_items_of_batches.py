@@ -1,4 +1,4 @@
-"""With ``per_item``, a bad item costs one item, and an outage costs few further calls."""
+"""With ``per_item``, only a batch's bad items are skipped, and an outage adds few calls."""
 
 import json
 
@@ -14,13 +14,13 @@ NUMBERS = list(range(64))
 
 @pytest.fixture
 def sent(tmp_path):
-    """Returns the batches of the last run."""
+    """Return a function that lists the batches sent in the most recent run."""
     return lambda: [json.loads(line) for line in (tmp_path / "sent").read_text().splitlines()]
 
 
 @pytest.fixture
 def embed(read, tmp_path):
-    """Returns a step whose function refuses each batch that has a bad number."""
+    """Return a factory for a step that raises for any batch that contains a bad number."""
     log = tmp_path / "sent"
 
     def build(bad, limit="skip", *, error=ValueError, size=16, cache=False, seed=None, **arguments):

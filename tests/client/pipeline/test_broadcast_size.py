@@ -1,4 +1,4 @@
-"""What decides whether a side of a join is broadcast."""
+"""The size rules that determine whether a join side is broadcast."""
 
 from types import SimpleNamespace
 

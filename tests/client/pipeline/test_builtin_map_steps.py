@@ -1,4 +1,4 @@
-"""Ready-made maps are steps of pipelines, and read tables as columns there."""
+"""Built-in map functions work as pipeline steps, and read tables by column."""
 
 import pytest
 

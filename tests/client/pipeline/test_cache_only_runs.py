@@ -1,4 +1,4 @@
-"""With ``calls_max=0`` and a default, a run gives the stored answers and calls nothing."""
+"""With ``calls_max=0`` and a default, a run returns cached results and makes no calls."""
 
 import pytest
 from expected_warnings import may_start_over

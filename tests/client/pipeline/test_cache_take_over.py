@@ -1,4 +1,4 @@
-"""After a new secret or another change to a name, a warning offers the old answers."""
+"""If a secret or another variable changes, a warning explains how to reuse the cached results."""
 
 import re
 import uuid
@@ -58,7 +58,7 @@ def find_code(text):
 
 @pytest.fixture(params=["map", "map_batches", "server.map", "plain step", "job", "job with calls"])
 def run(request, server, version):
-    """Runs a function for one item, in one of the ways in which it can have a version."""
+    """Return a helper that runs a function on one item, through each API that accepts a version."""
 
     def run(function, take_over=()):
         way, options = request.param, Options(cache=Cache(take_over=take_over))
@@ -123,7 +123,7 @@ def test_fingerprint_of_secret_url_ignores_only_its_password(template, monkeypat
 
 @pytest.mark.long
 def test_results_cached_under_old_secret_are_reused_only_with_take_over(run, calls, monkeypatch):
-    """The secret can be a salt, which decides the answers."""
+    """Reuse is not automatic, because the secret could be a salt that affects the results."""
 
     def run_with(key, take_over=()):
         monkeypatch.setenv("SERVICE_API_KEY", key)

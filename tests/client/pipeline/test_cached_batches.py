@@ -1,4 +1,4 @@
-"""What ``map_batches`` with managed calls pays for, if it has a cache."""
+"""Which batches a cached ``map_batches`` step with call limits has to recompute."""
 
 import json
 
@@ -17,7 +17,7 @@ EDITED = ["new 1", *TEXTS[:300], "new 2", *TEXTS[300:500], *TEXTS[501:]]
 
 @pytest.fixture
 def embed(read, tmp_path):
-    """Runs a step on texts, checks its results, and returns the batches that were sent."""
+    """Return a helper that runs a step on strings, checks it, and returns the batches sent."""
     log, path = tmp_path / "sent", tmp_path / "texts.txt"
 
     def upper(batch):

@@ -1,4 +1,4 @@
-"""With a cache, managed calls that have succeeded are not repeated, and nothing is stale."""
+"""The cache prevents successful calls from being repeated, and never returns stale results."""
 
 import uuid
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture
 def options():
-    """Options under which no test finds the results of another."""
+    """Return an ``Options`` factory with a unique cache key, to isolate each test."""
     cache = Cache(values=uuid.uuid4().hex)
     return lambda **others: Options(cache=cache, **others)
 

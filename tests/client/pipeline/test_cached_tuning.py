@@ -1,4 +1,4 @@
-"""With a cache, cheap steps keep their tuning, and costly ones keep their results."""
+"""With a cache, cheap steps are still optimized, and expensive steps keep their cached results."""
 
 import pytest
 from msgspec.structs import replace
@@ -20,14 +20,14 @@ SHOPS = [{"shop": n, "city": "ab"[n % 2], "size": n} for n in range(3)]
 
 @pytest.fixture
 def sales(read, tmp_path):
-    """Its file has a content of its own in each test, since the tests share a cache."""
+    """Return a factory for a Parquet pipeline. The file is unique, because tests share a cache."""
     table = pa.Table.from_pylist(ROWS).replace_schema_metadata({"test": str(tmp_path)})
     parquet.write_table(table, tmp_path / "sales.parquet")
     return lambda options=CACHE: read(Parquet(tmp_path / "sales.parquet"), options=options)
 
 
 def run(pipeline):
-    """Return the items, and whether each stage that people see was reused."""
+    """Return the items, and whether each user-visible stage was served from the cache."""
     handle = pipeline.start()
     items = handle.result()
     return items, [stage.is_reused for stage in handle.progress.stages if stage.label]

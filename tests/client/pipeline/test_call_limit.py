@@ -1,4 +1,4 @@
-"""``calls_max`` is exact, and a run that ends early keeps every answer."""
+"""``calls_max`` is an exact limit, and a run that stops early keeps all completed results."""
 
 import signal
 import subprocess

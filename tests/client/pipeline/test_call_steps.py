@@ -1,4 +1,4 @@
-"""Steps with a concurrency, a rate, retries or ``async def``."""
+"""Steps with a concurrency limit, a rate limit, retries or an ``async def`` function."""
 
 import asyncio
 import itertools
@@ -134,7 +134,8 @@ def test_a_step_that_has_failed_inline_can_be_replayed_by_another_program():
 @pytest.mark.long
 def test_skipped_bad_record_does_not_shrink_later_batches(tmp_path):
     (path := tmp_path / "numbers.txt").write_text("1\nx\n2\n3\n")
-    with ServerInterface("embedded", slots=1, quiet=True) as server:  # so no task is divided
+    # Use a single slot, so that the task is not divided.
+    with ServerInterface("embedded", slots=1, quiet=True) as server:
         numbers = server.read(path, options=Options(on_bad_record="skip:1")).map(int)
         with warns_of_skipped("1 bad record"):
             assert numbers.map_batches(lambda batch: [batch], 4, retry=2).collect() == [[1, 2, 3]]

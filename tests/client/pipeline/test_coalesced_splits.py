@@ -1,4 +1,4 @@
-"""A shuffle of very many stored parts joins them, and has the same items in the same order."""
+"""Coalescing many splits before a shuffle preserves the items and their order."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The proof that a function uses only some columns. It needs no library, so any Python runs it."""
+"""Static analysis of the columns that a function uses. These tests need no optional package."""
 
 import functools
 import operator

@@ -1,4 +1,4 @@
-"""A step is cheap only if it has no loop, not even a hidden one."""
+"""A step is classified as cheap only if it contains no explicit or implicit loop."""
 
 import math
 import re

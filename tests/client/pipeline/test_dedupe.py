@@ -1,4 +1,4 @@
-"""``dedupe=True`` and ``estimate()``: both are judged by the calls that are really made."""
+"""``dedupe=True`` and ``estimate()``, checked against the calls that are actually made."""
 
 import itertools
 import os
@@ -202,7 +202,8 @@ def test_estimate_equals_the_calls_of_the_next_run(server, tmp_path_factory, fir
     for edit, field in edits:
         name = sorted(edit)[field]
         state[name] = edit[name]
-        # Without dedupe, an item can get the answer that an equal one has just stored.
+        # Without dedupe, a duplicate item can hit a cache entry from the same run, so remove
+        # duplicates to keep the call count deterministic.
         numbers = state["numbers"] if state["dedupe"] else [*dict.fromkeys(state["numbers"])]
         results = (
             server.read(numbers, options=Options(cache=True))

@@ -1,4 +1,4 @@
-"""``distinct`` of dicts: equal rows are one key, and usual rows take a short way."""
+"""``distinct`` on dicts: equal rows have the same key, and common rows take a fast path."""
 
 from datetime import date
 from decimal import Decimal

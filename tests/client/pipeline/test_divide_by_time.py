@@ -1,4 +1,4 @@
-"""``Options(divide_by_time=True)`` lets more work be shared, and changes no rows and no keys."""
+"""``Options(divide_by_time=True)`` allows more work stealing, without changing rows or keys."""
 
 import sys
 
@@ -30,7 +30,7 @@ def inline():
 
 @pytest.fixture
 def can_share(monkeypatch):
-    """For each attempt so far, whether its functions let idle slots share quick records."""
+    """A list that records, for each attempt, whether idle slots can steal its fast records."""
     select = attempt.select_functions
     answers = []
 

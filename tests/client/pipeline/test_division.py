@@ -1,4 +1,4 @@
-"""The script's decision whether a pipeline's tasks can be divided, and its reason."""
+"""Whether a pipeline's tasks can be divided, and the reason that the client reports."""
 
 import pytest
 from planning import ACTION, read

@@ -1,4 +1,4 @@
-"""Reduce tasks write the files of ``save``, and these are the same as those of a last stage."""
+"""Reduce tasks write the same files for ``save`` as a separate final stage would."""
 
 from __future__ import annotations
 
@@ -50,7 +50,8 @@ def spoil(row):
 )
 def test_reduce_tasks_write_same_files_as_separate_save_stage(server, tmp_path, shuffle, options):
     early = shuffle(server.read(ROWS))
-    late = early.flat_map(lambda row: [row])  # reduce tasks do not run this step before a save
+    # flat_map is not fused into the reduce tasks here, which forces a separate save stage.
+    late = early.flat_map(lambda row: [row])
     files = [*map(Path.read_bytes, early.save(tmp_path / "early", **options))]
     assert files == [*map(Path.read_bytes, late.save(tmp_path / "late", **options))]
     assert last_stage(early).records == 0

@@ -1,4 +1,4 @@
-"""Steps get frames and return them, and their rows stay in Arrow's form where they can."""
+"""Steps that take and return data frames keep their rows in Arrow format where possible."""
 
 import importlib.util
 import random
@@ -68,7 +68,7 @@ def test_frames_preserve_values_and_types(read, table, tmp_path, format):
 
 @pytest.mark.long
 def test_frame_steps_do_not_convert_rows_to_python_objects(read, tmp_path):
-    """Python has no date for these days, so any row that was made would be an error."""
+    """These dates are outside Python's range, so converting any row would raise an error."""
     days = pa.table({"day": pa.array(range(10**8, 10**8 + 50), pa.date32()), "n": range(50)})
     pq.write_table(days, tmp_path / "days.parquet")
     steps = (

@@ -1,4 +1,4 @@
-"""Batches stay full if tasks are divided, and outside the batch that ends a worker process."""
+"""Batches stay full when tasks are divided, or when another batch crashes its worker."""
 
 import os
 from functools import partial

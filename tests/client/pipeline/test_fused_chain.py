@@ -1,4 +1,4 @@
-"""The steps of a task are one stream: lazy, counted, and with few items between the steps."""
+"""A task's fused steps run lazily, count their items, and buffer few items between steps."""
 
 import gc
 import weakref

@@ -1,4 +1,4 @@
-"""A task that runs already learns that slots have become idle, and shares its quick records."""
+"""A running task hands fast records over to slots that become idle."""
 
 import os
 
@@ -15,7 +15,7 @@ ITEMS = 100_000
 @pytest.mark.parametrize("sorts", [False, True], ids=["map task", "reduce task"])
 def test_last_running_task_shares_its_work_with_idle_node(sorts, tmp_path):
     def work(number):
-        """Only the first items take time, and only until a second process has some of them."""
+        """Slow down the first half of the items, until a second process takes some of them."""
         if number < ITEMS // 2 and number % 100 == 99:
             (tmp_path / str(os.getpid())).touch()
             if len(os.listdir(tmp_path)) == 1:

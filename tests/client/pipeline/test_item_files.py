@@ -1,4 +1,4 @@
-"""Items become files, and the readers of inputs give them back."""
+"""Round trips of items through the file writers and the input readers."""
 
 import csv
 import random
@@ -35,7 +35,7 @@ TABLE_FORMATS = ["csv", "csv.gz", "csv-raw.zst", "parquet"]
 
 
 def write_part(items, format, path, batch):
-    """Do what a task and its node do."""
+    """Write the items to a part file, as a task and its node would."""
     encode, writer = item_encoder(format), open_file_writer(format, PIPELINE, path, digests=True)
     with closing(writer):
         for item in items:
@@ -88,7 +88,7 @@ def read(format, paths):
 
 
 def cells(format, rows):
-    """The names and values in order, as the format's reader gives them."""
+    """Return each row's (name, value) pairs, in the form that the format's reader returns."""
     if format == "parquet":
         return [[*row.items()] for row in rows]
     return [[(name, "" if v is None else str(v)) for name, v in row.items()] for row in rows]
@@ -130,7 +130,8 @@ def test_new_columns_can_appear_within_and_between_tasks(save, format, count):
     names = ["id", "text", "z", "a"]
     rows = [{name: row.get(name) for name in names} for task in tasks for row in task]
     if format != "parquet":
-        rows.remove(dict.fromkeys(names))  # Csv leaves out empty rows
+        # The CSV reader skips empty rows.
+        rows.remove(dict.fromkeys(names))
     assert cells(format, read(format, paths)) == cells(format, rows)
 
 

@@ -15,7 +15,7 @@ COUNT = 3000
 
 
 class Item:
-    """Counts its instances when they are deleted, because pickling methods disable fragments."""
+    """Counts instances in ``__del__``, because pickling hooks would disable the optimization."""
 
     deleted = 0
 
@@ -64,12 +64,12 @@ def run(build, make):
 @pytest.mark.parametrize("name", PIPELINES)
 def test_items_are_loaded_once_and_sets_keep_their_order(name, monkeypatch):
     def make(number):
-        # Each load reverses this set.
+        # Each pickle round trip reverses this set's iteration order.
         return Item(number, None if number % 100 else {7, 15})
 
     build, loads = PIPELINES[name]
     monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", -1)
-    # Deferred items would be stored once more.
+    # Prevent deferral to the next stage, which would pickle the items one more time.
     monkeypatch.setattr("map_reduce.execution.pipeline.later_steps.CHECK_S", 1000)
     text, loads_with_fragments = run(build, make)
     assert loads_with_fragments == 1

@@ -1,4 +1,4 @@
-"""Keys that are text by mistake cause one warning, which says what to write."""
+"""Keys that are unintentionally strings cause one warning, which suggests a fix."""
 
 import warnings
 from datetime import date, datetime, timezone
@@ -18,7 +18,7 @@ AWARE = NAIVE.replace(tzinfo=timezone.utc)
 
 
 def told(action):
-    """Return the result of an action, and the texts of its warnings."""
+    """Return an action's result and its warning messages."""
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         result = action()

@@ -1,4 +1,4 @@
-"""The columns and types of a pipeline are known without a run, and thin steps change them."""
+"""A pipeline's schema is propagated through its steps, without running the pipeline."""
 
 import re
 import warnings

@@ -1,4 +1,4 @@
-"""Rows of a table become dicts only when they are needed, and that changes no answer."""
+"""Table rows are converted to dicts lazily, without affecting the results."""
 
 from datetime import date
 from decimal import Decimal

@@ -1,5 +1,4 @@
-"""``limit`` gives the first items and does little more work than they need. ``persist`` runs its
-steps once."""
+"""``limit`` returns the first items with little extra work. ``persist`` runs its steps once."""
 
 import gc
 import itertools

@@ -1,4 +1,4 @@
-"""A join broadcasts the side that is small after its steps."""
+"""A join chooses the side to broadcast by its size after the preceding steps."""
 
 import pytest
 from random_pipelines import join_lists
@@ -71,7 +71,7 @@ def test_filtered_join_side_can_contain_unpicklable_objects(read, add_view):
 
 
 def test_unpicklable_join_side_works_if_other_side_is_filtered(read):
-    """It has less input, so it would be stored if filters did not count."""
+    """A planner that ignored filters would try to store the smaller, unpicklable input."""
     lefts, rights = (read([{"n": n} for n in range(count)]) for count in (200, 100))
     viewed = rights.map(lambda row: {**row, "view": (n for n in row)})
     assert lefts.filter(bool).join(viewed, "n").count() == 100

@@ -1,4 +1,4 @@
-"""``join(…, merge=True)`` gives one dict for each pair."""
+"""``join(…, merge=True)`` merges each pair of matching rows into one dict."""
 
 import pytest
 
@@ -60,7 +60,7 @@ def either_way(request, monkeypatch):
 
 
 def in_order(pipeline):
-    """Return the rows as lists of their cells, since the order of the columns counts."""
+    """Return the sorted rows as lists of (name, value) pairs, so that column order is compared."""
     return sorted(([*row.items()] for row in pipeline.collect()), key=repr)
 
 

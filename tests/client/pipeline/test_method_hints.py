@@ -1,7 +1,7 @@
-"""Follows every hint for a method of another library on data with missing values.
+"""Runs the replacements that we suggest for other libraries' methods, on data with nulls.
 
-Each case is the expected result of the foreign method: computed by pandas if it has the method,
-and otherwise written in plain Python. A hint of the form "a or b" has one result for each form.
+Each case holds the expected result of the other library's method, computed with pandas if possible
+and otherwise in plain Python. A hint of the form "a or b" has one result for each alternative.
 """
 
 import ast

@@ -1,4 +1,4 @@
-"""Code that was written for Spark, pandas or a pool gets a message that says what to write."""
+"""Code written for Spark, pandas or a pool gets a message that suggests our equivalent."""
 
 import functools
 import heapq
@@ -101,7 +101,7 @@ def test_valid_reducer_does_not_warn(read, function, result):
         assert read(PAIRS).reduce_by_key(function).collect() == [(2, result)]
 
 
-@pytest.mark.parametrize("key", ["a", ""])  # a TypeError, and an IndexError
+@pytest.mark.parametrize("key", ["a", ""])  # "a" raises TypeError, "" raises IndexError
 def test_fold_style_reducer_fails_with_hint(read, key):
     pairs = read([(key, (5, 1)), (key, (7, 1))])
     with pytest.warns(MapReduceWarning, match=FOLD), pytest.raises(ReduceError, match=FOLD):
@@ -134,7 +134,7 @@ def test_pool_only_method_on_server_suggests_server_pool(server, name):
 
 
 def test_pipeline_is_not_mistaken_for_mapping_or_sequence(read):
-    """So it has neither ``keys`` nor ``__getitem__``, not even to give advice."""
+    """``Pipeline`` must not define ``keys`` or ``__getitem__``, even to raise a helpful error."""
     assert dict(read(PAIRS)) == {2: 4}
     assert pytest.importorskip("pyarrow").array(read([1, 2])).to_pylist() == [1, 2]
 

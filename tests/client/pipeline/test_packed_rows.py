@@ -1,4 +1,4 @@
-"""Simple rows are packed into bytes for a shuffle, and every item comes back as it was."""
+"""Simple rows are packed into bytes for a shuffle, and every item round-trips unchanged."""
 
 import pickle
 from datetime import date

@@ -62,7 +62,7 @@ def test_fold_can_modify_views_of_read_only_array():
 
 
 class Missing:
-    """A class of sentinels."""
+    """A type whose instances serve as sentinel values."""
 
 
 @pytest.mark.workers

@@ -1,4 +1,4 @@
-"""``partitions=``, overrides of ``types="infer"``, and the warnings that ask for them."""
+"""``partitions=``, overrides of ``types="infer"``, and the warnings that suggest them."""
 
 import gzip
 import warnings

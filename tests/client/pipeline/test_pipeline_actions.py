@@ -1,4 +1,4 @@
-"""The actions that run a pipeline, and previews that read only its beginning."""
+"""The actions that run a pipeline, and previews that read only the start of the input."""
 
 import asyncio
 import itertools
@@ -17,7 +17,7 @@ READERS = {"jsonl": JsonLines, "csv": Csv, "parquet": Parquet, "lines": Files}
 
 @pytest.fixture
 def terabyte(tmp_path):
-    """More numbers than two rounds of a preview read, and then a hole."""
+    """A sparse 1 TiB file that starts with more lines than two preview rounds read."""
     path = tmp_path / "huge.txt"
     with open(path, "w") as file:
         file.writelines(f"{n:99}\n" for n in range(80_000))

@@ -237,7 +237,8 @@ def test_stage_is_not_reused_if_it_skipped_a_transient_failure(read, logs, tmp_p
 def test_stage_is_not_cached_if_input_changes_during_run(tmp_path):
     first, last, once = tmp_path / "first", tmp_path / "last", tmp_path / "once"
     write(first, [0])
-    write(last, [1, *[0] * 5000])  # the edit is far from its end
+    # Pad the file, so that the edited byte is far from the end.
+    write(last, [1, *[0] * 5000])
 
     def edit(number):
         status = last.stat()
@@ -385,5 +386,6 @@ def test_ring_cache_serves_next_client_even_right_after_node_dies(calls, logs):
     with ChaosCluster(2) as ring:
         assert run(calls, lambda: action(len))[1] == {"parse": 30, "add": 4, "later": 4}
         assert run(calls, lambda: action(len)) == ([2] * 4, {})
-        ring.kill(ring.running[-1])  # the other one still takes it for a member
+        # The surviving node has not yet detected this failure when the next run starts.
+        ring.kill(ring.running[-1])
         assert run(calls, lambda: action(lambda row: row[0][1])) == (sorted(totals), {"later": 4})

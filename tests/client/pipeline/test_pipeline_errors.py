@@ -1,4 +1,4 @@
-"""Errors name the step, the user's line and the record. Bad records can be left out."""
+"""Errors identify the step, the user's source line and the record. Bad records can be skipped."""
 
 import os
 import re
@@ -178,7 +178,8 @@ def test_a_crash_names_its_step(read, letters, place, build):
 def test_a_timeout_names_its_step(read, letters):
     lines = read(letters, options=Options(timeout_s=2))
     text = error_of(lines.map(str).map(lambda _: hang()), TaskTimeoutError)
-    assert f" of {letters}, in step 2, map(lambda)" in text  # another worker can get a later line
+    # The line number is not checked, because another worker can time out on a later line.
+    assert f" of {letters}, in step 2, map(lambda)" in text
 
 
 def slowly(item):

@@ -1,4 +1,4 @@
-"""Each method of a pipeline has an example that runs, and foreign names lead to ours."""
+"""Pipeline docstring examples run, and other libraries' method names produce hints."""
 
 import doctest
 import inspect
@@ -16,7 +16,7 @@ PACKAGES = {"to_arrow": "pyarrow", "to_pandas": "pandas", "map_batches": "pandas
 
 @pytest.fixture
 def empty_folder(tmp_path_factory, monkeypatch):
-    """The working folder. All tests have the same, as each other one costs a new fork server."""
+    """Change to an empty folder. Tests share it, since each new folder needs a fork server."""
     folder = tmp_path_factory.getbasetemp() / "docstrings"
     folder.mkdir(exist_ok=True)
     for path in folder.iterdir():

@@ -1,4 +1,4 @@
-"""Joins give what two nested loops give, whether a side is broadcast or both are shuffled."""
+"""Broadcast joins and shuffle joins both match a nested-loop join."""
 
 import math
 from collections import Counter, namedtuple

@@ -1,4 +1,4 @@
-"""A join and a sort keep their workers small, even on a machine with much memory."""
+"""Joins and sorts keep worker memory low, even if the machine has plenty of memory."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What is fused, stored and shuffled, as ``explain`` shows it. Nothing runs here."""
+"""Fusion, storage and shuffles in the plans that ``explain`` prints. No pipeline is run."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""``sort`` and ``top`` give what ``sorted`` gives."""
+"""``sort`` and ``top`` match the built-in ``sorted``."""
 
 import math
 from operator import itemgetter
@@ -10,7 +10,7 @@ from map_reduce.errors import BadKeyError
 
 
 class Version:
-    """It has an order, but only the default hash and equality."""
+    """An orderable value with identity-based hashing and equality."""
 
     def __init__(self, number):
         self.number = number

@@ -1,4 +1,4 @@
-"""A pipeline reads every input that a job reads, as often as it runs."""
+"""Pipelines accept the same inputs as jobs, and can read them on every run."""
 
 import gzip
 import itertools

@@ -1,4 +1,4 @@
-"""Steps mean what they mean on a list."""
+"""Pipeline steps match the equivalent operations on a list."""
 
 import math
 import subprocess

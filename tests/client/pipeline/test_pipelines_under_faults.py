@@ -36,8 +36,11 @@ def ring():
 
 @pytest.fixture
 def cluster(ring):
-    """The ring, with three nodes again. The tests that count its blocks and jobs come before those
-    that kill nodes, as a node that returns has old ones for a while."""
+    """The shared ring, restored to three running nodes.
+
+    Tests that count blocks or jobs must precede tests that kill nodes, because a restarted node
+    briefly holds stale data.
+    """
     while len(ring.running) < 3:
         ring.restart(ring.down[-1])
     ring.await_whole()
@@ -48,7 +51,8 @@ def cluster(ring):
 @pytest.fixture
 def empty(server):
     for job in server.jobs():
-        with suppress(JobLostError):  # its release was under way
+        # The job might already be in the process of being released.
+        with suppress(JobLostError):
             server.attach(job.id).release()
     eventually(lambda: not server.jobs())
 
@@ -60,7 +64,7 @@ def server(cluster):
 
 
 class Gate:
-    """Holds up the tasks of a step until it is opened."""
+    """Blocks a step's tasks until the test opens the gate."""
 
     def __init__(self, folder, name="gate"):
         self.folder = folder / name
@@ -79,7 +83,7 @@ class Gate:
 
 
 def totals(server, gate, held_step, is_held=lambda item: True):
-    """A broadcast join, a sum and a sort. The gate holds up some items of one step."""
+    """Build a pipeline with a broadcast join, a sum and a sort. ``gate`` blocks ``held_step``."""
 
     def step(name, function=lambda item: item):
         def call(item):
@@ -250,7 +254,8 @@ def test_attach_returns_pipeline_handle_even_without_master(cluster, server, tmp
     gate.await_workers()
     master = cluster.node_at(handle.master)
     other = next(node for node in cluster.running if node is not master)
-    cluster.kill(master, other)  # so no node can take over
+    # Kill a majority, so that no node can take over as master.
+    cluster.kill(master, other)
     with cluster.server() as second:
         assert isinstance(second.attach(handle.id), PipelineHandle)
     cluster.heal()

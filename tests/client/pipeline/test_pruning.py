@@ -1,4 +1,4 @@
-"""Columns that no step can see are not read, and that changes no answer and no bad record."""
+"""Column pruning skips unused columns, without changing results or bad records."""
 
 import csv
 import os
@@ -216,7 +216,7 @@ def invert(row):
 
 
 def run_with_bad_records(pipeline):
-    """Return the results, the saved records and the listed ones, as sorted texts."""
+    """Return the sorted reprs of the results, of ``bad_records()`` and of ``skipped``."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", MapReduceWarning)
         handle = pipeline.start()

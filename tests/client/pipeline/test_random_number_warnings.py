@@ -1,4 +1,4 @@
-"""Without a seed, a job warns only if its functions draw numbers that the script has not meant."""
+"""A job without a seed warns only if it uses a random generator in a likely unintended way."""
 
 import random
 
@@ -15,13 +15,13 @@ pytestmark = [
 
 
 def with_global(generator):
-    """Return a function that draws from a global variable, as one of a script does."""
+    """Return a function that uses ``generator`` through a global variable, as in a script."""
     return eval("lambda _: rng.random()", {"rng": generator})
 
 
 @pytest.fixture(autouse=True)
 def unseeded_script():
-    """Gives the global generators seeds from the system, whatever other tests have done."""
+    """Reseed the global generators from the OS, to undo any seeding by other tests."""
     state, bits = random.getstate(), np.random.get_bit_generator()
     random.seed()
     np.random.set_bit_generator(np.random.MT19937())

@@ -1,5 +1,7 @@
-"""Random pipelines give what the same steps give on lists, and call each function once for each
-item: inline, embedded, on a ring, with spilling, and in the simulator with faults."""
+"""Random pipelines match plain Python on lists, and call each function once per item.
+
+They run inline, embedded, on a ring, with spilling, and in the simulator with injected faults.
+"""
 
 from __future__ import annotations
 
@@ -29,15 +31,19 @@ from simulation.jobs.plan import with_cancels, with_restarts
 WAIT_S = 60
 SMALL = (0, 1, 5, 40, 40, 150)
 SIMULATED = ("seed",)
-"""The simulator has no cache, and gives its tasks no rules."""
+"""The optional features that the simulator supports. It has no cache or task policies."""
 
 
 def seeds(everyday, others, are_costly=False):
-    """A few seeds for each run of the suite. A third of the others are long, unless they are
-    costly, and the rest are slow."""
+    """Parametrize a test with three ranges of seeds.
+
+    The first ``everyday`` seeds always run. A third of the ``others`` are marked ``long``, or
+    ``slow`` if ``are_costly`` is set. The rest are marked ``slow``.
+    """
     middle, end = everyday + others // 3, everyday + others
     few = pytest.param(range(everyday), id="few")
-    timeout = pytest.mark.timeout(360)  # many seeds, perhaps on a busy machine
+    # Running many seeds can take minutes on a busy machine.
+    timeout = pytest.mark.timeout(360)
     mark = pytest.mark.slow if are_costly else pytest.mark.long
     more = pytest.param(range(everyday, middle), marks=(mark, timeout), id="more")
     most = pytest.param(range(middle, end), marks=(pytest.mark.slow, timeout), id="most")
@@ -122,7 +128,7 @@ def test_results_match_plain_python_without_reduce_fusion(server, broadcasts, se
 @seeds(4, 30)
 @may_skip_records
 def test_results_match_plain_python_with_tiny_join_thresholds(server, seeds, monkeypatch):
-    """Only some sides are broadcast, all rows are packed, and large sides are narrowed."""
+    """The low thresholds make small inputs use the code paths for large joins."""
     monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", 600)
     monkeypatch.setattr(join_planner, "PACKED_SIDE_BYTES_MIN", 0)
     monkeypatch.setattr(join_planner, "NARROWED_BYTES_MIN", 0)
@@ -153,7 +159,7 @@ def test_results_match_plain_python_on_ring(seeds):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("slots", [1, 3, 32])
 def test_results_match_plain_python_with_forced_task_division(slots, monkeypatch):
-    """Slots always count as idle, and any rest as long."""
+    """Work stealing is forced, regardless of idle slots and of the amount of remaining work."""
     script = os.getpid()
     counted = random_pipelines.counted
     requeue_released = task_divider.TaskDivider.requeue_released
@@ -167,7 +173,8 @@ def test_results_match_plain_python_with_forced_task_division(slots, monkeypatch
             if os.getpid() != script:
                 work_stealing.should_release = lambda *_: False
                 work_stealing.is_worth_sharing = lambda spent_s, started, left, _: started and left
-                take_time(0.004)  # so that the watcher finds the task at work
+                # Keep the task running long enough for the monitoring thread to divide it.
+                take_time(0.004)
             return function(*arguments)
 
         return counted(name, call)
@@ -181,7 +188,7 @@ def test_results_match_plain_python_with_forced_task_division(slots, monkeypatch
             self, planned, structs.replace(options, divide_by_time=True), *others, **keywords
         )
 
-    # The cases use start(), and their functions change a module. Both would prevent sharing.
+    # The cases use start(), and their functions modify a module. Both would prevent task division.
     monkeypatch.setattr(runner.PipelineRunner, "start", start_dividing)
     monkeypatch.setattr(random_pipelines, "counted", sharing)
     monkeypatch.setattr(task_divider, "SLOTS_PER_TASK_MIN", 0)
@@ -220,7 +227,7 @@ def test_join_and_sort_succeed_with_data_larger_than_worker_memory(server):
 
 
 def simulate_seed(server, seed):
-    """With an odd seed, workers have no memory to spare, so joins are shuffled."""
+    """Simulate a random case. Odd seeds leave no free memory, which forces shuffle joins."""
     case, plan = draw_case(server, seed, SMALL, SIMULATED), with_cancels(generate_plan(seed))
     return simulate_case(case, plan, full_memory if seed % 2 else None)
 
@@ -247,7 +254,7 @@ def test_results_are_correct_under_simulated_node_restarts(server, seeds):
 
 @pytest.mark.workers
 def test_master_notices_cancellation_despite_many_short_stages(server, monkeypatch):
-    """The end of each stage renews the lease, so no other renewal is ever due."""
+    """Each finished stage renews the master's lease, so the periodic renewal never runs."""
     monkeypatch.setattr(pool, "WORK_MS", (40, 40))
     pipeline = server.read([1])
     for _ in range(40):
@@ -266,7 +273,7 @@ def test_simulation_checker_detects_injected_bugs(server, name):
     def is_caught(seed):
         try:
             return simulate_seed(server, seed)[0].violation
-        except TypeError:  # a task has got the data of another stage, so the judge sees no end
+        except TypeError:  # a task received another stage's data, so the checker never ran
             return False
 
     with mutated(name):

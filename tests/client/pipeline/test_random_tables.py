@@ -1,4 +1,4 @@
-"""Random tables with missing values, joined and aggregated, give what DuckDB gives."""
+"""Joins and aggregations of random tables with missing values match DuckDB."""
 
 import random
 from collections import Counter

@@ -50,7 +50,8 @@ def test_sums_are_combined_in_preceding_reduce_tasks(read):
 @pytest.mark.workers
 def test_slow_steps_are_deferred_to_next_stage_in_order_and_called_once(read, calls, reverse):
     def work(n):
-        take_time(0.02)  # the task has to find the step slow
+        # The step must be slow enough for the task to defer it.
+        take_time(0.02)
         return n % 3
 
     numbers = read(range(24)).sort(reverse=reverse).filter(calls.noting("work", work))

@@ -13,7 +13,7 @@ COLLECT = plan.StoreItems()
 
 
 def find_later_steps(pipeline, output=COLLECT):
-    """Return the later steps of the only stage that has some, or None."""
+    """Return the steps that were fused into reduce tasks, or None. At most one stage has any."""
     stages = fuse_into_reduce_tasks(plan_pipeline(pipeline._step, ACTION, output).plan).stages
     [later] = [stage.later for stage in stages if stage.later is not None] or [None]
     return later

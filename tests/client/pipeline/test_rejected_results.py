@@ -1,4 +1,4 @@
-"""A batch function can be without results. Any other unusable result is a failure."""
+"""A batch function that always returns None is valid. Other unusable results are failures."""
 
 import threading
 from functools import partial

@@ -1,4 +1,4 @@
-"""``join(..., broadcast=True)``."""
+"""Forcing a broadcast join with ``join(..., broadcast=True)``."""
 
 import pytest
 
@@ -14,7 +14,7 @@ USERS = [{"id": n, "name": f"user {n}"} for n in range(3)]
 
 @pytest.fixture
 def inline(monkeypatch):
-    """A server on which no side is small enough to be broadcast by default."""
+    """An inline server on which no join side is small enough to be broadcast automatically."""
     monkeypatch.setattr(stages, "BROADCAST_BYTES_MAX", -1)
     with ServerInterface("inline", quiet=True, progress=False) as server:
         yield server

@@ -131,7 +131,7 @@ def test_count_aggregate_does_not_serialize_rows(read):
 
 
 def make_reducer(*parts):
-    """Each reducer gets the only value of each row."""
+    """Return a reducer that counts rows, and applies each of ``parts`` to their only column."""
     figures = (Figure(str(at), part, 0, True, "") for at, part in enumerate(parts))
     return FiguresReducer((Figure("rows", reducers.count, None, False, ""), *figures))
 

@@ -1,4 +1,4 @@
-"""``save`` with a mode, with partitions, as a single file, and in the format of an ending."""
+"""Options of ``save``: modes, partitions, single files, and formats from file extensions."""
 
 from __future__ import annotations
 

@@ -88,7 +88,7 @@ def test_single_file_is_overwritten_only_if_written_by_save(s3, server):
 
 
 def wide_rows(server: ServerInterface, *values: Any) -> Any:
-    """Each value is the row of one task, whose file is large enough to be staged."""
+    """Return a pipeline with one task per value, whose single row is large enough to be staged."""
     tasks = functools.reduce(Pipeline.concat, (server.read([value]) for value in values))
     return tasks.map(lambda n: {"k": 1, "n": 1 / n if n < 1 else n, "text": os.urandom(1_100_000)})
 
@@ -148,7 +148,8 @@ def test_a_failed_run_leaves_no_files_and_no_credentials(s3, server, monkeypatch
 
 @pytest.mark.slow
 def test_bytes_per_file_limits_uploaded_files(s3, server):
-    lines = [f"{number:999}" for number in range(2500)]  # enough for a task to upload its files
+    # The output must be large enough for the task to upload its files itself.
+    lines = [f"{number:999}" for number in range(2500)]
     made = server.read([0]).flat_map(lambda _: lines)
     paths = made.save("s3://books/shards.txt", bytes_per_file=10**6, storage_options=s3.options)
     files = [s3.files.cat(path) for path in paths]

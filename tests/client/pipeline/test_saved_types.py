@@ -1,4 +1,4 @@
-"""Saved tables keep their columns and types, from day to day and in other programs."""
+"""Saved tables keep their columns and types across runs, and when other programs read them."""
 
 from __future__ import annotations
 
@@ -120,7 +120,8 @@ def test_unmodified_columns_keep_their_original_types(server):
         rows.save(f"{number}.parquet")
         assert parquet.read_table(f"{number}.parquet") == source[number - 1 : number]
     assert rows.to_arrow().column_names == source.column_names
-    for table in (rows.to_arrow(), server.read("in.parquet").to_arrow()):  # narrow types overflow
+    # to_arrow() widens narrow types, because arithmetic on them can overflow.
+    for table in (rows.to_arrow(), server.read("in.parquet").to_arrow()):
         assert (table["id"].type, table["share"].type) == (pa.int64(), pa.float64())
     assert (server.read("in.parquet").select("id").to_pandas()["id"] * 100).tolist() == [100, 200]
 
@@ -204,7 +205,8 @@ def test_column_type_changes_if_new_values_do_not_fit(known, value):
 )
 def test_append_keeps_type_of_existing_file_if_new_values_fit(old, known, value):
     Path("out").mkdir()
-    parquet.write_table(pa.table({"x": [old]}), "out/part-00000.parquet")  # it has no mark
+    # This file has none of the metadata that save() adds.
+    parquet.write_table(pa.table({"x": [old]}), "out/part-00000.parquet")
     paths = append([{"x": value}], "parquet", known)
     assert len({parquet.read_schema(path).field("x").type for path in paths}) == 1
     assert parquet.read_table("out")["x"].to_pylist() == [old, value]

@@ -1,4 +1,4 @@
-"""``save`` in folders that others use too: with system files, with access lists, and on Samba."""
+"""``save`` in shared folders: with system files, with access control lists, and on Samba."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_unfinished_file_is_not_mistaken_for_system_file(tmp_path):
 
 
 def share_with(folder: Path, user: int) -> None:
-    """Give a folder a default access list of Linux, which lets this user read its new files."""
+    """Set a default POSIX ACL on the folder, which lets ``user`` read new files."""
     anyone = 0xFFFFFFFF
     entries = [(1, 7, anyone), (2, 5, user), (4, 0, anyone), (16, 5, anyone), (32, 0, anyone)]
     packed = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
@@ -98,7 +98,7 @@ def test_task_hard_links_its_file_only_if_acls_are_equal(tmp_path, monkeypatch, 
 
 @pytest.fixture
 def share(tmp_path, monkeypatch):
-    """A folder in which this process cannot open a hidden file so that it is truncated."""
+    """A folder that imitates a Samba share, where existing hidden files cannot be truncated."""
     open_file, open_descriptor = open, os.open
 
     def refuse_if_hidden(path):

@@ -1,4 +1,4 @@
-"""A seed costs only where it can change a result, and the results stay those of 0.4.0."""
+"""A seed adds overhead only if it can affect the result, and seeded results match 0.4.0."""
 
 import random
 from decimal import Decimal
@@ -61,7 +61,7 @@ def total(rows, source, reducer=reducers.sum, by="k"):
 
 
 def sorts_by_places(pipeline):
-    """How many sorts the seed adds to a plan."""
+    """Return the number of sorts that the seed adds to the plan."""
     return pipeline.explain().count("in a fixed order") // 2
 
 
@@ -125,7 +125,7 @@ FIRST_ITEMS = {
     "property": [0.4452528201071414, 0.6215739474765046],
     "operator": [1.6255743851405682, 1.7721255869758326],
 }
-"""As release 0.4.0 gives them."""
+"""The expected results, recorded with release 0.4.0."""
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""With a seed, the figures depend on the script and its input alone."""
+"""With a seed, results depend only on the script and its input."""
 
 import os
 import random
@@ -34,7 +34,7 @@ IN_A_GLOBAL = np.random.default_rng(1)
 
 @pytest.fixture(scope="module")
 def servers(worker_server, tmp_path_factory):
-    """Nodes with one, two and three workers. The last has a cache of its own."""
+    """Servers with one, two and three workers. The last has a separate cache."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("MR_CACHE_FOLDER", str(tmp_path_factory.mktemp("cache")))
         with (
@@ -76,7 +76,7 @@ def write_project(folder):
 
 
 def everywhere(servers, tmp_path, run, seed=42):
-    """Return what ``run(server, files, options)`` gives, which must always be the same."""
+    """Return the result of ``run``, which must be equal across servers, folders and options."""
     here, there = write_project(tmp_path / "here"), write_project(tmp_path / "over" / "there")
     one, two, three = servers
     result = run(one, here, Options(seed=seed))

@@ -1,4 +1,4 @@
-"""After a join or a ``rebalance()``, a bad item costs only itself, if the limit allows that."""
+"""After a join or ``rebalance()``, bad items are skipped individually, up to the limit."""
 
 import threading
 import uuid
@@ -171,7 +171,7 @@ def check_later(number):
 
 
 def double_or_drop(batch):
-    """Keeps the length of the batch [0, 1, 2]."""
+    """Duplicate each 1 and drop each 2, so that the batch [0, 1, 2] keeps its length."""
     return [number for number in batch for _ in range({1: 2, 2: 0}.get(number, 1))]
 
 

@@ -1,4 +1,4 @@
-"""A run warns once if equal items get the same stored answer, and not otherwise."""
+"""A run warns once if duplicate items share a cached result."""
 
 import uuid
 import warnings

@@ -1,4 +1,4 @@
-"""Workers share the frames of one row group, and the function gets the same frames."""
+"""Dividing a row group among workers does not change the frames that the function receives."""
 
 import os
 

@@ -1,5 +1,8 @@
-"""In the simulator, with deaths, pauses, cuts and takeovers: the limits of calls hold at every
-moment, and a function that gives another answer each time has one outcome for each record."""
+"""Managed calls under simulated crashes, pauses, network partitions and master takeovers.
+
+Call limits must hold at all times, and each record must have exactly one result, even if the
+function is nondeterministic.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ LIMITS = (
 
 
 class Labelling(NamedTuple):
-    """Records are shuffled by random labels, so a second outcome would go to another reduce."""
+    """A case that groups by random labels, so that a repeated call shows up in a second group."""
 
     pipeline: object
 
@@ -50,7 +53,7 @@ class Labelling(NamedTuple):
 
 @pytest.fixture(autouse=True)
 def own_threads(monkeypatch):
-    """The event loop and the threads of a worker last as long as its process."""
+    """Provide an event loop and a thread pool to stop after the test. Workers never stop theirs."""
     threads = ThreadPoolExecutor(1)
     monkeypatch.setattr(invocation, "ThreadPoolExecutor", lambda *args, **kwargs: threads)
     monkeypatch.setattr(attempt, "_state", type(attempt._state)())
@@ -67,7 +70,7 @@ def own_threads(monkeypatch):
 
 @pytest.fixture
 def runs(monkeypatch):
-    """The attempts that have made calls."""
+    """A list that records each simulated attempt that makes calls."""
     made = []
 
     def note_calls(run, *arguments):
@@ -79,7 +82,7 @@ def runs(monkeypatch):
 
 
 def find_excess(runs, limits, slots):
-    """Say which limit the calls exceed. Each worker can be one call ahead of its rate."""
+    """Describe the exceeded call limit, if any. Each worker can exceed the rate by one call."""
     times = [call for run in runs for call in run.calls]
     changes = sorted([(began, 1) for began, _ in times] + [(ended, -1) for _, ended in times])
     peak = max(accumulate(change for _, change in changes))
@@ -162,12 +165,13 @@ def test_run_without_faults_reaches_rate_limit_and_repeats_no_call(
 def test_new_master_waits_for_calls_of_disconnected_master_to_stop(
     server, runs, monkeypatch, waits
 ):
-    """If the next master does not wait for the leases, the check finds too many calls."""
+    """The control case skips the wait for lease expiry, and must exceed the call limit."""
     if not waits:
         monkeypatch.setattr(CallQuotas, "_expiry_s", lambda self, sent_s, now_s: now_s)
     monkeypatch.setattr(calls, "CALL_MS", (600, 600))
     cuts = (JobFault(1_000_000, "cut", (0, other), 12_000_000, stage=1) for other in range(1, 5))
-    plan = replace(calm_plan(monkeypatch, *cuts), submitted=True, heavy=False)  # long attempts
+    # Use long attempts, so that calls are still running during the takeover.
+    plan = replace(calm_plan(monkeypatch, *cuts), submitted=True, heavy=False)
     verdict, problem = simulate(server, runs, plan, LIMITS[0])
     assert verdict.takeovers
     assert problem is None if waits else problem.endswith("calls in flight")

@@ -1,5 +1,7 @@
-"""In the simulator, with deaths, pauses, cuts and takeovers: a part that a master has listed for a
-client never changes, although the function gives another answer each time."""
+"""Streaming under simulated crashes, pauses, network partitions and master takeovers.
+
+A result part never changes once a master has announced it, even with a nondeterministic function.
+"""
 
 from __future__ import annotations
 

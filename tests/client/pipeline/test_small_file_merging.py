@@ -1,4 +1,4 @@
-"""The saved files do not show how the tasks that wrote them were divided."""
+"""Saved files are the same regardless of how their tasks were divided."""
 
 import os
 import random
@@ -27,7 +27,8 @@ pq = pytest.importorskip("pyarrow.parquet")
 
 ROWS = [{"n": n, "a\nb": str(random.Random(n).random())} for n in range(3000)]
 
-SESSION = SimpleNamespace(is_embedded=True)  # all parts are inline
+# A stub session is enough, because the data of all parts is inline.
+SESSION = SimpleNamespace(is_embedded=True)
 
 
 @pytest.mark.parametrize(
@@ -93,7 +94,8 @@ def test_slow_tasks_save_one_file_per_partition_value_and_type(read, tmp_path):
     def embed(line):
         take_time(0.1)
         key = 1 if int(line) % 2 else "1"
-        return {"n": int(line), "key": key, "vector": os.urandom(40_000)}  # enough to be staged
+        # The vector makes the output large enough to be staged.
+        return {"n": int(line), "key": key, "vector": os.urandom(40_000)}
 
     source = tmp_path / "numbers.txt"
     source.write_text("".join(f"{n}\n" for n in range(16)))

@@ -1,4 +1,4 @@
-"""Which pipelines begin with few tasks, and that their slow keys still run at the same time."""
+"""Small pipelines start with few tasks, but still process slow keys concurrently."""
 
 import pytest
 from planning import ACTION, read

@@ -22,7 +22,7 @@ ROWS = 60
 
 
 def make_rows(source):
-    """Each of the three inputs becomes one task, whose file is too large to be sent inline."""
+    """Yield the rows of one task. By default, their file is too large to be sent inline."""
     import random
 
     number, odd = source

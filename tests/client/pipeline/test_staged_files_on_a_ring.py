@@ -1,4 +1,4 @@
-"""Nodes write the files of ``save`` into a shared folder, also if a node or the script goes."""
+"""Nodes write saved files directly to a shared folder, even if a node or the script dies."""
 
 from __future__ import annotations
 
@@ -41,7 +41,8 @@ def bytes_written():
 def test_script_writes_under_one_percent_of_sorted_output(server, tmp_path):
     lines = [os.urandom(500).hex() + "\n" for _ in range(8000)]
     (source := tmp_path / "lines.txt").write_text("".join(lines))
-    server.read(["b", "a"]).sort().save(tmp_path / "imports")  # Python writes its caches
+    # Warm up first, so that writing .pyc files is not counted.
+    server.read(["b", "a"]).sort().save(tmp_path / "imports")
     before = bytes_written()
     saved = server.read(source).sort().save(tmp_path / "sorted", "lines")
     assert bytes_written() - before < source.stat().st_size / 100
@@ -84,7 +85,8 @@ def test_sorted_save_survives_node_death_during_file_write(tmp_path):
         put(place, path, name)
 
     class Line(str):
-        def __setstate__(self, state):  # in every worker that sorts
+        # This hook runs in every worker that unpickles lines to sort them.
+        def __setstate__(self, state):
             staging._LocalStagingFolder.put = put_half
 
         def __reduce__(self):
@@ -115,7 +117,8 @@ def test_the_file_of_a_killed_node_is_not_published(cluster, server, tmp_path):
             put(*arguments)
             eventually(gate.exists, WAIT_S)
 
-        staging._LocalStagingFolder.put = put_and_wait  # in the worker
+        # Apply the patch here, so that it takes effect in the worker process.
+        staging._LocalStagingFolder.put = put_and_wait
         return letter * 100_000
 
     a, b, c = (server.read([letter]) for letter in "abc")

@@ -1,4 +1,4 @@
-"""Jobs of ``startup`` whose map has limits for its calls behave like any other."""
+"""``startup`` jobs with call limits on their map function behave like other jobs."""
 
 import asyncio
 import sys

@@ -1,4 +1,4 @@
-"""Whether a save that loses its job keeps the files that the tasks have staged."""
+"""Whether ``save`` keeps its staged files after losing contact with its job."""
 
 import pytest
 

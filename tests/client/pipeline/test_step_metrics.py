@@ -1,4 +1,4 @@
-"""After a run, each step is named with its items in and out, and with its share of the time."""
+"""A run reports each step's input and output counts, and its fraction of the run time."""
 
 from types import SimpleNamespace
 
@@ -43,7 +43,7 @@ def twice(item):
 
 
 def waiting(seconds):
-    """A call of a slow service."""
+    """Return an identity function that simulates a slow service."""
     return lambda item: take_time(seconds) or item
 
 

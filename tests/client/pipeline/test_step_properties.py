@@ -1,6 +1,6 @@
-"""The properties of steps cover every class that has the underlying field.
+"""Each step property covers every class that has the underlying field.
 
-The proofs for seeds, pruning and the cache only see the functions that these properties return.
+The analyses for seeds, pruning and caching only see the functions that these properties return.
 """
 
 import pytest

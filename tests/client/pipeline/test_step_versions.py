@@ -1,4 +1,4 @@
-"""A version keeps paid results over edits, and a warning says what it hides."""
+"""``version=`` keeps cached results across code edits, and a warning lists the ignored changes."""
 
 import importlib
 import sys
@@ -28,7 +28,7 @@ def version():
 
 
 def define(code=ASK, **values):
-    """Return the function that a script with these globals defines last."""
+    """Execute ``code`` as a script with the given globals, and return its last definition."""
     namespace = {"__name__": "__main__", **values}
     exec(code, namespace)
     return [*namespace.values()][-1]

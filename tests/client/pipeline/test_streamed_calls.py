@@ -1,4 +1,4 @@
-"""Results of a step with a concurrency arrive while its later calls go on."""
+"""A step with ``concurrency`` streams its results while later calls are still running."""
 
 import io
 import os
@@ -19,7 +19,7 @@ ITEMS = 200
 
 
 def gated(folder, slow, answer=lambda number: number):
-    """Return a function that notes its calls, and for the slow items waits for a file."""
+    """Return a function that logs its calls, and waits for a gate file on ``slow`` items."""
 
     def ask(number):
         with open(folder / "calls", "a") as file:
@@ -83,7 +83,8 @@ def test_error_is_raised_in_item_order_and_output_is_not_duplicated(tmp_path, fa
     def answer(number):
         print("asked", "abcdefgh"[number])
         if number == 6 and fails_later:
-            return threading.Lock()  # it cannot be stored
+            # A lock cannot be pickled, so storing this result fails.
+            return threading.Lock()
         return number + 0 // (number - 6)
 
     printed = io.StringIO()

@@ -1,4 +1,4 @@
-"""Idle slots share a task only if no result can show that."""
+"""A task is divided among idle slots only if its boundaries cannot affect the results."""
 
 import time
 

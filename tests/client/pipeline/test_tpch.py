@@ -1,4 +1,4 @@
-"""The queries of the benchmark TPC-H give the answers of DuckDB."""
+"""The TPC-H benchmark queries return the same results as in DuckDB."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A handle has the counters and bad records of the jobs that its action has run before its own."""
+"""A handle includes the counters and bad records of its upstream jobs."""
 
 import warnings
 

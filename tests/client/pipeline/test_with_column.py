@@ -1,4 +1,4 @@
-"""``with_column`` and ``default=``: each result stays with its row, and only values are paid."""
+"""``with_column`` and ``default=``: results stay with their rows, and are cached by input value."""
 
 import os
 import threading

@@ -1,4 +1,4 @@
-"""When a waiting script warns that a rule leaves most slots idle."""
+"""The warning that a restriction on a running job leaves most slots idle."""
 
 import warnings
 from types import SimpleNamespace
@@ -115,7 +115,8 @@ def test_idle_warning_is_logged_during_run_even_if_warnings_are_errors(
 ):
     monkeypatch.setattr(idle_slots, "SAMPLE_S", 1.0)
     monkeypatch.setattr(idle_slots, "RECORD_S_MIN", 0.0)
-    monkeypatch.setattr(idle_slots, "RECORD_S_MAX", 1.0)  # the machine can be busy
+    # Allow for slow records on a busy machine.
+    monkeypatch.setattr(idle_slots, "RECORD_S_MAX", 1.0)
     warned, numbers = tmp_path / "warned", tmp_path / "numbers.txt"
     numbers.write_text("1\n" * 200_000)
 

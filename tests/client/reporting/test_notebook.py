@@ -1,4 +1,4 @@
-"""A job in a notebook: live, then its results or its failure, whatever text they hold."""
+"""How a notebook displays a job's live progress, results and errors."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ WAIT_S = 60.0
 
 
 class Notebook:
-    """Stands for IPython in a kernel, and keeps what was displayed."""
+    """A fake IPython kernel that records the displayed output."""
 
     def __init__(self) -> None:
         self.outputs: list[dict[str, str]] = []

@@ -1,4 +1,4 @@
-"""People can tell whose job it is, what it works on, and who cancelled it."""
+"""Jobs report their owner, their input, and who cancelled them."""
 
 import re
 

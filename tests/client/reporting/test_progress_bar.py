@@ -1,4 +1,4 @@
-"""The bar, the first failure and the summary, as users see them."""
+"""The progress bar, the report of the first failure, and the final summary."""
 
 import io
 import re
@@ -30,7 +30,7 @@ def running(done, total, failures=None, phase="map", left_s=None, **fields):
 
 
 def visible_lines(text):
-    """Return what remains on a terminal."""
+    """Return the lines that a terminal shows after applying carriage returns."""
     return [line.split("\r")[-1].rstrip() for line in text.split("\n")]
 
 
@@ -113,7 +113,7 @@ def in_stream(server, function, options, **limits):
 
 
 def open_gate_at(text, screen, gate, run):
-    """Run, and create the gate once the screen has the text. Return the lines that remain."""
+    """Call ``run``, open the gate once ``text`` is on screen, and return the visible lines."""
     with redirect_stderr(screen), ThreadPoolExecutor(1) as thread:
         result = thread.submit(run)
         try:

@@ -23,7 +23,7 @@ from map_reduce.messages import Progress
 
 
 class Terminal(io.TextIOBase):
-    """An emulated terminal. It calls ``on_bar`` with the cursor's row whenever a bar is there."""
+    """An emulated terminal that calls ``on_bar`` whenever the cursor's row shows a progress bar."""
 
     encoding = "utf-8"
 
@@ -95,7 +95,7 @@ def test_bar_returns_below_printed_line_while_loop_waits(terminal, tmp_path, mon
     with ServerInterface("embedded", slots=2, quiet=True) as server, terminal.attached():
         for row in LOOPS[loop](server, wait_for_bar):
             print("result", row)
-            # The bar must return even if no update is due.
+            # The bar must be redrawn even if no periodic update is due.
             monkeypatch.setattr(progress_bar, "REDRAW_S_MIN", math.inf)
     *printed, summary = terminal.lines
     assert printed == ["result 0", "result 1"]

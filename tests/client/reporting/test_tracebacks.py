@@ -1,4 +1,4 @@
-"""The user's errors show the user's frames, and faults of the library show all."""
+"""Tracebacks hide library frames for errors in user code, but keep them for library bugs."""
 
 import ast
 import linecache
@@ -69,7 +69,8 @@ WAYS = [loop, action, stream, job, executor, pool]
 def shown(error):
     """The traceback, without the parts that depend on the machine or on the version of Python."""
     text = "".join(traceback.format_exception(error)).replace(__file__, "script.py")
-    if sys.version_info < (3, 11):  # it shows where the error is raised again
+    # Python 3.10 also shows the library frames that re-raise the error.
+    if sys.version_info < (3, 11):
         text = re.sub(rf'  File "{re.escape(PACKAGE_FOLDER)}.*\n.*\n', "", text, count=2)
     return re.sub(r"(?m)^ +[~^]+\n|, line \d+|(?<=\.py):\d+", "", text)
 
@@ -108,7 +109,7 @@ def test_inline_traceback_ends_in_user_function(run):
 
 @pytest.fixture
 def ipython(monkeypatch):
-    """A shell whose formatter gives the names of the frames."""
+    """A fake IPython shell whose traceback formatter returns the frame names."""
     formatter = SimpleNamespace(structured_traceback=lambda *given: [one.name for one in given[2]])
     usual = SimpleNamespace(mode="Context", structured_traceback=lambda *_: ["as usual"])
     shell = SimpleNamespace(SyntaxTB=formatter, InteractiveTB=usual)
@@ -131,7 +132,8 @@ def test_deferred_warning_is_shown_once_per_cell_execution():
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("default")
         for _ in range(2):
-            globals().pop("__warningregistry__", None)  # as IPython does before each cell
+            # IPython clears the warning registry before each cell.
+            globals().pop("__warningregistry__", None)
             for _ in range(3):
                 prepare_warning()("never read")
     assert len(caught) == 2
@@ -265,5 +267,6 @@ def test_a_syntax_error_names_its_item_in_a_note(server, run):
     error = caught.value
     assert "item 1" in error.__notes__[0]
     assert error.msg == "invalid syntax"
-    error.filename = "<string>"  # as IPython does
+    # IPython sets the file name like this.
+    error.filename = "<string>"
     assert error.filename == "<string>"

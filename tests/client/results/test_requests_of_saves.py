@@ -1,4 +1,4 @@
-"""The requests of a save in S3 do not grow with the partitions that it leaves unchanged."""
+"""The number of S3 requests for a save does not grow with the number of untouched partitions."""
 
 from __future__ import annotations
 
@@ -73,7 +73,8 @@ def test_request_count_does_not_depend_on_number_of_partitions(s3, proxy, action
                 write(1, action, proxy.options)
         else:
             write(1, action, proxy.options)
-        # Reading needs the data of each file, and overwriting needs its mark.
+        # Exclude the unavoidable requests: reading fetches each file's data, and overwriting checks
+        # each file's metadata.
         uses_each_file = action in ("read", "overwrite")
         return sum(not (uses_each_file and "/part-" in path) for path, _ in requests)
 

@@ -1,4 +1,4 @@
-"""Saved results have the same meaning for the usual readers of their format."""
+"""The standard readers of each format read saved results correctly."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_numbers_and_ordinary_strings_are_not_escaped(value: Any) -> None:
 
 
 def test_semicolons_are_quoted() -> None:
-    """Where the decimal point is a comma, spreadsheets take them for the ends of columns."""
+    """In locales with a decimal comma, spreadsheets treat semicolons as column separators."""
     assert result_encoder("csv")("a;=1+1", 1) == '"a;=1+1",1\n'
 
 
@@ -91,7 +91,7 @@ class Point:
 
 
 class Int64:
-    """As NumPy's, which the tests do without."""
+    """A stand-in for ``numpy.int64``, so that these tests do not need NumPy."""
 
     ndim = 0
 

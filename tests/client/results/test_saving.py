@@ -1,4 +1,4 @@
-"""Results as files: the formats, and the files that are left after a failed save."""
+"""Saving results: the file formats, and the files that remain after a failed save."""
 
 from __future__ import annotations
 
@@ -234,9 +234,6 @@ def test_files_published_by_killed_save_do_not_block_next_save(tmp_path):
         saved(tmp_path, "text")
 
 
-# ---------------------------------------------------------------------- a file for each key
-
-
 def test_by_function_groups_keys_into_files(tmp_path):
     parts = [[[("a/1", 1), ("b", 2)], [("a/2", 3)]], [[("b", 4), ("", 5)]]]
     paths = saved(tmp_path, "jsonl", parts, by=str)
@@ -270,9 +267,6 @@ def test_long_file_names_are_truncated_and_stay_unique():
     names = {file_name("é" * 1000 + end) for end in "ab"}
     assert len(names) == 2
     assert max(len(name.encode()) for name in names) < 200
-
-
-# ---------------------------------------------------------------------- packed
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Results in S3: all files of a save or none, whatever happens meanwhile."""
+"""Saving to S3 is atomic: either all files are published, or none."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""Saves in S3 that are killed, delayed, refused or simultaneous. After each, a reader gets the old
-rows, the new rows or a clear error."""
+"""Saves to S3 that are killed, delayed, rejected or concurrent.
+
+Afterwards, a reader must get the old rows, the new rows or a clear error.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,7 @@ def slow(*values: Any) -> Any:
 
 
 class Folder:
-    """A new folder, with the rows ``OLD`` unless it is for the mode "error"."""
+    """A new S3 folder that contains the ``OLD`` rows, or is empty if ``mode`` is "error"."""
 
     def __init__(self, s3: S3Server, mode: str) -> None:
         self.address = f"s3://books/{os.urandom(8).hex()}"
@@ -64,7 +66,7 @@ class Folder:
         return ""
 
     def read(self, server: ServerInterface) -> list[str] | None:
-        """Return the rows that a pipeline gets, or None if it refuses a half-saved folder."""
+        """Read the rows with a pipeline. Return None if it rejects a partially saved folder."""
         try:
             files = Files(f"{self.address}/*", storage_options=self._s3.options)
             return server.read(files).collect()
@@ -76,7 +78,7 @@ class Folder:
             return None
 
     def lines(self, pattern: str = "") -> list[str]:
-        """Return the lines of all files whose names have this text, also of hidden ones."""
+        """Return the lines of all files whose keys contain ``pattern``, including hidden files."""
         files = self._s3.files
         keys = [key for key in files.find(self.address) if pattern in key]
         return b"".join(map(files.cat_file, keys)).decode().splitlines()
@@ -87,14 +89,17 @@ def after(rows: list[str], mode: str, saved: list[str]) -> list[str]:
 
 
 def outcomes(error: str, old: list[str], new: list[str]) -> list[list[str]]:
-    """Return the rows that can count after a save has ended with this error."""
+    """Return the acceptable folder contents after a save that ended with ``error``."""
     if error.startswith("cannot tell"):
         return [old, new]
     return [new if not error or error.startswith("the results are saved") else old]
 
 
 class Fault:
-    """Lets some requests pass, gives the next ones to a function, and lets the rest pass."""
+    """A proxy handler that passes the requests in ``numbers`` to ``answer``.
+
+    All other requests are forwarded unchanged.
+    """
 
     def __init__(self, numbers: range, answer: Any) -> None:
         self.has_begun = False
@@ -110,7 +115,7 @@ class Fault:
 
 
 def at_each_request(proxy: Proxy, answer: Any, count: int, step: int) -> Iterator[Fault]:
-    """Set a fault for ``count`` requests, each time later, until a save ends before it."""
+    """Inject a fault into ``count`` requests at increasing offsets, until a save finishes first."""
     for first in itertools.count(step - 1, step):
         proxy.answer = fault = Fault(range(first, first + count), answer)
         yield fault
@@ -138,7 +143,7 @@ def server(s3: S3Server) -> Iterator[ServerInterface]:
 
 @pytest.fixture
 def proxy(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy]:
-    """A save that does not hold the manifest takes it over at once."""
+    """An S3 proxy, with timeouts that let a new save take over a manifest immediately."""
     monkeypatch.setattr(store_manifest, "ABANDONED_AFTER_S", 0)
     monkeypatch.setattr(store_manifest, "HEARTBEAT_S", 3600)
     monkeypatch.setattr(timeouts, "RETRY_DELAYS_S", (0,))
@@ -152,7 +157,7 @@ MODES_AND_STEPS = [("overwrite", 12), slow("overwrite", 1), slow("append", 1), s
 @pytest.mark.filterwarnings("ignore:.*save")
 @pytest.mark.parametrize(("mode", "step"), MODES_AND_STEPS)
 def test_save_killed_at_any_request_leaves_consistent_folder(s3, server, proxy, mode, step):
-    """For the store, a save is dead when none of its requests arrives any more."""
+    """Rejecting all further requests simulates the kill, because S3 sees the same effect."""
     for _ in at_each_request(proxy, lambda _: refusal(500, "InternalError"), 1000, step):
         folder = Folder(s3, mode)
         error = folder.save(NEW, mode, proxy)
@@ -187,7 +192,6 @@ def test_save_retries_any_failed_request(s3, proxy, arrives, step):
 def test_folder_is_consistent_if_stalled_save_resumes_after_another_save(
     s3, proxy, mode, other_mode, step
 ):
-    """Its requests arrive after another save has ended."""
     may_go_on = threading.Event()
 
     def delay(request):
@@ -229,7 +233,8 @@ def test_delayed_delete_does_not_remove_newer_file_with_same_name(
             return refusal(501, "NotImplemented")
         if request.is_deletion and "part-00000" in f"{request.path}{request.body}" and not errors:
             errors.append(folder.save(OTHER, "overwrite"))
-            store_manifest.contested.clear()  # the next save is that of another script
+            # Reset this process's state, as if the next save came from another script.
+            store_manifest.contested.clear()
             errors.append(folder.save(["a", "b", "c"], "overwrite"))
         return request.forward()
 
@@ -254,7 +259,7 @@ def test_overwrite_succeeds_if_store_rejects_etags_in_bulk_delete(s3, proxy):
 
 
 def test_delayed_empty_file_does_not_replace_newer_file_with_same_name(s3, proxy):
-    """Other files are committed as uploads, which the save that takes over aborts."""
+    """Only empty files are at risk: others use multipart uploads, which the newer save aborts."""
     folder = Folder(s3, "error")
 
     def answer(request):

@@ -1,4 +1,4 @@
-"""Access: the machine's other users have none, and certificates limit each role."""
+"""Other local users are denied access, and certificates restrict what each role can do."""
 
 from __future__ import annotations
 
@@ -91,7 +91,8 @@ def test_other_local_user_is_denied_access(tmp_path: Path) -> None:
         assert lines[:2] == ["cannot read it"] * 2
         assert "token" in lines[2]
         assert "does not have this user's token" in lines[3]
-        with ServerInterface(address, quiet=True) as server:  # and its owner still does
+        # The node's owner still has access.
+        with ServerInterface(address, quiet=True) as server:
             assert server.startup(TEXT, words, total).result(WAIT_S) == COUNTS
 
 
@@ -99,7 +100,6 @@ def test_other_local_user_is_denied_access(tmp_path: Path) -> None:
 def test_ring_supports_certificate_renewal_and_enforces_roles(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A job, renewal while the ring runs, and who may not do what."""
     node, bob = make_folder(tmp_path / "n1"), make_folder(tmp_path / "bob", Role.CLIENT)
     eve = make_folder(tmp_path / "eve", Role.CLIENT, authority=FOREIGN_AUTHORITY)
     monkeypatch.setenv("MR_CERTS_FOLDER", str(node))
@@ -139,7 +139,7 @@ def test_non_loopback_node_requires_certificates(
 ) -> None:
     # The signal handlers and their thread would stay in pytest's process.
     monkeypatch.setattr("map_reduce.server.serve.set_on_signal", lambda *_: None)
-    # Not "--host 0.0.0.0", which no node may listen on with certificates either.
+    # The hint must not suggest "--host 0.0.0.0", which is rejected even with certificates.
     for host, named in ("0.0.0.0", "ADDRESS"), ("192.0.2.1", "192.0.2.1"):
         assert main(["node", "--host", host]) == 2
         output = capsys.readouterr().err
@@ -153,7 +153,7 @@ def test_unusable_certificates_fail_at_startup(tmp_path: Path) -> None:
 
 
 class PostedBefore:
-    """A request that was answered like this."""
+    """A fake pending request with a preset response."""
 
     peer = Address("127.0.0.1", 1)
     deadline = 0.0
@@ -196,7 +196,7 @@ def test_data_folder_created_by_node_is_private(tmp_path: Path) -> None:
     ],
 )
 def test_master_rejects_forged_job_specification(wrong: dict[str, Any], why: str) -> None:
-    """It would fill the memory of one master after the other, or speak for another job."""
+    """A forged specification could exhaust each master's memory, or impersonate another job."""
     with contextlib.closing(embed(ClusterConfig(), NodeConfig(slots=1))) as access:
         node = access.members()[0]
         replica = access.peers.request(node.address, GetReplica(), ReplicaIs).replica

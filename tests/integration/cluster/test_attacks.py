@@ -1,4 +1,4 @@
-"""Every attack that worked on Pyro4 as it comes, on a live ring, while a job runs on it."""
+"""A ring with a running job withstands the attacks that work against a default Pyro4 setup."""
 
 from __future__ import annotations
 
@@ -31,13 +31,14 @@ pytestmark = pytest.mark.long
 
 SUPPORT = Path(__file__).parents[2] / "support"
 WAIT_S = 60.0
-MEMORY_MB_MAX = 150  # more than before, of a node: 320 connections, most with a thread and TLS
+# Maximum memory growth of a node. Allows for 320 connections, most with a thread and TLS state.
+MEMORY_MB_MAX = 150
 ITEMS = 140
 TASK_S = 0.02
 
 
 def slow(number: int, item: int) -> list[tuple[int, int]]:
-    take_time(TASK_S)  # as if it computed
+    take_time(TASK_S)
     return [(item % 7, item)]
 
 
@@ -50,7 +51,10 @@ EXPECTED = {key: sum(range(key, ITEMS, 7)) for key in range(7)}
 
 @contextlib.contextmanager
 def attackers(addresses: list[Address], marker: Path, certs: Path) -> Iterator[dict[str, int]]:
-    """Attack from another process, another user's where that can be; how often, at the end."""
+    """Run the attacks in a subprocess, as another user if possible.
+
+    The yielded dict contains the attack counts once the block exits.
+    """
     command = [
         sys.executable,
         str(SUPPORT / "attacks.py"),
@@ -74,7 +78,7 @@ def attackers(addresses: list[Address], marker: Path, certs: Path) -> Iterator[d
 
 
 def ports_of(address: Address) -> list[Address]:
-    """Of the control and of the bulk daemon, which a scan would find."""
+    """Return the addresses of a node's control and bulk daemons, which a port scan would find."""
     with contextlib.closing(PyroTransport(credentials())) as transport:
         reply = transport.call(address, Request("", None, GetPiece("x", 0, 1)), WAIT_S)
         assert isinstance(reply, NoBlock)
@@ -114,7 +118,7 @@ def test_job_result_is_correct_under_unauthenticated_attacks(
 
 
 def test_deserialization_trap_detects_pickle_and_marshal(tmp_path: Path) -> None:
-    """Not only silent because it was never set."""
+    """Check the trap itself, because a broken trap would let the other tests pass."""
     environ = {
         **os.environ,
         "PYTHONPATH": os.pathsep.join([str(SUPPORT / "trap"), *sys.path]),
@@ -148,7 +152,7 @@ def test_client_unpickles_only_results(monkeypatch: pytest.MonkeyPatch) -> None:
         ServerInterface(str(cluster.nodes[0].address), quiet=True) as server,
     ):
         job = server.startup(list(range(ITEMS // 10)), slow, exact_total)
-        job.progress  # noqa: B018  it asks the master
+        job.progress  # noqa: B018  reading the property queries the master
         assert opened == []
         assert job.result(WAIT_S)[0] == Decimal(sum(range(0, ITEMS // 10, 7)))
     assert set(opened) == {"map_reduce.pickling.results"}

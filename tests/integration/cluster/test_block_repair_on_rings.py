@@ -1,4 +1,4 @@
-"""The life of blocks on rings of whole nodes: deaths, joins, leaves, restarts, damage."""
+"""Block repair on a ring after crashes, joins, departures, restarts and corruption."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ from map_reduce.workers.pool.spawner import WorkerSpawner
 pytestmark = pytest.mark.long
 
 CLUSTER = ClusterConfig(stabilize_interval_s=0.05, dead_after_s=0.3, request_timeout_s=10)
-"""The dead refuse at once, so only a slow machine would meet the limit for requests."""
+"""The request timeout can be long, because dead nodes refuse connections immediately."""
 
 
 class Ring:
-    """Nodes that come and go; they look for missing copies only when something has changed."""
+    """An in-memory ring whose nodes can join and crash. Membership changes trigger repairs."""
 
     def __init__(self, size: int, folder: Path | None = None) -> None:
         self.network = MemoryNetwork()
@@ -59,7 +59,7 @@ class Ring:
         return list(self.transports)
 
     def start(self, number: int | None = None) -> Node:
-        """A node that joins; with a folder and the port of that number, where they are given."""
+        """Start a node and join the ring. ``number`` selects a fixed port and data folder."""
         transport = MemoryTransport(self.network)
         config = NodeConfig(
             host=EMBEDDED.host,
@@ -69,25 +69,27 @@ class Ring:
             data_folder=self.folder and self.folder / str(number),
         )
         seeds = [node.address for node in self.nodes[:1]]
-        with mock.patch.object(WorkerSpawner, "prepare"):  # no task will need a fork server
+        # Skip starting the fork server, because these tests run no tasks.
+        with mock.patch.object(WorkerSpawner, "prepare"):
             node = Node(transport, cluster=CLUSTER, config=config, join=seeds)
         self.transports[node] = transport
         return node
 
     def crash(self, *nodes: Node) -> None:
-        """All at the same time; none has time to say a word."""
+        """Crash the nodes simultaneously, without letting them notify their peers."""
         for node in nodes:
             self.transports.pop(node).close()
         for node in nodes:
             node.close()
-        self.access.members()  # or else the client may know the dead alone
+        # Refresh the client's member list, which might otherwise contain only dead nodes.
+        self.access.members()
 
     def leave(self, node: Node) -> None:
         del self.transports[node]
         node.close()
 
     def whole(self) -> bool:
-        """Whether everybody knows everybody, and nobody else."""
+        """Return whether every node's view contains exactly the other live nodes."""
         everybody = {node.address for node in self.nodes}
         return all(
             {member.address for member in node._parts.ring.service.view()[1]}
@@ -117,7 +119,7 @@ class Ring:
         )
 
     def await_health(self, refs: list[BlockRef]) -> None:
-        """Until every block is on its replica group, and nowhere else."""
+        """Wait until every block is stored on exactly its replica group."""
         eventually(lambda: self.healthy(refs), what="every block is on exactly its replica group")
 
     def moved_bytes(self) -> int:
@@ -148,7 +150,7 @@ def ring_with():
 
 
 def content(path: Path) -> bytes | None:
-    """What is in a file that others may just be moving away."""
+    """Return a file's contents, or None if a node has just moved the file."""
     try:
         return path.read_bytes()
     except FileNotFoundError:
@@ -321,7 +323,8 @@ def test_node_with_full_disk_serves_reads_and_recovers_automatically(ring_with, 
     piece = GetPiece(before[0].name, 0, 10)
     assert len(ring.access.peers.request(victim.address, piece, Piece).data) == 10
     room._measure = measure
-    for node in ring.nodes:  # rather than in a minute, when they look in any case
+    # Trigger the repair now, instead of waiting a minute for the periodic check.
+    for node in ring.nodes:
         node.repair._planner._schedule.schedule_soon(node._clock.now_s())
     ring.await_health([*before, late])
 

@@ -1,4 +1,4 @@
-"""Records on rings of real processes: members are killed, lose their memory, and get it back."""
+"""Replicated records on rings of real processes that are killed, lose their state and recover."""
 
 import pytest
 from waiting import eventually
@@ -24,7 +24,8 @@ def test_record_migrates_off_each_killed_member_in_turn(kills):
     with ChaosCluster(4, seed=1, settings=SETTINGS) as cluster:
         access = cluster.access()
         try:
-            access.members()  # from now on all are ways in
+            # Discover all members, so that the client can connect through any of them.
+            access.members()
             members = access.records.choose_members(identifier_of("a job"))
             record = Birth(b"about", b"nonce", members).record()
             access.records.change(record, lambda value: b"kept")
@@ -51,7 +52,8 @@ def test_records_survive_killing_all_nodes_simultaneously():
     with ChaosCluster(3, seed=1, keep_data=True, settings=SETTINGS) as cluster:
         access = cluster.access()
         try:
-            access.members()  # from now on all are ways in
+            # Discover all members, so that the client can connect through any of them.
+            access.members()
             members = access.records.choose_members(identifier_of("a job"))
             record = Birth(b"about", b"nonce", members).record()
             assert access.records.change(record, lambda value: b"kept").changed

@@ -1,4 +1,4 @@
-"""Rings of real processes that are hurt: by hand, at random, while they start, with their data."""
+"""Rings of real processes under scripted and random faults, including disk corruption."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from map_reduce.testing.chaos_bootstrap import run_seed_failure_test
 pytestmark = pytest.mark.long
 
 QUICK = {"MR_DEAD_AFTER": "1", "MR_STABILIZE_INTERVAL": "0.1", "MR_REQUEST_TIMEOUT": "0.3"}
-"""A pause of more than a second is a death, and the ring closes over it at once."""
+"""Short timeouts: a node that pauses for over a second is declared dead and removed."""
 
 
 def ring_command(cluster, *arguments):
@@ -35,7 +35,7 @@ def ring_command(cluster, *arguments):
 
 
 def put(cluster, count, size_bytes=5000):
-    """Blocks, by name, each acknowledged."""
+    """Store ``count`` random blocks, and return their contents by block reference."""
     access, draw = cluster.access(), random.Random(7)
     try:
         blocks = {}
@@ -120,7 +120,7 @@ def files_of(node):
 
 
 def contents_of(node):
-    """None if a file is just being set aside."""
+    """Return the contents of a node's files by name, or None if a file was moved meanwhile."""
     with contextlib.suppress(FileNotFoundError):
         return {path.name: path.read_bytes() for path in files_of(node)}
     return None
@@ -144,7 +144,8 @@ def test_killed_node_recovers_blocks_and_repairs_disk_corruption():
         cluster.restart(victim)
         cluster.await_copies()
 
-        eventually(lambda: contents_of(victim) == sound)  # damage is found in the background
+        # The node detects and repairs the corruption in the background.
+        eventually(lambda: contents_of(victim) == sound)
         assert kept.stat().st_ino == inode, "what was sound stays where it was"
         assert not half.exists()
         set_aside = {path.name for path in (victim.data_folder / SET_ASIDE).iterdir()}
@@ -159,7 +160,8 @@ def test_blocks_survive_nodes_being_killed_and_restarted_in_turn():
         blocks = put(cluster, 40)
         cluster.await_copies()
         first, *others = cluster.nodes
-        for node in others:  # one after another, so that nobody is cut off
+        # Kill one node at a time, so that no survivor is isolated from the ring.
+        for node in others:
             cluster.kill(node)
             cluster.await_whole()
         for node in others:

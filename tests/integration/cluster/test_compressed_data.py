@@ -1,4 +1,4 @@
-"""Nodes and scripts that compress their data give the same answers, and use the same cache."""
+"""Data compression changes neither results nor cache keys."""
 
 from operator import itemgetter
 

@@ -1,4 +1,4 @@
-"""A node in a control group, as a container is one: what its workers do to the group's memory."""
+"""Worker memory limits for a node inside a cgroup, as in a container."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ ROOT = Path(__file__).parents[3]
 WAIT_S = 60
 SLOTS = 2
 SCALE = 4
-"""Everything has this part of the memory that the manifest gives, so that it is full soon."""
+"""The manifest's memory limits are divided by this factor, so that tests reach them quickly."""
 
 
 def manifest_mb() -> tuple[int, int]:
-    """The memory of a node on Kubernetes, and what each of its workers can use of it."""
+    """Return the node's and each worker's memory limit in the Kubernetes manifest, in MiB."""
     *_, nodes = yaml.safe_load_all((ROOT / "deploy/kubernetes.yaml").read_text(encoding="utf-8"))
     [container] = nodes["spec"]["template"]["spec"]["containers"]
     settings = {variable["name"]: variable.get("value", "") for variable in container["env"]}
@@ -36,10 +36,10 @@ def manifest_mb() -> tuple[int, int]:
 
 
 class Group:
-    """A control group with a limit of memory.
+    """A cgroup with a memory limit, which counts OOM kills.
 
-    Of version 2, in which the kernel ends all processes of the group if it runs out of memory, as
-    Kubernetes has it; or of version 1, in which it ends one of them. Both count the victims.
+    With cgroup v2, running out of memory kills the whole group, as on Kubernetes. With v1, it kills
+    a single process.
     """
 
     def __init__(self, memory_bytes: int) -> None:
@@ -74,7 +74,8 @@ class Group:
 
     def close(self) -> None:
         def is_removed() -> bool:
-            with contextlib.suppress(OSError):  # its last process is just ending
+            # Removal fails while the group's last process is still exiting.
+            with contextlib.suppress(OSError):
                 self.folder.rmdir()
             return not self.folder.exists()
 
@@ -95,7 +96,7 @@ def group() -> Iterator[Group]:
 
 @contextlib.contextmanager
 def node_in(group: Group, slots: int, **settings: str) -> Iterator[str]:
-    """The address of a node in the group; it and all others there must survive."""
+    """Run a node in the cgroup and yield its address. Assert that no process was OOM-killed."""
     enter = f'echo $$ >{group.folder}/cgroup.procs && exec "$0" -m map_reduce node --port 0'
     node = subprocess.Popen(
         ["sh", "-c", enter, sys.executable],

@@ -1,4 +1,4 @@
-"""Edited runs on a real node, which start while the original job is running without its script."""
+"""Rerunning an edited program while its original job is still running without a client."""
 
 from __future__ import annotations
 

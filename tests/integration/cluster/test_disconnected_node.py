@@ -1,4 +1,4 @@
-"""Items move away from a node that cannot connect, and dead addresses cost no additional calls."""
+"""Items are reassigned if a node cannot reach a service, and dead URLs cause no extra calls."""
 
 import os
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Nodes that are all started by the same command, as containers of one service are."""
+"""Nodes that all start with the same command, like the containers of a replicated service."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def free_ports(count: int) -> list[int]:
 
 
 class Alike:
-    """Nodes at fixed ports, each told the addresses of all, and with a data folder."""
+    """Nodes with fixed ports and data folders, each configured with the addresses of all nodes."""
 
     def __init__(self, count: int, folder: Path) -> None:
         self.addresses = [f"127.0.0.1:{port}" for port in free_ports(count)]
@@ -45,7 +45,8 @@ class Alike:
             "MR_DEAD_AFTER": "2",
             "MR_STABILIZE_INTERVAL": "0.2",
             "MAP_REDUCE_CLUSTER_FILE": str(folder / "cluster.json"),
-            "TMPDIR": str(folder),  # what is left of killed nodes goes with it
+            # Killed nodes leave temporary files, so keep those in the test's folder.
+            "TMPDIR": str(folder),
         }
         self._folder = folder
         self._nodes: list[subprocess.Popen[bytes]] = []
@@ -108,11 +109,13 @@ def test_nodes_started_with_same_command_form_one_ring_that_survives_restart(
         job = server.startup(
             [1, 2, 3], lambda n, item: [("all", item)], lambda key, items: sum(items)
         )
-        eventually(lambda: job.state == "done")  # to fetch its results would release it
+        # Poll the state, because fetching the results would release the job.
+        eventually(lambda: job.state == "done")
 
     alike.kill_all()
     assert alike.call("ping", "--address", alike.addresses[1]).returncode == 1
-    alike.start(1, 2)  # not the one that began the ring
+    # Restart without node 0, which created the ring.
+    alike.start(1, 2)
     alike.await_ring_of(2)
     with ServerInterface(alike.addresses[1], quiet=True) as server:
         assert server.attach(job.id).result(60) == {"all": 6}
@@ -152,10 +155,12 @@ def test_restarted_node_rejoins_its_ring_regardless_of_join_address(
             assert node._parts.repair.services is not None
             node._count_nodes(node._parts.repair.services)
         nodes.pop(0).close()
-        start(1)  # by the command that has begun the ring
+        # Restart without a join address, as when the ring was created.
+        start(1)
         eventually(are_one_ring)
         nodes.pop(0).close()
-        start(2, Address("embedded", 9))  # which is gone for good
+        # Restart with a join address that no longer exists.
+        start(2, Address("embedded", 9))
         eventually(are_one_ring)
         nodes.pop(0).close()
         start(1, cluster_id="another")

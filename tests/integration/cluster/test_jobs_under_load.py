@@ -1,4 +1,4 @@
-"""Being busy makes a job slow, never wrong or lost; and its submission waits for nobody."""
+"""Under load, jobs slow down but stay correct, and submission does not wait for busy workers."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ pytestmark = pytest.mark.long
 
 WAIT_S = 120.0
 TIMEOUT_S = 0.05
-"""That a request may take, on the machines of these tests."""
+"""The request timeout in these tests."""
 
 ITEMS = range(100)
 LONG_ITEMS = [str(number) * 100 for number in range(5000)]
-"""Too long for a specification: they are stored, and the functions are checked before that."""
+"""Too large to inline in the job specification, so the functions are checked before the upload."""
 
 
 def rests(number: int, item: Any) -> list[tuple[int, int]]:
@@ -60,9 +60,11 @@ def test_job_succeeds_while_script_holds_gil_longer_than_request_timeout(
         length = 1_000_000
         while not over.is_set():
             began_s = time.thread_time()
-            sum(range(length))  # one call into C, in which no other thread runs
+            # This single C call holds the GIL for its whole duration.
+            sum(range(length))
             holds.append(time.thread_time() - began_s)
-            if max(holds) <= TIMEOUT_S:  # how long it has to be depends on the processor
+            # The length needed to exceed the timeout depends on the CPU's speed.
+            if max(holds) <= TIMEOUT_S:
                 length += length // 4
 
     thread = threading.Thread(target=hold)
@@ -103,7 +105,7 @@ def test_many_concurrent_clients_succeed_with_short_request_timeout() -> None:
 
 @pytest.fixture
 def occupied(embedded: ServerInterface, tmp_path: Path) -> Iterator[ServerInterface]:
-    """All workers are at work for as long as the test takes."""
+    """A server whose workers are all busy for the duration of the test."""
     begun, pipe = tmp_path / "begun", tmp_path / "pipe"
     os.mkfifo(pipe)
 

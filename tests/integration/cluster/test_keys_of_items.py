@@ -1,4 +1,4 @@
-"""A rerun finds the answers of items whose methods change globals in the workers."""
+"""A rerun hits the cache even if the items' methods modify globals in the workers."""
 
 import pytest
 from releases import Versions

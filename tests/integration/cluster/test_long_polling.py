@@ -1,4 +1,4 @@
-"""Clients of a ring elsewhere ask once for what they wait for, and are answered when it is so."""
+"""Clients of a remote ring wait with long polls, instead of sending repeated requests."""
 
 from __future__ import annotations
 
@@ -37,18 +37,19 @@ pytestmark = pytest.mark.long
 WAIT_S = 60.0
 HOLDS_FEW = 8
 LONG_S = 0.5
-"""A client that polled would ask some eighty times meanwhile."""
+"""Long enough for about 80 requests from a client that did not use long polling."""
 
 ASKED_MAX = 5
-"""Two where all goes well; more where a busy machine keeps a node from answering in time."""
+"""The maximum number of requests. Two are normal, but a busy machine can cause retries."""
 
 
 class Asked:
-    """What a client asks from now on."""
+    """Records the requests that a client sends."""
 
     def __init__(self, access: Session) -> None:
         self.messages: list[Message] = []
-        self.waits = threading.Event()  # for the end of a job
+        # Set once the client is waiting for a job to finish.
+        self.waits = threading.Event()
         self._peers = access.peers
         self._send = access.peers.send
         access.peers.send = self._note  # type: ignore[method-assign]
@@ -89,7 +90,7 @@ def total(key: int, values: list[int]) -> int:
 
 
 def waiting_for(gate: Path) -> Callable[[int, int], list[tuple[int, int]]]:
-    """A map that ends when there is such a file."""
+    """Return a map function that blocks until the file ``gate`` exists."""
 
     def wait(number: int, item: int) -> list[tuple[int, int]]:
         eventually(gate.exists)
@@ -99,7 +100,8 @@ def waiting_for(gate: Path) -> Callable[[int, int], list[tuple[int, int]]]:
 
 
 def run(access: Session, seconds: float) -> None:
-    began_s = time.monotonic()  # the work can begin before the submission returns
+    # Start timing first, because the job can start before the submission returns.
+    began_s = time.monotonic()
     submitted = submit(access, Job(sleeping, total), describe_inputs([seconds]), 1)
     job = JobHandle(access, submitted, "", show_progress=False, began_s=began_s)
     assert job.result(WAIT_S) == {0: 1}
@@ -132,7 +134,7 @@ def test_request_count_does_not_grow_with_job_duration(
 
 
 class Slow:
-    """Functions that take their time to unpickle."""
+    """An object that is slow to unpickle, which delays loading the functions that capture it."""
 
     def __reduce__(self) -> Any:
         return _made_slowly, ()
@@ -156,7 +158,8 @@ def test_waiting_for_function_check_needs_few_requests(
         assert slow
         return [(0, len(text))]
 
-    texts = [f"{number:05}" * 2000 for number in range(40)]  # more than travel with the job
+    # This input is too large to be sent inline with the job.
+    texts = [f"{number:05}" * 2000 for number in range(40)]
     noted = asked(access)
     try:
         submitted = submit(access, Job(lengths, total), describe_inputs(texts), 1)
@@ -170,7 +173,7 @@ def test_waiting_for_function_check_needs_few_requests(
 
 @pytest.fixture
 def crowded(monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
-    """A node that holds few requests."""
+    """A node with a low limit on concurrent long polls."""
     monkeypatch.setattr(long_poll, "HOLDS_MAX", HOLDS_FEW)
     node = Node(PyroTransport(credentials()), config=NodeConfig(slots=1))
     yield node
@@ -202,7 +205,8 @@ def test_requests_beyond_long_poll_limit_are_still_served(crowded: Node, tmp_pat
             assert "done" not in early
             pong = peers.request(crowded.address, Ping(), Pong)
             assert pong.member.address == crowded.address
-            waiting = threads.submit(job.wait, WAIT_S)  # not held, so it asks again and again
+            # This request exceeds the long poll limit, so the client polls repeatedly instead.
+            waiting = threads.submit(job.wait, WAIT_S)
         finally:
             gate.touch()
         phases = [call.result(WAIT_S).progress.phase for call in calls]
@@ -228,7 +232,7 @@ def test_leaving_node_responds_to_pending_long_polls(
         assert submitted.master is not None
         address = submitted.master.address
         node = next(node for node in ring.nodes if node.address == address)
-        # The start of the job can come after its submission, and would end the hold too.
+        # Wait for the job to start, because that event would also end the long poll.
         eventually(lambda: (node._holds._changes, submitted.job_id) in noted)
         message = GetJob(submitted.job_id, hold_s=WAIT_S, begun=True)
         with ThreadPoolExecutor(2) as threads:
@@ -247,7 +251,7 @@ def test_leaving_node_responds_to_pending_long_polls(
 
 
 def test_waiting_client_discovers_new_nodes(tmp_path: Path) -> None:
-    """Otherwise its job would be lost for it if the only node that it knows froze."""
+    """Without discovery, the client would lose its job if the only node that it knew froze."""
     gate = tmp_path / "gate"
     ring = MemoryRing(1)
     try:
@@ -320,7 +324,7 @@ with ServerInterface(sys.argv[1], quiet=True, progress=False) as server:
 
 
 def test_ctrl_c_interrupts_long_poll(local_cluster: LocalCluster, tmp_path: Path) -> None:
-    """Long before the request would be held no longer."""
+    """The client must exit well before the long poll times out."""
     gate = tmp_path / "gate"
     command = [sys.executable, "-c", CLIENT, str(local_cluster.nodes[0].address), str(gate)]
     with subprocess.Popen(

@@ -1,5 +1,7 @@
-"""A ring with two kinds of processor. ``scripts/suites/arm64`` runs this file, with the path of an
-emulated Python in ``OTHER_PYTHON``."""
+"""A ring with two CPU architectures.
+
+``scripts/suites/arm64`` runs this file, with the path of an emulated Python in ``OTHER_PYTHON``.
+"""
 
 import os
 import platform
@@ -25,7 +27,7 @@ pytestmark = [
 ]
 
 WEIGHTS = {"x86_64": 1, "aarch64": 10}
-# With less output there would be one reduce task, where pairs meet whatever their partitions are.
+# Less output would go to a single reduce task, which would hide partitioning differences.
 KEY_COUNT = REDUCE_TASK_BYTES_MIN // 10
 
 

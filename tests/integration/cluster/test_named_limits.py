@@ -1,4 +1,4 @@
-"""An error at a limit of a worker names that limit."""
+"""When a worker exceeds a resource limit, the error names the limit."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""No record is left out because of the node that it ran on, and bad records still are."""
+"""A faulty node does not cause records to be skipped, but bad records are still skipped."""
 
 import multiprocessing
 import os
@@ -55,7 +55,8 @@ def test_missing_package_fails_job_instead_of_skipping_records(server, functions
 def test_file_is_not_skipped_when_decompression_package_is_missing(server, tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "lz4", None)
     (tmp_path / "a.txt").write_text("a\n")
-    reading, writing = os.pipe()  # so that this process has to unpack it
+    # Use a pipe, so that this process has to decompress the data itself.
+    reading, writing = os.pipe()
     os.write(writing, b"\x04\x22\x4d\x18" + bytes(20))
     os.close(writing)
     files = [tmp_path / "a.txt", Path(f"/dev/fd/{reading}")]
@@ -79,7 +80,7 @@ def test_persistent_http_errors_skip_only_affected_records(server, records, work
 
 
 def equip(folder):
-    """Returns the environment of a node that has the package and the files of 0 … 8."""
+    """Create a package and files 0 to 8, and return the environment of a node that has them."""
     (folder / "rare_package.py").touch()
     for number in range(9):
         (folder / str(number)).write_text(str(number))
@@ -147,7 +148,7 @@ def test_good_records_are_mapped_once_while_three_nodes_confirm_bad_records(
 
 
 class InTurn:
-    """An engine that gives its calls to its workers in turn."""
+    """An engine that distributes calls to its executors round-robin."""
 
     def __init__(self, executors):
         self.slots = len(executors)

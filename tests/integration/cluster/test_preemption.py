@@ -1,4 +1,4 @@
-"""Long tasks give their records back when another job needs their slot. Each is mapped once."""
+"""Long tasks are preempted if another job needs a slot, and each record is still mapped once."""
 
 import pytest
 from waiting import eventually, take_time
@@ -10,7 +10,7 @@ pytestmark = pytest.mark.long
 
 
 class SlowFunction:
-    """Takes so long that no test lives to see the end of a task, until :meth:`hurry`."""
+    """A function that is too slow for its job to finish, until :meth:`hurry` is called."""
 
     def __init__(self, folder):
         self.log, self.in_a_hurry = folder / "log", folder / "hurry"
@@ -27,7 +27,7 @@ class SlowFunction:
         return sorted(map(int, self.log.read_text().split()))
 
     def await_long_task(self):
-        """The first attempts find out that records are slow, and are short."""
+        """Wait past the first attempts, which are short because they only measure speed."""
         eventually(lambda: len(self.calls()) >= 3)
 
     def hurry(self):
@@ -36,7 +36,8 @@ class SlowFunction:
 
 def check_that_a_small_job_passes(server, folder, options=None, **limits):
     slow = SlowFunction(folder)
-    numbers = range(2_000 if limits else 20_000)  # a stage with a concurrency has one task
+    # Fewer items suffice with call limits, because the stage then has a single task.
+    numbers = range(2_000 if limits else 20_000)
     long_job = server.read(numbers, options=options).map(slow, **limits).start()
     slow.await_long_task()
     assert server.read([1, 2], options=options).map(str).collect() == ["1", "2"]
@@ -66,7 +67,8 @@ def test_preempted_job_makes_each_queued_call_exactly_once(tmp_path):
     with ServerInterface("embedded", slots=1, quiet=True) as server:
         long_job = server.read(range(2000)).map(call, concurrency=4).start()
         slow.await_long_task()
-        server.read(range(4)).map(other).collect()  # long enough for a preemption
+        # This job runs long enough to trigger a preemption.
+        server.read(range(4)).map(other).collect()
         slow.hurry()
         assert long_job.result() == slow.calls() == [*range(2000)]
 

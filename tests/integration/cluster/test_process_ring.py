@@ -34,7 +34,7 @@ WAIT_S = 60
 
 @pytest.fixture
 def ring(local_cluster):
-    """A client of the three nodes, by way of the second."""
+    """A client that connects to the three-node cluster through its second node."""
     with ServerInterface(str(local_cluster.nodes[1].address), quiet=True) as server:
         yield server
 
@@ -56,7 +56,8 @@ def test_many_splits_run_on_all_nodes(ring, local_cluster, tmp_path):
     def whereabouts(number, line):
         (tmp_path / str(os.getppid())).touch()
         if len(os.listdir(tmp_path)) < 3:
-            take_time(0.03)  # so long that two nodes cannot do it all while the third starts
+            # Slow down, so that two nodes cannot finish the job while the third is starting.
+            take_time(0.03)
         return [(os.getppid(), 1)]
 
     places = ring.startup(TEXT, whereabouts, total).result(WAIT_S)
@@ -90,7 +91,7 @@ def test_results_larger_than_message_limit_are_returned(ring):
 def test_files_invisible_to_nodes_are_uploaded_through_ring(ring, tmp_path, monkeypatch):
     path = tmp_path / "numbers.txt"
     path.write_text("".join(f"line {number}\n" for number in range(5000)))
-    # As if the nodes saw another file of that name.
+    # Simulate nodes that see a different file at this path.
     monkeypatch.setattr(
         "map_reduce.client.inputs.splitter.InputSplitter._query_files", lambda *_: None
     )
@@ -118,7 +119,7 @@ def test_concurrent_jobs_give_correct_results(ring):
 
 
 def test_single_task_jobs_run_in_parallel(ring, tmp_path):
-    """A slot for each is there: none waits behind another at one node."""
+    """The ring has a slot for every job, so no job should queue behind another on one node."""
     begun, gate = tmp_path / "begun", tmp_path / "gate"
     os.mkfifo(begun)
     gate.touch()
@@ -185,7 +186,7 @@ def test_full_traceback_names_failing_node(ring, local_cluster, monkeypatch):
 
 
 def test_released_jobs_leave_no_data_on_nodes():
-    """On a ring of its own, since other tests leave jobs on the shared one."""
+    """This test needs its own ring, because other tests leave jobs on the shared ring."""
     with LocalCluster(2) as cluster, ServerInterface(str(cluster.nodes[1].address)) as server:
 
         def nodes():

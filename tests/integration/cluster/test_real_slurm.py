@@ -156,7 +156,7 @@ def test_host_with_dead_slurmd_is_skipped(servers):
         output = Path(f"slurm-{job}.out")
         state = "squeue", "--noheader", f"--job={job}", "--format=%T"
         eventually(lambda: ask(*state) in ("COMPLETING", ""), seconds=110)
-    finally:  # Slurm does not end the job without it
+    finally:  # Slurm cannot finish the job until slurmd is back
         with open("slurmd.log", "w") as log:
             servers[2] = subprocess.Popen(servers[2].args, stdout=log, stderr=log)
     assert "only 2 of 3 hosts have started their node" in output.read_text()
@@ -187,7 +187,8 @@ def test_resubmitted_slurm_job_repeats_no_completed_call(
     program = paid_calls.__file__, kind, tmp_path
     (tmp_path / "stall").touch()
     job = submit(first_hosts, *program)
-    in_flight = 2 if kind == "retry" else paid_calls.CONCURRENCY  # a host has two workers
+    # Without a concurrency setting, each of the host's two workers makes one call at a time.
+    in_flight = 2 if kind == "retry" else paid_calls.CONCURRENCY
     eventually(lambda: paid_calls.has_stalled(tmp_path, in_flight))
     end(job)
     ended = await_end(job)

@@ -1,4 +1,4 @@
-"""Records on whole nodes."""
+"""Reading and writing replicated records through a ring's nodes."""
 
 import pytest
 
@@ -12,7 +12,8 @@ pytestmark = pytest.mark.long
 def test_client_writes_and_reads_record_on_ring(ring_of, size):
     records = ring_of(size).records
     members = records.choose_members(identifier_of("a job"))
-    assert 1 <= len(members) <= size  # a ring that has just formed may name fewer
+    # A newly formed ring might not report all of its members yet.
+    assert 1 <= len(members) <= size
     record = Birth(b"about", b"nonce %d" % size, members).record()
     assert records.change(record, lambda value: b"kept").changed
     assert records.read(record).value == b"kept"

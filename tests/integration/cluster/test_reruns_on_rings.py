@@ -1,4 +1,4 @@
-"""Cached runs on real nodes that start while an equal job is running without its script."""
+"""Cached reruns that start while an identical job is still running without a client."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes with data folders are killed, and go on with their jobs from the outputs on their disks."""
+"""Killed nodes with data folders resume their jobs from the task outputs on disk."""
 
 from collections import Counter
 
@@ -17,10 +17,11 @@ EXPECTED = {key: ITEMS[key::5] for key in range(5)}
 
 
 def start_until_reduce(server, folder):
-    """Start a job whose reduce tasks wait for the file "open". Its maps are in the ledger then."""
+    """Start a job and wait until its maps finish. Its reduce tasks wait for the file "open"."""
 
     def record_call(number, item):
-        take_time(0.02)  # so that the input is divided among several tasks
+        # Slow down, so that the input is divided among several tasks.
+        take_time(0.02)
         counter("mapped").add()
         with open(folder / "calls", "a") as file:
             file.write(f"{item}\n")

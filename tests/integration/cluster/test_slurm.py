@@ -1,4 +1,4 @@
-"""A ring in an allocation, with stand-ins for Slurm's commands."""
+"""Starting a ring in a Slurm allocation, with fake Slurm commands."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def command(folder: Path, name: str, text: str) -> None:
 
 @pytest.fixture
 def commands(tmp_path: Path) -> Path:
-    """A folder for PATH, with the interpreter and map-reduce of this test."""
+    """A folder for PATH, whose ``python`` and ``map-reduce`` use the test's interpreter."""
     folder = tmp_path / "bin"
     folder.mkdir()
     command(folder, "python", f'exec "{sys.executable}" "$@"')
@@ -116,14 +116,15 @@ def test_lost_host_hint_is_specific_to_slurm(monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.slow
 def test_nodes_use_slurm_allocation_and_exit_with_program(commands: Path) -> None:
-    """The first host knows its own name as an address that only it can use."""
+    """On the first host, its own name resolves to an address that other hosts cannot reach."""
     command(commands, "scontrol", SCONTROL)
     command(commands, "srun", SRUN)
     command(commands, "ip", 'echo "$3 dev lo src 127.0.0.1 uid 0"')
     granted = {"SLURM_CPUS_ON_NODE": "2", "SLURM_MEM_PER_CPU": "1000"}
     job = {"SLURM_JOB_ID": str(os.getpid()), "SLURM_JOB_NODELIST": "here[1-2]"}
     job |= {"SLURM_TRES_PER_TASK": "cpu=1", "HUB_TOKEN": "made-up", "MR_CACHE_FOLDER": "a b"}
-    copy = shutil.copy(SCRIPT, commands / "slurm_script")  # as sbatch does
+    # Run a copy of the script, as sbatch does.
+    copy = shutil.copy(SCRIPT, commands / "slurm_script")
     result = run(commands, copy, "python", "program.py", **granted, **job)
     cache = commands.parent / "a b"
     assert sorted({*result.stdout.splitlines()}) == [

@@ -1,4 +1,4 @@
-"""An accepted job has its record written, whichever node is lost while it is being submitted."""
+"""An accepted job is durably recorded, even if a node is lost during submission."""
 
 from __future__ import annotations
 
@@ -28,8 +28,10 @@ from map_reduce.session.waiter import ChangeWaiter
 
 ITEMS = 40
 WAIT_S = 60.0
-CLEAN_S = 90.0  # a node that a busy machine let miss a job's end hears of it when it next repairs
-LONG = "x" * 10_000  # so that the input is stored in blocks
+# Cleanup timeout. A node that misses the end of a job notices it only in its next repair pass.
+CLEAN_S = 90.0
+# Large enough for the input to be stored in blocks.
+LONG = "x" * 10_000
 
 
 def by_rest(index: int, item: str) -> list[tuple[int, int]]:
@@ -58,7 +60,7 @@ def ring() -> Iterator[MemoryRing]:
 
 
 def replace_others(ring: MemoryRing) -> None:
-    """Two nodes join, and two of the first three leave, with the records that they hold."""
+    """Add two nodes, and then remove two of the original three, along with their records."""
     ring.add()
     ring.add()
     eventually(lambda: is_whole(ring))
@@ -117,7 +119,7 @@ CERTIFICATE = Birth(b"about", b"nonce", tuple(HERE))
 def seen(
     answers: dict[Replica, Replica | None], listed: list[Replica], monkeypatch: pytest.MonkeyPatch
 ) -> bool:
-    """Whether a job is accepted that nobody begins, where the members of its record are so."""
+    """Return whether a job without a master is accepted, given its replicas' probe responses."""
     monkeypatch.setattr(acceptance, "_has_master", lambda source, hold_s: False)
     monkeypatch.setattr(acceptance, "_is_written", lambda access, record: False)
     monkeypatch.setattr(acceptance, "POLL_S", acceptance.POLL_S_MAX)

@@ -31,7 +31,7 @@ def cluster():
 
 @contextmanager
 def client_of(cluster, job_id=None, but=()):
-    """A client by way of a node that is none of those; with an id, also a handle of that job."""
+    """Yield a client of a node not in ``but``. With ``job_id``, also yield the job's handle."""
     node = next(node for node in cluster.nodes if node not in but)
     with ServerInterface(str(node.address), quiet=True, progress=False) as server:
         yield server if job_id is None else (server, server.attach(job_id))
@@ -48,7 +48,7 @@ def kill(node):
 
 
 def have_full_groups(cluster, server):
-    """A ring that has just closed may know fewer successors, and blocks have fewer copies then."""
+    """Return whether every node knows all its successors. Until then, blocks get fewer replicas."""
     peers = server._session.peers
     statuses = [peers.request(node.address, GetNode(), NodeStatus) for node in cluster.nodes]
     return all(len(status.successors) == len(cluster.nodes) - 1 for status in statuses)
@@ -61,7 +61,7 @@ ITEM_S = 0.01
 
 @pytest.fixture
 def gate(tmp_path):
-    """The last item of a slow job is mapped only when there is this file."""
+    """The path of the file that a slow job waits for before it maps its last item."""
     return tmp_path / "gate"
 
 
@@ -74,7 +74,7 @@ def work_on(item, gate):
 
 
 def slow_job(server, gate, records=60, options=None):
-    """Return a job that has mapped this many records, and that has not ended."""
+    """Start a slow job, and return it once it has mapped at least ``records`` records."""
 
     def slow(number, item):
         work_on(item, gate)
@@ -97,7 +97,8 @@ def test_job_survives_master_death_and_keeps_finished_tasks(cluster, gate):
         with client_of(cluster, job.id, but=[victim]) as (_, attached):
             assert attached.name == "slow"
             assert attached.result(WAIT_S) == TOTALS
-            measured = attached.explain()  # before and after the death: the ledger has it
+            # The ledger keeps the statistics from before and after the master's death.
+            measured = attached.explain()
             assert measured.map_tasks.count >= measured.splits.count > 1
             assert measured.map_tasks.total >= len(ITEMS) * ITEM_S
             assert attached.report.masters == 2
@@ -219,8 +220,9 @@ def test_job_survives_simultaneous_death_of_two_of_five_nodes(gate):
 
 @pytest.mark.slow
 def test_job_waits_for_unresponsive_replicas_and_then_resumes(gate, monkeypatch):
-    """Its master says so, and so does another node if the master is among the missing."""
-    monkeypatch.setenv("MR_DEAD_AFTER", "600")  # or the last node is soon cut off, and says that
+    """The master reports the unresponsive nodes. If the master is frozen too, another node does."""
+    # With a short timeout, the remaining node would report that it is isolated instead.
+    monkeypatch.setenv("MR_DEAD_AFTER", "600")
     with LocalCluster(3, slots=1) as three, client_of(three) as server:
         job = slow_job(server, gate)
 
@@ -265,8 +267,7 @@ def test_job_can_be_cancelled_while_master_is_dead(cluster, gate):
 
 @pytest.mark.slow
 def test_chained_jobs_survive_master_deaths_between_and_during_jobs(tmp_path):
-    """The results of the first, and a dataset, are read although the nodes that had made them and
-    seen to them are gone."""
+    """Results and datasets must stay readable after the nodes that managed them have died."""
     with LocalCluster(5, slots=1) as five, client_of(five) as server:
         eventually(lambda: have_full_groups(five, server))
         dataset = server.dataset({key: key * 1000 for key in range(8)})

@@ -1,4 +1,4 @@
-"""Nodes of earlier releases, by their own code, of this one, and of one that is yet to come."""
+"""Compatibility between nodes of earlier releases, this version and a simulated future version."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ print(job.id)
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The code of 0.1.0."""
+    """A checkout of release 0.1.0."""
     return check_out("0.1.0", tmp_path_factory.getbasetemp())
 
 
@@ -60,14 +60,14 @@ def python(code: Path, *arguments: str) -> subprocess.Popen[str]:
 
 
 def output(code: Path, *arguments: str) -> tuple[str, int]:
-    """What a program prints, and its exit status."""
+    """Run Python with the given checkout, and return its output and exit status."""
     process = python(code, *arguments)
     return process.communicate(timeout=100)[0], process.returncode
 
 
 @contextmanager
 def node(code: Path, *options: str) -> Iterator[str]:
-    """A node, until the end of the block; its address."""
+    """Run a node for the duration of the block, and yield its address."""
     process = python(code, "-m", "map_reduce", "node", "--port", "0", *options)
     assert process.stdout is not None
     try:
@@ -93,7 +93,7 @@ def test_protocol_mismatch_is_rejected_with_version_in_message(released: Path) -
 
 @contextmanager
 def local_cluster(code: Path) -> Iterator[subprocess.Popen[str]]:
-    """``map-reduce cluster`` with one node, until the end of the block."""
+    """Run ``map-reduce cluster`` with one node for the duration of the block."""
     with python(code, "-m", "map_reduce", "cluster", "--nodes", "1", "--slots", "1") as process:
         assert process.stdout is not None
         try:
@@ -198,7 +198,7 @@ KINDS = {"ClientRequest", "NodeRequest", "Response"}
 
 @pytest.fixture(scope="module")
 def later(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The code of a later version: this one, with a field more in each message."""
+    """A simulated future version: a copy of the package with an extra field in each message."""
     folder = tmp_path_factory.mktemp("later")
     shutil.copytree(ROOT / "map_reduce", folder / "map_reduce")
     version = folder / "map_reduce/_version.py"
@@ -216,7 +216,7 @@ def later(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def slow_until(gate: Path) -> Callable[[int, int], list[tuple[int, int]]]:
-    """A map function that keeps all nodes busy, and whose job ends only after there is the file."""
+    """Return a map function that keeps all nodes busy, and cannot finish until ``gate`` exists."""
 
     def slow(number: int, item: int) -> list[tuple[int, int]]:
         if not gate.exists():
@@ -240,7 +240,7 @@ def test_jobs_survive_rolling_upgrade(
     monkeypatch.setenv("MR_SLOTS", "1")
 
     def versions(address: str) -> list[str]:
-        """Those of the nodes, when the ring is whole."""
+        """Wait until the ring is complete, and return the nodes' versions."""
         assert main(["ring", "--nodes", str(NODES), "--wait", "100", "--address", address]) == 0
         capsys.readouterr()
         main(["status", "--json", "--address", address])

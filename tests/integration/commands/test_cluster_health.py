@@ -1,4 +1,4 @@
-"""Commands, the dashboard and scripts tell the same about a cluster's health."""
+"""Commands, the dashboard and scripts report a cluster's health consistently."""
 
 import dataclasses
 import json

@@ -1,4 +1,4 @@
-"""The command ``map-reduce``, as a user types it."""
+"""End-to-end tests of the ``map-reduce`` command."""
 
 from __future__ import annotations
 
@@ -120,7 +120,8 @@ def test_run_saves_output_only_to_empty_folder(folder):
     done = call(*arguments, folder=folder)
     assert done.returncode == 1
     assert "not empty" in done.stderr
-    assert "node" not in done.stderr  # none was begun
+    # The command failed before starting a node.
+    assert "node" not in done.stderr
 
 
 @pytest.mark.parametrize(
@@ -151,7 +152,8 @@ def test_detached_cluster_starts_runs_job_and_stops(folder, capsys):
     started = call("cluster", "--nodes", "2", "--detach")
     assert started.returncode == 0, started.stderr
     try:
-        for arguments in (["--detach"], []):  # a second one does not take its place
+        # Starting a second cluster must not replace the running one.
+        for arguments in (["--detach"], []):
             second = call("cluster", "--nodes", "1", *arguments)
             assert second.returncode == 2
             assert "is already running" in second.stderr
@@ -220,7 +222,8 @@ def test_nodes_exit_when_foreground_cluster_is_killed():
         cluster.kill()
         _, alive = psutil.wait_procs(family, timeout=60)
         assert not alive
-    os.unlink(os.environ["MAP_REDUCE_CLUSTER_FILE"])  # which nobody was left to remove
+    # The killed process could not remove its cluster file.
+    os.unlink(os.environ["MAP_REDUCE_CLUSTER_FILE"])
 
 
 INTERRUPTED = """

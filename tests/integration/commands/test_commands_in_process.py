@@ -1,4 +1,4 @@
-"""The command ``map-reduce`` where its process is not the subject: flags of ``run``, mistakes."""
+"""In-process tests of the ``map-reduce`` command: the flags of ``run``, and usage errors."""
 
 import contextlib
 import json
@@ -31,13 +31,14 @@ def amount(at, row):
 
 @pytest.fixture(scope="module", autouse=True)
 def folder(tmp_path_factory):
-    """The working folder, with the files. One node runs all jobs."""
+    """A working directory that contains ``FILES``. All jobs share one embedded node."""
     folder = tmp_path_factory.mktemp("commands")
     for name, text in FILES.items():
         (folder / name).write_text(text)
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
-        patch.syspath_prepend(folder)  # so that the command's change of the path is undone too
+        # This also restores sys.path afterwards, which the command modifies.
+        patch.syspath_prepend(folder)
         with ServerInterface("embedded", slots=1, quiet=True) as server:
             patch.setattr(run, "ServerInterface", lambda *_, **__: contextlib.nullcontext(server))
             yield folder

@@ -1,4 +1,4 @@
-"""The data that the page gets about real jobs and rings."""
+"""The data that the dashboard receives about real jobs and rings."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ def told(shown: ClusterSource, question: str) -> Any:
 
 def test_healthy_ring_is_reported_as_complete(ring_of: Any) -> None:
     shown = ClusterSource(ring_of(3), "here")
-    eventually(lambda: told(shown, "ring")["whole"])  # lists of successors fill after the joins
+    # Successor lists take a moment to fill after the nodes join.
+    eventually(lambda: told(shown, "ring")["whole"])
     ring = told(shown, "ring")
     assert not ring["flaws"]
     assert sum(node["share"] for node in ring["nodes"]) == pytest.approx(1.0)

@@ -1,4 +1,4 @@
-"""Jobs are remembered when their results are gone: by scripts, rings, and after their masters."""
+"""Job history outlives a job's results and its master, both in scripts and on rings."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def total(word: str, numbers: list[int]) -> int:
 
 @pytest.fixture
 def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A user who has run nothing yet."""
+    """An empty state folder, so that the test starts without any job history."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     return tmp_path / "state"
 
@@ -57,7 +57,8 @@ def test_embedded_jobs_are_listed_in_history_afterwards(
         failed = server.startup(["\x07"], words, total)
         with pytest.raises(MapError):
             failed.result(WAIT_S)
-        eventually(lambda: not server.jobs())  # nodes hear a little later that nothing is left
+        # Nodes process the release of a job asynchronously.
+        eventually(lambda: not server.jobs())
         assert [job.phase for job in server.history()] == ["failed", "done"]
         record = server.record(failed.id[:20])
         assert isinstance(record.error, ValueError)
@@ -70,7 +71,8 @@ def test_embedded_jobs_are_listed_in_history_afterwards(
     assert main(["jobs"]) == main(["show", done.id[:20]]) == main(["show", failed.id[:20]]) == 0
     output = capsys.readouterr().out
     assert "jobs ran inside scripts" in output
-    assert "lines 1" in output  # nothing of a bad record counts
+    # Counter increments from bad records are discarded.
+    assert "lines 1" in output
     assert "skipped    1 record or key" in output
     assert "invalid literal for int()" in output
     assert f"in a debugger: map-reduce replay {failed.id[:8]} --pdb" in output
@@ -105,7 +107,7 @@ def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryRing
 
 
 def run(ring: MemoryRing) -> str:
-    """Run a job, and fetch its results; its id."""
+    """Run a job, check its results, and return its id."""
     slots = len(ring.nodes)
     submitted = submit(ring.access, Job(words, total), describe_inputs(["1 2", "3"]), slots, {})
     job = JobHandle(ring.access, submitted, "words", show_progress=False)

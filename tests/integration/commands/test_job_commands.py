@@ -1,4 +1,4 @@
-"""Jobs of a ring that are named on a command line, and clients that Ctrl-C ends."""
+"""Commands that take a job id, and clients that are interrupted with Ctrl-C."""
 
 from __future__ import annotations
 
@@ -61,20 +61,20 @@ def server(address: str) -> Iterator[ServerInterface]:
     with ServerInterface(address, quiet=True) as interface:
         yield interface
         for job in interface.jobs():
-            # A node lists a job that the test has released until it has heard of that.
+            # A node can still list a job that the test has just released.
             with contextlib.suppress(JobLostError):
                 interface.attach(job.id).release()
         forgotten(interface)
 
 
 def forgotten(server: ServerInterface, job_id: str = "") -> None:
-    """Wait until all nodes have heard that jobs are released."""
+    """Wait until no node lists a job whose id starts with ``job_id``."""
     eventually(lambda: not any(job.id.startswith(job_id) for job in server.jobs()))
 
 
 @pytest.fixture
 def command(address: str, capsys: pytest.CaptureFixture[str]) -> Command:
-    """What a command prints; its errors where it fails with the status given."""
+    """A command runner that checks the exit status, and returns stdout (stderr on failure)."""
 
     def call(*arguments: object, status: int = 0) -> str:
         capsys.readouterr()
@@ -86,7 +86,7 @@ def command(address: str, capsys: pytest.CaptureFixture[str]) -> Command:
 
 
 def gated(folder: Path) -> tuple[Path, Path]:
-    """A module whose map function waits for a file, and that file."""
+    """Write a module whose map function waits for a gate file, and return both paths."""
     path, gate = folder / "gated.py", folder / "gate"
     path.write_text(GATED.format(gate=str(gate)))
     return path, gate
@@ -97,7 +97,8 @@ def test_fetch_release_and_cancel_accept_id_prefix(
 ) -> None:
     job = server.startup(["b a", "b"], words, total, sort=True)
     beginning = job.id[:10].upper()
-    for _ in range(2):  # fetching deletes nothing
+    # Fetch twice, to check that fetching does not delete the results.
+    for _ in range(2):
         assert command("fetch", beginning) == "a\t1\nb\t2\n"
     command("fetch", beginning, "--output", tmp_path / "out", "--format", "csv")
     assert (tmp_path / "out" / "part-00000.csv").read_text() == "a,1\nb,2\n"
@@ -118,7 +119,8 @@ def test_logs_command_shows_task_output(server: ServerInterface, command: Comman
     job = server.startup(["a"], talking, total)
     assert command("logs", job.id[:8], "--follow") == "[task 0] ?[2Jread a\n"
     job.result(WAIT_S)
-    assert command("logs", job.id[:8]) == "[task 0] ?[2Jread a\n"  # though it is released
+    # The logs remain available after the job is released.
+    assert command("logs", job.id[:8]) == "[task 0] ?[2Jread a\n"
 
 
 def test_cancel_command_cancels_running_job(
@@ -155,7 +157,8 @@ def test_cancel_succeeds_even_if_owner_releases_job_immediately(
 
 def test_ambiguous_id_prefix_lists_matching_jobs(server: ServerInterface, command: Command) -> None:
     jobs: dict[str, JobHandle] = {}
-    while len(jobs) == len({job_id[0] for job_id in jobs}):  # at most 17 of them
+    # Start jobs until two ids have the same first hex digit, which takes at most 17 jobs.
+    while len(jobs) == len({job_id[0] for job_id in jobs}):
         job = server.startup(["a"], words, total)
         jobs[job.id] = job
     both = [job_id for job_id in jobs if job_id[0] == job.id[0]]
@@ -172,7 +175,8 @@ def test_json_output_is_valid_for_every_job_state(
     def fail(number: int, line: str) -> list[tuple[str, int]]:
         raise ValueError(line)
 
-    own_jobs: list[str] = []  # a node may still watch a job of another test
+    # Track this test's jobs, because a node might still list a job from another test.
+    own_jobs: list[str] = []
 
     def phases() -> dict[str, str]:
         lists = (

@@ -1,4 +1,4 @@
-"""What real nodes tell of themselves."""
+"""The monitoring data that real nodes report."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A pipeline on a ring, in the commands and methods that take the id of a job."""
+"""The commands and methods that take a job id also work for pipelines."""
 
 from __future__ import annotations
 
@@ -83,7 +83,8 @@ def test_a_pipeline_is_cancelled_in_a_later_stage(server, command, tmp_path):
     os.mkfifo(pipe)
     counts = server.read([{"path": str(pipe)}]).count_by("path")
     job = counts.map_batches(lambda pairs: [Path(pairs[0][0]).read_text()], size=1).sort().start()
-    with pipe.open("w"):  # returns when the second stage has opened it
+    # Opening the pipe blocks until the second stage opens it for reading.
+    with pipe.open("w"):
         assert "stage 2 of 3" in command("jobs")
         assert "stage 2 of 3" in command("status")
         assert "is cancelled" in command("cancel", job.id)

@@ -1,4 +1,4 @@
-"""Keys and functions of ``test_differential.py``. Here, workers need not import pytest for them."""
+"""Keys and functions for ``test_differential.py``, kept apart so workers do not import pytest."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Programs as users of mrjob write them, for the tests."""
+"""Typical mrjob programs, used as test inputs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class WordCount(MRJob):
 
 
 class LinesOfFiles(MRJob):
-    """Counts in memory, by the file's name, which the beginning asks for."""
+    """Counts the lines of each file in memory. ``mapper_init`` looks up the file name."""
 
     def mapper_init(self):
         self.file = os.path.basename(jobconf_from_env("mapreduce.map.input.file"))
@@ -42,7 +42,7 @@ class LinesOfFiles(MRJob):
 
 
 class MostUsedWord(MRJob):
-    """Two steps, an option, a file, a protocol."""
+    """A two-step job with a command-line option, an uploaded file and an output protocol."""
 
     FILES = ("stop_words.txt",)
     OUTPUT_PROTOCOL = JSONValueProtocol
@@ -128,7 +128,7 @@ class Commands(MRJob):
 
 
 class Sizes(MRJob):
-    """Gets whole files."""
+    """Reports file sizes with ``mapper_raw``, which receives whole files."""
 
     def mapper_raw(self, path, uri):
         yield os.path.basename(uri), os.path.getsize(path)
@@ -137,7 +137,7 @@ class Sizes(MRJob):
 class LastReducer(MRJob):
     """Needs a single reducer."""
 
-    JOBCONF = {"mapreduce.job.reduces": 1}  # noqa: RUF012  as programs have it
+    JOBCONF = {"mapreduce.job.reduces": 1}  # noqa: RUF012  typical of mrjob programs
 
     def reducer_init(self):
         self.keys = 0
@@ -153,7 +153,7 @@ class LastReducer(MRJob):
 
 
 class Lines(MRJob):
-    """The reducer reads lines, as after a command: it is called once."""
+    """Counts lines. The internal protocol drops keys, so the reducer is called only once."""
 
     OUTPUT_PROTOCOL = RawProtocol
     INTERNAL_PROTOCOL = RawValueProtocol

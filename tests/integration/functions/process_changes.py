@@ -1,4 +1,4 @@
-"""Jobs whose functions change the process that they run in, and tell what they find there."""
+"""Jobs whose functions modify their process's state, and report the state that they observe."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ NUMBERS = range(1, 4)
 FOLDERS = dict(zip(NUMBERS, ("/", "/usr", "/dev"), strict=True))
 SIGNALS = dict(zip(NUMBERS, (signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH), strict=True))
 FILE_BYTES = 54_321
-"""A file that a job leaves open has its number of bytes more."""
+"""The base size of a file that a job leaves open. Each job adds its number to identify its file."""
 
 
 class Config:
-    rate = 0  # as the client sets it before it submits
-    limit = 0  # as the functions set it
+    rate = 0  # set by the client before submission
+    limit = 0  # set by the job's functions
 
 
 class Job(NamedTuple):
     rate: int
-    changes: Mapping[str, int]  # of CHANGES, each with one of NUMBERS
+    changes: Mapping[str, int]  # maps keys of CHANGES to values from NUMBERS
     items: int
 
 
@@ -111,11 +111,11 @@ CHANGES: dict[str, tuple[Callable[[int], Any], Callable[[], Any]]] = {
         lambda: {thread.name for thread in threading.enumerate() if "of job" in thread.name},
     ),
 }
-"""How each is changed, and what is seen of it."""
+"""For each kind of process state, a function that modifies it and a function that reads it."""
 
 
 def functions_of(changes: Mapping[str, int], gate: str) -> tuple[Any, Any]:
-    """Map and reduce of a job. They begin once nobody has a lock on the file ``gate``."""
+    """Return a job's map and reduce functions. The job blocks while the file ``gate`` is locked."""
 
     def change_all() -> None:
         for name, number in changes.items():

@@ -1,4 +1,4 @@
-"""Jobs whose data is several times as large as what their worker processes may have."""
+"""Jobs whose data is several times larger than their workers' memory limit."""
 
 from __future__ import annotations
 

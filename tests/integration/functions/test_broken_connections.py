@@ -1,4 +1,4 @@
-"""A connection that breaks in a worker makes no record bad."""
+"""A broken connection in a worker does not cause records to be treated as bad."""
 
 import pytest
 

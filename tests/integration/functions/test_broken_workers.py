@@ -1,4 +1,4 @@
-"""An error that breaks a worker costs at most its own record."""
+"""If an error leaves a worker unusable, at most the record that caused it is skipped."""
 
 import sqlite3
 from collections import Counter

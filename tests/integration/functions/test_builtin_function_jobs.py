@@ -1,4 +1,4 @@
-"""Jobs of nothing but ready-made functions, over every kind of input."""
+"""Jobs that use only built-in functions, over every kind of input."""
 
 from __future__ import annotations
 

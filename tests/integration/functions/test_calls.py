@@ -1,4 +1,4 @@
-"""Steps with a concurrency, a rate and retries, against a web service on loopback."""
+"""Steps with concurrency limits, rate limits and retries, against a web service on loopback."""
 
 from __future__ import annotations
 
@@ -165,7 +165,8 @@ def test_job_survives_temporary_service_outage(server, service, tmp_path):
     ask, stopped, refused = client_of(service), tmp_path / "stopped", tmp_path / "refused"
 
     def ask_and_tell(number):
-        if number == 99:  # so the job cannot end before the outage
+        # Hold back this item, so that the job cannot finish before the outage.
+        if number == 99:
             eventually(stopped.exists)
         try:
             return ask(number)
@@ -193,7 +194,8 @@ def test_cancelling_stops_new_calls(server, service):
     job.cancel()
     with pytest.raises(JobCancelledError):
         job.result(WAIT_S)
-    assert server.read([1]).map(str).collect() == ["1"]  # its slots are free, so its workers ended
+    # A new job can run only after the cancelled job has released its slots.
+    assert server.read([1]).map(str).collect() == ["1"]
     release.set()
     assert server.read([2]).map(str).collect() == ["2"]
     assert len(service.calls) == 6
@@ -233,7 +235,8 @@ def test_cached_rerun_processes_only_failed_and_new_records(server, service):
     with warns_of_skipped("6 bad records"):
         first = server.read(range(50), options=options).map(ask, concurrency=5).collect()
     assert first == [number**2 for number in range(50) if number % 9 != 4]
-    service.calls.update(range(50))  # no call is a first one any more
+    # Only an item's first call can fail, so mark every item as already called.
+    service.calls.update(range(50))
     before = service.calls.copy()
     second = server.read([100, *range(50)], options=options).map(ask, concurrency=9).map(str)
     assert second.collect() == [*map(str, [10_000, *squares(50)])]

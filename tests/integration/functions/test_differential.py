@@ -1,4 +1,4 @@
-"""Same answer as the sequential run: whatever the input, keys, functions and ring."""
+"""Jobs match a sequential run for generated inputs, keys, functions and ring sizes."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ maps = st.sampled_from([map_to_itself, map_by_yield, map_to_many, map_some])
 reduces = st.sampled_from([reduce_to_list, reduce_to_first, reduce_to_last, reduce_to_count])
 ring_sizes = st.sampled_from([1, 3, 4])
 slots = st.sampled_from([1, 2, 7])
-"""Only what the size of chunks is computed from: more slots, more splits."""
+"""The slot count only affects the chunk size here: more slots produce more splits."""
 
 quick = settings(
     max_examples=max(20, settings().max_examples // 10),
@@ -145,7 +145,8 @@ def test_file_input_matches_sequential_run_over_lines(
     for number, (file_lines, last_ends) in enumerate(files):
         path = folder / f"{number}.txt"
         if file_lines and file_lines[-1] == "":
-            last_ends = True  # an empty last line shows by its newline alone
+            # An empty last line exists only if it ends with a newline.
+            last_ends = True
         text = ending.join(file_lines) + (ending if last_ends and file_lines else "")
         path.write_bytes(text.encode())
         paths.append(path)

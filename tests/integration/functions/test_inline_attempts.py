@@ -1,4 +1,4 @@
-"""Attempts of ServerInterface("inline") leave the script as it is, and give a worker's answers."""
+"""Inline mode returns the same results as workers, and leaves the script's state unchanged."""
 
 from __future__ import annotations
 
@@ -207,7 +207,7 @@ def test_memory_gauge_ignores_memory_allocated_before_the_run(monkeypatch):
 @pytest.mark.parametrize("script_first", [True, False])
 @may_start_over
 def test_inline_mode_and_workers_share_cache(script, server, tmp_path, script_first, limits):
-    """Unless PYTHONHASHSEED is 0 here, they put the words into different partitions."""
+    """Unless PYTHONHASHSEED is 0, the script and the workers partition the words differently."""
     log, words = str(tmp_path / "calls"), [f"word {number % 50}" for number in range(200)]
 
     def pair(word):
@@ -217,7 +217,7 @@ def test_inline_mode_and_workers_share_cache(script, server, tmp_path, script_fi
 
     for on in (script, server) if script_first else (server, script):
         pairs = on.read(words, options=Options(cache=True)).map(pair, **limits)
-        # Another reducer in the second run, so that it needs the stored pairs.
+        # Use a different reducer in the second run, so that it has to read the cached pairs.
         reduce = (lambda _, ones: sum(ones)) if on is script else (lambda _, ones: len(ones))
         assert dict(pairs.reduce_by_key(reduce).collect()) == dict.fromkeys(words, 4)
         assert os.path.getsize(log) == 200
@@ -228,7 +228,8 @@ def test_result_is_not_cached_if_script_changes_variable_during_run(script, way)
     settings, seen = {"factor": 2, "way": way}, []
 
     def scale(number):
-        seen.append(number)  # a function can change its own variables
+        # Changes that the function itself makes to its variables are allowed.
+        seen.append(number)
         return number * settings["factor"]
 
     def start():

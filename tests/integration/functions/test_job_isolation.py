@@ -1,4 +1,4 @@
-"""What a job's functions do to their process reaches no other job, at the same time or later."""
+"""A job's changes to process state do not affect concurrent or later jobs."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def _printed(program):
 
 
 def results_at_once(server, jobs, gate):
-    """They begin once all are submitted."""
+    """Return the results of concurrent jobs, which are blocked until all are submitted."""
     handles = []
     with gate.open("w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)

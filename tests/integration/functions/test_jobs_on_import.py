@@ -1,4 +1,4 @@
-"""Workers import the user's modules, also those that make a server or start a job."""
+"""Workers that import a user module which creates a server or starts a job at import time."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 pytestmark = pytest.mark.long
 
-# The count of imports is a brake, which ends the nesting if the library does not.
+# The import counter stops runaway recursion if the library fails to do so.
 HEAD = """
 import os, sys
 from map_reduce import ServerInterface
@@ -131,7 +131,8 @@ def nested(n):
     done = run(tmp_path, module, "import job; print(*job.server.map(job.nested, [3]))")
     expected = "this ServerInterface was closed; create a new one", True, True, [9]
     assert done.stdout == f"{expected}\n", done.stderr
-    assert done.stderr.count("runs its own node") == 2  # both servers of the script
+    # The script's two servers each print this notice once.
+    assert done.stderr.count("runs its own node") == 2
 
 
 def test_a_module_can_fall_back_when_its_cluster_is_unreachable(tmp_path):

@@ -1,4 +1,4 @@
-"""A call whose worker is killed repeatedly, beside a long call that holds some memory."""
+"""A call's worker is killed repeatedly, while another long-running call holds some memory."""
 
 import os
 import signal

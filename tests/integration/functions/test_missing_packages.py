@@ -1,4 +1,4 @@
-"""Real nodes in an environment that has only what this library cannot do without."""
+"""Real nodes in an environment that has only the library's required dependencies."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def server(borrowing, monkeypatch, tmp_path):
 
 @pytest.fixture
 def refused(tmp_path):
-    """Checks that a run is refused. The run gets a function that must never be called."""
+    """Return a helper that asserts that a run is rejected before its function is ever called."""
     mark = tmp_path / "called"
 
     def check(run, *texts):
@@ -123,7 +123,8 @@ def test_url_input_is_rejected_only_if_nodes_must_read_it(server, refused):
         web.files["a.txt"] = b"a\n"
         data = Files(web.address("a.txt"))
         refused(lambda note: server.read(data).map(note).collect(), "install fsspec aiohttp")
-        web.gives_ranges = web.tells_size = False  # so the script fetches the file
+        # Without range requests or a known size, the script downloads the file itself.
+        web.gives_ranges = web.tells_size = False
         assert server.read(data).collect() == ["a"]
 
 
@@ -236,7 +237,8 @@ def own(monkeypatch, tmp_path):
 def test_missing_top_level_import_in_user_module_is_rejected(server, refused, own, name, text):
     function = getattr(own, name)
     refused(lambda note: server.read([1]).map(note).map(function).collect(), text)
-    with pytest.raises(MapReduceError, match="No module named"):  # so the refusal was right
+    # Confirm that the rejection was justified: the import really fails on the node.
+    with pytest.raises(MapReduceError, match="No module named"):
         list(server.map(function, [1], options=Options(on_package_mismatch="ignore")))
 
 

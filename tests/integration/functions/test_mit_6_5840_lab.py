@@ -1,7 +1,7 @@
-"""The questions that MIT 6.5840 asks of a MapReduce in its first lab, asked of this one.
+"""The checks of the MapReduce lab of MIT 6.5840, applied to this library.
 
-Whether things happen at the same time is seen by user code that waits for another task to begin,
-not by the clock: were they one after another, it would wait in vain and say so.
+Parallelism is verified without measuring time: each task waits for another task to start, so
+sequential execution would time out.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def ring(local_cluster):
 
 @pytest.fixture
 def books(tmp_path):
-    """The lines as four files."""
+    """Four files that each contain a quarter of ``LINES``."""
     paths = [tmp_path / f"pg-{number}.txt" for number in range(4)]
     for number, path in enumerate(paths):
         path.write_text("\n".join(LINES[number * 240 : (number + 1) * 240]) + "\n")
@@ -68,11 +68,10 @@ def test_word_count_and_index_match_sequential_run(ring, books, map, reduce):
 
 
 def meet(folder, name, others):
-    """Say that we are here, and wait until so many are.
+    """A file-based barrier: register ``name``, and wait until ``others`` names are registered.
 
-    Where names are those of processes, that many of these are in user code at the same time. Of
-    which of them the results are is another matter: a task that waited behind another for long is
-    begun elsewhere, too.
+    With process ids as names, this proves that the processes run user code concurrently. It does
+    not show whose results are used, because a delayed task can also get a backup attempt.
     """
     (folder / name).touch()
     eventually(lambda: len(os.listdir(folder)) >= others, MEET_S_MAX, f"that others meet {name}")
@@ -80,7 +79,7 @@ def meet(folder, name, others):
 
 def test_maps_run_in_parallel(ring, tmp_path):
     def map(number, item):
-        if number % 16 == 0:  # the first of each task
+        if number % 16 == 0:  # the first item of each task
             meet(tmp_path, f"map-{os.getpid()}", 3)
         return [(number % 16, 1)]
 
@@ -143,7 +142,7 @@ def test_worker_crashes_do_not_change_result(ring, books, tmp_path):
 
     def map(number, line):
         if number == 100:
-            crash_once(line.split()[-1])  # once in each book
+            crash_once(line.split()[-1])  # crashes once per input file
         counter("lines").add()
         return words(number, line)
 
@@ -161,8 +160,7 @@ def test_worker_crashes_do_not_change_result(ring, books, tmp_path):
 
 
 def test_stalled_workers_do_not_change_result(ring, books, tmp_path):
-    """One is frozen in the middle of a map task. The job does not wait for it, since a backup
-    attempt is made on another node."""
+    """The job does not wait for the frozen worker, because another node runs a backup attempt."""
     marks = tmp_path / "stalled"
     marks.mkdir()
 

@@ -1,4 +1,4 @@
-"""per_worker, and a worker's share of its node: their number, GPUs and threads."""
+"""``per_worker``, and the allocation of workers, GPUs and threads on a node."""
 
 import asyncio
 import os
@@ -125,7 +125,8 @@ def test_failed_setup_fails_job_without_blaming_a_record(server, tmp_path, limit
         server.read(range(10), options=options).map(use, **limits).collect()
     assert ", in model" in str(raised.value)
     assert "item" not in str(raised.value)
-    assert len(noted(tmp_path / "log")) <= 2  # a waiting task can begin before the job has failed
+    # A queued task can start before the job fails, so the setup can run twice.
+    assert len(noted(tmp_path / "log")) <= 2
 
 
 @pytest.mark.real_time("the records after the set-up have a short time limit")

@@ -25,7 +25,7 @@ TEXTS = {"one.txt": "a b\nb c\n", "two.txt": "b\nc a\na\n"}
 
 @pytest.fixture
 def texts(working_folder):
-    """Two files, in the folder that the test runs in."""
+    """Write two input files to the working directory, and return their names."""
     for name, text in TEXTS.items():
         (working_folder / name).write_text(text)
     return [*TEXTS]
@@ -33,7 +33,7 @@ def texts(working_folder):
 
 @pytest.fixture
 def run(server):
-    """Run a program on the node that all tests share; its output as text."""
+    """Return a function that runs a program on the shared node, and returns its output as text."""
 
     def run(program, *arguments, **streams):
         job = program([*arguments])
@@ -112,10 +112,11 @@ def test_output_dir_receives_results_and_must_be_empty(run, server, texts, worki
 
 
 class SetUp(programs.WordCount):
-    """Shows what the commands have left."""
+    """A job that reports the effects of its setup commands."""
 
     def mapper_init(self):
-        from of_setup import MARK  # which lies in an archive
+        # This module comes from an uploaded archive.
+        from of_setup import MARK
 
         self.mark = MARK
 
@@ -146,7 +147,7 @@ def test_setup_commands_run_before_tasks(run, texts, working_folder):
 
 
 class Counting(programs.WordCount):
-    """Counts, and tells its status."""
+    """A job that increments a counter and sets its status."""
 
     def mapper(self, _, line):
         self.increment_counter("lines, all", "of files", 2)
@@ -180,7 +181,6 @@ def test_failing_command_is_reported_with_its_output(run, texts):
 
 
 def test_program_runs_as_script_with_stdin_and_hadoop_options(texts, working_folder):
-    """Its class is that of ``__main__``, its input comes from a pipe, its options from Hadoop."""
     source = Path(programs.__file__).read_text(encoding="utf-8")
     script = working_folder / "script.py"
     script.write_text(f"{source}\n\nif __name__ == '__main__':\n    WordCount.run()\n")
@@ -198,7 +198,7 @@ def test_program_runs_as_script_with_stdin_and_hadoop_options(texts, working_fol
 
 @pytest.mark.slow
 def test_programs_run_on_a_ring(local_cluster, texts, working_folder, monkeypatch):
-    """Files are sent there, whole ones too."""
+    """Auxiliary files and the inputs of ``mapper_raw`` must be uploaded to the ring."""
     address = str(local_cluster.nodes[0].address)
     monkeypatch.setattr(
         programs.MostUsedWord, "files", lambda self: [str(working_folder / "stop_words.txt")]

@@ -1,4 +1,4 @@
-"""Programs that import mrjob run as they are, and their tasks behave as they do there."""
+"""Programs that import mrjob run unmodified, and their tasks behave as they do under mrjob."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_program_runs_unmodified_on_ring(launch, local_cluster):
 
 @pytest.fixture
 def run(server, working_folder):
-    """Run a program for files with these contents; its pairs."""
+    """Return a function that writes input files, runs a program, and returns its output pairs."""
 
     def run(program, files, *arguments):
         for name, data in files.items():

@@ -268,7 +268,8 @@ def test_mutating_a_table_in_place_invalidates_cache_in_inline_mode(tmp_path):
     write(tmp_path, TABLE)
     lines = run(tmp_path, "bin/shop", "inline", "embedded").stdout.splitlines()
     assert lines == ["10 False", "2 False", "14 False", "2 False", "2 True"]
-    assert (tmp_path / "calls").read_text() == "xxx"  # the workers had nothing left to do
+    # The run on workers was served from the cache, and made no further calls.
+    assert (tmp_path / "calls").read_text() == "xxx"
 
 
 @pytest.mark.long

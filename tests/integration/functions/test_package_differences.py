@@ -1,4 +1,4 @@
-"""Real nodes whose import paths hold different versions of made-up distributions."""
+"""Real nodes that have different versions of fake packages installed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Functions run in the script's folder. If their node does not see it, the run says so."""
+"""Functions run in the script's working directory, and a run reports if a node cannot access it."""
 
 from __future__ import annotations
 
@@ -50,14 +50,14 @@ def project(tmp_path, monkeypatch):
 
 @pytest.fixture
 def unseen(monkeypatch):
-    """The script runs on another machine, where its folder has the same path and inode."""
+    """Simulate a script on another machine, whose working directory has the same path and inode."""
     path, inode, *_ = working_folder.get_folder_stamp()
     monkeypatch.setattr(bundle, "get_folder_stamp", lambda: (path, inode, "another machine", ""))
 
 
 @pytest.fixture
 def settings(project, monkeypatch):
-    """A module of the user that reads a file when it is imported."""
+    """A user module that reads a file at import time."""
     Path("own_settings.py").write_text(
         "from pathlib import Path\n"
         "RATE = Path('rate.txt').read_text()\n"
@@ -148,7 +148,8 @@ def test_a_job_without_relative_paths_gets_no_warning(cluster, unseen, settings)
             os.symlink("b", Path(folder, "a", "link"))
             shutil.copytree(Path(folder, "a"), Path(folder, "copy"), symlinks=True)
         sqlite3.connect(":memory:").close()
-        importlib.import_module("multiprocessing.process")  # it asks for the working folder
+        # This module queries the working directory when it is imported.
+        importlib.import_module("multiprocessing.process")
         os.chdir("/")
         return settings.rate(item), os.path.relpath("a/b", "a"), os.path.isdir("dev"), open
 

@@ -1,4 +1,4 @@
-"""A key from the environment is in no file that a run leaves, and later runs still work."""
+"""Secrets from the environment are never written to disk, and later runs still work."""
 
 from __future__ import annotations
 
@@ -61,7 +61,8 @@ def asking(key: str) -> Callable[[str], tuple[str, int]]:
 def test_cache_stores_no_failed_calls_or_printed_lines(
     server: ServerInterface, own_surroundings: Path
 ) -> None:
-    key = new_key()  # in no variable, so nothing can search for it
+    # This key is not in an environment variable, so it cannot be redacted.
+    key = new_key()
     pipeline = server.read(TEXTS, options=SKIPPING).map(asking(key), concurrency=2)
     for reused in (0, 2):
         job = pipeline.start()
@@ -107,7 +108,8 @@ def test_replay_restores_secret_from_environment(
     with pytest.raises(MapError) as caught:
         job.result()
     assert key in str(caught.value.original)
-    server.history()  # writes the lines that wait
+    # Reading the history flushes its buffered entries to disk.
+    server.history()
     assert files_with(key, own_surroundings / "cache", own_surroundings / "state") == []
     (call,) = find_script_record(job.id).failed_calls
     assert key.encode() not in call.pickled
@@ -140,7 +142,8 @@ def test_mrjob_paths_matching_secret_value_are_not_redacted(
 @pytest.mark.filterwarnings("ignore::map_reduce.errors.MapReduceWarning")
 def test_cluster_redacts_secrets_captured_by_functions(monkeypatch: pytest.MonkeyPatch) -> None:
     with ChaosCluster(1, keep_data=True) as cluster, cluster.server() as server:
-        monkeypatch.setenv(NAME, key := new_key())  # the node has started without it
+        # Set the secret after the node has started, so that only the script knows it.
+        monkeypatch.setenv(NAME, key := new_key())
         ask = asking(key)
         links = server.read(TEXTS, options=SKIPPING).map(ask).map(lambda _: warn(key) or key)
         assert links.distinct().sort().collect() == [key]

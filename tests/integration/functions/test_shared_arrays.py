@@ -1,4 +1,4 @@
-"""Workers share the large arrays of their functions, and keep their changes to themselves."""
+"""Workers share large captured arrays in memory, but their modifications stay private."""
 
 import importlib
 import os
@@ -22,7 +22,7 @@ def first(key, values):
 
 
 def mapped_file(address):
-    """The inode of the file whose memory is at this address; 0 for other memory."""
+    """Return the inode of the file mapped at ``address``, or 0 for anonymous memory."""
     with open("/proc/self/maps") as lines:
         for line in lines:
             start, end = (int(part, 16) for part in line.split()[0].split("-"))
@@ -142,7 +142,8 @@ def test_unreferenced_large_module_array_is_recreated_by_import(server, make_mod
 
 @pytest.mark.slow
 def test_shared_arrays_do_not_count_against_memory_limit(server):
-    array = np.ones(36 << 20)  # more than twice the limit
+    # This array is more than twice as large as the memory limit.
+    array = np.ones(36 << 20)
 
     def read():
         before = choose_memory_probe()(), read_process_memory(os.getpid())

@@ -1,4 +1,4 @@
-"""The policies of tasks, end to end: counters, bad records, bad tasks."""
+"""End-to-end tests of counters, bad records and task failures."""
 
 from __future__ import annotations
 
@@ -48,7 +48,8 @@ def expected(records, map, reduce):
 @pytest.mark.parametrize("size", [1, 3])
 def test_counters_match_sequential_run(ring_of, size):
     access = ring_of(size)
-    for lines in (LINES[:3], LINES):  # one task, and several
+    # Cover both a single task and multiple tasks.
+    for lines in (LINES[:3], LINES):
         job = Job(words, total)
         handle = JobHandle(
             access, submit(access, job, describe_inputs(lines), size), "", show_progress=False
@@ -96,7 +97,7 @@ def test_counter_misuse_error_names_source_line(server):
 
 
 def deeds(number, item):
-    """What some items do to the process that maps them."""
+    """A map function that fails in the way that its item names, such as "exit" or "crash"."""
     if item == "raise":
         raise ValueError(item)
     if item == "exit":
@@ -221,7 +222,8 @@ def test_network_errors_are_retried_and_others_fail_at_the_second_attempt(server
 
     assert server.startup(["a"], unlucky, sum_of).result(WAIT_S) == {"a": 3}
     processes = attempts.read_text().split()
-    assert len(set(processes)) == 3  # each in a process of its own
+    # Each attempt ran in a new process.
+    assert len(set(processes)) == 3
     attempts.unlink()
 
     def broken(number, item):
@@ -236,12 +238,13 @@ def test_network_errors_are_retried_and_others_fail_at_the_second_attempt(server
 
 @pytest.mark.slow
 def test_task_exceeding_job_timeout_fails(server):
-    # For these functions a worker imports nothing large, which would count against the limit.
+    # These functions need no slow imports, which would count against the timeout.
     handle = server.startup([1], lambda *_: hang(), reducers.sum, options=Options(timeout_s=2))
     with pytest.raises(TaskTimeoutError, match=r"still running after 2 s") as caught:
         handle.result(WAIT_S)
     assert "Options(timeout_s=" in str(caught.value)
-    assert "at item 0" in str(caught.value)  # the second attempt was careful
+    # The second attempt tracks the current record, so the error can name it.
+    assert "at item 0" in str(caught.value)
     assert server.startup(["a"], deeds, sum_of).result(WAIT_S) == {"a": 0}
 
 

@@ -76,7 +76,8 @@ def test_changes_made_in_interactive_console_are_sent_to_workers(tmp_path):
             os.close(console)
             keyboard.write(TYPED.encode())
             shown = b""
-            with contextlib.suppress(OSError):  # the console is closed
+            # Reading raises OSError once the console has exited.
+            with contextlib.suppress(OSError):
                 while data := os.read(here, 1 << 16):
                     shown += data
         assert python.returncode == 0

@@ -1,8 +1,8 @@
-"""Small projects as users write them, whose jobs must give what a plain loop gives.
+"""Small, realistic user projects whose jobs must match a sequential run.
 
-Each has files beside ``job.py``, which defines ``map``, ``reduce`` and ``items``. ``END`` follows
-it: the job runs on an embedded node and on the ring that the first argument names, and then the
-same functions run here.
+Each project has a ``job.py`` that defines ``map``, ``reduce`` and ``items``, plus supporting files.
+``END`` is appended to that script. It runs the job on an embedded node, on the ring given as the
+first argument, and then sequentially.
 """
 
 END = """

@@ -1,4 +1,4 @@
-"""Functions of the jobs in test_input_kinds.py: a small module, as each worker imports it."""
+"""Job functions for ``test_input_kinds.py``, in a small module that workers import quickly."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from map_reduce import origin
 
 
 def names(key: Any, value: Any) -> Iterator[tuple[Any, Any]]:
-    """What a record is about, and where it is from."""
+    """Yield each known name in the record, paired with the name of the record's file."""
     assert isinstance(origin().number, int)
     text = value.decode() if isinstance(value, bytes) else str(value)
     for name in ("ann", "bob", "bad"):

@@ -1,4 +1,4 @@
-"""Functions of ``test_remote_input_jobs.py``. Here, workers need not import the test's servers."""
+"""Functions for ``test_remote_input_jobs.py``, kept apart so workers do not import its servers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def city(number: int, row: dict[str, str]) -> list[tuple[str, int]]:
 
 
 class CountOdd(MRJob):
-    """Counts the words of a file that lies beside it."""
+    """Counts only the words that are listed in the auxiliary file ``wanted.txt``."""
 
     def mapper_init(self):
         self.words = Path("wanted.txt").read_text().split()

@@ -1,4 +1,4 @@
-"""All that a job leaves out is available afterwards: once, in order, and as the real objects."""
+"""Every skipped record can be retrieved afterwards: once, in order, and as the original object."""
 
 from __future__ import annotations
 

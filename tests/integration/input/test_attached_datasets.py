@@ -1,4 +1,4 @@
-"""A dataset that is attached by its id reads as its items, and stays until it is released."""
+"""A dataset can be attached by id and read until it is released."""
 
 from __future__ import annotations
 
@@ -56,7 +56,8 @@ def test_attached_file_dataset_keeps_its_format(owner: ServerInterface, tmp_path
 
 
 def test_input_stored_by_pipeline_can_be_attached(cluster: ChaosCluster) -> None:
-    with cluster.server() as owner:  # closing it releases the input, so no thread does that later
+    # Closing the server releases the input now, instead of later in a background thread.
+    with cluster.server() as owner:
         numbers = owner.read(iter(range(5)))
         assert numbers.count() == 5
         (job,) = (job for job in owner.jobs() if job.name == "input of a pipeline")
@@ -82,7 +83,7 @@ def test_fetching_results_of_dataset_raises_error(
 
 
 def test_dataset_from_earlier_release_is_rejected(owner: ServerInterface) -> None:
-    # Its job had no input, and its specification did not list the blocks.
+    # Earlier releases stored a dataset as a job with no input and no list of blocks.
     job_id = submission.submit(owner._session, launch.dataset_job("old", 60), [], slots=1).job_id
     with pytest.raises(JobError, match="dataset of an earlier version"):
         owner.read(owner.attach(job_id)).count()

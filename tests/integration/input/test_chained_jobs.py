@@ -1,4 +1,4 @@
-"""Jobs that read the results of other jobs, or a dataset, against the sequential run."""
+"""Jobs that read other jobs' results or a dataset, compared with a sequential run."""
 
 import gzip
 import threading
@@ -77,13 +77,14 @@ def test_results_stored_in_blocks_are_readable_on_any_ring_size(ring_of, size):
     second = server.startup(first, by_length, lambda key, found: sorted(found))
     assert comparable(second.result(WAIT_S)) == comparable(again)
     assert second.explain().input_bytes > 400 * 2400
-    # The functions of a chained job come with the classes of all earlier jobs of this process.
+    # Measure a small job as a baseline, because a chained job's stored code includes the classes of
+    # all earlier jobs in this process.
     one_word = server.startup(["word"], padded, joined)
     small = server.startup(one_word, by_length, lambda key, found: sorted(found))
     small.result(WAIT_S)
     added_bytes = second.report.stored_bytes - small.report.stored_bytes
     assert added_bytes < 100_000, "the first one's blocks are not counted again"
-    # Also after it was fetched, which sends it again; in the order in which it came.
+    # Results that were already fetched are uploaded again, in the order in which they were fetched.
     fetched = first.result(WAIT_S)
     assert comparable(fetched) == comparable(expected)
     third = server.startup(first, by_length, lambda key, found: found)
@@ -92,7 +93,7 @@ def test_results_stored_in_blocks_are_readable_on_any_ring_size(ring_of, size):
 
 
 def on(access):
-    """A client of a ring in memory, which nothing finds by an address."""
+    """Return a ``ServerInterface`` for an in-memory ring, which has no address to connect to."""
     server = ServerInterface.__new__(ServerInterface)
     server._session, server._progress, server._last = access, False, None
     server._lock, server._started = threading.Lock(), weakref.WeakSet()
@@ -161,7 +162,7 @@ def spoil(key, value):
 
 @pytest.mark.long
 def test_dataset_of_equal_items_keeps_every_item(server):
-    """Its blocks are equal, and stand for other items."""
+    """The dataset's blocks have identical bytes, but represent items with different indexes."""
     with server.dataset([0] * 3000) as stored:
         for _ in range(2):
             found = server.startup(stored, pairs, len_of).result(WAIT_S)

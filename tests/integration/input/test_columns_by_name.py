@@ -1,4 +1,4 @@
-"""If columns are asked for by name, the kind of input follows from the file."""
+"""If a job selects columns by name, the input format is detected from the file."""
 
 import gzip
 import json

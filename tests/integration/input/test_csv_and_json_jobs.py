@@ -18,7 +18,7 @@ def amount(line_number: int, row: dict[str, str]) -> list[tuple[str, float]]:
 
 @pytest.fixture
 def sales(tmp_path: Path) -> Path:
-    """More than one split."""
+    """A CSV file that is large enough for several splits."""
     path = tmp_path / "sales.csv"
     path.write_text("city,note,amount\n" + 'Rome,"one\ntwo",1.5\nOslo,,2\n' * 100_000)
     return path

@@ -1,7 +1,6 @@
-"""Items that take long are worked on by all workers at once, whatever they come in.
+"""Slow items are spread over all workers, for every input type.
 
-Each item here waits until as many others have begun as there are workers: where some shared a
-worker, none of them would ever end.
+Each item blocks until one item per worker has started, so a test times out if a worker stays idle.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ WORKERS = 3
 
 
 def meeting(folder: Path) -> Callable[[Any, Any], Any]:
-    """A map whose first calls wait for one another."""
+    """Return a map function that blocks until ``WORKERS`` calls have started."""
     place = str(folder)
 
     def meet(key: Any, value: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Errors and warnings about the tables of other programs give the reason, and a way out."""
+"""Errors and warnings about tables from other programs give the cause and suggest a fix."""
 
 from __future__ import annotations
 

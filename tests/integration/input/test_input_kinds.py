@@ -1,5 +1,7 @@
-"""Each kind of input works in every way that inputs are used. A new kind needs a sample here; what
-else it lacks is told then."""
+"""Every input kind works with every way of using an input.
+
+Add a sample here for each new kind. The tests then show what is still missing.
+"""
 
 from __future__ import annotations
 
@@ -66,9 +68,11 @@ def test_bad_records_are_skipped_for_every_file_kind(
     assert sorted(bad.where.rpartition(" of ")[2] for bad in job.skipped) == [
         str(tmp_path / name) for name in ("a", "b")
     ]
-    for where, _, error in job.skipped:  # both tell the same place
+    # The reported location must match the record number in the error message.
+    for where, _, error in job.skipped:
         number = int(error.split("number ")[1].split()[0])
-        shown = number + 1 if where.startswith("line ") else number  # as an editor counts lines
+        # Displayed line numbers start at 1.
+        shown = number + 1 if where.startswith("line ") else number
     assert f" {shown} of " in where or where.startswith(str(tmp_path))
 
 
@@ -76,7 +80,7 @@ MANY = [f"name{number}" for number in range(1000)]
 
 
 def records(splits: Iterable[tuple[Split, Path | None]]) -> list[tuple[Any, Any]]:
-    """As map gets them; of batches the rows."""
+    """Return the records that ``map`` would receive, with Arrow batches expanded to rows."""
     from pyarrow import RecordBatch
 
     found: list[tuple[Any, Any]] = []
@@ -91,7 +95,7 @@ def records(splits: Iterable[tuple[Split, Path | None]]) -> list[tuple[Any, Any]
 
 
 def sent(files: FileInput, folder: Path) -> Iterator[tuple[Split, Path]]:
-    """As nodes get them that do not see the files."""
+    """Yield the splits and blocks that are uploaded for nodes that cannot access the files."""
     for number, block in enumerate(text_splits.read_file_blocks(files, 1)):
         assert isinstance(block, text_splits.TextBlock)
         path = folder / f"block{number}"
@@ -103,7 +107,6 @@ def sent(files: FileInput, folder: Path) -> Iterator[tuple[Split, Path]]:
 def test_large_file_gives_same_records_however_it_is_read(
     sample: Sample, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its records are the same whether it is read as a whole, in parts, or from the ring."""
     path = tmp_path / "large"
     path.write_bytes(sample.of(MANY))
     source = describe_input(sample.files(path))

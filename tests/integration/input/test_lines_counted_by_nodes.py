@@ -27,7 +27,7 @@ def shared_server():
 
 @pytest.fixture
 def counted_here(monkeypatch):
-    """Cut small files, and leave them to the nodes. Returns the parts that the script counts."""
+    """Make nodes count lines even in small files. Record the parts that the script counts."""
     for name in ("SPLIT_BYTES_MIN", "SPLIT_BYTES_MAX", "REMOTE_SPLIT_BYTES_MIN"):
         monkeypatch.setattr(text_splits, name, 40)
     monkeypatch.setattr(remote_line_counts, "SCRIPT_BYTES_MAX", 0)
@@ -42,7 +42,7 @@ def counted_here(monkeypatch):
 
 
 def nasty_table(seed):
-    """Return a text, and its rows by line number, as the csv module reads them."""
+    """Return CSV text with tricky quoting, and the csv module's rows for it by line number."""
     draw = random.Random(seed)
     like_rows = "1,2\n" * 30
     cells = ["a", '32"', 'a""', '""', '"\n"', '",""\n"""', '"\n,"', f'"{like_rows}"', "b" * 90]
@@ -146,14 +146,17 @@ def count_read_bytes():
     ids=["csv", "json"],
 )
 def test_script_reads_only_samples_of_large_file(shared_server, tmp_path, kind, head, line):
-    """Linux also counts imports, other threads, and all that an ended child process has read. These
-    only add bytes, so the least of several runs is the closest."""
+    """The lowest of several measurements is the most accurate.
+
+    Linux's I/O counter also includes imports, other threads and exited child processes.
+    """
     path, read_bytes = tmp_path / "a", []
     for rows in range(60_000, 60_004):
         path.write_text(head + line % ("x" * 800) * rows)
         before = count_read_bytes()
         assert shared_server.read(kind(path)).count_by("city").collect() == [("Rome", rows)]
         read_bytes.append(count_read_bytes() - before)
-        if read_bytes[-1] < 2_000_000:  # of 48 MB, and no more of larger files
+        # The file has 48 MB, and the sample does not grow with the file size.
+        if read_bytes[-1] < 2_000_000:
             return
     pytest.fail(f"the script has read so many bytes: {read_bytes}")

@@ -1,4 +1,4 @@
-"""Where a record is from can be asked inside map, whatever the input is."""
+"""``origin()`` returns the current record's source inside ``map``, for every input type."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_origin_is_empty_outside_job():
 
 @pytest.fixture
 def names(tmp_path: Path) -> list[str]:
-    """A large file of several splits, a packed one, and two small ones that share a split."""
+    """A file with several splits, a compressed file, and two small files that share a split."""
     (tmp_path / "a.txt").write_text(("some line " * 10 + "\n") * 30_000)
     (tmp_path / "b.gz").write_bytes(gzip.compress(b"1\n2\n"))
     for name in ("c.txt", "d.txt"):

@@ -1,4 +1,4 @@
-"""Jobs over files at addresses, which worker processes read by themselves."""
+"""Jobs over remote files, which the workers read directly."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def s3() -> Iterator[S3Server]:
 
 @pytest.fixture(scope="module")
 def here(s3: S3Server) -> Iterator[ServerInterface]:
-    """A node of one's own, whose workers have the guard, too."""
+    """An embedded server, started after ``s3`` so that its workers inherit the network guard."""
     with ServerInterface(slots=2, quiet=True) as server:
         yield server
 

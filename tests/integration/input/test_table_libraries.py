@@ -1,4 +1,4 @@
-"""The recipes of the manual and the errors, with the real libraries: ``.ci/run heavy``."""
+"""Runs the recipes from the manual and from errors with the real libraries (``.ci/run heavy``)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from map_reduce.errors import InputError, MapReduceWarning
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_connection_stays")]
 
-# deltalake keeps the sockets of its runtimes. This opens all but one before the check for leaks.
+# deltalake never closes its runtimes' sockets. Open all but one of them before the leak check.
 deltalake.QueryBuilder().execute("select 1").read_all()
 
 MANUAL = Path(__file__).parents[3] / "docs/reference/table-files.md"
@@ -33,7 +33,7 @@ TABLE = pa.Table.from_pylist(ROWS)
 
 
 def follow_advice(server, refused, package, **names):
-    """Return the rows of the manual's recipe, which the error for a folder must give too."""
+    """Check that reading ``refused`` suggests the manual's recipe, and run that recipe."""
     recipe = re.search(rf"`{package}` \| `server.read\((.*)\)`", MANUAL.read_text("utf-8"))[1]
     with pytest.raises(InputError, match=re.escape(recipe)):
         server.read(Parquet(refused)).collect()
@@ -83,7 +83,8 @@ def test_hint_for_iceberg_table_works(server, tmp_path):
 
 
 def test_hint_for_hugging_face_dataset_works(server, tmp_path, monkeypatch):
-    monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)  # its thread would outlive the test
+    # Disable tqdm's monitor thread, which would outlive the test.
+    monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)
     datasets.Dataset(TABLE).save_to_disk(tmp_path)
     assert follow_advice(server, tmp_path, "datasets", datasets=datasets, folder=tmp_path) == ROWS
 

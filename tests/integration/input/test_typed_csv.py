@@ -1,4 +1,4 @@
-"""``types=``, ``missing=`` and ``columns=`` of ``Csv``, in whole jobs."""
+"""End-to-end tests of the ``types=``, ``missing=`` and ``columns=`` arguments of ``Csv``."""
 
 from __future__ import annotations
 

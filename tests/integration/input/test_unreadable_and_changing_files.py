@@ -1,4 +1,4 @@
-"""Files as real folders have them, read by an embedded node and by a ring of processes."""
+"""Unreadable and changing input files, on an embedded node and on a ring of processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Errors that a person understands: what happened, where, and what to do next."""
+"""Error messages say what happened, where, and what to do next."""
 
 from __future__ import annotations
 
@@ -132,7 +132,8 @@ def test_an_exception_in_map_names_file_and_line(server, tmp_path):
         return [("sum", 1 / int(line))]
 
     text = fails(server, MapError, path, invert, total)
-    fails(server, ZeroDivisionError, path, invert, total)  # it is also of its original type
+    # The error is also an instance of the original exception type.
+    fails(server, ZeroDivisionError, path, invert, total)
     assert "division by zero" in text
     assert f"line 3 of {path}" in text
     assert "'0'" in text
@@ -145,7 +146,8 @@ def test_an_exception_in_map_names_file_and_line(server, tmp_path):
 @pytest.mark.long
 def test_error_in_large_file_has_correct_line_number(server, tmp_path, monkeypatch):
     path = tmp_path / "numbers.txt"
-    path.write_text("1000000\n" * 400_000 + "0\n")  # several parts, whose lines nobody has counted
+    # This file has several splits, whose lines are not counted in advance.
+    path.write_text("1000000\n" * 400_000 + "0\n")
     invert = lambda n, line: [("sum", 1 / int(line))]  # noqa: E731
     assert f"line 400001 of {path}" in fails(server, MapError, path, invert, total)
 
@@ -265,7 +267,7 @@ def test_result_timeout_reports_job_still_running(server):
 
 @pytest.mark.long
 def test_task_timeout_error_names_record_and_setting(monkeypatch):
-    """For its functions a worker imports nothing large, which would count against the limit."""
+    """The functions must avoid slow imports, which would count against the timeout."""
 
     def stuck(number, item):
         return hang() if item == "c" else [(item, 1)]

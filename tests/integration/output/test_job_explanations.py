@@ -1,4 +1,4 @@
-"""The closing line of a job and its explanation, against known figures."""
+"""A job's summary line and ``explain()`` output, checked against known statistics."""
 
 import json
 import logging
@@ -20,7 +20,8 @@ from map_reduce.messages import Figures, Spread
 
 pytestmark = pytest.mark.long
 
-LINES = [f"some words {number % 50}" for number in range(8000)]  # more than travels with a job
+# This input is too large to be sent inline with the job.
+LINES = [f"some words {number % 50}" for number in range(8000)]
 
 
 def words(number, line):
@@ -100,7 +101,8 @@ def test_report_shows_fraction_of_time_in_user_code(server, tmp_path):
             (0.1, 0.1, 0.8),
             "writing takes 70%",
         ),
-        (Figures(9.0, 10.0, 8.0), (None, 0.8, None), "your functions take 80%"),  # an old history
+        # Statistics from an older release's history.
+        (Figures(9.0, 10.0, 8.0), (None, 0.8, None), "your functions take 80%"),
     ],
 )
 def test_hint_names_the_activity_that_took_longest(server, figures, shares, advice):
@@ -113,7 +115,8 @@ def test_hint_names_the_activity_that_took_longest(server, figures, shares, advi
 
 
 def test_short_job_reports_no_time_breakdown(server, monkeypatch):
-    monkeypatch.setattr(explain, "SAMPLED_S_MIN", 60.0)  # a busy machine makes any job long
+    # Raise the threshold, so that the job counts as short even on a busy machine.
+    monkeypatch.setattr(explain, "SAMPLED_S_MIN", 60.0)
     job = server.startup(["a"], words, count)
     job.result()
     assert job.report.user_code_share is None
@@ -206,6 +209,6 @@ def test_explain_reports_uploaded_replicated_and_shuffled_bytes(local_cluster):
         run.wait()
         moved = run.explain()
         run.release()
-    # On three nodes, input and results have two further copies, and data between stages one.
+    # On three nodes, input and results get two extra replicas, and intermediate data gets one.
     sizes = moved.uploaded_bytes, moved.copied_bytes, moved.shuffle_moved_bytes
     assert sizes == pytest.approx((4e6, 5 * 4e6, 4e6), rel=0.1)

@@ -1,4 +1,4 @@
-"""The log records of the script's own workers reach the script's handlers, each once."""
+"""Log records from embedded workers are passed to the script's handlers exactly once."""
 
 from __future__ import annotations
 
@@ -126,7 +126,8 @@ def test_retry_that_logs_different_message_is_delivered(server, caplog, tmp_path
 
 def test_identical_log_messages_from_flat_map_items_are_all_delivered(server, caplog):
     def refund(order):
-        take_time(0.03)  # so that the task is divided
+        # Slow down, so that the task is divided.
+        take_time(0.03)
         log.info("refunded")
 
     server.read([100]).flat_map(range).map(refund, retry=2).collect()
@@ -153,7 +154,8 @@ def test_long_log_record_does_not_corrupt_printed_lines(server, caplog, capsys):
         print(" a line", file=sys.stderr)
 
     in_a_loop(server, interrupt, [400_000])
-    is_exact = caplog.messages == ["ü\n" * 400_000]  # too long for a diff
+    # Compare outside the assert, because the strings are too long for pytest to diff.
+    is_exact = caplog.messages == ["ü\n" * 400_000]
     caplog.clear()
     assert is_exact
     assert capsys.readouterr().err == "half a line\n"

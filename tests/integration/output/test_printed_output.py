@@ -1,4 +1,4 @@
-"""What map and reduce print, log and warn of comes to who wrote them."""
+"""Printed output, logs and warnings from ``map`` and ``reduce`` are forwarded to the user."""
 
 from __future__ import annotations
 
@@ -53,7 +53,8 @@ def test_terminal_shows_each_printed_line_once_with_task_label(
         assert "UserWarning: seen 1\n" in shown.err
 
         job = server.startup(["a word"], talking, total)
-        with pytest.raises(MapError):  # after several tries
+        # The task is attempted several times before the job fails.
+        with pytest.raises(MapError):
             job.result(WAIT_S)
         assert capsys.readouterr().out == "[task 0] read a word\n"
         assert "[task 0] read a word" in map(str, job.logs())
@@ -81,7 +82,8 @@ def test_pipes_and_files_receive_output_byte_for_byte(
     numbers = "".join(f"{number}\n" for number in range(12_000))
     rest = f"child\n{long_line}\n{numbers}no line feed".encode()
     shown = capsysbinary.readouterr()
-    is_exact = shown.out == b"row\r\n10 %\r20 %\n\n" + every_byte + rest  # too long for a diff
+    # Compare outside the assert, because the output is too long for pytest to diff.
+    is_exact = shown.out == b"row\r\n10 %\r20 %\n\n" + every_byte + rest
     assert is_exact
     assert shown.err == every_byte
 

@@ -1,4 +1,4 @@
-"""Results with names, nested results and no results, as CSV and as tables."""
+"""Named, nested and empty results, as CSV and as tables."""
 
 from __future__ import annotations
 

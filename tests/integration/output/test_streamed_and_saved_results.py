@@ -1,4 +1,4 @@
-"""Results that are streamed or saved rather than held."""
+"""Results that are streamed or saved instead of being held in memory."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_stream_raises_job_failure(server):
 
 
 class Watched:
-    """What tells, when it is unpickled, whether garbage is collected, or fails to be unpickled."""
+    """Unpickles to whether the garbage collector is enabled, or raises if ``fails`` is set."""
 
     def __init__(self, fails):
         self.fails = fails
@@ -127,7 +127,8 @@ def test_garbage_collector_state_is_restored_after_reading_results(server, fails
             with pytest.raises(UserCodeError, match="it does not unpickle"):
                 job.result()
         else:
-            assert job.result() == {1: False}  # not in the middle of it
+            # The garbage collector is disabled while results are being unpickled.
+            assert job.result() == {1: False}
         assert gc.isenabled() == collecting
     finally:
         gc.enable()
@@ -194,7 +195,8 @@ def test_unserializable_result_fails_with_its_key_or_is_skipped(server, tmp_path
 
 def test_parquet_files_written_by_tasks_share_one_schema(server, tmp_path):
     def some(key, values):
-        digest = sha512(str(key).encode()).hexdigest()  # so it is too long for a message
+        # Make the output too large to be sent inline.
+        digest = sha512(str(key).encode()).hexdigest()
         return 1j if key == 13 else (key if key < 600 else key / 2, digest * 4)
 
     options = Options(on_bad_record="skip:1")
@@ -220,7 +222,8 @@ def test_saved_files_are_independent_of_released_job(server, tmp_path):
     job.release()
     assert len(paths) > 1
     for path in paths:
-        with path.open("a") as file:  # the user's own, and no other name of anything
+        # The files must be writable, and must not be hard links to shared data.
+        with path.open("a") as file:
             file.write("more\n")
     kept = [line for line in together(paths).decode().splitlines() if line != "more"]
     assert kept == lines
@@ -242,7 +245,7 @@ def total(key, values):
 
 
 def test_sum_of_floats_and_ints_matches_sequential_sum(server):
-    """Which other splits hold cannot be known to a map task, so it may have to be made again."""
+    """A map task cannot know whether other splits contain floats, so it might have to be rerun."""
     numbers = [1e16, *[1] * 4000]
     job = server.startup(numbers, lambda at, number: [(at % 3, number)], total)
     expected = {key: sum(numbers[key::3]) for key in range(3)}
@@ -259,7 +262,7 @@ def test_results_convert_to_arrow_and_pandas(server):
 
 
 class Caseless(str):
-    """Its order, that of any str, does not agree with this."""
+    """A string whose case-insensitive equality is inconsistent with its ordering."""
 
     def __eq__(self, other):
         return self.lower() == other.lower()

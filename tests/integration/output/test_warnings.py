@@ -1,4 +1,4 @@
-"""Whatever a run skips is said: once, at the user's line, and by every way to the results."""
+"""Skipped input causes one warning at the user's source line, however the results are fetched."""
 
 import asyncio
 import warnings
@@ -16,7 +16,7 @@ PRICES = ["2.50"] * 137 + ["3"] * 263
 
 
 def only_warning(run):
-    """Return the text of the one warning that ``run`` raises, at a line of this file."""
+    """Assert that ``run`` warns exactly once, from this file, and return the message."""
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", MapReduceWarning)
         run()
