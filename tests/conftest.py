@@ -47,7 +47,7 @@ LIBRARY_THREADS = ("map_reduce", "map-reduce", "Pyro-Worker")
 LONG_FILE = re.compile(r"^pytestmark = (\[\s*)?pytest\.mark\.long\b", re.MULTILINE)
 
 MARK = "MAP_REDUCE_TEST_RUN"
-"""Environment variable by which processes started by this run are known, whoever their parent."""
+"""Environment variable that identifies this test run's processes, even after reparenting."""
 
 settings.register_profile(
     "quick",
@@ -73,7 +73,7 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
 
 @dataclass(frozen=True)
 class Traces:
-    """What is there at one moment that a test could leave behind."""
+    """A snapshot of the resources that a test could leak."""
 
     processes: frozenset[int]
     threads: frozenset[threading.Thread]
@@ -104,7 +104,7 @@ class Traces:
 
 
 def _processes() -> frozenset[int]:
-    """Everything below this process, and whatever else carries the run's mark."""
+    """Return the pids of all descendants, and of other processes that this test run started."""
     found = _marked_processes()
     if _has_children():
         found |= {child.pid for child in psutil.Process().children(recursive=True)}
@@ -112,7 +112,7 @@ def _processes() -> frozenset[int]:
 
 
 def _has_children() -> bool:
-    """To look through all processes of the machine takes milliseconds, and this is asked often."""
+    """Check cheaply for child processes. Scanning the process table takes milliseconds."""
     if not hasattr(os, "waitid"):
         return True
     try:
@@ -141,11 +141,11 @@ def _marked_processes() -> set[int]:
 
 
 _unmarked: frozenset[int] = frozenset(psutil.pids()) - {os.getpid()}
-"""Processes older than this run: never ours, so never looked at."""
+"""Processes that predate this test run, and are skipped by the leak check."""
 
 
 def _is_python_helper(pid: int) -> bool:
-    """A resource tracker of multiprocessing or joblib, which lives as long as this process."""
+    """Return whether ``pid`` is a long-lived multiprocessing or joblib resource tracker."""
     return ".resource_tracker import main" in _command(pid)
 
 
@@ -170,7 +170,7 @@ def _threads() -> frozenset[threading.Thread]:
 
 
 _kept: set[str] = set()
-"""Sockets that a library keeps as long as this process lives, by design."""
+"""Sockets that a library intentionally keeps open until the process exits."""
 
 
 def _sockets() -> frozenset[str]:
@@ -199,7 +199,7 @@ def _files() -> frozenset[str]:
 
 
 def _leftover(before: Traces) -> Traces:
-    """What is there beyond ``before`` even after a while; empty as soon as there is nothing."""
+    """Wait for cleanup, and return the resources created since ``before`` that still exist."""
     # Ignore the timeout, because the caller reports the leaked resources.
     with contextlib.suppress(AssertionError):
         eventually(lambda: not Traces.seen().since(before), LEFTOVER_WAIT_S)
@@ -208,7 +208,7 @@ def _leftover(before: Traces) -> Traces:
 
 
 def _put_away(left: Traces) -> None:
-    """So that one test's leftovers are not in the way of the next, nor reported again."""
+    """Kill leaked processes and delete leaked files, so that they do not affect later tests."""
     for pid in left.processes:
         # The process might already have exited, on its own or with its parent.
         with contextlib.suppress(psutil.Error):
@@ -222,7 +222,7 @@ def _put_away(left: Traces) -> None:
 
 @contextlib.contextmanager
 def nothing_left_behind(what: str) -> Iterator[None]:
-    """Fail where what happened inside has left something."""
+    """Fail the test if the block leaks a resource."""
     before = Traces.seen()
     yield
     if left := _leftover(before):
@@ -239,7 +239,7 @@ def _forget_settings(patch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def own_surroundings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """A temporary folder, a cluster file and a token of this run's own."""
+    """Give this test run its own temporary folder, cluster file, token, state and cache."""
     folder = tmp_path_factory.mktemp("temp")
     with pytest.MonkeyPatch.context() as patch:
         _forget_settings(patch)
@@ -269,7 +269,7 @@ OWN_FIXTURES = ("own_surroundings", "module_leaves_nothing_behind")
 
 
 def _shared_for(item: pytest.Item) -> str:
-    """The widest scope of what the test shares with others: "session", "module" or "" for none."""
+    """Return the widest scope of the test's shared fixtures: "session", "module" or "" for none."""
     # pytest has no public API for inspecting a test's fixtures before it runs.
     info = getattr(item, "_fixtureinfo", None)
     scopes = {
@@ -284,7 +284,7 @@ def _shared_for(item: pytest.Item) -> str:
 
 
 _FILES_THAT_SHARE = pytest.StashKey[set[Path]]()
-"""The files with a test that shares a fixture with the whole session."""
+"""The test files that use a session-scoped fixture."""
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
@@ -301,7 +301,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """The everyday run does not import a file whose tests are all long, which takes its time."""
+    """Skip importing files that contain only long tests, if long tests are deselected."""
     if config.option.markexpr.startswith("not long and") and collection_path.match("test_*.py"):
         return True if LONG_FILE.search(collection_path.read_text(encoding="utf-8")) else None
     return None
@@ -341,7 +341,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
-    """Packed files have the time in them, and every process is to give a test the same name."""
+    """Identify long bytes parameters by their length, so that all xdist workers agree on test ids.
+
+    Compressed data contains a timestamp, which can differ between workers.
+    """
     return f"{argname}-{len(val)}-bytes" if isinstance(val, bytes) and len(val) > 20 else None
 
 
@@ -349,7 +352,7 @@ def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
 def module_leaves_nothing_behind(
     request: pytest.FixtureRequest, own_surroundings: Path
 ) -> Iterator[None]:
-    """The look after a module, for what its tests share."""
+    """Check for leaked resources after the module's fixtures are torn down."""
     if request.path in request.config.stash[_FILES_THAT_SHARE]:
         yield
     else:
@@ -359,7 +362,7 @@ def module_leaves_nothing_behind(
 
 @pytest.fixture(scope="module")
 def one_connection_stays(module_leaves_nothing_behind: None) -> Iterator[None]:
-    """For hdfs-native, which keeps its last connection to a DataNode."""
+    """Exempt one socket from the leak check: hdfs-native keeps its last DataNode connection."""
     before = _sockets()
     yield
     left = _sockets() - before
@@ -368,8 +371,10 @@ def one_connection_stays(module_leaves_nothing_behind: None) -> Iterator[None]:
 
 
 _sharing_modules: set[Path] = set()
-"""Modules whose shared fixtures have started. A node among these can start a process at any time,
-also during a later test that does not use it."""
+"""Modules whose shared fixtures are active.
+
+A shared node can start a process at any time, even during a test that does not use the node.
+"""
 
 
 @contextlib.contextmanager
@@ -391,7 +396,7 @@ def _moved_aside(path: Path) -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def leaves_nothing_behind(request: pytest.FixtureRequest, own_surroundings: Path) -> Iterator[None]:
-    """No cluster file and no settings from outside, and the look after the test."""
+    """Hide any existing cluster file and settings from the test, and check for leaks afterwards."""
     cluster_file = own_surroundings / "cluster.json"
     with pytest.MonkeyPatch.context() as patch, _moved_aside(cluster_file):
         _forget_settings(patch)

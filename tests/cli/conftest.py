@@ -21,9 +21,10 @@ def shared_server():
 
 @pytest.fixture
 def shell(shared_server, monkeypatch, capsys):
-    """Return a function that runs the arguments, and gives the output, or else the messages.
+    """Return a function that calls ``map-reduce run`` and checks its exit status.
 
-    Its attribute ``messages`` has those of the last run.
+    The function returns stdout on success, and stderr on failure. Its ``messages`` attribute holds
+    the last run's stderr.
     """
     monkeypatch.setattr(
         run_command, "ServerInterface", lambda *_, **__: contextlib.nullcontext(shared_server)

@@ -1,4 +1,4 @@
-"""The flags of ``map-reduce run`` for a map function that waits for a service."""
+"""Tests the ``map-reduce run`` flags for map functions that call a service."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The command ``map-reduce certs``: its files, its refusals and its messages."""
+"""Tests the files, errors and messages of ``map-reduce certs``."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def run(folder: Path, capsys: pytest.CaptureFixture[str]) -> Run:
-    """Runs ``map-reduce certs …``; what it printed, on whichever stream."""
+    """Return a function that runs ``map-reduce certs``, and returns its stdout and stderr."""
 
     def certs(*arguments: str, status: int = 0) -> str:
         assert main(["certs", *arguments]) == status
@@ -95,7 +95,7 @@ def test_renewing_keeps_role_and_hosts(run: Run, folder: Path) -> None:
 
 
 def expire(folder: Path) -> None:
-    """Let the certificate of this node have ended a day ago."""
+    """Replace a node's certificate with one that expired a day ago."""
     authority = CertificateAndKey(
         (folder.parent / "authorities.pem").read_bytes(),
         (folder.parent / "authority-key.pem").read_bytes(),
@@ -146,7 +146,7 @@ def test_roll_over_trusts_old_authority_until_finished(run: Run, folder: Path) -
     run("issue", "n1", "--host", "::1")
     assert str(folder / "n1") in run("roll-over")
     assert "a roll-over is in progress" in run("roll-over", status=2)
-    Certificates(folder / "n1")  # of the old authority, which is still trusted
+    Certificates(folder / "n1")  # The old CA, which issued this one, is still trusted.
     run("issue", "n2", "--host", "::1")
     assert len(run("show").splitlines()) == 4
     output = run("roll-over", "--finish")

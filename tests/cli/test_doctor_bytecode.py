@@ -1,4 +1,4 @@
-"""``doctor`` notes a package that every process has to compile again."""
+"""``doctor`` reports a package that has no cached bytecode."""
 
 import py_compile
 

@@ -1,4 +1,4 @@
-"""The shell says in one line what it has recognised in a file."""
+"""The CLI prints a one-line notice about the file format that it detected."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""The commands of docs/guides/shell-one-liners.md run; numbered ones agree with awk or SQL."""
+"""Runs docs/guides/shell-one-liners.md, and compares its numbered commands with awk or SQL."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def ask_sqlite(query, with_header):
 
 
 def cells(text):
-    """Return the words of each line; numbers with the six digits that awk prints."""
+    """Split each line into cells, rounding floats to six significant digits as awk does."""
     return [
         [f"{float(word):.6g}" if re.fullmatch(r"\d+\.\d+", word) else word for word in line.split()]
         for line in text.replace(",", " ").splitlines()
@@ -82,13 +82,13 @@ def test_first_example_matches_terminal_output(shell, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("bash"), reason="bash is not installed")
 def test_unnumbered_guide_commands_run_verbatim(tmp_path):
-    """In a folder like a fresh clone, in which they write only below ``out``."""
     shutil.copytree(EXAMPLES, tmp_path / "examples")
     program = f'map-reduce() {{ {shlex.quote(sys.executable)} -m map_reduce "$@"; }}'
     path = os.pathsep.join([str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])])
     saving = [command for command in OTHER_COMMANDS if "--output" in command]
     assert saving
-    for command in [*OTHER_COMMANDS, *saving]:  # the second time, their files exist
+    # Repeat the commands that save, to test them with existing output files.
+    for command in [*OTHER_COMMANDS, *saving]:
         done = subprocess.run(
             ["bash", "-e", "-o", "pipefail", "-c", f"{program}\n{command}"],
             cwd=tmp_path,

@@ -1,4 +1,4 @@
-"""A flag that decides the answer does not replace its earlier value."""
+"""Repeating a flag that affects the result does not silently override its earlier value."""
 
 from __future__ import annotations
 

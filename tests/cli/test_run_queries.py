@@ -1,4 +1,4 @@
-"""Filters, expressions and tables of ``map-reduce run``, also together with its other flags."""
+"""Tests filters, expressions and tables in ``map-reduce run``, alone and with other flags."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The flags of ``map-reduce run`` that say which files it saves."""
+"""Tests the ``map-reduce run`` flags that control output files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The same data, saved by a job, by a pipeline and by the shell."""
+"""Compares the files that a job, a pipeline and the CLI save for the same data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``map-reduce run --seed``."""
+"""Tests ``map-reduce run --seed``."""
 
 import pytest
 

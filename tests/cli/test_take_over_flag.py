@@ -1,4 +1,4 @@
-"""``--take-over`` uses the stored results that a warning has offered."""
+"""``--take-over`` reuses the cached results that an earlier warning pointed to."""
 
 import re
 import subprocess

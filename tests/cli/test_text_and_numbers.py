@@ -1,4 +1,4 @@
-"""The shell does not treat numbers as text, or miss a column, without saying so."""
+"""The CLI reports numbers that are treated as strings, and missing columns."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ROW |= {"from": "2024-01-05", "to": "2024-11-02", "first": "Nan", "last": "Inf"}
 
 
 def evaluate(text, record=ROW, flag="map"):
-    """Return the result of an expression as a worker gets it, and its warnings."""
+    """Evaluate an expression after a pickle round trip, and return its result and warnings."""
     function = pickle.loads(pickle.dumps(Inline(text, flag, (), Notation())))
     with logged_warnings(raises=False) as log:
         return function(record), [text for _, text in log.as_tuple()]

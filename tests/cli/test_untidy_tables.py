@@ -1,4 +1,4 @@
-"""The shell reads tables as people make them: names with units, gaps, numerals and formulas."""
+"""The CLI reads messy tables: units in column names, empty cells, numeric strings and formulas."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``map-reduce use --nodes`` waits for a whole ring, but not beyond its time limit."""
+"""``map-reduce use --nodes`` waits for all nodes to join, up to a timeout."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.long
 
 
 class StallingNode(Node):
-    """While ``answers`` is not set, it holds all questions about its place in the ring."""
+    """A node that blocks queries about its ring position until ``answers`` is set."""
 
     answers = threading.Event()
     held = 0
@@ -54,5 +54,5 @@ def test_timeout_aborts_polling_of_slow_nodes(
     node.answers.clear()
     with pytest.raises(ClusterError, match=r"not complete after 0\.3 s: its nodes are too slow"):
         use._save_cluster([str(node.address)], None, None, 1, "")
-    assert node.held <= 1  # a round that went on would ask a second time, with more patience
+    assert node.held <= 1  # Ignoring the deadline would cause a retry with a longer timeout.
     assert not (tmp_path / "cluster.json").exists()

@@ -1,4 +1,4 @@
-"""The version and the digest of the code, by which people tell builds apart."""
+"""Tests the version number and code digest that identify a build."""
 
 from __future__ import annotations
 

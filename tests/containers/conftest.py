@@ -1,4 +1,4 @@
-"""Run by ``scripts/suites/containers``; skipped without a Docker engine and its base image."""
+"""Docker fixtures for ``scripts/suites/containers``. They need an engine and a base image."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="session")
 def image() -> Iterator[str]:
-    """The image, built as batch_run builds it; its network goes at the end."""
+    """Build the image as ``batch_run`` does. Remove the test network on teardown."""
     if not has_engine():
         pytest.skip("no Docker engine answers; scripts/suites/containers starts one")
     base = os.environ.get("CONTAINER_TEST_BASE")
@@ -38,7 +38,7 @@ def image() -> Iterator[str]:
 
 @pytest.fixture
 def cluster(image: str, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """Not started yet; ended afterwards, with all that it left."""
+    """A cluster that is not started yet. On teardown, it is stopped and cleaned up."""
     new_cluster = Cluster("test", tmp_path, image=IMAGE, network=NETWORK)
     yield new_cluster
     if request.node.rep_call_failed:

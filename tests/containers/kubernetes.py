@@ -1,4 +1,4 @@
-"""A whole Kubernetes of one node, in a network namespace of its own, which nothing can leave."""
+"""Runs a single-node Kubernetes cluster in an isolated network namespace."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ NAMES = """
 }}
 """
 
-# As small clusters make volumes: folders that are open to everybody.
+# The volumes are world-writable folders, as is usual in small clusters.
 VOLUMES_OF = """
 {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "standard",
  "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
@@ -91,11 +91,11 @@ VOLUME = """
 
 
 class Kubernetes:
-    """A cluster that runs.
+    """A running Kubernetes cluster.
 
     Args:
-        programs: the folder with Kubernetes' programs in ``bin``, and its plugins in ``lib/cni``.
-        folder: for everything that it keeps.
+        programs: the folder with the Kubernetes binaries in ``bin``, and plugins in ``lib/cni``.
+        folder: the folder for all cluster state.
     """
 
     def __init__(self, programs: Path, folder: Path) -> None:
@@ -110,7 +110,7 @@ class Kubernetes:
         self.environ["PATH"] = os.pathsep.join(map(str, search_path))
 
     def run(self, command: str, cwd: Path | None = None, timeout_s: float = 300.0) -> str:
-        """Run a command as somebody would who uses the cluster. Returns what it prints."""
+        """Run a shell command as a user of the cluster, and return its output."""
         done = subprocess.run(
             ["bash", "-euo", "pipefail", "-c", command],
             cwd=cwd or self.folder,
@@ -132,10 +132,10 @@ class Kubernetes:
 
 @contextmanager
 def kubernetes(programs: Path, folder: Path, images: tuple[str, str]) -> Iterator[Kubernetes]:
-    """Start a cluster, and end it after the block.
+    """Run a cluster for the duration of the block.
 
     Args:
-        images: two of Docker's; pods can use the first as ``map-reduce``, the second only waits.
+        images: two Docker images: the one that pods use as ``map-reduce``, and the pause image.
     """
     cluster = Kubernetes(programs, folder)
     token = secrets.token_hex(16)
@@ -249,7 +249,7 @@ def _wait(cluster: Kubernetes, command: str) -> None:
 
 
 def _end_pods(cluster: Kubernetes) -> None:
-    """Delete all pods, and wait until the kubelet has put away what belongs to them."""
+    """Delete all pods, and wait until the kubelet has cleaned up their containers."""
     cluster.run("kubectl delete statefulset,pod --all --force --grace-period 0")
     _wait(cluster, f'cd {cluster.folder}; test -z "$({TASKS} ls -q)"')
 

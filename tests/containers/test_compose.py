@@ -1,4 +1,4 @@
-"""``compose.yaml``: a cluster that finds itself and what it kept after a reboot of its machine."""
+"""The ``compose.yaml`` cluster recovers its membership and data after a host reboot."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ cd /authority
 map-reduce certs issue node --folder . --renew --days 10
 cp node/* /node-certs/
 """
-"""Certificates that end soon, of which nodes warn."""
+"""A script that issues a short-lived certificate, to trigger the nodes' expiry warning."""
 
 AWAIT_WARNING = """
 for _ in $(seq 100); do
@@ -53,7 +53,7 @@ Compose = Callable[..., str]
 
 @pytest.fixture
 def compose(image: str) -> Iterator[Compose]:
-    """``docker compose`` for this project, of which nothing is left at the end."""
+    """Provide a function that runs ``docker compose``. Teardown removes the project's resources."""
     plugin = subprocess.run(["docker", "compose", "version"], capture_output=True, check=False)
     command = ["docker", "compose"] if plugin.returncode == 0 else ["docker-compose"]
     if shutil.which(command[0]) is None:
@@ -97,7 +97,7 @@ def test_running_nodes_pick_up_renewed_certificates(compose: Compose) -> None:
     client(compose, AWAIT_RING)
     compose("exec", "-T", "certificates", "sh", "-euc", ISSUE)
     client(compose, AWAIT_WARNING)
-    compose("restart", "certificates")  # rather than in a day
+    compose("restart", "certificates")  # Renew now, instead of waiting a day.
     client(compose, AWAIT_RING)
     restarts = "{{.RestartCount}} {{.State.Running}}"
     nodes = compose("ps", "-q", "node").split()
@@ -114,7 +114,8 @@ def test_job_results_survive_reboot_with_changed_addresses(compose: Compose) -> 
     nodes = compose("ps", "-q", "node").split()
     before = addresses(nodes)
     compose("stop")
-    for node in reversed(nodes):  # as it may happen; the first to come gets the first address
+    # Docker assigns IP addresses in start order, so this changes the nodes' addresses.
+    for node in reversed(nodes):
         docker("start", node)
     docker("start", *compose("ps", "-a", "-q", "certificates").split())
     assert addresses(nodes) != before

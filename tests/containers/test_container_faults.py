@@ -1,4 +1,4 @@
-"""Jobs on real containers of which some are killed, frozen, or off the network meanwhile."""
+"""Runs jobs while real containers are killed, paused or disconnected."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ GATE_S_MAX = 150.0
 
 
 def held(number: int, line: str) -> list[tuple[str, int]]:
-    """A word count whose tasks wait in the containers until the gate is open."""
+    """A word count mapper that blocks until the gate file exists."""
     eventually(Path(GATE).exists, GATE_S_MAX)
     return [(word, 1) for word in line.split()]
 
@@ -51,7 +51,7 @@ def right_although(
     gate: Path,
     choose: Callable[[Container, list[Container]], list[tuple[str, Container]]],
 ) -> None:
-    """Run a job; when it is at work, do what ``choose(master, others)`` says; and undo it."""
+    """Check a job's result under the faults from ``choose(master, others)``, then undo them."""
     gate.unlink(missing_ok=True)
     expected = sequential(LINES, lambda number, line: [(word, 1) for word in line.split()], total)
     with ServerInterface(str(nodes[0].address), certs=cluster.certs, quiet=True) as server:

@@ -1,4 +1,4 @@
-"""The scripts and the nodes' lives in containers."""
+"""Tests the container scripts, and the lifecycle of nodes in containers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SAMPLE = "examples/sample.txt"
 
 
 def counted_words(cluster: Cluster) -> list[str]:
-    """What the example prints, run on this machine with no argument but its file."""
+    """Run the word count example on the host with only ``--file``, and return its output."""
     done = subprocess.run(
         [sys.executable, "examples/word_count.py", "--file", SAMPLE],
         capture_output=True,
@@ -51,7 +51,7 @@ def test_word_count_runs_from_host_and_from_container(
     assert docker("inspect", "--format", "{{.Config.User}}", one) == "node"
     check = ("exec", one, "map-reduce", "ping")
     assert "is in its ring, with 2 successors" in docker(*check)
-    stopped = docker("stop", cluster.container(2))  # in order, so that nobody has to find out
+    stopped = docker("stop", cluster.container(2))  # A graceful stop needs no failure detection.
     assert stopped == cluster.container(2)
     ping = lambda: docker(*check, check=False)  # noqa: E731  it fails, since a node is missing
     wait_until("the ring is of two", lambda: "with 1 successor" in ping())
@@ -139,9 +139,9 @@ def test_log_following_survives_node_restarts_and_stops_with_script(
 
     see_both()
     nodes = cluster.containers()
-    docker("restart", *nodes)  # one after the other
+    docker("restart", *nodes)  # This restarts the nodes one at a time.
     see_both()
-    docker("kill", *nodes)  # and none runs for a moment
+    docker("kill", *nodes)  # Now all nodes are down at the same time.
     docker("start", *nodes)
     see_both()
     run.send_signal(signal.SIGTERM)
@@ -189,7 +189,6 @@ def test_unused_subnet_is_chosen_unless_subnet_is_specified(cluster: Cluster) ->
 
 @pytest.mark.slow
 def test_full_cluster_restart_keeps_records_and_job_results(cluster: Cluster) -> None:
-    """Stopped in order, and killed: its records, and the results of jobs that had ended."""
     cluster.start(3, "--no-remove", "--keep-data")
     containers = cluster.containers()
     for end in ("stop", "kill"):

@@ -1,4 +1,4 @@
-"""The manifest for Kubernetes on a real one, with the commands at its top, word for word."""
+"""Deploys the manifest to a real Kubernetes cluster, using the commands in its header comment."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ END
 
 
 def first_commands() -> str:
-    """Those in the first indented paragraph of the manifest's comment."""
+    """Return the commands in the first indented block of the manifest's header comment."""
     lines = [line.removeprefix("#") for line in MANIFEST.read_text().splitlines()]
     first = next(number for number, line in enumerate(lines) if line.startswith("   "))
     end = next(number for number, line in enumerate(lines) if number > first and not line.strip())

@@ -1,4 +1,4 @@
-"""Runs whose workers together need more memory than their container has."""
+"""Tests jobs whose workers together exceed the container's memory limit."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ RUNS = {
 
 KILLERS = {
     "guard": (),
-    # A node that cannot see its limit has no guard, like a node on a machine without limits.
+    # Hiding the cgroup limit disables the node's OOM guard, as on a machine without limits.
     "kernel": ("--tmpfs", "/sys/fs/cgroup"),
 }
 

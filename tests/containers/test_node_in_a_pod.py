@@ -1,5 +1,4 @@
-"""A node as small Kubernetes clusters start it: on a volume that is open to everybody, as the first
-process of its container, and before its own name is known."""
+"""Tests a node under pod conditions: a world-writable volume, PID 1, and late DNS registration."""
 
 from __future__ import annotations
 
@@ -37,7 +36,7 @@ map-reduce run input --map jobs.py:leave --reduce sum --certs all/client --addre
 
 @pytest.fixture
 def pod(image: str) -> Iterator[str]:
-    """Started, with its name known nowhere yet."""
+    """A running container whose host name does not resolve yet."""
     volume = f"{NAME}-data"
     docker("network", "create", "--internal", NETWORK)
     docker("network", "create", "--internal", f"{NETWORK}-late")
@@ -88,8 +87,8 @@ cat /sys/fs/cgroup/memory/memory.oom_control /sys/fs/cgroup/memory.events 2>/dev
 
 
 def test_worker_exhausting_container_memory_is_killed_before_oom_killer_runs(image: str) -> None:
-    # The guard keeps a sixteenth free. In a container of 384 MiB, a fast processor fills that in
-    # about 10 ms, and on a busy machine the kernel then sometimes comes first.
+    # The OOM guard reserves 1/16 of the limit. With a 384 MiB limit, a fast CPU fills that in about
+    # 10 ms, so on a busy machine the kernel's OOM killer could act first.
     limits = ("--memory", "960m", "--memory-swap", "960m")
     command = ("--network=none", *limits, "--entrypoint", "sh", image, "-euc", GREEDY)
     output = docker("run", "--rm", *command)

@@ -1,4 +1,4 @@
-"""The first commands of a newcomer, word for word, in a fresh clone and a fresh environment."""
+"""Runs the quick start commands verbatim, in a fresh clone and virtual environment."""
 
 from __future__ import annotations
 
@@ -27,14 +27,15 @@ COMMAND_S_MAX = 300.0
 
 @pytest.fixture
 def terminal(image: str, tmp_path: Path) -> Iterator[dict[str, object]]:
-    """What a command in a terminal of the newcomer's has: folder and environment.
+    """The working directory and environment of a new user's terminal.
 
-    The settings only replace the official Python image, which a machine without a registry has not.
+    The extra settings only replace the official Python image, which needs access to a registry.
     """
     subprocess.run(["git", "clone", "-q", "--no-hardlinks", ROOT, tmp_path / "clone"], check=True)
     subprocess.run([sys.executable, "-m", "venv", tmp_path / "env"], check=True)
     kept = {k: v for k, v in os.environ.items() if k not in ("PYTHON", "VENV", "VIRTUAL_ENV")}
-    docker("network", "rm", "map-reduce-test", check=False)  # of other tests, with the same subnet
+    # Remove the other tests' network, which uses the same subnet.
+    docker("network", "rm", "map-reduce-test", check=False)
     yield {
         "cwd": tmp_path / "clone",
         "env": {
@@ -76,7 +77,7 @@ def test_quick_start_commands_start_cluster_and_count_words(terminal: dict[str, 
         assert "using the cluster at 172.18.1." in output
         assert "942  words, 290 of them distinct" in output
     finally:
-        os.killpg(cluster.pid, signal.SIGINT)  # as Ctrl-C in its terminal does
+        os.killpg(cluster.pid, signal.SIGINT)  # Simulate Ctrl-C in the terminal.
         cluster.communicate(timeout=COMMAND_S_MAX)
     assert cluster.returncode == 130
     assert docker("ps", "--all", "--quiet", "--filter", "label=map-reduce.cluster=server") == ""

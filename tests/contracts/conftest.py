@@ -1,4 +1,4 @@
-"""Every kind of transport."""
+"""A fixture that runs a test with each transport implementation."""
 
 from __future__ import annotations
 

@@ -145,7 +145,7 @@ def test_delete_prefix_matches_only_start_of_name(store):
 
 
 def test_concurrent_writers_store_intact_blocks(store):
-    content = bytes(range(256)) * 600  # larger than a small block
+    content = bytes(range(256)) * 600  # This exceeds the small-block threshold.
     failures = []
 
     def write(number: int) -> None:
@@ -153,7 +153,7 @@ def test_concurrent_writers_store_intact_blocks(store):
         try:
             for offset in range(0, len(content), 5000):
                 store.put_chunk(ref, offset, content[offset : offset + 5000])
-        except Exception as error:  # handed to the main thread  # noqa: BLE001
+        except Exception as error:  # noqa: BLE001  # The main thread checks the errors.
             failures.append(error)
 
     threads = [threading.Thread(target=write, args=(n,)) for n in range(6)]
@@ -219,7 +219,7 @@ def test_discard_removes_partially_received_block(store):
 
 
 def damage(store, tmp_path, name):
-    """Change a byte of a block behind the store's back."""
+    """Corrupt one byte of a stored block, bypassing the store's API."""
     for path in (tmp_path / "blocks").glob(f"*-{name}"):
         content = path.read_bytes()
         path.write_bytes(bytes([content[0] ^ 1]) + content[1:])
@@ -350,7 +350,8 @@ def test_too_many_disjoint_chunks_are_rejected(store):
         store.put_chunk(ref, 2 * number, b"\0")
     with pytest.raises(ProtocolError, match="gaps"):
         store.put_chunk(ref, 2 * RANGES_MAX, b"\0")
-    assert not store.put_chunk(ref, 2 * RANGES_MAX - 1, b"\0")  # which goes on where one ended
+    # This chunk extends an existing range.
+    assert not store.put_chunk(ref, 2 * RANGES_MAX - 1, b"\0")
 
 
 def test_incomplete_blocks_respect_memory_limit(tmp_path):

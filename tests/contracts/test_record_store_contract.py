@@ -1,4 +1,4 @@
-"""What every RecordStore does."""
+"""Contract tests for every ``RecordStore`` implementation."""
 
 import threading
 
@@ -14,7 +14,7 @@ ME = Member(Address("n", 1), 1)
 
 
 class Opener:
-    """Opens the store, and opens it again as after a restart."""
+    """Opens a store, and can reopen it to simulate a restart."""
 
     def __init__(self, kind, folder):
         self.lasts = kind == "disk"

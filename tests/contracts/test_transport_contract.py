@@ -1,4 +1,4 @@
-"""The Transport port, over every implementation."""
+"""Contract tests for every ``Transport`` implementation."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_every_message_type_round_trips_as_request_and_reply(
     _, address = world.node(echo)
     body = sample(kind)
     reply = world.transport().call(address, ask(body), PATIENCE_S)
-    if isinstance(body, CancelJob):  # the receiver says who has sent it
+    if isinstance(body, CancelJob):  # The receiver fills in the sender's identity.
         assert reply.by in ("", "node")
         body = CancelJob(body.job_id, reply.by)
     assert reply == body
@@ -165,7 +165,7 @@ def test_late_reply_is_not_mistaken_for_next_reply(world: World) -> None:
 
     _, address = world.node(handler)
     transport = world.transport()
-    # connects, which can take longer than 0.1 s
+    # Connect first, because connecting can take longer than 0.1 s.
     transport.call(address, ask(GetNode()), PATIENCE_S)
     with pytest.raises(Unreachable):
         transport.call(address, ask(Ping()), 0.1)
@@ -208,7 +208,8 @@ def test_requests_are_not_handled_before_serve_is_called(world: World) -> None:
     with ThreadPoolExecutor(1) as threads:
         early = threads.submit(transport.call, address, ask(Ping()), PATIENCE_S)
         node.serve(always(Done()))
-        with contextlib.suppress(NotListening):  # a port refuses; in one process callers wait
+        # A real port refuses the connection, whereas the in-memory transport makes callers wait.
+        with contextlib.suppress(NotListening):
             assert early.result(PATIENCE_S) == Done()
     assert transport.call(address, ask(Ping()), PATIENCE_S) == Done()
 

@@ -1,4 +1,4 @@
-"""The Transport port, if a node holds requests until there is news."""
+"""Contract tests for long polling, for every ``Transport`` implementation."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from map_reduce.messages import Done, GetCheck, GetJob, Message, No, Ping, Reque
 from map_reduce.scheduling.master.change_notifier import ChangeListeners
 from map_reduce.scheduling.master.long_poll import LongPoll, LongPolls
 
-LONG_S = 3600.0  # nobody waits for so long
+LONG_S = 3600.0  # This timeout never expires during a test.
 BRIEF_S = 0.05
 HELD = GetJob("a job", hold_s=LONG_S)
 
 
 class Waiting:
-    """A node whose one job has no news until :meth:`tell`."""
+    """A fake node that holds long polls for its job until :meth:`tell` is called."""
 
     def __init__(self, holds_max: int = 1000) -> None:
         self.changes = ChangeListeners()
@@ -87,7 +87,7 @@ def test_long_poll_returns_after_timeout(world: World) -> None:
 
 @pytest.mark.long
 def test_long_polls_do_not_delay_other_requests(world: World, threads: ThreadPoolExecutor) -> None:
-    """More than the transport in memory has threads."""
+    """The number of long polls exceeds the in-memory transport's handler thread count."""
     node, count = Waiting(), 80
     _, address = world.node(node.answer, to_hold=node.try_hold)
     caller = world.transport()
@@ -119,7 +119,6 @@ def test_closing_caller_or_node_aborts_long_poll(
     closes: str,
     sign_s: float,
 ) -> None:
-    """At once, or at the latest when the node next looks whether its caller is there."""
     monkeypatch.setattr(pyro_server, "HOLD_HEARTBEAT_S", sign_s)
     node = Waiting()
     answering, address = world.node(node.answer, to_hold=node.try_hold)

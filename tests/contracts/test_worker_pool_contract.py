@@ -1,4 +1,4 @@
-"""The contract that every implementation of the ``WorkerPool`` port fulfils."""
+"""Contract tests for every ``WorkerPool`` implementation."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_only_queued_attempt_can_be_withdrawn(pool: WorkerPool, gate: Gate, way_
 
 
 def held(gate: Gate, way_on: Gate) -> Callable[[int, Any], list[tuple[str, str]]]:
-    """A map that says at ``gate`` that it runs, then waits at ``way_on``."""
+    """Return a mapper that signals ``gate`` when it starts, and then blocks on ``way_on``."""
     here, there = gate.path, way_on.path
 
     def hold(index: int, item: Any) -> list[tuple[str, str]]:
@@ -213,7 +213,8 @@ def test_running_and_busy_methods_reflect_current_attempts(
     pool: WorkerPool, gate: Gate, way_on: Gate
 ) -> None:
     assert (pool.running(), pool.busy()) == ((), 0)
-    function = held(gate, way_on)  # another function would be a new job, with an extra slot
+    # Reuse one function, because a different one would count as a new job and get an extra slot.
+    function = held(gate, way_on)
     first = start(pool, order(function, [1]))
     second = start(pool, order(function, [], task=1))
     gate.wait()
@@ -234,7 +235,7 @@ def test_running_attempt_reports_record_progress(
     third = order(lambda index, item: hold(index, item) if index == 2 else [], ["a", "b", "c"])
     ends = start(pool, third)
     gate.wait()
-    eventually(lambda: pool.running()[0].records >= 2)  # the third has begun
+    eventually(lambda: pool.running()[0].records >= 2)  # The third record has started.
     let_on(way_on)
     ends.outcome()
 

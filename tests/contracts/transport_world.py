@@ -1,4 +1,4 @@
-"""Transports of one kind, for tests that every kind passes."""
+"""Transport factories for the contract tests."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from map_reduce.dht.transport import Handler, ToHold, Transport
 from map_reduce.messages import Message, Request
 from map_reduce.messages.identifiers import Address, Member
 
-PATIENCE_S = 30.0  # of calls that are expected to be answered at once
+PATIENCE_S = 30.0  # The timeout for calls that should return immediately.
 ALICE = Member(Address("127.0.0.1", 1), 7)
 
 
 @dataclass
 class World:
-    """Makes transports of one kind, and closes them."""
+    """Creates and closes the transports of one implementation."""
 
     make: Callable[[], Transport]
-    anywhere: Address  # listening there takes a free port
+    anywhere: Address  # Listening on this address selects a free port.
     made: list[Transport] = field(default_factory=list)
 
     def transport(self) -> Transport:

@@ -17,7 +17,7 @@ WAIT_S = 240
 
 
 def meet(server, folder, count):
-    """Start a job that ends only if so many of its maps run at the same time."""
+    """Start a job that only finishes if ``count`` map tasks run concurrently."""
 
     def wait_for_others(number, item):
         (folder / str(os.getpid())).touch()
@@ -28,8 +28,13 @@ def meet(server, folder, count):
 
 
 class Changing(NamedTuple):
-    """``kill_worker`` kills the first that was added. ``count_kept`` counts the results that
-    the engine keeps. ``replace_workers`` kills all workers at once, and lets others start."""
+    """Controls for a cluster whose workers can be added and killed.
+
+    Attributes:
+        kill_worker: kills the worker that was added first.
+        count_kept: returns the number of results that the engine stores.
+        replace_workers: kills all workers simultaneously, and starts new ones.
+    """
 
     target: Any
     add_worker: Callable[[], Any]
@@ -123,7 +128,7 @@ def spark_session(master, settings):
 
 @contextlib.contextmanager
 def changing_spark():
-    """Spark adds an executor by itself whenever tasks wait."""
+    """Run Spark with dynamic allocation, which adds an executor whenever tasks are pending."""
     allocation = {"enabled": "true", "shuffleTracking.enabled": "true", "executorIdleTimeout": "9m"}
     settings = {f"spark.dynamicAllocation.{name}": value for name, value in allocation.items()}
     with spark_session("local-cluster[2,1,512]", settings) as session:

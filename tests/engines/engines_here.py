@@ -1,4 +1,4 @@
-"""Engines to run jobs on: a small one of this process, and those that are installed."""
+"""Engines for tests: a minimal in-process engine, and the installed third-party engines."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from map_reduce.engines import EngineCall, Returned
 
 
 class Threads:
-    """As small as an engine can be."""
+    """A minimal engine that runs calls in threads."""
 
     slots = 2
 
@@ -62,7 +62,7 @@ def spark_here() -> Iterator[Any]:
 
 
 def end_java() -> None:
-    """Spark's Java process would live as long as this one."""
+    """Stop Spark's JVM, which would otherwise run until this process exits."""
     from pyspark import SparkContext
 
     gateway, SparkContext._gateway, SparkContext._jvm = SparkContext._gateway, None, None
@@ -72,7 +72,7 @@ def end_java() -> None:
 
 
 def need_ray() -> None:
-    """Ray listens on the machine's outer address, whatever it is told."""
+    """Skip unless Ray is installed and the network is isolated. Ray always binds an external IP."""
     need("ray")
     if set(psutil.net_if_addrs()) != {"lo"}:
         pytest.skip("this machine has a network; scripts/suites/engines runs Ray in one without")

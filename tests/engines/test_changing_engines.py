@@ -1,4 +1,4 @@
-"""Engines whose workers come and die, and the limits of Dask and Spark."""
+"""Tests engines whose workers join and fail, and the limits of Dask and Spark."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ def _surroundings(monkeypatch):
     monkeypatch.delenv("MR_SLOTS", raising=False)
     monkeypatch.setattr(size, "POLL_S", 0.05)
     yield
-    remove_abandoned()  # killed workers leave their folders
+    remove_abandoned()  # Killed workers do not remove their folders.
 
 
 def start_large_job(server, reducing=lambda: None):
-    """Its functions, input and map outputs are large, and no map writes the same bytes twice."""
+    """Start a job with large functions, large input, and large nondeterministic map outputs."""
     ballast = os.urandom(1_500_000)
 
     def pad(number, item):
@@ -55,7 +55,7 @@ def test_job_succeeds_while_engine_adds_and_loses_workers(kind, tmp_path, monkey
         reducing.touch()
         eventually(killed.exists, 2 * WAIT_S)
 
-    # The first worker comes when the user is told that there is none.
+    # Add the first worker when the "no workers" warning is logged.
     monkeypatch.setattr(connect, "FIRST_WORKER_WARNING_S", 0)
     monkeypatch.setattr(connect._log, "warning", lambda *message: cluster.add_worker())
     with CHANGING[kind]() as cluster, ServerInterface(cluster.target, quiet=True) as server:
@@ -69,7 +69,7 @@ def test_job_succeeds_while_engine_adds_and_loses_workers(kind, tmp_path, monkey
 
 
 class Forgetful(Threads):
-    """Loses all that it keeps when the first reduce task comes."""
+    """An engine that loses all stored data when it receives the first reduce task."""
 
     def __init__(self, recomputes):
         super().__init__()

@@ -1,4 +1,4 @@
-"""A node with an engine: one that fails, one that is invalid, and one that runs nothing."""
+"""Tests a node with engines that fail, are invalid, or never run a call."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def count(key, values):
 
 
 class Losing(Threads):
-    """Loses the first calls of each kind that it gets."""
+    """An engine that loses the first few calls of each kind."""
 
     def __init__(self, losses):
         super().__init__()
@@ -41,7 +41,7 @@ class Losing(Threads):
 
 @pytest.mark.long
 def test_calls_lost_by_engine_are_retried():
-    ballast = b"x" * 200_000  # so that the functions are handed over by themselves
+    ballast = b"x" * 200_000  # Large functions are uploaded separately.
     with ServerInterface(Losing(1), quiet=True) as server:
         job = server.startup(range(64), lambda n, x: [(len(ballast) and x % 3, n)], count)
         assert job.result(WAIT_S) == {0: 22, 1: 21, 2: 21}
@@ -72,7 +72,7 @@ def test_plain_executor_works_as_engine_and_stays_open(capsys):
     with ThreadPoolExecutor(3) as executor:
         with ServerInterface(executor) as server:
             assert server.startup(range(64), to_itself, count).result(WAIT_S)[0] == 22
-        assert executor.submit(int).result() == 0  # it is still open
+        assert executor.submit(int).result() == 0  # The executor is still open.
     assert "3 slots" in capsys.readouterr().err
 
 
@@ -117,4 +117,4 @@ def test_forked_process_does_not_use_parents_workers():
     for executor in (ThreadPoolExecutor(1), forks):
         with executor, ServerInterface(executor, quiet=True) as server:
             assert server.startup([0], to_itself, count).result(WAIT_S) == {0: 1}
-    remove_abandoned()  # a fork ends without cleaning up
+    remove_abandoned()  # A forked process exits without cleaning up.

@@ -1,4 +1,4 @@
-"""The same answer on every engine as in one loop."""
+"""Every engine returns the same results as a sequential loop."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ WAIT_S = 100
 
 @pytest.fixture(scope="module", params=["small", *REAL])
 def engine(request):
-    """A server whose tasks run there."""
+    """A server that runs its tasks on each engine in turn."""
     with ENGINES[request.param]() as given, ServerInterface(given, quiet=True) as server:
         yield server
-    remove_abandoned()  # engines kill their workers; whoever makes a folder next, cleans up
+    remove_abandoned()  # Engines kill their workers, which leaves temporary folders behind.
 
 
 def map_to_itself(number, pair):
@@ -70,7 +70,7 @@ few = settings(
 
 
 def exactly(results):
-    """In a form that also shows the types of keys; in their order."""
+    """Return the results as a list of reprs, so that comparisons check types and order."""
     return [(repr(key), repr(value)) for key, value in results.items()]
 
 
@@ -149,7 +149,7 @@ def test_timeout_and_memory_limit_are_enforced(engine):
     def takes_all(number, item):
         return [(1, len(bytes(1 << 30)) if item == 50 else 1)]
 
-    # For these functions a worker imports nothing large, which would count against the limit.
+    # These functions need no slow imports, which would count towards the timeout.
     job = engine.startup(range(64), takes_for_ever, reducers.sum, options=Options(timeout_s=2))
     with pytest.raises(TaskTimeoutError, match="item 50"):
         job.result(WAIT_S)
@@ -178,7 +178,8 @@ def test_cancel_stops_running_tasks(engine, tmp_path, request):
 
 
 def test_chained_jobs_handle_file_input_and_large_results(engine, tmp_path):
-    text = "".join(f"{n} {'x' * 90}\n" for n in range(20_000))  # more than travels in messages
+    # This is too large to be sent inline in a message.
+    text = "".join(f"{n} {'x' * 90}\n" for n in range(20_000))
     (tmp_path / "lines.txt").write_text(text)
     first = engine.startup(tmp_path / "lines.txt", lambda n, line: [(n, line)], lambda k, v: v[0])
     second = engine.startup(first, lambda n, line: [(n % 3, len(line))], lambda k, v: sum(v))

@@ -36,7 +36,7 @@ def list_cases(column):
 
 @pytest.fixture(scope="module")
 def our_names(tmp_path_factory):
-    """The variables of the page's examples, which run in a folder that is like a fresh clone."""
+    """Run the page's examples in a temporary folder, and provide their variables."""
     folder = tmp_path_factory.mktemp("migration")
     shutil.copytree(ROOT / "examples", folder / "examples")
     with pytest.MonkeyPatch.context() as patch:

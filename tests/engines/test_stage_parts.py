@@ -25,10 +25,11 @@ ITEM_BYTES = 10_000
 @pytest.fixture(autouse=True)
 def _surroundings(monkeypatch):
     monkeypatch.setattr(size, "POLL_S", 0.05)
-    gc.disable()  # a script that only waits collects no garbage, so no release can depend on that
+    # An idle script never triggers garbage collection, so releasing data must not depend on it.
+    gc.disable()
     yield
     gc.enable()
-    remove_abandoned()  # killed workers leave their folders
+    remove_abandoned()  # Killed workers do not remove their folders.
 
 
 class Kept:
@@ -37,7 +38,7 @@ class Kept:
 
 
 class Copying(Threads):
-    """Notes which workers have each part, and counts the bytes to and from the script."""
+    """An engine that tracks which workers hold each part, and the bytes to and from the script."""
 
     def __init__(self):
         super().__init__()
@@ -83,7 +84,7 @@ def copying(shared, _surroundings):
 
 
 def pad(number):
-    """Neighbours give parts of very different sizes, and no part is made twice alike."""
+    """Add random padding, so that parts vary in size and differ on every recomputation."""
     return number, os.urandom(1 if 100 <= number < 300 else 2 * ITEM_BYTES)
 
 
@@ -110,9 +111,10 @@ def start_stopping(server, folder):
         eventually((folder / f"go-{number}").exists, WAIT_S)
         return item
 
-    # Parts of two runs would have different ranges of the random keys, and so repeat numbers.
+    # Mixing parts from two runs would duplicate numbers, because their random key ranges differ.
     shuffled = server.read(range(ITEMS)).map(pay, concurrency=2).map(draw).sort()
-    # A step could wait in a reduce task, which reads no parts. Keys are computed in map tasks.
+    # Block in the sort key, which runs in a map task. An ordinary step could run in a reduce task,
+    # which reads no parts.
     ordered = shuffled.sort(lambda item: wait_to_go(1, item[1]))
     handle = ordered.map(lambda item: wait_to_go(2, item[1])).start()
     eventually((folder / "waits-1").exists, WAIT_S)
@@ -120,7 +122,7 @@ def start_stopping(server, folder):
 
 
 def finish(handle, folder):
-    """Check the answer, and return how often the random step has run for each item."""
+    """Finish the job, check its result, and return how often the random step ran per item."""
     (folder / "go-1").touch()
     (folder / "go-2").touch()
     assert handle.result(WAIT_S) == [*range(ITEMS)]
@@ -193,7 +195,7 @@ def test_stage_output_stays_in_engine_with_single_worker(copying):
 
 
 def lose_running_calls(engine, monkeypatch):
-    """Let calls fail if the workers change while they run."""
+    """Make running calls fail when the set of workers changes."""
     run = engine.run
 
     def run_or_fail(call):
@@ -209,7 +211,7 @@ def test_losing_both_replicas_does_not_repeat_completed_calls(
     copying, monkeypatch, tmp_path, caplog
 ):
     engine, server = copying
-    lose_running_calls(engine, monkeypatch)  # they can have read all parts already
+    lose_running_calls(engine, monkeypatch)  # Running calls may have read all parts already.
     handle = start_stopping(server, tmp_path)
     engine.workers = {"c", "d"}
     assert finish(handle, tmp_path) == 2
@@ -268,11 +270,12 @@ def test_job_survives_real_engine_losing_one_worker_and_then_all(
     monkeypatch.setattr(connect._log, "warning", lambda *message: cluster.add_worker())
     with CHANGING[kind]() as cluster, ServerInterface(cluster.target, quiet=True) as server:
         cluster.add_worker()
-        if kind == "spark":  # it grows only while tasks wait
+        if kind == "spark":  # Spark only adds executors while tasks are pending.
             (tmp_path / "met").mkdir()
             meet(server, tmp_path / "met", 2).result(WAIT_S)
         else:
-            if kind == "ray":  # otherwise its head, which stays, would get the missing copies
+            # Otherwise, Ray's surviving head node would receive the missing replicas.
+            if kind == "ray":
                 cluster.add_worker()
             eventually(lambda: server._session.capacity()[0] == (3 if kind == "ray" else 2), WAIT_S)
         handle = start_stopping(server, tmp_path)
@@ -283,8 +286,8 @@ def test_job_survives_real_engine_losing_one_worker_and_then_all(
         cluster.replace_workers()
         runs = finish(handle, tmp_path)
         assert ("starts again" in caplog.text) == (runs > 1)
-        assert runs > 1 or kind == "ray"  # its head stays, and can have a copy of every part
-        gc.enable()  # the errors of the engine can refer to its data in cycles
+        assert runs > 1 or kind == "ray"  # Ray's head node survives, and may hold every part.
+        gc.enable()  # The engine's exceptions can keep its data alive through reference cycles.
         eventually(lambda: gc.collect() >= 0 and not cluster.count_kept(), WAIT_S)
 
 

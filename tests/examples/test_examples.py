@@ -1,4 +1,4 @@
-"""The examples run as their heads say, and print what is kept in ``examples/expected``."""
+"""The examples run as documented, and their output matches ``examples/expected``."""
 
 import argparse
 import ast
@@ -25,7 +25,7 @@ PIPELINES = (
     "log_sessions",
     "prepare_corpus",
 )
-"""They need no arguments, and run in the top folder of a clone."""
+"""The examples that take no arguments, and run from the repository root."""
 
 WITH_FILE_FLAG = sorted({*NAMES} - {*PIPELINES, "count_primes", "simulate_queue"})
 
@@ -66,7 +66,7 @@ def expected_of(name):
 @pytest.mark.long
 @pytest.mark.parametrize("name", sorted({*NAMES} - {"clean_posts", "simulate_queue"}))
 def test_an_example_prints_its_expected_output(name, tmp_path, request):
-    """The two others have tests of their own, which compare their output too."""
+    """The examples omitted here have separate tests, which also check their output."""
     folder = request.getfixturevalue("clone") if name in PIPELINES else tmp_path
     assert output(name, cwd=folder) == expected_of(name)
 

@@ -72,7 +72,7 @@ def rows_of(path):
 
 
 def run_and_compare(folder):
-    """Return the ids of the corpus, and what the program has written to its standard error."""
+    """Run and verify the example. Return the corpus's document ids and the program's stderr."""
     done = subprocess.run(
         [sys.executable, REPOSITORY / "examples/prepare_corpus.py", "shards/*.jsonl"],
         cwd=folder,

@@ -16,21 +16,19 @@ from map_reduce.util import native
 
 @pytest.fixture(autouse=True, scope="session")
 def two_records_at_first():
-    """Inputs of tests are short: the loop for those after the first few records, too, is to see
-    some of them."""
+    """Shrink the mapper's first batch, so that short inputs also exercise its main loop."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(mapper, "FIRST_BATCH_RECORDS", 2)
         yield
 
 
 IN_PYTHON = pytest.param("python", marks=pytest.mark.slow if native.compiled else ())
-"""Every day the loops that users have; all tests of an environment without the compiled part, and
-``--all``, have these."""
+"""The parameter for the Python fallback. If the C extension exists, it only runs with ``--all``."""
 
 
 @pytest.fixture
 def with_compiled_part() -> None:
-    """For tests of the collectors and mergers that need it."""
+    """Skip the test if the C extension is unavailable."""
     if general.compiled is None:
         pytest.skip("without the compiled part, only the general collector and merger are used")
 
@@ -41,7 +39,7 @@ def with_compiled_part() -> None:
     params=["compiled", IN_PYTHON] if native.compiled else [IN_PYTHON],
 )
 def loops(request: pytest.FixtureRequest) -> Iterator[None]:
-    """With the compiled loops, where there are any, and without."""
+    """Run the test with the C extension, if it is available, and with the Python fallback."""
     with pytest.MonkeyPatch.context() as patch:
         if request.param == "python":
             patch_everywhere(patch, compiled=None)

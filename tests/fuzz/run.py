@@ -1,10 +1,10 @@
-"""Coverage-guided fuzzing of one target or of all, with atheris (``pip install atheris``).
+"""Coverage-guided fuzzing of one or all targets, with atheris (``pip install atheris``).
 
     python tests/fuzz/run.py TARGET|all [--runs 1000000] [--seconds 600] [--keep FOLDER]
 
-Begins with what is right, and with the corpus. What finds new paths is kept in the
-folder that ``--keep`` names, in a folder for each target. Ends with the first finding, whose input
-is then in a file ``crash-…`` there; a target that needs more than 1 GiB is one, too.
+The fuzzer starts from valid inputs and the corpus. Inputs that add coverage are saved under
+``--keep``, in one folder per target. It stops at the first failure, and saves that input there as
+``crash-…``. Using more than 1 GiB of memory also counts as a failure.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).parents[1] / "support"))  # for what the tests share
+sys.path.append(str(Path(__file__).parents[1] / "support"))
 INPUT_BYTES_MAX = 4096
 
 
@@ -31,7 +31,7 @@ def main() -> int:
         return fuzz(options)
     from targets import TARGETS
 
-    for name in TARGETS:  # a process each: libFuzzer does not return
+    for name in TARGETS:  # Use one process per target, because libFuzzer never returns.
         command = [sys.executable, __file__, name, "--runs", str(options.runs)]
         command += ["--seconds", str(options.seconds)]
         command += ["--keep", str(options.keep)] if options.keep else []
@@ -41,7 +41,7 @@ def main() -> int:
 
 
 def fuzz(options: argparse.Namespace) -> int:
-    """Does not return, but for an error."""
+    """Fuzz one target. This only returns if the setup fails."""
     try:
         import atheris
     except ImportError:

@@ -1,7 +1,7 @@
-"""The first inputs of the fuzzer: valid examples for each target.
+"""Seed inputs for the fuzzer: valid examples for each target.
 
-Made anew each time, so that a message that is added is among them. What fuzzing has found
-besides is in ``corpus``.
+They are generated on each run, so that new message types are included. Inputs that the fuzzer has
+discovered are in ``corpus``.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def journal() -> bytes:
 
 
 def frame(kind: int, body: bytes, flags: int = 0) -> bytes:
-    """A frame of ours, by Pyro4's own hand."""
+    """Build a frame of our protocol with Pyro4's own encoder."""
     from Pyro4.message import Message as PyroMessage
 
     header = PyroMessage(kind, b"", 77, flags, 1)
@@ -50,7 +50,7 @@ def frame(kind: int, body: bytes, flags: int = 0) -> bytes:
 
 
 def seeds_of(target: str) -> list[bytes]:
-    """What to begin with, the corpus included."""
+    """Return a target's seed inputs, including its corpus."""
     bodies: list[Message] = [sample(kind) for kind in MESSAGES]
     requests = [wire.encode_request(Request("", None, body)) for body in bodies]
     replies = [wire.encode_reply(body) for body in bodies]
@@ -89,7 +89,7 @@ def seeds_of(target: str) -> list[bytes]:
 
 
 def changed(data: bytes, others: list[bytes], draw: random.Random) -> Iterator[bytes]:
-    """Variations without end: bits, bytes, numbers at their bounds, cuts, repeats, splices."""
+    """Yield endless mutations, such as bit flips, boundary values, repeats and splices."""
     while True:
         new = bytearray(data)
         for _ in range(draw.choice((1, 1, 1, 2, 4))):

@@ -1,9 +1,8 @@
-"""The targets of the fuzzer: one function for each decoder of untrusted bytes.
+"""Fuzz targets: one function for each decoder of untrusted bytes.
 
-A target takes any bytes. It returns, or raises one of the errors that it may: everything else is a
-finding, and so is a result that is not what it should be. ``run.py`` feeds them with bytes that
-find new paths, for as long as one likes; ``test_fuzz_slice.py`` with the corpus and a fixed number
-of changes to it.
+A target accepts arbitrary bytes. An unexpected exception or an incorrect result is a bug.
+``run.py`` runs the targets with coverage guidance. ``test_fuzz_slice.py`` runs them on the corpus
+and a fixed number of mutations.
 """
 
 from __future__ import annotations
@@ -41,12 +40,12 @@ KINDS = range(7)
 
 
 def request(data: bytes) -> None:
-    """What stands in a call: decoded, judged by role, and asked of a replica of records."""
+    """Fuzz request decoding, role authorization and the record replica's handler."""
     try:
         decoded = wire.decode_request(data)
     except ProtocolError:
         return
-    again = wire.encode_request(decoded)  # as bytes: what is not a number equals nothing
+    again = wire.encode_request(decoded)  # Compare the bytes, because NaN is not equal to itself.
     assert wire.encode_request(wire.decode_request(again)) == again
     body = decoded.body
     for caller in (CLIENT, NODE, THIS_PROCESS):
@@ -61,7 +60,7 @@ def request(data: bytes) -> None:
 
 
 def answering(data: bytes) -> None:
-    """A whole answer: always a reply, and to a client none but to what it may ask."""
+    """Check that every request gets a reply, and that clients can only make permitted requests."""
     asked: list[Message] = []
 
     def handler(asked_for: wire.Request) -> Message:
@@ -73,7 +72,7 @@ def answering(data: bytes) -> None:
 
 
 def reply(data: bytes) -> None:
-    """What stands in a result."""
+    """Fuzz reply decoding."""
     try:
         decoded = wire.decode_reply(data)
     except ProtocolError:
@@ -83,7 +82,7 @@ def reply(data: bytes) -> None:
 
 
 def specification(data: bytes) -> None:
-    """A job's specification, which a client stores and a node reads."""
+    """Fuzz the decoding of job specifications, which clients store and nodes read."""
     try:
         spec = decode_specification(data)
     except ProtocolError:
@@ -93,7 +92,7 @@ def specification(data: bytes) -> None:
 
 
 def serializer(data: bytes) -> None:
-    """The body of a frame, as each of the two ends cuts it."""
+    """Fuzz the parsers for call, result and handshake frame bodies."""
     for cut in (read_call, read_result, read_handshake):
         try:
             cut(data)
@@ -102,14 +101,14 @@ def serializer(data: bytes) -> None:
 
 
 class PairChannel(Channel):
-    """Over a pair of sockets, which have no options of TCP."""
+    """A channel over a socket pair, which does not support TCP options."""
 
     def _set_options(self) -> None:
         pass
 
 
 def channel(data: bytes) -> None:
-    """Frames over a socket, until the first that is refused; and where they may be deflated."""
+    """Read frames from a socket until one is rejected, with and without compression."""
     _frames(data, may_be_compressed=False)
     _frames(data, may_be_compressed=True)
 
@@ -130,7 +129,7 @@ def _frames(data: bytes, *, may_be_compressed: bool) -> None:
 
 
 def greeting(data: bytes) -> None:
-    """What the two ends of a connection say first."""
+    """Fuzz the parsing of handshake messages."""
     text = data.decode("ascii", "ignore")
     try:
         plane = BulkPlane.parse(text)
@@ -148,7 +147,7 @@ def greeting(data: bytes) -> None:
 
 
 def pieces(data: bytes) -> None:
-    """Pieces of blocks in any order, with any place and length: a block that is whole is right."""
+    """Write chunks at arbitrary offsets, and check that completed blocks are intact."""
     store, whole = MemoryBlockStore(), bytes(range(64))
     for at in range(0, len(data) - 4, 5):
         block, size, offset, length, operation = data[at : at + 5]
@@ -170,7 +169,7 @@ def pieces(data: bytes) -> None:
 
 
 def records(data: bytes) -> None:
-    """The journal of a replica of records."""
+    """Fuzz the decoding of a record replica's journal."""
     try:
         journal = decode(data)
     except (DamagedJournal, ConfigError):
@@ -179,7 +178,7 @@ def records(data: bytes) -> None:
 
 
 def cluster_file(data: bytes) -> None:
-    """The cluster file, and the addresses in it."""
+    """Fuzz the parsing of the cluster file and its addresses."""
     try:
         content = decode_cluster_file(data, Path("cluster.json"))
         for text in content.addresses:
@@ -190,7 +189,7 @@ def cluster_file(data: bytes) -> None:
 
 
 def certificate_names(data: bytes) -> None:
-    """Who is named in a certificate of a trusted authority."""
+    """Fuzz the extraction of a caller's identity from a trusted certificate."""
     parts = data.decode("utf-8", "replace").split("\n")
     kinds = ("DNS", "IP Address", "URI", "email", "DirName")
     names = tuple((kinds[len(part) % 5], part) for part in parts[1:])
@@ -203,7 +202,7 @@ def certificate_names(data: bytes) -> None:
 
 
 def certificate(data: bytes) -> None:
-    """A file of authorities, and what a certificate says by OpenSSL's reading."""
+    """Fuzz the loading of CA certificates, and the handling of the fields that OpenSSL parses."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
         context.load_verify_locations(cadata=data)
@@ -215,7 +214,7 @@ def certificate(data: bytes) -> None:
 
 
 def worker(data: bytes) -> None:
-    """What a worker process, which runs user code, says to its node."""
+    """Fuzz the decoding of a worker's messages to its node, which user code could corrupt."""
     reader = node_frame_reader()
     reader._buffer += data
     try:

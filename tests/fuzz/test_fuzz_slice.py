@@ -1,4 +1,4 @@
-"""A short slice of the fuzzing: the corpus, and so many changes to it, the same each time."""
+"""A short, deterministic fuzzing run: the corpus plus a fixed number of mutations."""
 
 from __future__ import annotations
 

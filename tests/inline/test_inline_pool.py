@@ -1,4 +1,4 @@
-"""The pool of ``ServerInterface("inline")``: who makes the calls, when, and how often."""
+"""Tests in which thread, when and how often ``ServerInterface("inline")`` calls functions."""
 
 from __future__ import annotations
 
@@ -191,7 +191,8 @@ def test_async_function_runs_in_calling_thread(server: ServerInterface) -> None:
         return by_lane(server, identify, [1])
 
     assert by_map(server, identify, [1, 2]) == [threading.get_ident()] * 2
-    assert len(asyncio.run(main())) == 1  # that event loop is blocked, so another thread helps
+    # The caller's event loop is blocked, so the calls run in another thread.
+    assert len(asyncio.run(main())) == 1
 
 
 def test_a_future_is_done_when_submit_returns(server: ServerInterface) -> None:

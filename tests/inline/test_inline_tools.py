@@ -1,4 +1,4 @@
-"""Debuggers, profilers and the tools of tests see inline calls as they see a plain loop."""
+"""Debuggers, profilers and test tools treat inline calls like calls in a plain loop."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def invert(number: int) -> float:
 
 @pytest.fixture
 def own_tracer() -> Iterator[None]:
-    """A debugger removes the tracer of whoever measures this suite."""
+    """Restore the trace function afterwards, because a debugger removes the coverage tracer."""
     before = sys.gettrace()
     yield
     sys.settrace(before)
@@ -144,13 +144,13 @@ def test_retries_and_rate_limits_work_while_time_is_frozen(server: ServerInterfa
 @pytest.mark.long
 @each_way
 def test_long_debugger_pause_does_not_repeat_call(server: ServerInterface, way: Way) -> None:
-    """Some debuggers suspend all threads, so that these find the clock far ahead."""
+    """Some debuggers suspend all threads, which then see a jump in the clock."""
     monotonic, calls = time.monotonic, []
 
     def sit(item: int) -> int:
         calls.append(item)
         with mock.patch("time.monotonic", side_effect=lambda: monotonic() + 3600):
-            take_time(1)  # the node's threads get their turns
+            take_time(1)  # Let the node's threads run.
         return item
 
     assert way(server, sit, [1]) == calls == [1]

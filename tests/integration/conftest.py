@@ -1,4 +1,4 @@
-"""Rings to run jobs on: in this process over a memory network, and of real processes."""
+"""Cluster fixtures: in-process rings on an in-memory network, and a ring of real processes."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from map_reduce.session.local_cluster import LocalCluster
 
 @pytest.fixture(scope="module")
 def ring_of() -> Iterator[Callable[[int], Session]]:
-    """``ring_of(n)``: access to a ring of n nodes, which starts when it is first asked for.
+    """A factory that returns a session for a ring of n nodes, starting the ring on first use.
 
-    The rings end with the module, because their upkeep would slow down all later tests.
+    The rings are closed after each module, because their maintenance would slow down later tests.
     """
     rings: dict[int, MemoryRing] = {}
 
@@ -36,13 +36,13 @@ def ring_of() -> Iterator[Callable[[int], Session]]:
 
 @pytest.fixture(scope="session")
 def server() -> Iterator[ServerInterface]:
-    """An embedded node with two workers, for jobs that leave it as it was."""
+    """A shared embedded node with two workers. Tests must not change its state."""
     with ServerInterface(slots=2, quiet=True) as interface:
         yield interface
 
 
 @pytest.fixture(scope="session")
 def local_cluster() -> Iterator[LocalCluster]:
-    """Three real processes."""
+    """A cluster of three node processes."""
     with LocalCluster(3) as cluster:
         yield cluster

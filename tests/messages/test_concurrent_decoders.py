@@ -1,4 +1,4 @@
-"""Many threads can meet a type for the first time, at the same time."""
+"""Many threads can concurrently decode a type for the first time."""
 
 import subprocess
 import sys

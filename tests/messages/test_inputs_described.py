@@ -1,4 +1,4 @@
-"""A field that is added to an input's description reaches all that copy it."""
+"""Code that copies an input's description preserves every field, including newly added ones."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ REF = BlockRef("a block", 3, b"d")
 
 
 def filled(kind: Any, **given: Any) -> Any:
-    """One with a value in every field that is not the field's own default."""
+    """Return an instance of ``kind`` with a non-default value in every field."""
     values = {}
     for field in msgspec.structs.fields(kind):
         if isinstance(field.type, type) and issubclass(field.type, msgspec.Struct):

@@ -1,4 +1,4 @@
-"""Numbers that others choose are bounded where messages are decoded."""
+"""Message decoding enforces bounds on numbers supplied by peers."""
 
 from __future__ import annotations
 

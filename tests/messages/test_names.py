@@ -1,4 +1,4 @@
-"""Names are found by their job."""
+"""Tests the index that looks up stored names by job."""
 
 from map_reduce.messages.names import NamesByJob
 

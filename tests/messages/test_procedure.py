@@ -1,4 +1,4 @@
-"""Procedures, whatever carries out their requests."""
+"""Tests procedures independently of the code that executes their requests."""
 
 from __future__ import annotations
 

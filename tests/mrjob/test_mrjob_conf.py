@@ -1,4 +1,4 @@
-"""Options that people have set for all their programs."""
+"""Tests options from the user's mrjob configuration file."""
 
 from __future__ import annotations
 

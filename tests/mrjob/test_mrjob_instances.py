@@ -1,4 +1,4 @@
-"""Programs in the script's own process: their options, their steps, and tests by users."""
+"""Tests MRJob instances in-process: options, steps and support for users' unit tests."""
 
 from __future__ import annotations
 

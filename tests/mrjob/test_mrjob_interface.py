@@ -1,4 +1,4 @@
-"""The documented names of mrjob 0.7.4: each works or is refused."""
+"""Every documented name of mrjob 0.7.4 either works or is explicitly rejected."""
 
 from __future__ import annotations
 

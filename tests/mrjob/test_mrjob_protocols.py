@@ -1,4 +1,4 @@
-"""Lines have the format of mrjob, so that each program can read the files of the other."""
+"""The protocols use mrjob's line formats, so that both libraries can read each other's files."""
 
 from __future__ import annotations
 

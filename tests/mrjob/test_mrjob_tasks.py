@@ -1,4 +1,4 @@
-"""What a worker process does for a program, without one."""
+"""Tests the worker-side code for mrjob programs, without starting a worker."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The compiled conversion of columns gives what pyarrow gives."""
+"""The C extension converts columns to the same values as pyarrow."""
 
 from __future__ import annotations
 

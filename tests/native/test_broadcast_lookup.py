@@ -1,4 +1,4 @@
-"""A broadcast that looks results up in their pickles answers as their dict does."""
+"""A broadcast that looks up keys directly in pickled results behaves like the equivalent dict."""
 
 import pickle
 import sys

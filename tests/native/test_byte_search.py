@@ -1,4 +1,4 @@
-"""``native/byte_search.h``, with SSE2 or NEON and without, against a plain loop."""
+"""Compares ``native/byte_search.h`` with a simple loop, with and without SSE2 or NEON."""
 
 import ctypes
 import mmap
@@ -17,7 +17,7 @@ COMPILER = os.environ.get("CC", "cc").split()
 PLAIN = ["-U__SSE2__", "-DMAP_REDUCE_PORTABLE"]
 LENGTH_MAX = 50  # three blocks and a remainder
 
-# The cases are too many for a loop in Python, above all under emulation.
+# The checks are written in C, because Python would be too slow, especially under emulation.
 CHECKS = """
 #include <string.h>
 #include "byte_search.h"
@@ -73,7 +73,7 @@ def c(request, tmp_path_factory):
 
 @pytest.fixture
 def end_of_memory():
-    """The address of a page that cannot be read, after one that can."""
+    """The address of an unreadable guard page that directly follows a readable page."""
     with mmap.mmap(-1, 2 * mmap.PAGESIZE) as pages:
         end = ctypes.addressof(ctypes.c_char.from_buffer(pages)) + mmap.PAGESIZE
         protect = ctypes.CDLL(None).mprotect
@@ -89,6 +89,6 @@ def end_of_memory():
 @pytest.mark.parametrize("filler", b"a\xc3")
 def test_search_finds_first_stop_byte_without_reading_past_the_end(c, end_of_memory, stops, filler):
     is_stop = bytes(byte in stops[:3] or byte <= stops[3] for byte in range(256))
-    for length in range(LENGTH_MAX + 1):  # the start takes every alignment too
+    for length in range(LENGTH_MAX + 1):  # This also covers every alignment of the start address.
         text = ctypes.c_void_p(end_of_memory - length)
         assert c.count_wrong(text, length, filler, stops, is_stop) == 0, length

@@ -1,4 +1,4 @@
-"""The compiled CSV parser gives the rows of the csv module, or leaves them to the Python code."""
+"""The C CSV parser returns the same rows as the csv module, or falls back to Python."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def random_cell(draw, separator):
 
 
 def hostile_text(draw, separator, width, encoding):
-    """Mostly correct rows, with a share of all that can be wrong with them."""
+    """Generate CSV in which a random fraction of the rows is malformed."""
     share = draw.choice([0, 0.02, 0.1, 0.6])
     lines = []
     for _ in range(draw.randint(0, 40)):
@@ -63,7 +63,7 @@ def hostile_text(draw, separator, width, encoding):
 
 
 def outcome_of(data, format, piece_bytes, keep_bad):
-    """The numbered rows and the warnings, or the error."""
+    """Parse the data in chunks, and return the numbered rows and warnings, or the error."""
     pieces = [
         (data[at : at + piece_bytes], min(len(data), at + piece_bytes))
         for at in range(0, len(data), piece_bytes)

@@ -1,4 +1,4 @@
-"""The compiled part pickles the Decimals of a shuffle."""
+"""Tests how the C extension pickles Decimals for the shuffle."""
 
 import pickle
 from decimal import Decimal

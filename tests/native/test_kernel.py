@@ -1,4 +1,4 @@
-"""The compiled loops give the same results as the Python loops, or leave the work to them."""
+"""The C loops return the same results as the Python loops, or fall back to them."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_c_extension_with_mismatched_version_is_ignored():
 
 
 def outcome_of(function, *given):
-    """What it returns, or the error that it raises, in a form to compare."""
+    """Return the function's result, or the type and arguments of its exception."""
     try:
         return function(*given)
     except (UnicodeDecodeError, ValueError, TypeError) as error:
@@ -159,11 +159,11 @@ def test_line_iterator_is_correct_however_lines_are_used(data, names):
 def test_line_iterator_reuses_string_object_and_updates_its_length():
     lines = loops.AsciiLines(b"123456.5\n12\n")
     place = id(next(lines))
-    others = [
-        str(number) * 4 for number in range(10, 99)
-    ]  # one would take the place if it were free
+    # If the first string had been freed, one of these would reuse its address.
+    others = [str(number) * 4 for number in range(10, 99)]
     line = next(lines)
-    assert (id(line), float(line), int(line)) == (place, 12.0, 12)  # they read up to a zero byte
+    # float() and int() depend on the NUL terminator.
+    assert (id(line), float(line), int(line)) == (place, 12.0, 12)
     del others
 
 
@@ -327,7 +327,7 @@ def test_nested_key_is_canonical_only_if_all_members_are(kind):
 
 
 def from_all(function, of_dict, given_, *each):
-    """Take in what an iterator gives, and leave out what is not plain; that is given back."""
+    """Feed all items to the C function, and return the items that it could not handle."""
     odd = []
     rest = iter(given_)
     while type(done := function(of_dict, rest, *each)) is tuple:
@@ -398,7 +398,7 @@ def test_pair_functions_require_a_dict_and_all_arguments(function):
 
 
 class Meddler:
-    """A key that is in the dict already, and does something when it is compared."""
+    """A dict key with a colliding hash, which runs a callback when it is compared."""
 
     def __init__(self, like, act):
         self.hash = hash(like)
@@ -447,7 +447,7 @@ class Interrupted(Exception):
 
 @pytest.fixture
 def interrupt():
-    """A function of C's that raises a signal, of which Python's own loop does not hear at once."""
+    """Provide a C callable that raises a signal without running the Python handler immediately."""
 
     def handle(*_):
         raise Interrupted
@@ -459,7 +459,7 @@ def interrupt():
 
 
 class Interrupting:
-    """A key that is in the dict already, and interrupts when it is compared."""
+    """A dict key with a colliding hash, which triggers an interrupt when it is compared."""
 
     def __init__(self, like):
         self.hash = hash(like)
@@ -493,7 +493,8 @@ def test_other_threads_run_during_long_iteration():
     going_on = threading.Event()
     thread = threading.Thread(target=lambda: (going_on.wait(), ran.append(None)))
     thread.start()
-    without_end = map([("a", 1)].__getitem__, iter(ran.__len__, 1))  # while it is empty
+    # This iterator yields pairs for as long as `ran` is empty.
+    without_end = map([("a", 1)].__getitem__, iter(ran.__len__, 1))
     going_on.set()
     assert loops.add_from({}, islice(without_end, 10**8), None) < 10**8
     thread.join()
@@ -682,7 +683,7 @@ def test_dump_lists_round_trips_or_falls_back_to_pickle(lists):
         assert repr(pickle.loads(data)) == repr(loops.load_lists(data)) == repr(lists)
 
 
-# Signs that mean something in pickles, so that more damaged ones can be read up to their end.
+# Favour pickle opcodes, so that more of the corrupted pickles can be parsed to the end.
 signs = st.one_of(st.integers(0, 255), st.sampled_from([*b"](e)t.NKMJ\x85\x86\x87\x88"]))
 
 
@@ -691,10 +692,12 @@ signs = st.one_of(st.integers(0, 255), st.sampled_from([*b"](e)t.NKMJ\x85\x86\x8
 @given(st.lists(st.lists(dumped, max_size=9), min_size=1, max_size=3).map(tuple), st.data())
 def test_corrupt_lists_load_as_with_pickle_or_fall_back(lists, draws):
     data = bytearray(loops.dump_lists(lists) or pickle.dumps(lists, 5))
-    for _ in range(draws.draw(st.integers(1, 3))):  # behind the head, which pickle checks
+    # Leave the header intact, since pickle validates it.
+    for _ in range(draws.draw(st.integers(1, 3))):
         data[draws.draw(st.integers(11, len(data) - 1))] = draws.draw(signs)
     with suppress(UnicodeDecodeError):
-        for part in (data, data[: len(data) // 2]):  # damage can end a pickle in its first half
+        # Corruption can put a STOP opcode in the first half.
+        for part in (data, data[: len(data) // 2]):
             found = loops.load_lists(bytes(part))
             assert found is None or repr(found) == repr(pickle.loads(data))
 

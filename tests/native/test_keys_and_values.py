@@ -1,4 +1,4 @@
-"""Tuples, numbers and dates as keys, and dicts as values: C treats them as a dict and pickle do."""
+"""The C extension matches dict and pickle for tuple, number and date keys, and for dict values."""
 
 from __future__ import annotations
 
@@ -199,7 +199,8 @@ def test_tuples_containing_mutable_objects_are_gc_tracked():
 
 
 def read_in_every_way(data):
-    with suppress(ValueError, TypeError):  # such as a 13th month, or a list as the key of a dict
+    # Corrupt data can contain month 13, or an unhashable key.
+    with suppress(ValueError, TypeError):
         loops.load_lists(data)
     with suppress(ValueError, TypeError):
         table = new_table()

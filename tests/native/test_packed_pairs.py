@@ -1,4 +1,4 @@
-"""Pairs that C code holds as bytes equal lists of the same pairs, or are refused."""
+"""The C extension's packed pairs behave like lists of pairs, and reject unsupported values."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Text(str):
 
 
 def depth_of(value) -> int:
-    """Of tuples and lists within one another."""
+    """Return the nesting depth of tuples and lists."""
     return 1 + max(map(depth_of, value), default=0) if type(value) in (list, tuple) else 0
 
 
@@ -241,7 +241,7 @@ def test_repeated_long_string_falls_back_to_pickle():
 
 
 def test_repeated_value_is_detected_at_any_memory_address():
-    # Objects are remembered by their addresses. Some of these tuples share a place with their text.
+    # Objects are tracked by address. Some of these tuples map to the same slot as their string.
     texts = ["x" * (20_000 + n) for n in range(200)]
     for value in [(1, text) for text in texts]:
         assert loops.Pairs().add_final([(n, value) for n in range(20)]) == 4
@@ -251,7 +251,8 @@ def test_shared_lists_and_bytes_fall_back_to_pickle():
     texts = [f"word {n}" for n in range(1500)]
     for value in (texts, b"x" * 5000, ("a" * 20_000, "b" * 20_000)):
         assert loops.Pairs().add_final([(str(n), value) for n in range(1500)]) < 20
-    assert held([(str(n), ("short", 1)) for n in range(9999)])  # a constant
+    # A small shared constant is accepted.
+    assert held([(str(n), ("short", 1)) for n in range(9999)])
 
 
 @pytest.mark.parametrize("count", [1, 50, 800])
@@ -266,7 +267,7 @@ def test_rejected_pair_leaves_earlier_pairs_intact(count, size):
 
 
 def whole(data):
-    """What pickle makes of it, if it is of pairs: else None."""
+    """Decode the data with pickle. Return None if it does not contain valid pairs."""
     try:
         keys, counts, of_keys = pickle.loads(data)
         kinds = set(map(type, keys))
@@ -362,7 +363,7 @@ def test_adjacent_keys_are_grouped_only_if_equal(keys):
 
 
 @pytest.mark.long
-@pytest.mark.posix  # the least size of a stack
+@pytest.mark.posix  # The minimum stack size depends on the platform.
 def test_sorting_strings_with_long_common_prefix_does_not_overflow_stack():
     keys = ["a" * 7 * times for times in range(1000, 0, -1)]
     made = held([(key, None) for key in keys])

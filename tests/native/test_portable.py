@@ -1,4 +1,4 @@
-"""``native/portable.h`` against Python's ints, with the compiler's built-ins and in plain C."""
+"""Compares ``native/portable.h`` with Python's ints, with and without compiler built-ins."""
 
 import ctypes
 import os
@@ -43,7 +43,7 @@ def wide(number):
 
 
 def numbers(bits):
-    """Powers of two, their neighbours, ties of rounding to a float, and others of each length."""
+    """Return ints near powers of two and float rounding ties, plus random ones."""
     draw = random.Random(bits).getrandbits
     ties = [(2**53 + odd) << shift for odd in (1, 3) for shift in range(bits - 53)]
     near = [

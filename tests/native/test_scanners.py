@@ -1,4 +1,4 @@
-"""The scanners take only rows that Python reads in the same way, and are safe on any input."""
+"""The scanners only accept rows that Python parses identically, and are safe on any input."""
 
 import json
 import math

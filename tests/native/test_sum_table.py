@@ -1,4 +1,4 @@
-"""The table in C gives the sums of a dict, or says from which pair on a dict has to continue."""
+"""The C sum table matches a dict, or reports the first pair that needs the Python fallback."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def fits(pair, counts=False) -> bool:
 
 
 def added(sums, pairs, counts=False) -> int | None:
-    """The plain twin of ``Table.add``."""
+    """A Python reference implementation of ``Table.add``."""
     for number, pair in enumerate(pairs):
         if not fits(pair, counts):
             return number
@@ -71,7 +71,7 @@ def added(sums, pairs, counts=False) -> int | None:
 
 
 def pieces_of(table, partitions=1, most=1 << 16, most_bytes=1 << 22, counts=True):
-    """For each partition, what is pickled of it."""
+    """Return the table's pickled chunks for each partition."""
     first, made = 0, []
     for left in table.deal(partitions, PRIMES[0]):
         made.append([])
@@ -143,7 +143,7 @@ def test_add_from_iterator_matches_add_and_loses_no_pairs(lists, counts):
         else:
             assert list(map(id, chain(done, rest))) == list(map(id, pairs[stop:]))
             bad = next((at for at, pair in enumerate(pairs) if not fits(pair, counts)), len(pairs))
-            assert stop + len(done) <= bad + 1  # what is no pair is the last that was taken
+            assert stop + len(done) <= bad + 1  # Nothing is consumed after the first invalid pair.
 
 
 @pytest.mark.long
@@ -194,7 +194,7 @@ def test_regular_pickles_are_not_merged(pairs, protocol):
     sums = sums_of(pairs)
     table = new_table()
     lists = list(sums), [], list(sums.values())
-    if len(sums) > 1:  # with what pickle writes of its own
+    if len(sums) > 1:
         assert table.merge(pickle.dumps(lists, protocol)) == 0
         assert len(table) == 0
     results: dict[Any, Any] = {}
@@ -206,7 +206,7 @@ def test_regular_pickles_are_not_merged(pairs, protocol):
 
 @given(small_pairs, st.data())
 def test_corrupt_pickles_are_read_safely(pairs, data):
-    """They have a checksum; but what is read is within the data, whatever stands there."""
+    """Even if corruption passes the checksum, it must not cause an out-of-bounds read."""
     table = new_table()
     table.add(pairs)
     for counts in (True, False):
@@ -365,7 +365,7 @@ class Interrupted(Exception):
 
 @pytest.fixture
 def interrupt():
-    """Raises a signal by a function of C's, of which Python's own loop does not hear at once."""
+    """Provide a C callable that raises a signal without running the Python handler immediately."""
 
     def handle(*_):
         raise Interrupted
@@ -389,7 +389,8 @@ def test_other_threads_run_during_long_iteration():
     going_on = threading.Event()
     thread = threading.Thread(target=lambda: (going_on.wait(), ran.append(None)))
     thread.start()
-    without_end = map([("a", 1)].__getitem__, iter(ran.__len__, 1))  # while it is empty
+    # This iterator yields pairs for as long as `ran` is empty.
+    without_end = map([("a", 1)].__getitem__, iter(ran.__len__, 1))
     going_on.set()
     assert new_table().add_from(islice(without_end, 10**8)) < 10**8
     thread.join()

@@ -1,4 +1,4 @@
-"""Values skip a copy, or are serialized separately, only if user code cannot notice."""
+"""Copies are skipped, and values serialized separately, only if user code cannot observe it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The command that prints the figures of the Chord papers."""
+"""Tests the command that reproduces the figures of the Chord papers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Claims about lookups and costs while members come and go (SIGCOMM 2001, section 6.5)."""
+"""Checks the claims about lookups and costs under churn (SIGCOMM 2001, section 6.5)."""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ def test_variance_in_lost_keys_matches_prediction() -> None:
     lost = [float(lost_keys(200, 1000, [2], [0.5], seed).column("lost")[0]) for seed in range(30)]
     mean = sum(lost) / len(lost)
     spread = (sum((x - mean) ** 2 for x in lost) / (len(lost) - 1)) ** 0.5
-    # Only who dies is drawn anew here, not the ring; its arcs' part of the variance is in both.
+    # The seed only changes which nodes fail, not the ring's layout.
     assert spread == pytest.approx(deviation(200, 0.5, 2), rel=0.35)
 
 

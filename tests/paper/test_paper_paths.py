@@ -1,4 +1,4 @@
-"""Claim: a lookup asks ½ log2 N members on the way (SIGCOMM 2001, section 6.3)."""
+"""Checks the claim that a lookup takes ½ log2 N hops on average (SIGCOMM 2001, section 6.3)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_paths_are_longer_without_fingers(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_path_length_variance_matches_binomial_distribution() -> None:
-    """Each of the log2 N fingers is on the way or not, with even odds."""
+    """A lookup follows each of the log2 N fingers with probability 1/2."""
     table = distribution(128, [1], 1500, seed=1)
     shares = dict(zip(table.column("length"), map(float, table.column("share")), strict=True))
     assert sum(shares.values()) == pytest.approx(1)

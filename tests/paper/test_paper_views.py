@@ -1,4 +1,4 @@
-"""Claim: where members know each other, a lookup asks the owner at once (NSDI 2004)."""
+"""Checks the claim that lookups take one hop if members have a full view (NSDI 2004)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def test_full_view_gives_one_hop_lookups_with_bounded_memory() -> None:
     assert float(table.column("at once")[1]) < 1
     assert table.column("wrong") == [0, 0]
     small, large = map(float, table.column("KB"))
-    assert 1.5 * small < large < 250  # with Python 3.13 the same objects take a tenth more
+    assert 1.5 * small < large < 250  # The same objects are 10% larger on Python 3.13.
     assert table.column("fingers")[0] == 0
 
 

@@ -1,4 +1,4 @@
-"""The model of ``speed/cores``, and its programs at a tiny size."""
+"""Checks the ``speed/cores`` benchmark's model, and runs its programs on tiny inputs."""
 
 import subprocess
 import sys
@@ -18,7 +18,7 @@ def test_interval_duration_is_determined_by_busiest_process(tmp_path, monkeypatc
     seen = best_time.Observation()
     assert seen.add_interval([1, 2, 3], tmp_path) == 0.5
     processor_s.update({1: 1.5, 2: 0.25, 3: 0.01})
-    (tmp_path / "2").write_bytes(b"." * 100)  # a second of sleep
+    (tmp_path / "2").write_bytes(b"." * 100)  # This represents one second of sleep.
     assert seen.add_interval([1, 2, 3], tmp_path) == 1.25
     assert seen.count_workers() == 1
 

@@ -1,4 +1,4 @@
-"""The benchmark ``speed/corpus`` at a tiny size: its answers and its table, not its times."""
+"""Checks the results and table of the ``speed/corpus`` benchmark on tiny inputs."""
 
 import subprocess
 import sys

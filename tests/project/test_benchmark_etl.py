@@ -1,4 +1,4 @@
-"""The benchmark ``etl/compare`` at a tiny scale: its results and its isolation, not its times."""
+"""Checks the results and network isolation of the ``etl/compare`` benchmark on tiny inputs."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""The benchmark ``speed/loops`` at a tiny scale: its answers and its tables, not its times."""
+"""Checks the results and tables of the ``speed/loops`` benchmark on tiny inputs."""
 
 import socket
 import subprocess

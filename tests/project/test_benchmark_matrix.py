@@ -1,4 +1,4 @@
-"""The benchmark ``matrix/compare`` at a tiny scale: its results and its tables, not its times."""
+"""Checks the results and tables of the ``matrix/compare`` benchmark on tiny inputs."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""The decisions of ``regression/compare``, on invented timings."""
+"""Tests how ``regression/compare`` detects slowdowns, using synthetic timings."""
 
 import sys
 

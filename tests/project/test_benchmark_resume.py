@@ -1,4 +1,4 @@
-"""The benchmark ``speed/resume`` at a tiny size: its answers, calls and table, not its times."""
+"""Checks the results, call counts and table of the ``speed/resume`` benchmark on tiny inputs."""
 
 import subprocess
 import sys
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.long, pytest.mark.linux]
     ],
 )
 def test_all_programs_give_same_results_and_cache_them(kind, rows, monkeypatch):
-    # The benchmark counts files, and a ring without data folders keeps so few answers in memory.
+    # The benchmark counts files, so stop the ring from keeping these few results in memory.
     monkeypatch.setenv("MR_MEMORY_BLOCKS_MB_MAX", "0")
     flags = f"--items 200 --rounds 1 --kind {kind} --rows {rows}".split()
     done = subprocess.run(

@@ -1,4 +1,4 @@
-"""The suite of ``scripts/benchmark`` at a tiny scale: its answers and its tables, not its times."""
+"""Checks the results and tables of ``scripts/benchmark`` on tiny inputs."""
 
 import math
 import os
@@ -45,7 +45,7 @@ def test_handwritten_and_map_reduce_results_are_equal(tmp_path, names):
 @pytest.mark.long
 def test_wrong_result_fails_run_and_gets_no_timing(tmp_path):
     peer = tmp_path / "peer"
-    peer.write_text(  # It does another job than the one that it is asked for.
+    peer.write_text(  # This fake competitor runs the wrong job.
         f'#!/bin/sh\n[ "$1" = -c ] || exec "{sys.executable}" "$1" by_hand date-keys "$4" "$5"\n'
     )
     peer.chmod(0o755)
@@ -100,7 +100,7 @@ def test_results_page_has_row_for_every_workload():
 
 
 def test_chart_matches_results_page():
-    """If not: python benchmarks/run.py suite/draw"""
+    """To regenerate the chart, run ``python benchmarks/run.py suite/draw``."""
     page = draw.PAGE.read_text(encoding="utf-8")
     assert len([*draw.read_rows(page, "Your own functions")]) == 16
     assert draw.PICTURE.read_text(encoding="utf-8") == draw.draw(page)

@@ -1,4 +1,4 @@
-"""The tests of one file run in one process, so the fixtures of a module are made once."""
+"""All tests in a file run in one process, so module-scoped fixtures are created once."""
 
 import os
 import subprocess

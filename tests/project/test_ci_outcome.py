@@ -1,4 +1,4 @@
-"""A step of .ci/run that did not run is never called passed."""
+""".ci/run never reports a skipped step as passed."""
 
 import subprocess
 import sys

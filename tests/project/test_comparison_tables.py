@@ -1,4 +1,4 @@
-"""The pages for users of other libraries put our line beside theirs. Each line of ours runs."""
+"""Runs our snippets from the manual's tables that compare this library with others."""
 
 from __future__ import annotations
 
@@ -24,7 +24,6 @@ LAST_CELL = re.compile(r"^\|.* \| `([^`]+)` \|$", re.MULTILINE)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["from-pool-and-joblib", "from-dask-and-pyspark"])
 def test_snippets_in_comparison_tables_run(name, tmp_path, monkeypatch):
-    """With the variables of the page's examples, in a folder that is like a fresh clone."""
     for package in ("joblib", "pandas", "pyarrow"):
         pytest.importorskip(package)
     text = (ROOT / f"docs/start/{name}.md").read_text(encoding="utf-8")

@@ -1,11 +1,10 @@
-"""What each release offered is still there: names, arguments, commands, flags and settings.
+"""Checks that all released names, arguments, commands, flags and settings still exist.
 
-``released_VERSION.json`` lists the public surface of a release, and never changes. To make one, run
-this file as a script with that release installed, and remove the helpers of ``map_reduce.mrjob``
-that mrjob itself does not have. ``tests/support/releases.py`` names the commits.
+``released_VERSION.json`` lists a release's public API, and never changes. To create one, run this
+file as a script with that release installed, and remove the helpers of ``map_reduce.mrjob`` that
+mrjob itself does not have. ``tests/support/releases.py`` lists the commits.
 
-A public name that no release has must be listed in ``NEW_NAMES``, so that no helper becomes public
-by accident.
+A new public name must be listed in ``NEW_NAMES``, so that no helper becomes public by accident.
 """
 
 import argparse
@@ -44,7 +43,7 @@ MODULES = [
     "map_reduce.testing",
 ]
 FUNCTIONS = ["map_reduce.counters.counting", "map_reduce.client.server_interface.is_of_an_engine"]
-"""Public functions in modules that are not public as a whole, or that only import them."""
+"""Public functions that live in private modules, or are only re-exported."""
 
 RETURNED_CLASSES = [
     "map_reduce.client.cluster.findings.Finding",
@@ -58,7 +57,7 @@ RETURNED_CLASSES = [
     "map_reduce.client.results.bad_records.BadRecords",
     "map_reduce.mrjob.runner.MRJobRunner",
 ]
-"""Classes whose objects users get but never create: only their attributes are public."""
+"""Classes that users receive but never instantiate, so only their attributes are public."""
 
 OTHER_VARIABLES = [
     "MAP_REDUCE_ADDRESS",
@@ -134,7 +133,7 @@ def attributes(path, cls):
     fields = getattr(cls, "__dataclass_fields__", ())
     surface = {f"{path}.{name}": None for name in fields if not name.startswith("_")}
     for name in dir(cls):
-        if not name.startswith("_") and name != "add_note":  # Python's, since 3.11
+        if not name.startswith("_") and name != "add_note":  # Python 3.11 added this method.
             value = inspect.getattr_static(cls, name)
             is_data = isinstance(value, property | int | str) or not callable(value)
             surface[f"{path}.{name}"] = None if is_data else arguments(getattr(cls, name))
@@ -142,7 +141,7 @@ def attributes(path, cls):
 
 
 def public_surface():
-    """Return every public name, with the arguments of those that can be called."""
+    """Return every public name, with its arguments if it is callable."""
     paths = [
         f"{module}.{name}"
         for module in MODULES
@@ -185,7 +184,7 @@ def variables():
 
 
 def accepts(today, then):
-    """Whether a call that was right by the old arguments is right by those of today."""
+    """Return whether the current signature accepts every call that the old one accepted."""
     names = {name: (kind, optional) for name, kind, optional in today}
     positional = "POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD"
     order = [name for name, kind, _ in today if kind in positional]

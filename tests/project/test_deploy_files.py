@@ -1,4 +1,4 @@
-"""Kubernetes and systemd start nodes with settings that these know, and that fit each other."""
+"""The Kubernetes and systemd files use valid and mutually consistent node settings."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_supervisor_grace_period_exceeds_node_shutdown_time(nodes: dict[str, Any
 
 
 def test_locally_loaded_image_is_used_without_pulling(nodes: dict[str, Any]) -> None:
-    """By default, Kubernetes looks for an image without a version in a registry."""
+    """By default, Kubernetes always pulls an untagged image from a registry."""
     (container,) = nodes["template"]["spec"]["containers"]
     assert ":" in container["image"] or container["imagePullPolicy"] == "IfNotPresent"
 

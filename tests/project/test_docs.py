@@ -1,4 +1,4 @@
-"""The pages: links lead somewhere, examples run, and everything that users meet has its place."""
+"""Checks that the manual's links resolve, its examples run, and it covers the public interface."""
 
 from __future__ import annotations
 
@@ -37,11 +37,14 @@ FOR_USERS = [
     ROOT / "README.md",
     *(page for name in SECTIONS[:3] for page in sorted((DOCS / name).glob("*.md"))),
 ]
-"""Their examples run, page by page, each page as one script."""
+"""The pages whose examples are executed, as one script per page."""
 
 TESTED_ELSEWHERE = {"shell-one-liners", "test-your-program", "call-a-web-service"}
-"""By ``tests/cli/test_one_liners.py``, ``tests/testing/test_testing_kit.py`` and
-``test_web_service_guide.py``."""
+"""Pages that have their own tests.
+
+See ``tests/cli/test_one_liners.py``, ``tests/testing/test_testing_kit.py`` and
+``test_web_service_guide.py``.
+"""
 
 LINK = re.compile(r"\]\((?![a-z]+:)([^)\s#]*)(#[^)\s]*)?\)")
 
@@ -70,7 +73,7 @@ def without_code(text: str) -> str:
 
 @functools.cache
 def anchors(page: Path) -> set[str]:
-    """Of its headings, as GitHub and the site make them."""
+    """Return the anchors that GitHub and the documentation site generate for a page's headings."""
     text = re.sub(r"^```.*?^```", "", page.read_text(encoding="utf-8"), flags=re.M | re.S)
     titles = re.findall(r"^#+ (.*)$", text, re.MULTILINE)
     plain = [re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", title).lower() for title in titles]
@@ -78,7 +81,7 @@ def anchors(page: Path) -> set[str]:
 
 
 def links(page: Path) -> list[tuple[Path, str]]:
-    """The files that it links to, and the anchors there."""
+    """Return the target file and anchor of each link on a page."""
     match = LINK.findall(without_code(page.read_text(encoding="utf-8")))
     return [((page.parent / path).resolve() if path else page, mark[1:]) for path, mark in match]
 
@@ -103,7 +106,6 @@ def test_files_named_in_maintainer_docs_exist():
 
 
 def test_index_links_to_every_page():
-    """In one click; to a decision in two, by way of their list."""
     index, decisions = DOCS / "README.md", DOCS / "decisions"
     assert index in {target for target, _ in links(ROOT / "README.md")}
     named = {target for target, _ in links(index)}
@@ -156,7 +158,7 @@ def folder(tmp_path):
 
 @pytest.fixture
 def bucket(folder):
-    """``s3://bucket`` for the examples, on this machine."""
+    """Serve ``s3://bucket`` locally for the examples."""
     pytest.importorskip("moto")
     from loopback_only import loopback_only
     from store_servers import nothing_kept, s3_server
@@ -246,7 +248,7 @@ for cell in json.load(open("notebook.ipynb", encoding="utf-8"))["cells"]:
         outputs.append(printed.getvalue())
 json.dump(outputs, sys.stdout)
 """
-"""Runs the cells of the notebook, and tells what each gives."""
+"""A script that runs the notebook's cells, and prints their outputs as JSON."""
 
 
 def test_notebook_reproduces_its_stored_outputs():
@@ -265,7 +267,7 @@ def test_notebook_reproduces_its_stored_outputs():
 
 
 def flags():
-    """Every command with its flags, but for those that are not for people."""
+    """List every command with its flags, except the hidden ones."""
     todo = [("map-reduce", build_parser())]
     while todo:
         name, parser = todo.pop()
@@ -277,7 +279,6 @@ def flags():
 
 
 def test_every_command_and_flag_is_described():
-    """In the command's section or row, or at the top of the page, where common flags are."""
     text = (DOCS / "reference/commands.md").read_text(encoding="utf-8")
     top, *sections = re.split(r"^## ", text, flags=re.M)
     parts = [*sections, *re.findall(r"^\| (`map-reduce .*)", text, re.MULTILINE)]

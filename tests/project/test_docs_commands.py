@@ -1,4 +1,4 @@
-"""The commands of the README and the guides that need a cluster, or the traces of a script."""
+"""Runs the documented commands that need a cluster or a script's job history."""
 
 from __future__ import annotations
 
@@ -25,8 +25,7 @@ DEBUGGING = "docs/guides/bad-records-and-debugging.md"
 CACHE = "docs/guides/resume-and-reuse.md"
 
 TESTED_ELSEWHERE = {"run", "slurm-script", "up", "down"}
-"""``run`` by ``test_docs.py``, and ``slurm-script`` by ``test_slurm.py``. The others need hosts,
-which ``tests/cli/ssh_setup`` has."""
+"""Commands covered by ``test_docs.py``, ``test_slurm.py`` and ``tests/cli/ssh_setup``."""
 
 
 def read(page):
@@ -38,7 +37,7 @@ def commands_of(page):
 
 
 def find_job(listing, mark):
-    """The id in the last line of ``map-reduce jobs`` that has this text."""
+    """Return the job id from the last line of ``map-reduce jobs`` that contains ``mark``."""
     lines = [line for line in listing.splitlines() if mark in line]
     return re.search(r"\b[0-9a-f]{8,}\b", lines[-1])[0]
 
@@ -52,7 +51,7 @@ def folder(tmp_path, monkeypatch):
 
 @pytest.fixture
 def cluster(folder):
-    """The README's cluster. Gives the commands between its start and its stop."""
+    """Start the README's cluster, and yield the commands shown between its start and stop."""
     start, *others, stop = commands_of(README)
     run_command(start, folder)
     try:

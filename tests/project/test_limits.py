@@ -1,4 +1,4 @@
-"""The table of limits has the code's values, and input beyond them is refused at once."""
+"""The documented limits match the code, and oversized input is rejected early."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def test_documented_limit_matches_code(what: str, numbers: list[int]) -> None:
 
 @contextmanager
 def at_most(mib: int) -> Iterator[None]:
-    """Refuse this process more memory than ``mib`` beyond what it has."""
+    """Limit this process to ``mib`` MiB of additional memory."""
     if not hasattr(os, "sched_getaffinity"):  # macOS does not enforce such limits
         yield
         return
@@ -113,7 +113,7 @@ def read(source: Any) -> None:
 
 
 def long(path: Path, first: str, repeated: str, size: int) -> Path:
-    """A packed file of ``size`` letters, which takes no time to make."""
+    """Write a gzip file that expands to about ``size`` bytes, by repeating one compressed MiB."""
     part = gzip.compress((repeated * ((1 << 20) // len(repeated))).encode())
     path.write_bytes(gzip.compress(first.encode()) + part * (size >> 20))
     return path
@@ -141,7 +141,7 @@ def deep(value: Any) -> Any:
 
 @pytest.mark.timeout(20)
 def test_oversized_functions_are_rejected_before_copying() -> None:
-    large = bytes(FUNCTIONS_BYTES_MAX)  # which takes no memory before somebody writes to it
+    large = bytes(FUNCTIONS_BYTES_MAX)  # Zeroed pages use no memory until they are written.
 
     def looks_up(key: int, value: int) -> list[tuple[int, int]]:
         return [(key, large[value])]
@@ -241,7 +241,7 @@ def test_counters_per_job_are_limited(server: ServerInterface) -> None:
 
 @contextmanager
 def in_use_at_most(mib: int) -> Iterator[None]:
-    """Fail if this process uses more memory than that afterwards; threads reserve far more."""
+    """Assert that RSS grows by less than ``mib`` MiB. Threads reserve far more virtual memory."""
     process = psutil.Process()
     before = process.memory_info().rss
     yield

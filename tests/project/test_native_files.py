@@ -1,4 +1,4 @@
-"""The rules of ``native/``. A part is a C file together with its header."""
+"""Checks the structure of ``native/``. A "part" is a C file together with its header."""
 
 import graphlib
 import re
@@ -14,7 +14,7 @@ def test_c_files_have_no_circular_includes() -> None:
         names = re.findall(r'^#include "(\w+)\.h"', path.read_text(encoding="utf-8"), re.MULTILINE)
         includes[path.stem] |= {*names} - {path.stem}
     assert "table_type" in includes["kernel"]
-    graphlib.TopologicalSorter(includes).prepare()  # raises an error that lists the circle
+    graphlib.TopologicalSorter(includes).prepare()  # This raises an error if there is a cycle.
 
 
 def test_native_readme_lists_every_c_file() -> None:

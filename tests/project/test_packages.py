@@ -1,4 +1,4 @@
-"""What ``pip install`` puts on a machine, and what a source archive holds."""
+"""Checks the contents of the wheel and the source distribution."""
 
 from __future__ import annotations
 
@@ -37,8 +37,10 @@ print(done.result)
 
 
 def build(kind: str, source: Path, target: Path) -> Path:
-    """A wheel or a source archive of the folder, as ``python -m build`` makes it on a machine
-    without a compiler. Every installation for the tests builds the compiled part."""
+    """Build a wheel or sdist as ``python -m build`` would without a C compiler.
+
+    Installing the test environment already covers building the C extension.
+    """
     code = f"from setuptools.build_meta import build_{kind} as build; build({str(target)!r})"
     done = subprocess.run(
         [sys.executable, "-c", code],
@@ -55,7 +57,7 @@ def build(kind: str, source: Path, target: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The files of this clone, as building leaves some beside them."""
+    """A copy of the repository, because building writes files into the source tree."""
     clone = tmp_path_factory.mktemp("clone") / "map-reduce"
     shutil.copytree(ROOT, clone, ignore=LEFT_BEHIND, symlinks=True)
     return clone
@@ -63,7 +65,7 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def source(clone: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder that a source archive unpacks to."""
+    """The unpacked source distribution."""
     cloned = {file for file in clone.rglob("*") if file.is_file()}
     folder = tmp_path_factory.mktemp("source")
     archive = build("sdist", clone, folder)
@@ -82,7 +84,7 @@ def source(clone: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def wheel(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What a wheel installs, made from the source archive."""
+    """The unpacked wheel, built from the source distribution."""
     folder = tmp_path_factory.mktemp("wheel")
     with zipfile.ZipFile(build("wheel", source, folder)) as packed:
         packed.extractall(folder / "installed")
@@ -91,7 +93,7 @@ def wheel(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.slow
 def test_tests_run_in_a_source_archive(source: Path) -> None:
-    """It has every file of the clone; here those tests run that read most of them."""
+    """Only the tests that read the most repository files are run, to detect missing files."""
     tests = ("tests/project/test_tidy.py", "tests/simulation/test_simulated_disk.py")
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *tests],
@@ -137,7 +139,7 @@ def test_package_metadata_is_complete(wheel: Path) -> None:
 
 
 def test_simulation_works_from_installed_package(wheel: Path, tmp_path: Path) -> None:
-    """Without the clone, whose ``simulation`` folder is not installed."""
+    """The repository's ``simulation`` folder is not installed, so the package must not need it."""
     others = [entry for entry in sys.path if entry and not Path(entry).is_relative_to(ROOT)]
     environment = [str(path) for path in map(Path, sys.path) if "site-packages" in path.parts]
     code = f"import sys; sys.path[:] = {[str(wheel), *others, *environment]!r}\n{SIMULATE}"

@@ -1,4 +1,4 @@
-"""What the README shows is run, not believed."""
+"""Runs the README's examples, and checks their output."""
 
 from __future__ import annotations
 

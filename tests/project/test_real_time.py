@@ -1,4 +1,4 @@
-"""Only tests that are marked as depending on real time are repeated, and the summary names them."""
+"""Only tests marked ``real_time`` are retried, and the summary lists them."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""The scripts' behaviour that needs no installation, and the pins against the metadata."""
+"""Tests the development scripts, and checks pinned versions against the package metadata."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from waiting import eventually
 if sys.version_info >= (3, 11):
     import tomllib
 else:
-    import tomli as tomllib  # pytest depends on it there
+    import tomli as tomllib  # pytest depends on tomli before Python 3.11.
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = sorted(
@@ -44,7 +44,7 @@ def run(*command: object, **env: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.fixture
 def clone(tmp_path: Path) -> Path:
-    """A folder with the scripts and what they read, and no environment yet."""
+    """A partial copy of the repository that can run the scripts, without a virtual environment."""
     clone = tmp_path / "a clone"
     shutil.copytree(ROOT / "scripts", clone / "scripts")
     (clone / "map_reduce").mkdir()
@@ -68,7 +68,7 @@ def lib(clone: Path, command: str, **env: str) -> subprocess.CompletedProcess[st
 
 @pytest.fixture
 def prepared(clone: Path) -> Path:
-    """The same, with an environment: this one."""
+    """Like ``clone``, with a fake ``.venv`` that delegates to the current interpreter."""
     folder = clone / ".venv/bin"
     folder.parent.mkdir()
     stand_in(folder, "python", f'exec "{sys.executable}" "$@"')
@@ -93,7 +93,7 @@ NOT_ON_A_MAC = {
     r"\b(?:sed|grep|cat|head|tail|ls|rm|cp|mv|mkdir|mktemp|sort|cut|xargs) --\w": "rm --force a",
     r"(?:\b(?:sed|grep)\b| -e ').*\\[bBsSwW<>|+?]": r"sed 's/a\b//'",
 }
-"""What needs bash 4 or the tools of GNU, each with an example."""
+"""Patterns for shell code that needs bash 4 or GNU tools, each with an example."""
 
 
 @pytest.mark.parametrize("name", ["demo", "test", "check", "docs", "lib/common.sh"])
@@ -176,7 +176,7 @@ def test_missing_ensurepip_suggests_venv_package(clone: Path) -> None:
 
 
 def test_broken_python_shim_is_skipped(clone: Path) -> None:
-    """Version managers leave names in PATH that fail when run."""
+    """Version managers can leave broken shims on PATH."""
     folder = clone / "bin"
     stand_in(folder, "python3", "exit 127")
     stand_in(folder, "python3.15", f'exec "{sys.executable}" "$@"')
@@ -187,7 +187,6 @@ def test_broken_python_shim_is_skipped(clone: Path) -> None:
 
 @pytest.mark.long
 def test_prepared_environment_is_reused_until_metadata_changes(prepared: Path) -> None:
-    """Neither pip nor a search for an interpreter: PATH has none, and there is no network."""
     assert lib(prepared, "prepare core").stderr == ""
 
     with (prepared / "pyproject.toml").open("a") as file:
@@ -249,7 +248,6 @@ def test_venv_not_created_by_scripts_is_not_deleted(clone: Path) -> None:
 
 
 def test_concurrent_installs_are_serialized_by_lock(clone: Path) -> None:
-    """The second waits and says so; it goes on once the first has ended, however that ended."""
     take = f'FOUND_PYTHON="{sys.executable}"; take_lock; echo taken; '
     source = f'. "{clone}/scripts/lib/common.sh"; '
     with subprocess.Popen(
@@ -293,7 +291,7 @@ def test_urls_are_masked_in_failure_output(clone: Path, line: str) -> None:
 
 
 def normal(name: str) -> str:
-    """A package's name as indexes compare it."""
+    """Normalize a package name as in PEP 503."""
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
@@ -302,14 +300,14 @@ def pins(name: str) -> dict[str, str]:
 
 
 ENGINES = {"distributed", "pyspark"}
-"""Large, and only in the environment of scripts/suites/engines, which takes the newest."""
+"""Large packages that only scripts/suites/engines installs, always at their latest versions."""
 
 UNPINNED = {"atheris", "gcp-storage-emulator", "gcsfs", "pip-audit", "setuptools"} | ENGINES
-"""The first four are taken in their newest versions; pip-compile leaves out setuptools."""
+"""Packages installed at their latest versions, plus setuptools, which pip-compile omits."""
 
 
 def test_requirements_install_checkout_with_pinned_constraints() -> None:
-    """And no file of constraints names a folder, which pip refuses there."""
+    """Constraints files must not list a local folder, because pip rejects that."""
     lines = (ROOT / "requirements.txt").read_text().splitlines()
     wanted = [line for line in lines if not line.startswith("#")]
     assert wanted == ["--constraint constraints.txt", "--editable ."]
@@ -345,7 +343,6 @@ def test_lock_files_name_no_index_and_explain_regeneration(name: str) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("how", ["processes", "counter"])
 def test_baseline_word_count_matches_sequential_count(tmp_path: Path, how: str) -> None:
-    """The contender that all others are compared with agrees with a sequential count."""
     text = "the cat\r\nand the hat\n\nthé " * 50_000 + "no line end"
     (tmp_path / "text.txt").write_bytes(text.encode())
     count = (
@@ -417,7 +414,7 @@ def test_unavailable_docker_error_suggests_fix(tmp_path: Path, command: list[str
 def test_script_under_sudo_runs_as_invoking_user(clone: Path, tmp_path: Path) -> None:
     user, engine_group = pwd.getpwuid(65534), 4242
     for folder in (tmp_path, *tmp_path.parents):
-        if "pytest" in str(folder):  # pytest's own, which it closes to others
+        if "pytest" in str(folder):  # pytest makes its temporary folders private.
             folder.chmod(0o711)
     client = stand_in(tmp_path, "docker", 'echo "$(id -u):$(id -G):$HOME" >&2; exit 1')
     with socket.socket(socket.AF_UNIX) as engine:
@@ -443,7 +440,7 @@ case "$*" in
     start*) shift; printf '%s\\n' "$@" >running ;;
 esac
 """
-"""A client of an engine that answers while there is a file of that name."""
+"""A fake Docker client, which only succeeds while the file ``answers`` exists."""
 
 
 @pytest.mark.long

@@ -1,6 +1,6 @@
-"""What a script with a small job loads, and when: each module costs all such scripts its time.
+"""Checks which modules a small job imports, because each import adds to its startup time.
 
-The sister of this test for worker processes is in ``workers/test_process_pool.py``.
+``workers/test_process_pool.py`` has the equivalent test for worker processes.
 """
 
 from __future__ import annotations
@@ -38,8 +38,11 @@ OF_NO_USE = {
 
 SCRIPT_MODULES_MAX = 311
 WORKER_MODULES_MAX = 177
-"""Modules of this library. Each takes about 0.7 ms. Before you raise a limit, look with
-``python -X importtime`` for a part that only some jobs use, and import it where they do."""
+"""The maximum number of this library's modules to import. Each takes about 0.7 ms.
+
+Before raising a limit, use ``python -X importtime`` to find a module that only some jobs need, and
+import it lazily.
+"""
 
 if hasattr(os, "memfd_create"):  # conda's Python makes a temporary file instead
     OF_NO_USE |= {"tempfile", "shutil"}
@@ -91,8 +94,8 @@ TOO_EARLY = {"logging", "pathlib", "tempfile", "msgspec"}
 
 
 def loaded_by(script: str) -> set[str]:
-    """What the script prints; without what a .pth file of the environment may load."""
-    path = [entry for entry in sys.path if entry]  # map_reduce itself is on it
+    """Return the module names that the script prints. Uses ``-S``, so .pth files import nothing."""
+    path = [entry for entry in sys.path if entry]  # This includes map_reduce's location.
     boot = f"import sys; sys.path[:] = {path!r}\n{script}"
     command = [sys.executable, "-S", "-c", boot]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -114,7 +117,7 @@ def test_small_job_imports_no_unneeded_modules() -> None:
 @pytest.mark.skipif(compiled is None, reason="without the compiled part, all outputs are pickled")
 def test_local_file_and_glob_input_imports_no_slow_modules(tmp_path, monkeypatch) -> None:
     monkeypatch.setenv("FOLDER", str(tmp_path))
-    loaded = loaded_by(WITH_FILES)  # by the script or by its worker
+    loaded = loaded_by(WITH_FILES)  # This includes the worker's imports.
     assert {"map_reduce.client.results.save", "map_reduce.execution.attempt"} <= loaded
     slow = {"asyncio", "concurrent", "cloudpickle", "hashlib", "isal"}
     assert sorted(loaded & slow) == []

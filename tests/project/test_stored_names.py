@@ -75,7 +75,7 @@ def test_trace_reports_only_names_missing_from_table(
 
 
 def test_inner_functions_of_user_errors_keep_their_names_and_variables():
-    """They enter the cache key of a call whose item is a caught error."""
+    """These names are part of a call's cache key if its input item is a caught exception."""
     from map_reduce import errors
 
     constants = errors._with_both_types.__code__.co_consts

@@ -1,4 +1,4 @@
-"""The workflow runs on macOS and Windows what the suites for these systems try on Linux."""
+"""The macOS and Windows workflow runs the same tests as the suites that emulate those systems."""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ USERS_SEE = {
     "maps.py",
     "reducers/ready_made.py",
 }
-"""Where public methods, too, must be described one by one."""
+"""The modules in which public methods need docstrings too."""
 
 
 def name_of(path: Path) -> str:
@@ -76,7 +76,7 @@ def module_of(path: Path) -> str:
 
 @pytest.fixture(scope="module", autouse=True)
 def trees():
-    """Millions of objects, which the garbage collector is not to look through again and again."""
+    """Disable garbage collection, which would repeatedly scan millions of cached AST nodes."""
     gc.disable()
     yield
     tree_of.cache_clear()
@@ -98,7 +98,7 @@ KNOWN = {module_of(path) for path in MODULES}
 
 
 def imports(node: ast.AST, path: Path) -> list[str]:
-    """The modules that one import statement names; ``from package import module`` included."""
+    """Return the modules that a statement imports, including by ``from package import module``."""
     if isinstance(node, ast.Import):
         return [alias.name for alias in node.names]
     if not isinstance(node, ast.ImportFrom):
@@ -114,11 +114,11 @@ def imports(node: ast.AST, path: Path) -> list[str]:
 
 @functools.cache
 def all_imports(path: Path) -> list[str]:
-    """Wherever they stand, inside functions too."""
+    """Return all modules that a file imports, including inside functions."""
     return [name for node in nodes_of(path) for name in imports(node, path)]
 
 
-# ------------------------------------------------------------------ what imports what
+# ------------------------------------------------------------------ import rules
 
 
 def test_package_top_level_has_only_public_modules():
@@ -208,7 +208,7 @@ def test_every_message_type_declares_its_allowed_sender():
     assert Message.__subclasses__() == [ClientRequest, NodeRequest, Response]
 
 
-# ------------------------------------------------------------------ what a module may be
+# ------------------------------------------------------------------ module rules
 
 
 def test_failure_detection_timeouts_are_defined_in_one_module():
@@ -226,7 +226,7 @@ def test_failure_detection_timeouts_are_defined_in_one_module():
 
 
 def is_twin(path: Path) -> bool:
-    """Whether it repeats the names of a module for POSIX, which documents them."""
+    """Return whether this is the Windows counterpart of a documented POSIX module."""
     return path.name == "windows.py" and path.with_name("posix.py").exists()
 
 
@@ -236,7 +236,7 @@ def test_no_file_has_merge_conflict_markers():
 
 
 def test_no_message_refers_to_repository_file():
-    """An installed package has none of these folders, so a message must say what to do."""
+    """Users of the installed package do not have the repository's files."""
     for path in PACKAGE.rglob("*.py"):
         docstrings = {node.value for node in nodes_of(path) if isinstance(node, ast.Expr)}
         for node in nodes_of(path):
@@ -249,10 +249,10 @@ def test_no_file_has_unfinished_work_markers():
     found = []
     for path in TEXTS:
         if ROOT / "benchmarks" / "data" in path.parents:
-            continue  # texts of others, made by benchmarks/lib/make_text.py
+            continue  # This is third-party text, from benchmarks/lib/make_text.py.
         try:
             text = path.read_text(encoding="utf-8")
-        except UnicodeDecodeError:  # not a text
+        except UnicodeDecodeError:  # Skip binary files.
             continue
         found += [f"{path}: {mark}" for mark in re.findall(rf"\b(?:{marks})\b.*", text)]
     assert not found
@@ -270,10 +270,9 @@ def test_public_names_have_docstrings():
 
 
 def undescribed(body: list[ast.stmt], methods: bool):
-    """Public classes and functions without a docstring that would need one.
+    """Find the public classes and functions that are missing a docstring.
 
-    Not those whose code is as short as a description: classes of nothing but fields, and
-    functions of one statement.
+    Classes that only have fields, and single-statement functions, are exempt.
     """
     for node in body:
         if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
@@ -293,7 +292,7 @@ def undescribed(body: list[ast.stmt], methods: bool):
 
 
 def test_tests_wait_for_events_and_never_sleep():
-    """They use ``support/waiting.py``. A wait for an event that is never set is a sleep too."""
+    """Use ``support/waiting.py`` instead. Waiting on an event that is never set counts as sleep."""
     assert not [
         f"{path.name}:{node.lineno}"
         for path in sorted((ROOT / "tests").rglob("*.py"))
@@ -397,7 +396,7 @@ def test_python_in_the_documentation_compiles(code):
     compile(code, "documentation", "exec")
 
 
-# ------------------------------------------------------------------ these checks themselves
+# ------------------------------------------------------------------ self-tests
 
 
 def test_source_checks_detect_sample_violations(tmp_path):
@@ -413,7 +412,7 @@ def test_source_checks_detect_sample_violations(tmp_path):
 
 
 def test_typed_decoders_are_created_in_one_module():
-    """See ``messages/base.py``: made elsewhere, they can crash the process."""
+    """Decoders created elsewhere can crash the process. See ``messages/base.py``."""
     found = set()
     for path in MODULES:
         for node in nodes_of(path):
@@ -428,7 +427,7 @@ def test_typed_decoders_are_created_in_one_module():
 
 
 def test_benchmarks_measure_the_installed_package():
-    """The source in a clone lacks the compiled part, unless it was installed in place."""
+    """The source tree only contains the C extension after an editable install."""
     found = [
         path.name
         for path in (ROOT / "benchmarks").rglob("*.py")
@@ -440,7 +439,7 @@ def test_benchmarks_measure_the_installed_package():
 def test_modules_named_in_comments_exist():
     folders = ("map_reduce", "simulation", "benchmarks", "tests", "docs")
     known = {path.name for folder in folders for path in (ROOT / folder).rglob("*.py")}
-    known |= {"jobs.py", "program.py", "workloads.py"}  # of users, in examples
+    known |= {"jobs.py", "program.py", "workloads.py"}  # Examples use these names for users' files.
     pages = [ROOT / "docs" / "architecture.md"]
     pages += [
         path for name in ("internals", "decisions") for path in (ROOT / "docs" / name).iterdir()

@@ -1,4 +1,4 @@
-"""The programs of "Call a web service", with the real ``openai`` and a service on loopback."""
+"""Runs the guide "Call a web service" with the real ``openai`` client and a local mock server."""
 
 import json
 import sqlite3
@@ -36,11 +36,11 @@ class Completions(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, *_):
-        """Requests are counted instead."""
+        """Disable request logging."""
 
 
 class Service(ThreadingHTTPServer):
-    """It always fails for the ``refused`` texts, and once for those with a ``first_answer``."""
+    """A mock API that always fails for inputs in ``refused``, and once for ``first_answer``."""
 
     request_queue_size = 128
     daemon_threads = False
@@ -74,7 +74,7 @@ def service(monkeypatch, tmp_path):
 
 
 def run_guide(service, folder, rows):
-    """Check the labels in the file, the frame and the database. Returns the texts of all calls."""
+    """Run the guide, check the labels in its outputs, and return the inputs sent to the service."""
     (folder / "examples/sample.jsonl").write_text("\n".join(map(json.dumps, rows)))
     service.asked.clear()
     save_frame = '```python\nframe.to_json("out/frame.jsonl", orient="records", lines=True)\n```'
@@ -113,7 +113,7 @@ def test_second_run_calls_service_only_for_failed_rows(service, tmp_path, count)
     retried = {text: fault for at, fault in enumerate(faults) for text in texts[at::300]}
     service.refused.update(refused)
     service.first_answer.update(retried)
-    # The frame finds the answers of the pipeline, and asks for the refused texts again.
+    # The DataFrame example reuses the pipeline's cached results, and only retries rejected inputs.
     assert run_guide(service, folder, rows) == Counter([*texts, *retried, *refused]) + VOTES
 
     service.refused.clear()

@@ -1,4 +1,4 @@
-"""Counting in user code, apart from tasks: names, amounts, threads."""
+"""Tests user counters outside of tasks: names, increments and thread safety."""
 
 from __future__ import annotations
 

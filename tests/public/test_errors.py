@@ -1,4 +1,4 @@
-"""The exception tree, and exceptions of two worlds."""
+"""Tests errors that inherit from both a library class and the user's exception class."""
 
 from __future__ import annotations
 

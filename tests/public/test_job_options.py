@@ -1,4 +1,4 @@
-"""What a job may ask of its tasks, refused at the earliest point where it makes no sense."""
+"""Tests job options, and that invalid values are rejected as early as possible."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Ready-made map functions by themselves; jobs with them are in ``tests/integration``."""
+"""Unit tests for the built-in map functions. ``tests/integration`` uses them in jobs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ROW = {"city": "Rome", "amount": "2.5"}
 
 
 def spelt(parameter):
-    """The same in every process."""
+    """Return a parameter id that is the same in every process."""
     return getattr(parameter, "__name__", ascii(parameter))
 
 
@@ -160,7 +160,7 @@ def test_typos_in_map_name_get_a_hint(text, says):
 
 
 def test_function_name_is_rejected_if_both_builtin_and_user_defined(tmp_path):
-    """Whoever forgets the file's name must not get another function's results."""
+    """A user who omits the file name must not silently get the built-in function."""
     path = tmp_path / "own_words.py"
     path.write_text("def words(at, line):\n    return []\ndef total(key, values):\n    return 1\n")
     with pytest.raises(FunctionError, match=r"write FILE.py:NAME .*own_words.py:words for"):

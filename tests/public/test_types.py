@@ -1,4 +1,4 @@
-"""What mypy and pyright say about users' programs.
+"""Type-checks user programs with mypy and pyright.
 
 Both check the samples in ``typed/``, the examples and the README's programs. They must report every
 line that ends in ``# wrong``, and no other line.
@@ -35,7 +35,7 @@ def mypy(folder):
 
 
 def pyright(folder):
-    """Yield the same as ``mypy``. With ``--outputjson``, pyright does not look for new versions."""
+    """Yield each error's file, line and message. ``--outputjson`` disables the update check."""
     (folder / "pyrightconfig.json").write_text(json.dumps({"extraPaths": [str(ROOT)]}))
     output = run(folder, "pyright", "--outputjson", "--pythonpath", sys.executable)
     for report in json.loads(output)["generalDiagnostics"]:

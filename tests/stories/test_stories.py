@@ -1,6 +1,6 @@
-"""Stories of the protocol, as text: read them, and review a change of them as a diff.
+"""Snapshot tests of readable protocol traces, so that protocol changes can be reviewed as diffs.
 
-``MR_REWRITE_STORIES=1 python -m pytest tests/stories`` writes them anew.
+Regenerate the traces with ``MR_REWRITE_STORIES=1 python -m pytest tests/stories``.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def tell(name: str) -> str:
 
 
 def _without_repetitions(lines: list[str]) -> list[str]:
-    """Leave out rounds that change nothing: what was told before in the same words."""
+    """Drop repeated trace lines, which come from rounds that change nothing."""
     printed: set[str] = set()
     kept = []
     for line in lines:

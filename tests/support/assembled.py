@@ -7,5 +7,5 @@ from map_reduce.pickling.job_functions import JobFunctions
 
 
 def assemble(*fields: Any, **named: Any) -> LoadedFunctions:
-    """Assemble the :class:`JobFunctions` with these fields."""
+    """Build ``LoadedFunctions`` from the arguments of :class:`JobFunctions`."""
     return assemble_functions(JobFunctions(*fields, **named))

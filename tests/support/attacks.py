@@ -54,7 +54,7 @@ Attack = Callable[["Attacker", Hand], None]
 
 
 class Evil:
-    """Makes a file where it is unpickled."""
+    """An object that creates the file ``marker`` when it is unpickled."""
 
     def __init__(self, marker: str) -> None:
         self.marker = marker
@@ -64,7 +64,7 @@ class Evil:
 
 
 class Attacker(threading.Thread):
-    """One thread of them."""
+    """A thread that runs each attack in turn."""
 
     def __init__(
         self, number: int, addresses: list[Address], marker: str, certs: Path | None

@@ -16,7 +16,7 @@ FOREIGN_AUTHORITY = new_authority()
 
 
 def write_folder(folder: Path, authorities: bytes, own: CertificateAndKey) -> Path:
-    """A folder of the three files, made or replaced."""
+    """Write the CA bundle, private key and certificate to ``folder``, replacing existing files."""
     folder.mkdir(exist_ok=True)
     for name, data in (
         (AUTHORITIES_NAME, authorities),
@@ -39,7 +39,10 @@ def make_folder(
     days: int = 30,
     days_ago: float = 1,
 ) -> Path:
-    """The certificates of a node or a client, valid from ``days_ago`` for ``days``."""
+    """Create a node's or client's certificate folder.
+
+    The certificate became valid ``days_ago`` days ago, and has a lifetime of ``days`` days.
+    """
     if role is Role.CLIENT:
         hosts = ()
     own = issue(authority, role, folder.name, hosts, days, now() - timedelta(days=days_ago))

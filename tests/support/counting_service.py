@@ -14,14 +14,14 @@ class _Server(ThreadingHTTPServer):
     daemon_threads = False
 
     def handle_error(self, request, client_address):
-        """Clients are killed in the middle of their calls."""
+        """Ignore errors, because tests kill clients in the middle of a request."""
 
 
 class CountingService:
-    """Answers ``GET /N`` with N squared.
+    """An HTTP server that responds to ``GET /N`` with N squared.
 
-    ``answer(number, count)`` is called for the count-th call for a number. It can wait, and returns
-    None, a status, or a status with headers.
+    Tests can set the hook ``answer(number, count)``, where ``count`` counts the requests for that
+    number. The hook can block, and returns None, a status, or a status with headers.
     """
 
     def __init__(self):
@@ -49,7 +49,7 @@ class CountingService:
                 self.wfile.write(b"%d" % number**2)
 
             def log_message(self, *_):
-                """Tests read the counts."""
+                """Disable request logging."""
 
         self._server = _Server(("127.0.0.1", self.port), Handler)
         self.port = self._server.server_port
@@ -72,7 +72,7 @@ class CountingService:
         return answer if isinstance(answer, tuple) else (answer, {})
 
     def wait_for(self, condition, timeout_s=60):
-        """Wait until the condition holds. It is checked after each call has arrived."""
+        """Wait until the condition holds, checking it after each incoming request."""
         with self.changed:
             assert self.changed.wait_for(lambda: condition() or self.closing.is_set(), timeout_s)
 
@@ -96,7 +96,7 @@ class CountingService:
 
 
 def client_of(service):
-    """Return a function that asks the service about a number, with urllib."""
+    """Return a function that requests a number's square from the service, using urllib."""
     url, opener = service.url, []
 
     def ask(number):

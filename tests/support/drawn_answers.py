@@ -41,7 +41,7 @@ def draw(folder, item):
 
 
 def prepare(folder, calls_max, is_slow=False):
-    """Let calls hang once the log has ``calls_max`` of them, so that no run outruns its test."""
+    """Make calls hang once ``calls_max`` are logged, so that the test can kill the run in time."""
     Path(folder, "calls").touch()
     Path(folder, "allowed").write_bytes(bytes(calls_max))
     Path(folder, "slow").unlink(missing_ok=True)

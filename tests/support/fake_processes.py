@@ -53,7 +53,7 @@ class Sandbox:
         self._finders = [*sys.meta_path]
         self._path = [*sys.path]
         self.names = {"__main__"}
-        """The modules that disappear with the current process."""
+        """The names of the modules to unload when the simulated process restarts."""
         self.site = folder / "site"
         self.project = folder / "project"
         installed = ownership.install_folders() | {str(self.site)}
@@ -71,7 +71,7 @@ class Sandbox:
             sys.modules.pop(name, None)
 
     def restart(self, *, is_worker=False):
-        """Continue as a new process, which has the same files but none of the user's objects."""
+        """Simulate a new process, which has the same files but none of the user's objects."""
         self.forget_modules()
         patch = self._patch
         patch.setattr(PROCESS, "__dict__", vars(ProcessState()))
@@ -85,7 +85,7 @@ class Sandbox:
         patch.setattr(cloudpickle, "_DYNAMIC_CLASS_TRACKER_BY_ID", weakref.WeakValueDictionary())
 
     def move(self):
-        """Continue as a new process with an empty project folder."""
+        """Simulate a new process with an empty project folder."""
         self.project = self._root / f"project{next(self._numbers)}"
         self.restart()
 
@@ -135,7 +135,7 @@ def sandbox(tmp_path, monkeypatch):
 
 
 class Unloadable:
-    """An object that can be pickled, but whose pickle raises a ValueError."""
+    """An object that can be pickled, but raises ValueError when it is unpickled."""
 
     def __reduce__(self):
         return int, ("unloadable",)

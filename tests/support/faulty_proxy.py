@@ -12,7 +12,7 @@ from typing import Any
 Answer = tuple[int, list[tuple[str, str]], bytes]
 
 _one_at_a_time = threading.Lock()
-"""Moto checks a condition and then writes, which S3 does in one step."""
+"""Serializes requests, because moto's conditional writes are not atomic as they are in S3."""
 
 
 def refusal(status: int, code: str) -> Answer:
@@ -21,7 +21,7 @@ def refusal(status: int, code: str) -> Answer:
 
 
 class Request(BaseHTTPRequestHandler):
-    """A request that has reached the proxy."""
+    """A request received by the proxy."""
 
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
@@ -33,7 +33,7 @@ class Request(BaseHTTPRequestHandler):
         return is_single or self.path.endswith("?delete")
 
     def forward(self) -> Answer:
-        """Return the answer of the real server."""
+        """Forward the request to the real server, and return its response."""
         del self.headers["Expect"]
         connection = http.client.HTTPConnection(self.server.target, timeout=60)
         with _one_at_a_time, contextlib.closing(connection):
@@ -57,7 +57,10 @@ class Request(BaseHTTPRequestHandler):
 
 
 class Proxy(ThreadingHTTPServer):
-    """``answer`` gets each request, and ``options`` are the storage options that lead here."""
+    """An HTTP proxy that passes each request to the replaceable ``answer`` hook.
+
+    ``options`` holds the storage options that route a client through the proxy.
+    """
 
     daemon_threads = False
     request_queue_size = 64
@@ -75,7 +78,7 @@ class Proxy(ThreadingHTTPServer):
 
 @contextlib.contextmanager
 def proxy_for(options: dict[str, Any]) -> Iterator[Proxy]:
-    """Yield a proxy for the server of these storage options."""
+    """Run a proxy in front of the S3 endpoint in these storage options."""
     with Proxy(options) as proxy:
         thread = threading.Thread(target=proxy.serve_forever, args=(0.01,))
         thread.start()

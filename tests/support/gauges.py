@@ -4,7 +4,7 @@ import sys
 
 
 class UnboundedGauge:
-    """A gauge that never asks for a write to disk."""
+    """A memory gauge that never triggers a spill."""
 
     bound_bytes = sys.maxsize
 

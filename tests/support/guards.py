@@ -12,7 +12,7 @@ OF_TABLES = (
 
 
 def guarded(kind: type, *names: str) -> Any:
-    """A kind whose methods of these names are called with ``lock`` held."""
+    """Return a subclass of ``kind`` whose named methods assert that ``self.lock`` is held."""
 
     def checked(name: str) -> Any:
         plain = getattr(kind, name)
@@ -35,7 +35,7 @@ GUARDED = {
 
 
 def guard(owner: Any, lock: Any, *names: str) -> None:
-    """From now on, what these attributes of the owner hold is touched with the lock held."""
+    """Replace the owner's named containers with copies that assert that ``lock`` is held."""
     for name in names:
         plain = getattr(owner, name)
         made = GUARDED[type(plain)](plain)
@@ -44,7 +44,7 @@ def guard(owner: Any, lock: Any, *names: str) -> None:
 
 
 def guard_calls(owner: Any, lock: Any, *names: str) -> None:
-    """From now on, these methods of the owner are called with the lock held."""
+    """Wrap the owner's named methods to assert that ``lock`` is held."""
 
     def checked(name: str) -> Any:
         plain = getattr(owner, name)

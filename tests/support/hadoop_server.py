@@ -20,7 +20,7 @@ JERSEY = [
     Path("/usr/share/java") / f"{name}.jar"
     for name in ("jersey1-core", "jersey1-server", "jersey1-servlet", "jsr311-api")
 ]
-"""What the web interface needs besides, where Debian puts it."""
+"""Debian's paths of the additional jars that WebHDFS needs."""
 
 BLOCK_BYTES = 1 << 20
 
@@ -33,7 +33,7 @@ log4j.appender.out.layout.ConversionPattern=%p %c{1}: %m%n
 
 
 def missing() -> str:
-    """Why the servers cannot be started; "" if they can."""
+    """Return the reason why Hadoop cannot start, or "" if it can."""
     if not shutil.which("java"):
         return "there is no Java"
     return "" if any(JARS.glob("hadoop-hdfs-*.jar")) else "scripts/suites/hadoop fetches Hadoop"
@@ -44,7 +44,7 @@ def has_web() -> bool:
 
 
 class HadoopServer:
-    """A process of Hadoop. ``said`` has the last lines of its log."""
+    """A Hadoop daemon process. ``said`` holds its most recent log lines."""
 
     def __init__(self, folder: Path, kind: str) -> None:
         jars = [folder, f"{JARS}/*", *JERSEY]
@@ -53,8 +53,10 @@ class HadoopServer:
         self.said: deque[str] = deque(maxlen=50)
 
     def start(self, *lines: str) -> list[str]:
-        """Wait until its log has lines that match these patterns, in this order, and return what
-        their groups match."""
+        """Start the daemon, and wait for log lines that match these patterns in order.
+
+        Return the last group of each match.
+        """
         self._process = subprocess.Popen(
             self.command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         )
@@ -82,10 +84,10 @@ class HadoopServer:
 
 
 class Hadoop:
-    """A file system with one node.
+    """A single-node HDFS cluster.
 
     Attributes:
-        address, web_address: of its root, for either client.
+        address, web_address: the root URLs for the native client and for WebHDFS.
     """
 
     def __init__(self, folder: Path) -> None:

@@ -12,21 +12,21 @@ from map_reduce.files import TableOfAnyKind
 
 
 class Sample(NamedTuple):
-    """How a file of some records looks, each of which has a name."""
+    """Describes how to write a list of names as records in one file format, and read them back."""
 
     input_format: str
     of: Callable[[list[str]], bytes]
     files: Callable[..., Files]
     flags: tuple[str, ...] = ()
     is_whole: bool = False
-    """A small file is one record."""
+    """Whether a small file is read as a single record."""
 
     is_splittable: bool = True
-    """Several workers read parts of a large one."""
+    """Whether a large file can be split across workers."""
 
 
 def lines(form: str) -> Callable[[list[str]], bytes]:
-    """Each name in the place of a ``%``."""
+    """Return a function that repeats the template ``form`` for each name, replacing ``%``."""
     return lambda names: "".join(form.replace("%", name) for name in names).encode()
 
 

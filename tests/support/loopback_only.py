@@ -22,7 +22,7 @@ _state = {"on": False, "set": False}
 
 
 def is_here(host: object) -> bool:
-    """Whether it is a host on this machine; None and "" are."""
+    """Return whether ``host`` is a loopback host. None and "" count as loopback."""
     if isinstance(host, bytes):
         host = host.decode("ascii", "replace")
     if host in (None, "", "localhost"):
@@ -44,7 +44,7 @@ def _look(event: str, args: tuple[object, ...]) -> None:
 
 
 def turn_on() -> None:
-    """From now on, in this process and those that it forks."""
+    """Enable the guard in this process and its forked children."""
     if not _state["set"]:
         sys.addaudithook(_look)
         _state["set"] = True
@@ -53,7 +53,7 @@ def turn_on() -> None:
 
 @contextlib.contextmanager
 def refusing() -> Iterator[str]:
-    """A port of this machine at which nobody listens, and nobody else can meanwhile."""
+    """Reserve a loopback port that refuses connections, and yield its address."""
     with socket.socket() as own:
         own.bind(("127.0.0.1", 0))
         yield f"127.0.0.1:{own.getsockname()[1]}"
@@ -61,10 +61,9 @@ def refusing() -> Iterator[str]:
 
 @contextlib.contextmanager
 def loopback_only() -> Iterator[None]:
-    """For as long as this lasts, here and in what is started meanwhile.
+    """Block non-loopback traffic in this process and in subprocesses started inside the block.
 
-    Besides, whoever asks for S3 without saying where is led to a port of this machine at which
-    nobody listens, and credentials are asked for nowhere.
+    Also point the default S3 endpoint at a closed local port, and disable credential lookups.
     """
     # Imported lazily, because subprocesses that load the guard do not need pytest.
     import pytest

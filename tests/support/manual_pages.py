@@ -21,7 +21,7 @@ PRINTED = "#> "
 
 
 def like_a_clone(folder: Path) -> Path:
-    """The examples find no files but those of ``examples``."""
+    """Copy ``examples`` into ``folder``. The manual's code must not need any other files."""
     shutil.copytree(ROOT / "examples", folder / "examples")
     return folder
 
@@ -45,12 +45,12 @@ def run(command, folder, timeout_s=100, **options):
 
 
 def for_the_shell(command: str) -> str:
-    """The command with this Python's map-reduce."""
+    """Rewrite a ``map-reduce`` command to use the current interpreter."""
     return command.replace("map-reduce", f"'{sys.executable}' -m map_reduce", 1)
 
 
 def run_command(command: str, folder: Path, typed: str = "") -> str:
-    """Return its output. It has to succeed."""
+    """Run a command, assert that it succeeds, and return its stdout."""
     # The manual's commands use quoting that PowerShell understands, but cmd does not.
     if sys.platform == "win32":
         done = run(
@@ -63,9 +63,9 @@ def run_command(command: str, folder: Path, typed: str = "") -> str:
 
 
 def run_python_blocks(text: str, folder: Path, **options) -> tuple[list[str], list[str]]:
-    """Blocks that begin with a file's name are saved there; the others run as one script.
+    """Run a page's Python blocks as one script, and return the actual and expected output lines.
 
-    Returns the lines that it has printed, and those that the page shows.
+    A block that starts with a file name is saved to that file instead.
     """
     script = ""
     files = [textwrap.dedent(block) for block in INDENTED.findall(text)]

@@ -17,12 +17,12 @@ QUICK = ClusterConfig(stabilize_interval_s=0.05)
 
 
 class MemoryRing:
-    """Whole nodes, workers included, that share a process and a network in memory.
+    """A ring of complete nodes with workers, connected by an in-memory network.
 
     Args:
-        folder: of the nodes' data folders; None: they keep nothing.
-        cluster: QUICK for rings that change; it takes processor time all the while.
-        settings: further fields of each node's NodeConfig.
+        folder: the parent of the nodes' data folders, or None to persist nothing.
+        cluster: the ring's settings. QUICK detects membership changes fast, but uses CPU when idle.
+        settings: additional NodeConfig fields for each node.
     """
 
     def __init__(
@@ -46,7 +46,7 @@ class MemoryRing:
         return all(len(directory.nodes) == len(self.nodes) for directory in directories)
 
     def add(self) -> Node:
-        """One node more."""
+        """Start another node, and join it to the ring."""
         seeds: list[Address] = [node.address for node in self.nodes[:1]]
         data = None if self._folder is None else self._folder / str(len(self.nodes))
         config = NodeConfig(

@@ -11,7 +11,7 @@ from map_reduce.messages.cache_blocks import ReadCached
 
 
 def sample(kind: Any) -> Any:
-    """Some value of a type that occurs in messages, with every optional part there."""
+    """Return a sample value of a type used in messages, with all optional fields set."""
     plain = {int: 3, str: "ä 1", bytes: b"\x00\xff" * 10, bool: True, float: 0.5, type(None): None}
     if get_origin(kind) is Annotated:
         has_pattern = any(meta.pattern for meta in kind.__metadata__)

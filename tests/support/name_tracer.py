@@ -129,7 +129,7 @@ class Tracer:
             try:
                 pending.remove(name)
             except ValueError:
-                # Another thread, or an event that the patching itself raised, came first.
+                # Another thread or a nested audit event has already handled this module.
                 continue
             if module is None:
                 continue

@@ -68,7 +68,7 @@ def show_items(items: Iterable[Any], ordered: bool = True, subject: str = "items
 
 
 def show_frame(frame: Any, ordered: bool = True) -> None:
-    """Show the types and rows of a frame of Arrow or pandas."""
+    """Show the column types and rows of an Arrow table or a pandas DataFrame."""
     if isinstance(frame, pa.Table):
         types, rows = zip(frame.column_names, frame.schema.types, strict=True), frame.to_pylist()
     else:
@@ -78,7 +78,10 @@ def show_frame(frame: Any, ordered: bool = True) -> None:
 
 
 def show_parquet(paths: list[Path], ordered: bool = True) -> None:
-    """Show what other tools see. They take the types from the first file, and ignore our notes."""
+    """Show Parquet files as other tools read them.
+
+    Those tools use the first file's schema, and ignore our metadata.
+    """
     schema = pq.read_schema(paths[0])
     _show_types(dict(zip(schema.names, schema.types, strict=True)), "Parquet")
     rows = [row for path in paths for row in pq.ParquetFile(path).read().to_pylist()]
@@ -92,7 +95,7 @@ def _show_types(types: dict[str, Any], place: str) -> None:
 
 
 def show_text(paths: list[Path], ordered: bool = True) -> None:
-    """Show the lines of saved files. Their number can change, so a header counts only once."""
+    """Show the lines of saved files. Skip repeated CSV headers, since the file count can vary."""
     lines: list[str] = []
     for path in paths:
         content = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
@@ -104,7 +107,7 @@ def show_text(paths: list[Path], ordered: bool = True) -> None:
 
 @contextmanager
 def logging_to_stderr(name: str) -> Iterator[None]:
-    """Give a logger the one kind of handler that every release supports in workers."""
+    """Attach a StreamHandler, the only handler that every release supports in workers."""
     handler = logging.StreamHandler()
     handler.setFormatter(logging.Formatter("%(levelname)s %(name)s %(funcName)s: %(message)s"))
     log = logging.getLogger(name)
@@ -126,8 +129,8 @@ def show_calls(folder: str) -> None:
 
 
 def show_reuse(run: Any) -> None:
-    """Show 0 if a run has taken its first stages from the cache, and otherwise 1.
+    """Show 0 if a run reused its first stages from the cache, and 1 otherwise.
 
-    A function that logged its calls would count as costly for that reason, so the report is asked.
+    This reads the job report, because logging the calls would make the function count as costly.
     """
     show("runs from the start", int(not run.report.cache.startswith("reused")))

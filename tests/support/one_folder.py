@@ -23,7 +23,7 @@ def folder_of_module(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]
 
 @pytest.fixture
 def working_folder(folder_of_module: Path) -> Path:
-    """The folder in which the test runs. It is empty at first."""
+    """Empty the module's shared working directory, and return it."""
     for path in folder_of_module.iterdir():
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)

@@ -49,7 +49,7 @@ def list_answers(folder):
 
 
 def has_stalled(folder, in_flight=CONCURRENCY):
-    """Whether all calls in flight wait, so that none is between its answer and its return."""
+    """Return whether all in-flight calls are blocked, so that a kill loses no logged result."""
     return len([*Path(folder).glob("waits-*")]) >= in_flight
 
 

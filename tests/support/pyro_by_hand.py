@@ -28,7 +28,7 @@ TOKEN = Token(bytes(range(32)))
 
 
 class Hand:
-    """Speaks to a daemon byte by byte."""
+    """A client that exchanges raw bytes with a Pyro4 daemon."""
 
     def __init__(self, address: Address) -> None:
         self.sock = socket.create_connection((address.host, address.port), PATIENCE_S)
@@ -46,7 +46,7 @@ class Hand:
         tag: bytes = b"PYRO",
         version: int = 48,
     ) -> bytes:
-        """A frame by the book: 24 bytes of header with a sum, annotations, body."""
+        """Build a Pyro4 frame: a 24-byte header with a checksum, the annotations and the body."""
         size = len(body) if size is None else size
         fields = (version, kind, flags, sequence, size, serializer, len(annotations), 0)
         total = (sum(fields) + 0x34E9) & 0xFFFF
@@ -58,7 +58,7 @@ class Hand:
             self.sock.sendall(data)
 
     def greet(self, plane: str = "control", secret: bytes = TOKEN.secret) -> bytes:
-        """Greet as whoever has the secret, and return the frame that welcomes him."""
+        """Perform the client's handshake with ``secret``, and return the daemon's last frame."""
         hello = f"map-reduce/10 {plane} {secrets.token_hex(16)}"
         self.send(self.frame(CONNECT, b"h" + hello.encode()))
         answer = self.receive()
@@ -70,7 +70,7 @@ class Hand:
         return self.receive()
 
     def receive(self) -> bytes:
-        """What comes until a whole frame is there or the daemon hangs up."""
+        """Read until a complete frame is received or the daemon closes the connection."""
         data = b""
         with contextlib.suppress(ConnectionResetError):
             while len(data) < 24 or len(data) < 24 + struct.unpack("!i", data[12:16])[0]:
@@ -81,7 +81,7 @@ class Hand:
         return data
 
     def reset(self) -> None:
-        """End without farewell: what the other end does next fails."""
+        """Abort the connection with a TCP reset."""
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self.sock.close()
 
@@ -92,13 +92,13 @@ class Hand:
 def proof_by_hand(
     secret: bytes, speaker: str, hello: str, challenge: str, daemon: tuple[object, ...]
 ) -> bytes:
-    """What shows that one has the secret, worked out anew from the description of it."""
+    """Compute the handshake's HMAC proof independently of the library's implementation."""
     transcript = f"map-reduce/10\n{speaker}\n{hello}\n{challenge}\n{daemon[0]} {daemon[1]}"
     return hmac.new(secret, transcript.encode(), "sha256").hexdigest().encode()
 
 
 def prove_as_daemon(sock: socket.socket, secret: bytes = TOKEN.secret) -> None:
-    """The answering side of a greeting, up to the welcome."""
+    """Perform the daemon's side of the handshake, except for the final confirmation."""
     hello = sock.recv(65536)[25:].decode()
     challenge = secrets.token_hex(16)
     proof = proof_by_hand(secret, "daemon", hello, challenge, sock.getsockname())
@@ -107,7 +107,7 @@ def prove_as_daemon(sock: socket.socket, secret: bytes = TOKEN.secret) -> None:
 
 
 def greet_well(sock: socket.socket) -> None:
-    """The answering side of a whole greeting, and of a request that is not looked at."""
+    """Complete the daemon's side of the handshake, then read and discard one request."""
     prove_as_daemon(sock)
     sock.sendall(Hand.frame(CONNECTOK, b"hmap-reduce/10 bulk 9 token"))
     sock.recv(65536)
@@ -127,7 +127,7 @@ Until = Callable[[Callable[[], bool]], None]
 
 
 class Node:
-    """A node under attack, and somebody else who needs it."""
+    """A listening transport that tests send malformed or excessive traffic to."""
 
     def __init__(self) -> None:
         self.handled: list[Message] = []
@@ -150,16 +150,16 @@ class Node:
         return sum(thread.name.endswith(" loop") for thread in threading.enumerate())
 
     def stages(self) -> list[ConnectionStage]:
-        """What the connections to the control daemon are doing."""
+        """Return the stage of each connection to the control daemon."""
         served = self.transport._daemons[0].transportServer._served
         return [channel.stage_since[0] for channel in served.values()]
 
     def threads(self) -> int:
-        """Connections that are being served."""
+        """Return the number of threads that are serving connections."""
         return sum(" connection from " in thread.name for thread in threading.enumerate())
 
     def assert_unharmed(self) -> None:
-        """It answers who calls it for the first time, on both planes."""
+        """Assert that the node still serves a new client on both the control and bulk planes."""
         with contextlib.closing(PyroTransport(TOKEN)) as other:
             assert other.call(self.address, PING_REQUEST, PATIENCE_S) == Done()
             assert other.call(self.address, PIECE_REQUEST, PATIENCE_S) == Piece(bytes(1 << 20), 1)

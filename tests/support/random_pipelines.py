@@ -24,17 +24,16 @@ STEPS_MAX = 8
 ITEMS_MAX = 4000
 JOINS = ("inner", "left", "right", "outer", "semi", "anti")
 FORMATS = (None, "arrow", None, "arrow", "pandas", "arrow", "polars")
-"""Those of batches, by the seed. Workers take long to import the last two libraries."""
+"""Batch formats, selected by seed. pandas and polars are rare because they are slow to import."""
 
 OPTIONS = ("cache", "seed", "on_bad_record", "limits")
 LIMITS = ({"concurrency": 3}, {"retry": Retry(2, backoff_s=0)}, {"rate": "100000/s"}, {})
 LEFT_OUT = "left out by "
-"""Begins the names in ``Case.calls`` that count a step's bad records."""
+"""Prefix of the keys in ``Case.calls`` that count a step's bad records."""
 
 
 class Case(NamedTuple):
-    """A pipeline, its items, whether their order is specified, the calls of its functions, and the
-    names of its options."""
+    """A pipeline with its expected items, ordering guarantee, call counts and option names."""
 
     pipeline: Any
     items: list
@@ -43,7 +42,10 @@ class Case(NamedTuple):
     options: tuple = ()
 
     def run(self, wait_s):
-        """Run it, and with a cache once more. Return what is wrong, or None, and the handle."""
+        """Run the pipeline, twice if it is cached.
+
+        Return (mismatch description or None, handle).
+        """
         for _ in range(1 + ("cache" in self.options)):
             handle = self.pipeline.start()
             items = handle.result(wait_s)
@@ -52,7 +54,7 @@ class Case(NamedTuple):
         return None, handle
 
     def wrong(self, items, counters, skipped=0):
-        """Return what is wrong with the outcome of a run, or None."""
+        """Describe how a run differs from the expected outcome, or return None if it matches."""
         if Counter(items) != Counter(self.items):
             missing = [*Counter(self.items) - Counter(items)]
             extra = [*Counter(items) - Counter(self.items)]
@@ -70,19 +72,22 @@ class Case(NamedTuple):
 
 
 def calls_of_both(first, second):
-    """The calls of a step that both share are unknown if they are unknown in one of them."""
+    """Merge two cases' expected call counts. A count that is unknown in either stays unknown."""
     unknown = [name for name, count in first.calls.items() if count is None]
     return first.calls | second.calls | dict.fromkeys(unknown)
 
 
 def draw_case(server, seed, sizes=(0, 1, 5, 40, 40, 150, 150, 600), options=OPTIONS):
-    """Return the case of a seed. It has some of these options, and its inputs some of the sizes."""
+    """Generate the case for ``seed``, choosing from the given input sizes and options."""
     chosen = draw_options(seed, options)
     return _Drawer(server, seed, sizes, chosen).draw()._replace(options=chosen)
 
 
 def draw_options(seed, options=OPTIONS):
-    """A quarter of the cases has none, because options can switch off some of the tuning."""
+    """Choose a random subset of the options.
+
+    At least a quarter of the cases get none, because options can disable optimizations.
+    """
     draw = random.Random(f"options {seed}")
     share = draw.choice((0, 0.3, 0.5, 0.7))
     return tuple(name for name in options if draw.random() < share)
@@ -124,7 +129,7 @@ def join_lists(left, right, how):
 
 
 def digest(numbers):
-    """A number that depends on these and on their order."""
+    """Return an order-sensitive hash of the numbers."""
     return hash(tuple(numbers)) % 1_000_003
 
 
@@ -146,7 +151,7 @@ def merge_pair(pair):
 
 
 def unmerge(row):
-    """Return what merge_pair gives for the pair that the row was made of."""
+    """Convert a joined row to the value that ``merge_pair`` returns for the equivalent pair."""
     assert [*row] == ["key", "number", "number_right"]
     key, *numbers = row.values()
     return key, digest(-1 if number is None else number for number in numbers)
@@ -191,11 +196,11 @@ class _Drawer:
         return self.cases[-1]
 
     def other(self):
-        """A new input, or a branch of the pipeline."""
+        """Return either a new input or an earlier case, which makes the pipeline branch."""
         return self.read() if self.random.random() < 0.5 else self.random.choice(self.cases)
 
     def then(self, case, pipeline, items, is_ordered=True, calls=None):
-        """The case after a step whose function is called for each item, or ``calls`` times."""
+        """Extend ``case`` with a step that is called once per item, or ``calls`` times."""
         calls = {**case.calls, self.name: len(case.items) if calls is None else calls}
         return Case(pipeline, list(items), case.is_ordered and is_ordered, calls)
 
@@ -206,9 +211,10 @@ class _Drawer:
         return self.random.choice(LIMITS) if "limits" in self.chosen else {}
 
     def on_each_item(self, case, method, function, apply):
-        """The case after ``map``, ``filter`` or ``flat_map``. ``apply`` does that to a list.
+        """Extend ``case`` with ``map``, ``filter`` or ``flat_map``.
 
-        A bad record takes along all that its stage has made of it, so a step that fails begins one.
+        ``apply`` is the equivalent operation on a list. Skipping a bad record discards all of its
+        output in that stage, so a step that can fail starts a new stage.
         """
         divisor = self.random.choice((0, 3, 11)) if "on_bad_record" in self.chosen else 0
         call = self.counted(function)
@@ -273,7 +279,7 @@ class _Drawer:
         return self.then(case, rows.map(lambda row: (row["key"], row["value"])), items)
 
     def fail_around_batches(self, case):
-        """Steps of one stage, with bad items before, inside and after batches and flat_maps."""
+        """Add a stage that fails before, inside and after ``map_batches`` and ``flat_map``."""
         draw, name, steps = self.random, self.name, []
         pipeline = case.pipeline.rebalance()
 
@@ -356,7 +362,7 @@ class _Drawer:
         return self.then(case, case.pipeline.distinct(self.counted(key_of)), items, False)
 
     def step_sort(self, case):
-        """Equal keys keep their order, so they are only left equal if that is specified."""
+        """Add a stable sort. If the input order is unspecified, break ties by the item's number."""
         reverse, key, list_key = self.random.random() < 0.5, key_of, none_first
         if not case.is_ordered:
             key = list_key = lambda item: (*none_first(item), item[1])

@@ -14,7 +14,7 @@ from collections.abc import Generator
 import pytest
 
 NAME = "real_time"
-"""Of the mark, and of this plugin: ``-p no:real_time`` repeats nothing."""
+"""The name of both the mark and this plugin. ``-p no:real_time`` disables retries."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -27,7 +27,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_runtest_makereport(
     item: pytest.Item,
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Only reports reach the main process, so they carry the test's address and the reason."""
+    """Attach the test's id and the mark's reason to a failed test's report.
+
+    With xdist, only reports are sent to the main process.
+    """
     report = yield
     if report.failed and (mark := item.get_closest_marker(NAME)):
         report.real_time = (f"{item.parent.nodeid}::{item.name}", mark.args[0])
@@ -35,9 +38,9 @@ def pytest_runtest_makereport(
 
 
 def _repeatable(failures: list[pytest.TestReport]) -> dict[str, str]:
-    """The reason for each test that has failed; nothing, if one failure has to stand.
+    """Map each failed test to its retry reason, or return {} if any failure cannot be retried.
 
-    What a teardown finds after a test that has passed can be the doing of any earlier test.
+    A teardown failure after a passing test is not retried, since any earlier test could cause it.
     """
     if not all(hasattr(report, NAME) for report in failures):
         return {}

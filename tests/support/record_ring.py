@@ -24,7 +24,7 @@ STEP_S = 3.0
 
 
 class Clock:
-    """Stands still, but for tests that move it."""
+    """A fake clock that tests advance manually."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -34,7 +34,7 @@ class Clock:
 
 
 class RecordNode:
-    """One node, as far as records go. ``before`` is called with each request from elsewhere."""
+    """The record-storage part of a node. The ``before`` hook runs for each remote request."""
 
     def __init__(self, ring: RecordRing, number: int, store: RecordStore) -> None:
         self.transport = MemoryTransport(ring.network)
@@ -70,7 +70,7 @@ class RecordNode:
 
 
 class RecordRing:
-    """``size`` nodes n1, n2, … in the order in which every lookup names them, and a client."""
+    """A client and ``size`` nodes named n1, n2, …. Every lookup returns the nodes in that order."""
 
     def __init__(
         self,
@@ -95,23 +95,23 @@ class RecordRing:
         self.client = self.make_records(Peers(self._transport, timeout_s=timeout_s), me, None)
 
     def add(self, number: int) -> RecordNode:
-        """A node more, as the last one of every lookup."""
+        """Add a node at the end of the lookup order."""
         node = RecordNode(self, number, self._make_store(number))
         self.nodes.append(node)
         self.nodes_expected = max(self.nodes_expected, len(self.nodes))
         return node
 
     def lose(self, node: RecordNode) -> None:
-        """A node dies, and the ring has noticed."""
+        """Stop a node, and remove it from the ring."""
         self.nodes.remove(node)
         node.close()
 
     def accept(self) -> None:
-        """The lost nodes are no longer expected back."""
+        """Reduce the expected node count, so that lost nodes count as permanently removed."""
         self.nodes_expected = len(self.nodes)
 
     def look(self, span_s: float) -> None:
-        """Time passes, in which every node looks after its records every few seconds."""
+        """Advance the clock by ``span_s``, running each node's record repair at every step."""
         until_s = self.clock.now + span_s
         while self.clock.now < until_s:
             self.clock.now += min(STEP_S, span_s)
@@ -132,7 +132,7 @@ class RecordRing:
         )
 
     def record(self, about: bytes = b"about", members: int = 5) -> Record:
-        """One whose first members are the first nodes."""
+        """Create a record whose initial replicas are the first ``members`` nodes."""
         config = tuple(node.own.me for node in self.nodes[:members])
         return Birth(about, b"nonce", config).record()
 

@@ -42,15 +42,15 @@ def releases_since(first: str) -> list[str]:
 
 
 def for_releases_since(first: str) -> pytest.MarkDecorator:
-    """Run a test with each ``release``. All but the last are slow, so that CI does not grow."""
+    """Parametrize a test by ``release``. Older releases are marked slow, to bound CI time."""
     older = [pytest.param(one, marks=pytest.mark.slow) for one in releases_since(first)[:-1]]
     return pytest.mark.parametrize("release", [*older, LAST_RELEASE])
 
 
 def check_out(version: str, folder: Path) -> Path:
-    """Return a folder that has the package of a release or any commit. Do not modify it.
+    """Extract the package at a release or commit, and return its folder. Do not modify it.
 
-    It is inside ``folder``, unless the environment names a shared folder.
+    The checkout is inside ``folder``, unless the environment specifies a shared folder.
     """
     commit = COMMITS.get(version, version)
     code = Path(os.environ.get(SHARED_FOLDER_VARIABLE, folder), commit)
@@ -83,11 +83,11 @@ def _extract(archive: bytes, code: Path) -> None:
 
 
 class Versions:
-    """Runs Python in one folder of a user, with the code of a release, or for None with this code.
+    """Runs different releases in one simulated user's home. Version None is the current code.
 
     Args:
-        folder: a temporary folder of pytest. The code of releases is kept beside it, so that it is
-            compiled once for all tests.
+        folder: a pytest temporary folder. Releases are checked out next to it, so that they are
+            byte-compiled once for all tests.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -114,7 +114,7 @@ class Versions:
         )
 
     def run(self, version: str | None, *arguments: str, status: int = 0) -> str:
-        """Return what a program prints: its standard error too if it is expected to fail."""
+        """Run a program and return its stdout, plus its stderr if it is expected to fail."""
         with self.start(version, *arguments, errors=subprocess.PIPE) as process:
             try:
                 output, errors = process.communicate(timeout=100)
@@ -129,7 +129,7 @@ class Versions:
 
     @contextmanager
     def node(self, version: str | None, *options: str, port: str = "0") -> Iterator[str]:
-        """Run a node on the one data folder, and yield its address."""
+        """Run a node, and yield its address. All versions use the same data folder."""
         options += "--port", port, "--data-folder", str(self.folder / "data")
         # Send the node's log to stderr, which pytest shows if the test fails.
         errors = sys.__stderr__.fileno()

@@ -69,7 +69,7 @@ MIB = 1 << 20
 SILENCE_S_MAX = 4.0
 UNLISTED_S_MAX = 40.0
 SLOTS = 4
-"""What whoever submits a job sees; two nodes of two slots are usual here."""
+"""The slot count that the submitting client sees. Most tests use two nodes with two slots each."""
 
 
 def member(port: int, incarnation: int = 1) -> Member:
@@ -123,11 +123,11 @@ def scheduler_of(spec: JobSpec, epoch: int = 1, now_s: float = 0.0, **settings: 
 
 
 RECORDS = 10
-"""Of each split."""
+"""The number of records per split."""
 
 
 def sizes_of(split: int, partitions: int, records: range = range(RECORDS)) -> tuple[int, ...]:
-    """Some empty, none equal to its neighbours."""
+    """Return a split's output size per partition. Some are zero, and adjacent sizes differ."""
 
     def size(partition: int, end: int) -> int:
         return (split * 7 + partition * 3 + 1) % 4 * (MIB // 8) * end // RECORDS
@@ -150,11 +150,11 @@ class FakeNode:
 
 
 class FakeCluster:
-    """``starts`` and ``events`` are on their way; the test decides when they arrive.
+    """Simulated nodes for a scheduler. The test delivers the pending ``starts`` and ``events``.
 
-    A batch is written at once, unless the test sets ``writes_at_once`` to False and calls
-    :meth:`write` when it wants. Where it is ``mixed``, reduce has no use for the first outputs of
-    two maps of three beside those of others.
+    Commits are written immediately, unless the test sets ``writes_at_once`` to False and calls
+    :meth:`write` itself. If ``mixed`` is set, two of every three map tasks initially produce output
+    that reduce cannot combine with the other outputs.
     """
 
     def __init__(self, scheduler: JobScheduler) -> None:
@@ -209,7 +209,7 @@ class FakeCluster:
         return visible + self.write() if self.batches and self.writes_at_once else visible
 
     def write(self) -> tuple[SchedulerEffect, ...]:
-        """The batch under way reaches the ledger; what the scheduler does then."""
+        """Write the pending commit to the ledger, and return the scheduler's resulting effects."""
         batch = self.batches.pop()
         self.watch.written(batch)
         return self.feed(Committed(batch.number))
@@ -222,7 +222,7 @@ class FakeCluster:
         self.feed(Tick())
 
     def wait(self, seconds: float, signs: bool = False) -> None:
-        """Let so much time pass, tick by tick."""
+        """Advance the clock in one-second ticks."""
         for _ in range(int(seconds)):
             if self.ending is None:
                 self.tick(1.0, signs)
@@ -232,9 +232,9 @@ class FakeCluster:
         return AttemptsRunning("job", at, tuple(Running(attempt, 3, 30) for attempt in running))
 
     def take_over(self, deaf: Collection[Member] = ()) -> None:
-        """The master dies, and another goes on from the ledger and from what the nodes say.
+        """Replace the master with a new one that recovers from the ledger and the nodes' reports.
 
-        Those that are ``deaf`` don't answer, and go on for the master that was.
+        The nodes in ``deaf`` do not respond, and keep working for the old master.
         """
         ledger, old = self.watch.ledger, self.scheduler
         if ledger.ending is not None:
@@ -291,7 +291,7 @@ class FakeCluster:
             self.know()
 
     def take(self, start: Start) -> Event:
-        """The start arrives at its node; what the node answers."""
+        """Deliver a start request to its node, and return the node's response."""
         self.starts.remove(start)
         node = self.nodes.get(start.node)
         if node is None:
@@ -306,19 +306,18 @@ class FakeCluster:
             self.feed(self.take(self.starts[0]))
 
     def give_back(self, at: Member, attempt: AttemptId, rest_at: int, known: int) -> GivenBack:
-        """The attempt at a map leaves the records from there on to others; what its node
-        reports."""
+        """Make a map attempt release its records from ``rest_at`` on, and return the event."""
         node = self.nodes[at]
         rest = Rest(rest_at, known, 10 * (rest_at - attempt.first), 0.05, 0.0)
         node.ends[attempt], node.rests[attempt] = rest.first, rest
         return GivenBack(attempt, attempt.epoch, at, rest)
 
     def find_keys_slow(self, at: Member, attempt: AttemptId) -> GivenBack:
-        """The attempt would leave some of its keys to others; what its node reports."""
+        """Return the event by which a slow attempt offers to release some of its keys."""
         return GivenBack(attempt, attempt.epoch, at, Rest(0, 0, 0, 0.05, 0.0))
 
     def dividing_reducers(self) -> list[tuple[Member, AttemptId]]:
-        """The attempts that can still give partitions back."""
+        """Return the running reduce attempts that can still release partitions."""
         return [
             (at, attempt)
             for at, node in self.nodes.items()
@@ -327,18 +326,21 @@ class FakeCluster:
         ]
 
     def give_back_partitions(self, at: Member, attempt: AttemptId, number: int = 0) -> GivenBack:
-        """The attempt keeps one partition, or up to ``number`` more; what its node reports."""
+        """Make a reduce attempt release its later partitions, and return the event.
+
+        The attempt keeps its first partition and up to ``number`` more.
+        """
         work = self.nodes[at].running[attempt]
         later = range(work.first_partition + 1, work.last_partition)
         return self.give_back(at, attempt, later[number % len(later)], later.stop)
 
     def records_of(self, at: Member, attempt: AttemptId) -> range:
-        """Those that an attempt at a map has."""
+        """Return the range of records assigned to a map attempt."""
         end = self.nodes[at].ends.get(attempt)
         return range(attempt.first, RECORDS if end is None else min(end, RECORDS))
 
     def end(self, at: Member, attempt: AttemptId, outcome: Outcome | None = None) -> AttemptEnded:
-        """The attempt ends, so or well; what its node reports."""
+        """Finish an attempt with ``outcome`` (success by default), and return the event."""
         node = self.nodes[at]
         work = node.running.pop(attempt)
         node.kept[attempt] = outcome or self._made(at, attempt, work)
@@ -403,14 +405,14 @@ class FakeCluster:
         return [(at, attempt) for at, node in self.nodes.items() for attempt in node.running]
 
     def end_one(self, phase: str, task: int, outcome: Outcome | None = None) -> None:
-        """Let the newest attempt at a task end and be heard of."""
+        """Finish a task's latest attempt, and notify the scheduler."""
         at, attempt = [
             (at, id_) for at, id_ in self.running() if (id_.phase, id_.task) == (phase, task)
         ][-1]
         self.feed(self.end(at, attempt, outcome))
 
     def settle(self, phase: str = "", rounds: int = 500) -> None:
-        """From now on all goes well: until the job ends, or reaches a phase."""
+        """Run without further faults until the job finishes or reaches ``phase``."""
         for _ in range(rounds):
             self.take_all()
             for at, attempt in self.running():
@@ -426,7 +428,7 @@ class FakeCluster:
         raise AssertionError("the job does not end")
 
     def check_counters(self) -> None:
-        """Each task has counted once, as whichever attempt it was that counts."""
+        """Assert that the counters include exactly one attempt per task: the winning one."""
         ledger = self.scheduler.ledger
         counters = dict(ledger.tally.shown().counters)
         tasks = [*ledger.map_tasks(), *ledger.finals[ledger.replaced :]]
@@ -435,7 +437,7 @@ class FakeCluster:
         assert counters == {name_of(task.winner): 1 for task in tasks if task.winner}
 
     def check_result(self) -> None:
-        """Every piece of map output is in the result once, in the order of the input."""
+        """Assert that the result contains every map output segment exactly once, in input order."""
         assert self.ending.failure is None, self.ending
         self.check_counters()
         partitions = self.scheduler.ledger.partitions
@@ -461,7 +463,7 @@ def name_of(attempt: AttemptId) -> str:
 
 
 def tally_of(attempt: AttemptId, skipping: Skipping) -> Tally:
-    """As a worker tells it that leaves out what is known to be bad."""
+    """Return the tally that a worker would report after skipping the known bad records."""
     counters = (attempt.phase, 1), (name_of(attempt), 1)
     bad = tuple(known.bad for known in skipping.known)
     records = sum(known.phase == "map" for known in skipping.known)
@@ -479,7 +481,7 @@ def raised(text: str = "map raised ValueError") -> Failed:
 def failed_at(
     phase: str, position: int, cause: str = "ValueError", sure: bool = False, kind: str = "MapError"
 ) -> Failed:
-    """It raised, or died, at a record."""
+    """Return the outcome of an attempt that raised or crashed at the record at ``position``."""
     bad = BadRecord(f"record {position}", repr(position), cause or "it may pass")
     suspect = Suspect(phase, position, bad, cause, sure)
     return Failed(Failure(kind, f"at record {position}: {cause}"), retry=True, suspect=suspect)

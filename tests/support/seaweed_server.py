@@ -45,7 +45,7 @@ def seaweed_server(program: str, folder: Path) -> Iterator[S3Server]:
 
 
 def _choose_ports() -> dict[str, int]:
-    """The parts of the server find each other by their ports, so none can be 0."""
+    """Choose free ports in advance, because the server's components must know each other's."""
     ports = {}
     with contextlib.ExitStack() as sockets:
         for part in ("master", "volume", "filer", "s3"):

@@ -18,7 +18,7 @@ def run_sequentially(
 
 
 def one_nan(key: Any) -> Any:
-    """All NaNs are one key, also inside tuples: the one rule that a dict does not have."""
+    """Replace every NaN in a key with the same object, so that a dict groups all NaNs together."""
     if isinstance(key, float) and key != key:
         return math.nan
     if type(key) is tuple:
@@ -27,7 +27,7 @@ def one_nan(key: Any) -> Any:
 
 
 def comparable(results: dict[Any, Any]) -> list[tuple[str, str]]:
-    """Results in a form that is equal for equal results, NaN and the types of keys included."""
+    """Convert results to a comparable form that distinguishes types and treats NaNs as equal."""
     return sorted((_text(k), _text(v)) for k, v in results.items())
 
 

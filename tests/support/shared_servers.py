@@ -12,7 +12,7 @@ from map_reduce import ServerInterface
 
 @pytest.fixture(scope="session")
 def printed() -> io.StringIO:
-    """What functions have printed in the workers of ``worker_server``."""
+    """The captured output of user functions in the workers of ``worker_server``."""
     return io.StringIO()
 
 
@@ -31,7 +31,7 @@ def inline_server() -> Iterator[ServerInterface]:
 
 @pytest.fixture
 def server(request: pytest.FixtureRequest, inline_server: ServerInterface) -> ServerInterface:
-    """Calls functions in this process, unless the test has the mark ``workers``."""
+    """The inline server, or ``worker_server`` if the test is marked ``workers``."""
     if request.node.get_closest_marker("workers"):
         return request.getfixturevalue("worker_server")
     return inline_server

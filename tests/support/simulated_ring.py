@@ -14,7 +14,7 @@ from simulation.jobs.work import SyntheticWork
 
 
 class ChangedWork(SyntheticWork):
-    """With a specification of which some fields are others."""
+    """Synthetic work that overrides some fields of the job specification."""
 
     def __init__(self, **fields: Any) -> None:
         super().__init__()
@@ -25,23 +25,23 @@ class ChangedWork(SyntheticWork):
 
 
 def run_of(splits: int = 4, **fields: Any) -> CheckedRun:
-    """Five nodes of one slot; the job is submitted to the first."""
+    """Create five single-slot nodes, and submit a job to the first."""
     run = CheckedRun(JobPlan(1, True, 5, 1, splits, False, 0.0, 0.0, ()), ChangedWork(**fields))
     run.nodes[0].masters.submit(run.cluster.spec.job_id, run.specification)
     return run
 
 
 def after(run: CheckedRun, seconds: float) -> None:
-    """So much later."""
+    """Advance the simulation by ``seconds``."""
     run.world.run_until(run.world.now_us + int(seconds * SECOND_US))
 
 
 def masters_of(run: CheckedRun) -> list[SimulatedNode]:
-    """Those that are, or were, the job's master."""
+    """Return the job's current and former master nodes."""
     return [node for node in run.nodes if node.masters.lines()]
 
 
 def cut_off(run: CheckedRun) -> None:
-    """The first node hears only one other: of five members that is no majority."""
+    """Partition the first node from three of its four peers, so that it has no quorum."""
     for number in (1, 2, 3):
         run.network.part(0, number)

@@ -31,7 +31,7 @@ REGION = "eu-west-1"
 
 @contextlib.contextmanager
 def nothing_kept() -> Iterator[None]:
-    """Afterwards closes the connections to stores, and ends the thread of fsspec."""
+    """On exit, close all storage connections and stop fsspec's I/O thread."""
     try:
         yield
     finally:
@@ -47,7 +47,7 @@ def nothing_kept() -> Iterator[None]:
 
 
 async def _all_done() -> None:
-    """Wait for what was cancelled."""
+    """Wait for the event loop's other tasks, including cancelled ones, to finish."""
     others = asyncio.all_tasks() - {asyncio.current_task()}
     await asyncio.gather(*others, return_exceptions=True)
 
@@ -56,16 +56,16 @@ W = TypeVar("W", bound="WebServer")
 
 
 class WebServer:
-    """Gives ``files``, by their paths.
+    """An HTTP server that serves the contents of ``files`` by path.
 
     Attributes:
-        gives_ranges, tells_size: what it can do.
-        failing: for a path how often it fails yet, and how ("503", "truncated", "reset", "silent",
-            or "elsewhere": it gives other bytes than those that were asked for).
-        redirects: for a path the address to ask at.
-        together: nobody gets an answer before so many wait for one.
-        asked: for each path how often it was asked for.
-        wanted_headers: without these it gives nothing.
+        gives_ranges, tells_size: whether it supports range requests, and reports file sizes.
+        failing: the remaining failure count and the failure mode for each path. The modes are
+            "503", "truncated", "reset", "silent" and "elsewhere" (sends the wrong byte range).
+        redirects: the redirect URL for each path.
+        together: a barrier that each request must pass before it gets a response.
+        asked: the request count for each path.
+        wanted_headers: the headers that every request must have.
     """
 
     def __init__(self) -> None:
@@ -89,7 +89,7 @@ class WebServer:
                     super().handle()
 
             def log_message(self, format: str, *args: Any) -> None:
-                """Nothing."""
+                """Disable request logging."""
 
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self._server.daemon_threads = True
@@ -98,7 +98,7 @@ class WebServer:
         self._thread.start()
 
     def renew(self) -> None:
-        """Have it as it was at first."""
+        """Reset the server to its initial state."""
         self.files: dict[str, bytes] = {}
         self.gives_ranges = self.tells_size = True
         self.failing: dict[str, tuple[int, str]] = {}
@@ -192,12 +192,13 @@ class WebServer:
 
 
 class HdfsServer(WebServer):
-    """Gives ``files`` as HDFS does by its web interface: the name node knows them, and sends those
-    who want data on to a data node, which is what fails.
+    """A fake WebHDFS server for ``files``.
+
+    The NameNode serves metadata, and redirects reads to a DataNode, where failures are injected.
 
     Attributes:
-        changed_ms: when the files were changed.
-        denied: files that nobody may read.
+        changed_ms: the modification time of all files.
+        denied: the paths for which read permission is denied.
     """
 
     def renew(self) -> None:
@@ -272,7 +273,7 @@ def web_server(kind: type[W] = WebServer) -> Iterator[W]:
 
 
 class S3Server:
-    """A server of S3 with the bucket ``books``, and what reaches it."""
+    """The options and the client for an S3 server that has the bucket ``books``."""
 
     def __init__(self, endpoint: str) -> None:
         import fsspec
@@ -290,7 +291,7 @@ class S3Server:
         self.files.mkdir("books")
 
     def put(self, path: str, data: bytes) -> str:
-        """Store it, and return its address."""
+        """Upload an object, and return its URL."""
         self.files.pipe_file(f"books/{path}", data)
         return f"s3://books/{path}"
 
@@ -314,7 +315,7 @@ def _cache_aws_endpoints() -> None:
 
 @contextlib.contextmanager
 def s3_server() -> Iterator[S3Server]:
-    """Moto's server, to which S3 leads from now on; to be used where ``loopback_only`` is on."""
+    """Run a moto server as the default S3 endpoint. Requires ``loopback_only`` to be active."""
     assert os.environ.get("AWS_EC2_METADATA_DISABLED") == "true", "loopback_only comes first"
     from moto.server import ThreadedMotoServer
 

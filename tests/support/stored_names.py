@@ -59,7 +59,7 @@ def read_trace(log: Path) -> dict[str, Row]:
     rows: dict[str, Row] = {}
     for line in sorted(set(log.read_text(encoding="utf-8").splitlines())):
         kind, module, qualname, attributes = line.split("\t")[:4]
-        # A pickle has a copy of a lambda or an inner function, and does not depend on its name.
+        # Lambdas and inner functions are pickled by value, so their names do not matter.
         if kind == PICKLE and "<" in qualname:
             continue
         name = f"{module.removeprefix(_PREFIX)}:{qualname}"
@@ -80,13 +80,13 @@ def name_of(definition: Any) -> str:
 
 
 def describe(row: Row) -> Row:
-    """Return the row with the members that the code has today."""
+    """Return the row with its members recomputed from the current code."""
     from map_reduce._legacy import original_name_of
 
     definition = resolve(row.name)
     members = []
     if not row.marks.isdisjoint((KEY, PUBLIC)):
-        # A key has the name that the definition gives itself, so an alias does not preserve it.
+        # Cache keys use __module__ and __qualname__, so an alias does not preserve a key.
         name_in_keys = f"{original_name_of(definition.__module__)}:{definition.__qualname__}"
         if name_in_keys != _PREFIX + row.name:
             members.append("as=" + name_in_keys.removeprefix(_PREFIX))
@@ -172,7 +172,7 @@ def _list_fields(cls: Any) -> list[str]:
 
 
 def _stores_attributes(cls: type) -> bool:
-    """Whether pickles and keys have the attributes by name, as they do without a ``__reduce__``."""
+    """Return whether pickles and cache keys contain the attribute names of this class."""
     if issubclass(cls, msgspec.Struct):
         return False
     method = _find_reduce(cls)

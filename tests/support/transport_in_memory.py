@@ -23,16 +23,16 @@ from map_reduce.messages import Message, Request
 from map_reduce.messages.identifiers import Address
 
 THIS_PROCESS = Caller(Role.NODE, "in this process")
-"""The caller of requests that do not leave the process."""
+"""The caller identity for in-process requests."""
 
 EMBEDDED = Address("embedded", 0)
-"""An address to listen on, at the next free port."""
+"""A listening address that selects the next free port."""
 
 HANDLERS_MAX = 64
 
 
 class MemoryNetwork:
-    """The transports that listen in this process, by address."""
+    """A registry of this process's listening transports, by address."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -40,10 +40,10 @@ class MemoryNetwork:
         self._last_port = 0
 
     def bind(self, address: Address, transport: MemoryTransport) -> Address:
-        """Enter a transport; if the address has port 0, at a free port.
+        """Register a transport, and return its address. Port 0 selects a free port.
 
         Raises:
-            PortTakenError: another transport listens there.
+            PortTakenError: the address is in use.
         """
         with self._changed:
             if address.port == 0:
@@ -62,16 +62,15 @@ class MemoryNetwork:
             self._listening.pop(address, None)
 
     def changed(self) -> None:
-        """Wake threads that wait for a transport: one has begun to serve or was closed."""
+        """Wake the threads blocked in :meth:`find` after a transport starts serving or closes."""
         with self._changed:
             self._changed.notify_all()
 
     def find(self, peer: Address, deadline: float, asker: MemoryTransport) -> MemoryTransport:
-        """The transport that answers at an address; waits for one that does not serve yet.
+        """Return the transport at ``peer``, waiting until it serves requests.
 
         Raises:
-            Unreachable: no transport listens there, or it does not answer before the deadline or
-                before the asker is closed.
+            Unreachable: nothing listens there, the deadline expires, or the caller is closed.
         """
         with self._changed:
             while True:
@@ -89,7 +88,7 @@ class MemoryNetwork:
 
 
 class _Exchange:
-    """A request on its way to a handler, and its reply."""
+    """An in-flight request and its reply."""
 
     def __init__(self, request: bytes) -> None:
         self.request = request
@@ -98,7 +97,7 @@ class _Exchange:
 
 
 class MemoryTransport:
-    """The ``Transport`` port over a :class:`MemoryNetwork`."""
+    """An implementation of ``Transport`` over a :class:`MemoryNetwork`."""
 
     def __init__(self, network: MemoryNetwork) -> None:
         self._network = network
@@ -117,17 +116,17 @@ class MemoryTransport:
         return self._handler is not None and not self.closed
 
     def listen(self, address: Address) -> Address:
-        """See the port; any host works, see :data:`EMBEDDED`."""
+        """Bind to ``address``. Any host name works, such as the one in :data:`EMBEDDED`."""
         if self._address is not None or self.closed:
             raise ConfigError(f"this transport is closed or already listens at {self._address}")
         self._address = self._network.bind(address, self)
         return self._address
 
     def serve(self, handler: Handler, to_hold: ToHold | None = None) -> None:
-        """See the port.
+        """Start handling requests.
 
         Raises:
-            ConfigError: nothing listens.
+            ConfigError: :meth:`listen` has not been called.
         """
         if self._address is None:
             raise ConfigError("serve() before listen(): there is no address to answer at")
@@ -136,7 +135,7 @@ class MemoryTransport:
         self._network.changed()
 
     def call(self, peer: Address, request: Request, timeout_s: float) -> Message:
-        """See the port."""
+        """Send a request, and wait for the reply."""
         deadline = time.monotonic() + timeout_s
         exchange = _Exchange(wire.encode_request(request))
         answering = self._network.find(peer, deadline, self)
@@ -169,7 +168,7 @@ class MemoryTransport:
     def call_series(
         self, peer: Address, requests, should_continue, timeout_s: float
     ) -> list[Message]:
-        """See the port."""
+        """Send requests in order, until ``should_continue`` returns False for a reply."""
         replies = []
         for request in requests:
             replies.append(self.call(peer, request, timeout_s))
@@ -178,11 +177,13 @@ class MemoryTransport:
         return replies
 
     def post(self, peer: Address, request: Request, timeout_s: float) -> None:
-        """See the port: there are no connections, so nothing is sent."""
+        """Do nothing. Posting needs an open connection, and this transport has none."""
 
     def await_news(self, request: Request, exchange: _Exchange) -> float:
-        """Wait while the request is held, or until either transport is closed; return the seconds.
-        The asking transport calls this."""
+        """Block until a long poll completes or either transport closes. Return the seconds waited.
+
+        Called by the requesting transport.
+        """
         hold = get_pending_long_poll(self._to_hold, request)
         if hold is None:
             return 0.0
@@ -201,7 +202,7 @@ class MemoryTransport:
         return time.monotonic() - start_s
 
     def take(self, exchange: _Exchange) -> None:
-        """Let this transport's handler answer. The asking transport calls this.
+        """Dispatch a request to a handler thread. Called by the requesting transport.
 
         Raises:
             Unreachable: this transport is closed.
@@ -213,12 +214,12 @@ class MemoryTransport:
         self._threads.run(partial(self._answer, exchange))
 
     def leave(self, exchange: _Exchange) -> None:
-        """The asking transport no longer waits for the exchange."""
+        """Stop tracking an exchange whose caller is no longer waiting."""
         with self._lock:
             self._open.discard(exchange)
 
     def close(self) -> None:
-        """See the port."""
+        """Abort all in-flight requests, release the address, and stop the handler threads."""
         with self._lock:
             if self.closed:
                 return

@@ -12,7 +12,7 @@ POLL_S = 0.01
 
 
 def eventually(call, seconds=WAIT_S, what="it"):
-    """Return the first true result of the call."""
+    """Poll ``call`` until it returns a truthy value, and return that value. Fail on timeout."""
     deadline_s = time.monotonic() + seconds
     while not (result := call()):
         assert time.monotonic() < deadline_s, f"{what} does not happen within {seconds:g} s"
@@ -21,12 +21,12 @@ def eventually(call, seconds=WAIT_S, what="it"):
 
 
 def take_time(seconds):
-    """Stand for slow work. It must not be used to wait for something else."""
+    """Simulate slow work. Do not use this to wait for a condition."""
     threading.Event().wait(seconds)
 
 
 def hang():
-    """Stand for a call that never ends, and that only a time limit or a kill can end."""
+    """Block forever, to simulate a call that only a timeout or a kill can stop."""
     threading.Event().wait()
 
 
@@ -40,6 +40,6 @@ class Gate:
         self.path.touch()
 
     def waiter(self):
-        """Return a function that waits for it, and then returns True."""
+        """Return a function that blocks until the gate is open, and then returns True."""
         path = self.path
         return lambda: eventually(path.exists)

@@ -1,4 +1,4 @@
-"""Which program runs worker processes, if ``sys.executable`` is not Python."""
+"""Tests the choice of the workers' interpreter when ``sys.executable`` is not Python."""
 
 import sys
 from multiprocessing import spawn
@@ -30,6 +30,6 @@ def test_frozen_program_cannot_start_embedded_node(monkeypatch, tmp_path):
 
 
 def test_frozen_program_with_bundled_interpreter_is_accepted(monkeypatch):
-    monkeypatch.setattr(sys, "frozen", "macosx_app", raising=False)  # as py2app sets it
+    monkeypatch.setattr(sys, "frozen", "macosx_app", raising=False)  # py2app sets this value.
     monkeypatch.setattr(sys, "executable", "App.app/Contents/MacOS/python")
     reject_frozen_program()

@@ -1,4 +1,4 @@
-"""What ``system.files`` promises on every system."""
+"""Cross-platform contract tests for ``system.files``."""
 
 import errno
 import os
@@ -104,7 +104,7 @@ def test_file_lock_blocks_other_locks_but_not_readers(path):
             with pytest.raises(BlockingIOError):
                 files.lock_file(second.fileno())
             assert second.read() == BINARY
-            if IS_WINDOWS:  # Wine lets a locked range be read, but not be locked again
+            if IS_WINDOWS:  # Wine allows reading a locked range, but not locking it again.
                 import msvcrt
 
                 second.seek(0)

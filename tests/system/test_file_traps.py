@@ -1,4 +1,4 @@
-"""Saving and the cache under imitations of what Windows does, and Wine does not."""
+"""Tests saving and caching with simulated Windows file behaviour that Wine does not reproduce."""
 
 import builtins
 import io
@@ -31,7 +31,7 @@ def server():
 
 
 class Created:
-    """A status whose ctime is the time of creation."""
+    """A stat result whose ``st_ctime`` is the creation time, as on Windows."""
 
     st_ctime_ns = 123456789
 
@@ -78,7 +78,7 @@ def test_scratch_and_cache_cleanup_work_without_renaming_folders(tmp_path, monke
 
 @pytest.fixture
 def short_paths_only(monkeypatch):
-    """On Windows, this process can use a path of 260 characters only with the prefix for that."""
+    """Enforce Windows' 260-character limit for paths without the extended-length prefix."""
 
     def limited(operation):
         def checked(*arguments, **options):
@@ -126,9 +126,8 @@ def test_incomplete_last_line_is_awaited_if_os_cannot_detect_writers(tmp_path, m
     monkeypatch.setattr(growing_files, "QUIET_S", 600)
     with open(path, "ab", buffering=0) as log, open_file(str(path)) as file:
         clock = SimpleNamespace(time=time.time, sleep=lambda seconds: log.write(b"o\nthr"))
-        monkeypatch.setattr(
-            growing_files, "time", clock
-        )  # the threads of the shared server sleep too
+        # Patch only this module, because the shared server's threads also call time.sleep.
+        monkeypatch.setattr(growing_files, "time", clock)
         assert growing_files.snapshot_file(str(path), file, TextFormat())[0].end == len(
             b"one\ntwo\n"
         )

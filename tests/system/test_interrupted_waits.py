@@ -1,4 +1,4 @@
-"""Ctrl-C never leaves a condition of the user's thread locked."""
+"""Ctrl-C never leaves a condition variable locked by the user's thread."""
 
 import threading
 from itertools import count

@@ -1,4 +1,4 @@
-"""Scripts on a Python that lacks optional parts, or that was started with flags."""
+"""Runs scripts on interpreters with missing optional modules, or with command-line flags."""
 
 import itertools
 import os

@@ -1,4 +1,4 @@
-"""What ``system.paths`` promises. The rules of Windows and macOS are tested on every system."""
+"""Contract tests for ``system.paths``. The Windows and macOS rules are tested on every platform."""
 
 import ntpath
 import os

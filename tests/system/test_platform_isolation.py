@@ -1,4 +1,4 @@
-"""Only ``map_reduce/system`` asks for the platform, or uses what some system lacks."""
+"""Only ``map_reduce/system`` checks the platform or uses non-portable APIs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import map_reduce
 PACKAGE = Path(map_reduce.__file__).parent
 
 NOT_ON_WINDOWS = (
-    # The fork server, and what only containers of Linux need
+    # The fork server, and code that only Linux containers need
     *("workers/child/forkserver.py", "workers/child/preload.py", "workers/oom_guard.py"),
     *("workers/pool/forkserver_client.py", "workers/stream_pipes.py"),
     # Nodes and their clients
@@ -27,7 +27,7 @@ NOT_ON_WINDOWS = (
     # `up`, the tunnel and engines
     *("cli/ssh_setup/", "session/ssh_master.py", "engines/host.py"),
 )
-"""Where Windows never comes to such a call, because it is refused before."""
+"""Modules that can use POSIX-only calls, because their features are rejected earlier on Windows."""
 
 SPECIFIC = re.compile(
     r"""\b(sys\.platform | os\.name | platform\.system\( | ctypes\.(CDLL\(None|windll|WinDLL)

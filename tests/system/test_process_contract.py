@@ -1,4 +1,4 @@
-"""What workers need of every system: waits, clocks, interrupts and the measurement of memory."""
+"""Cross-platform contract tests for waits, clocks, interrupts and memory measurement."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ LARGE = 64 << 20
 
 
 def make_large_value():
-    """It takes new pages. For bytes, macOS can reuse the memory that an earlier test has freed."""
+    """Allocate fresh pages.
+
+    On macOS, a bytes object could reuse memory freed by an earlier test.
+    """
     if sys.platform != "darwin":
         return b"x" * LARGE
     pages = mmap.mmap(-1, LARGE, access=mmap.ACCESS_COPY)

@@ -1,4 +1,4 @@
-"""The testing tools take every input of ``startup``, and map the same records."""
+"""The testing tools accept the same inputs as ``startup``, and read the same records."""
 
 from __future__ import annotations
 
@@ -64,13 +64,14 @@ def test_testing_tools_accept_paths_globs_and_collections(
 def test_testing_tools_accept_jobs_and_datasets(
     server: ServerInterface, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    unrelated = types.ModuleType("unrelated")  # was pickled earlier, and has no source
+    # Simulate a module without source, whose class was pickled earlier.
+    unrelated = types.ModuleType("unrelated")
     source = (
         "import select\nPOLL = select.poll()\nclass Row: pass\nclass Client:\n def wait(self): POLL"
     )
     unrelated.__file__ = str(tmp_path / "unrelated.py")
     exec(source, vars(unrelated))
-    cloudpickle.dumps(unrelated.Row)  # by value, since the module is not imported yet
+    cloudpickle.dumps(unrelated.Row)  # This pickles by value, since the module is not imported yet.
     monkeypatch.setitem(sys.modules, "unrelated", unrelated)
     path = tmp_path / "a.csv"
     path.write_text("x,y\n1,2\n3,4\n")

@@ -11,7 +11,10 @@ from map_reduce.testing.linearizability import NEVER, Operation, apply_operation
 
 
 def op(kind, *arguments, at, result=None):
-    """``at`` is (called, returned), or (called,) where the outcome is unknown."""
+    """Build an operation.
+
+    ``at`` is (call time, return time), or (call time,) if it never returned.
+    """
     called, returned = (*at, NEVER)[:2]
     return Operation(kind, arguments, called, returned, result)
 
@@ -115,7 +118,7 @@ def test_non_linearizable_history_is_rejected(name):
 
 
 def linearizable_by_brute_force(history):
-    """All orders of all subsets that leave out only unknown operations."""
+    """Try every ordering of the operations, optionally omitting those with an unknown outcome."""
     for order in permutations(range(len(history))):
         value = 0
         for place, index in enumerate(order):

@@ -1,4 +1,4 @@
-"""A user's job on the simulated cluster: it runs, and its errors are explained."""
+"""Tests running a user's job on the simulated cluster, and the reporting of its errors."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_sorted_job_stays_sorted_under_node_failures():
 
 @contextmanager
 def unsorted():
-    """Reduce tasks that leave keys as they come."""
+    """Disable key sorting in reduce tasks."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(grouping, "sorted_keys", list)
         patch.setattr(grouping, "_try_to_sort", lambda pairs: True)

@@ -1,4 +1,4 @@
-"""The public kit: its reference, how it reports failures, and the examples of its page."""
+"""Tests the public testing kit: its reference implementation, failure reports and examples."""
 
 from __future__ import annotations
 
@@ -44,7 +44,6 @@ def test_sequential_reference_matches_plain_counting(lines):
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_documented_example_tests_pass(tmp_path):
-    """All blocks are one file, as the page says."""
     (tmp_path / "test_revenue.py").write_text("\n".join(EXAMPLES))
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", tmp_path],
@@ -104,7 +103,8 @@ def test_paused_nodes_exit_when_test_program_is_killed(tmp_path):
     )
     assert program.stdout is not None
     node = psutil.Process(int(program.stdout.readline()))
-    eventually(lambda: node.status() == psutil.STATUS_STOPPED)  # all its threads have to be told
+    # Stopping is asynchronous, because every thread has to be signalled.
+    eventually(lambda: node.status() == psutil.STATUS_STOPPED)
     program.kill()
     program.communicate()
     node.wait(60)
@@ -116,7 +116,7 @@ def test_nodes_log_stack_dumps_and_scheduling_decisions():
     with ChaosCluster(2, settings={"MR_LOG_LEVEL": "DEBUG"}) as cluster:
         with cluster.server() as server:
             server.startup(["secret word"] * 40, words, total).result(60)
-        for _ in range(15):  # while the nodes talk to each other
+        for _ in range(15):  # Repeat, so that some dumps happen while the nodes exchange messages.
             cluster.dump_stacks()
         assert cluster.running == cluster.nodes
         log = cluster.log_path.read_text()

@@ -1,7 +1,7 @@
-"""The differences between versions that are no break of the promise.
+"""The intentional differences between versions, which do not count as compatibility breaks.
 
-Each has one line in ``ACCEPTED``, with words from its row in ``CHANGELOG.md``. Keep its rule as
-narrow as that row: whatever else a rule accepts is a break that nobody will see.
+Each has an entry in ``ACCEPTED`` that quotes its row in ``CHANGELOG.md``. Keep each rule as narrow
+as that row, because a broader rule would hide real regressions.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ _FAMILIES = (
     "(large_)?string",
     r"timestamp\[.s\]",
 )
-"""Patterns for the types of Arrow that can hold the same values."""
+"""Each pattern matches a family of Arrow types that can hold the same values."""
 
 
 class Accepted(NamedTuple):
-    """A difference between the versions before ``version`` and those from it on.
+    """An intentional change in behaviour, introduced in ``version``.
 
     Attributes:
-        words: a part of the row about it, in the changelog's section of that version.
-        rule: says whether a difference is of this kind.
-        restores: an earlier release. The new result must also be that release's. Only the
-            Decimals in a Parquet file can have more zeros.
+        words: a quotation from the change's row in that version's changelog section.
+        rule: returns whether this change explains a difference.
+        restores: an earlier release whose result the new result must match. Decimals in Parquet
+            files can still have more trailing zeros.
     """
 
     version: str
@@ -51,7 +51,7 @@ def _column_of_type(difference: Difference) -> str | None:
 
 
 def _is_inferred_from_nothing(difference: Difference) -> bool:
-    """Whether it is the type of a column that has no values, and was last read with "infer"."""
+    """Return whether the difference is the inferred type of a CSV column without values."""
     program, column = _lines_before(difference), _column_of_type(difference)
     last_csv = re.findall(r"Csv\(.*", program)[-1:]
     is_empty = re.search(rf'"{column}": \[(None(, )?)*\]', program)
@@ -71,7 +71,7 @@ def is_known_type_of_empty_column(difference: Difference) -> bool:
 
 
 def is_empty_column_of_pandas(difference: Difference) -> bool:
-    """A column of None has the type ``object``. With its known type, it has NaN or NaT."""
+    """Match an all-None pandas column that changed from ``object`` to typed NaN or NaT values."""
     if "to_pandas()" not in difference.source:
         return False
     if _column_of_type(difference):
@@ -86,7 +86,7 @@ def is_empty_column_of_pandas(difference: Difference) -> bool:
 
 def has_equal_numbers_in_parquet(difference: Difference) -> bool:
     def split_rows(text: str | None) -> list[str]:
-        """Rows without an order are sorted again, because they were sorted by their text."""
+        """Split the output into normalized rows. Unordered rows must then be sorted again."""
         plain = re.sub(r"Decimal\('(.*?)'\)", lambda one: _without_zeros(one[1]), text or "")
         rows = plain.removeprefix("[{").removesuffix("}]").split("}, {")
         return sorted(rows) if "ordered=False" in difference.source else rows
@@ -100,7 +100,7 @@ def _without_zeros(number: str) -> str:
 
 
 def has_columns_without_rows(difference: Difference) -> bool:
-    """0.4.0 saved no names, or one column ``value`` without a type."""
+    """Match an empty table's columns. 0.4.0 saved none, or a single untyped ``value`` column."""
     if difference.subject == "saved text":
         is_header = re.fullmatch(r"\['\w+(,\w+)*(\\r)?\\n'\]", difference.new or "")
         return difference.old == "[]" and bool(is_header)
@@ -110,7 +110,7 @@ def has_columns_without_rows(difference: Difference) -> bool:
 
 
 def follows_reading_back(difference: Difference) -> bool:
-    """The types that other tools see in files are no part of that, and neither are costs."""
+    """Match differences after saved Parquet is read back, except in file schemas and costs."""
     is_type_in_file = re.fullmatch(r"(columns|type of \w+) in Parquet", difference.subject)
     if is_type_in_file or difference.subject in COSTS:
         return False
@@ -123,13 +123,13 @@ def _calculates_with_saved_table(difference: Difference, column: str = "") -> bo
 
 
 def is_type_of_a_calculation(difference: Difference) -> bool:
-    """The type of a frame's new column follows from the types that were read back."""
+    """Match the type of a DataFrame column that is computed from a saved and reloaded table."""
     column = _column_of_type(difference)
     return bool(column) and _calculates_with_saved_table(difference, rf'\("?{column}\b(?!"\])')
 
 
 def pays_for_corrected_rows(difference: Difference) -> bool:
-    """Rows whose narrow numbers had overflowed or were rounded are other items for the cache."""
+    """Match cache misses for rows whose values changed when overflow or rounding was fixed."""
     is_narrow = re.search(r"pa\.(u?int(8|16|32)|float32)", _lines_before(difference))
     is_upgrade = (difference.run, difference.subject) == (UPGRADED_RUN, "paid calls")
     return is_upgrade and bool(is_narrow) and _calculates_with_saved_table(difference)
@@ -141,7 +141,7 @@ def is_no_longer_text(difference: Difference) -> bool:
 
 
 def is_empty_decimal_with_room(difference: Difference) -> bool:
-    """Decimals with values have the digits that these need, so only empty ones had 38."""
+    """Match the reduced precision of an empty decimal column. Only empty ones had 38 digits."""
     is_shorter = (difference.old, difference.new) == ("decimal128(38, 9)", "decimal128(18, 9)")
     return is_shorter and difference.subject.endswith("in a frame")
 

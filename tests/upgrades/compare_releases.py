@@ -1,4 +1,4 @@
-"""Compares releases with this code by running programs, for ``scripts/suites/releases``."""
+"""Runs programs with releases and with the current code, for ``scripts/suites/releases``."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ SHOWN_DIFFERENCES_MAX = 6
 
 
 class Comparison(NamedTuple):
-    """What the programs have shown about one older version.
+    """The result of a comparison with one older version.
 
     Attributes:
         breaks: the differences that are not accepted.
-        completed: how many programs the older version has run to their end, without an error.
+        completed: the number of programs that the older version ran without an error.
     """
 
     old: str
@@ -44,11 +44,11 @@ class Comparison(NamedTuple):
 def compare(
     folder: Path, olds: Sequence[str], new: str | None, seeds: Sequence[int]
 ) -> list[Comparison]:
-    """Compare each old commit with the new one, or for None with this code."""
+    """Compare each old commit with ``new``, or with the current code if ``new`` is None."""
     newest = read_version(new, folder)
     rules = {old: select_accepted(read_version(old, folder), newest) for old in olds}
     restored = {one.restores for old in olds for one in rules[old] if one.restores}
-    # Only results that follow a saved table have been restored so far.
+    # So far, the rules with `restores` only apply to programs that read a saved table.
     saving = [seed for seed in seeds if reads_saved_parquet(draw_program(seed))]
     for commit in restored:
         check_out(commit, folder)
@@ -102,7 +102,7 @@ def accepts(accepted: Accepted, difference: Difference, earlier: dict[str, Runs]
 
 
 def describe_breaks(comparison: Comparison, new: str | None) -> str:
-    """Describe the first programs with a break in full, and name the seeds of all."""
+    """Describe the first few incompatible programs in full, and list every failing seed."""
     ordered = sorted(comparison.breaks, key=lambda one: one.seed)
     by_seed = {seed: list(group) for seed, group in groupby(ordered, lambda one: one.seed)}
     command = format_command(comparison.old, new)
@@ -120,7 +120,7 @@ def describe_breaks(comparison: Comparison, new: str | None) -> str:
 
 
 def excerpts(old: str, new: str) -> list[str]:
-    """Return the parts of two texts around their first difference."""
+    """Return excerpts of two strings around their first difference."""
     equal = takewhile(lambda pair: pair[0] == pair[1], zip(old, new, strict=False))
     start = max(0, len(list(equal)) - 80)
     return ["…" * (start > 0) + text[start : start + 400] for text in (old, new)]
@@ -151,7 +151,7 @@ def check_plain_programs(folder: Path, old: str, new: str | None, names: Sequenc
     """Print the outcome of the plain programs, and return whether they have passed."""
     version = read_version(old, folder)
     if new is not None:
-        check_out(new, folder)  # once, before the threads need it
+        check_out(new, folder)  # Check out once, before the threads start.
     breaks = {}
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         for name in names:
@@ -202,8 +202,8 @@ def main() -> int:
 
     olds = RELEASES if arguments.old == ["all"] else arguments.old or RELEASES[-1:]
     for name in [name for name in os.environ if name.startswith("MR_")]:
-        del os.environ[name]  # such as MR_CACHE_FOLDER, which all versions would share
-    # Releases run without their compiled part, and their cache's keys can depend on that.
+        del os.environ[name]  # Otherwise, all versions could share MR_CACHE_FOLDER.
+    # Old releases run without the C extension, and cache keys can depend on its presence.
     os.environ["MAP_REDUCE_COMPILED"] = "0"
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)

@@ -1,8 +1,7 @@
-"""Runs the programs of the folder ``programs`` with two versions, and compares what they print.
+"""Runs the scripts in ``programs`` with two versions, and compares their output.
 
-Each run is a process of its own, because such programs change the state of modules and of
-``logging``. Each program has its own folder and cache. The kinds of runs are those of
-``release_runs.py``.
+Each run uses a separate process, because the programs change module and ``logging`` state. Each
+program has its own folder and cache. ``release_runs.py`` describes the kinds of run.
 """
 
 from __future__ import annotations
@@ -25,11 +24,11 @@ REAL_TIME_ATTEMPTS = 3
 
 
 class ProgramError(Exception):
-    """A run has no output that could be compared."""
+    """A program failed or printed nothing, so its output cannot be compared."""
 
 
 def read_first_release(program: Path) -> str:
-    """Return the oldest release that runs a program correctly, as its docstring names it."""
+    """Return the oldest release that supports a program, according to its docstring."""
     found = re.search(r"Works since (\d+\.\d+\.\d+)", program.read_text(encoding="utf-8"))
     if found is None:
         raise ValueError(f'The docstring of {program} needs a line such as "Works since 0.6.0."')

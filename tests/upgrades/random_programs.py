@@ -1,8 +1,8 @@
-"""Draws the text of a program such as users write: it reads a table, takes steps, shows results.
+"""Generates random programs that read a table, transform it, and print the results.
 
-The programs use only what 0.4.0 had. A seed always gives the same text. Methods whose names begin
-with ``step_`` or ``end_`` are drawn by their weights in ``STEPS`` and ``ENDS``. Those that begin
-with ``also_`` add a second job on the same rows.
+The programs only use the API of 0.4.0, and a seed always produces the same source. The ``step_``
+and ``end_`` methods are chosen according to their weights in ``STEPS`` and ``ENDS``. The ``also_``
+methods add a second job on the same rows.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def check(part):
     return part
 """
 
-# For each class, the types that it can have in Parquet, with a large value of each.
+# The possible Parquet types for each Python type, each with a large sample value.
 ARROW_TYPES: dict[type, dict[str, Any]] = {
     int: {
         "pa.int8()": 120,
@@ -103,13 +103,16 @@ STEPS = {
     "save_and_calculate": 9,
 }
 CACHED_STEPS = STEPS | {"frames": 2, "save_and_calculate": 1}
-"""Frames switch off much of the tuning, which the cache has to outlast."""
+"""Step weights for cached programs.
+
+DataFrame steps are rarer, because they disable optimizations that could affect cache reuse.
+"""
 
 ENDS = {"collect": 3, "frame": 3, "save": 5, "loop": 2, "executor": 2}
 CACHED_ENDS = {"paid_step": 6, "paid_loop": 3, "edit": 2}
 
 SECOND_JOBS = ("draw", "log", "skip", "startup")
-"""Programs without a cache take these in turn, so that a short round has each of them."""
+"""Uncached programs cycle through these extra jobs, so that even a short run covers them all."""
 
 LIMITS = ("retry=2", "concurrency=3", "dedupe=True", "retry=2, dedupe=True", "version")
 
@@ -127,11 +130,11 @@ def reads_saved_parquet(program: str) -> bool:
 
 
 class _Program:
-    """A program that grows. Its variable ``rows`` is a pipeline of dicts.
+    """Builds a program line by line. The program's variable ``rows`` is a pipeline of dicts.
 
     Attributes:
-        columns: the class of each column of ``rows``, or ``object`` if it is unknown.
-        is_ordered: whether the manual promises the order of ``rows``.
+        columns: the type of each column of ``rows``, or ``object`` if it is unknown.
+        is_ordered: whether the manual guarantees the order of ``rows``.
     """
 
     def __init__(self, seed: int) -> None:
@@ -179,7 +182,7 @@ class _Program:
         return [kind for kind in NUMBERS if kind in self.columns.values()]
 
     def two_columns(self, kind: type) -> list[str]:
-        """Draw two columns of a class, which can be one column twice."""
+        """Choose two columns of type ``kind``, with replacement."""
         names = [name for name in self.columns if self.columns[name] is kind]
         return self.chance.choices(names, [1 if name == "id" else 10 for name in names], k=2)
 
@@ -196,14 +199,17 @@ class _Program:
         self.add(f"show_{what}({value}{'' if self.is_ordered else ', ordered=False'})")
 
     def use_random_pipeline(self) -> None:
-        """Take a pipeline of pairs, which has more kinds of joins, sorts and groups."""
+        """Use a ``random_pipelines`` case, which covers more kinds of joins, sorts and groups."""
         options = ("cache", "seed", "limits") if self.is_cached else ("on_bad_record", "limits")
         self.add("from random_pipelines import draw_case")
         self.add(f"case = draw_case(server, {self.seed}, sizes=(0, 5, 40), options={options})")
         self.add("show_items(case.pipeline.collect(), case.is_ordered)")
 
     def read(self) -> None:
-        """Tables are wide, because a column takes much less time than another program."""
+        """Add the input table.
+
+        It is wide, because extra columns are cheaper than extra programs.
+        """
         self.columns = COLUMNS | {"note": self.one_of(*CELLS)}
         format = self.one_of("list", "list", "csv", "csv", "csv", "jsonl", *["parquet"] * 4)
         arrow_types = self.add_data()
@@ -219,7 +225,7 @@ class _Program:
         """Add the variable ``data``, and return the types of its columns for Parquet."""
         size, repeats = self.one_of(0, 1, 3, 3, 4, 4, 5, 5, 6, 6), self.one_of(1, 1, 2, 20)
         arrow_types = [self.one_of("pa.int32()", "pa.int64()")]
-        has_int32 = self.sometimes(0.35)  # as the exports of many databases have
+        has_int32 = self.sometimes(0.35)  # int32 is common in database exports.
         self.add(f'data = {{\n    "id": list(range({size * repeats})),')
         for name, kind in list(self.columns.items())[1:]:
             arrow_type = self.one_of(*ARROW_TYPES[kind])
@@ -292,7 +298,10 @@ class _Program:
         self.then(self.one_of("map(lambda row: {**row})", "flat_map(lambda row: [row, row])"))
 
     def step_sort(self) -> None:
-        """Equal keys keep their order, so rows without an order are sorted by all columns."""
+        """Add a stable sort.
+
+        Unordered rows are sorted by all columns, for a deterministic result.
+        """
         key = self.any_column() if self.is_ordered else list(self.columns)
         self.then(f"sort({key!r}{self.one_of('', ', reverse=True')})")
         self.is_ordered = True
@@ -331,7 +340,7 @@ class _Program:
         self.is_ordered = False
 
     def step_persist(self) -> None:
-        """Users keep what was costly to make, so another step comes first."""
+        """Add another step and then ``persist``, since users typically persist computed results."""
         self.draw_method("step_", {"sort": 3, "aggregate": 1, "join": 1, "assign": 1})
         self.then("persist()")
 
@@ -356,12 +365,12 @@ class _Program:
         self.read_file(self.save(format), format)
 
     def step_save_and_calculate(self) -> None:
-        """One script prepares a table, and another one calculates with it."""
+        """Save the rows as Parquet, read them back, and add a DataFrame calculation."""
         self.read_file(self.save("parquet"), "parquet")
         self.step_frames()
 
     def save(self, format: str) -> str:
-        """Save the rows and show the files. Return their place."""
+        """Save the rows, show the files, and return their path."""
         path = f'"{self.folder}/{self.new_name("saved")}.{format}"'
         layout = self.one_of("", "", "", "single", "partitions", "append")
         keys = [
@@ -414,7 +423,7 @@ class _Program:
         self.show("items", "results")
 
     def also_draw(self) -> None:
-        # The rows are read anew, because a seed would change how the earlier steps run.
+        # Start a new pipeline, because a seed would change how the earlier steps run.
         self.add(f"options = Options(seed={self.seed + 1})")
         self.add("rows = server.read(sorted(rows, key=repr), options=options)")
         self.add("own = random.Random(), np.random.default_rng()")
@@ -430,15 +439,15 @@ class _Program:
         self.add(LOGGING_FUNCTION)
         self.add('with logging_to_stderr("rows"):')
         before = self.one_of("", ".flat_map(lambda row: [row, row])")
-        # A handle keeps only the latest lines.
+        # Use few rows, because a job handle only keeps the most recent log lines.
         self.add(f"    run = server.read(sorted(rows, key=repr)[:5]){before}.map(note).start()")
         self.add("    show_log(run)")
 
     def also_skip(self) -> None:
-        """A later part of a record fails, so its earlier parts have to be discarded."""
+        """Add a job that fails midway through a record, and must discard its partial output."""
         self.add(FAILING_FUNCTION.format(number=self.one_of(1, 2)))
         step = self.one_of("map(check)", "filter(check)", "flat_map(lambda part: [check(part)])")
-        # The rows are read anew, because skipping in the earlier steps would hide their errors.
+        # Start a new pipeline, because skipping in the earlier steps would hide their errors.
         self.add('rows = server.read(rows.collect(), options=Options(on_bad_record="skip"))')
         self.add(f"run = rows.flat_map(lambda row: enumerate([row] * 3)).{step}.start()")
         self.show("items", "run.result()")
@@ -456,7 +465,7 @@ class _Program:
         self.add(f"show_items(job.result().items(), ordered={is_sorted})")
 
     def define_paid_function(self, answer: str) -> str:
-        """Define ``ask``, and return the arguments for its calls."""
+        """Define the paid function ``ask``, and return the source of its call-limit arguments."""
         self.add(PAID_FUNCTION.format(folder=self.folder, answer=answer))
         limits = self.one_of(*LIMITS).replace("version", f'version="{self.seed}"')
         return f", {limits}" if self.sometimes(0.5) else ""
@@ -473,13 +482,13 @@ class _Program:
 
     def end_paid_loop(self) -> None:
         limits = self.define_paid_function(f'row["{self.any_column()}"], len(row)')
-        if not self.is_ordered:  # Without limits, the cache knows items by their places.
+        if not self.is_ordered:  # Without call limits, the cache identifies items by position.
             self.step_sort()
         self.show("items", f"server.map(ask, rows.collect(), options=options{limits})")
         self.add(f'show_calls("{self.folder}")')
 
     def end_edit(self) -> None:
-        """Slow work without side effects comes first, and then the user edits the last step."""
+        """Add a slow, pure step, followed by a final step that the user edits between runs."""
         text = f'str(row["{self.any_column()}"])'
         search = self.one_of(
             f"sum(1 for pattern in PATTERNS if pattern.search({text}))",

@@ -1,8 +1,8 @@
-"""Runs random programs with the code of commits, and finds the differences between two of them.
+"""Runs random programs with two commits, and finds the differences in their output.
 
-Each version runs all programs in one process, with an empty cache. Another process then runs those
-with a cache again. At last, the newer version runs them in the folder of the older one, as a user
-does after an upgrade. That run is compared with the older version's second run.
+Each version runs all programs in one process, with an empty cache. A second process then reruns the
+programs that use a cache. Finally, the newer version runs them in the older version's folder, to
+simulate an upgrade. That run is compared with the older version's second run.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ RUNNER = Path(__file__).with_name("run_programs.py")
 
 FIRST_RUN, SECOND_RUN, UPGRADED_RUN = "first run", "second run", "run on the release's cache"
 COSTS = ("paid calls", "runs from the start")
-"""The subjects that may become less."""
+"""The observations whose values are allowed to decrease in a newer version."""
 
 Observations = dict[str, str]
-"""What one run has shown, by labels such as ``line 12, items``."""
+"""One run's output, keyed by labels such as ``line 12, items``."""
 
 Runs = dict[tuple[int, str], Observations]
 """The runs of one version, by seed and kind of run."""
 
 
 class Difference(NamedTuple):
-    """An observation that two versions do not share. ``old`` is None for a new error."""
+    """An observation that differs between two versions. ``old`` is None for a new error."""
 
     seed: int
     run: str
@@ -45,7 +45,7 @@ class Difference(NamedTuple):
 
     @property
     def source(self) -> str:
-        """The line of the program."""
+        """The source line that produced the observation."""
         return draw_program(self.seed).splitlines()[self.line - 1].strip()
 
     @property
@@ -54,7 +54,7 @@ class Difference(NamedTuple):
 
 
 class Installation:
-    """The folder and the cache of a user who has the code of a commit, or for None this code."""
+    """A simulated user's folder and cache for one commit. None means the current code."""
 
     def __init__(self, folder: Path, commit: str | None) -> None:
         self.commit = commit
@@ -67,7 +67,7 @@ class Installation:
         return self.run_twice(seeds), self.run(new, seeds, UPGRADED_RUN)
 
     def run(self, commit: str | None, seeds: Sequence[int], kind: str) -> Runs:
-        """Run programs in one process. Those without a cache have only a first run."""
+        """Run programs in one process. Reruns skip the programs that use no cache."""
         names = {}
         for seed in seeds:
             program = draw_program(seed)
@@ -95,12 +95,12 @@ class Installation:
 
 
 def find_error(observations: Observations) -> str | None:
-    """Return the label of the error that has ended a run."""
+    """Return the label of the error that aborted a run, or None."""
     return next((label for label in observations if label.endswith(", error")), None)
 
 
 def find_differences(old_runs: Runs, new_runs: Runs) -> Iterator[Difference]:
-    """Compare all that the older version has shown. It promises nothing from its own error on."""
+    """Yield the differences from the older version's output, up to that version's first error."""
     for (seed, kind), new in new_runs.items():
         old = old_runs[seed, SECOND_RUN if kind == UPGRADED_RUN else kind]
         error = find_error(new)

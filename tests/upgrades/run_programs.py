@@ -1,8 +1,8 @@
-"""Runs programs one after the other in this process, with the version that is on its path.
+"""Runs programs sequentially in this process, with the library version on ``sys.path``.
 
     python run_programs.py RESULTS PROGRAM...
 
-RESULTS gets a line of JSON for each program that has ended: its observations by their labels.
+For each finished program, one JSON line is written to RESULTS, which maps labels to observations.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def observe(program: str) -> dict[str, str]:
 if __name__ == "__main__":
     limit_memory()
     sys.path.append(str(Path(__file__).parents[1] / "support"))
-    warnings.simplefilter("ignore")  # A new warning is no break.
+    warnings.simplefilter("ignore")  # New warnings do not count as breaking changes.
     with open(sys.argv[1], "w", buffering=1) as results:
         for path in sys.argv[2:]:
             faulthandler.dump_traceback_later(PROGRAM_S_MAX, exit=True)

@@ -1,4 +1,4 @@
-"""The comparison with releases sees breaks, and accepts only what the changelog names."""
+"""The release comparison detects breaking changes, and only accepts those in the changelog."""
 
 import os
 import re
@@ -47,7 +47,7 @@ def test_comparison_fails_in_clone_without_release_commit(tmp_path, monkeypatch)
 
 
 def test_each_plain_program_targets_an_existing_release():
-    """A program that names the next version would never be compared."""
+    """A program that requires an unreleased version would never be compared."""
     assert PLAIN_PROGRAMS
     assert {read_first_release(path) for path in PLAIN_PROGRAMS.values()} <= set(COMMITS)
 
@@ -133,7 +133,10 @@ def test_cache_misses_after_upgrade_are_reported_as_difference():
 
 
 def is_accepted(versions, seed, subject, old, new, earlier=None):
-    """Judge a difference in the last line of a program. 0.4.0 has shown ``earlier`` there."""
+    """Return whether a difference in a program's last line is accepted.
+
+    ``earlier`` is the output of 0.4.0 for that line.
+    """
     label = f"line {len(draw_program(seed).splitlines())}, {subject}"
     difference = Difference(seed, FIRST_RUN, label, old, new)
     runs = {"0.4.0": {(seed, FIRST_RUN): {label: earlier}}}
@@ -177,7 +180,7 @@ NINE_PLACES = re.compile(r"\.\d\d0{7}\b|0E-9")
 AFTER_SAVING = r'Parquet\("out/\d+/saved.*\n'
 DECIMALS = r'(to_rows|"net": Decimal)(.|\n)*'
 
-# For each break, a pattern for the programs that can have it, and a test for its difference.
+# For each breaking change: a pattern for the affected programs, and a predicate that detects it.
 KNOWN_BREAKS = {
     "nine places": (
         DECIMALS + AFTER_SAVING,
@@ -210,9 +213,9 @@ KNOWN_BREAKS = {
 @pytest.mark.posix
 @pytest.mark.timeout(1200)
 def test_random_programs_detect_known_breaking_changes(tmp_path):
-    """To save time, only the first five programs with the steps of each break are run.
+    """To save time, this only runs the first five matching programs for each breaking change.
 
-    If the programs have changed and miss a break, draw its steps more often.
+    If the generator changes and misses one, increase the weights of the relevant steps.
     """
     candidates = {
         name: [seed for seed in range(300) if re.search(steps, draw_program(seed))][:5]

@@ -1,4 +1,4 @@
-"""The answers about bytecode are the same on every version of Python."""
+"""Bytecode analysis gives the same results on every Python version."""
 
 import sys
 
@@ -8,7 +8,7 @@ from map_reduce.util import bytecode
 from map_reduce.util.bytecode import ImportStatement, NameUse
 
 MANY_NAMES = "".join(f"name_{n} = {n}.5\n" for n in range(300))
-"""After these, arguments of instructions need more than one byte."""
+"""Source with so many names that later instructions need EXTENDED_ARG."""
 
 
 def module(text):

@@ -1,4 +1,4 @@
-"""Compression with either library, and the bound on what is decompressed."""
+"""Tests both compression libraries, and the limit on decompressed size."""
 
 import io
 import random

@@ -1,4 +1,4 @@
-"""Signal handlers are deferred while the script's main thread is inside its node."""
+"""Signal handlers are deferred while the main thread runs the embedded node's code."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from map_reduce.util.deferred_signals import DeferredSignals
 
 @pytest.fixture(autouse=True)
 def interruptible() -> Iterator[None]:
-    """Also where the tests run in the background, whose shell has them ignore Ctrl-C."""
+    """Restore the default SIGINT handler, because shells ignore SIGINT in background jobs."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)

@@ -1,4 +1,4 @@
-"""The advice about nodes fits the way in which the cluster was made."""
+"""Hints about nodes match the way that the cluster was deployed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which environment variables look secret."""
+"""Tests the detection of environment variables that hold secrets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Garbage collection goes on after a pause as it was set, and finds all garbage."""
+"""After a pause, garbage collection resumes with its previous settings and finds all garbage."""
 
 import gc
 import weakref
@@ -68,6 +68,6 @@ def test_frozen_objects_stay_frozen():
         frozen = gc.get_freeze_count()
         with gc_paused():
             pass
-        assert gc.get_freeze_count() >= frozen - 100  # some of them may be gone
+        assert gc.get_freeze_count() >= frozen - 100  # Some frozen objects may have been freed.
     finally:
         gc.unfreeze()

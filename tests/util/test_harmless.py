@@ -1,4 +1,4 @@
-"""The proof that a value cannot draw random numbers."""
+"""Tests the analysis that proves that a value cannot generate random numbers."""
 
 import math
 import random

@@ -1,4 +1,4 @@
-"""Which imports and globals does every call of a function use? Each Python compiles differently."""
+"""Tests the detection of imports and globals that a function uses on every call."""
 
 from __future__ import annotations
 

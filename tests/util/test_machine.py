@@ -1,4 +1,4 @@
-"""What a process may use of its machine, by control groups of both versions."""
+"""Tests the detection of resource limits under cgroups v1 and v2."""
 
 from __future__ import annotations
 
@@ -158,7 +158,7 @@ done = True
 
 @pytest.mark.long
 def test_inspecting_thread_frames_does_not_deadlock():
-    """On Python 3.11 a collection in sys._current_frames would."""
+    """On Python 3.11, a garbage collection inside sys._current_frames can deadlock."""
     subprocess.run([sys.executable, "-c", LOOKS_AMONG_THREADS], check=True, timeout=60)
 
 

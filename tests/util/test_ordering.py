@@ -1,4 +1,4 @@
-"""The one order of keys and values: total, stable, and independent of the other values."""
+"""The sort order of keys and values is total, stable, and independent of the other values."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from map_reduce.util.ordering import (
 NAN = float("nan")
 
 few = settings(max_examples=max(1, (settings.default or settings()).max_examples // 3))
-"""As many as these take time for."""
+"""Settings for slow property tests: a third of the usual number of examples."""
 
 
 class Pair(NamedTuple):
@@ -36,7 +36,7 @@ class Pair(NamedTuple):
 
 
 class Level:
-    """Ordered by one of its two fields."""
+    """A value that is ordered by ``level`` only."""
 
     def __init__(self, level, name):
         self.level, self.name = level, name
@@ -181,7 +181,7 @@ def nested(depth, leaf):
 
 @pytest.mark.parametrize("depth", [30, 500, 5000])
 def test_deeply_nested_values_are_compared_in_one_pass(depth):
-    """Passes at each level are 2 ** 30, and recursion ends at 1,000."""
+    """Two passes per level would take 2 ** 30 steps, and recursion is limited to 1,000 levels."""
     values = [nested(depth, leaf) for leaf in (2, None, 1, NAN, None)]
     assert in_order(values) == [values[at] for at in (1, 4, 2, 0, 3)]
     assert less(values[2], values[0])
@@ -199,7 +199,7 @@ def test_self_referential_value_raises_recursion_error():
 
 
 def library_type(library, name, **methods):
-    """Like one of numpy or pandas, which tests do without."""
+    """Create a fake numpy or pandas type, so that the tests do not need those libraries."""
     return type(name, (), {"__module__": f"{library}._libs", **methods})
 
 

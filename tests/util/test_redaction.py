@@ -46,7 +46,7 @@ LINKS = [
 
 
 class EchoServer(WebServer):
-    """Repeats the request in its errors, as some gateways do."""
+    """A server that echoes the request in its error responses, as some gateways do."""
 
     def answer(self, request: BaseHTTPRequestHandler) -> None:
         if request.path.startswith("/echo"):

@@ -1,4 +1,4 @@
-"""The values of secret variables are found in data, taken out, and put in again."""
+"""Tests finding, removing and restoring the values of secret variables in data."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ def serve(handler: Callable[..., BaseHTTPRequestHandler], request_s_max: float) 
 
 
 def begun(server: WebServer) -> socket.socket:
-    """A request that does not go on."""
+    """Open a connection, and send an incomplete request."""
     connection = socket.create_connection(("127.0.0.1", server.server_port), timeout=30)
     connection.sendall(b"GET / HTT")
     return connection

@@ -1,4 +1,4 @@
-"""The wait of ``down`` after a host's node has stopped, on a ring of local processes."""
+"""Tests how ``down`` waits after stopping a node, using a ring of local processes."""
 
 import pytest
 from waiting import eventually
@@ -33,7 +33,7 @@ def test_job_continues_while_ring_shrinks_from_three_nodes_to_one(tmp_path, monk
             assert not membership.await_health(
                 deployment, hosts, WAIT_S, print, complete=True, accept=True
             )
-            # A master that takes over later lists its records as unwritten until it reads them.
+            # After a takeover, the new master reports its records as unwritten until it reads them.
             short = ring.report().records.short
             assert [name for name in short if not name.endswith("/unwritten")] == []
         (tmp_path / "open").touch()

@@ -1,6 +1,6 @@
-"""Logins as institutions have them, with a user who shares them. Run by scripts/suites/ssh.
+"""Tests two-factor ssh logins with connection sharing. Run by scripts/suites/ssh.
 
-laptop ──ssh──▶ gate ──ssh──▶ guarded      has the node; a second factor, and a delay
+laptop ──ssh──▶ gate ──ssh──▶ guarded      runs the node; has two-factor login and latency
                      ──ssh──▶ plain        only forwards
                      ──ssh──▶ off
 """
@@ -81,7 +81,7 @@ class Laptop(User):
         (folder / "askpass").chmod(0o700)
 
     def configure(self, text=""):
-        """Put these settings before the usual ones."""
+        """Write the ssh config, with ``text`` before the default settings."""
         delay = f"{sys.executable} -IS {self.folder}/delay.py"
         SSH_CONFIG.write_text(
             f"{text}\nHost guarded\n"
@@ -91,7 +91,7 @@ class Laptop(User):
         )
 
     def ssh(self, *words):
-        """Run ssh as the user does, who types the password if it is asked for."""
+        """Run ssh as the user would, entering the password if prompted."""
         asking = ("env", f"SSH_ASKPASS={self.folder}/askpass", "SSH_ASKPASS_REQUIRE=force")
         command = self.namespace.command(*asking, "ssh", "-F", str(SSH_CONFIG), *words)
         return subprocess.run(command, stdin=subprocess.DEVNULL, check=False).returncode
@@ -102,7 +102,7 @@ class Laptop(User):
         self.cluster_file.write_text(json.dumps(content))
 
     def list_leftovers(self):
-        """What a tunnel could leave in a master: processes, listeners and connections."""
+        """List the processes and sockets that a tunnel could leak in an ssh master."""
         guarded = self.hosts["guarded"].namespace
         processes = list_processes(self.namespace).values()
         listeners = run_tool(*self.namespace.command("ss", "-Hlxt")).splitlines()
@@ -115,7 +115,7 @@ class Laptop(User):
 
     @contextlib.contextmanager
     def silence_logins(self, name):
-        """The logins at a host stand still, as after a change of network. New ones work."""
+        """Freeze a host's existing ssh sessions, as after a network change. New sessions work."""
         processes = list_processes(self.hosts[name].namespace)
         pids = [pid for pid, line in processes.items() if re.match(r"sshd\S*: user-", line)]
         for pid in pids:
@@ -143,7 +143,7 @@ def site(tmp_path_factory):
 
 @pytest.fixture
 def laptop(site):
-    """The user has logged in at the jump host, and at the host with the second factor."""
+    """A laptop with open ssh sessions to the jump host and to the two-factor host."""
     site.configure()
     site.go_through("guarded")
     assert site.ssh("guarded", "true") == site.ssh(JUMP_HOST, "true") == 0

@@ -1,9 +1,9 @@
-"""A laptop that reaches only port 22 of a jump host uses a cluster. Run by scripts/suites/ssh.
+"""Tests using a cluster through a jump host's ssh port. Run by scripts/suites/ssh.
 
     laptop ──ssh──▶ gate ──ssh──▶ a, b, c      the cluster
                          ──ssh──▶ strict       forbids forwarding ──▶ inner
 
-The tests know nothing of the tunnel but what a user can see: output, processes and sockets.
+The tests only check what a user can observe: output, processes and sockets.
 """
 
 import contextlib
@@ -111,7 +111,7 @@ class Laptop(User):
         shutil.copytree(ROOT / "examples", folder / "examples")
 
     def set_up_cluster(self):
-        """Only up sees the key, so that scripts cannot bring it with them."""
+        """Run ``up``. Only that command gets the API key, so scripts cannot pass it to workers."""
         for host in self.nodes:
             if not host.server:
                 host.boot()
@@ -135,11 +135,11 @@ class Laptop(User):
         run_tool("ip", "-n", self.namespace.name, *words, "dev", "uplink")
 
     def list_own_jobs(self):
-        """The jobs that ran inside scripts, and so not on the cluster."""
+        """Return the jobs that ran on a script's embedded node instead of on the cluster."""
         return json.loads(self.run("jobs", "--scripts", "--json"))
 
     def await_tunnel(self):
-        """Wait until one ssh jumps to a host; return that host by the id of the process."""
+        """Wait for a single ssh jump process, and return a dict from its pid to its target host."""
 
         def find_jumps():
             commands = list_processes(self.namespace).items()
@@ -149,13 +149,13 @@ class Laptop(User):
         return eventually(find_jumps, WAIT_S)
 
     def await_no_process(self):
-        with contextlib.suppress(AssertionError):  # the next line names them
+        with contextlib.suppress(AssertionError):  # The next assertion lists leaked processes.
             eventually(lambda: not list_processes(self.namespace), 30)
         assert not list_processes(self.namespace)
 
 
 class WaitingRun:
-    """A script whose job has begun, and whose tasks wait for :meth:`release`."""
+    """A running script whose tasks block until :meth:`release` is called."""
 
     def __init__(self, laptop):
         self.signals = FOLDER / f"signals-{secrets.token_hex(4)}"
@@ -195,7 +195,7 @@ def site(tmp_path_factory):
 
 @pytest.fixture
 def laptop(site):
-    """The laptop with a whole cluster. No test may leave an ssh, or any other process, on it."""
+    """The laptop with a running cluster. Teardown checks it for leaked processes."""
     try:
         if not site.has_cluster:
             site.set_up_cluster()

@@ -1,4 +1,4 @@
-"""The agent of ``up``, in a process of this machine: a shell takes the place of ssh."""
+"""Tests the ``up`` agent in a local process, with a shell in place of ssh."""
 
 import contextlib
 import json
@@ -30,7 +30,7 @@ for _ in range(2):
 
 @pytest.fixture
 def connect(tmp_path):
-    """Begin a command for one host."""
+    """Provide a function that connects to the agent of one host."""
     usual = Deployment(ssh=NO_SSH, python=sys.executable, folder=str(tmp_path))
     with contextlib.ExitStack() as closers:
 

@@ -1,4 +1,4 @@
-"""Hosts that differ in their Python or their first line; a shell takes the place of ssh."""
+"""Tests per-host interpreters and setup commands, with a shell in place of ssh."""
 
 import contextlib
 import json
@@ -33,7 +33,7 @@ with ServerInterface(quiet=True) as server:
 
 @pytest.fixture
 def ssh(tmp_path):
-    """The command that reaches a host whose ``module load python`` provides ``site-python``."""
+    """A fake ssh command for a host on which ``module load python`` provides ``site-python``."""
     home = tmp_path / "home"
     (home / "opt").mkdir(parents=True)
     (home / "opt" / "site-python").symlink_to(os.path.realpath(sys.executable))
@@ -43,7 +43,7 @@ def ssh(tmp_path):
 
 
 def find_two_ports():
-    """Return the first of two free ports, below those that the system hands out."""
+    """Return the first of two consecutive free ports below the ephemeral range."""
     for port in range(20000 + os.getpid() % 5000 * 2, 32000, 2):
         address = "127.0.0.1"
         with (
@@ -56,7 +56,7 @@ def find_two_ports():
 
 
 def log_in(deployment, **flags):
-    """Return the failures."""
+    """Connect to one host, and return the failures."""
     with contextlib.closing(
         Fleet(deployment, [SshHost("a", "127.0.0.1", **flags)], print)
     ) as fleet:

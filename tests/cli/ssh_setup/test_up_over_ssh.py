@@ -1,4 +1,4 @@
-"""The life of a cluster that ``up`` sets up, with real ssh servers. Run by scripts/suites/ssh."""
+"""Tests the lifecycle of an ``up`` cluster with real ssh servers. Run by scripts/suites/ssh."""
 
 import json
 import os
@@ -56,7 +56,7 @@ class Client(User):
         (folder / "job.py").write_text(JOB)
 
     def interrupt(self, words, *arguments):
-        """Press Ctrl-C when the command has shown these words."""
+        """Run a command, and send Ctrl-C once its output contains ``words``."""
         process = self.start("-m", "map_reduce", *arguments)
         assert any(words in line for line in process.stdout)
         os.killpg(process.pid, signal.SIGINT)
@@ -115,7 +115,7 @@ def test_cluster_lifecycle_from_up_to_down(tmp_path):
         listening = run_tool(*a.namespace.command("ss", "-Hltn")).splitlines()
         assert {line.split()[3].rpartition(":")[2] for line in listening} == {"22", "9000", "9001"}
 
-        # Hosts that cannot be used are named, and nothing changes on the others.
+        # Unusable hosts are reported, and the other hosts are not changed.
         pids = node_pids(a, b, c)
         output = client.run("up", *unfit, status=1)
         assert output.count("is up to date") == 3
@@ -132,7 +132,7 @@ def test_cluster_lifecycle_from_up_to_down(tmp_path):
         assert "is low on disk space" in problems["full"]
         assert "port 9001" in problems["walled"]
 
-        # A node whose host has another key goes on, and is counted.
+        # If a host key changes, that host's node keeps running and is still counted.
         known_hosts = FOLDER / "known_hosts"
         keys = known_hosts.read_text()
         host_key, other_key = ((FOLDER / f"{n}_key.pub").read_text() for n in ("host", "user"))
@@ -143,7 +143,7 @@ def test_cluster_lifecycle_from_up_to_down(tmp_path):
         assert "its node still runs" in client.run("down", "c", status=1)
         known_hosts.write_text(keys)
 
-        # A host restarts, and the certificate of another is about to end.
+        # One host reboots, and another host's certificate is about to expire.
         c.kill()
         c.boot()
         certs = f"--folder={tmp_path}/.local/state/map-reduce/deployment/certs"
@@ -153,12 +153,12 @@ def test_cluster_lifecycle_from_up_to_down(tmp_path):
         assert a.node_file("certs/certificate.pem").read_text() != certificate
         assert node_pids(a, b) == pids[:2]
 
-        # A host is lost, and another takes its place.
+        # A host fails, and a new host replaces it.
         b.kill()
         assert "a new host has replaced it" in client.run("up", *"acd")
         client.run("ring", "--wait=60")
 
-        # All nodes are upgraded while a job runs, though one refuses at first, and Ctrl-C comes.
+        # Upgrade all nodes during a job, despite an initial failure on one node and a Ctrl-C.
         gate = FOLDER / "gate"
         job = client.start("job.py", gate)
         assert "submitted\n" in job.stdout
@@ -178,7 +178,7 @@ def test_cluster_lifecycle_from_up_to_down(tmp_path):
         client.run("down", "d", "--delete-data")
         assert not d.programs()
 
-        # A host is lost before the end. Later, nobody expects it.
+        # A host fails before shutdown. Afterwards, the cluster no longer expects it.
         c.kill()
         assert "if it is gone, run map-reduce down c" in client.run("down", status=1)
         assert not a.programs()

@@ -1,4 +1,4 @@
-"""Which wheels ``up`` collects, with a real pip and a folder in place of an index."""
+"""Tests which wheels ``up`` collects, using real pip and a local folder as the index."""
 
 import subprocess
 import venv
@@ -134,7 +134,7 @@ def test_library_is_sent_with_c_sources(tmp_path, monkeypatch, folder):
 
 
 class Laptop:
-    """An environment that has this library's dependencies, and what a test installs."""
+    """A Python environment with this library's dependencies, plus any that the test installs."""
 
     def __init__(self, folder):
         self.folder, self.site = folder, folder / "env/lib/python/site-packages"

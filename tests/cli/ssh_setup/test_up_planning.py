@@ -1,4 +1,4 @@
-"""What ``up`` decides, and how names reach ssh; without any host."""
+"""Tests how ``up`` plans changes and passes names to ssh, without connecting to a host."""
 
 import os
 import subprocess

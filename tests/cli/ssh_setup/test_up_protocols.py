@@ -1,4 +1,4 @@
-"""``up`` and ``down`` on nodes of another protocol: what they refuse before any login."""
+"""``up`` and ``down`` detect an incompatible protocol version before they log in to any host."""
 
 import json
 import socket
@@ -13,7 +13,7 @@ from map_reduce.dht.transport.protocol_version import PROTOCOL_NUMBER
 
 @pytest.fixture
 def remember(tmp_path, monkeypatch):
-    """Writes the file as 0.3.0 does. A login leaves a file, and fails."""
+    """Provide a writer for the 0.3.0 state file. Any ssh login creates a marker file and fails."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     path = deployment_folder() / STATE_NAME
     path.parent.mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""The variables that ``up --env`` names: where their values come from, and who can read them."""
+"""Tests where ``up --env`` gets the values of variables, and who can read them."""
 
 import os
 import stat

@@ -15,7 +15,7 @@ def letters(tmp_path):
 
 
 class CallLog:
-    """Notes every call in a file. Unlike a counter, it also sees attempts that do not count."""
+    """Logs every call to a file. Unlike a counter, it includes failed and duplicate attempts."""
 
     def __init__(self, path):
         self.path = path

@@ -1,4 +1,4 @@
-"""What the tests of the transport share: raw ends, impostors, nodes under attack, and a trap."""
+"""Fixtures for transport tests: raw clients, fake servers, nodes and a deserialization detector."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from map_reduce.messages.identifiers import Address
 
 @pytest.fixture
 def hands() -> Iterator[Callable[[Address], Hand]]:
-    """Makes Hands, and closes them."""
+    """A factory for raw clients, which are closed on teardown."""
     with contextlib.ExitStack() as stack:
 
         def make(address: Address) -> Hand:
@@ -38,7 +38,7 @@ def hands() -> Iterator[Callable[[Address], Hand]]:
 
 @pytest.fixture
 def impostor() -> Iterator[Callable[[Callable[[socket.socket], None]], Address]]:
-    """Runs a function on each connection to an address that it returns."""
+    """A factory that runs a connection handler as a fake server, and returns its address."""
     with contextlib.ExitStack() as stack:
 
         def start(behave: Callable[[socket.socket], None]) -> Address:
@@ -75,7 +75,7 @@ def impostor() -> Iterator[Callable[[Callable[[socket.socket], None]], Address]]
 
 @pytest.fixture
 def transport() -> Iterator[Callable[..., PyroTransport]]:
-    """Makes transports, and closes them."""
+    """A factory for transports, which are closed on teardown."""
     with contextlib.ExitStack() as stack:
 
         def make(credentials: Credentials = TOKEN, **settings: Any) -> PyroTransport:
@@ -101,7 +101,7 @@ def client(transport: Transports) -> PyroTransport:
 
 @pytest.fixture
 def trap(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
-    """Springs where anything decodes by what Pyro4 knows, in the node or in the client."""
+    """Record every use of a Pyro4-supported deserializer, in the node or in the client."""
     sprung: list[str] = []
 
     def set_trap(module: object, name: str) -> None:
@@ -109,7 +109,7 @@ def trap(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
 
         def trapped(*args: object, **kwargs: object) -> object:
             caller = sys._getframe(1).f_globals["__name__"]
-            if not caller.startswith("importlib"):  # which reads compiled modules by marshal
+            if not caller.startswith("importlib"):  # importlib loads bytecode with marshal.
                 sprung.append(f"{caller}: {module}.{name}")
             return original(*args, **kwargs)
 

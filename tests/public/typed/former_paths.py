@@ -41,7 +41,7 @@ def open_pool(server: ServerInterface) -> ServerPool:
     return server.pool()
 
 
-# A checker would accept these two functions if the former paths gave it only Any.
+# A type checker would accept these two functions if the old import paths resolved to Any.
 def pool_as_executor(server: ServerInterface) -> ClusterExecutor:
     return server.pool()  # wrong
 

@@ -110,7 +110,7 @@ def inputs(job: Counts, any_files: Files, flag: bool) -> None:
 
 
 class Table:
-    """Like a data frame of pandas, it iterates over the names of its columns."""
+    """A table that iterates over its column names, like a pandas DataFrame."""
 
     columns = ("city",)
 

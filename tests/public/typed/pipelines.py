@@ -21,7 +21,7 @@ server = ServerInterface()
 
 
 class Frame:
-    """As in pandas, it iterates over the names of its columns."""
+    """A table that iterates over its column names, like a pandas DataFrame."""
 
     def __init__(self, data: object) -> None:
         self.columns, self.shape = ["a"], (1, 1)

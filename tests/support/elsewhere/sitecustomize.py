@@ -1,8 +1,8 @@
-"""Makes Linux look like macOS to Python, which runs this file at its start if it is on PYTHONPATH.
+"""Makes Linux look like macOS. Python runs this file at startup if it is on PYTHONPATH.
 
-It removes what ``os``, ``socket`` and other modules have only on Linux, hides ``/proc``, and sets
-``sys.platform`` to "darwin". Modules of the standard library that look at the system when they are
-imported are imported first. So is psutil, which works on a Mac, and therefore still sees ``/proc``.
+It removes the Linux-only attributes of ``os``, ``socket`` and other modules, hides ``/proc``, and
+sets ``sys.platform`` to "darwin". Standard modules that detect the platform at import time are
+imported first. So is psutil, which supports macOS and is therefore still allowed to read ``/proc``.
 """
 
 import asyncio

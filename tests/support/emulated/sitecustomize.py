@@ -9,7 +9,7 @@ _listdir = os.listdir
 def listdir(path=None):
     names = _listdir(path)
     if path == "/proc/self/task":
-        del names[1]  # threads are listed in the order of their start
+        del names[1]  # Threads are listed in creation order.
     return names
 
 

@@ -1,4 +1,4 @@
-"""Found by Python at its start where this folder is on PYTHONPATH. See loopback_only.py."""
+"""Enables the guard of loopback_only.py at Python's startup, if this folder is on PYTHONPATH."""
 
 import sys
 from pathlib import Path

@@ -1,8 +1,8 @@
-"""Found by Python at its start where this folder is on PYTHONPATH: a trap in node processes.
+"""Detects unsafe deserialization in node processes, if this folder is on PYTHONPATH.
 
-Whatever rebuilds objects or inflates bytes there writes a line to the file that MAP_REDUCE_TRAP
-names. The import system reads compiled modules by marshal, and is left alone. Worker processes,
-whose work it is to unpickle, have no trap.
+Each call that deserializes objects or decompresses data is logged to the file named by
+MAP_REDUCE_TRAP. The import system is exempt, because it loads bytecode with marshal. Worker
+processes are exempt too, because they have to unpickle.
 """
 
 import os
