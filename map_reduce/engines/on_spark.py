@@ -30,8 +30,9 @@ from py4j.protocol import Py4JError
 from pyspark import SparkContext, StorageLevel
 from pyspark.sql import SparkSession
 
-from map_reduce.engines import SPARK_CONNECT, EngineCall, EngineFunction, Returned
+from map_reduce.engines import SPARK_CONNECT, EngineCall, EngineFunction, Returned, host
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
+from map_reduce.messages.local_files import SMALL_BYTES_MAX
 
 QUEUED_CALLS_PER_SLOT = 8
 """Number of calls to submit per slot.
@@ -232,7 +233,10 @@ class SparkBatch:
 
     def _cache(self, rows: Any) -> Any:
         """Persist the rows on disk. In the heap, they would leave too little space for tasks."""
-        if not self._calls[0].is_replicated or self._engine.context._jsc.sc().isLocal():
+        call = self._calls[0]
+        # Without a checkpoint, the driver would send an upload again with each task that reads it.
+        is_upload = call.function is host.keep and len(call.argument) > SMALL_BYTES_MAX
+        if not (call.is_replicated or is_upload) or self._engine.context._jsc.sc().isLocal():
             return rows.persist(StorageLevel.DISK_ONLY)
         rows.persist(StorageLevel.DISK_ONLY_2).localCheckpoint()
         return rows

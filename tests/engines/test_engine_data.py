@@ -73,11 +73,14 @@ def make_pair(number):
 
 def check_models(meter, server):
     predictors = [make_predictor(), make_predictor()]
-    meter.reads = 0
-    for predict in predictors * 4:
-        assert list(server.map(predict, range(4))) == [*map(predict, range(4))]
-    # Each model is sent with one call per slot, and again if another call overtakes those.
-    assert meter.reads < 8
+    reads = []
+    for _ in range(4):
+        meter.reads = 0
+        for predict in predictors:
+            assert list(server.map(predict, range(4))) == [*map(predict, range(4))]
+        reads.append(meter.reads)
+    # A later round can send the models again if the engine has added or replaced a process.
+    assert min(reads) == 0
 
 
 def check_persisted_items(meter, server):
